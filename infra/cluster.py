@@ -23,7 +23,7 @@ from ray.autoscaler.sdk import request_resources
 from ray.data import DataContext
 
 from nextscale.infra.config import ConfigError
-from nextscale.infra.storage import S3_ATTEMPTS
+from nextscale.infra.store.storage import S3_ATTEMPTS
 
 PACKAGES = ("infra", "operators", "tokenize_offline", "packing", "trainer", "pipelines")
 # Variables that workers on other nodes need to access the store.

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from nextscale.infra.config import ConfigError
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
 
 if TYPE_CHECKING:
     from markupsafe import Markup

@@ -9,8 +9,8 @@ import numpy as np
 import pyarrow as pa
 from numpy.typing import NDArray
 
+from nextscale.infra.image.pixels import Pixels, images_of
 from nextscale.infra.lazy_modules import cv2
-from nextscale.infra.pixels import Pixels, images_of
 from nextscale.infra.schema import column, make_schema
 from nextscale.operators.fixed_batches import Network, run_fixed
 from nextscale.operators.image_features import Features, ImageFeatures, features_of
@@ -108,7 +108,7 @@ def load_head(path: str, device: str = "cpu") -> "nn.Sequential":
     """
     from torch import nn
 
-    from nextscale.infra.weight_files import read_weights
+    from nextscale.infra.networks.weight_files import read_weights
 
     tensors = read_weights(path)
     weights = [name for name in tensors if re.fullmatch(r"(layers\.\d+\.)?weight", name)]

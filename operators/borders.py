@@ -14,8 +14,8 @@ import pyarrow as pa
 from numpy.typing import NDArray
 
 from nextscale.infra.image.arrays import thumbnail
+from nextscale.infra.image.pixels import Pixels, images_of, thumbnails_of
 from nextscale.infra.lazy_modules import cv2
-from nextscale.infra.pixels import Pixels, images_of, thumbnails_of
 from nextscale.infra.schema import column, make_schema
 from nextscale.operators.columns import append_rows
 

@@ -13,8 +13,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from nextscale.infra.image.pixels import Pixels
 from nextscale.infra.lazy_modules import cv2
-from nextscale.infra.pixels import Pixels
 
 FlowField = NDArray[np.float32]
 """[h, w, 2]: how far each pixel of the first frame moves, (x right, y down) in pixels."""

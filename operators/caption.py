@@ -7,7 +7,7 @@ from typing import Any, ClassVar, Literal
 import pyarrow as pa
 
 from nextscale.infra.config import ConfigError, check_range
-from nextscale.infra.pixels import images_of
+from nextscale.infra.image.pixels import images_of
 from nextscale.infra.schema import CAPTIONS
 from nextscale.operators.caption_answers import Failure, answer_questions, failure, to_variant
 from nextscale.operators.caption_request import Question, RequestParameters

@@ -6,8 +6,8 @@ from typing import Any
 
 import pyarrow as pa
 
-from nextscale.infra.accounting import USED
 from nextscale.infra.schema import CAPTION_VARIANT
+from nextscale.infra.tables.accounting import USED
 from nextscale.operators.caption_request import Question, RequestParameters
 from nextscale.operators.caption_style import FilledStyle
 from nextscale.operators.chat_completions import EndpointError, ask_all

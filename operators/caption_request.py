@@ -12,7 +12,7 @@ from typing import Any, ClassVar
 import numpy as np
 
 from nextscale.infra.config import ConfigError, check_range
-from nextscale.infra.pixels import Pixels, encode_jpeg, resize_crop
+from nextscale.infra.image.pixels import Pixels, encode_jpeg, resize_crop
 from nextscale.infra.schema import digest
 from nextscale.operators.caption_checks import check_language
 from nextscale.operators.caption_prompt import read_prompt

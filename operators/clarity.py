@@ -13,8 +13,8 @@ from typing import ClassVar
 import numpy as np
 import pyarrow as pa
 
+from nextscale.infra.image.pixels import Pixels, images_of
 from nextscale.infra.lazy_modules import cv2
-from nextscale.infra.pixels import Pixels, images_of
 from nextscale.infra.schema import column, make_schema
 
 _WINDOW = 9  # pixels of the box filter, as in the paper

@@ -14,11 +14,11 @@ import numpy as np
 import pyarrow as pa
 
 from nextscale.infra.config import check_positive, check_range
-from nextscale.infra.frames import Frame, to_frames
-from nextscale.infra.pixels import DecodeError
+from nextscale.infra.image.pixels import DecodeError
 from nextscale.infra.schema import FRAME_TYPE, column, make_schema
 from nextscale.infra.video.decode import probe, read_frames
 from nextscale.infra.video.file import VideoFile
+from nextscale.infra.video.frames import Frame, to_frames
 from nextscale.infra.video.process import worker_process
 from nextscale.operators.columns import append_rows, compute_rows
 

@@ -12,8 +12,8 @@ import numpy as np
 import pyarrow as pa
 
 from nextscale.infra.image.arrays import thumbnail
+from nextscale.infra.image.pixels import Pixels, thumbnails_of
 from nextscale.infra.lazy_modules import cv2
-from nextscale.infra.pixels import Pixels, thumbnails_of
 from nextscale.infra.schema import column, make_schema
 from nextscale.operators.columns import append_rows
 

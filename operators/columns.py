@@ -8,8 +8,8 @@ from typing import Any, TypeVar
 
 import pyarrow as pa
 
+from nextscale.infra.image.pixels import DecodeError
 from nextscale.infra.lazy_modules import pc
-from nextscale.infra.pixels import DecodeError
 from nextscale.infra.schema import DOCUMENTS
 
 Value = TypeVar("Value")

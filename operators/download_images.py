@@ -16,7 +16,7 @@ import pyarrow as pa
 from nextscale.infra.http_options import HttpOptions
 from nextscale.infra.lazy_modules import asyncio
 from nextscale.infra.schema import WORKSPACE, column
-from nextscale.infra.storage import Storage, content_digest
+from nextscale.infra.store.storage import Storage, content_digest
 from nextscale.operators.columns import append_results
 from nextscale.operators.text_probe import TextError
 from nextscale.operators.web_page import parse, wanted_images

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from nextscale.infra.memory import max_batch_rows
+from nextscale.infra.networks.memory import max_batch_rows
 
 if TYPE_CHECKING:  # torch takes seconds to import, and recipes import all operators
     from torch import Tensor

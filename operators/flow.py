@@ -16,8 +16,8 @@ from numpy.typing import NDArray
 
 from nextscale.infra.config import check_range
 from nextscale.infra.image.arrays import resize
+from nextscale.infra.image.pixels import Pixels
 from nextscale.infra.lazy_modules import cv2
-from nextscale.infra.pixels import Pixels
 from nextscale.operators.fixed_batches import Network, run_fixed
 
 if TYPE_CHECKING:

@@ -8,10 +8,10 @@ from typing import Any, ClassVar
 import numpy as np
 import pyarrow as pa
 
-from nextscale.infra.frames import Frame, frames_of
+from nextscale.infra.image.pixels import DecodeError, Pixels
 from nextscale.infra.lazy_modules import cv2
-from nextscale.infra.pixels import DecodeError, Pixels
 from nextscale.infra.schema import FRAMES
+from nextscale.infra.video.frames import Frame, frames_of
 from nextscale.operators.columns import append_rows, compute_rows
 from nextscale.operators.flow import Flow, FlowField
 from nextscale.operators.level_image import LevelImage, Size

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 import pyarrow as pa
 
-from nextscale.infra.accounting import USED
+from nextscale.infra.tables.accounting import USED
 from nextscale.operators.chat_completions import Endpoint, EndpointError, checked, send_all
 from nextscale.operators.columns import append_results
 from nextscale.operators.download_images import LOCATION, DownloadImages, move_samples, write_images

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 import pyarrow as pa
 from PIL import Image
 
-from nextscale.infra.pixels import Pixels, images_of
+from nextscale.infra.image.pixels import Pixels, images_of
 from nextscale.infra.schema import column
 from nextscale.operators.fixed_batches import Network, run_fixed
 from nextscale.operators.model_files import hash_folder

@@ -8,7 +8,7 @@ import pyarrow as pa
 from numpy.typing import NDArray
 
 from nextscale.infra.image.arrays import resize
-from nextscale.infra.pixels import Pixels, images_of
+from nextscale.infra.image.pixels import Pixels, images_of
 from nextscale.infra.schema import column, make_schema
 from nextscale.operators.fixed_batches import Network, run_fixed
 from nextscale.operators.image_features import ImageFeatures, features_of, to_lists

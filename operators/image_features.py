@@ -11,7 +11,7 @@ import numpy as np
 import pyarrow as pa
 from numpy.typing import NDArray
 
-from nextscale.infra.pixels import Pixels, images_of
+from nextscale.infra.image.pixels import Pixels, images_of
 from nextscale.infra.schema import column
 from nextscale.operators.fixed_batches import Network, run_fixed
 

@@ -9,7 +9,7 @@ from typing import Any, ClassVar
 import pyarrow as pa
 
 from nextscale.infra.config import ConfigError
-from nextscale.infra.pixels import DecodeError, Pixels, decode, from_struct
+from nextscale.infra.image.pixels import DecodeError, Pixels, decode, from_struct
 from nextscale.infra.schema import column, make_schema
 from nextscale.operators.caption_answers import Failure, answer_questions
 from nextscale.operators.caption_prompt import columns_of

@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from nextscale.infra.config import check_range
-from nextscale.infra.pixels import DecodeError, Pixels, decode, encode_jpeg, resize_crop
-from nextscale.infra.schedules import NUM_SCALES, nearest
+from nextscale.infra.image.pixels import DecodeError, Pixels, decode, encode_jpeg, resize_crop
+from nextscale.infra.sequence.schedules import NUM_SCALES, nearest
 
 Size = tuple[int, int]
 """Height and width, in pixels."""

@@ -15,7 +15,7 @@ from safetensors.torch import load_file
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from nextscale.infra.efficientnet import SameConv, lite0_blocks
+from nextscale.infra.networks.efficientnet import SameConv, lite0_blocks
 from nextscale.operators.model_files import EFFICIENTNET, NIMA
 
 Network = TypeVar("Network", bound=nn.Module)

@@ -6,9 +6,9 @@ from typing import ClassVar
 import numpy as np
 import pyarrow as pa
 
-from nextscale.infra.frames import Frame, frames_of
-from nextscale.infra.pixels import Pixels
+from nextscale.infra.image.pixels import Pixels
 from nextscale.infra.schema import column, make_schema
+from nextscale.infra.video.frames import Frame, frames_of
 from nextscale.operators.columns import given_numbers
 from nextscale.operators.flow import Flow, FlowField
 

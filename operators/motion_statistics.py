@@ -10,8 +10,8 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from nextscale.infra.image.pixels import Pixels
 from nextscale.infra.lazy_modules import cv2
-from nextscale.infra.pixels import Pixels
 from nextscale.operators.camera_motion import FlowField, find_moving, fit_camera, lengths
 from nextscale.operators.scene_change import compare_frames, match_points
 

@@ -16,7 +16,7 @@ import torch
 from PIL import Image
 from torch import Tensor, nn
 
-from nextscale.infra.pixels import Pixels
+from nextscale.infra.image.pixels import Pixels
 from nextscale.operators.model_files import hash_file, hash_folder
 
 _LOCAL = "local-dir:"

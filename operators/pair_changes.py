@@ -11,8 +11,8 @@ import numpy as np
 import pyarrow as pa
 from numpy.typing import NDArray
 
+from nextscale.infra.image.pixels import Pixels, from_struct, images_of
 from nextscale.infra.lazy_modules import cv2
-from nextscale.infra.pixels import Pixels, from_struct, images_of
 from nextscale.infra.schema import column, make_schema
 from nextscale.operators.columns import append_rows
 

@@ -7,7 +7,7 @@ from typing import Any, ClassVar
 import pyarrow as pa
 
 from nextscale.infra.image.pillow_settings import decoding
-from nextscale.infra.pixels import DecodeError, Pixels, decode, to_struct
+from nextscale.infra.image.pixels import DecodeError, Pixels, decode, to_struct
 from nextscale.infra.schema import IMAGE_TYPE, column, make_schema
 from nextscale.operators.columns import append_rows, compute_rows
 from nextscale.operators.perceptual_hash import perceptual_hash

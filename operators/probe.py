@@ -10,7 +10,7 @@ import pyarrow as pa
 
 from nextscale.infra.config import check_range
 from nextscale.infra.image.arrays import thumbnail
-from nextscale.infra.pixels import MAX_PIXELS, DecodeError, Pixels, decode, to_struct
+from nextscale.infra.image.pixels import MAX_PIXELS, DecodeError, Pixels, decode, to_struct
 from nextscale.infra.schema import IMAGE_TYPE, column, make_schema
 from nextscale.operators.columns import append_rows, compute_rows
 
@@ -41,7 +41,7 @@ class Probe:
     """Decode ``bytes`` (encoded files) into metadata and the column ``image``.
 
     ``image`` is upright RGB (uint8) and is not stored. A row that cannot be decoded gets ``error``
-    = {stage: probe, type: see `infra.pixels.DecodeError`, message}.
+    = {stage: probe, type: see `infra.image.pixels.DecodeError`, message}.
     """
 
     reads: ClassVar[tuple[str, ...]] = ("bytes", "error")

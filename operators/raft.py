@@ -12,7 +12,7 @@ from torch import nn
 from torch.hub import load_state_dict_from_url
 
 from nextscale.infra.config import ConfigError
-from nextscale.infra.weight_files import read_weights
+from nextscale.infra.networks.weight_files import read_weights
 from nextscale.operators.model_files import RAFT_SMALL, hash_file
 
 DOWNLOAD = "torchvision"

@@ -5,8 +5,8 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
+from nextscale.infra.image.pixels import Pixels
 from nextscale.infra.lazy_modules import cv2
-from nextscale.infra.pixels import Pixels
 from nextscale.operators.camera_motion import FlowField, average, grey, warp
 
 _CELL, _WIDTH = 4, 4  # pixels, and cells: squares of 16 x 16 pixels are compared

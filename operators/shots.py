@@ -15,7 +15,7 @@ from typing import Any, ClassVar, Literal
 import pyarrow as pa
 
 from nextscale.infra.config import check_positive, check_range
-from nextscale.infra.pixels import DecodeError
+from nextscale.infra.image.pixels import DecodeError
 from nextscale.infra.schema import column, make_schema
 from nextscale.infra.video.decode import small_frames
 from nextscale.infra.video.file import VideoFile

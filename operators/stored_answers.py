@@ -15,7 +15,7 @@ import pyarrow as pa
 
 from nextscale.infra.lazy_modules import pc
 from nextscale.infra.schema import digest, make_schema
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
 
 ANSWERS = "responses"
 """The folder of all answers in a workspace."""

@@ -12,8 +12,8 @@ import pyarrow as pa
 from numpy.typing import NDArray
 
 from nextscale.infra.config import ConfigError
+from nextscale.infra.image.pixels import Pixels, images_of
 from nextscale.infra.lazy_modules import cv2
-from nextscale.infra.pixels import Pixels, images_of
 from nextscale.infra.schema import column, make_schema
 from nextscale.operators.columns import append_rows
 from nextscale.operators.model_files import hash_file

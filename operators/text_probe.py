@@ -18,7 +18,7 @@ from typing import Any, ClassVar, NamedTuple
 
 import pyarrow as pa
 
-from nextscale.infra.pixels import DecodeError
+from nextscale.infra.image.pixels import DecodeError
 from nextscale.infra.schema import column, make_schema
 from nextscale.operators.columns import append_rows, compute_rows
 from nextscale.operators.repetition import line_shares, ngram_shares

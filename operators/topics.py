@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 from safetensors import safe_open
 
 from nextscale.infra.config import check_range
-from nextscale.infra.pixels import Pixels, images_of, resize_crop
+from nextscale.infra.image.pixels import Pixels, images_of, resize_crop
 from nextscale.infra.schema import column, make_schema
 from nextscale.operators.fixed_batches import Network, run_fixed
 from nextscale.operators.image_features import Features, ImageFeatures, features_of

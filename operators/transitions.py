@@ -7,7 +7,7 @@ from typing import Any, ClassVar, Literal
 
 import pyarrow as pa
 
-from nextscale.infra.pixels import DecodeError, decode
+from nextscale.infra.image.pixels import DecodeError, decode
 from nextscale.infra.schema import CAPTION_VARIANT, CAPTIONS, column, make_schema
 from nextscale.operators.caption_answers import Failure, answer_questions, failure, to_variant
 from nextscale.operators.caption_prompt import columns_of

@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 from torch.nn import functional
 
-from nextscale.infra.weight_files import read_weights
+from nextscale.infra.networks.weight_files import read_weights
 
 WIDTH, HEIGHT = 48, 27  # pixels of a frame
 WINDOW = 100  # frames that the network sees

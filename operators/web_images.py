@@ -12,9 +12,9 @@ from typing import Any, ClassVar
 import pyarrow as pa
 
 from nextscale.infra.config import check_range
-from nextscale.infra.pixels import DecodeError
-from nextscale.infra.schedules import nearest
+from nextscale.infra.image.pixels import DecodeError
 from nextscale.infra.schema import ERROR_TYPE, column, make_schema
+from nextscale.infra.sequence.schedules import nearest
 from nextscale.operators.aesthetics import Aesthetics
 from nextscale.operators.clarity import Clarity
 from nextscale.operators.columns import append_rows, compute_rows
@@ -61,7 +61,7 @@ class WebImages:
     The ``reason`` of a rejected image is the first that applies:
 
         too_many_images      after the first ``max_images``
-        missing, bad_uri, …  the file cannot be read or decoded (`infra.pixels.DecodeError`)
+        missing, bad_uri, …  the file cannot be read or decoded (`infra.image.pixels.DecodeError`)
         repeated             equal to an earlier image of the document, if that one is kept;
                              else the reason of the earlier image
         too_small            below ``min_side``

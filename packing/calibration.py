@@ -17,7 +17,7 @@ import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 from nextscale.infra.config import ConfigError, as_dict, build
-from nextscale.infra.storage import Storage, client_errors
+from nextscale.infra.store.storage import Storage, client_errors
 from nextscale.packing.cost import Coefficients, ModelShape
 
 FORMAT = "nextscale calibration 1"

@@ -1,8 +1,8 @@
 """Cost of a sequence: FLOPs from a model's shape, or seconds from fitted coefficients.
 
-The cost is linear in three exact counts (`infra.layout.count`): the number of positions determines
-the work of all linear layers, the number of attended query-key pairs that of attention, and the
-number of positions with a target that of the output head.
+The cost is linear in three exact counts (`infra.sequence.layout.count`): the number of positions
+determines the work of all linear layers, the number of attended query-key pairs that of attention,
+and the number of positions with a target that of the output head.
 """
 
 from collections.abc import Mapping
@@ -12,7 +12,7 @@ from typing import Literal
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from nextscale.infra.layout import Vocabulary
+from nextscale.infra.sequence.layout import Vocabulary
 
 Size = Literal["0.5b", "1.5b", "3b", "7b", "14b", "32b", "72b"]
 

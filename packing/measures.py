@@ -8,8 +8,8 @@ import pyarrow as pa
 from numpy.typing import NDArray
 
 from nextscale.infra.lazy_modules import pc
-from nextscale.infra.schedules import MAX_SCALES, SCHEDULES
-from nextscale.infra.segments import count_image
+from nextscale.infra.sequence.schedules import MAX_SCALES, SCHEDULES
+from nextscale.infra.sequence.segments import count_image
 from nextscale.packing.strategies import Int64
 
 _NAMES = ("kind", "role", "loss", "text_ids", "schedule", "num_scales")

@@ -2,8 +2,8 @@
 
 ``text.npy`` contains the text ids of all documents in order (int32). ``input.npy`` and
 ``target.npy`` contain the codes of all images (uint16, or uint32 for more than 65,536 codes).
-``layout.json`` lists the documents and their segments. Only `infra.layout` adds vocabulary offsets
-to ids and codes. Nothing is pickled, and no allocation exceeds the size of the data.
+``layout.json`` lists the documents and their segments. Only `infra.sequence.layout` adds vocabulary
+offsets to ids and codes. Nothing is pickled, and no allocation exceeds the size of the data.
 """
 
 import io
@@ -19,8 +19,8 @@ import numpy as np
 import pyarrow as pa
 from numpy.typing import NDArray
 
-from nextscale.infra.schedules import SCHEDULES
-from nextscale.infra.segments import Image, PackSegments, Segment, Text, join_segments
+from nextscale.infra.sequence.schedules import SCHEDULES
+from nextscale.infra.sequence.segments import Image, PackSegments, Segment, Text, join_segments
 
 Bytes = bytes | memoryview
 

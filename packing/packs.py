@@ -18,8 +18,8 @@ import pyarrow as pa
 
 from nextscale.infra.config import as_dict, build
 from nextscale.infra.lazy_modules import pq
-from nextscale.infra.segments import PackSegments, Vocabulary, join_segments
-from nextscale.infra.storage import Storage, client_errors
+from nextscale.infra.sequence.segments import PackSegments, Vocabulary, join_segments
+from nextscale.infra.store.storage import Storage, client_errors
 from nextscale.packing.members import Document, DocumentRecord, create_documents, decode_members
 from nextscale.packing.shards import (
     MAX_PACK_BYTES,

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 import numpy as np
 
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
 from nextscale.packing.packs import Pack, PackError, Packs, decode_pack, fetch_pack, read_pack
 
 if TYPE_CHECKING or find_spec("torch"):

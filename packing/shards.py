@@ -14,8 +14,8 @@ import numpy as np
 import pyarrow as pa
 import xxhash
 
-from nextscale.infra.layout import count
 from nextscale.infra.schema import column, make_schema
+from nextscale.infra.sequence.layout import count
 from nextscale.packing.cost import Coefficients, cost
 from nextscale.packing.members import MEMBERS, SMALL_CODES, Bytes, Document, encode_documents
 

@@ -15,7 +15,7 @@ from numpy.typing import ArrayLike, NDArray
 
 from nextscale.infra.lazy_modules import pc
 from nextscale.infra.schema import make_schema, uniform
-from nextscale.infra.segments import Counts
+from nextscale.infra.sequence.segments import Counts
 from nextscale.packing.cost import Coefficients, cost
 from nextscale.packing.measures import SEGMENT_COLUMNS, Measures, measure_rows
 from nextscale.packing.strategies import REASONS, Int64, rejection_codes

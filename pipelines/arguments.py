@@ -4,7 +4,7 @@ import argparse
 
 from nextscale.infra import config
 from nextscale.infra.config import ConfigError
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
 
 RECIPE_SUFFIXES = (".yaml", ".yml")
 

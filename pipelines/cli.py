@@ -101,7 +101,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     except KeyboardInterrupt:
         print("\ninterrupted: run the same command again to resume", file=sys.stderr)
         return 130
-    except importlib.import_module("nextscale.infra.storage").client_errors("s3://") as error:
+    except importlib.import_module("nextscale.infra.store.storage").client_errors("s3://") as error:
         cause: Any = getattr(error, "cause", error)  # Ray wraps the exceptions of workers
         is_file_error = isinstance(cause, OSError) and not isinstance(cause, ACCESS_ERRORS)
         if is_file_error and cause.errno not in DISK_ERRORS:

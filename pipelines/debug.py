@@ -9,8 +9,8 @@ import pdb
 
 from nextscale.infra.config import ConfigError
 from nextscale.infra.plugins import PluginError
-from nextscale.infra.runs import TableRecord
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.arguments import add_recipe
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
 from nextscale.pipelines.engine.reuse import make_job

@@ -17,14 +17,14 @@ from typing import Any
 import duckdb
 import pyarrow as pa
 
-from nextscale.infra import catalog
 from nextscale.infra.config import ConfigError
+from nextscale.infra.image.pixels import decode, to_struct
 from nextscale.infra.lazy_modules import pq
-from nextscale.infra.pixels import decode, to_struct
-from nextscale.infra.queries import literal, scan
-from nextscale.infra.runs import TableRecord, load_record
 from nextscale.infra.schema import ERROR_TYPE, make_schema, uniform_sql
-from nextscale.infra.storage import Storage
+from nextscale.infra.sql import catalog
+from nextscale.infra.sql.queries import literal, scan
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import TableRecord, load_record
 from nextscale.operators.image_embedding import ImageEmbedding
 from nextscale.pipelines.arguments import add_recipe, add_session
 from nextscale.pipelines.decisions import snapshot

@@ -3,8 +3,8 @@
 import argparse
 import time
 
-from nextscale.infra import catalog
-from nextscale.infra.versions import KEEP_DAYS, unused_answers, unused_files, unused_media
+from nextscale.infra.sql import catalog
+from nextscale.infra.tables.versions import KEEP_DAYS, unused_answers, unused_files, unused_media
 from nextscale.pipelines.arguments import add_workspace, open_workspace
 
 MEGABYTE = 1e6

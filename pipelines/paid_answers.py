@@ -3,7 +3,7 @@
 import sys
 
 from nextscale.infra.config import ConfigError
-from nextscale.infra.runs import describe, load_record, run_of
+from nextscale.infra.tables.records import describe, load_record, run_of
 from nextscale.pipelines.recipes.recipe import Recipe
 
 MAX_ANSWERS = 100  # replaced without a question, because it costs little

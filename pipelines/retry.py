@@ -12,11 +12,11 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from nextscale.infra import catalog
-from nextscale.infra.accounting import Account, charge_to
 from nextscale.infra.config import ConfigError
-from nextscale.infra.runs import TableRecord, load_record
-from nextscale.infra.storage import Storage
+from nextscale.infra.sql import catalog
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.accounting import Account, charge_to
+from nextscale.infra.tables.records import TableRecord, load_record
 from nextscale.pipelines.arguments import add_allow_empty, add_recipe, add_session
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
 from nextscale.pipelines.engine.pool import Retry, RunCosts

@@ -12,13 +12,13 @@ from collections.abc import Sequence
 from types import ModuleType
 from typing import Literal, get_args
 
-from nextscale.infra import catalog
-from nextscale.infra.accounting import Account, charge_to
 from nextscale.infra.config import ConfigError
-from nextscale.infra.layout import Vocabulary
-from nextscale.infra.runs import TableRecord, load_record
-from nextscale.infra.storage import Storage
-from nextscale.infra.versions import remove_unused
+from nextscale.infra.sequence.layout import Vocabulary
+from nextscale.infra.sql import catalog
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.accounting import Account, charge_to
+from nextscale.infra.tables.records import TableRecord, load_record
+from nextscale.infra.tables.versions import remove_unused
 from nextscale.packing.cost_model import TRAINED, cost_coefficients
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.pool import SPENT

@@ -6,8 +6,8 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import Any
 
-from nextscale.infra.leases import BEAT_S, Lease, list_leases
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.leases import BEAT_S, Lease, list_leases
 from nextscale.pipelines.arguments import add_recipe
 from nextscale.pipelines.engine.progress import clock
 from nextscale.pipelines.engine.status import NotDoneError, State, StatusCheck

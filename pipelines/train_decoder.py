@@ -13,12 +13,14 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from cachetools import LRUCache, cached
 
-from nextscale.infra import catalog, config, pixels
+from nextscale.infra import config
 from nextscale.infra.config import ConfigError
+from nextscale.infra.image import pixels
+from nextscale.infra.image.pixels import DecodeError
 from nextscale.infra.lazy_modules import pq
-from nextscale.infra.pixels import DecodeError
-from nextscale.infra.runs import TableRecord, load_record
-from nextscale.infra.schedules import SCHEDULES
+from nextscale.infra.sequence.schedules import SCHEDULES
+from nextscale.infra.sql import catalog
+from nextscale.infra.tables.records import TableRecord, load_record
 from nextscale.pipelines.arguments import add_recipe
 from nextscale.pipelines.engine.progress import say
 from nextscale.pipelines.recipes.load import load_recipe, recipe_path

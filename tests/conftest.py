@@ -90,7 +90,7 @@ def ray_session(s3_server: str) -> Iterator[None]:
     It starts after the S3 server, because its workers keep the variables of that moment.
     """
     from nextscale.infra.cluster import session
-    from nextscale.infra.storage import S3_ATTEMPTS
+    from nextscale.infra.store.storage import S3_ATTEMPTS
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("RAY_OVERRIDE_RESOURCES", '{"GPU": 2}')

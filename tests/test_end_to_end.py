@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from nextscale.infra import catalog
+from nextscale.infra.sql import catalog
 from nextscale.pipelines.demo.__main__ import print_results
 from nextscale.pipelines.demo.images import write_demo_source
 from nextscale.pipelines.run import run

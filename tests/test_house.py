@@ -28,8 +28,8 @@ LIGHT = {
     # module: heavy packages that it may import
     "packing.reader": ("torch",),
     "trainer.train": ("torch",),
-    "infra.layout": (),
-    "infra.schedules": (),
+    "infra.sequence.layout": (),
+    "infra.sequence.schedules": (),
     "pipelines.cli": (),
     "pipelines.train.train": (),  # `nextscale train` only needs the extra `train`
     "pipelines.train.page": (),

@@ -13,9 +13,9 @@ import pytest
 import yaml
 
 from nextscale.infra import config
-from nextscale.infra.layout import Text
 from nextscale.infra.schema import ERROR_TYPE
-from nextscale.infra.storage import Storage
+from nextscale.infra.sequence.layout import Text
+from nextscale.infra.store.storage import Storage
 from nextscale.operators.operator import apply
 from nextscale.packing.cost import Coefficients
 from nextscale.packing.members import Document

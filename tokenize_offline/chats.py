@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from nextscale.infra.pixels import DecodeError
+from nextscale.infra.image.pixels import DecodeError
 from nextscale.tokenize_offline.text import TextTokenizer
 
 ROLES = (None, "system", "user", "assistant")  # None: plain text

@@ -11,10 +11,10 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from nextscale.infra.memory import max_batch_rows
-from nextscale.infra.pixels import DecodeError, Pixels
-from nextscale.infra.pixels import decode as decode_image
-from nextscale.infra.schedules import NUM_SCALES, Schedule, nearest
+from nextscale.infra.image.pixels import DecodeError, Pixels
+from nextscale.infra.image.pixels import decode as decode_image
+from nextscale.infra.networks.memory import max_batch_rows
+from nextscale.infra.sequence.schedules import NUM_SCALES, Schedule, nearest
 from nextscale.tokenize_offline.correction import Correction, Encoded, encode
 from nextscale.tokenize_offline.model.quantizer import exact_float32
 from nextscale.tokenize_offline.model.tokenizer import Tokenizer

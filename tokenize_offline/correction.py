@@ -17,8 +17,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from nextscale.infra.config import ConfigError
-from nextscale.infra.schedules import Grid
 from nextscale.infra.schema import digest
+from nextscale.infra.sequence.schedules import Grid
 
 if TYPE_CHECKING:
     from torch import Tensor

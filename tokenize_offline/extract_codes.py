@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 import numpy as np
 import pyarrow as pa
 
-from nextscale.infra import layout, schedules
 from nextscale.infra.config import ConfigError
-from nextscale.infra.pixels import DecodeError, Pixels
-from nextscale.infra.schedules import NUM_SCALES
+from nextscale.infra.image.pixels import DecodeError, Pixels
 from nextscale.infra.schema import TOKENS, digest
+from nextscale.infra.sequence import layout, schedules
+from nextscale.infra.sequence.schedules import NUM_SCALES
 from nextscale.tokenize_offline import chats, checkpoint, text
 from nextscale.tokenize_offline.correction import Correction
 

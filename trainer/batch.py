@@ -1,7 +1,7 @@
 """The tensors of a pack for the decoder and the loss.
 
-They contain index lists for each kind of position of `infra.layout`, so that the model processes
-each kind with a single operation.
+They contain index lists for each kind of position of `infra.sequence.layout`, so that the model
+processes each kind with a single operation.
 """
 
 from collections import abc
@@ -14,8 +14,8 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from nextscale.infra.layout import NO_TARGET, Sequence, Vocabulary
-from nextscale.infra.schedules import SCHEDULES
+from nextscale.infra.sequence.layout import NO_TARGET, Sequence, Vocabulary
+from nextscale.infra.sequence.schedules import SCHEDULES
 from nextscale.trainer.config import ModelConfig
 from nextscale.trainer.loss import scale_weights
 from nextscale.trainer.rope import positions_3d

@@ -14,7 +14,7 @@ from safetensors.torch import load, save
 from torch import Tensor
 
 from nextscale.infra.config import ConfigError
-from nextscale.infra.storage import Storage, client_errors
+from nextscale.infra.store.storage import Storage, client_errors
 from nextscale.packing.packs import Packs
 
 

@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from nextscale.infra.config import check_positive, check_range
-from nextscale.infra.layout import Vocabulary
-from nextscale.infra.schedules import num_scales
+from nextscale.infra.sequence.layout import Vocabulary
+from nextscale.infra.sequence.schedules import num_scales
 from nextscale.packing.cost import ModelShape
 
 

@@ -6,7 +6,7 @@ from typing import Any, Literal
 import torch
 from torch import Tensor
 
-from nextscale.infra.schedules import MAX_SCALES
+from nextscale.infra.sequence.schedules import MAX_SCALES
 from nextscale.infra.training.distributed import Ranks
 from nextscale.trainer.batch import Label, PackTensors
 from nextscale.trainer.loss import TokenLoss

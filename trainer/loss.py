@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 from torch.autograd.function import once_differentiable
 
-from nextscale.infra.schedules import Grid
+from nextscale.infra.sequence.schedules import Grid
 
 _CHUNK_LOGITS = 1 << 25  # 128 MiB in fp32: enough rows for a fast matrix product
 

@@ -13,8 +13,8 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 from torch.utils.checkpoint import checkpoint
 
-from nextscale.infra.layout import Vocabulary
-from nextscale.infra.schedules import MAX_SCALES
+from nextscale.infra.sequence.layout import Vocabulary
+from nextscale.infra.sequence.schedules import MAX_SCALES
 from nextscale.trainer import attention
 from nextscale.trainer.batch import PackTensors
 from nextscale.trainer.config import ModelConfig

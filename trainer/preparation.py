@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from nextscale.infra.config import ConfigError
-from nextscale.infra.layout import Text, Vocabulary, layout
+from nextscale.infra.sequence.layout import Text, Vocabulary, layout
 from nextscale.infra.training.checkpoint import list_checkpoints, read_state
 from nextscale.infra.training.distributed import Ranks
 from nextscale.infra.training.log import truncate_log

@@ -19,8 +19,8 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from nextscale.infra.config import ConfigError
-from nextscale.infra.layout import Text
-from nextscale.infra.schedules import SCHEDULES, num_scales
+from nextscale.infra.sequence.layout import Text
+from nextscale.infra.sequence.schedules import SCHEDULES, num_scales
 from nextscale.infra.training.checkpoint import list_checkpoints, lock_folder, read_state
 from nextscale.infra.training.distributed import Ranks
 from nextscale.infra.training.log import truncate_log

@@ -15,9 +15,9 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from nextscale.infra.layout import Sequence, image_template
-from nextscale.infra.schedules import SCHEDULES
-from nextscale.infra.segments import Role
+from nextscale.infra.sequence.layout import Sequence, image_template
+from nextscale.infra.sequence.schedules import SCHEDULES
+from nextscale.infra.sequence.segments import Role
 from nextscale.trainer.config import ModelConfig
 
 

@@ -15,9 +15,9 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from nextscale.infra.config import check_range
-from nextscale.infra.layout import Image, Segment, Vocabulary, layout
-from nextscale.infra.layout import Sequence as Pack
-from nextscale.infra.schedules import SCHEDULES
+from nextscale.infra.sequence.layout import Image, Segment, Vocabulary, layout
+from nextscale.infra.sequence.layout import Sequence as Pack
+from nextscale.infra.sequence.schedules import SCHEDULES
 from nextscale.trainer.batch import pack_tensors
 from nextscale.trainer.model import Attend, Decoder
 

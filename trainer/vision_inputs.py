@@ -12,9 +12,9 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from nextscale.infra.layout import Sequence
-from nextscale.infra.schedules import SCHEDULES
-from nextscale.infra.segments import Role
+from nextscale.infra.sequence.layout import Sequence
+from nextscale.infra.sequence.schedules import SCHEDULES
+from nextscale.infra.sequence.segments import Role
 
 NUM_TAPS = 16
 _A = -0.75  # the cubic convolution coefficient of PyTorch and OpenCV

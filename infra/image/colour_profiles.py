@@ -14,8 +14,8 @@ import numpy as np
 from numpy.typing import NDArray
 from PIL import Image, ImageCms
 
+from nextscale.infra.image.tone_mapping import Primaries, srgb_matrix, srgb_values
 from nextscale.infra.lazy_modules import cv2
-from nextscale.infra.tone_mapping import Primaries, srgb_matrix, srgb_values
 
 Conversion = Callable[[NDArray[np.uint8]], NDArray[np.uint8]]
 """Converts [h, w, 3] to sRGB."""

@@ -1,4 +1,4 @@
-"""Decode image files. `infra.pixels` imports this module when the first image is decoded."""
+"""Decode image files. `infra.image.pixels` imports this module when the first image is decoded."""
 
 import io
 import re
@@ -30,8 +30,8 @@ from nextscale.infra.image.properties import (
 )
 from nextscale.infra.image.repair import repair
 from nextscale.infra.image.tiff_samples import SIGNATURES, open_tiff
+from nextscale.infra.image.tone_mapping import HLG, PQ
 from nextscale.infra.lazy_modules import cv2
-from nextscale.infra.tone_mapping import HLG, PQ
 
 cv2.setNumThreads(1)  # imports OpenCV: later, an error of the import would look like a bad image
 
@@ -47,7 +47,7 @@ _VISIBLE = 64  # levels of contrast; animations often fade in
 
 
 def decode_file(data: bytes, short_side: int | None, max_pixels: int) -> Decoded:
-    """Decode an image as described in `infra.pixels.decode`."""
+    """Decode an image as described in `infra.image.pixels.decode`."""
     if not data:
         raise DecodeError("empty", "the file has no bytes")
     try:

@@ -14,7 +14,7 @@ from nextscale.infra.image.colour_profiles import (
     gamma_conversion,
     rgb_conversion,
 )
-from nextscale.infra.tone_mapping import HLG, PQ, SRGB, is_srgb, to_srgb
+from nextscale.infra.image.tone_mapping import HLG, PQ, SRGB, is_srgb, to_srgb
 
 _GREY = ("1", "L", "LA", "La", "I", "I;16", "I;16B")
 _EXIF_SRGB = 1

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from nextscale.infra.config import ConfigError
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
 
 
 def append_entry(path: Path, entry: Mapping[str, Any]) -> None:

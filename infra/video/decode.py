@@ -14,12 +14,12 @@ from typing import TYPE_CHECKING
 import numpy as np
 from numpy.typing import NDArray
 
-from nextscale.infra.frames import Frame
-from nextscale.infra.pixels import DecodeError, Pixels
+from nextscale.infra.image.pixels import DecodeError, Pixels
 from nextscale.infra.video.decoder import VideoStream
 from nextscale.infra.video.errors import decode_errors
 from nextscale.infra.video.facts import VideoFacts, read_facts
 from nextscale.infra.video.file import VideoFile
+from nextscale.infra.video.frames import Frame
 from nextscale.infra.video.packets import FrameChoice, PacketTime, choose_frames, plan_decoding
 from nextscale.infra.video.stream import geometry, open_stream, to_rgb
 

@@ -4,8 +4,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import BinaryIO
 
-from nextscale.infra.pixels import DecodeError
-from nextscale.infra.storage import client_errors
+from nextscale.infra.image.pixels import DecodeError
+from nextscale.infra.store.storage import client_errors
 from nextscale.infra.video.file import VideoFile
 
 _SIGNATURES = {  # container: (byte offset, bytes)

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from math import inf
 from statistics import median
 
-from nextscale.infra.pixels import DecodeError
+from nextscale.infra.image.pixels import DecodeError
 from nextscale.infra.video.decoder import MAX_DELAY, VideoStream
 from nextscale.infra.video.fields import is_combed
 from nextscale.infra.video.packets import PacketTime

@@ -5,7 +5,7 @@ import os
 from dataclasses import dataclass
 from typing import Any, BinaryIO, cast
 
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
 
 AHEAD_BYTES = 2 << 20  # decoders read small pieces in order, and skip to other key frames
 

@@ -17,7 +17,7 @@ from functools import lru_cache
 from multiprocessing.connection import Connection, Pipe
 from typing import Any, Self, TypeVar
 
-from nextscale.infra.pixels import DecodeError
+from nextscale.infra.image.pixels import DecodeError
 
 R = TypeVar("R")
 

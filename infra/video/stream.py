@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from nextscale.infra.pixels import MAX_ASPECT, DecodeError, Pixels
-from nextscale.infra.tone_mapping import HLG, PQ, is_srgb, to_srgb
+from nextscale.infra.image.pixels import MAX_ASPECT, DecodeError, Pixels
+from nextscale.infra.image.tone_mapping import HLG, PQ, is_srgb, to_srgb
 from nextscale.infra.video.decoder import VideoStream, has_no_index, is_other_clock
 from nextscale.infra.video.fields import deinterlace, is_combed
 from nextscale.infra.video.file import VideoFile

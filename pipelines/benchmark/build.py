@@ -16,9 +16,9 @@ from typing import Any
 
 import duckdb
 
-from nextscale.infra import catalog
 from nextscale.infra.config import ConfigError
-from nextscale.infra.queries import literal, quote
+from nextscale.infra.sql import catalog
+from nextscale.infra.sql.queries import literal, quote
 from nextscale.pipelines.arguments import add_recipe
 from nextscale.pipelines.decisions import snapshot
 from nextscale.pipelines.decisions.rules import check_expression

@@ -18,7 +18,7 @@ import pyarrow as pa
 import yaml
 
 from nextscale.infra.config import ConfigError
-from nextscale.infra.pixels import DecodeError, Pixels, decode, to_struct
+from nextscale.infra.image.pixels import DecodeError, Pixels, decode, to_struct
 from nextscale.infra.schema import ERROR_TYPE
 from nextscale.operators.caption_request import SHORT_SIDE
 from nextscale.pipelines.benchmark.published import Benchmark, BenchmarkEdit, read_benchmark

@@ -11,10 +11,10 @@ from typing import Any
 
 import pyarrow as pa
 
-from nextscale.infra import forgotten
-from nextscale.infra.runs import TableRecord
 from nextscale.infra.schema import ERROR, SAMPLES, sample_id
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables import forgotten
+from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.shots import Shots
 from nextscale.pipelines.curate.inputs import SampleInput
 from nextscale.pipelines.decisions.columns import score_schema

@@ -4,8 +4,8 @@ nextscale curate RECIPE [key=value ...]     # a recipe with `media: video`
 """
 
 from nextscale.infra.config import ConfigError
-from nextscale.infra.runs import TableRecord
 from nextscale.infra.schema import FRAMES
+from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.clip_probe import ClipProbe
 from nextscale.operators.frame_selection import FrameSelection
 from nextscale.operators.operator import Operator

@@ -13,9 +13,9 @@ from dataclasses import dataclass, replace
 import pyarrow as pa
 
 from nextscale.infra.config import ConfigError
-from nextscale.infra.runs import TableRecord
 from nextscale.infra.schema import SAMPLES
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.download_images import is_url
 from nextscale.operators.text_probe import TextError
 from nextscale.operators.web_page import parse

@@ -7,8 +7,8 @@ from typing import Any, NamedTuple
 import pyarrow as pa
 
 from nextscale.infra.config import ConfigError
-from nextscale.infra.runs import TableRecord
 from nextscale.infra.schema import SAMPLES, unit_and_meaning
+from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.chat_completions import check_address, check_endpoint
 from nextscale.operators.judge import Judge
 from nextscale.operators.operator import Operator, name_of

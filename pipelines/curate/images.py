@@ -10,9 +10,9 @@ from functools import partial
 import pyarrow as pa
 
 from nextscale.infra.config import ConfigError
-from nextscale.infra.runs import TableRecord
 from nextscale.infra.schema import CAPTIONS, DOCUMENTS
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.operator import Operator
 from nextscale.pipelines.curate import flow
 from nextscale.pipelines.curate.inputs import KeptInput

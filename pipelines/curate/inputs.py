@@ -11,10 +11,10 @@ from functools import cached_property
 import pyarrow as pa
 
 from nextscale.infra.lazy_modules import pc
-from nextscale.infra.queries import connect_in_memory
-from nextscale.infra.runs import TableRecord
 from nextscale.infra.schema import CAPTIONS, DOCUMENTS, SAMPLES, doc_id, uniform
-from nextscale.infra.storage import Storage
+from nextscale.infra.sql.queries import connect_in_memory
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.decisions.values import value_sql
 from nextscale.pipelines.engine.phase_spec import InputPart
 from nextscale.pipelines.engine.row_inputs import VERSION, row_versions

@@ -12,9 +12,9 @@ import pyarrow as pa
 
 from nextscale.infra.config import ConfigError
 from nextscale.infra.lazy_modules import pc
-from nextscale.infra.runs import TableRecord
 from nextscale.infra.schema import DOCUMENTS, ERROR_TYPE, doc_id
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.pair_document import PAIR_TURN
 from nextscale.pipelines.curate import flow
 from nextscale.pipelines.curate.inputs import KeptInput

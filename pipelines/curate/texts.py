@@ -4,8 +4,8 @@ nextscale curate RECIPE [key=value ...]     # a recipe with `media: text`
 """
 
 from nextscale.infra.config import ConfigError
-from nextscale.infra.runs import TableRecord
 from nextscale.infra.schema import DOCUMENTS
+from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.text_document import TextDocument
 from nextscale.pipelines.curate import flow
 from nextscale.pipelines.curate.inputs import KeptInput

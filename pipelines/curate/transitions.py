@@ -12,9 +12,9 @@ import numpy as np
 import pyarrow as pa
 
 from nextscale.infra.lazy_modules import pc
-from nextscale.infra.runs import TableRecord
 from nextscale.infra.schema import CAPTIONS, DOCUMENTS, FRAMES, SAMPLES, doc_id
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.clip_document import TASK, ClipDocument
 from nextscale.operators.transitions import TRANSITIONS
 from nextscale.pipelines.engine.phase import Phase

@@ -21,9 +21,9 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import ray
 
-from nextscale.infra.accounting import USED
 from nextscale.infra.schema import make_schema
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.accounting import USED
 from nextscale.operators.caption import Caption
 from nextscale.operators.stored_answers import Answer, StoredAnswers
 from nextscale.pipelines.curate.vllm_engine import engine_gpus, require_vllm, vllm_processor

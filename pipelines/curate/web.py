@@ -12,9 +12,9 @@ from typing import Any
 import pyarrow as pa
 
 from nextscale.infra.lazy_modules import pc
-from nextscale.infra.runs import TableRecord
 from nextscale.infra.schema import DOCUMENTS, WORKSPACE
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.text_probe import TextError
 from nextscale.operators.web_document import TASK, WebDocument
 from nextscale.operators.web_images import WebImages

@@ -6,10 +6,10 @@ from dataclasses import dataclass
 
 import pyarrow as pa
 
-from nextscale.infra.queries import literal, quote
-from nextscale.infra.runs import TableRecord
 from nextscale.infra.schema import ERROR, SAMPLES, column
-from nextscale.infra.storage import Storage
+from nextscale.infra.sql.queries import literal, quote
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.operator import Operator
 from nextscale.pipelines.engine.phase_spec import is_transient
 from nextscale.pipelines.sources.parts import DatasetPart

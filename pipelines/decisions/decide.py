@@ -18,12 +18,12 @@ from typing import Any, ClassVar, Literal
 import duckdb
 import pyarrow as pa
 
-from nextscale.infra import catalog, runs
 from nextscale.infra.config import ConfigError
 from nextscale.infra.lazy_modules import pc
-from nextscale.infra.runs import TableRecord
 from nextscale.infra.schema import DECISIONS, digest
-from nextscale.infra.storage import Storage
+from nextscale.infra.sql import catalog
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import TableRecord, fingerprint, finish, load_record, row_spec
 from nextscale.pipelines.decisions.balance import Balance, absent_topics, copies_sql, prepare_quota
 from nextscale.pipelines.decisions.columns import ScoredPart, scores_and_topic_sql, scores_sql
 from nextscale.pipelines.decisions.rules import Rule, check_expression, check_rule, failure_sql
@@ -91,12 +91,12 @@ class Decision:
 
     @cached_property
     def row_spec(self) -> str:
-        return runs.row_spec({"decide": self.config})
+        return row_spec({"decide": self.config})
 
     @cached_property
     def fingerprint(self) -> str:
         # Quantiles and caps depend on all rows, so that new rows may change every decision.
-        return runs.fingerprint(self.row_spec, self.inputs)
+        return fingerprint(self.row_spec, self.inputs)
 
     def materialize(
         self, storage: Storage, retry: Retry | None = None, costs: RunCosts | None = None
@@ -107,7 +107,7 @@ class Decision:
 def decide(storage: Storage, decision: Decision) -> TableRecord:
     """Write ``decisions/<dataset>`` unless it is up to date, and return its record."""
     table, parts, config = decision.table, decision.parts, decision.config
-    old = runs.load_record(storage, table)
+    old = load_record(storage, table)
     held = old.metadata["cuts"] if old and old.row_spec == decision.row_spec else None
     was_held = held is not None and held["held"]
     if (
@@ -144,7 +144,7 @@ def decide(storage: Storage, decision: Decision) -> TableRecord:
         table, decision.fingerprint, decision.row_spec, "sample_id", tuple(written), metadata
     )
     progress.close()
-    return runs.finish(storage, record, {"decide": config}, decision.inputs, started)
+    return finish(storage, record, {"decide": config}, decision.inputs, started)
 
 
 def _query_of(numbered: tuple[int, ScoredPart]) -> tuple[str, int, int]:

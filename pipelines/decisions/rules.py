@@ -14,7 +14,7 @@ import duckdb
 import pyarrow as pa
 
 from nextscale.infra.config import ConfigError
-from nextscale.infra.queries import connect_in_memory, quote
+from nextscale.infra.sql.queries import connect_in_memory, quote
 from nextscale.pipelines.decisions.values import value_sql, walk
 
 NODES = frozenset(

@@ -12,8 +12,8 @@ import duckdb
 import pyarrow as pa
 
 from nextscale.infra.config import ConfigError
-from nextscale.infra.runs import TableRecord
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.decisions.balance import Balance
 from nextscale.pipelines.decisions.columns import ScoredPart, scores_sql
 from nextscale.pipelines.decisions.decide import Decide, Decision, Stage, hold, prepare_cuts

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 from functools import lru_cache
 from typing import Any
 
-from nextscale.infra.queries import connect_in_memory
+from nextscale.infra.sql.queries import connect_in_memory
 
 Node = dict[str, Any]
 VERSION = 2

@@ -6,9 +6,9 @@ python -m nextscale.pipelines.demo [key=value ...]
 import sys
 from collections.abc import Sequence
 
-from nextscale.infra import catalog
 from nextscale.infra.config import ConfigError
-from nextscale.infra.runs import load_record
+from nextscale.infra.sql import catalog
+from nextscale.infra.tables.records import load_record
 from nextscale.pipelines.demo.clips import write_demo_clips
 from nextscale.pipelines.demo.images import write_demo_source
 from nextscale.pipelines.recipes.load import load_recipe

@@ -26,7 +26,7 @@ from numpy.typing import NDArray
 
 from nextscale.infra.config import ConfigError, check_range
 from nextscale.infra.lazy_modules import pc, pq
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.engine.grouped_rows import read_group, to_lists, to_matrix, write_groups
 from nextscale.pipelines.engine.progress import Progress
 from nextscale.pipelines.engine.tasks import each

@@ -15,12 +15,12 @@ from typing import Any, Literal
 import duckdb
 import pyarrow as pa
 
-from nextscale.infra import runs
 from nextscale.infra.config import ConfigError, check_range
-from nextscale.infra.queries import literal, scan
-from nextscale.infra.runs import Part, TableRecord
 from nextscale.infra.schema import DUPLICATES, digest
-from nextscale.infra.storage import Storage
+from nextscale.infra.sql.queries import literal, scan
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables import records
+from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.pipelines.decisions.columns import ScoredPart, scores_sql
 from nextscale.pipelines.decisions.rules import Rule, check_rule
 from nextscale.pipelines.duplicates import embeddings, groups, hashes, known_pairs, signatures
@@ -143,12 +143,12 @@ class DuplicatesPhase:
 
     @cached_property
     def row_spec(self) -> str:
-        return runs.row_spec(self.spec)
+        return records.row_spec(self.spec)
 
     @cached_property
     def fingerprint(self) -> str:
         # A group depends on all rows, so each value depends on which rows exist.
-        return runs.fingerprint(self.row_spec, self.inputs)
+        return records.fingerprint(self.row_spec, self.inputs)
 
     def materialize(
         self, storage: Storage, retry: Retry | None = None, costs: RunCosts | None = None
@@ -181,7 +181,7 @@ class DuplicatesPhase:
         record = TableRecord(
             self.table, self.fingerprint, self.row_spec, "sample_id", parts, metadata
         )
-        record = runs.finish(storage, record, self.spec, self.inputs, started)
+        record = records.finish(storage, record, self.spec, self.inputs, started)
         storage.remove(units)
         return record
 
@@ -193,7 +193,7 @@ class DuplicatesPhase:
         search in steps is not always exactly equal.
         """
         layout = max(part.place.origin.split("/")[1].rpartition("-")[0] for part in self.parts)
-        settings = runs.row_spec({"near": getattr(self.config, self.kind), "version": VERSION})
+        settings = records.row_spec({"near": getattr(self.config, self.kind), "version": VERSION})
         return f"{self.table}/{known_pairs.FOLDER}/{digest(settings, layout)[:12]}"
 
     def _write_parts(

@@ -21,9 +21,9 @@ import numpy as np
 import pyarrow as pa
 from numpy.typing import NDArray
 
-from nextscale.infra import catalog
-from nextscale.infra.queries import literal
-from nextscale.infra.storage import Storage
+from nextscale.infra.sql import catalog
+from nextscale.infra.sql.queries import literal
+from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.decisions.values import value_sql
 
 BATCH_PAIRS = 1 << 17

@@ -16,9 +16,9 @@ import duckdb
 import pyarrow as pa
 
 from nextscale.infra.lazy_modules import pq
-from nextscale.infra.queries import scan_files
 from nextscale.infra.schema import make_schema
-from nextscale.infra.storage import Storage
+from nextscale.infra.sql.queries import scan_files
+from nextscale.infra.store.storage import Storage
 
 FOLDER = "_pairs"
 FILE_ROWS = 1 << 22

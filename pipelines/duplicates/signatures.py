@@ -20,7 +20,7 @@ import pyarrow as pa
 from numpy.typing import NDArray
 
 from nextscale.infra.lazy_modules import pq
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
 from nextscale.operators.minhash import VALUES
 from nextscale.pipelines.engine.progress import Progress
 

@@ -11,9 +11,9 @@ from typing import Any
 import pyarrow as pa
 import ray
 
-from nextscale.infra.accounting import USED, Prices, current_account
 from nextscale.infra.config import ConfigError
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.accounting import USED, Prices, current_account
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
 from nextscale.pipelines.engine.pool import SPENT, RunCosts, Stage
 from nextscale.pipelines.engine.small_parts import run_first_units

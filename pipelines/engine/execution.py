@@ -23,12 +23,12 @@ from typing import Any
 
 import ray
 
-from nextscale.infra import runs
-from nextscale.infra.accounting import Prices, current_account, take_used
 from nextscale.infra.cluster import describe_session, wait_for_workers
 from nextscale.infra.plugins import PluginError
-from nextscale.infra.runs import Part, TableRecord
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables import records
+from nextscale.infra.tables.accounting import Prices, current_account, take_used
+from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.pipelines.engine import workers
 from nextscale.pipelines.engine.budget import run_units, start_meter
 from nextscale.pipelines.engine.metrics import PhaseMetrics
@@ -80,7 +80,7 @@ def run_phase(
     is_current = old is not None and old.fingerprint == fingerprint
     if old is not None and is_current and (retry is None or not old.num_failed):
         say(f"  {phase.table:<28} up to date ({old.num_rows:,} rows)")
-        runs.save_record(storage, old)  # a recipe with other settings may have run since
+        records.save_record(storage, old)  # a recipe with other settings may have run since
         return old
     stage = phase.stage
     num_workers = wait_for_workers(
@@ -114,7 +114,7 @@ def run_phase(
     record = TableRecord(phase.table, fingerprint, phase.row_spec, phase.key, parts, phase.metadata)
     spec = {"operators": phase.operators, **phase.spec}
     work = {"pool": stage.resources, "session": describe_session(), **costs.to_dict(retry)}
-    record = runs.finish(storage, record, spec, phase.inputs, started, work)
+    record = records.finish(storage, record, spec, phase.inputs, started, work)
     for path in saved:
         storage.remove(path)
     return record

@@ -12,7 +12,7 @@ import pyarrow as pa
 from numpy.typing import NDArray
 
 from nextscale.infra.lazy_modules import pc
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
 
 _OFFSET_BYTES = 8
 

@@ -6,7 +6,7 @@ from types import TracebackType
 
 from ray.util.metrics import Counter, Gauge
 
-from nextscale.infra.accounting import current_account
+from nextscale.infra.tables.accounting import current_account
 from nextscale.pipelines.engine.progress import Progress
 
 LABELS = ("dataset", "phase")

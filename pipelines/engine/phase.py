@@ -2,8 +2,8 @@
 
 from dataclasses import dataclass
 
-from nextscale.infra.runs import TableRecord
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
 from nextscale.pipelines.engine.pool import Retry, RunCosts
 from nextscale.pipelines.engine.shares import RunShare

@@ -8,11 +8,11 @@ from typing import Any, NamedTuple, Protocol
 
 import pyarrow as pa
 
-from nextscale.infra import runs
 from nextscale.infra.config import ConfigError
-from nextscale.infra.runs import TableRecord
 from nextscale.infra.schema import digest
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables import records
+from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.operator import Operator, name_of
 from nextscale.pipelines.engine.pool import Retry, Stage
 
@@ -77,7 +77,7 @@ class PhaseSpec:
 
     @cached_property
     def row_spec(self) -> str:
-        return runs.row_spec({"operators": self.operators, **self.spec})
+        return records.row_spec({"operators": self.operators, **self.spec})
 
     @cached_property
     def fingerprint(self) -> str:
@@ -130,6 +130,6 @@ def check_weights(operators: Iterable[Operator]) -> None:
     """Check that weights and packages of the operators exist. Raises ConfigError."""
     for operator in operators:
         try:
-            runs.describe(operator)
+            records.describe(operator)
         except ValueError as error:
             raise ConfigError(f"operator {name_of(operator)}: {error}") from None

@@ -9,11 +9,11 @@ from typing import Any
 
 import pyarrow as pa
 
-from nextscale.infra.accounting import USES, current_account
 from nextscale.infra.config import ConfigError, check_range
 from nextscale.infra.lazy_modules import pc
 from nextscale.infra.schema import REJECTIONS
-from nextscale.infra.storage import Storage, client_errors
+from nextscale.infra.store.storage import Storage, client_errors
+from nextscale.infra.tables.accounting import USES, current_account
 from nextscale.operators.operator import Operator
 
 MIN_ROWS = 100  # before `FailureLimit` can stop a phase

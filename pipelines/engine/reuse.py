@@ -14,9 +14,9 @@ import numpy as np
 import pyarrow as pa
 
 from nextscale.infra.lazy_modules import pc
-from nextscale.infra.runs import Part, TableRecord
 from nextscale.infra.schema import ERROR_TYPE, digest
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.operators.stored_answers import ANSWERS, ESTIMATE, StoredAnswers
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
 from nextscale.pipelines.engine.pool import Retry

@@ -14,10 +14,10 @@ from collections.abc import Iterable
 import numpy as np
 import pyarrow as pa
 
-from nextscale.infra.queries import connect_in_memory
-from nextscale.infra.runs import TableRecord
 from nextscale.infra.schema import digest
-from nextscale.infra.storage import Storage, content_digest
+from nextscale.infra.sql.queries import connect_in_memory
+from nextscale.infra.store.storage import Storage, content_digest
+from nextscale.infra.tables.records import TableRecord
 
 VERSION = "_version"
 """Column of an input's rows: a number that changes with what a row refers to."""

@@ -12,9 +12,9 @@ from dataclasses import dataclass
 from typing import TypeVar
 
 from nextscale.infra.config import ConfigError
-from nextscale.infra.leases import Lease, hold, running_shares
-from nextscale.infra.runs import TableRecord
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.leases import Lease, hold, running_shares
+from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
 from nextscale.pipelines.engine.progress import latest_line, say
 from nextscale.pipelines.engine.table import Table, stored

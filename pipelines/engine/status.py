@@ -4,9 +4,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from nextscale.infra.leases import is_held
-from nextscale.infra.runs import TableRecord
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.leases import is_held
+from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
 from nextscale.pipelines.engine.reuse import make_job
 from nextscale.pipelines.engine.table import Table, stored

@@ -5,9 +5,9 @@ from contextlib import contextmanager
 from typing import Any, Protocol, TypeVar
 
 from nextscale.infra.config import ConfigError, build
-from nextscale.infra.leases import FOLDER, REMOVAL, Lease, hold, list_leases
-from nextscale.infra.runs import TableRecord, lineage, load_record, run_of
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.leases import FOLDER, REMOVAL, Lease, hold, list_leases
+from nextscale.infra.tables.records import TableRecord, lineage, load_record, run_of
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
 from nextscale.pipelines.engine.pool import Retry, RunCosts
 from nextscale.pipelines.engine.progress import latest_line, say
@@ -79,7 +79,7 @@ def load_run(
 
 
 def build_described(cls: type[T], described: dict[str, Any]) -> T:
-    """Return the settings that `infra.runs.describe` converted to JSON values."""
+    """Return the settings that `infra.tables.records.describe` converted to JSON values."""
     return build(cls, {key: value for key, value in described.items() if key != "class"})
 
 

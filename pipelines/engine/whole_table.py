@@ -10,9 +10,9 @@ from dataclasses import replace
 import pyarrow as pa
 
 from nextscale.infra.lazy_modules import pc
-from nextscale.infra.part_files import encode_part
-from nextscale.infra.runs import Part, load_record
-from nextscale.infra.storage import Storage, content_digest
+from nextscale.infra.store.part_files import encode_part
+from nextscale.infra.store.storage import Storage, content_digest
+from nextscale.infra.tables.records import Part, load_record
 
 
 class WholeTable:

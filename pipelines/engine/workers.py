@@ -15,12 +15,12 @@ from typing import Any, NamedTuple
 
 import pyarrow as pa
 
-from nextscale.infra.accounting import USED, take_used
 from nextscale.infra.lazy_modules import pc
-from nextscale.infra.memory import is_out_of_memory, limit_batch_rows, max_batch_rows
-from nextscale.infra.part_files import encode_part
-from nextscale.infra.runs import Part
+from nextscale.infra.networks.memory import is_out_of_memory, limit_batch_rows, max_batch_rows
 from nextscale.infra.schema import ERROR_TYPE, digest
+from nextscale.infra.store.part_files import encode_part
+from nextscale.infra.tables.accounting import USED, take_used
+from nextscale.infra.tables.records import Part
 from nextscale.operators.operator import apply
 from nextscale.operators.stored_answers import ESTIMATE, StoredAnswers, merge_answers, use_answers
 from nextscale.pipelines.engine.pool import Retry

@@ -16,13 +16,12 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from nextscale.infra import runs
 from nextscale.infra.cluster import session
 from nextscale.infra.config import ConfigError
 from nextscale.infra.lazy_modules import pq
-from nextscale.infra.runs import Part, TableRecord
 from nextscale.infra.schema import REJECTIONS, SAMPLES
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import Part, TableRecord, save_record
 from nextscale.operators.stored_answers import copy_answers
 from nextscale.pipelines.arguments import add_recipe, add_session
 from nextscale.pipelines.curate.vllm_engine import engine_gpus
@@ -164,7 +163,7 @@ def _write_samples(storage: Storage, table: str, rows: pa.Table) -> TableRecord:
     version = storage.write_part(f"{table}/{file}", rows, SAMPLES, "sample_id")
     part = Part(file, len(rows), len(rows) - rows["error"].null_count, origin, version, version)
     record = TableRecord(table, version, "sample", "sample_id", (part,))
-    runs.save_record(storage, record)
+    save_record(storage, record)
     return record
 
 

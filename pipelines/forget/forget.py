@@ -9,10 +9,11 @@ import argparse
 from collections.abc import Iterator
 from pathlib import Path
 
-from nextscale.infra import catalog, forgotten, leases
 from nextscale.infra.config import ConfigError
-from nextscale.infra.runs import load_record
-from nextscale.infra.storage import Storage
+from nextscale.infra.sql import catalog
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables import forgotten, leases
+from nextscale.infra.tables.records import load_record
 from nextscale.operators.stored_answers import ANSWERS
 from nextscale.pipelines.arguments import add_recipe
 from nextscale.pipelines.engine.progress import say

@@ -8,7 +8,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from nextscale.infra.lazy_modules import pq
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.forget.removal import PENDING, Removal
 
 _HEX = re.compile(rb"[0-9a-f]{32,64}")

@@ -8,8 +8,8 @@ from dataclasses import asdict, replace
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from nextscale.infra.runs import load_record
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import load_record
 from nextscale.packing.cost import Coefficients
 from nextscale.packing.members import Document, decode_documents
 from nextscale.packing.packs import INDEX, METADATA, parse_index_file

@@ -7,11 +7,11 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from nextscale.infra import runs
 from nextscale.infra.lazy_modules import pq
-from nextscale.infra.runs import Part, TableRecord
 from nextscale.infra.schema import WORKSPACE, digest
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables import records
+from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.pipelines.duplicates.known_pairs import FOLDER as PAIRS
 from nextscale.pipelines.engine.row_inputs import READ, path_of, read_row_inputs, write_row_inputs
 from nextscale.pipelines.forget.removal import Removal
@@ -37,7 +37,7 @@ def purge_table(storage: Storage, table: str, removal: Removal) -> list[str]:
     """
     purge_rows(storage, f"{table}/{PAIRS}", removal)
     affected = dict(affected_files(storage, table, removal))
-    versions = runs.load_versions(storage, table)
+    versions = records.load_versions(storage, table)
     new_parts: dict[str, dict[str, Any]] = {}
     for path, record in versions.items():
         if "/_versions/" in path:
@@ -151,7 +151,7 @@ def _write_listings(storage: Storage, record: TableRecord, removal: Removal) -> 
         return record.metadata
     owner = next(iter(record.metadata["files"]), record.table).partition("/_files/")[0]
     if owner != record.table:  # clips have the files of their videos, which are purged before
-        videos = runs.load_record(storage, owner, record.inputs[owner])
+        videos = records.load_record(storage, owner, record.inputs[owner])
         assert videos is not None
         return record.metadata | {name: videos.metadata[name] for name in ("files", "num_files")}
     files, num_removed = [], 0

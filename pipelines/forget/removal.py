@@ -8,11 +8,11 @@ import duckdb
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from nextscale.infra import catalog
 from nextscale.infra.config import ConfigError
-from nextscale.infra.queries import literal, quote
 from nextscale.infra.schema import TASKS, doc_id
-from nextscale.infra.storage import Storage
+from nextscale.infra.sql import catalog
+from nextscale.infra.sql.queries import literal, quote
+from nextscale.infra.store.storage import Storage
 
 METADATA = "Other fields of a sample are in `metadata`: use metadata->>'user' = 'anna'"
 PENDING = "removal.json"

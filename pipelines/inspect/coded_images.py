@@ -8,14 +8,14 @@ import duckdb
 import numpy as np
 from numpy.typing import NDArray
 
-from nextscale.infra import catalog
 from nextscale.infra.config import ConfigError
-from nextscale.infra.pixels import DecodeError, Pixels
-from nextscale.infra.queries import literal, scan
-from nextscale.infra.runs import TableRecord
-from nextscale.infra.schedules import SCHEDULES, Schedule
+from nextscale.infra.image.pixels import DecodeError, Pixels
 from nextscale.infra.schema import uniform_sql
-from nextscale.infra.storage import Storage
+from nextscale.infra.sequence.schedules import SCHEDULES, Schedule
+from nextscale.infra.sql import catalog
+from nextscale.infra.sql.queries import literal, scan
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import TableRecord
 from nextscale.tokenize_offline.codes import decode, per_scale, read_stored
 from nextscale.tokenize_offline.model.tokenizer import Tokenizer
 from nextscale.tokenize_offline.training.evaluation import mse, psnr_db

@@ -12,8 +12,8 @@ from typing import NamedTuple
 
 from nextscale.infra import html
 from nextscale.infra.config import ConfigError
-from nextscale.infra.pixels import Pixels
-from nextscale.infra.runs import TableRecord
+from nextscale.infra.image.pixels import Pixels
+from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.arguments import add_recipe
 from nextscale.pipelines.engine.progress import Progress
 from nextscale.pipelines.engine.table import load_existing

@@ -11,12 +11,13 @@ from typing import Any, NamedTuple, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
-from nextscale.infra import html, runs
+from nextscale.infra import html
 from nextscale.infra.config import ConfigError
-from nextscale.infra.layout import Image, Segment, Text, count, layout
-from nextscale.infra.runs import TableRecord, run_of
-from nextscale.infra.schedules import SCHEDULES
-from nextscale.infra.storage import Storage
+from nextscale.infra.sequence.layout import Image, Segment, Text, count, layout
+from nextscale.infra.sequence.schedules import SCHEDULES
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables import records
+from nextscale.infra.tables.records import TableRecord, run_of
 from nextscale.packing.cost import Coefficients, cost
 from nextscale.packing.members import Document
 from nextscale.packing.packs import PackError, open_packs, read_pack
@@ -98,7 +99,7 @@ def inspect_pack(
     """
     storage, table = Storage(workspace), f"packs/{name.removeprefix('packs/')}"
     output = storage.path(f"inspect-{table[6:]}-{number}.html") if output is None else output
-    record = runs.load_record(storage, table)
+    record = records.load_record(storage, table)
     if record is None:
         raise ConfigError(
             f"{storage.path(table)} does not exist: name your recipe, or one of the packs "
@@ -167,7 +168,7 @@ def _tokenize_settings(storage: Storage, table: str, record: TableRecord) -> dic
     """Return the parameters of the operator that created the codes, if its run is recorded."""
     components = record.metadata.get("components")
     names = components[0]["tables"] if components else [table.replace("packs/", "tokens/", 1)]
-    tokens = runs.load_record(storage, names[0])
+    tokens = records.load_record(storage, names[0])
     run = None if tokens is None else run_of(storage, tokens)
     operators = run["config"].get("operators", []) if run else []
     return next((operator for operator in operators if "checkpoint" in operator), {})

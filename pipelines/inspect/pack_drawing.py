@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 from PIL import Image
 
-from nextscale.infra.layout import NO_TARGET, Counts, Sequence
+from nextscale.infra.sequence.layout import NO_TARGET, Counts, Sequence
 from nextscale.packing.cost import Coefficients
 
 SIDE = 640.0  # of the mask, in units of its view box

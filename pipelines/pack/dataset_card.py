@@ -11,7 +11,7 @@ from typing import Any
 import yaml
 
 from nextscale.infra.config import ConfigError
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
 from nextscale.packing.members import INPUT, LAYOUT, SMALL_CODES, TARGET, TEXT
 
 CARD = "README.md"

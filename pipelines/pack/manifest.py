@@ -16,8 +16,8 @@ from numpy.typing import NDArray
 
 from nextscale.infra.config import ConfigError
 from nextscale.infra.lazy_modules import pq
-from nextscale.infra.queries import scan_files
-from nextscale.infra.storage import Storage
+from nextscale.infra.sql.queries import scan_files
+from nextscale.infra.store.storage import Storage
 from nextscale.packing.cost import Coefficients, cost
 from nextscale.packing.order import order_keys
 from nextscale.packing.plan import MANIFEST

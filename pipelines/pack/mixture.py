@@ -11,12 +11,13 @@ from collections.abc import Iterator, Sequence
 from itertools import combinations
 from typing import Any
 
-from nextscale.infra import catalog, config
-from nextscale.infra.accounting import Account, charge_to
+from nextscale.infra import config
 from nextscale.infra.cluster import session
 from nextscale.infra.config import ConfigError
-from nextscale.infra.runs import TableRecord, load_record
-from nextscale.infra.storage import Storage
+from nextscale.infra.sql import catalog
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.accounting import Account, charge_to
+from nextscale.infra.tables.records import TableRecord, load_record
 from nextscale.packing.cost_model import cost_coefficients
 from nextscale.pipelines.arguments import add_recipe, add_session
 from nextscale.pipelines.engine.table import load_existing

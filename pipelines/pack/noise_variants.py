@@ -12,8 +12,8 @@ import pyarrow as pa
 
 from nextscale.infra.config import ConfigError
 from nextscale.infra.lazy_modules import pc
-from nextscale.infra.runs import TableRecord
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import TableRecord
 from nextscale.packing.slices import COUNTS
 
 SHARED = ("tokenizer_id", "vocabulary_id", "num_codes", "text_vocab_size", "level")

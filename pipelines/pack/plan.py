@@ -17,10 +17,10 @@ import duckdb
 import numpy as np
 import pyarrow as pa
 
-from nextscale.infra import catalog
 from nextscale.infra.config import ConfigError
 from nextscale.infra.lazy_modules import pc
-from nextscale.infra.storage import Storage
+from nextscale.infra.sql import catalog
+from nextscale.infra.store.storage import Storage
 from nextscale.packing.blend import blend, quotas
 from nextscale.packing.plan import PLAN, plan_windows
 from nextscale.packing.summary import PlanSummary

@@ -13,9 +13,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from nextscale.infra.config import ConfigError
-from nextscale.infra.queries import scan, scan_files
-from nextscale.infra.runs import TableRecord
-from nextscale.infra.storage import Storage
+from nextscale.infra.sql.queries import scan, scan_files
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import TableRecord
 from nextscale.packing.cost import Coefficients, cost
 from nextscale.packing.slices import COUNTS
 from nextscale.packing.strategies import Packing, pack_budget

@@ -20,9 +20,9 @@ import pyarrow as pa
 from numpy.typing import NDArray
 
 from nextscale.infra.lazy_modules import pc, pq
-from nextscale.infra.runs import TableRecord
 from nextscale.infra.schema import TOKEN_SEGMENT
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import TableRecord
 from nextscale.packing.members import SMALL_CODES
 from nextscale.pipelines.engine.grouped_rows import read_group, write_groups
 from nextscale.pipelines.engine.tasks import each

@@ -6,11 +6,11 @@ from typing import Any
 
 import numpy as np
 
-from nextscale.infra import runs
-from nextscale.infra.queries import literal
-from nextscale.infra.runs import TableRecord
 from nextscale.infra.schema import digest
-from nextscale.infra.storage import Storage
+from nextscale.infra.sql.queries import literal
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables import records
+from nextscale.infra.tables.records import TableRecord
 from nextscale.packing import members
 from nextscale.packing.cost import Coefficients
 from nextscale.packing.slices import Slicing
@@ -94,13 +94,15 @@ class PackPhase:
 
     @cached_property
     def row_spec(self) -> str:
-        return runs.row_spec(self.spec)
+        return records.row_spec(self.spec)
 
     @cached_property
     def fingerprint(self) -> str:
         # Every pack depends on all documents, and stores the ids of their tokenizers.
         tokenizers = [component.tokens.metadata for component in self.components]
-        return digest(runs.fingerprint(self.row_spec, self.inputs), runs.canonical(tokenizers))
+        return digest(
+            records.fingerprint(self.row_spec, self.inputs), records.canonical(tokenizers)
+        )
 
     @property
     def folder(self) -> str:

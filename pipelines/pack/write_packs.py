@@ -8,9 +8,9 @@ from collections import Counter
 from dataclasses import dataclass, replace
 from typing import Any
 
-from nextscale.infra import runs
-from nextscale.infra.runs import Part, TableRecord
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables import records
+from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.packing.packs import CODEBOOK, INDEX, METADATA, PackMetadata
 from nextscale.packing.shards import PACKS_PER_SHARD
 from nextscale.pipelines.engine.pool import Retry, RunCosts
@@ -31,7 +31,7 @@ class PackTable(PackPhase):
 
         Raises ConfigError if there is nothing to pack, or if tables or shares do not match.
         """
-        old = runs.load_record(storage, self.table)
+        old = records.load_record(storage, self.table)
         is_whole = old is not None and (self.append or len(old.parts) == 1)
         if old is not None and is_whole and old.fingerprint == self.fingerprint:
             say(f"  {self.table:<28} up to date ({old.num_rows:,} packs)")
@@ -52,7 +52,7 @@ class PackTable(PackPhase):
             metadata |= vars(new.write(storage, plan, own_tokenizer))
             parts = (*parts, Part(f"{new.folder.rpartition('/')[2]}/{INDEX}", plan["num_packs"]))
         record = TableRecord(self.table, self.fingerprint, self.row_spec, "pack", parts, metadata)
-        record = runs.finish(storage, record, self.spec, self.inputs, started)
+        record = records.finish(storage, record, self.spec, self.inputs, started)
         storage.remove(f"{new.folder}/_plan")
         _write_card(storage, record)
         if new.earlier is not None:

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass, field
 
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.decisions.decide import Decide
 from nextscale.pipelines.sources.source import Source
 

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 
 from nextscale.infra.config import check_positive, check_range
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
 from nextscale.packing.cost_model import TRAINED
 from nextscale.pipelines.recipes.recipe import PackOptions, check_unique
 from nextscale.pipelines.sources.source import check_name

@@ -13,10 +13,10 @@ from typing import Any, ClassVar, Literal
 
 import pyarrow as pa
 
-from nextscale.infra.accounting import Prices
 from nextscale.infra.config import check_range
 from nextscale.infra.plugins import is_built_in, load, top_module
-from nextscale.infra.versions import KEEP_DAYS
+from nextscale.infra.tables.accounting import Prices
+from nextscale.infra.tables.versions import KEEP_DAYS
 from nextscale.operators.chat_completions import Endpoint
 from nextscale.operators.download_images import DownloadImages
 from nextscale.operators.generate_images import GenerateImages

@@ -17,10 +17,11 @@ from typing import Any
 import duckdb
 import numpy as np
 
-from nextscale.infra import catalog, html
+from nextscale.infra import html
 from nextscale.infra.config import ConfigError
-from nextscale.infra.pixels import DecodeError, Pixels, decode, resize_crop
-from nextscale.infra.queries import literal, quote
+from nextscale.infra.image.pixels import DecodeError, Pixels, decode, resize_crop
+from nextscale.infra.sql import catalog
+from nextscale.infra.sql.queries import literal, quote
 from nextscale.pipelines.arguments import add_recipe
 from nextscale.pipelines.decisions import snapshot
 from nextscale.pipelines.decisions.rules import check_expression

@@ -7,14 +7,14 @@ from typing import Any, NamedTuple
 
 import pyarrow as pa
 
-from nextscale.infra.frames import Frame
+from nextscale.infra.image.pixels import DecodeError, Pixels
 from nextscale.infra.lazy_modules import pc
-from nextscale.infra.pixels import DecodeError, Pixels
-from nextscale.infra.runs import TableRecord
 from nextscale.infra.schema import uniform
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import TableRecord
 from nextscale.infra.video.decode import probe, read_frames
 from nextscale.infra.video.file import VideoFile
+from nextscale.infra.video.frames import Frame
 from nextscale.infra.video.process import VideoProcess
 
 MAX_PARTS = 16  # parts of a table that are searched for clips, evenly spread

@@ -10,7 +10,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from nextscale.infra.html import jpeg_uri
-from nextscale.infra.pixels import DecodeError, Pixels, decode, encode_jpeg, resize_crop
+from nextscale.infra.image.pixels import DecodeError, Pixels, decode, encode_jpeg, resize_crop
 from nextscale.infra.schema import SAMPLES, uniform_sql
 from nextscale.infra.video.process import VideoProcess
 from nextscale.operators import web_page

@@ -7,11 +7,11 @@ from datetime import datetime
 
 import duckdb
 
-from nextscale.infra import catalog
 from nextscale.infra.config import ConfigError
-from nextscale.infra.queries import scan
-from nextscale.infra.runs import TableRecord, load_record, record_at
-from nextscale.infra.storage import Storage
+from nextscale.infra.sql import catalog
+from nextscale.infra.sql.queries import scan
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import TableRecord, load_record, record_at
 from nextscale.pipelines.arguments import add_workspace, open_workspace
 
 MAX_ROWS = 5  # examples of each change

@@ -6,11 +6,11 @@ from typing import Any, cast
 
 import duckdb
 
-from nextscale.infra import catalog
 from nextscale.infra.config import ConfigError
-from nextscale.infra.queries import quote, scan, scan_files
-from nextscale.infra.runs import TableRecord
-from nextscale.infra.storage import Storage
+from nextscale.infra.sql import catalog
+from nextscale.infra.sql.queries import quote, scan, scan_files
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.arguments import add_workspace, open_workspace
 from nextscale.pipelines.decisions import snapshot
 from nextscale.pipelines.decisions.decide import Stage

@@ -7,12 +7,13 @@ from typing import Any, NamedTuple
 import duckdb
 import pyarrow.compute as pc
 
-from nextscale.infra import catalog, html
+from nextscale.infra import html
 from nextscale.infra.config import ConfigError
-from nextscale.infra.pixels import DecodeError
-from nextscale.infra.runs import TableRecord, run_of
+from nextscale.infra.image.pixels import DecodeError
 from nextscale.infra.schema import REJECTIONS
-from nextscale.infra.storage import Storage
+from nextscale.infra.sql import catalog
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import TableRecord, run_of
 from nextscale.infra.video.process import VideoProcess
 from nextscale.operators.flow import Flow
 from nextscale.pipelines.recipes.recipe import Recipe

@@ -10,8 +10,8 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from nextscale.infra.frames import Frame
-from nextscale.infra.pixels import DecodeError, decode
+from nextscale.infra.image.pixels import DecodeError, decode
+from nextscale.infra.video.frames import Frame
 from nextscale.infra.video.process import VideoProcess
 from nextscale.operators.motion_statistics import STATISTICS
 from nextscale.pipelines.charts import number

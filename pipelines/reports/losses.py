@@ -2,10 +2,10 @@
 
 import re
 
-from nextscale.infra import catalog
-from nextscale.infra.queries import scan
-from nextscale.infra.runs import load_record
-from nextscale.infra.storage import Storage
+from nextscale.infra.sql import catalog
+from nextscale.infra.sql.queries import scan
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import load_record
 from nextscale.pipelines.decisions import snapshot
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.reports.stats import funnel, tokens_of

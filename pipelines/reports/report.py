@@ -14,11 +14,12 @@ from urllib.parse import quote
 
 import duckdb
 
-from nextscale.infra import catalog, html, runs
-from nextscale.infra.ledger import is_rejection
-from nextscale.infra.queries import literal, scan
-from nextscale.infra.runs import TableRecord
-from nextscale.infra.storage import Storage
+from nextscale.infra import html
+from nextscale.infra.sql import catalog
+from nextscale.infra.sql.ledger import is_rejection
+from nextscale.infra.sql.queries import literal, scan
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import TableRecord, load_record
 from nextscale.pipelines.arguments import add_recipe
 from nextscale.pipelines.decisions import snapshot
 from nextscale.pipelines.decisions.snapshot import Decided
@@ -118,7 +119,7 @@ def _sections(
     """Return the values of the template."""
     storage, dataset = recipe.storage, recipe.dataset
     steps = stats.funnel(storage, dataset, con)
-    captions = runs.load_record(storage, f"captions/{dataset}")
+    captions = load_record(storage, f"captions/{dataset}")
     training = [training_charts(path) for path in _logs(recipe, log)]
 
     def show(choices: list[Choice]) -> list[Preview]:
@@ -198,8 +199,8 @@ def _sheets(
 def _rejected_later(storage: Storage, dataset: str) -> str:
     """Return SQL of the kept samples that captions or documents reject, with the reason."""
     selects = ["SELECT sample_id, reason FROM decisions WHERE false"]
-    judged = runs.load_record(storage, f"caption_decisions/{dataset}")
-    documents = runs.load_record(storage, f"documents/{dataset}")
+    judged = load_record(storage, f"caption_decisions/{dataset}")
+    documents = load_record(storage, f"documents/{dataset}")
     if judged is not None:
         table_scan = scan(storage, judged)
         selects.append(f"SELECT sample_id, reason FROM {table_scan} WHERE status = 'rejected'")
@@ -251,8 +252,8 @@ def _failures(
 ) -> list[tuple[str, str, str, str, str]]:
     """Return (stage, type, message, source, key) of some rows of every type of failure."""
     tables = [f"SELECT key, source, error, sample_id FROM ({decided.scores})"]
-    captions = runs.load_record(storage, f"captions/{decided.dataset}")
-    documents = runs.load_record(storage, f"documents/{decided.dataset}")
+    captions = load_record(storage, f"captions/{decided.dataset}")
+    documents = load_record(storage, f"documents/{decided.dataset}")
     by_sample = [*stats.frames_of(storage, decided.dataset)[-1:], captions]
     by_document = [documents, *stats.tokens_of(storage, decided.dataset)]
     for records, sample_id in ((by_sample, "t.sample_id"), (by_document, "t.sample_ids[1]")):
@@ -280,7 +281,7 @@ def _logs(recipe: Recipe, log: str | None) -> list[str]:
     """Return the given log, or else that of the recipe's packs if it exists."""
     if log is not None:
         return [log]
-    packs = runs.load_record(recipe.storage, f"packs/{recipe.tokens_name}")
+    packs = load_record(recipe.storage, f"packs/{recipe.tokens_name}")
     config = None if packs is None else train_config(recipe, packs)
     path = None if config is None else Path(config.output) / "log.jsonl"
     return [str(path)] if path is not None and path.exists() else []

@@ -5,9 +5,9 @@ from typing import NamedTuple
 
 import duckdb
 
-from nextscale.infra.queries import scan
-from nextscale.infra.runs import TableRecord
-from nextscale.infra.storage import Storage
+from nextscale.infra.sql.queries import scan
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.charts import BarChart, histogram_chart, number
 from nextscale.pipelines.decisions.snapshot import Arrivals
 from nextscale.pipelines.decisions.values import value_sql

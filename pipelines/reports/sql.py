@@ -10,9 +10,9 @@ from typing import BinaryIO
 
 import duckdb
 
-from nextscale.infra import catalog
 from nextscale.infra.config import ConfigError
-from nextscale.infra.queries import literal, quote
+from nextscale.infra.sql import catalog
+from nextscale.infra.sql.queries import literal, quote
 from nextscale.pipelines.arguments import add_workspace, open_workspace
 from nextscale.pipelines.reports.diff import parse_time
 

@@ -10,11 +10,12 @@ from typing import NamedTuple
 import duckdb
 import pyarrow as pa
 
-from nextscale.infra import catalog, runs
-from nextscale.infra.ledger import is_rejection
-from nextscale.infra.queries import quote, scan
-from nextscale.infra.runs import TableRecord
-from nextscale.infra.storage import Storage
+from nextscale.infra.sql import catalog
+from nextscale.infra.sql.ledger import is_rejection
+from nextscale.infra.sql.queries import quote, scan
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables import records
+from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.charts import number
 from nextscale.pipelines.decisions import snapshot
 from nextscale.pipelines.decisions.snapshot import Decided
@@ -137,7 +138,7 @@ def _later_steps(
 
 
 def _tables(storage: Storage, kind: str, dataset: str) -> list[TableRecord]:
-    record = runs.load_record(storage, f"{kind}/{dataset}")
+    record = records.load_record(storage, f"{kind}/{dataset}")
     return [] if record is None else [record]
 
 
@@ -163,7 +164,7 @@ def packs_of(storage: Storage, dataset: str) -> list[TableRecord]:
     packs = [
         record for name in storage.names("packs") for record in _tables(storage, "packs", name)
     ]
-    inputs = [(runs.run_of(storage, record) or {}).get("inputs", ()) for record in packs]
+    inputs = [(records.run_of(storage, record) or {}).get("inputs", ()) for record in packs]
     return [record for record, tables in zip(packs, inputs, strict=True) if tokens & set(tables)]
 
 

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from functools import partial
 from typing import NamedTuple
 
-from nextscale.infra.queries import connect_in_memory
+from nextscale.infra.sql.queries import connect_in_memory
 from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.decisions.values import Node, parse, to_sql, walk
 

@@ -18,9 +18,10 @@ import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 
-from nextscale.infra import catalog, html
+from nextscale.infra import html
 from nextscale.infra.html import clean
 from nextscale.infra.schema import uniform_sql
+from nextscale.infra.sql import catalog
 from nextscale.pipelines.charts import value_axis
 from nextscale.pipelines.decisions.columns import scores_and_topic_sql
 from nextscale.pipelines.decisions.decide import prepare_cuts

@@ -9,7 +9,7 @@ import pyarrow.csv
 
 from nextscale.infra.config import ConfigError
 from nextscale.infra.lazy_modules import pq
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
 from nextscale.packing.simulate import Lengths
 from nextscale.packing.slices import COUNTS
 from nextscale.packing.strategies import Int64, Packing

@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from dataclasses import fields
 
 from nextscale.infra import html
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
 from nextscale.packing.cost import PRESETS
 from nextscale.pipelines.arguments import add_workspace, find_packs
 from nextscale.pipelines.simulate.lengths import TABLES, read_packs, read_table

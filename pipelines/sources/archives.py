@@ -12,7 +12,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from nextscale.infra.schema import digest
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.sources.file_types import split_name
 from nextscale.pipelines.sources.folder import IMAGES
 from nextscale.pipelines.sources.media import PIECE

@@ -13,7 +13,7 @@ from typing import Any, BinaryIO
 
 import pyarrow as pa
 
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.sources.file_types import find_tables
 from nextscale.pipelines.sources.media import MISSING, explain_missing
 from nextscale.pipelines.sources.metadata import UTF16_MARKS, caption_column

@@ -3,7 +3,7 @@
 import re
 from collections.abc import Iterable
 
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.sources.source import Entry, File, Source
 
 # Names with a dot (but not ``./a.jpg``), and what macOS, Synology, Windows, Spark and Delta add.

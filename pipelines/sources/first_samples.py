@@ -8,7 +8,7 @@ from typing import Any
 import pyarrow as pa
 
 from nextscale.infra.config import ConfigError
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
 from nextscale.operators.download_images import is_url
 from nextscale.pipelines.sources.index import (
     BARE_SAMPLES,

@@ -10,7 +10,7 @@ from typing import Any
 
 import pyarrow as pa
 
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.sources import folder_metadata
 from nextscale.pipelines.sources.file_types import split_name
 from nextscale.pipelines.sources.media import MAX_FILE_BYTES

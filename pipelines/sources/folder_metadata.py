@@ -12,7 +12,7 @@ from functools import lru_cache
 from typing import Any, BinaryIO
 
 from nextscale.infra.lazy_modules import pq
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
 from nextscale.operators.text_probe import TextError
 from nextscale.pipelines.sources.csv import AHEAD_BYTES, parse_cell, read_cells
 from nextscale.pipelines.sources.jsonl import parse_object

@@ -16,12 +16,12 @@ from typing import Any, Protocol
 
 import pyarrow as pa
 
-from nextscale.infra import forgotten, runs
 from nextscale.infra.config import ConfigError
 from nextscale.infra.lazy_modules import pc
-from nextscale.infra.runs import TableRecord, load_record, save_record
 from nextscale.infra.schema import SAMPLES, sample_id
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables import forgotten, records
+from nextscale.infra.tables.records import TableRecord, load_record, save_record
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import InputPart, PhaseSpec
 from nextscale.pipelines.engine.pool import Retry, Stage
@@ -171,7 +171,7 @@ def stored_index(storage: Storage, source: Source, table: str) -> TableRecord | 
 
 def index_spec(source: Source) -> str:
     """Return the `row_spec` of a source's samples."""
-    return runs.row_spec({"operators": (), "source": source.identity})
+    return records.row_spec({"operators": (), "source": source.identity})
 
 
 def index_files(source: Source, entries: pa.Table) -> Iterator[dict[str, Any]]:

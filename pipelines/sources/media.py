@@ -12,7 +12,7 @@ from typing import Any
 import pyarrow as pa
 
 from nextscale.infra.schema import WORKSPACE
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.engine.row_inputs import text_digests
 from nextscale.pipelines.sources.source import Source, failure
 

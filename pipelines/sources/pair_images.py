@@ -8,10 +8,10 @@ from typing import Any
 
 import pyarrow as pa
 
+from nextscale.infra.image.pixels import DecodeError, decode
 from nextscale.infra.lazy_modules import pc
-from nextscale.infra.pixels import DecodeError, decode
-from nextscale.infra.runs import TableRecord
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.text_probe import TextError
 from nextscale.pipelines.sources import parquet
 from nextscale.pipelines.sources.media import Errors, read_files

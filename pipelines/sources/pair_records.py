@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
 from nextscale.infra.lazy_modules import pq
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
 from nextscale.operators.text_probe import TextError
 from nextscale.pipelines.sources.csv import AHEAD_BYTES, read_cells
 from nextscale.pipelines.sources.file_types import split_name

@@ -11,7 +11,7 @@ from typing import Any
 import pyarrow as pa
 
 from nextscale.infra.schema import sample_id
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
 from nextscale.operators.text_probe import TextError
 from nextscale.pipelines.sources import jsonl, parquet
 from nextscale.pipelines.sources.archives import index_images, list_archives

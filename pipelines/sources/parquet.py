@@ -13,7 +13,7 @@ from typing import Any
 import pyarrow as pa
 
 from nextscale.infra.lazy_modules import pq
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
 from nextscale.operators.text_probe import TextError
 from nextscale.pipelines.sources.file_types import find_tables
 from nextscale.pipelines.sources.jsonl import sample_bytes

@@ -6,7 +6,7 @@ a row stays in its file whatever the rules keep.
 
 from dataclasses import dataclass
 
-from nextscale.infra.runs import TableRecord
+from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.sources.source import Source
 
 SAMPLES_PER_MEDIA_PART = 2_048  # with images of 100 kB, about 200 MB per file

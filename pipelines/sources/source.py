@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from typing import Any, ClassVar, Literal, NamedTuple
 
 from nextscale.infra.schema import digest, sample_id
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.sources.pair_columns import PRESETS, PairColumns
 
 # The media that each kind may contain; the first is the default.

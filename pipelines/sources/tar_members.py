@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any, BinaryIO, cast
 
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.sources.media import MAX_FILE_BYTES, MISSING, explain_missing
 from nextscale.pipelines.sources.source import failure
 

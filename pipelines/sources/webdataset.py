@@ -15,7 +15,7 @@ from typing import Any
 
 import pyarrow as pa
 
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.sources.file_types import find_tables, is_hidden
 from nextscale.pipelines.sources.folder import suffixes_of
 from nextscale.pipelines.sources.media import MAX_FILE_BYTES, MISSING, explain_missing

@@ -2,8 +2,8 @@
 
 from dataclasses import replace
 
-from nextscale.infra.runs import TableRecord
 from nextscale.infra.schema import TOKENS
+from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.curate.inputs import DocumentInput
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.pack.noise_variants import noise_variant_table

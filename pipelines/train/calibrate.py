@@ -20,9 +20,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from nextscale.infra.config import ConfigError, build, load, read
-from nextscale.infra.layout import layout
-from nextscale.infra.segments import Segment, count
-from nextscale.infra.storage import Storage
+from nextscale.infra.sequence.layout import layout
+from nextscale.infra.sequence.segments import Segment, count
+from nextscale.infra.store.storage import Storage
 from nextscale.packing.calibration import Calibration, fit_coefficients, write_calibration
 from nextscale.packing.packs import PackError, Packs, open_packs, read_pack
 from nextscale.pipelines.arguments import add_workspace, find_packs

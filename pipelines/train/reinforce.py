@@ -16,11 +16,11 @@ from numpy.typing import NDArray
 
 from nextscale.infra import html
 from nextscale.infra.config import ConfigError, load
-from nextscale.infra.pixels import Pixels, encode_jpeg, resize_crop
-from nextscale.infra.runs import load_record
-from nextscale.infra.schedules import SCHEDULES, num_scales
-from nextscale.infra.segments import Text
-from nextscale.infra.storage import Storage
+from nextscale.infra.image.pixels import Pixels, encode_jpeg, resize_crop
+from nextscale.infra.sequence.schedules import SCHEDULES, num_scales
+from nextscale.infra.sequence.segments import Text
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import load_record
 from nextscale.infra.training.distributed import check_device
 from nextscale.infra.training.log import read_log
 from nextscale.pipelines.arguments import add_recipe

@@ -19,7 +19,7 @@ import pyarrow as pa
 
 from nextscale.infra.config import ConfigError
 from nextscale.infra.config import load as load_config
-from nextscale.infra.pixels import encode_jpeg
+from nextscale.infra.image.pixels import encode_jpeg
 from nextscale.infra.schema import ERROR_TYPE
 from nextscale.operators.operator import NamedOperator, apply, check_declaration, name_of
 from nextscale.operators.probe import Probe

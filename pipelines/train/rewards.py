@@ -23,7 +23,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from nextscale.infra.config import ConfigError
-from nextscale.infra.pixels import Pixels, encode_jpeg
+from nextscale.infra.image.pixels import Pixels, encode_jpeg
 from nextscale.infra.plugins import load, wrap_error
 from nextscale.infra.schema import digest
 from nextscale.operators.chat_completions import EndpointError, checked, send_all

@@ -10,10 +10,10 @@ from PIL import Image as Png
 from PIL.PngImagePlugin import PngInfo
 
 from nextscale.infra.config import ConfigError
-from nextscale.infra.pixels import DecodeError, Pixels
-from nextscale.infra.schedules import NUM_SCALES, Schedule, nearest
+from nextscale.infra.image.pixels import DecodeError, Pixels
 from nextscale.infra.schema import digest
-from nextscale.infra.segments import Image, Segment, Text
+from nextscale.infra.sequence.schedules import NUM_SCALES, Schedule, nearest
+from nextscale.infra.sequence.segments import Image, Segment, Text
 from nextscale.infra.training.distributed import check_device
 from nextscale.operators.level_image import LevelImage
 from nextscale.tokenize_offline import checkpoint, text

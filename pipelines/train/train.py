@@ -6,9 +6,9 @@ import uuid
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from nextscale.infra import leases
 from nextscale.infra.config import ConfigError, build, load, read
-from nextscale.infra.runs import TableRecord
+from nextscale.infra.tables import leases
+from nextscale.infra.tables.records import TableRecord
 from nextscale.infra.training.log import read_log
 from nextscale.packing.packs import PackError
 from nextscale.pipelines.arguments import add_recipe

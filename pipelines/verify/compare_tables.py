@@ -10,11 +10,12 @@ from dataclasses import dataclass, replace
 
 import duckdb
 
-from nextscale.infra import catalog, runs
 from nextscale.infra.config import ConfigError
-from nextscale.infra.queries import quote, scan_files
-from nextscale.infra.runs import TableRecord
-from nextscale.infra.storage import Storage
+from nextscale.infra.sql import catalog
+from nextscale.infra.sql.queries import quote, scan_files
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables import records
+from nextscale.infra.tables.records import TableRecord
 
 MAX_DEPTH = 3  # of a table's name, such as scores/<source>/<group>
 TOKEN_VALUES = ("text_ids", "input_codes", "target_codes")
@@ -71,7 +72,7 @@ def find_table(name: str, workspace: str) -> Table:
         candidates.append(("/".join(words[:-depth]) or os.sep, "/".join(words[-depth:])))
     for root, table in candidates:
         storage = Storage(root)
-        record = runs.load_record(storage, table)
+        record = records.load_record(storage, table)
         if record is not None and record.table == table:
             files = tuple(record.path(part) for part in range(len(record.parts)))
             return Table(storage, record, record.key, files)

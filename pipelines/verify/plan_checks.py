@@ -6,10 +6,10 @@ from typing import Any
 import duckdb
 import pyarrow as pa
 
-from nextscale.infra import runs
-from nextscale.infra.queries import scan_files
 from nextscale.infra.schema import uniform_sql
-from nextscale.infra.storage import Storage
+from nextscale.infra.sql.queries import scan_files
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables import records
 from nextscale.pipelines.pack.selection import count_copies, scan_documents
 from nextscale.pipelines.pack.spec import PackComponent, PackPhase
 
@@ -84,7 +84,7 @@ def create_views(
 
     Returns whether the packs were written from several versions of the tokens.
     """
-    record = runs.load_record(storage, phase.table)
+    record = records.load_record(storage, phase.table)
     assert record is not None
     con.execute(f"CREATE VIEW plan AS FROM {scan_files(storage, record.metadata['plan'])}")
     con.register("packs", index)

@@ -14,10 +14,10 @@ from typing import Any
 
 import duckdb
 
-from nextscale.infra import catalog
 from nextscale.infra.cluster import session
 from nextscale.infra.config import ConfigError
-from nextscale.infra.storage import Storage
+from nextscale.infra.sql import catalog
+from nextscale.infra.store.storage import Storage
 from nextscale.packing.cost import Coefficients
 from nextscale.packing.members import decode_documents, documents_from_tokens, encode_documents
 from nextscale.packing.packs import PackError, PackMetadata, Packs, open_packs

@@ -14,11 +14,11 @@ import sys
 import tempfile
 import time
 
-from nextscale.infra import catalog
-from nextscale.infra.queries import scan
-from nextscale.infra.runs import Part, TableRecord
 from nextscale.infra.schema import SAMPLES
-from nextscale.infra.storage import Storage
+from nextscale.infra.sql import catalog
+from nextscale.infra.sql.queries import scan
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.operators.aesthetics import Aesthetics
 from nextscale.operators.clarity import Clarity
 from nextscale.operators.perceptual_hash import PerceptualHash

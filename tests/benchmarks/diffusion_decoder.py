@@ -32,7 +32,7 @@ from torchmetrics.image.fid import FrechetInceptionDistance
 from torchmetrics.image.lpip import LearnedPerceptualImagePatchSimilarity
 
 from nextscale.infra import config
-from nextscale.infra.pixels import Pixels, decode
+from nextscale.infra.image.pixels import Pixels, decode
 from nextscale.tokenize_offline import checkpoint, codes
 from nextscale.tokenize_offline.correction import Correction
 from nextscale.tokenize_offline.diffusion import decoder as diffusion

@@ -30,7 +30,7 @@ from ray.data.block import BlockAccessor
 
 from nextscale.infra.cluster import session
 from nextscale.infra.schema import ERROR, column
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.engine import execution, workers
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import InputPart

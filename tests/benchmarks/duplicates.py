@@ -25,10 +25,10 @@ import pyarrow as pa
 from numpy.typing import NDArray
 from PIL import Image, ImageDraw, ImageEnhance, ImageFont, ImageOps
 
-from nextscale.infra.pixels import Pixels, decode
-from nextscale.infra.runs import Part, TableRecord
+from nextscale.infra.image.pixels import Pixels, decode
 from nextscale.infra.schema import ERROR, ERROR_TYPE, SAMPLES, sample_id
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.operators.perceptual_hash import PerceptualHash, perceptual_hash
 from nextscale.operators.probe import Probe
 from nextscale.pipelines.decisions.columns import ScoredPart

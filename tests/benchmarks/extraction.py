@@ -26,8 +26,8 @@ import pyarrow as pa
 import torch
 from PIL import Image, ImageOps
 
-from nextscale.infra.schedules import NUM_SCALES, nearest
 from nextscale.infra.schema import DOCUMENTS, ERROR_TYPE
+from nextscale.infra.sequence.schedules import NUM_SCALES, nearest
 from nextscale.operators.image_text import ImageText
 from nextscale.tokenize_offline import checkpoint, codes
 from nextscale.tokenize_offline.correction import Correction

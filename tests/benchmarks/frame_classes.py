@@ -23,8 +23,8 @@ import numpy as np
 import pyarrow as pa
 import torch
 
-from nextscale.infra.frames import Frame, to_frames
 from nextscale.infra.schema import ERROR
+from nextscale.infra.video.frames import Frame, to_frames
 from nextscale.operators.frame_selection import FrameSelection
 from tests.motion_cases import ACROSS_S, HALVES, KINDS, SHORT_S, Case, make
 

@@ -23,7 +23,7 @@ import numpy as np
 import pyarrow as pa
 import torch
 
-from nextscale.infra.pixels import Pixels
+from nextscale.infra.image.pixels import Pixels
 from nextscale.infra.schema import ERROR_TYPE, FILE_TYPE
 from nextscale.operators import frame_selection
 from nextscale.operators.clip_probe import ClipProbe

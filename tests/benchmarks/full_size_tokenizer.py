@@ -25,7 +25,7 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.utils.flop_counter import FlopCounterMode
 
 from nextscale.infra import config
-from nextscale.infra.schedules import NUM_SCALES, Schedule, nearest
+from nextscale.infra.sequence.schedules import NUM_SCALES, Schedule, nearest
 from nextscale.tokenize_offline.model.tokenizer import Tokenizer
 from nextscale.tokenize_offline.training.recipe import TrainTokenizer
 

@@ -19,7 +19,7 @@ import numpy as np
 from PIL import Image
 
 from nextscale.infra.cluster import session
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.demo.photographs import read_photographs
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.recipes.load import build_recipe

@@ -16,7 +16,7 @@ from pathlib import Path
 import cv2
 import pyarrow as pa
 
-from nextscale.infra.pixels import DecodeError, decode, to_struct
+from nextscale.infra.image.pixels import DecodeError, decode, to_struct
 from nextscale.infra.schema import ERROR_TYPE
 from nextscale.operators.caption import Caption
 from nextscale.operators.judge import Judge

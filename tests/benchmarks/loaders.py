@@ -22,7 +22,7 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader
 
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
 from nextscale.packing.members import MEMBERS, decode_documents
 from nextscale.packing.packs import open_packs
 from nextscale.packing.reader import PackStream

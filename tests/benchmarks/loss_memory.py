@@ -15,7 +15,7 @@ from multiprocessing import get_context
 import torch
 from torch.nn import functional as F
 
-from nextscale.infra.layout import Vocabulary
+from nextscale.infra.sequence.layout import Vocabulary
 from nextscale.trainer.loss import fused_linear_cross_entropy
 
 VOCABULARY = Vocabulary(16_384).size

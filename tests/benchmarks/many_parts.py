@@ -14,9 +14,9 @@ from pathlib import Path
 
 import pyarrow as pa
 
-from nextscale.infra.runs import Part, TableRecord, merge_small_parts, save_record
 from nextscale.infra.schema import SAMPLES
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import Part, TableRecord, merge_small_parts, save_record
 from nextscale.pipelines.cli import main as nextscale
 
 ROWS_PER_PART = 2

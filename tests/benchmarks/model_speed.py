@@ -21,9 +21,9 @@ from real_steps import FACTS_OF, LEVEL, MODEL, NUM_SCALES, TOKENS_PER_PACK
 from torch import Tensor
 from torch.nn import functional as F
 
-from nextscale.infra.layout import Image, Segment, Text, layout
-from nextscale.infra.schedules import SCHEDULES
-from nextscale.infra.segments import Vocabulary
+from nextscale.infra.sequence.layout import Image, Segment, Text, layout
+from nextscale.infra.sequence.schedules import SCHEDULES
+from nextscale.infra.sequence.segments import Vocabulary
 from nextscale.packing.cost import cost, flop_coefficients
 from nextscale.trainer import attention
 from nextscale.trainer.batch import PackTensors, pack_tensors

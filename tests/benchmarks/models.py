@@ -17,7 +17,7 @@ import pyarrow as pa
 import torch
 from torch import nn
 
-from nextscale.infra import pixels
+from nextscale.infra.image import pixels
 from nextscale.infra.schema import ERROR_TYPE
 from nextscale.operators import mobilenets
 from nextscale.operators.aesthetics import Aesthetics

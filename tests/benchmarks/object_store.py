@@ -27,11 +27,11 @@ import pyarrow.parquet as pq
 from PIL import Image
 from skimage import data
 
-from nextscale.infra.catalog import records
 from nextscale.infra.cluster import session
-from nextscale.infra.runs import save_record
 from nextscale.infra.schema import digest
-from nextscale.infra.storage import Storage
+from nextscale.infra.sql.catalog import records
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import save_record
 from nextscale.pipelines.cli import main as nextscale
 from nextscale.pipelines.curate.flow import score
 from nextscale.pipelines.engine.table import materialize

@@ -12,8 +12,8 @@ import sys
 import numpy as np
 from numpy.typing import NDArray
 
-from nextscale.infra.schedules import SCHEDULES
-from nextscale.infra.segments import Image, count
+from nextscale.infra.sequence.schedules import SCHEDULES
+from nextscale.infra.sequence.segments import Image, count
 from nextscale.packing.cost import Coefficients, flop_coefficients, qwen2_5
 from nextscale.packing.simulate import Lengths, PackStatistics, pack_lengths, simulate
 from nextscale.packing.strategies import Packing

@@ -16,7 +16,7 @@ import cv2
 import numpy as np
 import pyarrow as pa
 
-from nextscale.infra.pixels import DecodeError, decode, encode_jpeg
+from nextscale.infra.image.pixels import DecodeError, decode, encode_jpeg
 from nextscale.infra.schema import ERROR_TYPE
 from nextscale.operators.pair_changes import PairChanges
 from nextscale.operators.pair_probe import PairProbe

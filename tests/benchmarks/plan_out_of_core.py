@@ -29,9 +29,9 @@ import pyarrow.parquet as pq
 from packing_strategies import mixture
 from planner import peak_kib
 
-from nextscale.infra.runs import Part, TableRecord
 from nextscale.infra.schema import TOKENS
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.packing.cost import flop_coefficients, qwen2_5
 from nextscale.packing.simulate import Lengths
 from nextscale.packing.slices import Slicing

@@ -18,7 +18,7 @@ from time import process_time
 import torch
 from torch import Tensor
 
-from nextscale.infra.schedules import NUM_SCALES, Grid, nearest
+from nextscale.infra.sequence.schedules import NUM_SCALES, Grid, nearest
 from nextscale.tokenize_offline.correction import Correction, encode
 from nextscale.tokenize_offline.model.quantizer import Quantizer
 

@@ -25,7 +25,7 @@ from PIL import Image
 from skimage import data
 
 from nextscale.infra.cluster import session
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
 from nextscale.operators.clarity import Clarity
 from nextscale.operators.perceptual_hash import PerceptualHash
 from nextscale.operators.probe import Probe

@@ -36,10 +36,10 @@ import torch
 import xxhash
 from torch.utils.data import DataLoader, IterableDataset
 
-from nextscale.infra.layout import layout
-from nextscale.infra.schedules import SCHEDULES
-from nextscale.infra.segments import Image, Text, count
-from nextscale.infra.storage import Storage
+from nextscale.infra.sequence.layout import layout
+from nextscale.infra.sequence.schedules import SCHEDULES
+from nextscale.infra.sequence.segments import Image, Text, count
+from nextscale.infra.store.storage import Storage
 from nextscale.packing.cost import flop_coefficients, qwen2_5
 from nextscale.packing.members import (
     _CODE_DTYPES,

@@ -31,8 +31,8 @@ import pyarrow.parquet as pq
 import torch
 from torch import distributed, multiprocessing
 
-from nextscale.infra.layout import Image, Segment, Text, count
-from nextscale.infra.schedules import SCHEDULES
+from nextscale.infra.sequence.layout import Image, Segment, Text, count
+from nextscale.infra.sequence.schedules import SCHEDULES
 from nextscale.packing.cost import Coefficients, flop_coefficients
 from nextscale.packing.members import Document
 from nextscale.packing.packs import INDEX, METADATA, PackMetadata, open_packs

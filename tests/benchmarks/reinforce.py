@@ -17,10 +17,10 @@ import pyarrow.parquet as pq
 import torch
 from PIL import Image as Png
 
-from nextscale.infra.layout import Image, Text
-from nextscale.infra.pixels import DecodeError, resize_crop
-from nextscale.infra.pixels import decode as decode_image
-from nextscale.infra.schedules import nearest
+from nextscale.infra.image.pixels import DecodeError, resize_crop
+from nextscale.infra.image.pixels import decode as decode_image
+from nextscale.infra.sequence.layout import Image, Text
+from nextscale.infra.sequence.schedules import nearest
 from nextscale.infra.training.log import read_log
 from nextscale.packing.cost import Coefficients
 from nextscale.packing.members import Document

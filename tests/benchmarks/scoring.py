@@ -24,7 +24,7 @@ import simplejpeg
 import skimage
 from PIL import Image, ImageCms
 
-from nextscale.infra import pixels
+from nextscale.infra.image import pixels
 from nextscale.infra.schema import ERROR_TYPE
 from nextscale.operators.borders import Borders
 from nextscale.operators.clarity import Clarity

@@ -16,8 +16,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from nextscale.infra.pixels import Pixels
-from nextscale.infra.schedules import NUM_SCALES, Schedule
+from nextscale.infra.image.pixels import Pixels
+from nextscale.infra.sequence.schedules import NUM_SCALES, Schedule
 from nextscale.tokenize_offline import checkpoint, codes
 from nextscale.tokenize_offline.codes import to_unit
 from nextscale.tokenize_offline.correction import Correction, Encoded, Int32, encode

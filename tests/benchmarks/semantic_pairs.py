@@ -24,9 +24,9 @@ import pyarrow as pa
 from numpy.typing import NDArray
 from PIL import Image, ImageDraw, ImageEnhance, ImageFont, ImageOps
 
-from nextscale.infra.pixels import Pixels, decode, to_struct
+from nextscale.infra.image.pixels import Pixels, decode, to_struct
 from nextscale.infra.schema import ERROR_TYPE, digest
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
 from nextscale.operators.image_embedding import ImageEmbedding
 from nextscale.pipelines.duplicates import embeddings
 from nextscale.pipelines.duplicates.embeddings import Semantic, find_pairs

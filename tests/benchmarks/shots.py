@@ -18,7 +18,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from nextscale.infra.pixels import DecodeError, decode
+from nextscale.infra.image.pixels import DecodeError, decode
 from nextscale.infra.video.decode import small_frames
 from nextscale.infra.video.file import VideoFile
 from nextscale.operators.shot_cuts import Detected, scene_cuts, transnet_cuts

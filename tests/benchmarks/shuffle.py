@@ -22,10 +22,10 @@ from pathlib import Path
 import numpy as np
 import pyarrow as pa
 
-from nextscale.infra.runs import Part, TableRecord
-from nextscale.infra.schedules import SCHEDULES
 from nextscale.infra.schema import TOKENS
-from nextscale.infra.storage import Storage
+from nextscale.infra.sequence.schedules import SCHEDULES
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.packing.cost import Coefficients
 from nextscale.packing.members import documents_from_tokens
 from nextscale.packing.plan import PLAN

@@ -16,9 +16,9 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from nextscale.infra.schedules import SCHEDULES
 from nextscale.infra.schema import TOKENS
-from nextscale.infra.segments import Image, Segment, Text, count
+from nextscale.infra.sequence.schedules import SCHEDULES
+from nextscale.infra.sequence.segments import Image, Segment, Text, count
 from nextscale.packing.cost import flop_coefficients, qwen2_5
 from nextscale.packing.slices import COLUMNS, SLICES, Slicing, slice_documents
 

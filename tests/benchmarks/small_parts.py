@@ -20,8 +20,8 @@ from PIL import Image
 from skimage import data
 
 from nextscale.infra.cluster import session
-from nextscale.infra.runs import TableRecord
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.engine.table import Table, materialize
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.run import curate

@@ -21,7 +21,7 @@ os.environ["OMP_NUM_THREADS"] = os.environ["OPENBLAS_NUM_THREADS"] = "1"
 
 import pyarrow as pa
 
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
 from nextscale.operators.language import Language
 from nextscale.operators.text_document import TextDocument
 from nextscale.operators.text_probe import TextProbe

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pyarrow as pa
 
-from nextscale.infra.pixels import decode, to_struct
+from nextscale.infra.image.pixels import decode, to_struct
 from nextscale.infra.schema import ERROR_TYPE
 from nextscale.operators.image_features import ImageFeatures
 from nextscale.operators.topics import Topics

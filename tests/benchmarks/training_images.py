@@ -27,11 +27,12 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 from torch import Tensor
 
-from nextscale.infra import pixels, runs
-from nextscale.infra.runs import Part, TableRecord
-from nextscale.infra.schedules import SCHEDULES
+from nextscale.infra.image import pixels
 from nextscale.infra.schema import DOCUMENTS, doc_id, sample_id
-from nextscale.infra.storage import Storage
+from nextscale.infra.sequence.schedules import SCHEDULES
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables import records
+from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.tokenize_offline.codes import to_unit
 from nextscale.tokenize_offline.training.batches import StepDraws, prefetch
 from nextscale.tokenize_offline.training.decoded_images import DecodedImages
@@ -140,7 +141,7 @@ def write_documents(storage: Storage, files: list[Path]) -> str:
     table = pa.Table.from_pylist(rows, DOCUMENTS)
     storage.write_part(f"documents/benchmark/{part}", table, DOCUMENTS, "doc_id")
     record = TableRecord("documents/benchmark", "f", "r", "doc_id", (Part(part, len(rows)),))
-    runs.save_record(storage, record)
+    records.save_record(storage, record)
     return storage.path("documents/benchmark")
 
 

@@ -17,7 +17,7 @@ from pathlib import Path
 
 import numpy as np
 
-from nextscale.infra.pixels import DecodeError
+from nextscale.infra.image.pixels import DecodeError
 from nextscale.infra.video.decode import read_frames
 from nextscale.infra.video.file import VideoFile
 from nextscale.infra.video.packets import choose_frames, plan_decoding

@@ -9,9 +9,9 @@ from collections.abc import Sequence
 import cv2
 import numpy as np
 
-from nextscale.infra.frames import Frame
-from nextscale.infra.pixels import Pixels
+from nextscale.infra.image.pixels import Pixels
 from nextscale.infra.video.file import VideoFile
+from nextscale.infra.video.frames import Frame
 from nextscale.infra.video.packets import choose_frames
 from nextscale.infra.video.stream import Geometry
 

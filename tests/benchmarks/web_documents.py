@@ -21,9 +21,9 @@ os.environ["OMP_NUM_THREADS"] = os.environ["OPENBLAS_NUM_THREADS"] = "1"
 
 import pyarrow as pa
 
-from nextscale.infra.runs import Part, TableRecord
 from nextscale.infra.schema import ERROR_TYPE
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.operators.clarity import Clarity
 from nextscale.operators.probe import Probe
 from nextscale.operators.web_document import WebDocument

@@ -14,9 +14,9 @@ from collections.abc import Callable
 
 from decisions import DECIDE, PART_ROWS, TABLES, records, write_tables
 
-from nextscale.infra import catalog
-from nextscale.infra.queries import scan
-from nextscale.infra.storage import Storage
+from nextscale.infra.sql import catalog
+from nextscale.infra.sql.queries import scan
+from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.decisions.columns import ScoredPart
 from nextscale.pipelines.decisions.snapshot import Decided
 from nextscale.pipelines.reports import what_if_page

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from nextscale.infra.plugins import is_built_in, load, source_of, top_module
-from nextscale.infra.runs import canonical
+from nextscale.infra.tables.records import canonical
 from nextscale.operators.clarity import Clarity
 from nextscale.operators.operator import FunctionOperator, NamedOperator
 

@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
 from nextscale.operators.stored_answers import StoredAnswers, use_answers
 
 Reply = tuple[int, dict[str, str], bytes]

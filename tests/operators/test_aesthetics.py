@@ -8,7 +8,7 @@ import pyarrow as pa
 import pytest
 import torch
 
-from nextscale.infra.pixels import Pixels, decode, resize_crop, to_struct
+from nextscale.infra.image.pixels import Pixels, decode, resize_crop, to_struct
 from nextscale.infra.schema import ERROR
 from nextscale.operators.aesthetics import Aesthetics, load_head
 from nextscale.operators.image_features import ImageFeatures

@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from numpy.typing import NDArray
 
-from nextscale.infra.pixels import Pixels
+from nextscale.infra.image.pixels import Pixels
 from nextscale.operators.camera_motion import FlowField, find_moving, fit_camera
 from nextscale.operators.flow import Flow
 from tests.motion_cases import make

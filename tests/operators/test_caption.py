@@ -15,10 +15,10 @@ import ray
 from PIL import Image
 
 from nextscale.infra.config import ConfigError, build
-from nextscale.infra.pixels import to_struct
-from nextscale.infra.runs import canonical
+from nextscale.infra.image.pixels import to_struct
 from nextscale.infra.schema import CAPTIONS, ERROR_TYPE
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import canonical
 from nextscale.operators.caption import Caption
 from nextscale.operators.caption_prompt import PROMPTS
 from nextscale.operators.caption_request import SHORT_SIDE

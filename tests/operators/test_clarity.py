@@ -8,7 +8,7 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from nextscale.infra.pixels import Pixels, decode, resize_crop, to_struct
+from nextscale.infra.image.pixels import Pixels, decode, resize_crop, to_struct
 from nextscale.infra.schema import ERROR
 from nextscale.operators.clarity import Clarity, clarity
 

@@ -10,9 +10,9 @@ from typing import Any
 import pyarrow as pa
 import pytest
 
-from nextscale.infra.frames import frames_of
-from nextscale.infra.pixels import DecodeError
+from nextscale.infra.image.pixels import DecodeError
 from nextscale.infra.schema import ERROR_TYPE, FILE_TYPE
+from nextscale.infra.video.frames import frames_of
 from nextscale.infra.video.process import worker_process
 from nextscale.operators import clip_probe
 from nextscale.operators.clip_probe import ClipProbe

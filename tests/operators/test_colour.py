@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from hypothesis.extra.numpy import arrays
 
 from nextscale.infra.image.arrays import thumbnail
-from nextscale.infra.pixels import Pixels, decode, encode_jpeg, resize_crop, to_struct
+from nextscale.infra.image.pixels import Pixels, decode, encode_jpeg, resize_crop, to_struct
 from nextscale.infra.schema import ERROR
 from nextscale.operators.colour import Colour, colour_scores
 

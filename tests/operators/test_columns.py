@@ -7,7 +7,7 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from nextscale.infra.pixels import DecodeError
+from nextscale.infra.image.pixels import DecodeError
 from nextscale.infra.schema import CANDIDATE, ERROR, ERROR_TYPE
 from nextscale.operators.columns import KeptFrame, compute_rows, given_numbers, kept_frames
 

@@ -8,7 +8,7 @@ import pytest
 
 from nextscale.infra import http_images
 from nextscale.infra.schema import ERROR_TYPE, PAIR_FILE, WORKSPACE
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
 from nextscale.operators import download_images
 from nextscale.operators.download_images import DownloadImages
 from tests.misbehaving_server import misbehaving_server

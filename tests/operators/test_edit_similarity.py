@@ -4,7 +4,7 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from nextscale.infra.pixels import decode, to_struct
+from nextscale.infra.image.pixels import decode, to_struct
 from nextscale.infra.schema import ERROR_TYPE
 from nextscale.operators.edit_similarity import EditSimilarity
 from nextscale.operators.image_features import ImageFeatures, features_of

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 import torch
 
-from nextscale.infra.pixels import Pixels, decode
+from nextscale.infra.image.pixels import Pixels, decode
 from nextscale.operators.flow import Flow, FlowField
 
 SMALL = Flow(short_side=128)

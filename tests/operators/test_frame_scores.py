@@ -9,10 +9,10 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from nextscale.infra.frames import Frame, to_frames
-from nextscale.infra.pixels import Pixels, decode, images_of, to_struct
-from nextscale.infra.runs import describe
+from nextscale.infra.image.pixels import Pixels, decode, images_of, to_struct
 from nextscale.infra.schema import ERROR, column
+from nextscale.infra.tables.records import describe
+from nextscale.infra.video.frames import Frame, to_frames
 from nextscale.operators.aesthetics import Aesthetics
 from nextscale.operators.borders import Borders
 from nextscale.operators.clarity import Clarity

@@ -12,11 +12,11 @@ import pytest
 import torch
 from PIL import Image
 
-from nextscale.infra.frames import Frame, to_frames
-from nextscale.infra.pixels import Pixels, decode
-from nextscale.infra.runs import describe
-from nextscale.infra.schedules import nearest
+from nextscale.infra.image.pixels import Pixels, decode
 from nextscale.infra.schema import CANDIDATE, ERROR, FRAMES
+from nextscale.infra.sequence.schedules import nearest
+from nextscale.infra.tables.records import describe
+from nextscale.infra.video.frames import Frame, to_frames
 from nextscale.operators.columns import kept_frames
 from nextscale.operators.flow import Flow, FlowField
 from nextscale.operators.frame_selection import FrameSelection

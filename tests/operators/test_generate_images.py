@@ -7,9 +7,9 @@ from typing import Any
 
 import pyarrow as pa
 
-from nextscale.infra.accounting import take_used
 from nextscale.infra.schema import ERROR_TYPE, WORKSPACE
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.accounting import take_used
 from nextscale.operators.generate_images import GenerateImages
 
 

@@ -13,9 +13,9 @@ import transformers
 from PIL import Image
 
 from nextscale.infra.config import build
-from nextscale.infra.pixels import Pixels, decode, to_struct
-from nextscale.infra.runs import describe
+from nextscale.infra.image.pixels import Pixels, decode, to_struct
 from nextscale.infra.schema import ERROR
+from nextscale.infra.tables.records import describe
 from nextscale.operators.image_classifier import ImageClassifier
 
 CLASSES = ("drawing", "hentai", "neutral", "porn", "sexy")

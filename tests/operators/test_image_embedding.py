@@ -12,10 +12,10 @@ import pytest
 from numpy.typing import NDArray
 from PIL import Image, ImageEnhance, ImageOps
 
-from nextscale.infra.catalog import connect
-from nextscale.infra.pixels import Pixels, decode, to_struct
+from nextscale.infra.image.pixels import Pixels, decode, to_struct
 from nextscale.infra.schema import ERROR
-from nextscale.infra.storage import Storage
+from nextscale.infra.sql.catalog import connect
+from nextscale.infra.store.storage import Storage
 from nextscale.operators.image_embedding import ImageEmbedding
 
 

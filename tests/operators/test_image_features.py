@@ -11,7 +11,7 @@ import pytest
 import torch
 from safetensors.torch import save_file
 
-from nextscale.infra.pixels import Pixels, decode, to_struct
+from nextscale.infra.image.pixels import Pixels, decode, to_struct
 from nextscale.infra.schema import ERROR
 from nextscale.operators import open_clip_model
 from nextscale.operators.aesthetics import Aesthetics

@@ -9,8 +9,8 @@ import pytest
 from PIL import Image
 from skimage import data
 
-from nextscale.infra.schedules import NUM_SCALES, SCHEDULES, nearest
 from nextscale.infra.schema import DOCUMENTS, ERROR_TYPE, uniform
+from nextscale.infra.sequence.schedules import NUM_SCALES, SCHEDULES, nearest
 from nextscale.operators.image_text import ImageText
 
 SCHEMA = pa.schema(

@@ -10,7 +10,7 @@ import pyarrow as pa
 import pytest
 
 from nextscale.infra.config import ConfigError, build
-from nextscale.infra.pixels import to_struct
+from nextscale.infra.image.pixels import to_struct
 from nextscale.infra.schema import ERROR_TYPE
 from nextscale.operators.caption_prompt import PROMPTS
 from nextscale.operators.judge import Judge

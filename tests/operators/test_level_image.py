@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from nextscale.infra.pixels import DecodeError
-from nextscale.infra.schedules import SCHEDULES, nearest
+from nextscale.infra.image.pixels import DecodeError
+from nextscale.infra.sequence.schedules import SCHEDULES, nearest
 from nextscale.operators.level_image import LevelImage
 
 AT_256 = LevelImage(256, 95, 0.5)

@@ -7,7 +7,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from nextscale.infra.pixels import decode, resize_crop
+from nextscale.infra.image.pixels import decode, resize_crop
 from nextscale.operators import mobilenets
 from nextscale.operators.model_files import BUNDLED, EFFICIENTNET, NIMA
 

@@ -8,10 +8,10 @@ import pyarrow as pa
 import pytest
 import torch
 
-from nextscale.infra.frames import Frame, to_frames
-from nextscale.infra.pixels import Pixels, decode
-from nextscale.infra.runs import describe
+from nextscale.infra.image.pixels import Pixels, decode
 from nextscale.infra.schema import ERROR
+from nextscale.infra.tables.records import describe
+from nextscale.infra.video.frames import Frame, to_frames
 from nextscale.operators.flow import Flow
 from nextscale.operators.motion import Motion
 

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 from numpy.typing import NDArray
 
-from nextscale.infra.pixels import Pixels
+from nextscale.infra.image.pixels import Pixels
 from nextscale.operators.motion_statistics import STATISTICS, Pair, measure
 from tests.motion_cases import make
 

@@ -12,7 +12,7 @@ import pytest
 
 from nextscale.infra.config import ConfigError, build
 from nextscale.infra.plugins import PluginError
-from nextscale.infra.runs import canonical
+from nextscale.infra.tables.records import canonical
 from nextscale.operators.clarity import Clarity
 from nextscale.operators.operator import (
     FunctionOperator,

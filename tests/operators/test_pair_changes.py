@@ -5,7 +5,7 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from nextscale.infra.pixels import decode, encode_jpeg, to_struct
+from nextscale.infra.image.pixels import decode, encode_jpeg, to_struct
 from nextscale.infra.schema import ERROR_TYPE
 from nextscale.operators.pair_changes import PairChanges
 

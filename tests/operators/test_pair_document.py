@@ -3,7 +3,7 @@
 import pyarrow as pa
 import pytest
 
-from nextscale.infra.pixels import decode
+from nextscale.infra.image.pixels import decode
 from nextscale.infra.schema import ERROR_TYPE
 from nextscale.operators.pair_document import PAIR_TURN, PairDocument
 

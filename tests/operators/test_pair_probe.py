@@ -2,7 +2,7 @@
 
 import pyarrow as pa
 
-from nextscale.infra.pixels import from_struct, images_of
+from nextscale.infra.image.pixels import from_struct, images_of
 from nextscale.infra.schema import ERROR_TYPE
 from nextscale.operators.pair_probe import PairProbe
 from nextscale.operators.perceptual_hash import perceptual_hash

@@ -8,7 +8,7 @@ import pyarrow as pa
 import pytest
 from PIL import Image
 
-from nextscale.infra.pixels import Pixels, decode, encode_jpeg, resize_crop, to_struct
+from nextscale.infra.image.pixels import Pixels, decode, encode_jpeg, resize_crop, to_struct
 from nextscale.infra.schema import ERROR
 from nextscale.operators.perceptual_hash import PerceptualHash, perceptual_hash
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pyarrow as pa
 import pytest
 
-from nextscale.infra.pixels import images_of
+from nextscale.infra.image.pixels import images_of
 from nextscale.infra.schema import ERROR
 from nextscale.operators.probe import Probe
 

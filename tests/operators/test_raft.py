@@ -7,7 +7,7 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
-from nextscale.infra.runs import describe
+from nextscale.infra.tables.records import describe
 from nextscale.operators.flow import Flow
 from nextscale.operators.model_files import RAFT_SMALL
 from nextscale.operators.raft import load_raft

@@ -4,7 +4,7 @@ import cv2
 import numpy as np
 import pytest
 
-from nextscale.infra.pixels import Pixels
+from nextscale.infra.image.pixels import Pixels
 from nextscale.operators.camera_motion import FlowField
 from nextscale.operators.scene_change import compare_frames, match_points
 from tests.motion_cases import make

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from numpy.typing import NDArray
 
-from nextscale.infra.pixels import decode
+from nextscale.infra.image.pixels import decode
 from nextscale.operators.shot_cuts import Cut, merge_close_cuts, scene_cuts, transnet_cuts
 
 FPS = 24

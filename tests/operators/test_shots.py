@@ -13,7 +13,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from nextscale.infra.pixels import decode
+from nextscale.infra.image.pixels import decode
 from nextscale.infra.schema import ERROR_TYPE, FILE_TYPE
 from nextscale.operators.shot_cuts import Cut
 from nextscale.operators.shots import Shots, clips_of, shots_of

@@ -7,7 +7,7 @@ import pyarrow as pa
 import pytest
 import torch
 
-from nextscale.infra.pixels import Pixels, decode, to_struct
+from nextscale.infra.image.pixels import Pixels, decode, to_struct
 from nextscale.infra.schema import ERROR
 from nextscale.operators import open_clip_model
 from nextscale.operators.image_features import ImageFeatures

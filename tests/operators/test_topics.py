@@ -12,7 +12,7 @@ from safetensors import safe_open
 from safetensors.torch import save_file
 
 from nextscale.infra.config import ConfigError, build
-from nextscale.infra.pixels import Pixels, decode, to_struct
+from nextscale.infra.image.pixels import Pixels, decode, to_struct
 from nextscale.infra.schema import ERROR
 from nextscale.operators.image_features import ImageFeatures
 from nextscale.operators.model_files import TOPIC_EMBEDDINGS

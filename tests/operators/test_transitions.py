@@ -13,9 +13,9 @@ import pytest
 from PIL import Image
 
 from nextscale.infra.config import build
-from nextscale.infra.pixels import decode, encode_jpeg, to_struct
-from nextscale.infra.runs import canonical
+from nextscale.infra.image.pixels import decode, encode_jpeg, to_struct
 from nextscale.infra.schema import CANDIDATE, CAPTIONS, ERROR_TYPE
+from nextscale.infra.tables.records import canonical
 from nextscale.operators.caption import Caption
 from nextscale.operators.caption_prompt import read_prompt
 from nextscale.operators.caption_request import SHORT_SIDE

@@ -9,8 +9,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from PIL import Image
 
-from nextscale.infra.schedules import nearest
 from nextscale.infra.schema import DOCUMENTS
+from nextscale.infra.sequence.schedules import nearest
 from nextscale.operators.web_document import WebDocument
 from nextscale.operators.web_images import WebImages
 from nextscale.operators.web_page import PAGE_IMAGE_TYPE

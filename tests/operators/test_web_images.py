@@ -11,7 +11,7 @@ import pyarrow as pa
 import pytest
 from PIL import Image, ImageFilter
 
-from nextscale.infra.pixels import images_of
+from nextscale.infra.image.pixels import images_of
 from nextscale.infra.schema import ERROR_TYPE
 from nextscale.operators import web_images
 from nextscale.operators.aesthetics import Aesthetics

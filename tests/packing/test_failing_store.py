@@ -14,8 +14,8 @@ import pyarrow as pa
 import pytest
 from torch.utils.data import DataLoader
 
-from nextscale.infra.layout import Text
-from nextscale.infra.storage import Storage
+from nextscale.infra.sequence.layout import Text
+from nextscale.infra.store.storage import Storage
 from nextscale.packing import packs as module
 from nextscale.packing.cost import Coefficients
 from nextscale.packing.members import Document

@@ -6,9 +6,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from nextscale.infra.layout import Image, Segment, Text, Vocabulary, count, layout
-from nextscale.infra.schedules import MAX_SCALES, SCHEDULES
 from nextscale.infra.schema import TOKENS
+from nextscale.infra.sequence.layout import Image, Segment, Text, Vocabulary, count, layout
+from nextscale.infra.sequence.schedules import MAX_SCALES, SCHEDULES
 from nextscale.packing.measures import measure_rows
 
 VOCABULARY = Vocabulary(num_codes=64, text_size=100)

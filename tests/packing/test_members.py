@@ -13,9 +13,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from nextscale.infra.layout import Image, Segment, Text
-from nextscale.infra.schedules import SCHEDULES
 from nextscale.infra.schema import TOKENS
+from nextscale.infra.sequence.layout import Image, Segment, Text
+from nextscale.infra.sequence.schedules import SCHEDULES
 from nextscale.packing.members import (
     INPUT,
     LAYOUT,

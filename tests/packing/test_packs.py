@@ -16,9 +16,9 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from nextscale.infra.config import ConfigError
-from nextscale.infra.layout import Image, Text, layout
-from nextscale.infra.schedules import SCHEDULES
-from nextscale.infra.storage import Storage
+from nextscale.infra.sequence.layout import Image, Text, layout
+from nextscale.infra.sequence.schedules import SCHEDULES
+from nextscale.infra.store.storage import Storage
 from nextscale.packing.cost import Coefficients
 from nextscale.packing.members import Document
 from nextscale.packing.packs import INDEX, METADATA, PackError, PackMetadata, open_packs, read_pack

@@ -18,8 +18,8 @@ from hypothesis import strategies as st
 from torch.utils.data import DataLoader
 
 import nextscale
-from nextscale.infra.layout import Sequence, Text, layout
-from nextscale.infra.storage import Storage
+from nextscale.infra.sequence.layout import Sequence, Text, layout
+from nextscale.infra.store.storage import Storage
 from nextscale.packing.cost import Coefficients
 from nextscale.packing.members import Document
 from nextscale.packing.packs import Pack, PackError, PackMetadata, Packs, open_packs, read_pack

@@ -14,8 +14,8 @@ import xxhash
 from hypothesis import given
 from hypothesis import strategies as st
 
-from nextscale.infra.layout import Image, Text, Vocabulary, layout
-from nextscale.infra.schedules import SCHEDULES
+from nextscale.infra.sequence.layout import Image, Text, Vocabulary, layout
+from nextscale.infra.sequence.schedules import SCHEDULES
 from nextscale.packing.cost import Coefficients
 from nextscale.packing.members import MEMBERS, Document, decode_documents, encode_documents
 from nextscale.packing.shards import PACK_INDEX, shard_name, split_members, write_shard

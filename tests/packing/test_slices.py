@@ -12,9 +12,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from nextscale.infra.layout import NO_TARGET, Image, Segment, Text, count, layout
 from nextscale.infra.schema import TOKENS, uniform
-from nextscale.infra.segments import Counts
+from nextscale.infra.sequence.layout import NO_TARGET, Image, Segment, Text, count, layout
+from nextscale.infra.sequence.segments import Counts
 from nextscale.packing.cost import Coefficients, cost
 from nextscale.packing.members import documents_from_tokens
 from nextscale.packing.slices import (

@@ -11,8 +11,8 @@ from typing import Any
 import numpy as np
 import pytest
 
-from nextscale.infra.layout import Image, Text
-from nextscale.infra.schedules import SCHEDULES
+from nextscale.infra.sequence.layout import Image, Text
+from nextscale.infra.sequence.schedules import SCHEDULES
 from nextscale.packing.cost import Coefficients
 from nextscale.packing.members import Document
 from nextscale.packing.shards import shard_name, write_shard

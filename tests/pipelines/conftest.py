@@ -17,11 +17,12 @@ import pyarrow as pa
 import pytest
 from PIL import Image, ImageFilter
 
-from nextscale.infra import catalog, runs
-from nextscale.infra.runs import Part, TableRecord
 from nextscale.infra.schema import FRAMES, TOKENS
-from nextscale.infra.segments import Segment, Text, count
-from nextscale.infra.storage import Storage
+from nextscale.infra.sequence.segments import Segment, Text, count
+from nextscale.infra.sql import catalog
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables import records
+from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.packing.plan import PLAN
 from nextscale.packing.shards import PACK_INDEX
 from nextscale.pipelines.curate.flow import score
@@ -58,7 +59,7 @@ def run_here(storage: Storage, table: Table, retry: Retry | None = None) -> Tabl
         return materialize(storage, table)
     old = stored(storage, table)
     if old is not None and old.fingerprint == table.fingerprint and retry is None:
-        runs.save_record(storage, old)
+        records.save_record(storage, old)
         return old
     if table.prepare is not None:
         table.prepare(storage, table, retry)
@@ -83,7 +84,7 @@ def run_here(storage: Storage, table: Table, retry: Retry | None = None) -> Tabl
         table.table, table.fingerprint, table.row_spec, table.key, tuple(parts), table.metadata
     )
     spec = {"operators": table.operators, **table.spec}
-    return runs.finish(storage, record, spec, table.inputs, time.time(), costs.to_dict(retry))
+    return records.finish(storage, record, spec, table.inputs, time.time(), costs.to_dict(retry))
 
 
 @pytest.fixture
@@ -244,7 +245,7 @@ def score_here() -> Callable[[Recipe], None]:
 
     def make(recipe: Recipe) -> None:
         [source] = recipe.sources
-        samples = runs.load_record(recipe.storage, f"samples/{source.name}")
+        samples = records.load_record(recipe.storage, f"samples/{source.name}")
         assert samples is not None
         score(recipe, source, samples, run_here)
 
@@ -256,10 +257,10 @@ def outdate_scores() -> Callable[[Recipe], None]:
     """Changes the stored scores, as new files in the source do."""
 
     def change(recipe: Recipe) -> None:
-        scores = runs.load_record(recipe.storage, "scores/some/heuristics")
+        scores = records.load_record(recipe.storage, "scores/some/heuristics")
         assert scores is not None
         parts = (replace(scores.parts[0], version="other"), *scores.parts[1:])
-        runs.save_record(recipe.storage, replace(scores, parts=parts))
+        records.save_record(recipe.storage, replace(scores, parts=parts))
 
     return change
 
@@ -287,7 +288,7 @@ def write_tokens() -> Callable[[Recipe], None]:
 
 def _write_tokens(recipe: Recipe) -> None:
     storage = recipe.storage
-    documents = runs.load_record(storage, f"documents/{recipe.dataset}")
+    documents = records.load_record(storage, f"documents/{recipe.dataset}")
     assert documents is not None
     columns = ["doc_id", "task", "source", "sample_ids", "error"]
     rows = [
@@ -344,7 +345,7 @@ def _write_frames(
 ) -> TableRecord:
     """Candidates of objects and cuts are kept; the clips of ``errors`` have failed without any."""
     storage, errors = recipe.storage, errors or {}
-    decisions = runs.load_record(storage, f"decisions/{recipe.dataset}")
+    decisions = records.load_record(storage, f"decisions/{recipe.dataset}")
     assert decisions is not None
     buffer = io.BytesIO()
     Image.new("RGB", (256, 192), (40, 90, 160)).save(buffer, "JPEG")
@@ -388,7 +389,7 @@ def _write(
     num_failed = sum(row.get("error") is not None for row in rows)
     part = Part("v/part-00000.parquet", len(rows), num_failed)
     record = TableRecord(table, f"{table}-1", "spec", key, (part,), metadata)
-    return runs.finish(storage, record, {}, inputs, time.time())
+    return records.finish(storage, record, {}, inputs, time.time())
 
 
 PACKABLE = {
@@ -434,7 +435,7 @@ def _token_table(
         parts.append(Part(file, len(part), version=version))
     spec = name.ljust(32, "0")
     record = TableRecord(table, spec, spec, "doc_id", tuple(parts), PACKABLE | metadata)
-    runs.save_record(storage, record)
+    records.save_record(storage, record)
     return record
 
 

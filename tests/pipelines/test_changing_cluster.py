@@ -20,8 +20,8 @@ from moto.moto_server.werkzeug_app import (
 )
 from werkzeug.serving import make_server
 
-from nextscale.infra.catalog import records
-from nextscale.infra.storage import Storage
+from nextscale.infra.sql.catalog import records
+from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.run import pack_table
 from nextscale.pipelines.tokenize.phases import token_phases

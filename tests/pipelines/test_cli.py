@@ -18,9 +18,9 @@ import s3fs
 import yaml
 from fsspec import AbstractFileSystem
 
-from nextscale.infra.accounting import Account, Prices, charge_to
-from nextscale.infra.leases import Lease
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.accounting import Account, Prices, charge_to
+from nextscale.infra.tables.leases import Lease
 from nextscale.pipelines import run
 from nextscale.pipelines import status as status_command
 from nextscale.pipelines.arguments import find_packs

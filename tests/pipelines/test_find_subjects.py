@@ -9,8 +9,8 @@ import pyarrow.parquet as pq
 import pytest
 from PIL import Image, ImageOps
 
-from nextscale.infra import catalog
-from nextscale.infra.runs import TableRecord
+from nextscale.infra.sql import catalog
+from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.cli import main
 from nextscale.pipelines.curate.pairs import check, curate
 from nextscale.pipelines.curate.web import curate as curate_web

@@ -11,8 +11,8 @@ import pyarrow.parquet as pq
 import pytest
 from PIL import Image
 
-from nextscale.infra import catalog
-from nextscale.infra.storage import Storage
+from nextscale.infra.sql import catalog
+from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.cli import main
 from nextscale.pipelines.demo.clips import encode_clip
 from nextscale.pipelines.recipes.load import build_recipe

@@ -10,10 +10,11 @@ from pathlib import Path
 import duckdb
 import pytest
 
-from nextscale.infra import catalog, leases
-from nextscale.infra.runs import load_record
-from nextscale.infra.storage import Storage
-from nextscale.infra.versions import remove_unused
+from nextscale.infra.sql import catalog
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables import leases
+from nextscale.infra.tables.records import load_record
+from nextscale.infra.tables.versions import remove_unused
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.forget.forget import forget
 from nextscale.pipelines.forget.proof import find_remains

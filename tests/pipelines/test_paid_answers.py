@@ -5,9 +5,9 @@ import time
 
 import pytest
 
-from nextscale.infra import runs
 from nextscale.infra.config import ConfigError
-from nextscale.infra.runs import Part, TableRecord
+from nextscale.infra.tables import records
+from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.pipelines import paid_answers
 from nextscale.pipelines.recipes.load import build_recipe
 
@@ -35,7 +35,7 @@ def store_captions(recipe, count):
     part = (Part("a.parquet", count),)
     record = TableRecord("captions/photos", str(count), "spec", "sample_id", part)
     operators = {"operators": [recipe.captions.operator]}
-    runs.finish(recipe.storage, record, operators, (), time.time())
+    records.finish(recipe.storage, record, operators, (), time.time())
 
 
 def test_ask_only_if_answers_are_replaced(recipe, monkeypatch):
@@ -64,7 +64,7 @@ def test_generated_images_are_not_replaced_silently(tmp_path):
     recipe, part = build("painter"), (Part("a.parquet", 5_000),)
     record = TableRecord("samples/a", "1", "spec", "sample_id", part)
     operators = {"operators": [recipe.generate.operator]}
-    runs.finish(recipe.storage, record, operators, (), time.time())
+    records.finish(recipe.storage, record, operators, (), time.time())
     assert paid_answers.count_replaced(recipe) == 0
     assert paid_answers.count_replaced(build("other")) == 5_000
 

@@ -13,8 +13,8 @@ from typing import TypeVar
 import pytest
 from ray.job_submission import JobStatus, JobSubmissionClient
 
-from nextscale.infra import catalog
-from nextscale.infra.storage import Storage
+from nextscale.infra.sql import catalog
+from nextscale.infra.store.storage import Storage
 
 OPERATOR = """
 import time

@@ -22,11 +22,11 @@ import pyarrow.parquet as pq
 import pytest
 import ray
 
-from nextscale.infra import catalog, runs
 from nextscale.infra.config import ConfigError
-from nextscale.infra.runs import Part, TableRecord
 from nextscale.infra.schema import ERROR, REJECTIONS
-from nextscale.infra.storage import Storage
+from nextscale.infra.sql import catalog
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import Part, TableRecord, load_record
 from nextscale.operators.caption import Caption
 from nextscale.pipelines import retry as retry_module
 from nextscale.pipelines.decisions.decide import Decide
@@ -357,7 +357,7 @@ def test_an_interrupted_retry_of_captions(tmp_path: Path, photos: Path, endpoint
             each.storage.read_table(record.path(part)) for part in range(len(record.parts))
         )
         for each in (recipe, fresh)
-        if (record := runs.load_record(each.storage, "captions/photos")) is not None
+        if (record := load_record(each.storage, "captions/photos")) is not None
     ]
     # Everything except the duration of the requests is equal.
     timed = [name for name in captions[0].column_names if name == "latency_s"]

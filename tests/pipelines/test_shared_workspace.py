@@ -4,9 +4,9 @@ import time
 
 import pytest
 
-from nextscale.infra import catalog
-from nextscale.infra.storage import Storage
-from nextscale.infra.versions import remove_unused
+from nextscale.infra.sql import catalog
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.versions import remove_unused
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.run import curate
 

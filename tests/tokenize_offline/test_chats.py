@@ -15,8 +15,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from nextscale.infra import layout
 from nextscale.infra.schema import DOCUMENTS
+from nextscale.infra.sequence import layout
 from nextscale.tokenize_offline import text
 from nextscale.tokenize_offline.extract_codes import ExtractCodes
 

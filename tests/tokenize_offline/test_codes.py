@@ -1,8 +1,8 @@
 import numpy as np
 import pytest
 
-from nextscale.infra.pixels import DecodeError, Pixels, encode_jpeg
-from nextscale.infra.schedules import NUM_SCALES, SCHEDULES, Schedule, nearest
+from nextscale.infra.image.pixels import DecodeError, Pixels, encode_jpeg
+from nextscale.infra.sequence.schedules import NUM_SCALES, SCHEDULES, Schedule, nearest
 from nextscale.tokenize_offline.codes import decode, extract, per_scale, read_stored, reduce_by_area
 from nextscale.tokenize_offline.correction import Correction
 from nextscale.tokenize_offline.model.tokenizer import Tokenizer

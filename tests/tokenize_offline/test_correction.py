@@ -4,7 +4,7 @@ import torch
 import torch.nn.functional as F
 
 from nextscale.infra.config import ConfigError
-from nextscale.infra.schedules import nearest
+from nextscale.infra.sequence.schedules import nearest
 from nextscale.tokenize_offline.codes import to_unit
 from nextscale.tokenize_offline.correction import Correction, encode, uniforms
 from nextscale.tokenize_offline.model.quantizer import Quantizer

@@ -8,11 +8,13 @@ import pyarrow as pa
 import pytest
 import torch
 
-from nextscale.infra import layout, pixels, runs
 from nextscale.infra.config import ConfigError
-from nextscale.infra.pixels import encode_jpeg
-from nextscale.infra.schedules import SCHEDULES, nearest
+from nextscale.infra.image import pixels
+from nextscale.infra.image.pixels import encode_jpeg
 from nextscale.infra.schema import DOCUMENTS
+from nextscale.infra.sequence import layout
+from nextscale.infra.sequence.schedules import SCHEDULES, nearest
+from nextscale.infra.tables import records
 from nextscale.packing import members
 from nextscale.tokenize_offline import checkpoint, extract_codes, text
 from nextscale.tokenize_offline.codes import extract, reduce_by_area
@@ -329,8 +331,8 @@ def test_impossible_settings_are_rejected() -> None:
 
 
 def test_the_output_does_not_depend_on_the_device() -> None:
-    assert runs.describe(ExtractCodes(device="cpu")) == runs.describe(ExtractCodes())
-    assert runs.describe(ExtractCodes(condition_rate=0.6)) != runs.describe(ExtractCodes())
+    assert records.describe(ExtractCodes(device="cpu")) == records.describe(ExtractCodes())
+    assert records.describe(ExtractCodes(condition_rate=0.6)) != records.describe(ExtractCodes())
 
 
 @pytest.mark.skipif(torch.cuda.is_available(), reason="has a GPU")

@@ -14,8 +14,8 @@ import torch
 import yaml
 
 from nextscale.infra import config as recipes
-from nextscale.infra.layout import Image, Text, Vocabulary
-from nextscale.infra.schedules import SCHEDULES
+from nextscale.infra.sequence.layout import Image, Text, Vocabulary
+from nextscale.infra.sequence.schedules import SCHEDULES
 from nextscale.packing.cost import Coefficients
 from nextscale.packing.members import Document
 from nextscale.packing.packs import PackMetadata

@@ -6,8 +6,8 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from nextscale.infra.layout import Image, Text, Vocabulary, layout
-from nextscale.infra.schedules import SCHEDULES
+from nextscale.infra.sequence.layout import Image, Text, Vocabulary, layout
+from nextscale.infra.sequence.schedules import SCHEDULES
 from nextscale.trainer.attention import attend, build_mask, interval_rule
 
 

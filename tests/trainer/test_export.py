@@ -11,7 +11,7 @@ from safetensors.torch import save_file
 from torch.nn import functional as F
 
 from nextscale.infra.config import ConfigError
-from nextscale.infra.layout import layout
+from nextscale.infra.sequence.layout import layout
 from nextscale.packing.packs import open_packs, read_pack
 from nextscale.trainer.batch import pack_tensors
 from nextscale.trainer.export import export, load_model, read_model_metadata, stored_tensors

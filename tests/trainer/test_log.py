@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 import torch
 
-from nextscale.infra.layout import Image, Text, Vocabulary, layout
-from nextscale.infra.schedules import SCHEDULES
+from nextscale.infra.sequence.layout import Image, Text, Vocabulary, layout
+from nextscale.infra.sequence.schedules import SCHEDULES
 from nextscale.trainer import log
 from nextscale.trainer.batch import pack_tensors
 from nextscale.trainer.config import ModelConfig

@@ -6,7 +6,7 @@ import torch
 from torch.nn import functional as F
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from nextscale.infra.schedules import NUM_SCALES, SCHEDULES
+from nextscale.infra.sequence.schedules import NUM_SCALES, SCHEDULES
 from nextscale.trainer.loss import fused_linear_cross_entropy, scale_weights
 
 SQUARE = next(s for s in SCHEDULES if s.ratio == 1)

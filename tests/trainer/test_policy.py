@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 import torch
 
-from nextscale.infra.layout import Image, Text, layout
-from nextscale.infra.schedules import SCHEDULES
+from nextscale.infra.sequence.layout import Image, Text, layout
+from nextscale.infra.sequence.schedules import SCHEDULES
 from nextscale.trainer.batch import pack_tensors
 from nextscale.trainer.loss import scale_weights
 from nextscale.trainer.policy import cross_entropy_weights, normalise_rewards

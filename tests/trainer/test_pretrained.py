@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from nextscale.infra.config import ConfigError
-from nextscale.infra.layout import Text, Vocabulary, layout
+from nextscale.infra.sequence.layout import Text, Vocabulary, layout
 from nextscale.packing.packs import PackMetadata, open_packs
 from nextscale.tokenize_offline import text
 from nextscale.trainer.batch import pack_tensors

@@ -9,8 +9,8 @@ import pytest
 import torch
 
 from nextscale.infra.config import ConfigError
-from nextscale.infra.layout import Text
-from nextscale.infra.schedules import SCHEDULES
+from nextscale.infra.sequence.layout import Text
+from nextscale.infra.sequence.schedules import SCHEDULES
 from nextscale.trainer.config import ReinforceConfig
 from nextscale.trainer.export import export, load_for_sampling, load_model, read_model_metadata
 from nextscale.trainer.reinforce import reinforce

@@ -5,8 +5,8 @@ from dataclasses import replace
 import numpy as np
 import torch
 
-from nextscale.infra.layout import Image, Text, Vocabulary, layout
-from nextscale.infra.schedules import SCHEDULES
+from nextscale.infra.sequence.layout import Image, Text, Vocabulary, layout
+from nextscale.infra.sequence.schedules import SCHEDULES
 from nextscale.trainer.config import ModelConfig
 from nextscale.trainer.rope import positions_3d, rotary, rotate, sinusoid
 

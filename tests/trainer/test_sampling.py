@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 import torch
 
-from nextscale.infra.layout import Image, Text, layout
-from nextscale.infra.schedules import SCHEDULES
+from nextscale.infra.sequence.layout import Image, Text, layout
+from nextscale.infra.sequence.schedules import SCHEDULES
 from nextscale.trainer.batch import pack_tensors
 from nextscale.trainer.model import Decoder
 from nextscale.trainer.sampling import Sampling, draw, sample_images

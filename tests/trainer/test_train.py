@@ -13,7 +13,7 @@ import pytest
 import torch
 
 from nextscale.infra.config import ConfigError
-from nextscale.infra.layout import Text
+from nextscale.infra.sequence.layout import Text
 from nextscale.packing.cost import Coefficients
 from nextscale.packing.members import Document
 from nextscale.packing.packs import CODEBOOK, PackError, open_packs, read_pack

@@ -5,8 +5,8 @@ import pytest
 import torch
 from torch.nn import functional as F
 
-from nextscale.infra.layout import Image, Text, Vocabulary, layout
-from nextscale.infra.schedules import SCHEDULES
+from nextscale.infra.sequence.layout import Image, Text, Vocabulary, layout
+from nextscale.infra.sequence.schedules import SCHEDULES
 from nextscale.trainer.vision_inputs import sequence_taps
 
 GENERATOR = np.random.default_rng(0)

@@ -22,8 +22,8 @@ from torch import Tensor, nn
 
 from nextscale.infra import config
 from nextscale.infra.config import ConfigError
-from nextscale.infra.pixels import Pixels
-from nextscale.infra.schedules import PIXELS_PER_CELL, Grid, Schedule
+from nextscale.infra.image.pixels import Pixels
+from nextscale.infra.sequence.schedules import PIXELS_PER_CELL, Grid, Schedule
 from nextscale.tokenize_offline import checkpoint
 from nextscale.tokenize_offline.codes import to_pixels
 from nextscale.tokenize_offline.diffusion.networks import SmallUnet, StableDiffusion3

@@ -18,8 +18,8 @@ from torch import Tensor
 
 from nextscale.infra import config
 from nextscale.infra.config import check_range
-from nextscale.infra.pixels import Pixels
-from nextscale.infra.schedules import PIXELS_PER_CELL, SCHEDULES, Schedule
+from nextscale.infra.image.pixels import Pixels
+from nextscale.infra.sequence.schedules import PIXELS_PER_CELL, SCHEDULES, Schedule
 from nextscale.infra.training.checkpoint import lock_folder
 from nextscale.infra.training.distributed import Ranks, join_ranks, num_processes
 from nextscale.tokenize_offline import checkpoint

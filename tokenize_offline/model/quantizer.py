@@ -26,7 +26,7 @@ import torch.nn.functional as F
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
-from nextscale.infra.schedules import MAX_SCALES, Grid
+from nextscale.infra.sequence.schedules import MAX_SCALES, Grid
 
 _CACHE_BYTES = 2 * 2**20  # roughly the CPU cache that one core can use
 _BLOCK = 64  # values per block in `stable_topk`

@@ -5,7 +5,7 @@ from dataclasses import dataclass, fields
 from typing import TYPE_CHECKING, Literal
 
 from nextscale.infra.config import check_positive
-from nextscale.infra.schedules import PIXELS_PER_CELL
+from nextscale.infra.sequence.schedules import PIXELS_PER_CELL
 
 if TYPE_CHECKING:
     from nextscale.tokenize_offline.model.vision_transformer import VisionTransformer

@@ -17,7 +17,7 @@ from safetensors import SafetensorError
 from torch import Tensor
 
 from nextscale.infra.config import ConfigError
-from nextscale.infra.schedules import PIXELS_PER_CELL
+from nextscale.infra.sequence.schedules import PIXELS_PER_CELL
 from nextscale.tokenize_offline.model.settings import Siglip2Settings
 from nextscale.tokenize_offline.model.vision_transformer import VisionTransformer
 

@@ -17,8 +17,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from nextscale.infra.schedules import NUM_SCALES, SCHEDULES, Grid
 from nextscale.infra.schema import digest
+from nextscale.infra.sequence.schedules import NUM_SCALES, SCHEDULES, Grid
 from nextscale.tokenize_offline.codes import to_unit
 from nextscale.tokenize_offline.training.images import ImageDataset, draw_crop
 from nextscale.tokenize_offline.training.recipe import Learning

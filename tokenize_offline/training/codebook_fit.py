@@ -8,7 +8,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from nextscale.infra.schedules import MAX_SCALES, Grid
+from nextscale.infra.sequence.schedules import MAX_SCALES, Grid
 from nextscale.tokenize_offline.model.quantizer import Quantizer
 
 Latents = tuple[Tensor, Sequence[Grid]]

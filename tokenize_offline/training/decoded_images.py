@@ -9,8 +9,8 @@ import pyarrow as pa
 from cachetools import LRUCache, cached
 from numpy.typing import NDArray
 
-from nextscale.infra import pixels
-from nextscale.infra.pixels import DecodeError, Pixels
+from nextscale.infra.image import pixels
+from nextscale.infra.image.pixels import DecodeError, Pixels
 from nextscale.tokenize_offline.training.image_sources import DocumentImages, ImageFiles
 
 _MAX_LOGGED = 100  # images that cannot be decoded; after that, every hundredth is logged

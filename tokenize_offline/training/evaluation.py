@@ -12,8 +12,8 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from nextscale.infra.pixels import Pixels
-from nextscale.infra.schedules import NUM_SCALES, Grid
+from nextscale.infra.image.pixels import Pixels
+from nextscale.infra.sequence.schedules import NUM_SCALES, Grid
 from nextscale.infra.training.distributed import Ranks
 from nextscale.tokenize_offline.codes import to_pixels, to_unit
 from nextscale.tokenize_offline.model.quantizer import exact_float32

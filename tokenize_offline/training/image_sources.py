@@ -23,11 +23,11 @@ from cachetools import LRUCache, cached
 from cachetools.keys import hashkey
 from numpy.typing import NDArray
 
-from nextscale.infra import runs
 from nextscale.infra.config import ConfigError
+from nextscale.infra.image.pixels import DecodeError
 from nextscale.infra.lazy_modules import pq
-from nextscale.infra.pixels import DecodeError
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables import records
 
 SUFFIXES = frozenset((".jpg", ".jpeg", ".png", ".webp", ".tif", ".tiff"))
 _SEGMENT = "segments.list.element."
@@ -194,7 +194,7 @@ def open_documents(tables: Sequence[str], cache_bytes: int = 2**30) -> DocumentI
     )
 
 
-def table_files(table: str, option: str) -> tuple[Storage, runs.TableRecord, list[str]]:
+def table_files(table: str, option: str) -> tuple[Storage, records.TableRecord, list[str]]:
     """Return the storage, the record and the files of a table, such as WORKSPACE/documents/NAME.
 
     ``option`` is the setting for the message. Raises ConfigError if the table is missing or empty.
@@ -202,7 +202,7 @@ def table_files(table: str, option: str) -> tuple[Storage, runs.TableRecord, lis
     root, _, name = table.rstrip("/").rpartition("/")
     storage = Storage(root or ".")
     storage.check()
-    record = runs.load_record(storage, name)
+    record = records.load_record(storage, name)
     if record is None or not record.parts:
         raise ConfigError(f"{option}: {table} is not a complete table: check the path")
     return storage, record, [f"{name}/{part.file}" for part in record.parts]

@@ -16,10 +16,11 @@ import numpy as np
 import pyarrow as pa
 from numpy.typing import NDArray
 
-from nextscale.infra import pixels, schema
+from nextscale.infra import schema
 from nextscale.infra.config import ConfigError
-from nextscale.infra.pixels import DecodeError, Pixels
-from nextscale.infra.schedules import Schedule, nearest
+from nextscale.infra.image import pixels
+from nextscale.infra.image.pixels import DecodeError, Pixels
+from nextscale.infra.sequence.schedules import Schedule, nearest
 from nextscale.tokenize_offline.training import oversampling
 from nextscale.tokenize_offline.training.decoded_images import DecodedImages
 from nextscale.tokenize_offline.training.image_sources import (

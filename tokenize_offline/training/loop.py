@@ -16,6 +16,7 @@ import torch
 from torch import Tensor, nn
 
 from nextscale.infra.config import ConfigError
+from nextscale.infra.networks.weight_files import read_weights
 from nextscale.infra.training.checkpoint import (
     damaged_checkpoint,
     list_checkpoints,
@@ -25,7 +26,6 @@ from nextscale.infra.training.checkpoint import (
 )
 from nextscale.infra.training.distributed import Ranks
 from nextscale.infra.training.log import append_entry, truncate_log
-from nextscale.infra.weight_files import read_weights
 from nextscale.tokenize_offline.training.batches import prefetch
 from nextscale.tokenize_offline.training.stages import Log
 

@@ -16,7 +16,7 @@ import pyarrow as pa
 from numpy.typing import NDArray
 
 from nextscale.infra.config import ConfigError, check_positive
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
 from nextscale.tokenize_offline.training.image_sources import table_files
 
 _WILD = frozenset("*?[")
@@ -56,8 +56,8 @@ def _matching_images(names: pa.ChunkedArray, entry: Oversample) -> NDArray[np.in
     # Training a tokenizer requires DuckDB only for oversampling.
     import duckdb
 
-    from nextscale.infra.catalog import connect
-    from nextscale.infra.queries import literal, quote
+    from nextscale.infra.sql.catalog import connect
+    from nextscale.infra.sql.queries import literal, quote
 
     place = f"oversample: {entry.table}"
     storage, files = _files(entry.table)

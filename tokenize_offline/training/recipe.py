@@ -8,7 +8,7 @@ from typing import Any
 
 from nextscale.infra import config
 from nextscale.infra.config import ConfigError, check_range
-from nextscale.infra.schedules import NUM_SCALES
+from nextscale.infra.sequence.schedules import NUM_SCALES
 from nextscale.infra.training.distributed import check_device, num_processes
 from nextscale.tokenize_offline.model.settings import TokenizerSettings
 from nextscale.tokenize_offline.training.images import ImageDataset

@@ -10,8 +10,8 @@ import numpy as np
 import torch
 from PIL import Image, ImageDraw, ImageFont
 
-from nextscale.infra.pixels import Pixels
-from nextscale.infra.schedules import NUM_SCALES
+from nextscale.infra.image.pixels import Pixels
+from nextscale.infra.sequence.schedules import NUM_SCALES
 from nextscale.tokenize_offline.codes import to_pixels, to_unit
 from nextscale.tokenize_offline.model.quantizer import exact_float32
 from nextscale.tokenize_offline.model.tokenizer import Tokenizer

@@ -22,7 +22,7 @@ from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import (
     apply_activation_checkpointing,
 )
 
-from nextscale.infra.schedules import MAX_SCALES, NUM_SCALES
+from nextscale.infra.sequence.schedules import MAX_SCALES, NUM_SCALES
 from nextscale.infra.training.distributed import Ranks
 from nextscale.tokenize_offline.model.quantizer import exact_float32
 from nextscale.tokenize_offline.model.tokenizer import Tokenizer, double_decoder

@@ -15,8 +15,8 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from nextscale.infra.config import ConfigError
-from nextscale.infra.efficientnet import SameConv, lite0_blocks
-from nextscale.infra.weight_files import read_weights
+from nextscale.infra.networks.efficientnet import SameConv, lite0_blocks
+from nextscale.infra.networks.weight_files import read_weights
 from nextscale.tokenize_offline.model import siglip2
 from nextscale.tokenize_offline.model.siglip2 import read
 from nextscale.tokenize_offline.model.tokenizer import Tokenizer

@@ -22,10 +22,10 @@ import torch
 
 from nextscale.infra import config
 from nextscale.infra.config import ConfigError
+from nextscale.infra.networks.weight_files import content
 from nextscale.infra.training.checkpoint import lock_folder
 from nextscale.infra.training.distributed import Ranks, join_ranks
 from nextscale.infra.training.log import append_entry
-from nextscale.infra.weight_files import content
 from nextscale.tokenize_offline import checkpoint
 from nextscale.tokenize_offline.model.tokenizer import Tokenizer
 from nextscale.tokenize_offline.training import frechet

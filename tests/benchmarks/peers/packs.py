@@ -7,7 +7,7 @@ Work = Callable[[], dict[str, int]]
 
 
 def write_data(folder: Path, scale: float) -> int:
-    from nextscale.infra.storage import Storage
+    from nextscale.infra.store.storage import Storage
     from tests.benchmarks.reader import write
 
     count = round(2_048 * scale)

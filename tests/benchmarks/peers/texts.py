@@ -103,8 +103,8 @@ def find_copies(folder: str) -> tuple[int, set[int]]:
     """Return the number of texts, and the rows that are near-duplicates of others."""
     import pyarrow as pa
 
-    from nextscale.infra.queries import literal
-    from nextscale.infra.storage import Storage
+    from nextscale.infra.sql.queries import literal
+    from nextscale.infra.store.storage import Storage
     from nextscale.operators.minhash import Minhash
     from nextscale.pipelines.duplicates import groups
     from nextscale.pipelines.duplicates.signatures import NearText, find_pairs

@@ -10,8 +10,8 @@ import pytest
 from PIL import Image, ImageCms
 
 from nextscale.infra.image.colour_profiles import ProfileError, rgb_conversion
-from nextscale.infra.pixels import decode
-from nextscale.infra.tone_mapping import srgb_matrix
+from nextscale.infra.image.pixels import decode
+from nextscale.infra.image.tone_mapping import srgb_matrix
 
 SRGB = ImageCms.ImageCmsProfile(ImageCms.createProfile("sRGB"))
 RANDOM = np.random.default_rng(0).integers(0, 256, (64, 64, 3), dtype=np.uint8)

@@ -13,10 +13,9 @@ import numpy as np
 import pytest
 from PIL import Image, ImageOps
 
-from nextscale.infra import pixels
-from nextscale.infra.image import pillow_settings
+from nextscale.infra.image import pillow_settings, pixels
 from nextscale.infra.image.pillow_settings import FORMATS
-from nextscale.infra.pixels import DecodeError, decode, encode_jpeg
+from nextscale.infra.image.pixels import DecodeError, decode, encode_jpeg
 
 WRITABLE = [format_ for format_ in FORMATS if format_ != "HEIF"]
 

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 from PIL import Image, ImageDraw
 
-from nextscale.infra.pixels import decode
+from nextscale.infra.image.pixels import decode
 
 CLEAR = (0, 0, 0, 0)
 

@@ -10,7 +10,7 @@ import pytest
 from PIL import Image
 
 from nextscale.infra.image.pillow_settings import FORMATS
-from nextscale.infra.pixels import decode
+from nextscale.infra.image.pixels import decode
 
 # 64 x 48 pixels in red, black, green and blue, written by pillow-heif
 HEIF = (

@@ -12,8 +12,8 @@ import pytest
 from PIL import Image, ImageOps
 from PIL.PngImagePlugin import PngInfo
 
-from nextscale.infra.pixels import Pixels, decode
-from nextscale.infra.tone_mapping import HLG, PQ
+from nextscale.infra.image.pixels import Pixels, decode
+from nextscale.infra.image.tone_mapping import HLG, PQ
 
 XMP = """<x:xmpmeta xmlns:x="adobe:ns:meta/">
 <rdf:RDF xmlns:rdf="http://www.w3.org/1999/02/22-rdf-syntax-ns#">

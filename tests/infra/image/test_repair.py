@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 from PIL import Image, UnidentifiedImageError
 
-from nextscale.infra.pixels import DecodeError, decode
+from nextscale.infra.image.pixels import DecodeError, decode
 
 
 def encode(image: Image.Image, format_: str, **options: Any) -> bytes:

@@ -10,7 +10,7 @@ import pytest
 import tifffile
 from PIL import Image
 
-from nextscale.infra.pixels import DecodeError, decode
+from nextscale.infra.image.pixels import DecodeError, decode
 
 
 @pytest.fixture(scope="module")

@@ -93,8 +93,8 @@ def test_a_single_process_raises_its_own_error() -> None:
 
 def test_other_modules_of_infra_do_not_import_torch() -> None:
     code = (
-        "import sys, nextscale.infra.layout, nextscale.infra.config, nextscale.infra.storage; "
-        "assert 'torch' not in sys.modules"
+        "import sys, nextscale.infra.sequence.layout, nextscale.infra.config, "
+        "nextscale.infra.store.storage; assert 'torch' not in sys.modules"
     )
     subprocess.run([sys.executable, "-c", code], cwd=ROOT, check=True)
     for path in (ROOT / "infra").rglob("*.py"):

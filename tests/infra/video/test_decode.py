@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from nextscale.infra.pixels import DecodeError
+from nextscale.infra.image.pixels import DecodeError
 from nextscale.infra.video.decode import probe, read_frames, small_frames
 from nextscale.infra.video.file import VideoFile
 from nextscale.infra.video.stream import geometry, open_stream, to_rgb

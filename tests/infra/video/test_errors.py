@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from nextscale.infra.pixels import DecodeError
-from nextscale.infra.storage import Storage
+from nextscale.infra.image.pixels import DecodeError
+from nextscale.infra.store.storage import Storage
 from nextscale.infra.video.decode import probe, read_frames, small_frames
 from nextscale.infra.video.file import VideoFile, _Window
 from nextscale.infra.video.process import VideoProcess

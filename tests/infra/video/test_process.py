@@ -12,7 +12,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from nextscale.infra.pixels import DecodeError
+from nextscale.infra.image.pixels import DecodeError
 from nextscale.infra.video.process import MAX_RESIDENT, VideoProcess, worker_process
 
 

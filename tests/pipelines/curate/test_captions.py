@@ -13,11 +13,11 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from nextscale.infra import catalog
 from nextscale.infra.config import ConfigError
-from nextscale.infra.runs import TableRecord, load_record
 from nextscale.infra.schema import column
-from nextscale.infra.storage import Storage
+from nextscale.infra.sql import catalog
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import TableRecord, load_record
 from nextscale.operators.caption import Caption
 from nextscale.operators.judge import Judge
 from nextscale.pipelines.curate.flow import Curated

@@ -12,10 +12,10 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from nextscale.infra import runs
-from nextscale.infra.runs import TableRecord
 from nextscale.infra.schema import sample_id
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables import records
+from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.shots import Shots
 from nextscale.pipelines.curate.clip_samples import clip_phase, shot_phase
 from nextscale.pipelines.curate.inputs import SampleInput
@@ -129,7 +129,7 @@ def test_spans_of_a_table_are_cut_further(videos: Path, tmp_path: Path, run_alon
     }
     assert sorted(r["error"]["type"] for r in samples if r["error"]) == ["bad_span", "missing"]
     # The media of a clip contain its file and its span.
-    record = runs.load_record(storage, "samples/s")
+    record = records.load_record(storage, "samples/s")
     assert record is not None
     rows = SampleInput(source, record)
     files = rows.load(storage, rows.rows(storage, 0)).to_pylist()

@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from nextscale.infra import catalog
 from nextscale.infra.config import ConfigError
-from nextscale.infra.storage import Storage
+from nextscale.infra.sql import catalog
+from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.demo.images import DemoFile
 from nextscale.pipelines.engine.status import NotDoneError, StatusCheck
 from nextscale.pipelines.recipes.load import build_recipe

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 import ray
 
-from nextscale.infra import catalog
-from nextscale.infra.runs import TableRecord
-from nextscale.infra.storage import Storage
+from nextscale.infra.sql import catalog
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.cli import main
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
@@ -25,7 +25,7 @@ from typing import ClassVar
 
 import pyarrow as pa
 
-from nextscale.infra.pixels import images_of
+from nextscale.infra.image.pixels import images_of
 
 
 @dataclass(frozen=True)

@@ -17,7 +17,7 @@ import pytest
 from PIL import Image, ImageCms, PngImagePlugin
 
 from nextscale.infra.cluster import ALLOCATOR
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.curate.flow import score
 from nextscale.pipelines.engine.pool import Pool
 from nextscale.pipelines.recipes.images import ImageRecipe, default_scores

@@ -9,11 +9,12 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from nextscale.infra import layout, runs
 from nextscale.infra.config import ConfigError
-from nextscale.infra.runs import Part, TableRecord
 from nextscale.infra.schema import DOCUMENTS, ERROR, TOKENS, doc_id, uniform
-from nextscale.infra.storage import Storage
+from nextscale.infra.sequence import layout
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables import records
+from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.operators.image_text import ImageText
 from nextscale.pipelines.curate import images
 from nextscale.pipelines.curate.inputs import DocumentInput, KeptInput, ScoreColumns
@@ -37,7 +38,7 @@ def document_phase(recipe: Recipe, decisions: TableRecord, ocr: TableRecord, sha
     """Return the phase of documents, some of them inverted, with the text in the image."""
     storage = recipe.storage
     samples, captions = (
-        runs.load_record(storage, table) for table in ("samples/some", "captions/mixed")
+        records.load_record(storage, table) for table in ("samples/some", "captions/mixed")
     )
     assert samples is not None
     assert captions is not None
@@ -82,7 +83,7 @@ def token_phase(documents: TableRecord) -> Phase:
 def ocr(curated: Recipe) -> TableRecord:
     """Scores of 4 images per part: three contain text, and the fourth does not."""
     storage = curated.storage
-    samples = runs.load_record(storage, "samples/some")
+    samples = records.load_record(storage, "samples/some")
     assert samples is not None
     schema = pa.schema([("sample_id", pa.string()), ("ocr_text", pa.string()), ERROR])
     parts = []
@@ -108,12 +109,12 @@ def test_captioning_documents_have_loss_on_their_text_alone(
     curated: Recipe, ocr: TableRecord, run_alone: Run
 ) -> None:
     storage = curated.storage
-    decisions = runs.load_record(storage, "decisions/mixed")
+    decisions = records.load_record(storage, "decisions/mixed")
     assert decisions is not None
     documents = run_alone(storage, document_phase(curated, decisions, ocr, 0.5))
     by_id = rows_of(storage, documents)
     read = {row["sample_id"]: row["ocr_text"] for row in rows_of(storage, ocr).values()}
-    captions = runs.load_record(storage, "captions/mixed")
+    captions = records.load_record(storage, "captions/mixed")
     assert captions is not None
     texts = {row["sample_id"]: row["text"] for row in rows_of(storage, captions).values()}
     for id_, row in by_id.items():

@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
-from nextscale.infra import catalog
 from nextscale.infra.config import ConfigError
-from nextscale.infra.runs import Part, TableRecord
-from nextscale.infra.storage import Storage
+from nextscale.infra.sql import catalog
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.operators.caption import Caption
 from nextscale.operators.clarity import Clarity
 from nextscale.operators.text_in_image import TextInImage

@@ -10,8 +10,6 @@ import pyarrow as pa
 import pytest
 from PIL import Image
 
-from nextscale.infra.part_files import ROW_GROUP_ROWS_WITH_MEDIA
-from nextscale.infra.runs import Part, TableRecord
 from nextscale.infra.schema import (
     CAPTIONS,
     DECISIONS,
@@ -22,7 +20,9 @@ from nextscale.infra.schema import (
     sample_id,
     uniform,
 )
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.part_files import ROW_GROUP_ROWS_WITH_MEDIA
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.operators.image_text import ImageText
 from nextscale.pipelines.curate.inputs import (
     DocumentInput,

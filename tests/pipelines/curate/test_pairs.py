@@ -11,8 +11,8 @@ import pyarrow.parquet as pq
 import pytest
 from PIL import Image, ImageDraw
 
-from nextscale.infra import catalog
 from nextscale.infra.config import ConfigError
+from nextscale.infra.sql import catalog
 from nextscale.packing.packs import open_packs
 from nextscale.pipelines.curate.pairs import check, curate
 from nextscale.pipelines.estimate.sample import sample_sources

@@ -11,10 +11,10 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from nextscale.infra import catalog
 from nextscale.infra.config import ConfigError, build
-from nextscale.infra.runs import TableRecord
-from nextscale.infra.storage import Storage
+from nextscale.infra.sql import catalog
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.curate import texts as text_pipeline
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.status import NotDoneError, State, StatusCheck

@@ -11,12 +11,12 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pytest
 
-from nextscale.infra import runs
-from nextscale.infra.pixels import encode_jpeg
-from nextscale.infra.runs import Part, TableRecord
-from nextscale.infra.schedules import nearest
+from nextscale.infra.image.pixels import encode_jpeg
 from nextscale.infra.schema import DECISIONS, FRAMES, SAMPLES, doc_id, sample_id
-from nextscale.infra.storage import Storage
+from nextscale.infra.sequence.schedules import nearest
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables import records
+from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.operators.transitions import Transitions
 from nextscale.pipelines.curate.inputs import DocumentInput, KeptInput
 from nextscale.pipelines.curate.transitions import (
@@ -169,7 +169,7 @@ def write(
             )
         )
     record = TableRecord(table, table, table, "sample_id", tuple(files))
-    runs.save_record(storage, record)
+    records.save_record(storage, record)
     return record
 
 
@@ -427,7 +427,7 @@ def test_captions_of_different_clips_are_a_bug(clips: Clips, run_alone: Run) -> 
     captions = run_alone(clips.storage, clips.transitions())
     part = rows_of(clips.storage, captions)[0]
     write(clips.storage, "captions/clips", CLIP_CAPTIONS, [part[1:]] * 4)
-    [record] = [runs.load_record(clips.storage, "captions/clips")]
+    [record] = [records.load_record(clips.storage, "captions/clips")]
     assert record is not None
     with pytest.raises(AssertionError, match="different clips"):
         clips.documents(record).input.rows(clips.storage, 0)

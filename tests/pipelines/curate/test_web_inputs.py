@@ -9,8 +9,8 @@ from typing import Any
 import pyarrow as pa
 import pytest
 
-from nextscale.infra.runs import TableRecord
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.curate.web import WebInput
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.sources.index import index_phase, list_source

@@ -15,9 +15,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from nextscale.infra.runs import Part, TableRecord, load_record
 from nextscale.infra.schema import DECISIONS, ERROR, SAMPLES, sample_id, uniform
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import Part, TableRecord, load_record
 from nextscale.pipelines.decisions.balance import Balance
 from nextscale.pipelines.decisions.columns import ScoredPart
 from nextscale.pipelines.decisions.decide import Decide, Decision, changed_cuts, decide

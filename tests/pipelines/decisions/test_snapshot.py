@@ -6,12 +6,13 @@ from dataclasses import replace
 import pyarrow as pa
 import pytest
 
-from nextscale.infra import catalog, runs
 from nextscale.infra.config import ConfigError
-from nextscale.infra.queries import scan
-from nextscale.infra.runs import Part, TableRecord
 from nextscale.infra.schema import DUPLICATES
-from nextscale.infra.storage import Storage
+from nextscale.infra.sql import catalog
+from nextscale.infra.sql.queries import scan
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables import records
+from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.operators.clarity import Clarity
 from nextscale.pipelines.decisions.columns import ScoredPart
 from nextscale.pipelines.decisions.decide import (
@@ -80,7 +81,7 @@ def test_duplicates_and_captions_are_included(curated: ImageRecipe) -> None:
     storage = curated.storage
     made = decided(storage, curated.dataset, curated.sources)
     duplicates = tuple(_duplicates(storage, made, kind) for kind in ("perceptual", "exact"))
-    captions = runs.load_record(storage, "captions/mixed")
+    captions = records.load_record(storage, "captions/mixed")
     parts = tuple(ScoredPart(p.place, p.groups, duplicates) for p in made.parts)
     rules_ = (Rule(name="single", keep="NOT exact_duplicate AND NOT perceptual_duplicate"),)
     first = decide(storage, Decision("mixed", parts, Decide(rules=rules_)))
@@ -122,7 +123,7 @@ def _duplicates(storage: Storage, made: Decided, kind: str) -> TableRecord:
         version = storage.write_part(path, table, DUPLICATES, "sample_id")
         written.append(Part(file, len(ids), version=version))
     record = TableRecord(f"duplicates/mixed/{kind}", kind, kind, "sample_id", tuple(written))
-    runs.save_record(storage, record)
+    records.save_record(storage, record)
     return record
 
 
@@ -131,7 +132,7 @@ def test_tables_with_fewer_parts(curated: ImageRecipe) -> None:
     exact = _duplicates(curated.storage, made, "exact")
     parts = tuple(ScoredPart(p.place, p.groups, (exact,)) for p in made.parts)
     decide(curated.storage, Decision("mixed", parts, curated.decide))
-    runs.save_record(curated.storage, replace(exact, parts=exact.parts[:1]))
+    records.save_record(curated.storage, replace(exact, parts=exact.parts[:1]))
     with pytest.raises(ConfigError, match="duplicates/mixed/exact is older than its samples"):
         decided(curated.storage, "mixed", curated.sources)
 

@@ -3,7 +3,7 @@
 import duckdb
 import pytest
 
-from nextscale.infra.queries import KEEP_TRY
+from nextscale.infra.sql.queries import KEEP_TRY
 from nextscale.pipelines.decisions.rules import Rule, failure_sql
 from nextscale.pipelines.decisions.values import value_sql
 

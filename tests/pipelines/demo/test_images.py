@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from nextscale.infra.config import ConfigError
-from nextscale.infra.pixels import DecodeError, decode
+from nextscale.infra.image.pixels import DecodeError, decode
 from nextscale.pipelines.demo import images as demo_source
 from nextscale.pipelines.demo.images import MARKER, write_demo_source
 

@@ -6,7 +6,7 @@ import pytest
 from PIL import Image
 
 from nextscale.infra.config import ConfigError
-from nextscale.infra.schedules import nearest
+from nextscale.infra.sequence.schedules import nearest
 from nextscale.pipelines.demo.photographs import Photograph, crop_boxes, describe, read_photographs
 
 PLAIN = {"caption": "A hill.", "attribution": "someone", "licence": "CC0-1.0"}

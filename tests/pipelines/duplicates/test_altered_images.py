@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from nextscale.infra import runs
+from nextscale.infra.tables.records import load_record
 from nextscale.pipelines.decisions.columns import ScoredPart
 from nextscale.pipelines.decisions.decide import Decide, Decision
 from nextscale.pipelines.decisions.rules import Rule
@@ -27,8 +27,8 @@ def read_column(storage, record, name):
 
 def test_one_image_of_each_group_is_kept(curated):
     storage = curated.storage
-    samples = runs.load_record(storage, "samples/some")
-    scores = runs.load_record(storage, "scores/some/heuristics")
+    samples = load_record(storage, "samples/some")
+    scores = load_record(storage, "scores/some/heuristics")
     keys = read_column(storage, samples, "key")
     config = Duplicates(prefer=("width * height", "clarity"))
     parts = tuple(

@@ -11,9 +11,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from nextscale.infra.config import ConfigError, build
-from nextscale.infra.runs import Part, TableRecord, load_record
 from nextscale.infra.schema import ERROR, SAMPLES, sample_id
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import Part, TableRecord, load_record
 from nextscale.pipelines.decisions.columns import ScoredPart
 from nextscale.pipelines.duplicates import hashes
 from nextscale.pipelines.duplicates.embeddings import Semantic

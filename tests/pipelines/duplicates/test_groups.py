@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from nextscale.infra.schema import DUPLICATES
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.duplicates import groups as groups_module
 from nextscale.pipelines.duplicates.groups import (
     create_copies,

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.duplicates import hashes as hash_search
 from nextscale.pipelines.duplicates.hashes import (
     Hashes,

@@ -7,7 +7,7 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
 from nextscale.operators.minhash import VALUES
 from nextscale.operators.minhash_signature import sign
 from nextscale.pipelines.duplicates import groups, signatures

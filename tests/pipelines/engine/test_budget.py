@@ -10,7 +10,7 @@ import pyarrow as pa
 import pytest
 import yaml
 
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.cli import main
 from nextscale.pipelines.engine import budget
 from tests.chat_server import chat_server, completion

@@ -13,10 +13,11 @@ import pyarrow as pa
 import pytest
 import ray
 
-from nextscale.infra import catalog, runs
 from nextscale.infra.config import ConfigError
 from nextscale.infra.schema import ERROR, column
-from nextscale.infra.storage import Storage
+from nextscale.infra.sql import catalog
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables import records
 from nextscale.pipelines.engine import execution, workers
 from nextscale.pipelines.engine.execution import run_phase
 from nextscale.pipelines.engine.phase import Phase
@@ -221,7 +222,7 @@ def test_a_bug_stops_the_run_with_its_traceback_and_keeps_finished_units(
         run_phase(storage, phase)
     assert "ZeroDivisionError" in str(raised.value)
     assert "in __call__" in str(raised.value)
-    assert runs.load_record(storage, phase.table) is None
+    assert records.load_record(storage, phase.table) is None
     unfinished = [path for path, *_ in storage.find(phase.table) if "/_units/" in path]
     committed = [path for path in unfinished if path.endswith(".parquet")]
     rows = sum(storage.read_table(path).num_rows for path in committed)

@@ -6,7 +6,7 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.engine.grouped_rows import read_group, to_lists, to_matrix, write_groups
 
 

@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from nextscale.infra.accounting import Account, Prices, charge_to
+from nextscale.infra.tables.accounting import Account, Prices, charge_to
 from nextscale.pipelines.engine import metrics
 from nextscale.pipelines.engine.pool import AMOUNTS
 from nextscale.pipelines.engine.progress import Progress

@@ -8,8 +8,8 @@ import pyarrow as pa
 import pytest
 
 from nextscale.infra.config import ConfigError
-from nextscale.infra.runs import Part, TableRecord
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.operators.aesthetics import Aesthetics
 from nextscale.operators.image_features import ImageFeatures
 from nextscale.operators.operator import Operator

@@ -18,9 +18,9 @@ from typing import Any, ClassVar
 import pyarrow as pa
 import pytest
 
-from nextscale.infra.runs import load_record
 from nextscale.infra.schema import ERROR, column
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import load_record
 from nextscale.pipelines.engine import execution
 from nextscale.pipelines.engine.execution import run_phase
 from nextscale.pipelines.engine.phase import Phase

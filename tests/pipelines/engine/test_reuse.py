@@ -11,11 +11,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from nextscale.infra import runs
 from nextscale.infra.plugins import PluginError
-from nextscale.infra.runs import TableRecord
 from nextscale.infra.schema import ERROR, REJECTIONS, column
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables import records
+from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.engine import workers
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import InputPart
@@ -214,7 +214,7 @@ def test_only_changed_files_are_indexed_again(tmp_path: Path) -> None:
             UnitWorker(job).run_unit(pa.table(unit))
         part = workers.compact(job, 0, list(range(count))).part
         record = TableRecord("t", phase.fingerprint, phase.row_spec, "id", (part,))
-        runs.save_record(storage, record)
+        records.save_record(storage, record)
         return storage.read_table(record.path(0))["id"].to_pylist(), count
 
     files = {"0": File(1, "abc"), "2": File(2, "d"), "4": File(3, "")}

@@ -7,11 +7,11 @@ import sys
 import pytest
 import ray
 
-from nextscale.infra import catalog
 from nextscale.infra.config import ConfigError
-from nextscale.infra.leases import is_held, list_leases
-from nextscale.infra.runs import TableRecord
-from nextscale.infra.storage import Storage
+from nextscale.infra.sql import catalog
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.leases import is_held, list_leases
+from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.cli import main
 from nextscale.pipelines.engine import shares
 from nextscale.pipelines.engine.shares import RunShare, parse_share

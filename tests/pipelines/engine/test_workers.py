@@ -10,7 +10,7 @@ import ray
 
 from nextscale.infra.plugins import PluginError
 from nextscale.infra.schema import ERROR, column
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.engine.execution import run_phase
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import InputPart

@@ -10,9 +10,9 @@ import pyarrow.compute as pc
 import pytest
 import yaml
 
-from nextscale.infra.runs import Part, TableRecord
 from nextscale.infra.schema import ERROR_TYPE
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.pipelines.cli import main
 from nextscale.pipelines.estimate.estimate import scale_table
 from nextscale.pipelines.estimate.sample import sample_sources

@@ -9,9 +9,9 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from nextscale.infra import forgotten
 from nextscale.infra.config import ConfigError
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables import forgotten
 from nextscale.pipelines.estimate import sample as estimate_sample
 from nextscale.pipelines.estimate.sample import Sample, bootstrap_counts, sample_sources
 from nextscale.pipelines.estimate.table import value_range

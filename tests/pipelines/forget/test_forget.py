@@ -8,9 +8,11 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from nextscale.infra import catalog, forgotten, leases, runs
 from nextscale.infra.config import ConfigError, build
-from nextscale.infra.storage import Storage
+from nextscale.infra.sql import catalog
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables import forgotten, leases
+from nextscale.infra.tables.records import load_record
 from nextscale.packing.packs import open_packs, read_pack
 from nextscale.packing.reader import PackStream
 from nextscale.pipelines.cli import main
@@ -91,7 +93,7 @@ def documents_in(packs):
 
 
 def test_forget(recipe_file, update, images, capsys, monkeypatch):
-    monkeypatch.setattr(runs, "MERGED_PARTS", 2)
+    monkeypatch.setattr("nextscale.infra.tables.records.MERGED_PARTS", 2)
     assert update() > 0
     storage = load_recipe(recipe_file).storage
     assert len(storage.names("samples/a/_merged")) == 1  # queries read it
@@ -143,7 +145,7 @@ def test_forget(recipe_file, update, images, capsys, monkeypatch):
     )
     assert update() == 5  # samples, scores, captions, documents and tokens of the new image
     assert rows(storage, f"SELECT count(*) FROM samples WHERE {ANNA}") == [(0,)]
-    assert runs.load_record(storage, "duplicates/photos/perceptual").metadata["searched"] == 1
+    assert load_record(storage, "duplicates/photos/perceptual").metadata["searched"] == 1
 
 
 def test_copies_leases_and_cut_offs(recipe_file, update, capsys):

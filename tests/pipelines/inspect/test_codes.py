@@ -16,12 +16,13 @@ import torch
 import yaml
 from PIL import Image
 
-from nextscale.infra import config, runs
+from nextscale.infra import config
 from nextscale.infra.config import ConfigError
-from nextscale.infra.pixels import decode as decode_picture
-from nextscale.infra.runs import Part, TableRecord
-from nextscale.infra.schedules import SCHEDULES
+from nextscale.infra.image.pixels import decode as decode_picture
 from nextscale.infra.schema import DOCUMENTS, TOKENS
+from nextscale.infra.sequence.schedules import SCHEDULES
+from nextscale.infra.tables import records
+from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.pipelines.cli import main
 from nextscale.pipelines.inspect.code_summary import summarize
 from nextscale.pipelines.inspect.coded_images import (
@@ -71,11 +72,11 @@ def coded(recipe: Recipe, coded_once: Path, run_alone: Callable[..., TableRecord
 
 
 def tokens_of(recipe: Recipe) -> TableRecord | None:
-    return runs.load_record(recipe.storage, "tokens/mixed-256")
+    return records.load_record(recipe.storage, "tokens/mixed-256")
 
 
 def documents_of(recipe: Recipe) -> TableRecord:
-    documents = runs.load_record(recipe.storage, "documents/mixed")
+    documents = records.load_record(recipe.storage, "documents/mixed")
     assert documents is not None
     return documents
 
@@ -88,14 +89,14 @@ def rows_of(recipe: Recipe, record: TableRecord | None) -> list[dict[str, Any]]:
 
 def rewrite(recipe: Recipe, table: str, rows: list[dict[str, Any]], schema: pa.Schema) -> None:
     """Replace a table's rows, its record otherwise as it was."""
-    record = runs.load_record(recipe.storage, table)
+    record = records.load_record(recipe.storage, table)
     assert record is not None
     bare = pa.schema([field.remove_metadata() for field in schema])
     file = "part-90000.parquet"
     made = pa.Table.from_pylist(rows, schema=bare)
     version = recipe.storage.write_part(f"{table}/{file}", made, schema, "doc_id")
     parts = (Part(file, len(rows), version=version),)
-    runs.save_record(recipe.storage, dataclasses.replace(record, parts=parts))
+    records.save_record(recipe.storage, dataclasses.replace(record, parts=parts))
 
 
 def images_of(rows: list[dict[str, Any]]) -> list[dict[str, Any]]:

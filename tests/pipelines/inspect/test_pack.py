@@ -8,12 +8,12 @@ from typing import Any
 import numpy as np
 import pytest
 
-from nextscale.infra import runs
 from nextscale.infra.config import ConfigError
-from nextscale.infra.layout import Image, Text, count
-from nextscale.infra.runs import Part, TableRecord
-from nextscale.infra.schedules import SCHEDULES
-from nextscale.infra.storage import Storage
+from nextscale.infra.sequence.layout import Image, Text, count
+from nextscale.infra.sequence.schedules import SCHEDULES
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables import records
+from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.packing.cost import Coefficients, cost
 from nextscale.packing.members import Document
 from nextscale.packing.packs import PackMetadata
@@ -74,7 +74,7 @@ def write_packs(tmp_path: Path, documents: list[list[Document]], **other: Any) -
     storage.write(f"{FOLDER}/packs.json", metadata.to_json())
     part = Part("v-1/index.parquet", len(documents))
     record = TableRecord("packs/photos-256", "f", "f", "pack", (part,), vars(metadata))
-    runs.finish(storage, record, {"coefficients": OF}, (), 0.0)
+    records.finish(storage, record, {"coefficients": OF}, (), 0.0)
     return storage
 
 

@@ -7,11 +7,11 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from nextscale.infra.layout import Image, Text
-from nextscale.infra.runs import load_record
-from nextscale.infra.schedules import SCHEDULES
-from nextscale.infra.storage import Storage
-from nextscale.infra.versions import remove_unused
+from nextscale.infra.sequence.layout import Image, Text
+from nextscale.infra.sequence.schedules import SCHEDULES
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import load_record
+from nextscale.infra.tables.versions import remove_unused
 from nextscale.packing.cost import Coefficients
 from nextscale.packing.packs import PackError, open_packs, read_pack
 from nextscale.packing.reader import PackStream

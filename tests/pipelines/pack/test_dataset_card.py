@@ -8,9 +8,9 @@ import pytest
 import yaml
 
 from nextscale.infra.config import ConfigError
-from nextscale.infra.layout import Image, Text
-from nextscale.infra.schedules import SCHEDULES
-from nextscale.infra.storage import Storage
+from nextscale.infra.sequence.layout import Image, Text
+from nextscale.infra.sequence.schedules import SCHEDULES
+from nextscale.infra.store.storage import Storage
 from nextscale.packing.cost import Coefficients
 from nextscale.packing.members import Document, decode_documents
 from nextscale.packing.shards import PACK_INDEX, shard_name, write_shard

@@ -7,9 +7,9 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from nextscale.infra import catalog
-from nextscale.infra.segments import Text
-from nextscale.infra.storage import Storage
+from nextscale.infra.sequence.segments import Text
+from nextscale.infra.sql import catalog
+from nextscale.infra.store.storage import Storage
 from nextscale.packing.cost import Coefficients
 from nextscale.packing.order import order_keys
 from nextscale.packing.plan import MANIFEST

@@ -9,12 +9,13 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pytest
 
-from nextscale.infra import catalog, config
+from nextscale.infra import config
 from nextscale.infra.config import ConfigError, build
-from nextscale.infra.runs import load_record
-from nextscale.infra.schedules import SCHEDULES
-from nextscale.infra.segments import Image, Text
-from nextscale.infra.storage import Storage
+from nextscale.infra.sequence.schedules import SCHEDULES
+from nextscale.infra.sequence.segments import Image, Text
+from nextscale.infra.sql import catalog
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import load_record
 from nextscale.packing.cost import Coefficients
 from nextscale.packing.packs import open_packs, read_pack
 from nextscale.packing.slices import Slicing

@@ -8,9 +8,9 @@ import numpy as np
 import pytest
 
 from nextscale.infra.config import ConfigError
-from nextscale.infra.runs import TableRecord
-from nextscale.infra.segments import Image, Text
-from nextscale.infra.storage import Storage
+from nextscale.infra.sequence.segments import Image, Text
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.pack.noise_variants import (
     SHARED,
     check_metadata,

@@ -8,8 +8,8 @@ import sys
 import numpy as np
 import pytest
 
-from nextscale.infra.segments import Text
-from nextscale.infra.storage import Storage
+from nextscale.infra.sequence.segments import Text
+from nextscale.infra.store.storage import Storage
 from nextscale.packing.cost import Coefficients
 from nextscale.packing.strategies import Packing
 from nextscale.pipelines.pack.spec import PackComponent
@@ -17,7 +17,7 @@ from nextscale.pipelines.pack.write_packs import PackTable
 
 RUN = """
 import os, pickle, signal, sys
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.pack import manifest, plan as plan_packs, write_shards
 from nextscale.tokenize_offline import checkpoint  # imports torch once, not in every child
 

@@ -7,11 +7,11 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from nextscale.infra import catalog, runs
 from nextscale.infra.config import ConfigError
-from nextscale.infra.runs import Part, TableRecord
 from nextscale.infra.schema import DECISIONS, TOKENS
-from nextscale.infra.storage import Storage
+from nextscale.infra.sql import catalog
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import Part, TableRecord, save_record
 from nextscale.packing.cost import Coefficients, cost
 from nextscale.packing.slices import COUNTS
 from nextscale.packing.strategies import Packing, default_budget
@@ -34,7 +34,7 @@ def write(storage, table, rows, schema, key, per_part=17):
         parts.append(Part(f"v/part-{number:05d}.parquet", len(here)))
     spec = hashlib.md5(table.encode()).hexdigest()
     record = TableRecord(table, spec, spec, key, tuple(parts))
-    runs.save_record(storage, record)
+    save_record(storage, record)
     return record
 
 

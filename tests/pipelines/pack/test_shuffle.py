@@ -7,9 +7,9 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from nextscale.infra.runs import Part, TableRecord
 from nextscale.infra.schema import TOKENS
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.packing.plan import PLAN
 from nextscale.pipelines.pack import shuffle
 from nextscale.pipelines.pack.shuffle import read_documents, shuffle_documents
@@ -20,7 +20,7 @@ ROWS, SEGMENTS = 40, 3
 @pytest.fixture(autouse=True)
 def small(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("ray.is_initialized", lambda: False)
-    monkeypatch.setattr("nextscale.infra.part_files.ROW_GROUP_ROWS", 16)
+    monkeypatch.setattr("nextscale.infra.store.part_files.ROW_GROUP_ROWS", 16)
     monkeypatch.setattr(shuffle, "BATCH_ROWS", 5)
     monkeypatch.setattr(shuffle, "RUN_BYTES", 4_000)
 

@@ -5,9 +5,9 @@ import dataclasses
 import numpy as np
 import pytest
 
-from nextscale.infra.runs import Part, TableRecord
-from nextscale.infra.segments import Image, Text
-from nextscale.infra.storage import Storage
+from nextscale.infra.sequence.segments import Image, Text
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.packing.cost import Coefficients
 from nextscale.packing.slices import Slicing
 from nextscale.packing.strategies import Packing

@@ -10,13 +10,13 @@ import pyarrow as pa
 import pytest
 import torch
 
-from nextscale.infra import runs
 from nextscale.infra.config import ConfigError
-from nextscale.infra.runs import Part, TableRecord
-from nextscale.infra.schedules import SCHEDULES
 from nextscale.infra.schema import DECISIONS, TOKENS
-from nextscale.infra.segments import Image, Segment, Text, count
-from nextscale.infra.storage import Storage
+from nextscale.infra.sequence.schedules import SCHEDULES
+from nextscale.infra.sequence.segments import Image, Segment, Text, count
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables import records
+from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.packing.cost import cost, flop_coefficients, qwen2_5
 from nextscale.packing.order import order_keys
 from nextscale.packing.packs import CODEBOOK, Document, open_packs, read_pack
@@ -210,6 +210,6 @@ def test_impossible_packs_are_reported_before_any_work(
     ):
         with pytest.raises(ConfigError, match=message):
             packs.materialize(storage)
-    assert runs.load_record(storage, "packs/photos-256") is None
+    assert records.load_record(storage, "packs/photos-256") is None
     with pytest.raises(ConfigError, match=r"no document that fits into a pack: raise packing\."):
         pack_table(tokens, tokens_per_pack=5).materialize(storage)

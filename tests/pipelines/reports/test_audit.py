@@ -7,8 +7,8 @@ import pytest
 import yaml
 from scipy.stats import binomtest
 
-from nextscale.infra import catalog
 from nextscale.infra.config import ConfigError
+from nextscale.infra.sql import catalog
 from nextscale.pipelines import cli
 from nextscale.pipelines.decisions.decide import Decide
 from nextscale.pipelines.decisions.rules import Rule

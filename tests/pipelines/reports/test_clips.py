@@ -9,10 +9,10 @@ import pyarrow as pa
 import pytest
 from PIL import Image
 
-from nextscale.infra.pixels import DecodeError, Pixels
-from nextscale.infra.runs import Part, TableRecord
+from nextscale.infra.image.pixels import DecodeError, Pixels
 from nextscale.infra.schema import FRAMES, digest, uniform
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.infra.video.process import VideoProcess
 from nextscale.pipelines.demo.clips import encode_clip
 from nextscale.pipelines.reports.clips import (

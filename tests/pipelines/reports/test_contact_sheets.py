@@ -10,10 +10,10 @@ import pyarrow as pa
 import pytest
 from PIL import Image
 
-from nextscale.infra import catalog
-from nextscale.infra.runs import Part, TableRecord, save_record
 from nextscale.infra.schema import SAMPLES
-from nextscale.infra.storage import Storage
+from nextscale.infra.sql import catalog
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import Part, TableRecord, save_record
 from nextscale.operators.text_probe import TextError
 from nextscale.pipelines.demo.clips import encode_clip, slides
 from nextscale.pipelines.recipes.recipe import Recipe

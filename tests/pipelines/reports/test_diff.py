@@ -6,9 +6,9 @@ from datetime import datetime
 
 import pytest
 
-from nextscale.infra import catalog
 from nextscale.infra.config import ConfigError
-from nextscale.infra.runs import load_record, record_at
+from nextscale.infra.sql import catalog
+from nextscale.infra.tables.records import load_record, record_at
 from nextscale.pipelines.cli import main
 from nextscale.pipelines.decisions.decide import Decide
 from nextscale.pipelines.decisions.rules import Rule

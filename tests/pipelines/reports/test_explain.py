@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from nextscale.infra import catalog
 from nextscale.infra.config import ConfigError
 from nextscale.infra.schema import sample_id
-from nextscale.infra.storage import Storage
+from nextscale.infra.sql import catalog
+from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.decisions.decide import Decide
 from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.duplicates.find import Duplicates

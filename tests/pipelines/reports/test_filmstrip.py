@@ -13,11 +13,11 @@ import pyarrow as pa
 import pytest
 from PIL import Image
 
-from nextscale.infra import runs
 from nextscale.infra.config import ConfigError
-from nextscale.infra.runs import Part, TableRecord
 from nextscale.infra.schema import DECISIONS, FRAMES, SAMPLES
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables import records
+from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.pipelines.curate.transitions import CLIP_CAPTIONS
 from nextscale.pipelines.demo.clips import encode_clip, slides
 from nextscale.pipelines.recipes.videos import VideoRecipe
@@ -128,9 +128,9 @@ def put(
     failed = sum(row.get("error") is not None for row in rows)
     part = Part("v-1/part-00000.parquet", len(rows), failed)
     record = TableRecord(table, "f" * 32, "s", "sample_id", (part,))
-    samples = runs.load_record(storage, "samples/some")
+    samples = records.load_record(storage, "samples/some")
     inputs = () if samples is None else (samples,)
-    runs.finish(storage, record, config or {}, inputs, time.time())
+    records.finish(storage, record, config or {}, inputs, time.time())
 
 
 def page_of(recipe: VideoRecipe) -> str:

@@ -13,9 +13,9 @@ from urllib.parse import unquote
 import pytest
 from PIL import Image
 
-from nextscale.infra import catalog
 from nextscale.infra.config import ConfigError
-from nextscale.infra.runs import TableRecord, load_record, save_record
+from nextscale.infra.sql import catalog
+from nextscale.infra.tables.records import TableRecord, load_record, save_record
 from nextscale.pipelines.decisions.decide import Decide
 from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.decisions.snapshot import decided

@@ -6,10 +6,11 @@ from typing import Any
 
 import pyarrow as pa
 
-from nextscale.infra import catalog, runs
-from nextscale.infra.runs import Part, TableRecord
 from nextscale.infra.schema import CAPTIONS
-from nextscale.infra.storage import Storage
+from nextscale.infra.sql import catalog
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables import records
+from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.pipelines.reports.sections import CaptionSection, caption_section
 
 
@@ -20,7 +21,7 @@ def section(storage: Storage, rows: list[dict[str, Any]]) -> CaptionSection:
     storage.write_part("captions/d/v/part-00000.parquet", table, CAPTIONS, "sample_id")
     part = Part("v/part-00000.parquet", len(rows))
     record = TableRecord("captions/d", "f", "r", "sample_id", (part,))
-    runs.finish(storage, record, {}, (), time.time())
+    records.finish(storage, record, {}, (), time.time())
     with catalog.connect(storage, views=False) as con:
         return caption_section(con, storage, record)
 

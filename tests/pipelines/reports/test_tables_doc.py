@@ -8,9 +8,9 @@ import duckdb
 import pyarrow as pa
 import pytest
 
-from nextscale.infra import catalog
-from nextscale.infra.runs import Part, TableRecord, load_record, save_record
-from nextscale.infra.storage import Storage
+from nextscale.infra.sql import catalog
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import Part, TableRecord, load_record, save_record
 from nextscale.operators.download_images import DOWNLOAD
 from nextscale.operators.shots import Shots
 from nextscale.pipelines.decisions.columns import score_schema

@@ -7,9 +7,9 @@ from pathlib import Path
 import pyarrow as pa
 import pytest
 
-from nextscale.infra import catalog
 from nextscale.infra.config import ConfigError
-from nextscale.infra.queries import scan
+from nextscale.infra.sql import catalog
+from nextscale.infra.sql.queries import scan
 from nextscale.pipelines.decisions.balance import Balance
 from nextscale.pipelines.decisions.decide import Decide, Decision, decide
 from nextscale.pipelines.decisions.rules import Rule

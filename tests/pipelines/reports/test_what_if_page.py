@@ -13,7 +13,7 @@ from urllib.parse import quote
 
 import pytest
 
-from nextscale.infra import catalog
+from nextscale.infra.sql import catalog
 from nextscale.pipelines.decisions.decide import Decide
 from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.decisions.snapshot import decided

@@ -10,10 +10,10 @@ import pyarrow.csv
 import pyarrow.parquet as pq
 import pytest
 
-from nextscale.infra import runs
 from nextscale.infra.config import ConfigError
-from nextscale.infra.runs import Part, TableRecord
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables import records
+from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.packing.plan import PLAN
 from nextscale.packing.strategies import Packing, default_budget
 from nextscale.pipelines.simulate.lengths import read_packs, read_table
@@ -99,10 +99,10 @@ def test_packs_give_the_lengths_and_the_pack_of_every_copy(tmp_path: Path) -> No
     record = TableRecord("packs/t-256", "g", "r", "pack", (index,), metadata)
     with pytest.raises(ConfigError, match="packs/t-256 does not exist"):
         read_packs(storage, "t-256")
-    runs.save_record(storage, record)
+    records.save_record(storage, record)
     with pytest.raises(ConfigError, match="has no record of the run that wrote packs/t-256"):
         read_packs(storage, "t-256")
-    runs.finish(storage, record, {"packing": PACKING}, (), time.time())
+    records.finish(storage, record, {"packing": PACKING}, (), time.time())
 
     documents = read_packs(storage, "t-256")
     existing = documents.existing

@@ -9,7 +9,7 @@ import pyarrow as pa
 import pytest
 
 from nextscale.infra.schema import SAMPLES
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.sources.index import index_phase, list_source
 from nextscale.pipelines.sources.read import load_order, read_media
 from nextscale.pipelines.sources.source import Source

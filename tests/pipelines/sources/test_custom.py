@@ -6,7 +6,7 @@ import pytest
 
 from nextscale.infra.config import ConfigError
 from nextscale.infra.plugins import PluginError
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.sources.first_samples import check_samples
 from nextscale.pipelines.sources.index import index_phase, list_source
 from nextscale.pipelines.sources.read import read_media

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 from PIL import Image, ImageOps
 
-from nextscale.infra.pixels import decode
+from nextscale.infra.image.pixels import decode
 from nextscale.pipelines.sources.dropped_orientation import _ORIENTATIONS, restore_orientation
 from nextscale.pipelines.sources.source import Source
 
@@ -83,7 +83,7 @@ def test_a_huge_file_needs_no_memory(tmp_path):
         file.truncate(1 << 30)
     code = f"""
 from pathlib import Path
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.sources.media import read_ranges
 data, errors = [None] * 2, [None] * 2
 files = [(0, "huge.jpg", 0, 1 << 30), (1, "huge.jpg", 0, None)]

@@ -8,7 +8,7 @@ import tarfile
 import pytest
 
 from nextscale.infra.config import ConfigError
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.sources.file_types import is_hidden
 from nextscale.pipelines.sources.first_samples import check_samples
 from nextscale.pipelines.sources.index import list_source

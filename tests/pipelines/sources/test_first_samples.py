@@ -8,7 +8,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from nextscale.infra.config import ConfigError
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
 from nextscale.operators.caption import Caption
 from nextscale.operators.clarity import Clarity
 from nextscale.operators.image_features import ImageFeatures

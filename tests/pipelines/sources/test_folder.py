@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from nextscale.infra.config import ConfigError
-from nextscale.infra.runs import TableRecord, save_record
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import TableRecord, save_record
 from nextscale.pipelines.recipes.images import ImageRecipe
 from nextscale.pipelines.sources.index import index_phase, list_source
 from nextscale.pipelines.sources.source import Source

@@ -8,7 +8,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from nextscale.infra.config import ConfigError
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
 from nextscale.operators.text_document import TextDocument
 from nextscale.operators.text_probe import ROLES, TextProbe
 from nextscale.pipelines.sources import jsonl

@@ -10,8 +10,8 @@ import pyarrow.parquet as pq
 import pytest
 from PIL import Image
 
-from nextscale.infra.pixels import decode
-from nextscale.infra.storage import Storage
+from nextscale.infra.image.pixels import decode
+from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.sources.index import index_phase, list_source
 from nextscale.pipelines.sources.pair_columns import PRESETS, PairColumns
 from nextscale.pipelines.sources.pairs import split_archives

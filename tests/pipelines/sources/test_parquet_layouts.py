@@ -9,7 +9,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from nextscale.infra.config import ConfigError
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.sources import parquet as parquet_source
 from nextscale.pipelines.sources import parquet_rows
 from nextscale.pipelines.sources.index import list_source

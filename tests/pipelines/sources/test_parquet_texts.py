@@ -9,7 +9,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from nextscale.infra.config import ConfigError
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.sources import file_groups
 from nextscale.pipelines.sources.first_samples import first_media
 from nextscale.pipelines.sources.index import (

@@ -7,7 +7,7 @@ import tarfile
 import pytest
 
 from nextscale.infra.config import ConfigError
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.sources.file_groups import parts_of
 from nextscale.pipelines.sources.index import (
     list_source,

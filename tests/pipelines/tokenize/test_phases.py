@@ -13,12 +13,14 @@ import torch
 from PIL import Image, ImageOps
 from skimage import data
 
-from nextscale.infra import catalog, pixels, runs
-from nextscale.infra.pixels import Pixels
-from nextscale.infra.runs import Part, TableRecord
-from nextscale.infra.schedules import SCHEDULES, nearest
+from nextscale.infra.image import pixels
+from nextscale.infra.image.pixels import Pixels
 from nextscale.infra.schema import ERROR_TYPE, TOKENS
-from nextscale.infra.storage import Storage
+from nextscale.infra.sequence.schedules import SCHEDULES, nearest
+from nextscale.infra.sql import catalog
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables import records
+from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.operators.image_text import ImageText
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import check_columns
@@ -167,7 +169,7 @@ def test_noise_variants_are_counted_once(
     curated: ImageRecipe, run_alone: Callable[[Storage, Phase], TableRecord]
 ) -> None:
     sums = "SELECT dataset, task, count(*), sum(num_tokens) FROM tokens GROUP BY ALL ORDER BY ALL"
-    documents = runs.load_record(curated.storage, "documents/mixed")
+    documents = records.load_record(curated.storage, "documents/mixed")
     assert documents is not None
     found = []
     for noise_variants in (1, 2):
@@ -200,7 +202,7 @@ def test_flips_per_scale_are_one_query_over_the_table(tmp_path: Path, upright: I
     table = pa.Table.from_pylist(rows, schema=TOKENS)
     storage.write_part("tokens/mixed-256/v/part-00000.parquet", table, TOKENS, "doc_id")
     part = Part("v/part-00000.parquet", len(rows))
-    runs.save_record(storage, TableRecord("tokens/mixed-256", "f", "r", "doc_id", (part,)))
+    records.save_record(storage, TableRecord("tokens/mixed-256", "f", "r", "doc_id", (part,)))
     with catalog.connect(storage) as con:
         found = con.sql(FLIPS).fetchall()
     images = [segment for row in rows for segment in row["segments"] if segment["kind"] == "image"]
@@ -221,7 +223,7 @@ def test_only_unused_noise_variants_are_removed(tmp_path: Path) -> None:
         file = f"tokens/{name}/v/part-00000.parquet"
         storage.write_part(file, TOKENS.empty_table(), TOKENS, "doc_id")
         record = TableRecord(f"tokens/{name}", "f", "r", "doc_id", (Part(file, 0),))
-        runs.save_record(storage, record)
+        records.save_record(storage, record)
     storage.write("tokens/mixed-256-r3/v/_units/p0.parquet", b"of an interrupted run")
     recipe = ImageRecipe(
         dataset="mixed",

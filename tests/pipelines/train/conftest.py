@@ -8,8 +8,8 @@ import pyarrow.parquet as pq
 import pytest
 import yaml
 
-from nextscale.infra.schedules import SCHEDULES
-from nextscale.infra.segments import Image, Text
+from nextscale.infra.sequence.schedules import SCHEDULES
+from nextscale.infra.sequence.segments import Image, Text
 from nextscale.packing.cost import Coefficients
 from nextscale.packing.members import Document
 from nextscale.packing.packs import PackMetadata

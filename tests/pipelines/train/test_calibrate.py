@@ -5,7 +5,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from nextscale.infra.segments import count
+from nextscale.infra.sequence.segments import count
 from nextscale.packing.calibration import read_calibration
 from nextscale.packing.packs import open_packs
 from nextscale.pipelines.cli import main

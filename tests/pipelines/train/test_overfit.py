@@ -10,9 +10,9 @@ import pyarrow.parquet as pq
 import pytest
 import torch
 
-from nextscale.infra.layout import Image, Text
-from nextscale.infra.pixels import decode, resize_crop
-from nextscale.infra.schedules import Schedule, nearest
+from nextscale.infra.image.pixels import decode, resize_crop
+from nextscale.infra.sequence.layout import Image, Text
+from nextscale.infra.sequence.schedules import Schedule, nearest
 from nextscale.packing.cost import Coefficients
 from nextscale.packing.members import Document
 from nextscale.packing.packs import PackMetadata

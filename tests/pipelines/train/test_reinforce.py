@@ -9,9 +9,9 @@ import pytest
 import yaml
 
 from nextscale.infra.config import ConfigError
-from nextscale.infra.runs import Part, TableRecord, save_record
 from nextscale.infra.schema import DOCUMENTS
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import Part, TableRecord, save_record
 from nextscale.pipelines.cli import main
 from nextscale.pipelines.train.reinforce import read_prompts
 from nextscale.trainer.export import read_model_metadata

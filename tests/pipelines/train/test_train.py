@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from nextscale.infra.config import ConfigError
-from nextscale.infra.runs import Part, TableRecord
+from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.pipelines.recipes.images import ImageRecipe
 from nextscale.pipelines.recipes.recipe import Tokenize
 from nextscale.pipelines.sources.source import Source

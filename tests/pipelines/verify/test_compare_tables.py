@@ -8,11 +8,11 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from nextscale.infra import runs
 from nextscale.infra.config import ConfigError
-from nextscale.infra.runs import Part, TableRecord
 from nextscale.infra.schema import DECISIONS, TOKENS
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables import records
+from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.pipelines.verify.compare_tables import main
 
 BARE = pa.schema([field.remove_metadata() for field in TOKENS])
@@ -34,7 +34,7 @@ def write(root: Path, parts: list[list[dict[str, Any]]], name: str = "tokens/pho
         storage.write_part(f"{name}/{file}", pa.Table.from_pylist(rows, BARE), TOKENS, "doc_id")
         made.append(Part(file, len(rows)))
     metadata = {"tokenizer_id": "t", "level": 256}
-    runs.save_record(storage, TableRecord(name, "f", "f", "doc_id", tuple(made), metadata))
+    records.save_record(storage, TableRecord(name, "f", "f", "doc_id", tuple(made), metadata))
     return root
 
 
@@ -62,10 +62,10 @@ def test_every_difference_is_counted(tmp_path: Path, capsys: pytest.CaptureFixtu
     changed[2]["num_tokens"] = 13
     ours = write(tmp_path / "a", [[row(n) for n in range(30)]])
     theirs = write(tmp_path / "b", [changed])
-    record = runs.load_record(Storage(str(theirs)), "tokens/photos-256")
+    record = records.load_record(Storage(str(theirs)), "tokens/photos-256")
     assert record is not None
     other = dataclasses.replace(record, metadata={"tokenizer_id": "u", "level": 256})
-    runs.save_record(Storage(str(theirs)), other)
+    records.save_record(Storage(str(theirs)), other)
     status, lines = lines_of(ours, theirs, capsys)
     assert status == 1
     assert lines == [
@@ -101,6 +101,6 @@ def test_missing_tables_and_other_kinds_are_refused(tmp_path: Path) -> None:
     rows = pa.Table.from_pylist([{"sample_id": "x"}], DECISIONS)
     storage.write_part("decisions/photos/v/part-00000.parquet", rows, DECISIONS, "sample_id")
     part = (Part("v/part-00000.parquet", 1),)
-    runs.save_record(storage, TableRecord("decisions/photos", "f", "f", "sample_id", part))
+    records.save_record(storage, TableRecord("decisions/photos", "f", "f", "sample_id", part))
     with pytest.raises(ConfigError, match="Name two tables of the same kind"):
         main("tokens/photos-256", "decisions/photos", str(ours))

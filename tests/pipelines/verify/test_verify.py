@@ -13,13 +13,13 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from nextscale.infra import runs
 from nextscale.infra.config import ConfigError
-from nextscale.infra.runs import Part, TableRecord
-from nextscale.infra.schedules import SCHEDULES
 from nextscale.infra.schema import DECISIONS
-from nextscale.infra.segments import Image, Segment, Text
-from nextscale.infra.storage import Storage
+from nextscale.infra.sequence.schedules import SCHEDULES
+from nextscale.infra.sequence.segments import Image, Segment, Text
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables import records
+from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.packing.cost import flop_coefficients, qwen2_5
 from nextscale.packing.slices import Slicing
 from nextscale.packing.strategies import Packing
@@ -56,7 +56,7 @@ def write_decisions(storage: Storage) -> TableRecord:
     storage.write_part("decisions/photos/v/part-00000.parquet", table, DECISIONS, "sample_id")
     part = Part("v/part-00000.parquet", len(rows))
     record = TableRecord("decisions/photos", "d" * 32, "d" * 32, "sample_id", (part,))
-    runs.save_record(storage, record)
+    records.save_record(storage, record)
     return record
 
 
@@ -124,7 +124,7 @@ def edit_index(storage: Storage, change: Callable[[Rows], Rows | None]) -> None:
 
 
 def edit_tokens(storage: Storage, change: Callable[[Rows], Rows | None], table: str) -> None:
-    record = runs.load_record(storage, table)
+    record = records.load_record(storage, table)
     assert record is not None
     edit(storage, record.path(0), change)
 
@@ -276,7 +276,7 @@ def test_intact_packs_pass(
     pack(storage, token_table, mixed)
     files = storage.find()
     assert main("all", storage.root) == 0
-    record = runs.load_record(storage, "packs/all")
+    record = records.load_record(storage, "packs/all")
     assert record is not None
     plan = pa.concat_tables([storage.read_table(file) for file in record.metadata["plan"]])
     num_documents = len(plan) - plan["pack"].null_count
@@ -316,13 +316,13 @@ def test_missing_and_changed_inputs_are_refused(storage: Storage) -> None:
     with pytest.raises(ConfigError, match="packs/other does not exist"):
         main("other", storage.root)
     for table in ("tokens/photos-256-r1", "decisions/photos"):
-        record = runs.load_record(storage, table)
+        record = records.load_record(storage, table)
         assert record is not None
         parts = (replace(record.parts[0], version="other"), *record.parts[1:])
-        runs.save_record(storage, replace(record, parts=parts))
+        records.save_record(storage, replace(record, parts=parts))
         with pytest.raises(ConfigError, match=f"packs/all is out of date: .*{table}"):
             main("all", storage.root)
-        runs.save_record(storage, record)
+        records.save_record(storage, record)
     storage.remove("tokens/photos-256-r1")
     with pytest.raises(ConfigError, match="tokens/photos-256-r1 does not exist"):
         main("all", storage.root)

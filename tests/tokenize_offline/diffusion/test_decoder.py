@@ -10,8 +10,8 @@ from safetensors.torch import load_file
 from torch import Tensor
 
 from nextscale.infra.config import ConfigError
-from nextscale.infra.pixels import Pixels, resize_crop
-from nextscale.infra.schedules import nearest
+from nextscale.infra.image.pixels import Pixels, resize_crop
+from nextscale.infra.sequence.schedules import nearest
 from nextscale.tokenize_offline import checkpoint
 from nextscale.tokenize_offline.codes import decode, extract, to_unit
 from nextscale.tokenize_offline.correction import Correction

@@ -7,7 +7,7 @@ import torch.nn.functional as F
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from nextscale.infra.schedules import NUM_SCALES, nearest
+from nextscale.infra.sequence.schedules import NUM_SCALES, nearest
 from nextscale.tokenize_offline.codes import to_unit
 from nextscale.tokenize_offline.model.quantizer import (
     Quantizer,

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from nextscale.infra.config import ConfigError
-from nextscale.infra.schedules import SCHEDULES
+from nextscale.infra.sequence.schedules import SCHEDULES
 from nextscale.tokenize_offline import checkpoint
 from nextscale.tokenize_offline.model import siglip2
 from nextscale.tokenize_offline.model.siglip2 import Siglip2Settings

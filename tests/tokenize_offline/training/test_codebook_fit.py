@@ -4,7 +4,7 @@ import pytest
 import torch
 import torch.nn.functional as F
 
-from nextscale.infra.schedules import nearest
+from nextscale.infra.sequence.schedules import nearest
 from nextscale.tokenize_offline.model.quantizer import Quantizer
 from nextscale.tokenize_offline.training.codebook_fit import fit_codebooks, restart_unused_codes
 

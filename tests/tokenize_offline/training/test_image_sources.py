@@ -13,12 +13,13 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from nextscale.infra import pixels, runs
 from nextscale.infra.config import ConfigError
-from nextscale.infra.pixels import encode_jpeg
-from nextscale.infra.runs import Part, TableRecord
+from nextscale.infra.image import pixels
+from nextscale.infra.image.pixels import encode_jpeg
 from nextscale.infra.schema import DOCUMENTS, doc_id, sample_id
-from nextscale.infra.storage import Storage
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables import records
+from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.tokenize_offline.training import image_sources
 from nextscale.tokenize_offline.training.batches import Batch, StepDraws, prefetch
 from nextscale.tokenize_offline.training.decoded_images import DecodedImages
@@ -67,7 +68,7 @@ def write_documents(storage: Storage, name: str, parts: Sequence[Sequence[Docume
         file = f"v-1/part-{number:05d}.parquet"
         storage.write_part(f"documents/{name}/{file}", table, DOCUMENTS, "doc_id")
         files.append(Part(file, len(rows)))
-    runs.save_record(storage, TableRecord(f"documents/{name}", "f", "r", "doc_id", tuple(files)))
+    records.save_record(storage, TableRecord(f"documents/{name}", "f", "r", "doc_id", tuple(files)))
     return storage.path(f"documents/{name}")
 
 
@@ -235,7 +236,7 @@ def test_an_index_takes_tens_of_bytes_per_image(tmp_path: Path) -> None:
 @pytest.mark.parametrize("table", ["documents/none", "none/documents/x", "tokens/mixed-256"])
 def test_other_tables_are_rejected(tmp_path: Path, table: str) -> None:
     storage = Storage(str(tmp_path))
-    runs.save_record(storage, TableRecord("tokens/mixed-256", "f", "r", "doc_id", ()))
+    records.save_record(storage, TableRecord("tokens/mixed-256", "f", "r", "doc_id", ()))
     with pytest.raises(ConfigError, match=f"{table} is not a "):
         open_documents([storage.path(table)])
 

@@ -10,8 +10,8 @@ import torch
 from PIL import Image
 
 from nextscale.infra.config import ConfigError
-from nextscale.infra.pixels import DecodeError, encode_jpeg, resize_crop
-from nextscale.infra.schedules import SCHEDULES
+from nextscale.infra.image.pixels import DecodeError, encode_jpeg, resize_crop
+from nextscale.infra.sequence.schedules import SCHEDULES
 from nextscale.tokenize_offline.codes import to_pixels, to_unit
 from nextscale.tokenize_offline.training.images import (
     ImageDataset,

@@ -6,11 +6,12 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from nextscale.infra import config, runs
+from nextscale.infra import config
 from nextscale.infra.config import ConfigError
-from nextscale.infra.pixels import encode_jpeg
-from nextscale.infra.runs import Part, TableRecord
-from nextscale.infra.storage import Storage
+from nextscale.infra.image.pixels import encode_jpeg
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables import records
+from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.tokenize_offline.training.images import open_images, split
 from nextscale.tokenize_offline.training.oversampling import (
     Oversample,
@@ -70,7 +71,7 @@ def test_tables_of_a_workspace_and_patterns(
         storage.write_part(file, part, schema, "sample_id")
     parts = tuple(Part(f"v-1/part-{n:05d}.parquet", 1) for n in range(2))
     record = TableRecord("scores/photos/ocr", "f", "r", "sample_id", parts)
-    runs.save_record(storage, record)
+    records.save_record(storage, record)
     storage.write_part(
         "scores/photos/ocr/v-1/part-00009.parquet", SCORES.slice(0, 1), schema, "sample_id"
     )

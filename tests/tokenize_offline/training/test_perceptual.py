@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from torchvision.models import resnet50, vgg16
 
 from nextscale.infra.config import ConfigError, build
-from nextscale.infra.pixels import Pixels
+from nextscale.infra.image.pixels import Pixels
 from nextscale.tokenize_offline.codes import to_unit
 from nextscale.tokenize_offline.training.images import NamedImage
 from nextscale.tokenize_offline.training.perceptual import (

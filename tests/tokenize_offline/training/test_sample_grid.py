@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from nextscale.infra.schedules import nearest
+from nextscale.infra.sequence.schedules import nearest
 from nextscale.tokenize_offline.model.tokenizer import Tokenizer
 from nextscale.tokenize_offline.training.images import NamedImage, resize_to_schedule
 from nextscale.tokenize_offline.training.sample_grid import write_sample_grid

@@ -12,7 +12,7 @@ import torch
 from safetensors.torch import load_file, save_file
 
 from nextscale.infra.config import ConfigError, build, load
-from nextscale.infra.pixels import encode_jpeg
+from nextscale.infra.image.pixels import encode_jpeg
 from nextscale.infra.training.distributed import Ranks
 from nextscale.tokenize_offline import checkpoint
 from nextscale.tokenize_offline.model import siglip2

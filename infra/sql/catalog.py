@@ -1,0 +1,278 @@
+"""DuckDB views of the tables of a workspace: one per kind of table, joined scores, and the ledger.
+
+Views list the files of complete tables and never use globs, so they do not contain partial tables.
+"""
+
+import os
+import re
+import tempfile
+from collections.abc import Iterable, Set
+from datetime import datetime
+from functools import partial
+
+import duckdb
+
+from nextscale.infra.config import ConfigError
+from nextscale.infra.sql.ledger import make_ledger
+from nextscale.infra.sql.queries import KEEP_TRY, View, literal, quote, scan, scan_files
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import TableRecord, load_record, record_at, runs_of
+
+# The kinds of tables, in the order of the data flow, and the column that contains a table's name in
+# the view of its kind ("": the rows contain it already).
+_NAME_COLUMNS = {
+    "archives": "",
+    "links": "",
+    "videos": "",
+    "shots": "source",
+    "samples": "",
+    "scores": "source",
+    "duplicates": "dataset",
+    "decisions": "dataset",
+    "frames": "dataset",
+    "captions": "dataset",
+    "caption_decisions": "dataset",
+    "documents": "dataset",
+    "tokens": "dataset",
+    "packs": "pack_set",
+}
+_BY_GROUP = ("scores", "duplicates")  # <kind>/<name>/<group>: each group has a view
+# The kinds of tables that the other views read.
+_KINDS_OF = {
+    "scores": ("samples", "scores"),
+    "candidates": ("frames",),
+    "downloads": ("samples",),
+    "token_noise_variants": ("tokens",),
+    "pack_plan": ("packs",),
+    "runs": ("runs",),
+    "ledger": tuple(_NAME_COLUMNS),
+}
+_ALL_KINDS = frozenset(_NAME_COLUMNS) | {"runs"}
+# With `read_json_auto`, DuckDB 2.0 keeps 32 MB of memory for each file, and fails at 60 runs.
+_RUN_COLUMNS = {
+    "VARCHAR": "user host recipe dataset table fingerprint row_spec device_class git_commit python "
+    "retry",
+    "BIGINT": "rows_in rows_out rows_failed num_cpus units rows_computed rows_retried "
+    "rows_recovered",
+    "DOUBLE": "started_unix_s duration_s load_s operators_s write_s cpu_s gpu_s cost images tokens "
+    "vlm_tokens generated_images smaller_batches",
+    "VARCHAR[]": "inputs",
+    "JSON": "config versions pool session",
+}
+_TOKENS = re.compile(r"(.+-[0-9]+)(?:-r([0-9]+))?")
+
+
+def connect(
+    storage: Storage,
+    memory_limit: str = "2GB",
+    threads: int = 2,
+    views: bool = True,
+    database: str = ":memory:",
+    query: str = "",
+    at_s: float | None = None,
+) -> duckdb.DuckDBPyConnection:
+    """Connect to a new database that can only read the workspace, with its views.
+
+    With a ``query``, only the views that it needs are created. ``at_s`` is described in `records`.
+    The database is in memory or in the file ``database``. Data above ``memory_limit`` are written
+    to temporary files.
+    """
+    folder = tempfile.gettempdir() if database == ":memory:" else os.path.dirname(database)
+    spill = f"{folder}/nextscale-{os.getpid()}"
+    con = duckdb.connect(
+        database,
+        config={
+            "memory_limit": memory_limit,
+            "threads": threads,
+            "temp_directory": spill,
+            **KEEP_TRY,
+        },
+    )
+    if storage.root.startswith("s3://"):
+        from nextscale.infra.sql.s3_client import ListedS3
+
+        # DuckDB 2.0 prefetches 1 MB for each list in a row group, which are small next to media.
+        has_media = views and re.search("documents|frames|candidates", query.lower()) is not None
+        client = ListedS3(8 << 10 if has_media else 0)
+        con.register_filesystem(client)
+        con.execute(f"SET disable_parquet_prefetching = {has_media}")
+        if views:
+            client.list_below(storage.root)
+            storage = storage.with_client(client)
+    elif not storage.is_local:
+        con.register_filesystem(storage.fs)
+    con.execute("SET allowed_directories = ?", [[storage.path() + "/"]])
+    con.execute("SET enable_external_access = false")
+    con.execute("SET lock_configuration = true")
+    if views:
+        for view in make_views(storage, absolute=True, query=query, at_s=at_s):
+            con.execute(view.statement)
+    return con
+
+
+def records(
+    storage: Storage, kinds: Set[str] = _ALL_KINDS, at_s: float | None = None
+) -> list[TableRecord]:
+    """Return the records of all complete tables, sorted by kind and name.
+
+    With ``at_s``, these are the versions at this Unix time. Raises ConfigError if one was removed.
+    """
+    loaded = (_load(storage, at_s, table) for table in table_paths(storage, kinds))
+    return [record for record in loaded if record is not None]
+
+
+def _load(
+    storage: Storage, at_s: float | None, table: str, settings: str = ""
+) -> TableRecord | None:
+    if at_s is None:
+        return load_record(storage, table, settings)
+    record = record_at(storage, table, at_s, settings)
+    if record is None and any(end_s <= at_s for end_s, _ in runs_of(storage, table)):
+        raise ConfigError(
+            f"the version of {table} at {datetime.fromtimestamp(at_s):%Y-%m-%d %H:%M} was removed: "
+            "use a later time, and raise `keep_versions_days` to keep versions for longer"
+        )
+    return record
+
+
+def table_paths(storage: Storage, kinds: Set[str] = _ALL_KINDS) -> list[str]:
+    """Return the paths of all tables, also of those that are not complete."""
+    tables: list[str] = []
+    existing = kinds & set(storage.names())
+    for kind in filter(existing.__contains__, _NAME_COLUMNS):
+        level = [f"{kind}/{name}" for name in storage.names(kind)]
+        if kind in _BY_GROUP:
+            level = [f"{table}/{group}" for table in level for group in storage.names(table)]
+        tables += level
+    return tables
+
+
+def make_views(
+    storage: Storage, absolute: bool, query: str = "", at_s: float | None = None
+) -> list[View]:
+    """Return the views of all complete tables, with ``absolute`` paths or relative ones.
+
+    Paths in an object store are always absolute. For a ``query``, other views may be missing.
+    ``at_s`` is described in `records`.
+    """
+    kinds = _kinds_in(query)
+    absolute = absolute or not storage.is_local
+    tables: dict[str, list[TableRecord]] = {}  # by kind
+    groups: dict[tuple[str, str], list[TableRecord]] = {}  # by kind and group
+    for record in records(storage, kinds, at_s):
+        kind, name, *rest = record.table.split("/")
+        if kind == "tokens" and tokens_name(name)[1]:
+            kind = "token_noise_variants"  # the same documents, which must not be counted twice
+        if record.parts:
+            tables.setdefault(kind, []).append(record)
+            if rest:
+                groups.setdefault((kind, rest[0]), []).append(record)
+
+    def union(records: Iterable[TableRecord], name_column: str) -> str:
+        selects = []
+        for record in records:
+            name = literal(record.table.split("/")[1])
+            columns = f"{name} AS {name_column}, *" if name_column else "*"
+            if record.metadata.get("downloads"):
+                columns = "* EXCLUDE (downloads)"  # has its own view
+            selects.append(f"SELECT {columns} FROM {scan(storage, record, absolute)}")
+        return "\nUNION ALL BY NAME\n".join(selects)
+
+    views = [
+        View(kind, union(tables[kind], column))
+        for kind, column in _NAME_COLUMNS.items()
+        if kind in tables and kind not in _BY_GROUP
+    ]
+    if "frames" in tables:
+        views.append(View("candidates", _CANDIDATES))
+    downloaded = [r for r in tables.get("samples", ()) if r.metadata.get("downloads")]
+    if downloaded:
+        rows = "\nUNION ALL\n".join(
+            f"SELECT source, sample_id, key, unnest(downloads) AS fields "
+            f"FROM {scan(storage, record, absolute)}"
+            for record in downloaded
+        )
+        views.append(View("downloads", f"SELECT * EXCLUDE (fields), unnest(fields) FROM ({rows})"))
+    if "token_noise_variants" in tables:
+        selects = []
+        for record in tables["token_noise_variants"]:
+            name, variant = tokens_name(record.table.split("/")[1])
+            values = f"{literal(name)} AS dataset, {variant} AS noise_variant, *"
+            selects.append(f"SELECT {values} FROM {scan(storage, record, absolute)}")
+        views.append(View("token_noise_variants", "\nUNION ALL BY NAME\n".join(selects)))
+    for (kind, group), group_tables in sorted(groups.items()):
+        views.append(View(f"{kind}_{group}", union(group_tables, _NAME_COLUMNS[kind])))
+    # Embeddings are not scores: the joined view lacks them, and their errors do not fail a sample.
+    score_groups = sorted(g for kind, g in groups if kind == "scores" and g != "embeddings")
+    if score_groups and "samples" in tables:
+        views.append(View("scores", _joined_scores(score_groups)))
+    if "decisions" in tables and kinds.issuperset(_NAME_COLUMNS):
+        load = partial(_load, storage, at_s)
+        views += make_ledger(storage, tables, score_groups, absolute, load)
+    if "packs" in tables:
+        plans = [
+            f"SELECT {literal(record.table.split('/')[1])} AS pack_set, * "
+            f"FROM {scan_files(storage, record.metadata['plan'], absolute)}"
+            for record in tables["packs"]
+        ]
+        views.append(View("pack_plan", "\nUNION ALL BY NAME\n".join(plans)))
+    if "runs" in kinds and storage.names("runs"):
+        runs = literal(storage.path("runs/*.json") if absolute else "runs/*.json")
+        ended = "make_timestamp(((started_unix_s + duration_s) * 1e6)::BIGINT) AS ended"
+        times = f"make_timestamp((started_unix_s * 1e6)::BIGINT) AS started, {ended}"
+        types = {name: type_ for type_, names in _RUN_COLUMNS.items() for name in names.split()}
+        rows = f"read_json({runs}, columns = {types}, format = 'unstructured')"
+        until = "" if at_s is None else f" WHERE started_unix_s + duration_s <= {at_s}"
+        views.append(View("runs", f"SELECT {times}, * FROM {rows}{until}"))
+    return views
+
+
+def _kinds_in(query: str) -> frozenset[str]:
+    """Return the kinds of tables that a query may read: all if it does not name any view."""
+    kinds: set[str] = set()
+    for word in re.findall(r"\w+", query.lower()):
+        kind = word if word in _NAME_COLUMNS else word.partition("_")[0]  # scores_<group>
+        kinds.update(_KINDS_OF.get(word, (kind,)))
+    return _ALL_KINDS & kinds or _ALL_KINDS
+
+
+def tokens_name(name: str) -> tuple[str, int]:
+    """Split the name of a tokens table, ``<dataset>-<level>[-r<noise variant>]``.
+
+    Returns ``<dataset>-<level>`` and the noise variant, which is 0 for the main table.
+    """
+    match = _TOKENS.fullmatch(name)
+    return (match[1], int(match[2] or 0)) if match else (name, 0)
+
+
+def _joined_scores(groups: list[str]) -> str:
+    columns = ", ".join(
+        f"{quote(g)}.* EXCLUDE (sample_id, source, error), "
+        f"{quote(g)}.error AS {quote(g + '_error')}"
+        for g in groups
+    )
+    joins = "\n".join(
+        f"LEFT JOIN {quote('scores_' + g)} AS {quote(g)} USING (sample_id)" for g in groups
+    )
+    return f"SELECT s.sample_id, s.source, s.key, s.caption, {columns}\nFROM samples AS s\n{joins}"
+
+
+# One row per candidate frame, without its image. All fields of the struct become columns.
+_CANDIDATES = (
+    "SELECT * EXCLUDE (image) FROM (\n"
+    "  SELECT dataset, sample_id, number - 1 AS candidate, unnest(fields)\n"
+    "  FROM (SELECT dataset, sample_id, generate_subscripts(candidates, 1) AS number, "
+    "unnest(candidates) AS fields FROM frames))"
+)
+
+
+def write_catalog(storage: Storage) -> str:
+    """Write ``catalog.sql`` to the workspace, for the DuckDB command line. Returns its path."""
+    note = (
+        "-- All tables of this workspace as views. From this folder: duckdb -init catalog.sql\n"
+        if storage.is_local
+        else "-- All tables of this workspace as views. Needs DuckDB's httpfs: INSTALL httpfs;\n"
+    )
+    views = make_views(storage, absolute=False)
+    storage.write("catalog.sql", (note + "\n".join(v.statement for v in views)).encode())
+    return storage.path("catalog.sql")

@@ -1,0 +1,71 @@
+"""Pieces of SQL queries over the tables of a workspace."""
+
+import atexit
+from collections.abc import Iterable
+from functools import lru_cache
+from typing import Any, NamedTuple
+
+from nextscale.infra.store.part_files import WITHOUT_MEDIA, without_media
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import TableRecord
+
+KEEP_TRY = {"disabled_optimizers": "common_subexpressions"}
+"""Configuration of DuckDB 2.0: it would compute repeated parts of a TRY before it, and raise."""
+
+
+class View(NamedTuple):
+    """The name and the query of a view."""
+
+    name: str
+    sql: str
+
+    @property
+    def statement(self) -> str:
+        return f"CREATE OR REPLACE VIEW {quote(self.name)} AS\n{self.sql};\n"
+
+
+def connect_in_memory() -> Any:
+    """Return a DuckDB connection that cannot read files, with its own tables and settings."""
+    return _database().cursor()
+
+
+@lru_cache(maxsize=1)
+def _database() -> Any:
+    """Return the database of all connections in memory, because opening one takes 25 ms."""
+    # Ray keeps the module of a remote function until the process has ended, which is too late for
+    # DuckDB to free its objects: it would print them.
+    import duckdb
+
+    atexit.register(_database.cache_clear)
+    return duckdb.connect(config={"threads": 1, "enable_external_access": False, **KEEP_TRY})
+
+
+def scan(storage: Storage, record: TableRecord, absolute: bool = True) -> str:
+    """Return the SQL that reads the files of a table."""
+    files = dict.fromkeys(part.merged or part.file for part in record.parts)
+    return scan_files(storage, [f"{record.table}/{file}" for file in files], absolute)
+
+
+def scan_without_media(storage: Storage, record: TableRecord, absolute: bool = True) -> str:
+    """Return the SQL that reads the columns without media, if possible from their own files."""
+    paths = [without_media(record.path(number)) for number in range(len(record.parts))]
+    existing = set(storage.names(f"{record.table}/{WITHOUT_MEDIA}"))
+    if not existing.issuperset(path.rpartition("/")[2] for path in paths):
+        return scan(storage, record, absolute)  # written by an earlier version
+    return scan_files(storage, paths, absolute)
+
+
+def scan_files(storage: Storage, paths: Iterable[str], absolute: bool = True) -> str:
+    """Return the SQL that reads files of the workspace; ``paths`` must not be empty."""
+    files = ", ".join(literal(storage.path(p) if absolute else p) for p in paths)
+    return f"read_parquet([{files}])"
+
+
+def quote(name: str) -> str:
+    """Return an SQL identifier."""
+    return '"' + name.replace('"', '""') + '"'
+
+
+def literal(text: str) -> str:
+    """Return an SQL string."""
+    return "'" + text.replace("'", "''") + "'"

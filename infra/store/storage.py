@@ -1,0 +1,341 @@
+"""Read and write files in local folders and ``s3://`` buckets. Writes are atomic.
+
+All access, including that of pyarrow and DuckDB, uses the same fsspec client, with the endpoint and
+the credentials of the ``AWS_*`` variables.
+"""
+
+import errno
+import hashlib
+import io
+import json
+import os
+import re
+import uuid
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+from typing import Any, BinaryIO
+
+import numpy as np
+import pyarrow as pa
+
+from nextscale.infra.config import ConfigError
+from nextscale.infra.lazy_modules import pq
+from nextscale.infra.store.local_files import read_file, read_range, scan_folder
+from nextscale.infra.store.part_files import encode, encode_part, has_media, without_media
+
+# Object stores are slow per request, so that ranges with small gaps are fetched in one.
+MAX_GAP_BYTES = 64 << 10
+MAX_FETCH_BYTES = 16 << 20
+MAX_LOCAL_FETCH_BYTES = 256 << 10  # copying larger parts takes longer than opening the file again
+MAX_JSON_BYTES = 1 << 40
+_ESCAPED = re.compile(rb"\\x([89a-f][0-9a-f])")  # bytes that are not UTF-8
+# A run sets this variable: how often its S3 clients try a request. 12 attempts need a minute.
+# Other commands must report an address that does not answer within seconds.
+S3_ATTEMPTS = "NEXTSCALE_S3_ATTEMPTS"
+# Answers of S3 that are not about the file. By default, an expired token is a PermissionError, so
+# that all remaining rows would fail. 400 is its answer to HEAD requests.
+S3_FAULTS = (
+    "400 500 503 ExpiredToken InternalError InvalidAccessKeyId InvalidToken RequestTimeTooSkewed "
+    "ServiceUnavailable SignatureDoesNotMatch SlowDown TokenRefreshRequired"
+).split()
+
+
+@dataclass(frozen=True)
+class Storage:
+    """A folder or bucket. The paths of its files are relative to ``root``."""
+
+    root: str  # a local path, or s3://bucket/prefix
+
+    def __post_init__(self) -> None:
+        # Workers may have another current folder.
+        root = os.path.abspath(self.root) if self.is_local else self.root.rstrip("/")
+        object.__setattr__(self, "root", root)
+
+    @cached_property
+    def fs(self) -> Any:
+        """The fsspec filesystem. Raises ConfigError if its scheme is unknown or not installed."""
+        import fsspec  # takes longer than most commands that read a local workspace
+
+        scheme = self.root.partition("://")[0] if "://" in self.root else "file"
+        if "://" in self.root and scheme in ("file", "local"):
+            raise ConfigError(f"`{self.root}`: write local paths without `{scheme}://`")
+        try:
+            # Not cached, because other workers write at the same time.
+            options = {"use_listings_cache": False} if scheme == "s3" else {}
+            client = fsspec.filesystem(scheme, **options)
+            if scheme == "s3":
+                _handle_faults(client)
+            return client
+        except ImportError:
+            raise ConfigError(
+                f"`{self.root}` needs the {scheme} client: pip install 'nextscale[{scheme}]'"
+            ) from None
+        except ValueError as error:
+            raise ConfigError(f"`{self.root}`: {error}") from None
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {"root": self.root}
+
+    def with_client(self, client: Any) -> "Storage":
+        """Return this storage with another client."""
+        storage = Storage(self.root)
+        vars(storage)["fs"] = client  # the value of the cached property
+        return storage
+
+    @property
+    def is_local(self) -> bool:
+        return "://" not in self.root
+
+    def path(self, relative: str = "") -> str:
+        """Return the full path or URI of ``relative``, for the client and DuckDB."""
+        path = f"{self.root}/{relative}" if relative else self.root
+        if "\\x" in relative and self.is_local and not os.path.lexists(path):  # see `find`
+            encoded = os.fsencode(path)
+            path = os.fsdecode(_ESCAPED.sub(lambda m: bytes.fromhex(m[1].decode()), encoded))
+        return path
+
+    def check(self, writable: bool = False) -> None:
+        """Raise ConfigError if the store cannot be read, or optionally written."""
+        try:
+            self.exists("_")  # not the root, because s3fs reports an unreachable bucket as missing
+            if writable:
+                self.write(".writable", b"")
+                self.remove(".writable")
+        except client_errors(self.root) as error:
+            reason = " ".join(str(error).split())
+            raise ConfigError(
+                f"cannot access `{self.root}` ({type(error).__name__}: {reason}): check the path, "
+                "permissions and, for S3, the AWS_* variables"
+            ) from None
+
+    def exists(self, relative: str = "") -> bool:
+        path = self.path(relative)
+        return os.path.exists(path) if self.is_local else bool(self.fs.exists(path))
+
+    def is_file(self, relative: str = "") -> bool:
+        path = self.path(relative)
+        return os.path.isfile(path) if self.is_local else bool(self.fs.isfile(path))
+
+    def open(self, relative: str, ahead_bytes: int = 0) -> BinaryIO:
+        """Open a file for reading. Raises FileNotFoundError.
+
+        In an object store, each request reads ``ahead_bytes`` more than needed, for later reads.
+        """
+        options = {} if self.is_local else {"block_size": ahead_bytes, "cache_type": "readahead"}
+        return self.fs.open(self.path(relative), "rb", **options)
+
+    def read(
+        self, relative: str, offset: int = 0, length: int = 0, timeout_s: float | None = None
+    ) -> bytes:
+        """Read ``length`` bytes from ``offset``, or to the end if ``length`` is 0.
+
+        Raises FileNotFoundError, and for S3 TimeoutError after ``timeout_s`` (default: after all
+        retries of the client).
+        """
+        if self.is_local:
+            return read_file(self.path(relative), offset, length)
+        end = offset + length if length else None
+        limit = {"timeout": timeout_s} if self.fs.async_impl and timeout_s else {}
+        return self.fs.cat_file(self.path(relative), start=offset or None, end=end, **limit)
+
+    def read_ranges(
+        self, paths: Sequence[str], starts: Sequence[int], ends: Sequence[int]
+    ) -> list[bytes | BaseException]:
+        """Return the bytes of each range, or the client's exception. ``paths`` are full paths.
+
+        A range past the end of its file is shorter. Neighbouring ranges are read together, and
+        object stores answer several requests at once.
+        """
+        max_bytes = MAX_LOCAL_FETCH_BYTES if self.is_local else MAX_FETCH_BYTES
+        merged: list[tuple[str, int, int]] = []
+        block_of = [0] * len(paths)
+        for i in sorted(range(len(paths)), key=lambda i: (paths[i], starts[i])):
+            path, start, end = merged[-1] if merged else ("", 0, 0)
+            new_end = max(end, ends[i])
+            is_near = path == paths[i] and starts[i] - end <= MAX_GAP_BYTES
+            if is_near and new_end - start <= max_bytes:
+                merged[-1] = path, start, new_end
+            else:
+                merged.append((paths[i], starts[i], ends[i]))
+            block_of[i] = len(merged) - 1
+        if self.is_local:
+            blocks = [read_range(*block) for block in merged]
+        else:
+            blocks = self.fs.cat_ranges(*map(list, zip(*merged, strict=True))) if merged else []
+        contents: list[bytes | BaseException] = []
+        for block, start, end in zip(block_of, starts, ends, strict=True):
+            content, first = blocks[block], merged[block][1]
+            if isinstance(content, OSError) and content.errno == errno.EINVAL:
+                content = b""  # S3 returns this error for ranges past the end, as in empty files
+            if isinstance(content, bytes):
+                content = content[start - first : end - first]
+            contents.append(content)
+        return contents
+
+    def write(self, relative: str, data: bytes) -> None:
+        """Write a whole file atomically."""
+        target = self.path(relative)
+        if not self.is_local:
+            self.fs.pipe_file(target, data)
+            return
+        os.makedirs(os.path.dirname(target), exist_ok=True)
+        temporary = f"{target}.tmp-{uuid.uuid4().hex}"
+        try:
+            with open(temporary, "wb") as file:
+                file.write(data)
+                file.flush()
+                os.fsync(file.fileno())
+            os.replace(temporary, target)
+        except OSError as error:  # for example, the disk is full
+            Path(temporary).unlink(missing_ok=True)
+            # Ray 2.60 replaces the attribute `filename` of errors in workers by its own message.
+            raise OSError(error.errno, f"{error.strerror}: {target}") from None
+
+    def read_json(self, relative: str) -> Any:
+        # With a length, S3's client does not request the size of the file first.
+        return json.loads(self.read(relative, length=0 if self.is_local else MAX_JSON_BYTES))
+
+    def write_json(self, relative: str, value: Any) -> None:
+        self.write(relative, json.dumps(value, indent=1, sort_keys=True).encode() + b"\n")
+
+    def names(self, relative: str = "") -> list[str]:
+        """Return the sorted names in a folder; empty if it does not exist."""
+        path = self.path(relative)
+        try:
+            entries = os.listdir(path) if self.is_local else self.fs.ls(path, detail=False)
+        except (FileNotFoundError, NotADirectoryError):
+            return []
+        names = {entry.rstrip("/").rsplit("/", 1)[-1] for entry in entries}
+        return sorted(name for name in names if ".tmp-" not in name)
+
+    def find(self, relative: str = "") -> list[tuple[str, int, str]]:
+        """Return all files below ``relative``, sorted: (path relative to the root, size, version).
+
+        The version is the entity tag or the modification time, and changes with the content. A
+        local name that is not UTF-8 has ``\\x`` escapes, which `path` replaces. Links to folders
+        are followed, except to a folder that contains the link.
+        """
+        return sorted((path, size, version) for path, size, version, _ in self._scan(relative))
+
+    def ages(self, relative: str = "") -> list[tuple[str, int, float]]:
+        """Return all files below ``relative``: (path relative to the root, size, Unix time)."""
+        return sorted((path, size, _unix_s(time)) for path, size, _, time in self._scan(relative))
+
+    def _scan(self, relative: str) -> Iterator[tuple[str, int, str, Any]]:
+        """Yield path, size, version and modification time of all files below ``relative``."""
+        if self.is_local:
+            base = len(self.root.rstrip("/")) + 1
+            for path, size, modified in scan_folder(self.path(relative)):
+                name = os.fsencode(path[base:]).decode(errors="backslashreplace")
+                yield name, size, str(modified), modified
+            return
+        root, folder = (
+            self.fs._strip_protocol(self.path(path)).rstrip("/") + "/" for path in ("", relative)
+        )
+        for path, info in self.fs.find(folder, detail=True).items():
+            modified = info.get("mtime") or info.get("LastModified")
+            version = str(info.get("ETag") or info.get("mtime") or "").strip('"')
+            yield path[len(root) :], int(info.get("size") or 0), version, modified
+
+    def remove(self, relative: str) -> None:
+        """Remove a file or a folder with its contents, if it exists."""
+        if self.exists(relative):
+            self.fs.rm(self.path(relative), recursive=True)
+
+    def remove_unfinished(self, relative: str) -> None:
+        """Remove the temporary files of killed writers from a folder."""
+        folder = Path(self.path(relative))
+        if self.is_local and folder.is_dir():
+            for file in folder.glob("*.tmp-*"):
+                file.unlink(missing_ok=True)
+
+    def read_table(self, relative: str, columns: list[str] | None = None) -> pa.Table:
+        """Read a Parquet file. Raises FileNotFoundError."""
+        if columns is None and not self.is_local:
+            return pq.ParquetFile(io.BytesIO(self.read(relative))).read()
+        # With a path instead of a file, pyarrow would infer Hive partitions from folder names.
+        with pa.OSFile(self.path(relative)) if self.is_local else self.open(relative) as file:
+            parquet = pq.ParquetFile(file, pre_buffer=not self.is_local)
+            is_large = parquet.metadata.num_rows > 1024  # else, starting threads takes longer
+            return parquet.read(columns=columns, use_threads=is_large)
+
+    def read_small_columns(self, part: str, columns: list[str]) -> pa.Table:
+        """Read columns of a part that do not contain media. Raises FileNotFoundError."""
+        try:
+            return self.read_table(without_media(part), columns)
+        except FileNotFoundError:  # a table without media, or written by an earlier version
+            return self.read_table(part, columns)
+
+    def read_rows(self, relative: str, rows: Sequence[int]) -> pa.Table:
+        """Read the rows with these numbers, in this order. Other row groups are not read."""
+        numbers = np.asarray(rows, np.int64)
+        wanted, order = np.unique(numbers, return_inverse=True)
+        with self.open(relative) as file:
+            parquet = pq.ParquetFile(file, pre_buffer=not self.is_local)
+            tables, first = [parquet.schema_arrow.empty_table()], 0
+            for group in range(parquet.num_row_groups):
+                count = parquet.metadata.row_group(group).num_rows
+                in_group = wanted[(wanted >= first) & (wanted < first + count)] - first
+                if len(in_group):
+                    tables.append(parquet.read_row_group(group).take(pa.array(in_group)))
+                first += count
+        return pa.concat_tables(tables).take(pa.array(order))
+
+    def write_rows(self, relative: str, table: pa.Table) -> None:
+        """Write a table as it is."""
+        self.write(relative, encode(table))
+
+    def write_part(self, relative: str, table: pa.Table, schema: pa.Schema, key: str) -> str:
+        """Write a table in canonical form. Returns the digest of the file (see `encode_part`).
+
+        If it has media, also write its other columns to a file of their own: in the first file, a
+        request for each row group would be necessary to read them.
+        """
+        if has_media(schema):
+            others = pa.schema([field for field in schema if not has_media(pa.schema([field]))])
+            self.write(without_media(relative), encode_part(table, others, key, relative))
+        data = encode_part(table, schema, key, relative)
+        self.write(relative, data)
+        return content_digest(data)
+
+
+def content_digest(data: bytes) -> str:
+    """Return the digest of a file's content, as 32 hex characters."""
+    return hashlib.blake2b(data, digest_size=16).hexdigest()
+
+
+def _unix_s(modified: Any) -> float:
+    return float(modified if isinstance(modified, (int, float)) else modified.timestamp())
+
+
+def _handle_faults(client: Any) -> None:
+    """Let an S3 client raise ConnectionError for `S3_FAULTS`, and repeat requests in an outage.
+
+    `botocore` could repeat them, but only 100 at the same time (AWS_RETRY_MODE=standard).
+    """
+    from botocore.exceptions import ConnectionError as BrokenConnection
+    from s3fs.core import set_custom_error_handler
+    from s3fs.errors import ERROR_CODE_TO_EXCEPTION
+
+    def is_outage(error: Any) -> bool:
+        status = getattr(error, "response", {}).get("ResponseMetadata", {}).get("HTTPStatusCode")
+        return isinstance(error, BrokenConnection) or status in (429, 500, 502, 503, 504)
+
+    ERROR_CODE_TO_EXCEPTION.update(dict.fromkeys(S3_FAULTS, ConnectionError))
+    if S3_ATTEMPTS in os.environ:
+        client.retries = int(os.environ[S3_ATTEMPTS])
+        set_custom_error_handler(is_outage)
+
+
+def client_errors(root: str) -> tuple[type[Exception], ...]:
+    """Return the exceptions that the client of a store raises for errors of the store."""
+    if not root.startswith("s3://"):
+        return (OSError,)
+    try:
+        from aiohttp import ClientError
+        from botocore.exceptions import BotoCoreError
+    except ImportError:
+        return (OSError,)
+    return (OSError, BotoCoreError, ClientError, TimeoutError)

@@ -1,0 +1,52 @@
+"""Samples that were removed on request, and must not return while their source contains them.
+
+``forgotten/<name>.json`` contains salted hashes of their ids, from which the ids cannot be read.
+"""
+
+import hashlib
+import secrets
+from collections.abc import Iterable
+from functools import lru_cache
+
+import pyarrow as pa
+
+from nextscale.infra.store.storage import Storage
+
+FOLDER = "forgotten"
+
+
+def add(storage: Storage, sample_ids: Iterable[str]) -> None:
+    """Add samples to the list."""
+    salt = secrets.token_hex(16)
+    hashes = sorted(_hash(salt, id_) for id_ in sample_ids)
+    storage.write_json(f"{FOLDER}/{salt}.json", {"salt": salt, "hashes": hashes})
+
+
+def exist(storage: Storage) -> bool:
+    """Return whether any sample was removed on request."""
+    return bool(storage.names(FOLDER))
+
+
+def find(storage: Storage, sample_ids: Iterable[str]) -> set[str]:
+    """Return those of these samples that are on the list."""
+    lists = [_read(storage, name) for name in storage.names(FOLDER)]
+    return {id_ for id_ in sample_ids if any(_hash(salt, id_) in ids for salt, ids in lists)}
+
+
+def drop(storage: Storage, samples: pa.Table) -> pa.Table:
+    """Return samples without those that are on the list."""
+    ids = samples["sample_id"].to_pylist()
+    found = find(storage, ids)
+    if not found:
+        return samples
+    return samples.filter(pa.array([id_ not in found for id_ in ids], pa.bool_()))
+
+
+@lru_cache(maxsize=64)
+def _read(storage: Storage, name: str) -> tuple[str, frozenset[str]]:
+    content = storage.read_json(f"{FOLDER}/{name}")  # never changes
+    return content["salt"], frozenset(content["hashes"])
+
+
+def _hash(salt: str, sample_id: str) -> str:
+    return hashlib.blake2b(f"{salt}{sample_id}".encode(), digest_size=16).hexdigest()

@@ -1,0 +1,321 @@
+"""Records of tables and runs, and the digests that decide what a run must compute.
+
+A table consists of parts, whose files are never changed. The fingerprint of a part identifies how
+it was computed: the specification of its phase, and the versions of the parts that it was computed
+from. Its version identifies its content. A part whose fingerprint still matches is up to date, and
+a part that was computed again with the same content leaves later tables up to date.
+
+A new version of a table becomes visible when its record ``<table>/_table.json`` is written, which
+is the last step. Records of earlier versions are in ``<table>/_versions``. If recipes with other
+settings update the same table, ``<table>/_settings`` has the last record of each.
+"""
+
+import json
+import os
+import platform
+import socket
+import subprocess
+import time
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import asdict, dataclass, field, fields, is_dataclass, replace
+from functools import cache, cached_property
+from pathlib import Path
+from typing import Any
+
+import pyarrow as pa
+
+from nextscale.infra.plugins import is_built_in, source_of
+from nextscale.infra.schema import digest
+from nextscale.infra.store.part_files import has_media
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.accounting import current_account
+from nextscale.infra.tables.leases import user_name
+
+LIBRARIES = (
+    "numpy pyarrow ray duckdb pillow opencv-python-headless torch torchvision open-clip-torch "
+    "transformers faiss-cpu rapidocr onnxruntime tiktoken py3langid"
+).split()
+
+MERGED = "_merged"
+"""The folder of a table with the files of `merge_small_parts`."""
+MERGED_PARTS = 256
+MAX_MERGED_ROWS = 1 << 18
+
+
+@dataclass(frozen=True)
+class Part:
+    """A file of a table."""
+
+    file: str  # relative to the table
+    num_rows: int
+    num_failed: int = 0
+    origin: str = ""  # part of the source that its rows come from, such as ``photos/00003``
+    fingerprint: str = ""  # digest of the specification and the versions of the input's parts
+    version: str = ""  # digest of the content
+    merged: str = ""  # file with the rows of this and other small parts, if any, for queries
+
+
+@dataclass(frozen=True)
+class TableRecord:
+    """The record of a complete table. Files that are not listed are not part of the table."""
+
+    table: str
+    fingerprint: str  # of all parts
+    row_spec: str  # digest of the operators and the parameters
+    key: str
+    parts: tuple[Part, ...]
+    metadata: dict[str, Any] = field(default_factory=dict)
+    inputs: dict[str, str] = field(default_factory=dict)  # `settings` of all earlier tables
+
+    @property
+    def num_rows(self) -> int:
+        return sum(part.num_rows for part in self.parts)
+
+    @property
+    def num_failed(self) -> int:
+        return sum(part.num_failed for part in self.parts)
+
+    @cached_property
+    def version(self) -> str:
+        """Digest of the content of all parts."""
+        return digest(*(part.version or part.file for part in self.parts))
+
+    @cached_property
+    def settings(self) -> str:
+        """Digest of the parameters of this table and of all tables that it depends on."""
+        return digest(self.row_spec, *map("=".join, sorted(self.inputs.items())))
+
+    def path(self, part: int) -> str:
+        return f"{self.table}/{self.parts[part].file}"
+
+
+def load_record(storage: Storage, table: str, settings: str = "") -> TableRecord | None:
+    """Return the record of a table, or None if it is not complete.
+
+    If recipes with several settings use the table, ``settings`` selects one of them. Without it,
+    and if the table was never computed with them, this is the record that was written last.
+    """
+    record = _read_record(storage, f"{table}/_table.json")
+    if record is None or settings in ("", record.settings):
+        return record
+    return _read_record(storage, _settings_path(table, settings)) or record
+
+
+def load_versions(storage: Storage, table: str) -> dict[str, TableRecord]:
+    """Return all records of a table by their path, with those that were replaced."""
+    folders = (f"{table}/_settings", f"{table}/_versions")
+    paths = [f"{folder}/{name}" for folder in folders for name in storage.names(folder)]
+    records = {path: _read_record(storage, path) for path in (f"{table}/_table.json", *paths)}
+    return {path: record for path, record in records.items() if record is not None}
+
+
+def _settings_path(table: str, settings: str) -> str:
+    return f"{table}/_settings/{settings[:12]}.json"
+
+
+def lineage(inputs: Iterable[TableRecord]) -> dict[str, str]:
+    """Return the `settings` of these tables and of all tables that they depend on."""
+    return {name: s for r in inputs for name, s in (r.inputs | {r.table: r.settings}).items()}
+
+
+def record_at(
+    storage: Storage, table: str, unix_s: float, settings: str = ""
+) -> TableRecord | None:
+    """Return the record that a table had at a time, or None if it did not exist or was removed.
+
+    For ``settings``, see `load_record`.
+    """
+    names = storage.names(f"{table}/_versions")  # the times at which the versions were replaced
+    num_replaced = sum(int(name.removesuffix(".json")) / 1000 <= unix_s for name in names)
+    paths = [*(f"{table}/_versions/{name}" for name in names), f"{table}/_table.json"]
+    records = (_read_record(storage, path) for path in reversed(paths[: num_replaced + 1]))
+    is_used = (r for r in records if r is None or settings in ("", r.settings))
+    record = next(is_used, None) or load_record(storage, table, settings)
+    if record is None or num_replaced:
+        return record
+    # Earlier versions may have been removed, and the first that remains may be newer.
+    written = storage.fs.modified(storage.path(f"{table}/_table.json"))
+    if not names and written.timestamp() <= unix_s:
+        return record
+    row_spec = record.row_spec if settings else ""
+    runs = [(end_s, run) for end_s, run in runs_of(storage, table) if row_spec in run["row_spec"]]
+    last = next((run["fingerprint"] for end_s, run in runs if end_s <= unix_s), None)
+    return record if last == record.fingerprint or not runs else None
+
+
+def _read_record(storage: Storage, path: str) -> TableRecord | None:
+    try:
+        raw = storage.read_json(path)
+    except FileNotFoundError:
+        return None
+    parts, names = raw.pop("parts"), {field.name for field in fields(Part)}
+    if any(part.keys() | {"merged"} != names for part in parts):
+        return None  # written by an earlier version of nextscale: it is computed again
+    return TableRecord(parts=tuple(Part(**part) for part in parts), **raw)
+
+
+def save_record(storage: Storage, record: TableRecord) -> None:
+    """Make a version of a table visible. Files of earlier versions stay (see `versions`)."""
+    current = load_record(storage, record.table)
+    if current == record:
+        return
+    if current is not None:
+        name = f"{int(time.time() * 1000):013d}.json"  # when this version was replaced
+        storage.write_json(f"{record.table}/_versions/{name}", asdict(current))
+        if current.settings != record.settings:
+            storage.write_json(_settings_path(record.table, current.settings), asdict(current))
+    storage.write_json(f"{record.table}/_table.json", asdict(record))
+
+
+def merge_small_parts(storage: Storage, record: TableRecord) -> TableRecord:
+    """Write a common file for each 256 small parts, and return the record with these files.
+
+    Queries read it instead of the parts, because opening a file takes longer than reading a few
+    thousand rows. Tables with media are not merged.
+    """
+    parts = [replace(part, merged="") if part.merged else part for part in record.parts]
+    existing = set(storage.names(f"{record.table}/{MERGED}")) if len(parts) >= MERGED_PARTS else ()
+    for start in range(0, len(parts) - MERGED_PARTS + 1, MERGED_PARTS):
+        group = parts[start : start + MERGED_PARTS]
+        if sum(part.num_rows for part in group) > MAX_MERGED_ROWS:
+            continue
+        name = f"{digest(*(part.file for part in group))}.parquet"
+        if name not in existing:
+            paths = [f"{record.table}/{part.file}" for part in group]
+            if has_media(storage.read_rows(paths[0], []).schema):
+                break
+            with ThreadPoolExecutor(16) as pool:  # object stores answer several requests at once
+                rows = pa.concat_tables(pool.map(storage.read_table, paths))
+            storage.write_rows(f"{record.table}/{MERGED}/{name}", rows)
+        merged = f"{MERGED}/{name}"
+        parts[start : start + MERGED_PARTS] = [replace(part, merged=merged) for part in group]
+    return replace(record, parts=tuple(parts))
+
+
+def runs_of(storage: Storage, table: str) -> Iterator[tuple[float, dict[str, Any]]]:
+    """Yield the end (Unix time) and the JSON record of each run of a table, latest first."""
+    ending = f"-{table.replace('/', '-')}.json"
+    for name in reversed(storage.names("runs")):
+        if name.endswith(ending):
+            run: dict[str, Any] = storage.read_json(f"runs/{name}")
+            if run["table"] == table:
+                yield run["started_unix_s"] + run["duration_s"], run
+
+
+def run_of(storage: Storage, record: TableRecord) -> dict[str, Any] | None:
+    """Return the JSON record of the run that computed a table, or None if it was removed."""
+    runs = (run for _, run in runs_of(storage, record.table))
+    return next((run for run in runs if run["fingerprint"] == record.fingerprint), None)
+
+
+def fingerprint(row_spec: str, inputs: Iterable[TableRecord]) -> str:
+    """Return the fingerprint of a table that depends on all rows of its inputs."""
+    return digest(row_spec, *(record.version for record in inputs))
+
+
+def row_spec(spec: Mapping[str, Any]) -> str:
+    """Return a digest of the operators and the parameters of a table."""
+    return digest(canonical(spec))
+
+
+def canonical(value: Any) -> str:
+    """Return JSON that is equal for equal specifications."""
+    return json.dumps(describe(value), sort_keys=True)
+
+
+def describe(value: Any) -> Any:
+    """Return a specification as JSON values. Operators become class, version and parameters.
+
+    An operator with weights has an ``identity``, the hash of the weights that it would load. Its
+    ``not_in_output`` names the parameters that do not affect values, such as paths and timeouts. If
+    a custom class does not define a ``version``, its module's source is included.
+    """
+    if is_dataclass(value) and not isinstance(value, type):
+        left_out = getattr(value, "not_in_output", ())
+        described = {
+            f.name: describe(getattr(value, f.name))
+            for f in fields(value)
+            if f.name not in left_out
+        }
+        for extra in ("version", "identity"):
+            if hasattr(value, extra):
+                described[extra] = getattr(value, extra)
+        class_ = type(value)
+        described["class"] = class_.__name__
+        if not is_built_in(class_):
+            described["class"] = f"{class_.__module__}:{class_.__qualname__}"
+            if "version" not in described:
+                described["source"] = digest(source_of(class_))
+        return described
+    if isinstance(value, Mapping):
+        return {str(key): describe(item) for key, item in value.items()}
+    if isinstance(value, list | tuple):
+        return [describe(item) for item in value]
+    if value is None or isinstance(value, str | int | float | bool):
+        return value
+    raise TypeError(f"cannot describe {type(value).__name__} in a fingerprint")
+
+
+def finish(
+    storage: Storage,
+    record: TableRecord,
+    spec: Mapping[str, Any],
+    inputs: Sequence[TableRecord],
+    started_unix_s: float,
+    work: Mapping[str, Any] | None = None,
+) -> TableRecord:
+    """Make a finished table visible, and write a JSON record of the run to ``runs/``.
+
+    Returns the record with its ``inputs``. ``work`` contains further values for the record of the
+    run, such as the time of each stage.
+    """
+    record = merge_small_parts(storage, replace(record, inputs=lineage(inputs)))
+    save_record(storage, record)
+    name = f"{int(started_unix_s * 1000):013d}-{record.table.replace('/', '-')}.json"
+    account = current_account()
+    run = {
+        "user": user_name(),
+        "host": socket.gethostname(),
+        "recipe": account.recipe,
+        "dataset": account.dataset,
+        "table": record.table,
+        "fingerprint": record.fingerprint,
+        "row_spec": record.row_spec,
+        "config": describe(spec),
+        "inputs": [r.table for r in inputs],
+        "rows_in": inputs[0].num_rows if inputs else None,
+        "rows_out": record.num_rows,
+        "rows_failed": record.num_failed,
+        "started_unix_s": started_unix_s,
+        "duration_s": time.time() - started_unix_s,
+        "git_commit": _git_commit(),
+        "python": platform.python_version(),
+        "device_class": f"{platform.machine()} {'cuda' if 'cuda' in canonical(spec) else 'cpu'}",
+        "num_cpus": os.cpu_count(),
+        "versions": _versions(),
+        **(work or {}),
+    }
+    storage.write_json(f"runs/{name}", run)
+    return record
+
+
+@cache
+def _versions() -> dict[str, str]:
+    from importlib import metadata  # slow to import, and only needed to write a record
+
+    versions = {}
+    for name in LIBRARIES:
+        with suppress(metadata.PackageNotFoundError):
+            versions[name] = metadata.version(name)
+    return versions
+
+
+@cache
+def _git_commit() -> str | None:
+    command = ["git", "-C", str(Path(__file__).parents[2]), "rev-parse", "HEAD"]
+    try:
+        return subprocess.run(command, capture_output=True, text=True, check=True).stdout.strip()
+    except (OSError, subprocess.CalledProcessError):
+        return None

@@ -1,0 +1,130 @@
+"""Remove files of a workspace that no version of a table uses any more.
+
+Earlier versions of a table stay for some days after they have been replaced, because queries and
+training runs may still read them. Unfinished work of a killed run stays as long, so that it can be
+resumed. If recipes with other settings use the same table, their versions stay as long as their
+datasets.
+"""
+
+from collections.abc import Iterable, Iterator
+from typing import Any, NamedTuple
+
+from nextscale.infra.lazy_modules import pq
+from nextscale.infra.schema import WORKSPACE
+from nextscale.infra.store.part_files import WITHOUT_MEDIA
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables import leases
+from nextscale.infra.tables.records import load_record, load_versions
+
+KEEP_DAYS = 7.0
+_DAY_S = 24 * 3600
+
+
+class Unused(NamedTuple):
+    """A file that can be removed."""
+
+    path: str
+    size_bytes: int
+
+
+def unused_files(storage: Storage, table: str, keep_days: float, now_s: float) -> Iterator[Unused]:
+    """Yield the files of a table that no version uses since ``keep_days`` days.
+
+    Remove them in this order: records before their files, and ``.rows`` before ``.parquet``,
+    because a part is complete if they exist. A table that a process updates or trains on has no
+    unused files.
+    """
+    if any(leases.is_held(storage, name) for name in {table, leases.trainers_of(table)}):
+        return
+    oldest_s = now_s - keep_days * _DAY_S
+    used = {"README.md", ".nv-meta"}  # for other readers: Hugging Face and Megatron-Energon
+    if storage.exists(f"{table}/_table.json"):
+        used |= {"_table.json", *_files_of(storage.read_json(f"{table}/_table.json"))}
+    for name in storage.names(f"{table}/_versions"):
+        if int(name.removesuffix(".json")) / 1000 >= oldest_s:  # when the version was replaced
+            record = storage.read_json(f"{table}/_versions/{name}")
+            used |= {f"_versions/{name}", *_files_of(record)}
+    for path, _, modified_s in storage.ages(f"{table}/_settings"):
+        name = path.removeprefix(f"{table}/")
+        is_record = name.endswith(".json")  # not the temporary file of a killed run
+        if is_record and (modified_s >= oldest_s or _is_in_use(storage, table, name)):
+            used |= {name, *_files_of(storage.read_json(path))}
+    files = storage.ages(table)[::-1]
+    files.sort(key=lambda file: file[0].split("/")[-2] not in ("_settings", "_versions"))
+    for path, size_bytes, modified_s in files:
+        name = path.removeprefix(f"{table}/")
+        is_used = name in used or name.partition("/")[0] in used
+        if not is_used and modified_s < oldest_s:
+            yield Unused(path, size_bytes)
+
+
+def _is_in_use(storage: Storage, table: str, name: str) -> bool:
+    """Return whether the decisions of a dataset depend on a record in ``_settings``."""
+    datasets = (load_record(storage, f"decisions/{name}") for name in storage.names("decisions"))
+    settings = (dataset.inputs.get(table, "") for dataset in datasets if dataset is not None)
+    return any(name == f"_settings/{digest[:12]}.json" for digest in settings)
+
+
+def _files_of(record: dict[str, Any]) -> set[str]:
+    """Return the files and folders that a version of a table uses, relative to the table."""
+    files = [part["file"] for part in record["parts"]]
+    names = {name for file in files for name in (file, f"{file.removesuffix('.parquet')}.rows")}
+    names |= {file.partition("/")[0] for file in files if "/" in file}  # folders of packs
+    names |= {part.get("merged", "") for part in record["parts"]}
+    names |= {f"{WITHOUT_MEDIA}/{file}" for file in files}
+    listed = record.get("metadata", {}).get("files", [])
+    return names | {path.removeprefix(f"{record['table']}/") for path in listed}
+
+
+def unused_media(storage: Storage, keep_days: float, now_s: float) -> Iterator[Unused]:
+    """Yield the files of downloaded images, older than ``keep_days`` days, that no sample uses."""
+    if any(leases.is_held(storage, f"samples/{name}") for name in storage.names("samples")):
+        return  # a run may have written images, but not their samples
+    files = storage.ages("media")
+    used = _used_media(storage) if files else set()
+    for path, size_bytes, modified_s in files:
+        if WORKSPACE + path not in used and modified_s < now_s - keep_days * _DAY_S:
+            yield Unused(path, size_bytes)
+
+
+def unused_answers(
+    storage: Storage, tables: Iterable[str], keep_days: float, now_s: float
+) -> Iterator[Unused]:
+    """Yield stored answers of models, older than ``keep_days`` days, about parts without a table.
+
+    An interrupted run uses them when it resumes, and a changed table does not ask again.
+    """
+    files = storage.ages("responses")
+    used = {
+        f"responses/{record.table}/{part.origin}"
+        for table in (tables if files else ())
+        for record in load_versions(storage, table).values()
+        for part in record.parts
+    }
+    updated = tuple(f"responses/{lease.table}/" for lease in leases.list_leases(storage))
+    for path, size_bytes, modified_s in files:
+        is_used = path.rpartition("/")[0] in used or path.startswith(updated)
+        if not is_used and modified_s < now_s - keep_days * _DAY_S:
+            yield Unused(path, size_bytes)
+
+
+def _used_media(storage: Storage) -> set[str]:
+    """Return the files of all samples, also of other versions, recipes and unfinished runs."""
+    used: set[str] = set()
+    for path, _, _ in storage.find("samples"):
+        if path.endswith(".parquet"):
+            with storage.open(path) as file:
+                has_downloads = "downloads" in pq.read_schema(file).names
+            if has_downloads:
+                rows = storage.read_table(path, ["downloads"])["downloads"].to_pylist()
+                used.update(image["uri"] for row in rows for image in row if image["uri"])
+    return used
+
+
+def remove_unused(storage: Storage, table: str, keep_days: float, now_s: float) -> int:
+    """Remove the `unused_files` of a table. Returns their size in bytes."""
+    size_bytes = 0
+    for file in unused_files(storage, table, keep_days, now_s):
+        storage.remove(file.path)
+        size_bytes += file.size_bytes
+    return size_bytes

@@ -1,0 +1,30 @@
+"""Errors that mean that memory has run out."""
+
+import sys
+
+import pytest
+import torch
+
+from nextscale.infra.networks.memory import is_out_of_memory, limit_batch_rows, max_batch_rows
+
+
+def test_errors_are_recognized() -> None:
+    wrapped = RuntimeError("operator my_lab:Faces failed")
+    wrapped.__cause__ = torch.OutOfMemoryError("CUDA out of memory")
+    for error in (MemoryError(), torch.OutOfMemoryError(), wrapped):
+        assert is_out_of_memory(error)
+    assert not is_out_of_memory(RuntimeError("CUDA error: device-side assert triggered"))
+
+
+def test_a_limit_is_at_least_one_row() -> None:
+    try:
+        limit_batch_rows(0)
+        assert max_batch_rows() == 1
+    finally:
+        limit_batch_rows(sys.maxsize)
+
+
+def test_a_real_allocation_that_does_not_fit() -> None:
+    with pytest.raises(MemoryError) as raised:
+        bytearray(1 << 60)
+    assert is_out_of_memory(raised.value)

@@ -1,0 +1,42 @@
+from pathlib import Path
+
+import pytest
+import torch
+from torch import nn
+
+from nextscale.infra.networks.weight_files import content, read_weights
+
+
+def test_read_what_torch_saved(tmp_path: Path) -> None:
+    torch.save({"step": 3, "weights": torch.arange(3)}, tmp_path / "state.pt")
+    state = read_weights(tmp_path / "state.pt")
+    assert state["step"] == 3
+    assert torch.equal(state["weights"], torch.arange(3))
+
+
+@pytest.mark.parametrize("size", [0, 10, 300, -1])
+def test_damaged_files_are_rejected(tmp_path: Path, size: int) -> None:
+    path = tmp_path / "state.pt"
+    torch.save({"weights": torch.arange(1_000)}, path)
+    path.write_bytes(path.read_bytes()[:size])
+    with pytest.raises(ValueError, match="cannot be loaded") as caught:
+        read_weights(path)
+    assert "\n" not in str(caught.value)
+
+
+def test_text_is_rejected(tmp_path: Path) -> None:
+    (tmp_path / "text.pt").write_text("<html>404</html>")
+    with pytest.raises(ValueError, match="cannot be loaded"):
+        read_weights(tmp_path / "text.pt")
+
+
+def test_content_depends_on_names_and_values() -> None:
+    assert content(None) == "none"
+    torch.manual_seed(0)
+    first, second = nn.Conv2d(3, 4, 2), nn.Conv2d(3, 4, 2)
+    second.load_state_dict(first.state_dict())
+    assert content(first) == content(second.to(memory_format=torch.channels_last))
+    assert content(first) != content(nn.Sequential(first))
+    with torch.no_grad():
+        second.bias[0] += 1e-6
+    assert content(first) != content(second)

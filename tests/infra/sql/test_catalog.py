@@ -1,0 +1,217 @@
+"""Views contain complete tables only, and the connection can only read the workspace."""
+
+from pathlib import Path
+
+import duckdb
+import pyarrow as pa
+import pytest
+
+from nextscale.infra.schema import ERROR, FRAMES, SAMPLES, TOKENS
+from nextscale.infra.sql import catalog
+from nextscale.infra.sql.queries import scan
+from nextscale.infra.store.storage import Storage
+from tests.infra.example_tables import BAD, candidate, fill, put, rows
+
+
+@pytest.fixture(params=["local", "s3"])
+def storage(request: pytest.FixtureRequest, tmp_path: Path) -> Storage:
+    if request.param == "local":
+        return Storage(str(tmp_path / "my 'workspace'"))
+    return Storage(request.getfixturevalue("s3") + "/ws")
+
+
+def test_views(storage: Storage) -> None:
+    fill(storage)
+    con = catalog.connect(storage)
+    assert rows(con, "SELECT source, count(*) FROM samples GROUP BY 1 ORDER BY 1") == [
+        ("a", 4),
+        ("it's b", 2),
+    ]
+    assert rows(con, "SELECT sum(width) FROM scores WHERE cheap_error IS NULL") == [(14,)]
+    assert rows(con, "SELECT dataset, count(*) FROM documents GROUP BY 1") == [("d", 3)]
+    ledger = rows(
+        con, "SELECT key, status, reason, failed_stage, failed_message FROM ledger ORDER BY key"
+    )
+    assert ledger == [
+        ("k0", "kept", None, None, None),
+        ("k1", "failed", "probe:cut", "probe", "it's cut"),
+        ("k2", "rejected", "small", None, None),
+        ("k3", "failed", "probe:cut", "probe", "it's cut"),
+        ("k4", "kept", None, None, None),
+        ("k5", "rejected", "small", None, None),
+    ]
+    assert [record.table for record in catalog.records(storage)] == [
+        "samples/a",
+        "samples/it's b",
+        "scores/a/cheap",
+        "scores/it's b/cheap",
+        "decisions/d",
+        "documents/d",
+    ]
+
+
+def test_noise_variants_are_not_counted_twice(storage: Storage) -> None:
+    fill(storage)
+    documents = [
+        {"doc_id": f"d{n}", "sample_ids": [f"s{n}"], "num_tokens": 900 + n} for n in (0, 4)
+    ]
+    sums = "SELECT dataset, count(*), sum(num_tokens) FROM tokens GROUP BY ALL ORDER BY ALL"
+    ledger = "SELECT key, status, num_tokens FROM ledger ORDER BY ALL"
+    for name in ("d-256", "d-2-r1-512"):  # a dataset may be named like a noise_variant
+        put(storage, f"tokens/{name}", TOKENS, [documents], "doc_id")
+    with catalog.connect(storage) as con:
+        before = rows(con, sums), rows(con, ledger)
+        with pytest.raises(duckdb.CatalogException):
+            con.execute("SELECT * FROM token_noise_variants")
+    assert before[0] == [("d-2-r1-512", 2, 1_804), ("d-256", 2, 1_804)]
+    for name in ("d-256-r1", "d-256-r12"):
+        put(storage, f"tokens/{name}", TOKENS, [documents], "doc_id")
+    with catalog.connect(storage) as con:
+        assert (rows(con, sums), rows(con, ledger)) == before
+        found = rows(
+            con, "SELECT dataset, noise_variant, doc_id FROM token_noise_variants ORDER BY ALL"
+        )
+    assert found == [
+        ("d-256", noise_variant, doc) for noise_variant in (1, 12) for doc in ("d0", "d4")
+    ]
+
+
+def test_candidates_are_rows_without_images(storage: Storage) -> None:
+    clips = [
+        {"sample_id": "s0", "candidates": [candidate(0.0, "object", True), candidate(2, "static")]},
+        {"sample_id": "s1", "candidates": []},
+        {"sample_id": "s2", "error": BAD},
+        {"sample_id": "s3", "candidates": [candidate(7.5, "cut")]},
+    ]
+    put(storage, "frames/d-256", FRAMES, [clips[:2], clips[2:]], "sample_id")
+    con = catalog.connect(storage)
+    found = con.execute("SELECT * FROM candidates ORDER BY sample_id, candidate").fetchall()
+    names = [name for name, *_ in con.description or ()]
+    assert names[:5] == ["dataset", "sample_id", "candidate", "timestamp_s", "class"]
+    assert "image" not in names
+    assert [row[:5] for row in found] == [
+        ("d-256", "s0", 0, 0.0, "object"),
+        ("d-256", "s0", 1, 2.0, "static"),
+        ("d-256", "s3", 0, 7.5, "cut"),
+    ]
+    assert rows(con, "SELECT count(*), count(error) FROM frames") == [(4, 1)]
+
+
+def test_frames_with_different_statistics_are_joined(tmp_path: Path) -> None:
+    storage = Storage(str(tmp_path))
+    for name, statistic in (("old-256", "shake"), ("new-256", "tilt")):
+        fields = [("class", pa.string()), (statistic, pa.float32()), ("image", pa.large_binary())]
+        schema = pa.schema(
+            [("sample_id", pa.string()), ("candidates", pa.list_(pa.struct(fields)))]
+        )
+        clip = {"sample_id": name, "candidates": [{"class": "object", statistic: 0.5}]}
+        put(storage, f"frames/{name}", schema, [[clip]], "sample_id")
+    found = rows(
+        catalog.connect(storage),
+        "SELECT dataset, class, shake, tilt FROM candidates ORDER BY dataset",
+    )
+    assert found == [("new-256", "object", None, 0.5), ("old-256", "object", 0.5, None)]
+
+
+def test_videos_and_shots_have_views(storage: Storage) -> None:
+    fill(storage)
+    videos = [{"sample_id": "v0", "source": "a", "key": "video.mp4", "media": "video"}]
+    put(storage, "videos/a", SAMPLES, [videos], "sample_id")
+    spans = pa.list_(pa.struct([("start_s", pa.float64()), ("end_s", pa.float64())]))
+    shots = pa.schema([("sample_id", pa.string()), ("spans", spans), ERROR])
+    cut = [{"sample_id": "v0", "spans": [{"start_s": 0.0, "end_s": 2.5}]}]
+    put(storage, "shots/a", shots, [cut], "sample_id")
+    con = catalog.connect(storage)
+    found = rows(
+        con,
+        "SELECT v.source, v.key, s.source, len(s.spans), s.spans[1].end_s "
+        "FROM videos AS v JOIN shots AS s USING (sample_id)",
+    )
+    assert found == [("a", "video.mp4", "a", 1, 2.5)]
+    assert rows(con, "SELECT count(*) FROM samples") == [(6,)]
+    assert rows(con, "SELECT count(*) FROM ledger") == [(6,)]
+
+
+def test_a_query_has_the_views_that_it_needs(tmp_path: Path) -> None:
+    storage = Storage(str(tmp_path))
+    fill(storage)
+    for number in range(80):  # many small files
+        run = {"table": "a", "started_unix_s": 1.5, "duration_s": 2.0, "added_later": number}
+        storage.write_json(f"runs/{number}.json", run)
+    with catalog.connect(storage) as con:
+        names = [
+            name
+            for (name,) in con.execute(
+                "SELECT view_name FROM duckdb_views() WHERE NOT internal"
+            ).fetchall()
+        ]
+        expected = {name: rows(con, f"FROM {name} ORDER BY ALL") for name in names}
+    assert {"samples", "scores", "scores_cheap", "decisions", "ledger", "runs"} <= {*names}
+    for name in names:
+        query = f"FROM {name.upper()} ORDER BY ALL"
+        with catalog.connect(storage, query=query) as con:
+            assert rows(con, query) == expected[name]
+    with catalog.connect(storage, query="SELECT count(*) FROM samples") as con:
+        assert len(rows(con, "SHOW TABLES")) == 1
+    with catalog.connect(storage, query="SHOW TABLES") as con:
+        assert len(rows(con, "SHOW TABLES")) == len(names)
+
+
+def test_an_empty_workspace(storage: Storage) -> None:
+    assert catalog.records(storage) == []
+    assert rows(catalog.connect(storage), "SELECT 1") == [(1,)]
+
+
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "SELECT * FROM read_csv('{outside}')",
+        "SELECT * FROM read_text('{outside}')",
+        "SELECT * FROM '{outside}'",
+        "SELECT * FROM glob('/etc/*')",
+        "COPY (SELECT 1) TO '{outside}.copy'",
+        "ATTACH '{outside}.db'",
+        "EXPORT DATABASE '{outside}.export'",
+        "INSTALL httpfs",
+        "LOAD '{outside}'",
+        "SET enable_external_access = true",
+        "SET allowed_directories = ['/']",
+        "SET lock_configuration = false",
+        "SET memory_limit = '1TB'",
+        "RESET memory_limit",
+    ],
+)
+def test_the_connection_cannot_access_other_files(tmp_path: Path, sql: str) -> None:
+    outside = tmp_path / "outside.csv"
+    outside.write_text("secret\n1\n")
+    storage = Storage(str(tmp_path / "ws"))
+    fill(storage)
+    con = catalog.connect(storage)
+    with pytest.raises(duckdb.Error):
+        con.execute(sql.format(outside=outside)).fetchall()
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["outside.csv", "ws"]
+
+
+def test_a_neighbour_with_a_longer_name_is_outside(tmp_path: Path) -> None:
+    storage, neighbour = Storage(str(tmp_path / "ws")), Storage(str(tmp_path / "ws2"))
+    fill(storage)
+    fill(neighbour)
+    con = catalog.connect(storage)
+    [record] = [r for r in catalog.records(neighbour) if r.table == "decisions/d"]
+    with pytest.raises(duckdb.Error):
+        rows(con, f"SELECT * FROM {scan(neighbour, record)}")
+
+
+def test_catalog_sql_works_from_the_workspace(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    storage = Storage(str(tmp_path / "ws"))
+    fill(storage)
+    path = catalog.write_catalog(storage)
+    assert path == str(tmp_path / "ws/catalog.sql")
+    # The workspace may move: its paths are relative.
+    (tmp_path / "ws").rename(tmp_path / "moved")
+    monkeypatch.chdir(tmp_path / "moved")
+    with duckdb.connect() as con:
+        con.execute((tmp_path / "moved/catalog.sql").read_text())
+        assert rows(con, "SELECT count(*) FROM ledger") == [(6,)]

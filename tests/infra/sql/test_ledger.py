@@ -1,0 +1,125 @@
+"""The ledger has one final status for each sample of each dataset."""
+
+from pathlib import Path
+
+import pytest
+
+from nextscale.infra.schema import DECISIONS, DOCUMENTS, REJECTIONS, TOKENS
+from nextscale.infra.sql import catalog
+from nextscale.infra.store.storage import Storage
+from tests.infra.example_tables import BAD, INPUTS, SCORES, fill, put, put_frames, rows
+
+
+@pytest.fixture(params=["local", "s3"])
+def storage(request: pytest.FixtureRequest, tmp_path: Path) -> Storage:
+    if request.param == "local":
+        return Storage(str(tmp_path / "my 'workspace'"))
+    return Storage(request.getfixturevalue("s3") + "/ws")
+
+
+def test_tokens_of_two_levels_do_not_duplicate_samples(storage: Storage) -> None:
+    fill(storage)
+    for level, num_tokens in ((256, 900), (512, 3_700)):
+        documents = [
+            {"doc_id": "d0", "sample_ids": ["s0"], "num_tokens": num_tokens},
+            {"doc_id": "d4", "sample_ids": ["s4"], "error": BAD if level == 512 else None},
+        ]
+        put(storage, f"tokens/d-{level}", TOKENS, [documents], "doc_id")
+    found = rows(catalog.connect(storage), "SELECT key, status, num_tokens FROM ledger ORDER BY 1")
+    assert len(found) == 6
+    assert found[0] == ("k0", "kept", 3_700)
+    assert found[4] == ("k4", "failed", None)
+
+
+@pytest.mark.parametrize("type_", [*REJECTIONS, "truncated"])
+def test_rejected_documents_are_rejections_in_the_ledger(tmp_path: Path, type_: str) -> None:
+    storage = Storage(str(tmp_path))
+    fill(storage)
+    error = {"stage": "documents", "type": type_, "message": "no"}
+    documents = [{"doc_id": "d0", "task": "t2i", "sample_ids": ["s0"], "error": error}]
+    put(storage, "documents/d", DOCUMENTS, [documents], "doc_id")
+    con = catalog.connect(storage)
+    [found] = rows(con, "SELECT status, reason FROM ledger WHERE sample_id = 's0'")
+    status = "failed" if type_ == "truncated" else "rejected"
+    assert found == (status, f"documents:{type_}")
+
+
+def test_the_ledger_contains_clips(tmp_path: Path) -> None:
+    storage = Storage(str(tmp_path))
+    fill(storage)
+    few = {"stage": "frames", "type": "too_few_frames", "message": "0 frames qualify"}
+    put_frames(storage, 256, {"s3": BAD, "s4": few})
+    sql = "SELECT sample_id, status, reason, num_kept FROM ledger ORDER BY sample_id"
+    # Documents take precedence: d3 failed, and d4 exists although these frames are too few.
+    assert rows(catalog.connect(storage), sql) == [
+        ("s0", "kept", None, 3),
+        ("s1", "failed", "probe:cut", None),
+        ("s2", "rejected", "small", None),
+        ("s3", "failed", "probe:cut", None),
+        ("s4", "kept", None, None),
+        ("s5", "rejected", "small", None),
+    ]
+    storage.remove("documents/d")
+    put_frames(storage, 512, {"s4": few})
+    found = rows(catalog.connect(storage), sql)
+    assert found[3:5] == [
+        ("s3", "failed", "probe:cut", 2),
+        ("s4", "rejected", "frames:too_few_frames", None),
+    ]
+
+
+def test_only_scores_that_the_decision_used_fail_a_sample(tmp_path: Path) -> None:
+    storage = Storage(str(tmp_path))
+    fill(storage)
+    late = [{"sample_id": f"s{n}", "width": n, "error": BAD} for n in range(4)]
+    put(storage, "scores/a/late", SCORES, [late], "sample_id")
+    other = [{"sample_id": "s4", "width": 4, "error": BAD}]
+    put(storage, "scores/it's b/late", SCORES, [other], "sample_id")
+    kept = [{"sample_id": f"s{n}", "status": "kept", "copies": 1} for n in range(6)]
+    for name, inputs in (("bare", INPUTS), ("of a", [*INPUTS, "scores/a/late"])):
+        put(storage, f"decisions/{name}", DECISIONS, [kept], "sample_id", inputs)
+    found = rows(
+        catalog.connect(storage),
+        "SELECT dataset, list(sample_id ORDER BY sample_id) FROM ledger "
+        "WHERE status = 'failed' AND dataset <> 'd' GROUP BY dataset ORDER BY dataset",
+    )
+    assert found == [
+        ("bare", ["s1"]),
+        ("of a", ["s0", "s1", "s2", "s3"]),
+    ]
+
+
+def test_caption_decisions_apply_to_kept_samples_only(tmp_path: Path) -> None:
+    storage = Storage(str(tmp_path))
+    fill(storage)
+    decisions = [
+        {
+            "sample_id": "s0",
+            "status": "rejected",
+            "reason": "short",
+            "failed_rules": ["short"],
+            "copies": 0,
+        },
+        # From an earlier run, when the rules kept this sample.
+        {"sample_id": "s2", "status": "kept", "copies": 1},
+        {"sample_id": "s4", "status": "kept", "copies": 1},
+        {
+            "sample_id": "s5",
+            "status": "rejected",
+            "reason": "short",
+            "failed_rules": ["short"],
+            "copies": 0,
+        },
+    ]
+    put(storage, "caption_decisions/d", DECISIONS, [decisions], "sample_id")
+    found = rows(
+        catalog.connect(storage),
+        "SELECT sample_id, status, reason, failed_rules, copies FROM ledger "
+        "WHERE sample_id NOT IN ('s1', 's3') ORDER BY 1",
+    )
+    assert found == [
+        ("s0", "rejected", "short", ["short"], 0),
+        ("s2", "rejected", "small", ["small"], 0),
+        ("s4", "kept", None, [], 1),
+        ("s5", "rejected", "small", ["small"], 0),
+    ]

@@ -1,0 +1,277 @@
+"""Files are absent or whole, and parts are a function of their rows, locally and on S3."""
+
+import os
+import pickle
+import random
+from pathlib import Path
+
+import pyarrow as pa
+import pytest
+
+from nextscale.infra.config import ConfigError
+from nextscale.infra.schema import column
+from nextscale.infra.store.local_files import read_range
+from nextscale.infra.store.storage import S3_ATTEMPTS, Storage
+from tests.misbehaving_server import misbehaving_server
+
+SCHEMA = pa.schema(
+    [
+        column("id", pa.string(), "", "the id"),
+        column("value", pa.float32(), "0..1", "a score"),
+        column("tags", pa.list_(pa.string()), "", "a list"),
+    ]
+)
+ROWS = [{"id": f"{i:04d}", "value": i / 7, "tags": [str(i)] * (i % 3)} for i in range(50)]
+
+
+@pytest.fixture(params=["local", "s3"])
+def storage(request: pytest.FixtureRequest, tmp_path: Path) -> Storage:
+    if request.param == "local":
+        return Storage(str(tmp_path / "root"))
+    return Storage(request.getfixturevalue("s3") + "/some/prefix")
+
+
+def table(rows: list[dict[str, object]]) -> pa.Table:
+    return pa.Table.from_pylist(rows, schema=pa.schema([f.remove_metadata() for f in SCHEMA]))
+
+
+def test_a_failed_write_does_not_leave_files(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    storage = Storage(str(tmp_path))
+    (tmp_path / "folder").mkdir()
+    with pytest.raises(OSError):
+        storage.write("folder", b"data")
+
+    def full(descriptor: int) -> None:
+        raise OSError(28, "No space left on device")
+
+    monkeypatch.setattr(os, "fsync", full)
+    with pytest.raises(OSError, match="No space left"):
+        storage.write("file", b"data")
+    assert [path.name for path in tmp_path.rglob("*")] == ["folder"]
+
+
+def test_files_are_written_and_read(storage: Storage) -> None:
+    storage.write("a/b.bin", b"0123456789")
+    assert storage.exists("a/b.bin")
+    assert not storage.exists("a/c.bin")
+    assert storage.read("a/b.bin") == b"0123456789"
+    assert storage.read("a/b.bin", 3) == b"3456789"
+    assert storage.read("a/b.bin", 3, 4) == b"3456"
+    with storage.open("a/b.bin") as file:
+        file.seek(8)
+        assert file.read() == b"89"
+    storage.write("a/b.bin", b"new")
+    assert storage.read("a/b.bin") == b"new"
+    storage.write_json("a/j.json", {"b": 1, "a": [None, "é"]})
+    assert storage.read_json("a/j.json") == {"a": [None, "é"], "b": 1}
+
+
+def test_missing_files(storage: Storage) -> None:
+    assert not storage.exists()
+    with pytest.raises(FileNotFoundError):
+        storage.read("nothing")
+    with pytest.raises(FileNotFoundError):
+        storage.open("nothing").read()
+    with pytest.raises(FileNotFoundError):
+        storage.read_table("nothing.parquet")
+    assert storage.names("nothing") == []
+    storage.remove("nothing")
+
+
+def test_ranges_are_read_together(storage: Storage, monkeypatch: pytest.MonkeyPatch) -> None:
+    draw = random.Random(0)
+    files = {"a": draw.randbytes(300_000), "b": draw.randbytes(1_000), "empty": b""}
+    for name, data in files.items():
+        storage.write(name, data)
+    ranges = []
+    for _ in range(200):
+        start = draw.randrange(310_000)
+        ranges.append((draw.choice("ab"), start, start + draw.randrange(1, 5_000)))
+    ranges.append(("empty", 0, 10))
+    requests = []
+    cat_ranges = storage.fs.cat_ranges
+
+    def record(paths: list[str], *arguments: list[int]) -> list[bytes]:
+        requests.extend(paths)
+        return cat_ranges(paths, *arguments)
+
+    def record_file(path: str, start: int, end: int) -> bytes | OSError:
+        requests.append(path)
+        return read_range(path, start, end)
+
+    monkeypatch.setattr(storage.fs, "cat_ranges", record)
+    monkeypatch.setattr("nextscale.infra.store.storage.read_range", record_file)
+    names, starts, ends = zip(*ranges, strict=True)
+    contents = storage.read_ranges([storage.path(name) for name in names], starts, ends)
+    assert contents == [files[name][start:end] for name, start, end in ranges]
+    assert 0 < len(requests) < 10
+    [missing] = storage.read_ranges([storage.path("missing")], [0], [1])
+    assert isinstance(missing, FileNotFoundError)
+    assert storage.read_ranges([], [], []) == []
+
+
+def test_listings(storage: Storage) -> None:
+    for name in ("t/b/2.txt", "t/a.txt", "t/b/1.txt", "tt/x.txt"):
+        storage.write(name, name.encode())
+    assert storage.names() == ["t", "tt"]
+    assert storage.names("t") == ["a.txt", "b"]
+    assert [(path, size) for path, size, _ in storage.find("t")] == [
+        ("t/a.txt", 7),
+        ("t/b/1.txt", 9),
+        ("t/b/2.txt", 9),
+    ]
+    assert len(storage.find()) == 4
+    # Listings are true at once, whatever was listed before.
+    storage.remove("t/b")
+    assert storage.names("t") == ["a.txt"]
+    assert not storage.exists("t/b")
+    storage.write("t/c.txt", b"")
+    assert storage.names("t") == ["a.txt", "c.txt"]
+    storage.remove("t/a.txt")
+    assert [path for path, *_ in storage.find()] == ["t/c.txt", "tt/x.txt"]
+
+
+def test_the_version_of_a_file_changes_with_it(storage: Storage) -> None:
+    storage.write("a", b"one")
+    [(_, _, before)] = storage.find()
+    assert storage.find() == [("a", 3, before)]
+    storage.write("a", b"two")
+    [(_, _, after)] = storage.find()
+    assert before != after
+
+
+def test_storage_can_be_pickled(storage: Storage) -> None:
+    storage.write("a", b"1")
+    copy = pickle.loads(pickle.dumps(storage))
+    assert "fs" not in vars(copy)
+    assert copy == storage
+    assert copy.read("a") == b"1"
+
+
+def test_parts_on_both_stores_have_the_same_bytes(tmp_path: Path, s3: str) -> None:
+    local, remote = Storage(str(tmp_path)), Storage(s3)
+    for one in (local, remote):
+        one.write_part("part.parquet", table(ROWS), SCHEMA, "id")
+    assert local.read("part.parquet") == remote.read("part.parquet")
+    assert remote.read_table("part.parquet", ["id"])["id"].to_pylist() == [r["id"] for r in ROWS]
+
+
+def test_a_crash_does_not_leave_a_partial_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    storage = Storage(str(tmp_path))
+    storage.write("t/part.parquet", b"old")
+
+    def crash(*_: object) -> None:
+        raise KeyboardInterrupt
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "replace", crash)
+        with pytest.raises(KeyboardInterrupt):
+            storage.write("t/part.parquet", b"new")
+        with pytest.raises(KeyboardInterrupt):
+            storage.write("t/other.parquet", b"new")
+    assert storage.read("t/part.parquet") == b"old"
+    assert not storage.exists("t/other.parquet")
+    assert storage.names("t") == ["part.parquet"]
+    storage.write("t/part.parquet", b"new")
+    assert storage.read("t/part.parquet") == b"new"
+    assert len(list((tmp_path / "t").iterdir())) == 3
+    storage.remove_unfinished("t")
+    storage.remove_unfinished("nothing")
+    assert [path.name for path in (tmp_path / "t").iterdir()] == ["part.parquet"]
+
+
+def test_data_is_synced_before_the_file_is_renamed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    done: list[str] = []
+    replace, fsync = os.replace, os.fsync
+
+    def note_fsync(descriptor: int) -> None:
+        done.append("fsync")
+        fsync(descriptor)
+
+    def note_replace(source: str, target: str) -> None:
+        done.append("replace")
+        assert Path(source).read_bytes() == b"data"
+        replace(source, target)
+
+    monkeypatch.setattr(os, "fsync", note_fsync)
+    monkeypatch.setattr(os, "replace", note_replace)
+    Storage(str(tmp_path)).write("a", b"data")
+    assert done == ["fsync", "replace"]
+
+
+def test_hive_like_folders_add_no_columns(tmp_path: Path) -> None:
+    storage = Storage(str(tmp_path / "year=2024"))
+    storage.write_part("a.parquet", table(ROWS), SCHEMA, "id")
+    assert storage.read_table("a.parquet").column_names == SCHEMA.names
+
+
+def test_unknown_stores() -> None:
+    with pytest.raises(ConfigError, match="nosuch://bucket"):
+        _ = Storage("nosuch://bucket").fs
+    # Not the local writer: files would not appear at once.
+    with pytest.raises(ConfigError, match="without `file://`"):
+        _ = Storage("file:///tmp/x").fs
+
+
+def test_an_unreachable_store(monkeypatch: pytest.MonkeyPatch) -> None:
+    import s3fs
+
+    monkeypatch.setenv("AWS_MAX_ATTEMPTS", "1")
+    monkeypatch.setenv("AWS_ENDPOINT_URL", "http://127.0.0.1:9")
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", "testing")
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "testing")
+    s3fs.S3FileSystem.clear_instance_cache()
+    with pytest.raises(ConfigError, match=r"cannot access `s3://nowhere` \(EndpointConn.*AWS_"):
+        Storage("s3://nowhere").check()
+    s3fs.S3FileSystem.clear_instance_cache()
+
+
+def test_faults_of_s3(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A run waits for the end of an outage, also with more requests than `botocore` repeats."""
+    import s3fs
+
+    for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"):
+        monkeypatch.setenv(name, "testing")
+    monkeypatch.setenv("AWS_MAX_ATTEMPTS", "1")  # of `botocore`, which waits longer between them
+    monkeypatch.setenv(S3_ATTEMPTS, "6")
+    with misbehaving_server({"/": b"x"}) as server:
+        monkeypatch.setenv("AWS_ENDPOINT_URL", server.url)
+        s3fs.S3FileSystem.clear_instance_cache()
+        paths = [f"s3://outage/{number}" for number in range(200)]
+        contents = Storage("s3://outage").read_ranges(paths, [0] * 200, [1] * 200)
+        [error] = Storage("s3://expired").read_ranges(["s3://expired/a.jpg"], [0], [1])
+    s3fs.S3FileSystem.clear_instance_cache()
+    assert contents == [b"x"] * 200
+    # Not PermissionError, because the sample would fail instead of the run.
+    assert repr(error) == "ConnectionError('The provided token has expired.')"
+
+
+def test_a_store_that_is_not_writable(tmp_path: Path, s3: str) -> None:
+    (tmp_path / "file").write_text("")
+    with pytest.raises(ConfigError, match=r"cannot access .*file/workspace`"):
+        Storage(str(tmp_path / "file/workspace")).check(writable=True)
+    with pytest.raises(ConfigError, match="cannot access `s3://no-such-bucket-here/x`"):
+        Storage("s3://no-such-bucket-here/x").check(writable=True)
+    for fine in (Storage(str(tmp_path / "new")), Storage(s3 + "/new")):
+        fine.check(writable=True)
+        assert fine.find() == []
+
+
+def test_rows_are_read_by_number_in_any_order(tmp_path: Path) -> None:
+    schema = pa.schema([("id", pa.string()), ("image", pa.large_binary())])
+    ids = [f"{n:04d}" for n in range(200)]  # with media: several row groups
+    rows = pa.table(
+        [pa.array(ids), pa.array([id_.encode() for id_ in ids], pa.large_binary())], schema=schema
+    )
+    store = Storage(str(tmp_path))
+    store.write_part("part.parquet", rows, schema, "id")
+    for wanted in ([], [0], [199, 3, 64, 63, 3], list(range(200))):
+        found = store.read_rows("part.parquet", wanted)
+        assert found.schema.names == ["id", "image"]
+        assert found["id"].to_pylist() == [ids[n] for n in wanted]

@@ -1,0 +1,103 @@
+"""A second process waits until the first has finished, has died, or is silent for too long."""
+
+import subprocess
+import sys
+import time
+
+import pytest
+
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables import leases
+
+HOLD = """
+import sys
+from nextscale.infra import leases
+from nextscale.infra.store.storage import Storage
+
+with leases.hold(Storage(sys.argv[1]), "scores/a/b", "spec", print):
+    print("holds it", flush=True)
+    sys.stdin.read()
+"""
+
+
+@pytest.fixture(params=["local", "s3"])
+def storage(request, tmp_path):
+    root = str(tmp_path) if request.param == "local" else request.getfixturevalue("s3")
+    return Storage(root)
+
+
+@pytest.fixture
+def owner(storage):
+    """Another process that holds the lease until its input ends."""
+    command = [sys.executable, "-c", HOLD, storage.root]
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen(command, text=True, **pipes) as process:
+        assert process.stdout.readline() == "holds it\n"
+        yield process
+        process.kill()
+
+
+def test_wait_for_the_result(storage, owner):
+    waiting = []
+
+    def wait(lease):
+        waiting.append(str(lease))
+        owner.stdin.close()
+
+    assert leases.is_held(storage, "scores/a/b")
+    with leases.hold(storage, "scores/a/b", "spec", wait):
+        assert owner.wait() == 0
+        assert leases.is_held(storage, "scores/a/b")
+    [message] = waiting
+    assert f"(process {owner.pid}) since " in message
+    assert not leases.is_held(storage, "scores/a/b")
+
+
+def test_progress_is_visible(storage, monkeypatch):
+    monkeypatch.setattr(leases, "BEAT_S", 0.01)
+    storage.write("leases/scores-a-b/x.json.tmp-1", b"")  # a lease that is being written
+    with leases.hold(storage, "scores/a/b", "spec", pytest.fail, lambda: "5 of 9 rows"):
+        deadline_s = time.monotonic() + 30
+        while not (lease := leases.list_leases(storage)[0]).progress:
+            assert time.monotonic() < deadline_s
+    assert (lease.table, lease.progress) == ("scores/a/b", "5 of 9 rows")
+    assert not leases.list_leases(storage)
+
+
+def test_other_parameters_do_not_wait(storage, owner):
+    with leases.hold(storage, "scores/a/b", "other", pytest.fail):
+        assert owner.poll() is None
+
+
+def test_a_killed_owner(storage, owner):
+    owner.kill()
+    owner.wait()
+    assert not leases.is_held(storage, "scores/a/b")
+    with leases.hold(storage, "scores/a/b", "spec", pytest.fail):
+        pass
+
+
+def test_a_silent_owner_on_another_host(storage, monkeypatch):
+    monkeypatch.setattr(leases, "EXPIRY_S", 0.5)
+    lease = {
+        "table": "scores/a/b",
+        "user": "anna",
+        "host": "elsewhere",
+        "pid": 1,
+        "started_unix_s": time.time(),
+    }
+    storage.write_json("leases/scores-a-b/spec.json", lease)
+    waiting = []
+    with leases.hold(storage, "scores/a/b", "spec", waiting.append):
+        assert [lease.user for lease in waiting] == ["anna"]
+
+
+def test_a_store_that_fails_does_not_hide_the_error(tmp_path, monkeypatch):
+    """With an expired token, the lease cannot be removed after the token has ended the run."""
+
+    def fail(*_):
+        raise PermissionError("expired")
+
+    monkeypatch.setattr(Storage, "remove", fail)
+    with pytest.raises(ZeroDivisionError), leases.hold(Storage(str(tmp_path)), "a", "b", print):
+        raise ZeroDivisionError

@@ -1,0 +1,190 @@
+"""Fingerprints change with what determines a table, and with nothing else."""
+
+import dataclasses
+import time
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, ClassVar
+
+import pyarrow as pa
+import pytest
+
+from nextscale.infra.sql.catalog import connect
+from nextscale.infra.sql.queries import scan
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables import records
+from nextscale.infra.tables.records import (
+    Part,
+    TableRecord,
+    canonical,
+    describe,
+    fingerprint,
+    load_record,
+    merge_small_parts,
+    row_spec,
+    save_record,
+)
+from nextscale.infra.tables.versions import unused_files
+
+
+@dataclass(frozen=True)
+class Score:
+    version: ClassVar[int] = 1
+    not_in_output: ClassVar[tuple[str, ...]] = ("timeout_s",)
+    size: int = 3
+    names: tuple[str, ...] = ("a",)
+    timeout_s: float = 1.0
+
+
+@dataclass(frozen=True)
+class Weighted(Score):
+    weights: str = "here.safetensors"
+
+    @property
+    def identity(self) -> str:
+        return "hash of " + self.weights
+
+
+def record(table: str = "t", finger: str = "f" * 32, **changes: Any) -> TableRecord:
+    plain = TableRecord(
+        table, finger, "spec of " + table, "id", (Part("00000-x.parquet", 3, version="1"),)
+    )
+    return dataclasses.replace(plain, **changes)
+
+
+def test_a_description_is_stable_and_complete() -> None:
+    assert describe(Weighted()) == {
+        "class": f"{__name__}:Weighted",
+        "version": 1,
+        "identity": "hash of here.safetensors",
+        "size": 3,
+        "names": ["a"],
+        "weights": "here.safetensors",
+    }
+    assert canonical({"b": 1, "a": (1, None, True)}) == canonical({"a": [1, None, True], "b": 1})
+    with pytest.raises(TypeError, match="cannot describe PosixPath"):
+        describe({"path": Path("x")})
+
+
+def test_changes_of_a_row_spec() -> None:
+    base = row_spec({"operators": [Score()]})
+    assert row_spec({"operators": (Score(timeout_s=9.0),)}) == base
+    other = [
+        row_spec({"operators": [Score(size=4)]}),
+        row_spec({"operators": [Score(), Score()]}),
+        row_spec({"operators": [Score()], "group": "x"}),
+    ]
+    assert len({base, *other}) == 1 + len(other)
+
+
+def test_new_versions_and_weights_change_the_row_spec(monkeypatch: pytest.MonkeyPatch) -> None:
+    before = row_spec({"operators": [Weighted()]})
+    with monkeypatch.context() as patch:
+        patch.setattr(Weighted, "version", 2)
+        assert row_spec({"operators": [Weighted()]}) != before
+    with monkeypatch.context() as patch:
+        patch.setattr(Weighted, "identity", "other weights in the same file")
+        assert row_spec({"operators": [Weighted()]}) != before
+    assert row_spec({"operators": [Weighted()]}) == before
+
+
+def test_a_fingerprint_changes_with_the_content_of_the_inputs() -> None:
+    newer = record(parts=(Part("00000-x.parquet", 3, version="2"),))
+    assert fingerprint("spec", [record()]) == fingerprint("spec", [record(fingerprint="other")])
+    seen = {
+        fingerprint("spec", [record()]),
+        fingerprint("spec", [newer]),
+        fingerprint("spec", [record(), record()]),
+        fingerprint("other", [record()]),
+    }
+    assert len(seen) == 4
+
+
+def test_records_are_saved_and_loaded(tmp_path: Path) -> None:
+    storage = Storage(str(tmp_path))
+    assert records.load_record(storage, "a/b") is None
+    written = record("a/b", metadata={"level": 256, "ids": [1]})
+    records.save_record(storage, written)
+    assert records.load_record(storage, "a/b") == written
+    assert written.path(0) == "a/b/00000-x.parquet"
+    assert (written.num_rows, written.num_failed) == (3, 0)
+
+
+def test_tables_of_an_earlier_release_are_computed_again(tmp_path: Path) -> None:
+    storage = Storage(str(tmp_path))
+    old = dataclasses.asdict(record("t")) | {"parts": [{"file": "v-x/part-00000.parquet"}]}
+    storage.write_json("t/_table.json", old)
+    assert records.load_record(storage, "t") is None
+
+
+def test_earlier_versions_are_kept(tmp_path: Path) -> None:
+    storage = Storage(str(tmp_path))
+    old, new = (record("t", letter * 32) for letter in "ab")
+    for version in (old, new, new):
+        records.save_record(storage, version)
+    assert records.load_record(storage, "t") == new
+    [name] = storage.names("t/_versions")
+    assert storage.read_json(f"t/_versions/{name}")["fingerprint"] == old.fingerprint
+
+
+def test_queries_read_common_files_of_small_parts(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(records, "MERGED_PARTS", 3)
+    monkeypatch.setattr(records, "MAX_MERGED_ROWS", 6)
+    storage = Storage(str(tmp_path))
+
+    def make_part(name: str, num_rows: int = 2, is_media: bool = False) -> Part:
+        type_ = pa.large_binary() if is_media else pa.string()
+        table = pa.table({"id": pa.array([f"{name}{i}" for i in range(num_rows)], type_)})
+        storage.write_rows(f"t/{name}", table)
+        return Part(name, num_rows)
+
+    def merge(parts: list[Part]) -> list[Part]:
+        merged = merge_small_parts(storage, record(parts=tuple(parts)))
+        rows = connect(storage, views=False).sql(f"SELECT id FROM {scan(storage, merged)}")
+        assert len(rows) == len({*rows.fetchall()}) == merged.num_rows
+        save_record(storage, merged)
+        assert load_record(storage, "t") == merged
+        return list(merged.parts)
+
+    names = ("a", "b", "c", "d", "e", "f", "g")
+    parts = merge([make_part(name, 3 if name == "e" else 2) for name in names])
+    # The second group has too many rows, and the third is not complete.
+    assert [bool(part.merged) for part in parts] == [True] * 3 + [False] * 4
+    assert {*scan(storage, record(parts=tuple(parts)), False).split("'")} >= {"t/d", "t/g"}
+    assert merge(parts) == parts
+    before = storage.names("t/_merged")
+    changed = merge([make_part("new"), *parts[1:]])
+    assert [bool(part.merged) for part in changed] == [True] * 3 + [False] * 4
+    assert len(storage.names("t/_merged")) == 2
+    now_s = time.time()
+    assert not list(unused_files(storage, "t", 7, now_s + 6 * 24 * 3600))
+    unused = {file.path for file in unused_files(storage, "t", 7, now_s + 8 * 24 * 3600)}
+    assert {*before} == {path.removeprefix("t/_merged/") for path in unused if "_merged" in path}
+
+    images = [make_part(f"image{i}", 1, is_media=True) for i in range(3)]
+    assert not any(part.merged for part in merge(images))
+
+
+def test_finished_runs_are_recorded(tmp_path: Path) -> None:
+    storage = Storage(str(tmp_path))
+    made = record("scores/p/cheap", parts=(Part("v-x/a", 5, 2), Part("v-x/b", 1)))
+    finished = records.finish(
+        storage,
+        made,
+        {"operators": [Score()]},
+        [record("samples/p")],
+        1_700_000_000.25,
+        {"cpu_s": 2.5},
+    )
+    assert records.load_record(storage, "scores/p/cheap") == finished
+    assert finished == dataclasses.replace(made, inputs={"samples/p": record("samples/p").settings})
+    assert storage.names("runs") == ["1700000000250-scores-p-cheap.json"]
+    run = storage.read_json("runs/1700000000250-scores-p-cheap.json")
+    assert run["cpu_s"] == 2.5
+    assert run["inputs"] == ["samples/p"]
+    assert (run["rows_in"], run["rows_out"], run["rows_failed"]) == (3, 6, 2)
+    assert run["config"]["operators"][0]["size"] == 3
+    assert run["duration_s"] > 0
+    assert run["versions"]["pyarrow"]

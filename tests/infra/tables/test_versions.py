@@ -1,0 +1,106 @@
+"""Files are removed only if no version of their table has used them for some days."""
+
+import os
+import time
+from pathlib import Path
+
+import pytest
+
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables import leases, records
+from nextscale.infra.tables.records import Part, TableRecord
+from nextscale.infra.tables.versions import remove_unused, unused_answers, unused_files
+from nextscale.pipelines.cli import main
+
+DAY_S = 24 * 3600
+
+
+def record(*files: str, **metadata: object) -> TableRecord:
+    parts = tuple(Part(file, 1, version=file) for file in files)
+    return TableRecord("samples/s", "".join(files), "spec", "sample_id", parts, dict(metadata))
+
+
+def write(storage: Storage, *files: str) -> None:
+    for file in files:
+        storage.write(f"samples/s/{file}", b"12345")
+
+
+def names(storage: Storage) -> set[str]:
+    found = (path.removeprefix("samples/s/") for path, *_ in storage.find("samples/s"))
+    return {name for name in found if not name.startswith("_versions")}
+
+
+def test_versions_are_kept_for_some_days(tmp_path: Path) -> None:
+    storage = Storage(str(tmp_path))
+    write(storage, "a.parquet", "a.rows", "b.parquet", "b.rows", "_files/1.parquet")
+    write(storage, "_without_media/a.parquet", "_without_media/b.parquet")
+    write(storage, "_settings/1.json.tmp-1")
+    records.save_record(storage, record("a.parquet", files=["samples/s/_files/1.parquet"]))
+    write(storage, "c.parquet", "_units/x/0.parquet", "_files/2.parquet")
+    records.save_record(storage, record("b.parquet", files=["samples/s/_files/2.parquet"]))
+    now_s = time.time()
+    everything = names(storage)
+    assert not list(unused_files(storage, "samples/s", 7, now_s + 6 * DAY_S))
+    # The first version was replaced more than 7 days ago, and a run was killed before that.
+    assert remove_unused(storage, "samples/s", 7, now_s + 8 * DAY_S) > 5 * 5  # with a record
+    gone = {"a.parquet", "a.rows", "_files/1.parquet", "c.parquet", "_units/x/0.parquet"}
+    gone |= {"_without_media/a.parquet", "_settings/1.json.tmp-1"}
+    assert names(storage) == everything - gone
+    assert not storage.names("samples/s/_versions")
+
+
+def test_new_files_of_a_run_in_progress_stay(tmp_path: Path) -> None:
+    storage = Storage(str(tmp_path))
+    write(storage, "a.parquet", "old.parquet", "new.parquet")
+    records.save_record(storage, record("a.parquet"))
+    values = storage.read_json("samples/s/_table.json")
+    del values["metadata"]  # as in a record of an earlier version
+    storage.write_json("samples/s/_table.json", values)
+    past_s = time.time() - 9 * DAY_S
+    for name in ("a.parquet", "old.parquet"):
+        os.utime(tmp_path / "samples/s" / name, (past_s, past_s))
+    assert [file.path for file in unused_files(storage, "samples/s", 7, time.time())] == [
+        "samples/s/old.parquet"
+    ]
+
+
+def test_answers_stay_as_long_as_their_part(tmp_path: Path) -> None:
+    storage = Storage(str(tmp_path))
+    for origin in ("s/00000", "s/00001", "old/00000"):
+        storage.write(f"responses/scores/s/judge/{origin}/all-1.parquet", b"12345")
+    parts = tuple(Part("a.parquet", 1, origin=f"s/0000{number}") for number in range(2))
+    records.save_record(storage, TableRecord("scores/s/judge", "", "", "sample_id", parts))
+    tables, now_s = ["scores/s/judge"], time.time()
+    assert not list(unused_answers(storage, tables, 7, now_s + 6 * DAY_S))
+    later_s = now_s + 8 * DAY_S
+    unused = "responses/scores/s/judge/old/00000/all-1.parquet"
+    assert [file.path for file in unused_answers(storage, tables, 7, later_s)] == [unused]
+    with leases.hold(storage, "scores/s/judge", "", lambda lease: None):  # for example, it resumes
+        assert not list(unused_answers(storage, tables, 7, later_s))
+
+
+def test_a_folder_of_packs_is_used_as_a_whole(tmp_path: Path) -> None:
+    storage = Storage(str(tmp_path))
+    write(storage, "v-1/index.parquet", "v-1/shard-000000.tar", "v-2/shard-000000.tar")
+    records.save_record(storage, record("v-1/index.parquet"))
+    unused = unused_files(storage, "samples/s", 0, time.time() + 1)
+    assert [file.path for file in unused] == ["samples/s/v-2/shard-000000.tar"]
+
+
+def test_the_command_reports_sizes_first(
+    s3: str, capsys: pytest.CaptureFixture[str], tmp_path: Path
+) -> None:
+    for root in (str(tmp_path), s3):
+        storage = Storage(root)
+        write(storage, "a.parquet", "b.parquet")
+        records.save_record(storage, record("a.parquet"))
+        time.sleep(1.1)  # S3 stores whole seconds
+        command = ["gc", "--workspace", root, "--days", "0"]
+        assert main([*command, "--dry-run"]) == 0
+        assert "can be removed" in capsys.readouterr().out
+        assert storage.exists("samples/s/b.parquet")
+        assert main(command) == 0
+        output = capsys.readouterr().out
+        assert output.split()[:3] == ["samples/s", "1", "files"]
+        assert names(storage) == {"_table.json", "a.parquet"}
+    assert main(["gc", "-w", str(tmp_path / "nothing")]) == 2
