@@ -4,14 +4,14 @@ operators: [clarity, {use: clarity, short_side: 256}, {use: my_lab.faces:FaceCou
 """
 
 import difflib
-import importlib.util
+import importlib
 import inspect
 import os
-import pkgutil
 import sys
 import traceback
 from collections.abc import Callable
 from dataclasses import dataclass, is_dataclass
+from pathlib import Path
 from types import ModuleType
 from typing import Any
 
@@ -30,7 +30,7 @@ class Plugin:
     """
 
     kind: str  # the word for such a class in messages
-    package: str  # each of its modules may define one built-in class
+    package: str  # each module in it or its folders may define one built-in class
     method: str  # the method that such a class must define
     function_class: type | None = None  # wraps a plain function, if these are allowed
 
@@ -50,15 +50,19 @@ class Plugin:
 
     def names(self) -> list[str]:
         """Return the short names of all built-in classes. Imports every module of the package."""
-        package = importlib.import_module(self.package)
-        names = [module.name for module in pkgutil.iter_modules(package.__path__)]
-        return [name for name in names if self._classes(name)]
+        return sorted(name for name in self._modules() if self._classes(name))
+
+    def _modules(self) -> dict[str, str]:
+        """Return the modules of the package and its folders, by the names of their files."""
+        [folder] = importlib.import_module(self.package).__path__
+        paths = (
+            path.relative_to(folder).with_suffix("") for path in Path(folder).rglob("[a-z]*.py")
+        )
+        return {path.name: ".".join((self.package, *path.parts)) for path in paths}
 
     def _find_built_in(self, name: str) -> type:
-        if name.isidentifier() and importlib.util.find_spec(f"{self.package}.{name}"):
-            classes = self._classes(name)
-            if classes:
-                return classes[0]
+        if name in self._modules() and (classes := self._classes(name)):
+            return classes[0]
         names = self.names()
         near = difflib.get_close_matches(name, names, n=1)
         hint = f"did you mean `{near[0]}`?" if near else f"choose one of {', '.join(names)}."
@@ -68,7 +72,7 @@ class Plugin:
 
     def _classes(self, module_name: str) -> list[type]:
         """Return the classes of a built-in module that define the method themselves."""
-        module = importlib.import_module(f"{self.package}.{module_name}")
+        module = importlib.import_module(self._modules()[module_name])
         return [
             value
             for value in vars(module).values()

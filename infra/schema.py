@@ -107,7 +107,7 @@ DUPLICATES = make_schema(
     column("representative", pa.bool_(), "", "whether to keep this sample of its group"),
 )
 
-# Documented in `operators.motion_classes`.
+# Documented in `operators.video.flow.motion_classes`.
 _MOTION = """
 short_s short_speed short_direction_variance short_camera_speed short_camera_share
 short_object_speed short_object_share short_unlike short_contrast short_detail_share

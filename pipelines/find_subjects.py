@@ -25,7 +25,7 @@ from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import literal, scan
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord, load_record
-from nextscale.operators.image_embedding import ImageEmbedding
+from nextscale.operators.image.image_embedding import ImageEmbedding
 from nextscale.pipelines.arguments import add_recipe, add_session
 from nextscale.pipelines.decisions import snapshot
 from nextscale.pipelines.decisions.rules import check_expression

@@ -45,7 +45,7 @@ class Decoded:
     mode: str  # of the stored pixels, as Pillow names it
     orientation: int  # EXIF value in the file, 1 to 8
     hdr: bool  # whether the file contains HDR, which is reduced to SDR
-    repaired: tuple[str, ...]  # tolerated errors, as in `operators.probe`
+    repaired: tuple[str, ...]  # tolerated errors, as in `operators.image.probe`
 
 
 def resize(rgb: Pixels, height: int, width: int) -> Pixels:

@@ -21,7 +21,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from nextscale.infra.config import ConfigError, build
-from nextscale.operators.judge import Judge
+from nextscale.operators.vlm.judge import Judge
 
 Scores = Mapping[str, float]
 

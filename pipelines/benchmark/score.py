@@ -20,7 +20,7 @@ import yaml
 from nextscale.infra.config import ConfigError
 from nextscale.infra.image.pixels import DecodeError, Pixels, decode, to_struct
 from nextscale.infra.schema import ERROR_TYPE
-from nextscale.operators.caption_request import SHORT_SIDE
+from nextscale.operators.vlm.request import SHORT_SIDE
 from nextscale.pipelines.benchmark.published import Benchmark, BenchmarkEdit, read_benchmark
 from nextscale.pipelines.sources.source import failure
 

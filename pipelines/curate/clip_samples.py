@@ -15,7 +15,7 @@ from nextscale.infra.schema import ERROR, SAMPLES, sample_id
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten
 from nextscale.infra.tables.records import TableRecord
-from nextscale.operators.shots import Shots
+from nextscale.operators.video.shots import Shots
 from nextscale.pipelines.curate.inputs import SampleInput
 from nextscale.pipelines.decisions.columns import score_schema
 from nextscale.pipelines.engine.phase import Phase

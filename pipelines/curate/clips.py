@@ -6,9 +6,9 @@ nextscale curate RECIPE [key=value ...]     # a recipe with `media: video`
 from nextscale.infra.config import ConfigError
 from nextscale.infra.schema import FRAMES
 from nextscale.infra.tables.records import TableRecord
-from nextscale.operators.clip_probe import ClipProbe
-from nextscale.operators.frame_selection import FrameSelection
 from nextscale.operators.operator import Operator
+from nextscale.operators.video.clip_probe import ClipProbe
+from nextscale.operators.video.frame_selection import FrameSelection
 from nextscale.pipelines.curate import flow, transitions
 from nextscale.pipelines.curate.clip_samples import clip_phase, shot_phase
 from nextscale.pipelines.curate.inputs import KeptInput

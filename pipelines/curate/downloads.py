@@ -16,9 +16,9 @@ from nextscale.infra.config import ConfigError
 from nextscale.infra.schema import SAMPLES
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
-from nextscale.operators.download_images import is_url
-from nextscale.operators.text_probe import TextError
-from nextscale.operators.web_page import parse
+from nextscale.operators.text.text_probe import TextError
+from nextscale.operators.web.download_images import is_url
+from nextscale.operators.web.web_page import parse
 from nextscale.pipelines.curate.inputs import SampleInput, read_samples
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.recipes.recipe import Recipe

@@ -9,10 +9,10 @@ import pyarrow as pa
 from nextscale.infra.config import ConfigError
 from nextscale.infra.schema import SAMPLES, unit_and_meaning
 from nextscale.infra.tables.records import TableRecord
-from nextscale.operators.chat_completions import check_address, check_endpoint
-from nextscale.operators.judge import Judge
+from nextscale.operators.image.topics import OTHER, Topics
 from nextscale.operators.operator import Operator, name_of
-from nextscale.operators.topics import OTHER, Topics
+from nextscale.operators.vlm.chat_completions import check_address, check_endpoint
+from nextscale.operators.vlm.judge import Judge
 from nextscale.pipelines.curate.downloads import check_downloads, download_phase
 from nextscale.pipelines.curate.inputs import SampleInput, ScoreColumns
 from nextscale.pipelines.decisions.balance import check_topics

@@ -15,7 +15,7 @@ from nextscale.infra.lazy_modules import pc
 from nextscale.infra.schema import DOCUMENTS, ERROR_TYPE, doc_id
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
-from nextscale.operators.pair_document import PAIR_TURN
+from nextscale.operators.pairs.pair_document import PAIR_TURN
 from nextscale.pipelines.curate import flow
 from nextscale.pipelines.curate.inputs import KeptInput
 from nextscale.pipelines.engine.phase import Phase

@@ -6,7 +6,7 @@ nextscale curate RECIPE [key=value ...]     # a recipe with `media: text`
 from nextscale.infra.config import ConfigError
 from nextscale.infra.schema import DOCUMENTS
 from nextscale.infra.tables.records import TableRecord
-from nextscale.operators.text_document import TextDocument
+from nextscale.operators.text.text_document import TextDocument
 from nextscale.pipelines.curate import flow
 from nextscale.pipelines.curate.inputs import KeptInput
 from nextscale.pipelines.engine.phase import Phase

@@ -15,8 +15,8 @@ from nextscale.infra.lazy_modules import pc
 from nextscale.infra.schema import CAPTIONS, DOCUMENTS, FRAMES, SAMPLES, doc_id
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
-from nextscale.operators.clip_document import TASK, ClipDocument
-from nextscale.operators.transitions import TRANSITIONS
+from nextscale.operators.video.clip_document import TASK, ClipDocument
+from nextscale.operators.vlm.transitions import TRANSITIONS
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import InputPart
 from nextscale.pipelines.engine.row_inputs import VERSION, row_versions

@@ -24,8 +24,8 @@ import ray
 from nextscale.infra.schema import make_schema
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.accounting import USED
-from nextscale.operators.caption import Caption
-from nextscale.operators.stored_answers import Answer, StoredAnswers
+from nextscale.operators.vlm.caption import Caption
+from nextscale.operators.vlm.stored_answers import Answer, StoredAnswers
 from nextscale.pipelines.curate.vllm_engine import engine_gpus, require_vllm, vllm_processor
 from nextscale.pipelines.engine.budget import budget_left
 from nextscale.pipelines.engine.phase_spec import PhaseSpec

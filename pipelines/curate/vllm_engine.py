@@ -15,7 +15,7 @@ from typing import Any
 
 from nextscale.infra.cluster import wait_for_workers
 from nextscale.infra.config import ConfigError
-from nextscale.operators.caption import Caption
+from nextscale.operators.vlm.caption import Caption
 from nextscale.pipelines.recipes.images import Vllm
 
 

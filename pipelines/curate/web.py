@@ -15,10 +15,10 @@ from nextscale.infra.lazy_modules import pc
 from nextscale.infra.schema import DOCUMENTS, WORKSPACE
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
-from nextscale.operators.text_probe import TextError
-from nextscale.operators.web_document import TASK, WebDocument
-from nextscale.operators.web_images import WebImages
-from nextscale.operators.web_page import PAGE_IMAGE_TYPE, parse, wanted_images
+from nextscale.operators.text.text_probe import TextError
+from nextscale.operators.web.web_document import TASK, WebDocument
+from nextscale.operators.web.web_images import WebImages
+from nextscale.operators.web.web_page import PAGE_IMAGE_TYPE, parse, wanted_images
 from nextscale.pipelines.curate import flow
 from nextscale.pipelines.curate.inputs import KeptInput, SampleInput, ScoreColumns
 from nextscale.pipelines.engine.phase import Phase

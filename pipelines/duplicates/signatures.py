@@ -21,7 +21,7 @@ from numpy.typing import NDArray
 
 from nextscale.infra.lazy_modules import pq
 from nextscale.infra.store.storage import Storage
-from nextscale.operators.minhash import VALUES
+from nextscale.operators.text.minhash import VALUES
 from nextscale.pipelines.engine.progress import Progress
 
 RECALL = 0.97  # minimum share of pairs at the threshold that agree on a band

@@ -17,7 +17,7 @@ from nextscale.infra.lazy_modules import pc
 from nextscale.infra.schema import ERROR_TYPE, digest
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import Part, TableRecord
-from nextscale.operators.stored_answers import ANSWERS, ESTIMATE, StoredAnswers
+from nextscale.operators.vlm.stored_answers import ANSWERS, ESTIMATE, StoredAnswers
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
 from nextscale.pipelines.engine.pool import Retry
 from nextscale.pipelines.engine.row_inputs import (

@@ -22,7 +22,12 @@ from nextscale.infra.store.part_files import encode_part
 from nextscale.infra.tables.accounting import USED, take_used
 from nextscale.infra.tables.records import Part
 from nextscale.operators.operator import apply
-from nextscale.operators.stored_answers import ESTIMATE, StoredAnswers, merge_answers, use_answers
+from nextscale.operators.vlm.stored_answers import (
+    ESTIMATE,
+    StoredAnswers,
+    merge_answers,
+    use_answers,
+)
 from nextscale.pipelines.engine.pool import Retry
 from nextscale.pipelines.engine.reuse import OLD, Job, Split
 from nextscale.pipelines.engine.row_inputs import (

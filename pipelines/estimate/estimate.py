@@ -22,7 +22,7 @@ from nextscale.infra.lazy_modules import pq
 from nextscale.infra.schema import REJECTIONS, SAMPLES
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import Part, TableRecord, save_record
-from nextscale.operators.stored_answers import copy_answers
+from nextscale.operators.vlm.stored_answers import copy_answers
 from nextscale.pipelines.arguments import add_recipe, add_session
 from nextscale.pipelines.curate.vllm_engine import engine_gpus
 from nextscale.pipelines.engine.execution import run_phase

@@ -14,7 +14,7 @@ from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten, leases
 from nextscale.infra.tables.records import load_record
-from nextscale.operators.stored_answers import ANSWERS
+from nextscale.operators.vlm.stored_answers import ANSWERS
 from nextscale.pipelines.arguments import add_recipe
 from nextscale.pipelines.engine.progress import say
 from nextscale.pipelines.forget.proof import find_remains

@@ -4,17 +4,17 @@ from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar, Literal
 
 from nextscale.infra.config import check_range
-from nextscale.operators.aesthetics import Aesthetics
-from nextscale.operators.borders import Borders
-from nextscale.operators.caption import Caption
-from nextscale.operators.clarity import Clarity
-from nextscale.operators.colour import Colour
-from nextscale.operators.image_text import ImageText
+from nextscale.operators.image.aesthetics import Aesthetics
+from nextscale.operators.image.borders import Borders
+from nextscale.operators.image.clarity import Clarity
+from nextscale.operators.image.colour import Colour
+from nextscale.operators.image.image_document import ImageText
+from nextscale.operators.image.perceptual_hash import PerceptualHash
+from nextscale.operators.image.probe import Probe
+from nextscale.operators.image.similarity import CaptionSimilarity
+from nextscale.operators.image.topics import Topics
 from nextscale.operators.operator import Operator
-from nextscale.operators.perceptual_hash import PerceptualHash
-from nextscale.operators.probe import Probe
-from nextscale.operators.similarity import CaptionSimilarity
-from nextscale.operators.topics import Topics
+from nextscale.operators.vlm.caption import Caption
 from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.engine.pool import Pool
 from nextscale.pipelines.recipes.recipe import LevelDocuments, Recipe, ScoreGroup, with_encoders
@@ -55,7 +55,7 @@ class Captions:
 
 @dataclass(frozen=True, kw_only=True)
 class ImageDocuments(LevelDocuments):
-    """Documents of one image and its text (see `operators.image_text`)."""
+    """Documents of one image and its text (see `operators.image.image_document`)."""
 
     task: Literal["t2i", "i2t"] = "t2i"
     inversion: float = 0.0  # share of t2i documents that become i2t; the paper uses 0.1 (6.7)

@@ -17,16 +17,16 @@ from nextscale.infra.config import check_range
 from nextscale.infra.plugins import is_built_in, load, top_module
 from nextscale.infra.tables.accounting import Prices
 from nextscale.infra.tables.versions import KEEP_DAYS
-from nextscale.operators.chat_completions import Endpoint
-from nextscale.operators.download_images import DownloadImages
-from nextscale.operators.generate_images import GenerateImages
-from nextscale.operators.level_image import LevelImage
+from nextscale.operators.image.level_image import LevelImage
 from nextscale.operators.operator import (
     FunctionOperator,
     NamedOperator,
     Operator,
     check_declaration,
 )
+from nextscale.operators.vlm.chat_completions import Endpoint
+from nextscale.operators.vlm.generate_images import GenerateImages
+from nextscale.operators.web.download_images import DownloadImages
 from nextscale.packing.cost_model import check_cost_model
 from nextscale.packing.slices import Slicing
 from nextscale.packing.strategies import Packing

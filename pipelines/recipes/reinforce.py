@@ -4,7 +4,7 @@ import math
 from dataclasses import dataclass
 
 from nextscale.infra.config import ConfigError
-from nextscale.operators.chat_completions import Endpoint
+from nextscale.operators.vlm.chat_completions import Endpoint
 from nextscale.trainer.config import ReinforceConfig
 
 

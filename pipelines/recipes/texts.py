@@ -3,10 +3,10 @@
 from dataclasses import dataclass, field
 from typing import ClassVar, Literal
 
-from nextscale.operators.language import Language
-from nextscale.operators.minhash import Minhash
 from nextscale.operators.operator import Operator
-from nextscale.operators.text_probe import TextProbe
+from nextscale.operators.text.language import Language
+from nextscale.operators.text.minhash import Minhash
+from nextscale.operators.text.text_probe import TextProbe
 from nextscale.pipelines.duplicates.find import TextDuplicates
 from nextscale.pipelines.engine.pool import Pool
 from nextscale.pipelines.recipes.recipe import Recipe, ScoreGroup

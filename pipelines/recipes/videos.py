@@ -3,17 +3,17 @@
 from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar
 
-from nextscale.operators.aesthetics import Aesthetics
-from nextscale.operators.clarity import Clarity
-from nextscale.operators.clip_probe import ClipProbe
-from nextscale.operators.flow import Flow
-from nextscale.operators.frame_scores import FrameScores
-from nextscale.operators.motion import Motion
-from nextscale.operators.motion_classes import MotionRule
+from nextscale.operators.image.aesthetics import Aesthetics
+from nextscale.operators.image.clarity import Clarity
+from nextscale.operators.image.topics import Topics
 from nextscale.operators.operator import Operator
-from nextscale.operators.shots import Shots
-from nextscale.operators.topics import Topics
-from nextscale.operators.transitions import Transitions
+from nextscale.operators.video.clip_probe import ClipProbe
+from nextscale.operators.video.flow.motion_classes import MotionRule
+from nextscale.operators.video.flow.optical_flow import Flow
+from nextscale.operators.video.frame_scores import FrameScores
+from nextscale.operators.video.motion import Motion
+from nextscale.operators.video.shots import Shots
+from nextscale.operators.vlm.transitions import Transitions
 from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.engine.pool import Pool
 from nextscale.pipelines.recipes.recipe import LevelDocuments, Recipe, ScoreGroup, with_encoders
@@ -39,7 +39,7 @@ class Clips:
 
 @dataclass(frozen=True, kw_only=True)
 class Frames:
-    """Which frames of a clip become images of its document (see `operators.frame_selection`)."""
+    """Which frames of a clip become images of its document (see `operators.video.frame_selection`)."""
 
     every_s: float = 2.0  # distance of the candidates; the paper uses 0.5 frames per second (5.4)
     partner_gap_s: float = 0.125  # motion is measured between a candidate and this much later

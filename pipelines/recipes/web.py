@@ -4,8 +4,8 @@ from dataclasses import dataclass, field, replace
 from typing import ClassVar
 
 from nextscale.operators.operator import Operator
-from nextscale.operators.web_images import WebImages
-from nextscale.operators.web_text import WebText
+from nextscale.operators.web.web_images import WebImages
+from nextscale.operators.web.web_text import WebText
 from nextscale.pipelines.duplicates.find import TextDuplicates
 from nextscale.pipelines.engine.pool import Pool
 from nextscale.pipelines.recipes.recipe import LevelDocuments, Recipe, ScoreGroup

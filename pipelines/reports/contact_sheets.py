@@ -13,8 +13,8 @@ from nextscale.infra.html import jpeg_uri
 from nextscale.infra.image.pixels import DecodeError, Pixels, decode, encode_jpeg, resize_crop
 from nextscale.infra.schema import SAMPLES, uniform_sql
 from nextscale.infra.video.process import VideoProcess
-from nextscale.operators import web_page
-from nextscale.operators.text_probe import TextError, parse
+from nextscale.operators.text.text_probe import TextError, parse
+from nextscale.operators.web import web_page
 from nextscale.pipelines.reports.clips import middle_frame
 from nextscale.pipelines.sources.read import read_media
 from nextscale.pipelines.sources.source import Source

@@ -15,7 +15,7 @@ from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord, run_of
 from nextscale.infra.video.process import VideoProcess
-from nextscale.operators.flow import Flow
+from nextscale.operators.video.flow.optical_flow import Flow
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.reports.clips import Clip, choose_clips, class_counts, middle_frame
 from nextscale.pipelines.reports.contact_sheets import PICK_ORDER, image_uri, look_up

@@ -12,7 +12,7 @@ import pyarrow as pa
 
 from nextscale.infra import config
 from nextscale.infra.plugins import Plugin, wrap_error
-from nextscale.operators.text_probe import TextError
+from nextscale.operators.text.text_probe import TextError
 from nextscale.pipelines.sources.jsonl import sample_bytes
 from nextscale.pipelines.sources.metadata import check_text, to_json
 from nextscale.pipelines.sources.source import Entry, Source, failure, sample_row

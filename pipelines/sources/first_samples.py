@@ -9,7 +9,7 @@ import pyarrow as pa
 
 from nextscale.infra.config import ConfigError
 from nextscale.infra.store.storage import Storage
-from nextscale.operators.download_images import is_url
+from nextscale.operators.web.download_images import is_url
 from nextscale.pipelines.sources.index import (
     BARE_SAMPLES,
     files_table,

@@ -13,7 +13,7 @@ from typing import Any, BinaryIO
 
 from nextscale.infra.lazy_modules import pq
 from nextscale.infra.store.storage import Storage
-from nextscale.operators.text_probe import TextError
+from nextscale.operators.text.text_probe import TextError
 from nextscale.pipelines.sources.csv import AHEAD_BYTES, parse_cell, read_cells
 from nextscale.pipelines.sources.jsonl import parse_object
 from nextscale.pipelines.sources.media import MISSING, file_version

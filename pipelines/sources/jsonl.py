@@ -13,7 +13,7 @@ from typing import Any
 import pyarrow as pa
 
 from nextscale.infra.store.storage import Storage
-from nextscale.operators.text_probe import TextError
+from nextscale.operators.text.text_probe import TextError
 from nextscale.pipelines.sources.file_types import find_tables
 from nextscale.pipelines.sources.media import MISSING, explain_missing
 from nextscale.pipelines.sources.metadata import parse_json, to_json
@@ -137,7 +137,7 @@ def parse_object(line: bytes) -> dict[str, Any]:
 
 
 def sample_bytes(source: Source, values: Mapping[str, Any]) -> bytes:
-    """Return the text of a row as one JSON object, as `operators.text_probe` expects it.
+    """Return the text of a row as one JSON object, as `operators.text.text_probe` expects it.
 
     For a web document, the object is {"texts": [...], "images": [...]}. Both lists have the same
     length, and each item is a text or null. Raises TextError for a row without text. Operators

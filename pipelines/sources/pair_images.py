@@ -12,7 +12,7 @@ from nextscale.infra.image.pixels import DecodeError, decode
 from nextscale.infra.lazy_modules import pc
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
-from nextscale.operators.text_probe import TextError
+from nextscale.operators.text.text_probe import TextError
 from nextscale.pipelines.sources import parquet
 from nextscale.pipelines.sources.media import Errors, read_files
 from nextscale.pipelines.sources.source import Source, failure

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from nextscale.infra.lazy_modules import pq
 from nextscale.infra.store.storage import Storage
-from nextscale.operators.text_probe import TextError
+from nextscale.operators.text.text_probe import TextError
 from nextscale.pipelines.sources.csv import AHEAD_BYTES, read_cells
 from nextscale.pipelines.sources.file_types import split_name
 from nextscale.pipelines.sources.folder import IMAGES

@@ -12,7 +12,7 @@ import pyarrow as pa
 
 from nextscale.infra.schema import sample_id
 from nextscale.infra.store.storage import Storage
-from nextscale.operators.text_probe import TextError
+from nextscale.operators.text.text_probe import TextError
 from nextscale.pipelines.sources import jsonl, parquet
 from nextscale.pipelines.sources.archives import index_images, list_archives
 from nextscale.pipelines.sources.file_types import split_name

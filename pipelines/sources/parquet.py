@@ -14,7 +14,7 @@ import pyarrow as pa
 
 from nextscale.infra.lazy_modules import pq
 from nextscale.infra.store.storage import Storage
-from nextscale.operators.text_probe import TextError
+from nextscale.operators.text.text_probe import TextError
 from nextscale.pipelines.sources.file_types import find_tables
 from nextscale.pipelines.sources.jsonl import sample_bytes
 from nextscale.pipelines.sources.media import MISSING, explain_missing, file_version, read_ranges

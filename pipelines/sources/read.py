@@ -16,9 +16,9 @@ def read_media(source: Source, rows: pa.Table) -> pa.Table:
     """Append ``bytes`` to rows of `samples`. A file that cannot be read becomes the row's error.
 
     The bytes of texts and web documents are one JSON object, whatever the source (see
-    `operators.text_probe`). Videos are too large for tables and get ``file`` (`schema.FILE_TYPE`).
-    The bytes of a pair are its output image. ``input_bytes`` is the list of its inputs, and
-    ``mask_bytes`` is the image of the region to edit, if the source has one.
+    `operators.text.text_probe`). Videos are too large for tables and get ``file``
+    (`schema.FILE_TYPE`). The bytes of a pair are its output image. ``input_bytes`` is the list of
+    its inputs, and ``mask_bytes`` is the image of the region to edit, if the source has one.
 
     A missing or forbidden file is bad data. Other faults of the store are raised, because running
     the phase again is the remedy.

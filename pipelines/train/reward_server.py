@@ -21,8 +21,8 @@ from nextscale.infra.config import ConfigError
 from nextscale.infra.config import load as load_config
 from nextscale.infra.image.pixels import encode_jpeg
 from nextscale.infra.schema import ERROR_TYPE
+from nextscale.operators.image.probe import Probe
 from nextscale.operators.operator import NamedOperator, apply, check_declaration, name_of
-from nextscale.operators.probe import Probe
 from nextscale.pipelines.recipes.recipe import with_encoders
 
 _COLUMNS = ("bytes", "caption", "text", "error")  # the prompt is both the caption and the text

@@ -26,7 +26,7 @@ from nextscale.infra.config import ConfigError
 from nextscale.infra.image.pixels import Pixels, encode_jpeg
 from nextscale.infra.plugins import load, wrap_error
 from nextscale.infra.schema import digest
-from nextscale.operators.chat_completions import EndpointError, checked, send_all
+from nextscale.operators.vlm.chat_completions import EndpointError, checked, send_all
 from nextscale.pipelines.engine.progress import say
 from nextscale.pipelines.recipes.reinforce import RewardSource
 

@@ -15,7 +15,7 @@ from nextscale.infra.schema import digest
 from nextscale.infra.sequence.schedules import NUM_SCALES, Schedule, nearest
 from nextscale.infra.sequence.segments import Image, Segment, Text
 from nextscale.infra.training.distributed import check_device
-from nextscale.operators.level_image import LevelImage
+from nextscale.operators.image.level_image import LevelImage
 from nextscale.tokenize_offline import checkpoint, text
 from nextscale.tokenize_offline.codes import decode, extract, read_stored
 from nextscale.tokenize_offline.correction import Correction

@@ -19,11 +19,11 @@ from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import scan
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import Part, TableRecord
-from nextscale.operators.aesthetics import Aesthetics
-from nextscale.operators.clarity import Clarity
-from nextscale.operators.perceptual_hash import PerceptualHash
-from nextscale.operators.probe import Probe
-from nextscale.operators.topics import Topics
+from nextscale.operators.image.aesthetics import Aesthetics
+from nextscale.operators.image.clarity import Clarity
+from nextscale.operators.image.perceptual_hash import PerceptualHash
+from nextscale.operators.image.probe import Probe
+from nextscale.operators.image.topics import Topics
 from nextscale.pipelines.decisions.balance import Balance
 from nextscale.pipelines.decisions.columns import ScoredPart, score_schema
 from nextscale.pipelines.decisions.decide import Decide, Decision, decide

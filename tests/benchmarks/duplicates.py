@@ -29,8 +29,8 @@ from nextscale.infra.image.pixels import Pixels, decode
 from nextscale.infra.schema import ERROR, ERROR_TYPE, SAMPLES, sample_id
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import Part, TableRecord
-from nextscale.operators.perceptual_hash import PerceptualHash, perceptual_hash
-from nextscale.operators.probe import Probe
+from nextscale.operators.image.perceptual_hash import PerceptualHash, perceptual_hash
+from nextscale.operators.image.probe import Probe
 from nextscale.pipelines.decisions.columns import ScoredPart
 from nextscale.pipelines.duplicates.find import Duplicates, DuplicatesPhase
 from nextscale.pipelines.duplicates.hashes import (

@@ -28,7 +28,7 @@ from PIL import Image, ImageOps
 
 from nextscale.infra.schema import DOCUMENTS, ERROR_TYPE
 from nextscale.infra.sequence.schedules import NUM_SCALES, nearest
-from nextscale.operators.image_text import ImageText
+from nextscale.operators.image.image_document import ImageText
 from nextscale.tokenize_offline import checkpoint, codes
 from nextscale.tokenize_offline.correction import Correction
 from nextscale.tokenize_offline.extract_codes import ExtractCodes

@@ -25,7 +25,7 @@ import torch
 
 from nextscale.infra.schema import ERROR
 from nextscale.infra.video.frames import Frame, to_frames
-from nextscale.operators.frame_selection import FrameSelection
+from nextscale.operators.video.frame_selection import FrameSelection
 from tests.motion_cases import ACROSS_S, HALVES, KINDS, SHORT_S, Case, make
 
 

@@ -25,13 +25,13 @@ import torch
 
 from nextscale.infra.image.pixels import Pixels
 from nextscale.infra.schema import ERROR_TYPE, FILE_TYPE
-from nextscale.operators import frame_selection
-from nextscale.operators.clip_probe import ClipProbe
-from nextscale.operators.flow import Flow, FlowField
-from nextscale.operators.frame_selection import FrameSelection
-from nextscale.operators.level_image import LevelImage
-from nextscale.operators.motion_classes import MotionRule, Verdict
-from nextscale.operators.motion_statistics import Pair
+from nextscale.operators.image.level_image import LevelImage
+from nextscale.operators.video import frame_selection
+from nextscale.operators.video.clip_probe import ClipProbe
+from nextscale.operators.video.flow.motion_classes import MotionRule, Verdict
+from nextscale.operators.video.flow.motion_statistics import Pair
+from nextscale.operators.video.flow.optical_flow import Flow, FlowField
+from nextscale.operators.video.frame_selection import FrameSelection
 
 CLIP_S = 20.0
 EVERY_S = 2.0

@@ -18,8 +18,8 @@ import pyarrow as pa
 
 from nextscale.infra.image.pixels import DecodeError, decode, to_struct
 from nextscale.infra.schema import ERROR_TYPE
-from nextscale.operators.caption import Caption
-from nextscale.operators.judge import Judge
+from nextscale.operators.vlm.caption import Caption
+from nextscale.operators.vlm.judge import Judge
 
 SIDE = 384
 INSTRUCTION = "Add a large red ball in the centre."

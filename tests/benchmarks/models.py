@@ -19,15 +19,15 @@ from torch import nn
 
 from nextscale.infra.image import pixels
 from nextscale.infra.schema import ERROR_TYPE
-from nextscale.operators import mobilenets
-from nextscale.operators.aesthetics import Aesthetics
-from nextscale.operators.borders import Borders
-from nextscale.operators.clarity import Clarity
-from nextscale.operators.colour import Colour
-from nextscale.operators.image_embedding import ImageEmbedding
-from nextscale.operators.perceptual_hash import PerceptualHash
-from nextscale.operators.probe import Probe
-from nextscale.operators.topics import Topics
+from nextscale.operators.image.aesthetics import Aesthetics
+from nextscale.operators.image.borders import Borders
+from nextscale.operators.image.clarity import Clarity
+from nextscale.operators.image.colour import Colour
+from nextscale.operators.image.image_embedding import ImageEmbedding
+from nextscale.operators.image.perceptual_hash import PerceptualHash
+from nextscale.operators.image.probe import Probe
+from nextscale.operators.image.topics import Topics
+from nextscale.operators.models import mobilenets
 
 BATCH_ROWS = 32
 SIDE = 224

@@ -22,9 +22,9 @@ import torch
 
 from nextscale.infra.video.decode import probe, read_frames
 from nextscale.infra.video.file import VideoFile
-from nextscale.operators.flow import Flow
-from nextscale.operators.motion_classes import CLASSES, MotionRule
-from nextscale.operators.motion_statistics import Pair, Statistics, measure
+from nextscale.operators.video.flow.motion_classes import CLASSES, MotionRule
+from nextscale.operators.video.flow.motion_statistics import Pair, Statistics, measure
+from nextscale.operators.video.flow.optical_flow import Flow
 from tests.motion_cases import ACROSS_S, KINDS, SHORT_S, Case, cases
 
 EVERY_S, MOST_S, FEW = 2.0, 40.0, 4

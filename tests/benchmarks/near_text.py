@@ -17,7 +17,7 @@ import time
 from pathlib import Path
 
 from tests.benchmarks.peers import texts
-from tests.operators.test_minhash import ngrams
+from tests.operators.text.test_minhash import ngrams
 
 FAMILIES = 800
 

@@ -18,8 +18,8 @@ import pyarrow as pa
 
 from nextscale.infra.image.pixels import DecodeError, decode, encode_jpeg
 from nextscale.infra.schema import ERROR_TYPE
-from nextscale.operators.pair_changes import PairChanges
-from nextscale.operators.pair_probe import PairProbe
+from nextscale.operators.pairs.pair_changes import PairChanges
+from nextscale.operators.pairs.pair_probe import PairProbe
 
 LONG_SIDE = 1024
 

@@ -26,9 +26,9 @@ from skimage import data
 
 from nextscale.infra.cluster import session
 from nextscale.infra.store.storage import Storage
-from nextscale.operators.clarity import Clarity
-from nextscale.operators.perceptual_hash import PerceptualHash
-from nextscale.operators.probe import Probe
+from nextscale.operators.image.clarity import Clarity
+from nextscale.operators.image.perceptual_hash import PerceptualHash
+from nextscale.operators.image.probe import Probe
 from nextscale.pipelines.curate.flow import score
 from nextscale.pipelines.engine.execution import run_phase
 from nextscale.pipelines.engine.pool import Pool

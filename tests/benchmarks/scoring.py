@@ -26,11 +26,11 @@ from PIL import Image, ImageCms
 
 from nextscale.infra.image import pixels
 from nextscale.infra.schema import ERROR_TYPE
-from nextscale.operators.borders import Borders
-from nextscale.operators.clarity import Clarity
-from nextscale.operators.colour import Colour
-from nextscale.operators.perceptual_hash import PerceptualHash
-from nextscale.operators.probe import Probe
+from nextscale.operators.image.borders import Borders
+from nextscale.operators.image.clarity import Clarity
+from nextscale.operators.image.colour import Colour
+from nextscale.operators.image.perceptual_hash import PerceptualHash
+from nextscale.operators.image.probe import Probe
 
 SHORT_SIDE = 512
 BATCH_ROWS = 16

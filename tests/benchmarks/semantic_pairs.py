@@ -27,7 +27,7 @@ from PIL import Image, ImageDraw, ImageEnhance, ImageFont, ImageOps
 from nextscale.infra.image.pixels import Pixels, decode, to_struct
 from nextscale.infra.schema import ERROR_TYPE, digest
 from nextscale.infra.store.storage import Storage
-from nextscale.operators.image_embedding import ImageEmbedding
+from nextscale.operators.image.image_embedding import ImageEmbedding
 from nextscale.pipelines.duplicates import embeddings
 from nextscale.pipelines.duplicates.embeddings import Semantic, find_pairs
 

@@ -21,7 +21,7 @@ from numpy.typing import NDArray
 from nextscale.infra.image.pixels import DecodeError, decode
 from nextscale.infra.video.decode import small_frames
 from nextscale.infra.video.file import VideoFile
-from nextscale.operators.shot_cuts import Detected, scene_cuts, transnet_cuts
+from nextscale.operators.video.shot_cuts import Detected, scene_cuts, transnet_cuts
 
 FPS = 24
 SHOT = 3 * FPS

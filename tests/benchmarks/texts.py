@@ -22,9 +22,9 @@ os.environ["OMP_NUM_THREADS"] = os.environ["OPENBLAS_NUM_THREADS"] = "1"
 import pyarrow as pa
 
 from nextscale.infra.store.storage import Storage
-from nextscale.operators.language import Language
-from nextscale.operators.text_document import TextDocument
-from nextscale.operators.text_probe import TextProbe
+from nextscale.operators.text.language import Language
+from nextscale.operators.text.text_document import TextDocument
+from nextscale.operators.text.text_probe import TextProbe
 from nextscale.pipelines.sources.index import index_phase, list_source
 from nextscale.pipelines.sources.read import load_order, read_media
 from nextscale.pipelines.sources.source import Source

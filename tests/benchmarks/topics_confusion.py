@@ -2,8 +2,9 @@
 
     python tests/benchmarks/topics_confusion.py FOLDER [MODEL PRETRAINED [FLOOR]]
 
-FOLDER holds the photographs that tests/operators/photograph_topics.json names, one topic each.
-Without a model the carried classifier is judged; MODEL and PRETRAINED name one of open_clip's.
+FOLDER holds the photographs that tests/operators/image/photograph_topics.json names, one topic
+each. Without a model the carried classifier is judged; MODEL and PRETRAINED name one of
+open_clip's.
 """
 
 import json
@@ -15,8 +16,8 @@ import pyarrow as pa
 
 from nextscale.infra.image.pixels import decode, to_struct
 from nextscale.infra.schema import ERROR_TYPE
-from nextscale.operators.image_features import ImageFeatures
-from nextscale.operators.topics import Topics
+from nextscale.operators.image.topics import Topics
+from nextscale.operators.models.image_features import ImageFeatures
 
 LABELS = Path(__file__).parents[1] / "operators/photograph_topics.json"
 

@@ -23,7 +23,7 @@ from nextscale.infra.video.file import VideoFile
 from nextscale.infra.video.packets import choose_frames, plan_decoding
 from nextscale.infra.video.process import VideoProcess
 from nextscale.infra.video.stream import geometry, open_stream, to_rgb
-from nextscale.operators.clip_probe import ClipProbe, open_clip
+from nextscale.operators.video.clip_probe import ClipProbe, open_clip
 from tests.benchmarks import video_decord
 
 LONG = (

@@ -24,11 +24,11 @@ import pyarrow as pa
 from nextscale.infra.schema import ERROR_TYPE
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import Part, TableRecord
-from nextscale.operators.clarity import Clarity
-from nextscale.operators.probe import Probe
-from nextscale.operators.web_document import WebDocument
-from nextscale.operators.web_images import WebImages
-from nextscale.operators.web_text import WebText
+from nextscale.operators.image.clarity import Clarity
+from nextscale.operators.image.probe import Probe
+from nextscale.operators.web.web_document import WebDocument
+from nextscale.operators.web.web_images import WebImages
+from nextscale.operators.web.web_text import WebText
 from nextscale.pipelines.curate.web import WebInput
 from nextscale.pipelines.sources.index import index_phase, list_source
 from nextscale.pipelines.sources.source import Source

@@ -7,7 +7,7 @@ import pytest
 
 from nextscale.infra.plugins import is_built_in, load, source_of, top_module
 from nextscale.infra.tables.records import canonical
-from nextscale.operators.clarity import Clarity
+from nextscale.operators.image.clarity import Clarity
 from nextscale.operators.operator import FunctionOperator, NamedOperator
 
 [PLUGIN] = NamedOperator.__metadata__  # type: ignore[attr-defined]

@@ -27,10 +27,10 @@ from nextscale.infra.schema import (
     column,
     unit_and_meaning,
 )
-from nextscale.operators.download_images import DOWNLOAD
-from nextscale.operators.motion_statistics import STATISTICS
 from nextscale.operators.operator import NamedOperator
-from nextscale.operators.shots import Shots
+from nextscale.operators.video.flow.motion_statistics import STATISTICS
+from nextscale.operators.video.shots import Shots
+from nextscale.operators.web.download_images import DOWNLOAD
 from nextscale.packing.plan import PLAN
 from nextscale.packing.shards import PACK_INDEX
 from nextscale.pipelines.decisions.columns import score_schema

@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 
 from nextscale.infra.store.storage import Storage
-from nextscale.operators.stored_answers import StoredAnswers, use_answers
+from nextscale.operators.vlm.stored_answers import StoredAnswers, use_answers
 
 Reply = tuple[int, dict[str, str], bytes]
 

@@ -13,7 +13,7 @@ import pytest
 from nextscale.infra.config import ConfigError, build
 from nextscale.infra.plugins import PluginError
 from nextscale.infra.tables.records import canonical
-from nextscale.operators.clarity import Clarity
+from nextscale.operators.image.clarity import Clarity
 from nextscale.operators.operator import (
     FunctionOperator,
     NamedOperator,

@@ -27,7 +27,7 @@ from nextscale.infra.schema import ERROR, REJECTIONS
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import Part, TableRecord, load_record
-from nextscale.operators.caption import Caption
+from nextscale.operators.vlm.caption import Caption
 from nextscale.pipelines import retry as retry_module
 from nextscale.pipelines.decisions.decide import Decide
 from nextscale.pipelines.decisions.rules import Rule

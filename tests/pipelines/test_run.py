@@ -12,7 +12,7 @@ from PIL import Image
 
 from nextscale.infra import cluster
 from nextscale.infra.config import ConfigError
-from nextscale.operators.caption import Caption
+from nextscale.operators.vlm.caption import Caption
 from nextscale.pipelines import run
 from nextscale.pipelines.curate import flow
 from nextscale.pipelines.engine.pool import Pool

@@ -53,7 +53,7 @@ def limit(folder: str) -> Work:
 
 def nextscale(folder: str) -> Work:
     """The same filters and duplicates as data-juicer, as a recipe with tables on disk."""
-    from nextscale.operators.perceptual_hash import PerceptualHash
+    from nextscale.operators.image.perceptual_hash import PerceptualHash
 
     return curate_with(folder, PerceptualHash())
 

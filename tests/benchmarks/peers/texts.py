@@ -54,7 +54,7 @@ def nextscale_quality(folder: str) -> Work:
     import duckdb
     import pyarrow as pa
 
-    from nextscale.operators.text_probe import TextProbe
+    from nextscale.operators.text.text_probe import TextProbe
 
     rules = """
         num_words BETWEEN 50 AND 100000 AND mean_word_chars BETWEEN 3 AND 10
@@ -105,7 +105,7 @@ def find_copies(folder: str) -> tuple[int, set[int]]:
 
     from nextscale.infra.sql.queries import literal
     from nextscale.infra.store.storage import Storage
-    from nextscale.operators.minhash import Minhash
+    from nextscale.operators.text.minhash import Minhash
     from nextscale.pipelines.duplicates import groups
     from nextscale.pipelines.duplicates.signatures import NearText, find_pairs
 
@@ -131,7 +131,7 @@ def find_copies(folder: str) -> tuple[int, set[int]]:
 
 def nextscale_duplicates(folder: str) -> Work:
     """MinHash signatures, and the search for similar ones."""
-    from nextscale.operators.minhash import Minhash
+    from nextscale.operators.text.minhash import Minhash
 
     Minhash()(_read(folder)[:1])  # compiles
 

@@ -18,8 +18,8 @@ from nextscale.infra.schema import column
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord, load_record
-from nextscale.operators.caption import Caption
-from nextscale.operators.judge import Judge
+from nextscale.operators.vlm.caption import Caption
+from nextscale.operators.vlm.judge import Judge
 from nextscale.pipelines.curate.flow import Curated
 from nextscale.pipelines.curate.images import caption_phase, check, check_rules, curate
 from nextscale.pipelines.decisions.decide import Decide

@@ -16,7 +16,7 @@ from nextscale.infra.schema import sample_id
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
 from nextscale.infra.tables.records import TableRecord
-from nextscale.operators.shots import Shots
+from nextscale.operators.video.shots import Shots
 from nextscale.pipelines.curate.clip_samples import clip_phase, shot_phase
 from nextscale.pipelines.curate.inputs import SampleInput
 from nextscale.pipelines.engine.phase import Phase

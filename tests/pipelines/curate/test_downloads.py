@@ -11,12 +11,12 @@ import pyarrow.parquet as pq
 import pytest
 from PIL import Image
 
-from nextscale.infra import http_images
 from nextscale.infra.config import ConfigError
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
 from nextscale.infra.tables.versions import unused_media
+from nextscale.operators.web import http_images
 from nextscale.pipelines.curate import images, web
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.pool import Retry

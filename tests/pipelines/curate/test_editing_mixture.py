@@ -12,9 +12,9 @@ import pytest
 import yaml
 from PIL import Image, ImageDraw, ImageOps
 
-from nextscale.infra import http_images
 from nextscale.infra.sql import catalog
 from nextscale.infra.tables.records import TableRecord, load_record
+from nextscale.operators.web import http_images
 from nextscale.pipelines.cli import main
 from nextscale.pipelines.curate.pairs import check, curate
 from nextscale.pipelines.recipes.load import load_recipe

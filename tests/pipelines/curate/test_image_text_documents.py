@@ -15,7 +15,7 @@ from nextscale.infra.sequence import layout
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
 from nextscale.infra.tables.records import Part, TableRecord
-from nextscale.operators.image_text import ImageText
+from nextscale.operators.image.image_document import ImageText
 from nextscale.pipelines.curate import images
 from nextscale.pipelines.curate.inputs import DocumentInput, KeptInput, ScoreColumns
 from nextscale.pipelines.decisions.balance import Balance

@@ -13,9 +13,9 @@ from nextscale.infra.config import ConfigError
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import Part, TableRecord
-from nextscale.operators.caption import Caption
-from nextscale.operators.clarity import Clarity
-from nextscale.operators.text_in_image import TextInImage
+from nextscale.operators.image.clarity import Clarity
+from nextscale.operators.image.text_in_image import TextInImage
+from nextscale.operators.vlm.caption import Caption
 from nextscale.pipelines.curate import images
 from nextscale.pipelines.decisions.balance import Balance
 from nextscale.pipelines.decisions.decide import Decide

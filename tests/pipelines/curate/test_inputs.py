@@ -23,7 +23,7 @@ from nextscale.infra.schema import (
 from nextscale.infra.store.part_files import ROW_GROUP_ROWS_WITH_MEDIA
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import Part, TableRecord
-from nextscale.operators.image_text import ImageText
+from nextscale.operators.image.image_document import ImageText
 from nextscale.pipelines.curate.inputs import (
     DocumentInput,
     KeptInput,

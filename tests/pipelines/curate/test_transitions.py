@@ -17,7 +17,7 @@ from nextscale.infra.sequence.schedules import nearest
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
 from nextscale.infra.tables.records import Part, TableRecord
-from nextscale.operators.transitions import Transitions
+from nextscale.operators.vlm.transitions import Transitions
 from nextscale.pipelines.curate.inputs import DocumentInput, KeptInput
 from nextscale.pipelines.curate.transitions import (
     CLIP_CAPTIONS,

@@ -18,8 +18,8 @@ from nextscale.infra.config import ConfigError
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
-from nextscale.operators.caption import Caption
-from nextscale.operators.caption_style import Style
+from nextscale.operators.vlm.caption import Caption
+from nextscale.operators.vlm.caption_style import Style
 from nextscale.pipelines.curate import vllm as vllm_module
 from nextscale.pipelines.curate.flow import index_sources, judge
 from nextscale.pipelines.curate.images import caption_phase

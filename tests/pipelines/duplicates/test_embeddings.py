@@ -10,7 +10,7 @@ import pytest
 from nextscale.infra.config import ConfigError, build
 from nextscale.infra.schema import ERROR, digest
 from nextscale.infra.store.storage import Storage
-from nextscale.operators.image_embedding import ImageEmbedding
+from nextscale.operators.image.image_embedding import ImageEmbedding
 from nextscale.pipelines.duplicates import embeddings
 from nextscale.pipelines.duplicates.embeddings import (
     MAX_PAIRS,

@@ -8,11 +8,11 @@ import pyarrow as pa
 import pytest
 
 from nextscale.infra.store.storage import Storage
-from nextscale.operators.minhash import VALUES
-from nextscale.operators.minhash_signature import sign
+from nextscale.operators.text.minhash import VALUES
+from nextscale.operators.text.minhash_signature import sign
 from nextscale.pipelines.duplicates import groups, signatures
 from nextscale.pipelines.duplicates.signatures import LEADERS, NearText, find_pairs
-from tests.operators.test_minhash import ngrams
+from tests.operators.text.test_minhash import ngrams
 
 
 def search(folder, keys, near_text=NearText()):  # noqa: B008

@@ -10,8 +10,8 @@ import pytest
 from nextscale.infra.config import ConfigError
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import Part, TableRecord
-from nextscale.operators.aesthetics import Aesthetics
-from nextscale.operators.image_features import ImageFeatures
+from nextscale.operators.image.aesthetics import Aesthetics
+from nextscale.operators.models.image_features import ImageFeatures
 from nextscale.operators.operator import Operator
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import InputPart, check_columns, is_transient

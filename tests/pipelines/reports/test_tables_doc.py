@@ -11,8 +11,8 @@ import pytest
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import Part, TableRecord, load_record, save_record
-from nextscale.operators.download_images import DOWNLOAD
-from nextscale.operators.shots import Shots
+from nextscale.operators.video.shots import Shots
+from nextscale.operators.web.download_images import DOWNLOAD
 from nextscale.pipelines.decisions.columns import score_schema
 from nextscale.pipelines.decisions.decide import Decide
 from nextscale.pipelines.decisions.rules import Rule

@@ -9,10 +9,10 @@ import pytest
 
 from nextscale.infra.config import ConfigError
 from nextscale.infra.store.storage import Storage
-from nextscale.operators.caption import Caption
-from nextscale.operators.clarity import Clarity
-from nextscale.operators.image_features import ImageFeatures
-from nextscale.operators.similarity import CaptionSimilarity
+from nextscale.operators.image.clarity import Clarity
+from nextscale.operators.image.similarity import CaptionSimilarity
+from nextscale.operators.models.image_features import ImageFeatures
+from nextscale.operators.vlm.caption import Caption
 from nextscale.pipelines.curate.images import reads_given_captions
 from nextscale.pipelines.recipes.images import Captions, ImageDocuments, ImageRecipe
 from nextscale.pipelines.recipes.recipe import ScoreGroup

@@ -9,8 +9,8 @@ from hypothesis import strategies as st
 
 from nextscale.infra.config import ConfigError
 from nextscale.infra.store.storage import Storage
-from nextscale.operators.text_document import TextDocument
-from nextscale.operators.text_probe import ROLES, TextProbe
+from nextscale.operators.text.text_document import TextDocument
+from nextscale.operators.text.text_probe import ROLES, TextProbe
 from nextscale.pipelines.sources import jsonl
 from nextscale.pipelines.sources.index import (
     index_phase,

@@ -1,0 +1,140 @@
+"""How pleasing people would find an image: a mean rating between 1 and 10."""
+
+import re
+from dataclasses import dataclass
+from functools import lru_cache
+from typing import TYPE_CHECKING, ClassVar
+
+import numpy as np
+import pyarrow as pa
+from numpy.typing import NDArray
+
+from nextscale.infra.image.pixels import Pixels, images_of
+from nextscale.infra.lazy_modules import cv2
+from nextscale.infra.schema import column, make_schema
+from nextscale.operators.models.fixed_batches import Network, run_fixed
+from nextscale.operators.models.image_features import Features, ImageFeatures, features_of
+from nextscale.operators.models.model_files import NIMA, hash_file
+
+if TYPE_CHECKING:
+    from torch import Tensor, nn
+
+
+@dataclass(frozen=True)
+class Aesthetics:
+    """Write ``aesthetic``, the mean rating that the model expects.
+
+    Without an ``encoder``, this is the bundled MobileNet trained on the ratings of AVA (NIMA). It
+    gives most images 3.5 to 6.5. It was trained on images reduced by nearest-pixel sampling and
+    gives blurred images a lower rating, so images are reduced in the same way here.
+
+    With an ``encoder``, a LAION ``head`` rates its features: the linear one of
+    LAION-AI/aesthetic-predictor or the multi-layer one of
+    christophschuhmann/improved-aesthetic-predictor. Both exist for ViT-L-14-quickgelu of OpenAI,
+    the linear one also for ViT-B-32 and ViT-B-16.
+
+    Raises ValueError (from ``identity``) if the head is not found or does not fit the encoder.
+    """
+
+    writes: ClassVar[pa.Schema] = make_schema(
+        column("aesthetic", pa.float32(), "1..10", "mean aesthetic rating the model expects")
+    )
+    version: ClassVar[int] = 1
+
+    encoder: ImageFeatures | None = None
+    head: str = ""  # path of the head's weights, for an encoder
+    batch_rows: int = 16  # images per forward pass, without an encoder
+    device: str = "cpu"  # without an encoder
+
+    def __post_init__(self) -> None:
+        if (self.encoder is None) != (not self.head):
+            raise ValueError("`encoder` and `head` need each other: set both or neither")
+        if self.batch_rows < 1:
+            raise ValueError(f"batch_rows is {self.batch_rows}: choose at least 1")
+
+    @property
+    def reads(self) -> tuple[str, ...]:
+        return (self.encoder.column if self.encoder else "image", "error")
+
+    @property
+    def identity(self) -> str:
+        """Hash of the bundled weights or of the head; an encoder has its own identity."""
+        if self.encoder is None:
+            return hash_file(NIMA)
+        import open_clip
+
+        config = open_clip.get_model_config(self.encoder.model) or {}
+        _check_size(load_head(self.head), self.head, config.get("embed_dim"))
+        return hash_file(self.head)
+
+    def __call__(self, batch: pa.Table) -> pa.Table:
+        if self.encoder is None:
+            images = images_of(batch)
+            ratings = run_fixed(images, self._load_nima, self.batch_rows, self.device)
+        else:
+            features = features_of(batch, self.encoder)
+            rows, device = self.encoder.batch_rows, self.encoder.device
+            ratings = run_fixed(features, self._load_head, rows, device)
+        scores = [None if rating is None else float(rating) for rating in ratings]
+        return batch.append_column(self.writes.field("aesthetic"), pa.array(scores, pa.float32()))
+
+    def _load_nima(self) -> Network[Pixels]:
+        import torch
+
+        from nextscale.operators.models.mobilenets import load_nima
+
+        network = load_nima(self.device)
+        ratings = torch.arange(1.0, 11.0, device=self.device)
+        return Network(_prepare_nima, lambda images: network(images) @ ratings)
+
+    def _load_head(self) -> Network[Features]:
+        assert self.encoder is not None
+        head = load_head(self.head, self.encoder.device)
+
+        def rate(features: "Tensor") -> "Tensor":
+            _check_size(head, self.head, features.shape[1])
+            return head(features)[:, 0]
+
+        return Network(np.asarray, rate)
+
+
+@lru_cache(maxsize=4)
+def load_head(path: str, device: str = "cpu") -> "nn.Sequential":
+    """Load a LAION aesthetic head: linear layers without activations, [n, d] -> [n, 1].
+
+    The file contains ``weight`` and ``bias`` (the linear head) or ``layers.<i>.weight`` and
+    ``layers.<i>.bias`` (the multi-layer head, whose dropouts have no effect after training).
+    Raises ValueError for any other file.
+    """
+    from torch import nn
+
+    from nextscale.infra.networks.weight_files import read_weights
+
+    tensors = read_weights(path)
+    weights = [name for name in tensors if re.fullmatch(r"(layers\.\d+\.)?weight", name)]
+    weights.sort(key=lambda name: [int(digits) for digits in re.findall(r"\d+", name)])
+    layers = []
+    for name in weights:
+        weight = tensors[name].float()
+        layer = nn.Linear(weight.shape[1], weight.shape[0])
+        bias = tensors[f"{name.removesuffix('weight')}bias"].float()
+        layer.load_state_dict({"weight": weight, "bias": bias})
+        layers.append(layer)
+    if not layers or layers[-1].out_features != 1:
+        raise ValueError(f"{path} is not a LAION aesthetic head: it contains {', '.join(tensors)}")
+    return nn.Sequential(*layers).eval().requires_grad_(False).to(device)
+
+
+def _check_size(head: "nn.Sequential", path: str, num_features: int | None) -> None:
+    expected = next(head.parameters()).shape[1]
+    if num_features not in (None, expected):
+        raise ValueError(
+            f"head {path} takes {expected} features, but the encoder has {num_features}: choose "
+            "the head that was trained for this encoder"
+        )
+
+
+def _prepare_nima(rgb: Pixels) -> NDArray[np.float32]:
+    # As in the network's training (the image loader of Keras): nearest pixel, squeezed to a square.
+    square = cv2.resize(rgb, (224, 224), interpolation=cv2.INTER_NEAREST_EXACT)
+    return np.asarray(square, np.float32).transpose(2, 0, 1) / np.float32(127.5) - np.float32(1)

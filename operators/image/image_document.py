@@ -1,0 +1,112 @@
+"""Documents of an image and its text: text-to-image or image-to-text (paper, 5.1, 5.2, A.1)."""
+
+import string
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any, ClassVar
+
+import pyarrow as pa
+
+from nextscale.infra.image.pixels import DecodeError
+from nextscale.infra.schema import uniform
+from nextscale.operators.columns import DOCUMENT, append_documents, compute_rows
+from nextscale.operators.image.level_image import LevelImage
+
+TASKS = ("t2i", "i2t")
+
+
+@dataclass(frozen=True)
+class ImageText:
+    """Write one document per sample, for the ``task`` in its row.
+
+    - ``t2i``: the text, then the image as target, both with loss.
+    - ``i2t``: the image as condition, one of ``prompts`` (if there are any), then the text. Only
+      the text has loss.
+
+    The image is cropped by `operators.image.level_image`. A row fails with type
+    ``too_small_for_level`` if its image would have to be enlarged, ``too_elongated`` if too much
+    would be cropped away, and ``no_text`` if its text is empty.
+
+    Raises ValueError for an unknown level, a quality outside 1 to 100, a share outside 0 to 1, and
+    templates whose fields are not column names.
+    """
+
+    writes: ClassVar[pa.Schema] = DOCUMENT
+    version: ClassVar[int] = 3
+
+    level: int = 256
+    jpeg_quality: int = 95
+    prompts: tuple[str, ...] = ()  # for i2t; one is sampled per document
+    # Templates, which are concatenated. `{column}` inserts a column of the row, `{{` is a brace. A
+    # template is left out if one of its columns is null or empty.
+    text: tuple[str, ...] = ("{text}",)
+    seed: int = 0  # of the choice among `prompts`
+    # Share of an image that may be cropped away. Images between 1:4 and 4:1 lose at most 7.4%, and
+    # longer ones more: 0.5 excludes those beyond 1:8, whose text would describe missing parts.
+    max_cropped: float = 0.5
+
+    def __post_init__(self) -> None:
+        self._at_level()
+        if not all(self.prompts):
+            raise ValueError("`prompts` contains an empty prompt: remove it")
+        if not self.text_columns:
+            raise ValueError("`text` does not contain a column: use at least '{text}'")
+
+    @property
+    def text_columns(self) -> tuple[str, ...]:
+        """The columns in the text's templates. Raises ValueError."""
+        return tuple(dict.fromkeys(name for part in self.text for name in template_fields(part)))
+
+    @property
+    def reads(self) -> tuple[str, ...]:
+        return ("doc_id", "sample_id", "source", "task", *self.text_columns, "bytes", "error")
+
+    def __call__(self, batch: pa.Table) -> pa.Table:
+        errors = batch["error"].to_pylist()
+        names = dict.fromkeys(("sample_id", "task", *self.text_columns))
+        rows = zip(batch.select(list(names)).to_pylist(), batch["bytes"], strict=True)
+        documents = compute_rows(errors, "documents", rows, lambda row: self._document(*row))
+        return append_documents(batch, documents, errors)
+
+    def _document(self, row: Mapping[str, str | None], data: pa.Scalar) -> list[dict[str, Any]]:
+        if row["task"] not in TASKS:
+            raise AssertionError(f"task {row['task']!r} is not one of {', '.join(TASKS)}")
+        sample = {"sample_id": row["sample_id"]}
+        text = {"kind": "text", "text": self._text(row), "loss": True} | sample
+        image = {"kind": "image", **self._at_level().of_file(data.as_py())} | sample
+        if row["task"] == "t2i":
+            return [text, image | {"role": "target", "loss": True}]
+        questions = []
+        if self.prompts:
+            # The bare id may already have decided the task.
+            u = uniform(f"{row['sample_id']}:prompt", self.seed)
+            prompt = self.prompts[int(u * len(self.prompts))]
+            questions = [{"kind": "text", "text": prompt, "loss": False} | sample]
+        return [image | {"role": "condition", "loss": False}, *questions, text]
+
+    def _text(self, row: Mapping[str, str | None]) -> str:
+        parts = [
+            part.format_map(row) for part in self.text if all(map(row.get, template_fields(part)))
+        ]
+        if not any(parts):
+            raise DecodeError("no_text", f"{', '.join(self.text_columns)}: no text")
+        return "".join(parts)
+
+    def _at_level(self) -> LevelImage:
+        return LevelImage(self.level, self.jpeg_quality, self.max_cropped)
+
+
+def template_fields(template: str) -> list[str]:
+    """Return the columns of a template. Raises ValueError for fields that are not column names."""
+    try:
+        parsed = list(string.Formatter().parse(template))
+    except ValueError as error:
+        raise ValueError(f"text {template!r}: {error}") from None
+    columns = []
+    for _, name, format_spec, conversion in parsed:
+        if name is None:
+            continue
+        if not name.isidentifier() or format_spec or conversion:
+            raise ValueError(f"text {template!r}: {{{name}}} is not a column: use `{{column}}`")
+        columns.append(name)
+    return columns

@@ -1,0 +1,72 @@
+"""One vector per image, close to those of its altered copies: for semantic duplicates."""
+
+from dataclasses import dataclass
+from typing import ClassVar
+
+import numpy as np
+import pyarrow as pa
+from numpy.typing import NDArray
+
+from nextscale.infra.image.arrays import resize
+from nextscale.infra.image.pixels import Pixels, images_of
+from nextscale.infra.schema import column, make_schema
+from nextscale.operators.models.fixed_batches import Network, run_fixed
+from nextscale.operators.models.image_features import ImageFeatures, features_of, to_lists
+from nextscale.operators.models.model_files import EFFICIENTNET, hash_file
+
+_SIDE = 224  # pixels
+
+
+@dataclass(frozen=True)
+class ImageEmbedding:
+    """Write ``embedding``, L2-normalised and in half precision: compare by cosine (dot product).
+
+    Without an ``encoder``, the embedding is the square roots of the 1,280 pooled features of the
+    bundled EfficientNet-Lite0 (channels fire rarely and strongly: R. Arandjelović and A. Zisserman,
+    "Three things everyone should know to improve object retrieval", CVPR 2012). Copies that were
+    re-encoded, resized, cropped by up to 30%, mirrored or recoloured have a cosine above 0.85 to
+    the original, and different images 0.3 to 0.75.
+    """
+
+    writes: ClassVar[pa.Schema] = make_schema(
+        column("embedding", pa.list_(pa.float16()), "", "L2-normalised; compare by cosine")
+    )
+    version: ClassVar[int] = 1
+
+    encoder: ImageFeatures | None = None  # its features are the embedding
+    batch_rows: int = 16  # images per forward pass, without an encoder
+    device: str = "cpu"  # without an encoder
+
+    def __post_init__(self) -> None:
+        if self.batch_rows < 1:
+            raise ValueError(f"batch_rows is {self.batch_rows}: choose at least 1")
+
+    @property
+    def reads(self) -> tuple[str, ...]:
+        return (self.encoder.column if self.encoder else "image", "error")
+
+    @property
+    def identity(self) -> str:
+        """Hash of the bundled weights; an encoder has its own identity."""
+        return "" if self.encoder else hash_file(EFFICIENTNET)
+
+    def __call__(self, batch: pa.Table) -> pa.Table:
+        if self.encoder:
+            rows = features_of(batch, self.encoder)
+        else:
+            rows = run_fixed(images_of(batch), self._load, self.batch_rows, self.device)
+        return batch.append_column(self.writes.field(0), to_lists(rows, pa.float16()))
+
+    def _load(self) -> Network[Pixels]:
+        from torch.nn.functional import normalize
+
+        from nextscale.operators.models.mobilenets import load_efficientnet
+
+        network = load_efficientnet(self.device)
+        return Network(_prepare, lambda images: normalize(network.features(images).sqrt(), dim=-1))
+
+
+def _prepare(rgb: Pixels) -> NDArray[np.float32]:
+    # Squeezed instead of cropped, because copies are often cropped themselves.
+    square = resize(rgb, _SIDE, _SIDE).astype(np.float32)
+    return (square.transpose(2, 0, 1) - np.float32(127)) / np.float32(128)

@@ -1,0 +1,92 @@
+"""Two small convolutional networks whose weights come with the project.
+
+The bundled files have the batch normalisations folded into the convolutions before them, so that a
+layer is a convolution with a bias and a ReLU6. The networks run with channels last in memory, which
+is 1.5 times as fast on a CPU.
+"""
+
+import itertools
+from functools import cache
+from pathlib import Path
+from typing import TypeVar
+
+import torch
+from safetensors.torch import load_file
+from torch import Tensor, nn
+from torch.nn import functional as F
+
+from nextscale.infra.networks.efficientnet import SameConv, lite0_blocks
+from nextscale.operators.models.model_files import EFFICIENTNET, NIMA
+
+Network = TypeVar("Network", bound=nn.Module)
+
+
+class MobileNetNima(nn.Module):
+    """MobileNet v1 with ten outputs, the probabilities of the ratings 1 to 10.
+
+    A. Howard et al., "MobileNets" (arXiv:1704.04861); H. Talebi and P. Milanfar, "NIMA: Neural
+    Image Assessment" (arXiv:1709.05424). Input [n, 3, 224, 224] in -1..1, output [n, 10].
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.stem = SameConv(3, 32, 3, stride=2)
+        widths = [32, 64, 128, 128, 256, 256, *[512] * 6, 1024, 1024]
+        strides = [1, 2, 1, 2, 1, 2, *[1] * 5, 2, 1]
+        self.depthwise = nn.ModuleList(
+            SameConv(width, width, 3, stride, groups=width)
+            for width, stride in zip(widths, strides, strict=False)
+        )
+        self.pointwise = nn.ModuleList(
+            SameConv(inputs, outputs, 1) for inputs, outputs in itertools.pairwise(widths)
+        )
+        self.ratings = nn.Linear(1024, 10)
+
+    def forward(self, images: Tensor) -> Tensor:
+        x = F.relu6(self.stem(images.contiguous(memory_format=torch.channels_last)))
+        for depthwise, pointwise in zip(self.depthwise, self.pointwise, strict=True):
+            x = F.relu6(pointwise(F.relu6(depthwise(x))))
+        ratings: Tensor = self.ratings(x.mean((2, 3)))
+        return ratings.softmax(-1)
+
+
+class EfficientNetLite0(nn.Module):
+    """EfficientNet-Lite0, a classifier of the 1,000 ImageNet classes.
+
+    M. Tan and Q. Le, "EfficientNet" (arXiv:1905.11946), without squeeze-and-excitation. Input
+    [n, 3, 224, 224] as (x - 127) / 128, output logits [n, 1000].
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.stem = SameConv(3, 32, 3, stride=2)
+        self.blocks = lite0_blocks()
+        self.head = SameConv(320, 1280, 1)
+        self.classes = nn.Linear(1280, 1000)
+
+    def features(self, images: Tensor) -> Tensor:
+        """Return the pooled features [n, 1280] that the classification layer reads."""
+        x = F.relu6(self.stem(images.contiguous(memory_format=torch.channels_last)))
+        return F.relu6(self.head(self.blocks(x))).mean((2, 3))
+
+    def forward(self, images: Tensor) -> Tensor:
+        logits: Tensor = self.classes(self.features(images))
+        return logits
+
+
+@cache
+def load_nima(device: str = "cpu") -> MobileNetNima:
+    """Load the bundled weights in fp32, once per process."""
+    return _load(MobileNetNima(), NIMA, device)
+
+
+@cache
+def load_efficientnet(device: str = "cpu") -> EfficientNetLite0:
+    """Load the bundled weights in fp32, once per process."""
+    return _load(EfficientNetLite0(), EFFICIENTNET, device)
+
+
+def _load(network: Network, file: Path, device: str) -> Network:
+    network.load_state_dict(load_file(file))  # widens the stored fp16
+    network.eval().requires_grad_(False)
+    return network.to(device=device, memory_format=torch.channels_last)  # type: ignore[call-overload]

@@ -1,0 +1,57 @@
+"""Whether the change between two images fits the instruction, with a CLIP or SigLIP model."""
+
+from dataclasses import dataclass
+from typing import ClassVar
+
+import numpy as np
+import pyarrow as pa
+
+from nextscale.infra.schema import column, make_schema
+from nextscale.operators.image.similarity import CaptionSimilarity
+from nextscale.operators.models.fixed_batches import run_fixed
+from nextscale.operators.models.image_features import ImageFeatures, features_of
+
+
+@dataclass(frozen=True)
+class EditSimilarity:
+    """Write the similarity of both images, and of their difference to the instruction.
+
+    ``edit_direction`` is the cosine of (output - input) and the instruction's features: the
+    directional similarity of R. Gal et al., arXiv:2108.00946, with the instruction in place of two
+    captions. The scale depends on the model, so look at the distribution before you choose a
+    threshold. It is null if both images are equal.
+    """
+
+    writes: ClassVar[pa.Schema] = make_schema(
+        column("input_similarity", pa.float32(), "-1..1", "cosine of input and output image"),
+        column("edit_direction", pa.float32(), "-1..1", "cosine of the change and its text"),
+    )
+    version: ClassVar[int] = 1
+
+    encoder: ImageFeatures  # its text encoder is used, too
+
+    @property
+    def reads(self) -> tuple[str, ...]:
+        return (self.encoder.column, "input_image", "caption", "error")
+
+    def __call__(self, batch: pa.Table) -> pa.Table:
+        inputs = self.encoder(pa.table({"image": batch["input_image"], "error": batch["error"]}))
+        before, after = features_of(inputs, self.encoder), features_of(batch, self.encoder)
+        captions = [
+            None if image is None else text or None
+            for image, text in zip(after, batch["caption"].to_pylist(), strict=True)
+        ]
+        load_text_encoder = CaptionSimilarity(self.encoder).load
+        texts = run_fixed(captions, load_text_encoder, self.encoder.batch_rows, self.encoder.device)
+        similarities: list[float | None] = [None] * len(batch)
+        directions: list[float | None] = [None] * len(batch)
+        for row, (first, second, text) in enumerate(zip(before, after, texts, strict=True)):
+            if first is None or second is None:
+                continue
+            similarities[row] = float(first @ second)
+            length = float(np.linalg.norm(second - first))
+            if text is not None and length > 0:
+                directions[row] = float((second - first) @ text) / length
+        for field, values in zip(self.writes, (similarities, directions), strict=True):
+            batch = batch.append_column(field, pa.array(values, field.type))
+        return batch

@@ -1,0 +1,59 @@
+"""Decode the images of a pair: the output as `Probe` does, and the first input next to it."""
+
+import hashlib
+from dataclasses import dataclass, field
+from typing import Any, ClassVar
+
+import pyarrow as pa
+
+from nextscale.infra.image.pillow_settings import decoding
+from nextscale.infra.image.pixels import DecodeError, Pixels, decode, to_struct
+from nextscale.infra.schema import IMAGE_TYPE, column, make_schema
+from nextscale.operators.columns import append_rows, compute_rows
+from nextscale.operators.image.perceptual_hash import perceptual_hash
+from nextscale.operators.image.probe import Probe
+
+INPUT = make_schema(
+    column("num_inputs", pa.int32(), "count", "input images of the pair"),
+    column("input_width", pa.int32(), "pixels", "width of the first input image"),
+    column("input_height", pa.int32(), "pixels", "height of the first input image"),
+    column("input_sha256", pa.string(), "", "SHA-256 of the first input's file as hex"),
+    column("input_phash", pa.uint64(), "bits", "as `phash`, of the first input"),
+)
+
+
+@dataclass(frozen=True)
+class PairProbe:
+    """Write the columns of `Probe` for the output image, and ``input_image`` for the first input.
+
+    All operators for images therefore score the output. Row errors are those of `Probe`.
+    """
+
+    reads: ClassVar[tuple[str, ...]] = ("bytes", "input_bytes", "error")
+    version: ClassVar[int] = 2
+
+    probe: Probe = field(default_factory=Probe)
+
+    @property
+    def writes(self) -> pa.Schema:
+        image = column("input_image", IMAGE_TYPE, "", "decoded first input; dropped before storage")
+        return pa.schema([*self.probe.writes, *INPUT, image])
+
+    def __call__(self, batch: pa.Table) -> pa.Table:
+        batch = self.probe(batch)
+        errors = batch["error"].to_pylist()
+        with decoding():
+            rows = compute_rows(errors, "probe", batch["input_bytes"], self._open_first)
+        batch = append_rows(batch, INPUT, [row and row[0] for row in rows], errors)
+        images = to_struct([row and row[1] for row in rows])
+        return batch.append_column(self.writes.field("input_image"), images)
+
+    def _open_first(self, files: pa.Scalar) -> tuple[dict[str, Any], Pixels]:
+        file = files.values[0].as_py()
+        try:
+            decoded = decode(file, self.probe.short_side, self.probe.max_pixels)
+        except DecodeError as error:
+            raise DecodeError(error.type, f"first input image: {error}") from None
+        hashes = hashlib.sha256(file).hexdigest(), perceptual_hash(decoded.rgb)
+        values = (len(files.values), decoded.width, decoded.height, *hashes)
+        return dict(zip(INPUT.names, values, strict=True)), decoded.rgb

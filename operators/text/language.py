@@ -1,0 +1,81 @@
+"""Identify the language of a text.
+
+Uses py3langid 0.4, a naive Bayes classifier over byte n-grams for 140 languages (M. Lui,
+T. Baldwin, "langid.py: An Off-the-shelf Language Identification Tool", ACL 2012; retrained by
+A. Barbaresi). The package contains the model. A page takes about 0.5 ms.
+"""
+
+from dataclasses import dataclass
+from functools import lru_cache
+from typing import Any, ClassVar
+
+import pyarrow as pa
+
+from nextscale.infra.config import ConfigError
+from nextscale.infra.schema import column, digest, make_schema
+from nextscale.operators.columns import append_rows
+from nextscale.operators.text.text_probe import Turn, read_texts
+
+UNKNOWN = "und"
+
+# All languages score below 0.015 if a text contains no n-gram of the model.
+_MIN_SCORE = 0.02
+_NOT_INSTALLED = (
+    "py3langid is not installed: pip install 'nextscale[text]', or set `language` to null"
+)
+
+
+@dataclass(frozen=True)
+class Language:
+    """Write the language of a text and the probability of that language.
+
+    Sentences have scores of 0.6 to 1. Three words can have a score of 0.1 and a wrong language, so
+    a rule should use both columns: ``language = 'en' AND language_score > 0.5``. The language is
+    ``und`` with score 0 if a text is too short, and ``zxx`` if it consists of numbers or codes.
+    """
+
+    reads: ClassVar[tuple[str, ...]] = ("bytes", "error")
+    writes: ClassVar[pa.Schema] = make_schema(
+        column("language", pa.string(), "ISO 639", "language code (ISO 639-1 if it has one)"),
+        column("language_score", pa.float32(), "0..1", "probability of the language"),
+    )
+    version: ClassVar[int] = 1
+
+    max_chars: int = 2_000  # number of characters to read from the start of each text
+
+    def __post_init__(self) -> None:
+        if self.max_chars < 1:
+            raise ValueError(f"max_chars is {self.max_chars}, expected at least 1")
+
+    @property
+    def identity(self) -> str:
+        """Digest of the model's version. Raises ConfigError if py3langid is not installed."""
+        from importlib import metadata  # slow to import, and `status` imports this module
+
+        try:
+            return digest("py3langid", metadata.version("py3langid"))
+        except metadata.PackageNotFoundError:
+            raise ConfigError(_NOT_INSTALLED) from None
+
+    def __call__(self, batch: pa.Table) -> pa.Table:
+        texts, errors = read_texts(batch, "language")
+        rows = [None if turns is None else self._identify(turns) for turns in texts]
+        return append_rows(batch, self.writes, rows, errors)
+
+    def _identify(self, turns: list[Turn]) -> dict[str, Any]:
+        text = "\n".join(turn.text for turn in turns)
+        name, score = load_identifier().classify(text[: self.max_chars])
+        if score < _MIN_SCORE:
+            return {"language": UNKNOWN, "language_score": 0.0}
+        # The last bits of a float32 sum differ between processors.
+        return {"language": name, "language_score": round(score, 4)}
+
+
+@lru_cache(maxsize=1)
+def load_identifier() -> Any:
+    """Return py3langid's classifier. Raises ConfigError if the package is not installed."""
+    try:
+        from py3langid.langid import MODEL_FILE, LanguageIdentifier
+    except ImportError:
+        raise ConfigError(_NOT_INSTALLED) from None
+    return LanguageIdentifier.from_model_file(MODEL_FILE, norm_probs=True)

@@ -1,0 +1,184 @@
+"""Read texts and chats, and measure their quality.
+
+Every source provides a text as a JSON object: ``{"text": "..."}`` or ``{"messages": [{"role":
+"system" | "user" | "assistant", "content": "..."}, ...]}``. A chat is measured as the text of its
+messages, joined by newlines.
+
+The measures are those of Gopher (J. Rae et al., arXiv:2112.11446, section A.1.1; `repetition` has
+the other ones) and C4 (C. Raffel et al., arXiv:1910.10683, section 2.2). Words are separated by
+white space, so measures of words do not apply to languages without spaces.
+"""
+
+import hashlib
+import json
+import re
+import unicodedata
+from dataclasses import dataclass
+from typing import Any, ClassVar, NamedTuple
+
+import pyarrow as pa
+
+from nextscale.infra.image.pixels import DecodeError
+from nextscale.infra.schema import column, make_schema
+from nextscale.operators.columns import append_rows, compute_rows
+from nextscale.operators.text.repetition import line_shares, ngram_shares
+
+ROLES = ("system", "user", "assistant")
+STOP_WORDS = frozenset("the be to of and that have with".split())
+
+_LETTER = re.compile(r"[^\W\d_]")
+_NOT_ALPHANUMERIC = re.compile(r"[\W_]+")
+_BULLETS = tuple("•‣◦▪●-*")
+_ELLIPSES = ("...", "…")
+_SENTENCE_ENDS = tuple('.!?"”。！？')
+
+
+class TextError(DecodeError, ValueError):
+    """A sample is not a valid text.
+
+    ``type`` is ``missing_bytes``, ``bad_utf8``, ``bad_json``, ``bad_text``, ``bad_messages`` or
+    ``empty`` (and ``bad_document`` for web documents).
+    """
+
+
+class Turn(NamedTuple):
+    """A message of a chat, or a plain text with the role None."""
+
+    role: str | None
+    text: str
+
+
+@dataclass(frozen=True)
+class TextProbe:
+    """Write the hash, the lengths and the quality measures of a text.
+
+    ``sha256`` ignores differences in white space and Unicode normalization, so texts with equal
+    hashes are exact duplicates. Row errors have the stage ``probe`` and the type of a `TextError`.
+    """
+
+    reads: ClassVar[tuple[str, ...]] = ("bytes", "error")
+    writes: ClassVar[pa.Schema] = make_schema(
+        column("kind", pa.string(), "", "text or chat"),
+        column("sha256", pa.string(), "", "SHA-256 of the text in NFC with single spaces"),
+        column("num_chars", pa.int64(), "characters", "code points of all messages"),
+        column("num_words", pa.int64(), "words", "words, separated by white space"),
+        column("num_lines", pa.int64(), "lines", "lines that are not blank"),
+        column("num_turns", pa.int32(), "messages", "messages of a chat; 0 for a plain text"),
+        column("mean_word_chars", pa.float32(), "characters", "mean word; Gopher: 3 to 10"),
+        column("alnum_share", pa.float32(), "0..1", "letters and digits among characters"),
+        column("letter_word_share", pa.float32(), "0..1", "words with letters; Gopher: >= 0.8"),
+        column("symbol_share", pa.float32(), ">= 0", "`#` or `...` per word; Gopher: <= 0.1"),
+        column("stop_words", pa.int8(), "0..8", "distinct English stop words; Gopher: >= 2"),
+        column("ended_line_share", pa.float32(), "0..1", "lines that end a sentence (C4)"),
+        column("bullet_line_share", pa.float32(), "0..1", "lines with bullets; Gopher: <= 0.9"),
+        column("ellipsis_line_share", pa.float32(), "0..1", "lines with `...`; Gopher: <= 0.3"),
+        column("repeated_line_share", pa.float32(), "0..1", "repeated lines; Gopher: <= 0.3"),
+        column("repeated_line_char_share", pa.float32(), "0..1", "in equal lines; Gopher: <= 0.2"),
+        column("top_2gram_share", pa.float32(), "0..1", "in the top 2-gram; Gopher: <= 0.20"),
+        column("top_3gram_share", pa.float32(), "0..1", "in the top 3-gram; Gopher: <= 0.18"),
+        column("top_4gram_share", pa.float32(), "0..1", "in the top 4-gram; Gopher: <= 0.16"),
+        column("repeated_5gram_share", pa.float32(), "0..1", "in equal 5-grams; Gopher: <= 0.15"),
+        column("repeated_10gram_share", pa.float32(), "0..1", "in equal 10-grams; Gopher: <= 0.1"),
+    )
+    version: ClassVar[int] = 1
+
+    def __call__(self, batch: pa.Table) -> pa.Table:
+        texts, errors = read_texts(batch, "probe")
+        rows = [{} if turns is None else measure(turns) for turns in texts]
+        return append_rows(batch, self.writes, rows, errors)
+
+
+def measure(turns: list[Turn]) -> dict[str, Any]:
+    """Return the columns of `TextProbe` for a text that is not empty."""
+    text = "\n".join(turn.text for turn in turns)
+    words = text.split()
+    lines = [line for line in map(str.strip, text.splitlines()) if line]
+    is_chat = turns[0].role is not None
+    ellipses = sum(map(text.count, _ELLIPSES))
+    repeated_lines, repeated_line_chars = line_shares(lines)
+    normalized = [(turn.role, normalize(turn.text)) for turn in turns]
+    return {
+        "kind": "chat" if is_chat else "text",
+        "sha256": hashlib.sha256(json.dumps(normalized).encode()).hexdigest(),
+        "num_chars": sum(len(turn.text) for turn in turns),
+        "num_words": len(words),
+        "num_lines": len(lines),
+        "num_turns": len(turns) if is_chat else 0,
+        "mean_word_chars": sum(map(len, words)) / len(words),
+        "alnum_share": len(_NOT_ALPHANUMERIC.sub("", text)) / len(text),
+        "letter_word_share": sum(map(bool, map(_LETTER.search, words))) / len(words),
+        "symbol_share": max(text.count("#"), ellipses) / len(words),
+        "stop_words": len(STOP_WORDS & {word.lower() for word in words}),
+        "ended_line_share": sum(line.endswith(_SENTENCE_ENDS) for line in lines) / len(lines),
+        "bullet_line_share": sum(line.startswith(_BULLETS) for line in lines) / len(lines),
+        "ellipsis_line_share": sum(line.endswith(_ELLIPSES) for line in lines) / len(lines),
+        "repeated_line_share": repeated_lines,
+        "repeated_line_char_share": repeated_line_chars,
+        **ngram_shares(words),
+    }
+
+
+def normalize(text: str) -> str:
+    """Return the text in NFC, with single spaces as the only white space."""
+    return " ".join(unicodedata.normalize("NFC", text).split())
+
+
+def read_texts(
+    batch: pa.Table, stage: str
+) -> tuple[list[list[Turn] | None], list[dict[str, str] | None]]:
+    """Return the messages and the error of each row. Failed rows have no messages.
+
+    ``stage`` is the stage of new errors.
+    """
+    errors = batch["error"].to_pylist()
+    texts = compute_rows(errors, stage, batch["bytes"], lambda data: parse(data.as_py()))
+    return texts, errors
+
+
+def parse(data: bytes | None) -> list[Turn]:
+    """Return the messages of a sample. Raises TextError."""
+    if data is None:
+        raise TextError("missing_bytes", "the row has no bytes")
+    try:
+        tree = json.loads(data.decode("utf-8"))
+    except UnicodeDecodeError as error:
+        raise TextError("bad_utf8", f"byte {error.start:,} is not UTF-8") from None
+    except (ValueError, RecursionError) as error:
+        raise TextError("bad_json", f"the sample is not JSON: {error}") from None
+    if not isinstance(tree, dict) or not tree.keys() & {"messages", "text"}:
+        raise TextError("bad_json", "the sample is not an object with `messages` or `text`")
+    if "messages" in tree:
+        turns = _parse_messages(tree["messages"])
+    else:
+        turns = [Turn(None, _check_text(tree["text"], "bad_text", "the text"))]
+    if not any(turn.text.strip() for turn in turns):
+        raise TextError("empty", "the text is only white space")
+    return turns
+
+
+def _parse_messages(messages: object) -> list[Turn]:
+    if not isinstance(messages, list) or not messages:
+        raise TextError("bad_messages", "`messages` is empty or not a list of {role, content}")
+    turns = []
+    for number, message in enumerate(messages):
+        role = message.get("role") if isinstance(message, dict) else None
+        if role not in ROLES:
+            roles = ", ".join(ROLES)
+            raise TextError("bad_messages", f"message {number} does not have a role of {roles}")
+        text = _check_text(
+            message.get("content"), "bad_messages", f"the content of message {number}"
+        )
+        turns.append(Turn(role, text))
+    return turns
+
+
+def _check_text(value: object, type_: str, name: str) -> str:
+    if not isinstance(value, str):
+        raise TextError(type_, f"{name} is {type(value).__name__}, expected text")
+    if "\0" in value:
+        raise TextError("bad_text", f"{name} contains U+0000")
+    try:
+        value.encode("utf-8")
+    except UnicodeEncodeError as error:
+        raise TextError("bad_text", f"{name} has a lone surrogate at {error.start:,}") from None
+    return value

@@ -1,0 +1,70 @@
+"""Load the RAFT networks of torchvision.
+
+``weights`` is "" for the bundled file (``raft_small`` only), ``torchvision`` to download them, or
+the path of a state dictionary with torchvision's names (.safetensors or .pth).
+tests/maintenance/make_raft.py converts the original weights of princeton-vl.
+"""
+
+from functools import cache
+
+import torch
+from torch import nn
+from torch.hub import load_state_dict_from_url
+
+from nextscale.infra.config import ConfigError
+from nextscale.infra.networks.weight_files import read_weights
+from nextscale.operators.models.model_files import RAFT_SMALL, hash_file
+
+DOWNLOAD = "torchvision"
+
+
+def identity(method: str, weights: str) -> str:
+    """Return the hash or published name of the weights, without downloading them.
+
+    Raises ValueError for a file that does not fit the network.
+    """
+    if weights == DOWNLOAD:
+        return _published_url(method).rpartition("/")[2]
+    path = weights or str(RAFT_SMALL)
+    _read(method, path)
+    return hash_file(path)
+
+
+@cache
+def load_raft(method: str, weights: str, device: str) -> nn.Module:
+    """Load ``raft_small`` or ``raft_large`` in fp32, once per process."""
+    if weights != DOWNLOAD:
+        return _read(method, weights or str(RAFT_SMALL)).to(device)
+    network = _empty(method)
+    url = _published_url(method)
+    network.load_state_dict(load_state_dict_from_url(url, map_location="cpu", check_hash=True))
+    return network.to(device)
+
+
+def _published_url(method: str) -> str:
+    """Return the URL of torchvision's weights, which ends with their hash."""
+    from torchvision.models.optical_flow import Raft_Large_Weights, Raft_Small_Weights
+
+    kinds = {"raft_small": Raft_Small_Weights, "raft_large": Raft_Large_Weights}
+    return str(kinds[method].DEFAULT.url)
+
+
+def _empty(method: str) -> nn.Module:
+    from torchvision.models.optical_flow import raft_large, raft_small
+
+    with torch.random.fork_rng(devices=[]):  # random initialisation must not affect the caller
+        network: nn.Module = {"raft_small": raft_small, "raft_large": raft_large}[method]()
+    return network.eval().requires_grad_(False)
+
+
+def _read(method: str, path: str) -> nn.Module:
+    network = _empty(method)
+    try:
+        network.load_state_dict(read_weights(path))  # widens the stored fp16
+    except (ConfigError, RuntimeError, TypeError) as error:
+        reason = " ".join(str(error).split())[:200]
+        raise ValueError(
+            f"weights {path} cannot be read ({reason}): use a state dictionary of torchvision's "
+            f"{method} (operators/weights/README.md)"
+        ) from None
+    return network

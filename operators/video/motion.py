@@ -1,0 +1,90 @@
+"""How much a clip moves, including camera motion."""
+
+from dataclasses import dataclass, field
+from typing import ClassVar
+
+import numpy as np
+import pyarrow as pa
+
+from nextscale.infra.image.pixels import Pixels
+from nextscale.infra.schema import column, make_schema
+from nextscale.infra.video.frames import Frame, frames_of
+from nextscale.operators.columns import given_numbers
+from nextscale.operators.video.flow.optical_flow import Flow, FlowField
+
+SHORT_SIDE = 256  # pixels; speeds are scaled to frames of this size
+_MIN_CONTRAST = 2.0  # standard deviation in grey levels; less is one colour
+
+
+@dataclass(frozen=True)
+class Motion:
+    """Write ``motion``, the mean speed of all pixels in pixels per second.
+
+    It is the mean length of the optical flow from each frame to its partner, divided by the time
+    between them and scaled to a short side of 256 pixels. Frames of one colour are ignored, because
+    their flow is noise. Clips without a pair of frames get null.
+
+    With partners 1/8 s apart, a static scene has 0.4 to 1 (noise of RAFT), running water 1 to 2, a
+    slow pan 10 to 25, and a drive through a town 10 to 60.
+    """
+
+    writes: ClassVar[pa.Schema] = make_schema(
+        column(
+            "motion",
+            pa.float32(),
+            "pixels/s",
+            "mean speed for a short side of 256 pixels; or as given",
+        )
+    )
+    version: ClassVar[int] = 1
+
+    flow: Flow = field(default_factory=Flow)
+    given: str | None = None  # key in `metadata`; its number is used instead of a computed score
+
+    def __post_init__(self) -> None:
+        if self.given == "":
+            raise ValueError("`given` is empty: set a key of the metadata, or remove it")
+
+    @property
+    def reads(self) -> tuple[str, ...]:
+        return ("frames", "error", *(("metadata",) if self.given else ()))
+
+    def __call__(self, batch: pa.Table) -> pa.Table:
+        given = given_numbers(batch, self.given) if self.given else [None] * len(batch)
+        clips = [
+            clip if clip is not None and number is None else []
+            for clip, number in zip(frames_of(batch), given, strict=True)
+        ]
+        flows = iter(self.flow.flow([short_pair(frame) for clip in clips for frame in clip]))
+        scores = []
+        for number, clip in zip(given, clips, strict=True):
+            pairs = [(frame, next(flows)) for frame in clip]
+            speeds = [mean_length(flow) / gap_s(frame) for frame, flow in pairs if flow is not None]
+            scores.append(float(np.mean(speeds)) if speeds else number)
+        return batch.append_column(self.writes.field("motion"), pa.array(scores, pa.float32()))
+
+
+def short_pair(frame: Frame) -> tuple[Pixels, Pixels] | None:
+    """Return a frame and its partner; None if motion cannot be measured on them.
+
+    This is the case if one of them is missing, the partner is not later, or the frame has one
+    colour.
+    """
+    if frame.rgb is None or frame.partner is None or gap_s(frame) <= 0:
+        return None
+    if frame.rgb.std((0, 1)).max() < _MIN_CONTRAST:
+        return None
+    return frame.rgb, frame.partner
+
+
+def gap_s(frame: Frame) -> float:
+    """Return the seconds from a frame to its partner; 0 if one of them has no timestamp."""
+    if frame.timestamp_s is None or frame.partner_s is None:
+        return 0.0
+    return frame.partner_s - frame.timestamp_s
+
+
+def mean_length(flow: FlowField) -> float:
+    """Return the mean length of the flow, scaled to a short side of 256 pixels."""
+    lengths = np.hypot(flow[..., 0], flow[..., 1])
+    return float(lengths.mean(dtype=np.float64)) * SHORT_SIDE / min(flow.shape[:2])

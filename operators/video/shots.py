@@ -1,0 +1,178 @@
+"""Split long videos into clips at shot boundaries.
+
+There are three detectors. ``content`` and ``adaptive`` of PySceneDetect compare the change of hue,
+saturation and brightness between neighbouring frames with a fixed threshold, or with the change
+around it, so that fast motion is not a cut. They miss slow dissolves and fades, which
+``transnetv2`` detects, too.
+"""
+
+import math
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from itertools import pairwise
+from typing import Any, ClassVar, Literal
+
+import pyarrow as pa
+
+from nextscale.infra.config import check_positive, check_range
+from nextscale.infra.image.pixels import DecodeError
+from nextscale.infra.schema import column, make_schema
+from nextscale.infra.video.decode import small_frames
+from nextscale.infra.video.file import VideoFile
+from nextscale.infra.video.process import worker_process
+from nextscale.operators.columns import append_rows, compute_rows
+from nextscale.operators.models.model_files import hash_file
+from nextscale.operators.video.shot_cuts import (
+    Cut,
+    Detected,
+    Frames,
+    Times,
+    scene_cuts,
+    transnet_cuts,
+)
+
+_THRESHOLDS = {"content": 27.0, "adaptive": 3.0, "transnetv2": 0.5}
+_SIZES = {"content": (128, 72), "adaptive": (128, 72), "transnetv2": (48, 27)}
+_PORTION_S = 20.0  # seconds decoded at a time; 600 frames of 28 kB are 17 MB
+
+SPAN = pa.struct([("start_s", pa.float64()), ("end_s", pa.float64())])
+
+
+@dataclass(frozen=True)
+class Shots:
+    """Write ``spans``, the clips of each video, in order and without overlap.
+
+    A video that cannot be decoded, or has no clip (type ``no_clip``), gets ``error`` with stage
+    ``shots``. Raises ValueError for invalid settings, and (from ``identity``) for missing weights.
+    """
+
+    reads: ClassVar[tuple[str, ...]] = ("file", "error")
+    writes: ClassVar[pa.Schema] = make_schema(
+        column("spans", pa.list_(SPAN), "s", "clips of the video; ends are exclusive"),
+        column("num_shots", pa.int32(), "count", "detected shots"),
+        column("num_too_short", pa.int32(), "count", "shots that are too short for a clip"),
+        column("duration_s", pa.float64(), "s", "decoded length"),
+    )
+    version: ClassVar[int] = 2
+    not_in_output: ClassVar[tuple[str, ...]] = ("weights", "limit_s")  # the identity has their hash
+
+    detector: Literal["content", "adaptive", "transnetv2"] = "content"
+    # Default: 27 of 255 levels (content), 3 times the change around (adaptive), or a probability of
+    # 0.5 (transnetv2).
+    threshold: float | None = None
+    min_shot_s: float = 0.6  # cuts that are closer together count once, for example at a flash
+    min_clip_s: float = 2.0  # shorter shots are left out
+    max_clip_s: float | None = None  # longer shots are split evenly; default: they stay whole
+    trim_s: float = 0.0  # seconds removed on both sides of a cut
+    weights: str = ""  # path, for transnetv2: see operators/weights/README.md
+    limit_s: float = 120.0  # seconds that decoding 20 s of a video may take
+
+    def __post_init__(self) -> None:
+        check_positive(self, "threshold", "limit_s")
+        check_range(self, ("min_shot_s", "trim_s"), 0)
+        check_range(self, ("min_clip_s",), 0.05)
+        if self.detector == "transnetv2" and (self.threshold or 0.5) >= 1:
+            raise ValueError(f"threshold is {self.threshold}: a probability is below 1")
+        if self.max_clip_s is not None and self.max_clip_s < 2 * self.min_clip_s:
+            raise ValueError(
+                f"max_clip_s is {self.max_clip_s}: choose at least twice min_clip_s, so that "
+                "the parts of a long shot are long enough"
+            )
+        if (self.detector == "transnetv2") != bool(self.weights):
+            raise ValueError(
+                "`weights` belong to the detector transnetv2: set both or neither, see "
+                "operators/weights/README.md for the file"
+            )
+
+    @property
+    def identity(self) -> str:
+        """Hash of the weights; "" for the detectors of PySceneDetect."""
+        if not self.weights:
+            return ""
+        from nextscale.operators.video import transnet
+
+        transnet.load_transnet(self.weights)
+        return hash_file(self.weights)
+
+    def __call__(self, batch: pa.Table) -> pa.Table:
+        errors = batch.column("error").to_pylist()
+        rows = compute_rows(errors, "shots", batch.column("file").to_pylist(), self._split)
+        return append_rows(batch, self.writes, rows, errors)
+
+    def _split(self, location: dict[str, Any] | None) -> dict[str, Any]:
+        if location is None:
+            raise DecodeError("missing_file", "the row has no video")
+        start_s, end_s = location["start_s"], location["end_s"]
+        names = ("root", "uri", "offset", "length", "stream")
+        file = VideoFile(**{name: location[name] for name in names})
+        detected = self._detect(
+            _portions(file, start_s, end_s, _SIZES[self.detector], self.limit_s)
+        )
+        times = detected.times
+        first_s = float(times[0]) if start_s is None else start_s
+        # The last frame has the same duration as the one before it.
+        last_s = float(times[-1] + (times[-1] - times[-2] if len(times) > 1 else 0.0))
+        shots = shots_of(detected.cuts, first_s, last_s if end_s is None else min(last_s, end_s))
+        clips = clips_of(shots, self.trim_s, self.min_clip_s, self.max_clip_s)
+        if not clips:
+            raise DecodeError(
+                "no_clip", f"all {len(shots)} shots are shorter than {self.min_clip_s:g} s"
+            )
+        return {
+            "spans": [{"start_s": start, "end_s": end} for _, start, end in clips],
+            "num_shots": len(shots),
+            "num_too_short": len(shots) - len({shot for shot, *_ in clips}),
+            "duration_s": shots[-1][1] - shots[0][0],
+        }
+
+    def _detect(self, portions: Iterator[tuple[Times, Frames]]) -> Detected:
+        threshold = self.threshold or _THRESHOLDS[self.detector]
+        if self.detector == "transnetv2":
+            return transnet_cuts(portions, self.weights, threshold, self.min_shot_s)
+        return scene_cuts(portions, self.detector, threshold, self.min_shot_s)
+
+
+def shots_of(cuts: Sequence[Cut], first_s: float, last_s: float) -> list[tuple[float, float]]:
+    """Return the (start, end) of the shots between these cuts, in seconds."""
+    starts = [first_s, *(cut.start_s for cut in cuts)]
+    ends = [*(cut.end_s for cut in cuts), last_s]
+    return list(zip(starts, ends, strict=True))
+
+
+def clips_of(
+    shots: Sequence[tuple[float, float]], trim_s: float, min_clip_s: float, max_clip_s: float | None
+) -> list[tuple[int, float, float]]:
+    """Return (number of the shot, start, end) of the clips; see `Shots` for the options."""
+    clips = []
+    for number, (start, end) in enumerate(shots):
+        start += trim_s if number else 0.0
+        end -= trim_s if number < len(shots) - 1 else 0.0
+        if end - start < min_clip_s:
+            continue
+        parts = 1 if max_clip_s is None else math.ceil((end - start) / max_clip_s)
+        borders = [start + (end - start) * part / parts for part in range(parts)] + [end]
+        clips += [(number, *pair) for pair in pairwise(borders)]
+    return clips
+
+
+def _portions(
+    file: VideoFile,
+    start_s: float | None,
+    end_s: float | None,
+    size: tuple[int, int],
+    limit_s: float,
+) -> Iterator[tuple[Times, Frames]]:
+    """Decode all frames of a span at a small size, in portions. Raises DecodeError."""
+    process = worker_process()
+    from_s, last_s = start_s, -math.inf
+    while True:
+        times, frames = process.call(
+            small_frames, file, from_s, end_s, *size, _PORTION_S, limit_s=limit_s
+        )
+        new = times > last_s
+        if not new.any():
+            break
+        from_s = last_s = float(times[-1])
+        yield times[new], frames[new]
+    if last_s == -math.inf:
+        raise DecodeError("no_frames", "there are no frames in the span")

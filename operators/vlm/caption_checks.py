@@ -1,0 +1,104 @@
+"""Fast checks of a caption. A failed check does not reject the sample; a rule can.
+
+empty       white space only; no other check runs
+too_short   fewer characters than the style allows (default 12)
+too_long    more characters than the style allows (default 4,000)
+truncated   the answer was cut at ``max_tokens``
+refusal     starts like a model that refuses to answer, in one of nine languages
+repeated    fewer than half of the word triples are distinct (from 12 words on), or one
+            character is repeated 20 times
+markup      HTML tags, Markdown fences or headings, or control characters
+file_name   is a URL, or ends like the name of an image file
+echo        repeats eight consecutive words of the prompt
+language    py3langid is at least 80% sure that it is not in the expected language
+value_cut   a value in the prompt was too long (set by `caption_style`)
+"""
+
+import re
+from functools import lru_cache
+
+from nextscale.infra.config import ConfigError
+from nextscale.operators.text.language import load_identifier
+
+MIN_CHARACTERS = 12
+MAX_CHARACTERS = 4_000
+MIN_WORDS_FOR_REPEATS = 12
+ECHO_WORDS = 8
+MIN_LANGUAGE_PROBABILITY = 0.8
+LANGUAGE_CHARACTERS = 2_000
+
+_REFUSAL = re.compile(
+    r"(i['’]?m (very )?(sorry|unable)|i am (very )?(sorry|unable)|sorry,|i apologi[sz]e"
+    r"|i (can['’]?t|cannot|can not|won['’]?t|will not) (assist|help|describe|identify|provide|see)"
+    r"|as an ai\b|as a (large )?language model"
+    r"|es tut mir leid|(je suis )?désolée?,|lo siento,|mi dispiace,|desculpe,|(很?抱歉|对不起)[,，]"
+    r"|申し訳(ありません|ございません)|죄송(합니다|하지만))",
+    re.IGNORECASE,
+)
+_RUN = re.compile(r"(\S)\1{19}")
+_FILE_NAME = re.compile(r"https?://\S+|.*\.(jpe?g|png|gif|webp|tiff?|heic)", re.IGNORECASE)
+_MARKUP = re.compile(
+    r"</?[a-z][a-z0-9]*(\s[^<>]*)?/?>|```|^#{1,6} |[\x00-\x08\x0b\x0c\x0e-\x1f\x7f]",
+    re.IGNORECASE | re.MULTILINE,
+)
+
+
+def failed_checks(
+    text: str,
+    finish_reason: str | None = None,
+    *,
+    min_characters: int = MIN_CHARACTERS,
+    max_characters: int = MAX_CHARACTERS,
+    prompt: str = "",
+    language: str | None = None,
+) -> list[str]:
+    """Return the names of the checks that a caption fails.
+
+    ``finish_reason`` is that of the `Answer`, ``prompt`` is the prompt without its variables, and
+    ``language`` is an ISO 639-1 code.
+    """
+    text = text.strip()
+    if not text:
+        return ["empty"]
+    results = {
+        "too_short": len(text) < min_characters,
+        "too_long": len(text) > max_characters,
+        "truncated": finish_reason == "length",
+        "refusal": _REFUSAL.match(text) is not None,
+        "repeated": _is_repeated(text),
+        "markup": _MARKUP.search(text) is not None,
+        "file_name": _FILE_NAME.fullmatch(text) is not None,
+        "echo": not _word_runs(prompt).isdisjoint(_word_runs(text)) if prompt else False,
+        "language": language is not None and _is_other_language(text, language),
+    }
+    return [name for name, failed in results.items() if failed]
+
+
+def check_language(language: str) -> None:
+    """Raise ConfigError unless py3langid can identify the language."""
+    known = load_identifier().labels
+    if language not in known:
+        raise ConfigError(f"caption: `language` is {language!r}: choose one of {', '.join(known)}")
+
+
+def _is_repeated(text: str) -> bool:
+    words = text.lower().split()
+    if _RUN.search(text):
+        return True
+    if len(words) < MIN_WORDS_FOR_REPEATS:
+        return False
+    triples = list(zip(words, words[1:], words[2:], strict=False))
+    return 2 * len(set(triples)) < len(triples)
+
+
+@lru_cache(maxsize=32)
+def _word_runs(text: str) -> frozenset[str]:
+    words = re.findall(r"\w+", text[: 4 * MAX_CHARACTERS].lower())
+    return frozenset(
+        " ".join(words[i : i + ECHO_WORDS]) for i in range(len(words) - ECHO_WORDS + 1)
+    )
+
+
+def _is_other_language(text: str, language: str) -> bool:
+    name, probability = load_identifier().classify(text[:LANGUAGE_CHARACTERS])
+    return name != language and probability >= MIN_LANGUAGE_PROBABILITY

@@ -1,0 +1,134 @@
+"""Caption styles: several prompts with weights, from which each sample draws.
+
+A model that is trained on captions of one form follows only prompts of that form. Datasets for
+recaptioning therefore mix long captions, short captions, tags and given captions.
+"""
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+from nextscale.infra.config import ConfigError, check_positive, check_range
+from nextscale.infra.schema import uniform
+from nextscale.operators.vlm.caption_checks import MAX_CHARACTERS, MIN_CHARACTERS, failed_checks
+from nextscale.operators.vlm.prompt import (
+    columns_of,
+    fill,
+    parse_metadata,
+    read_prompt,
+    without_variables,
+)
+
+GIVEN = "given"
+
+
+@dataclass(frozen=True, kw_only=True)
+class Style:
+    """One kind of caption. Raises ValueError for invalid values."""
+
+    name: str  # unique name; the style `given` is the caption that came with the sample
+    prompt: str = ""  # prompt text or file (see `read_prompt`); empty for the style `given` only
+    weight: float = 1.0  # relative frequency
+    max_tokens: int = 200  # maximum length of an answer in tokens
+    min_characters: int = MIN_CHARACTERS  # shorter captions fail the check `too_short`
+    max_characters: int = MAX_CHARACTERS  # longer captions fail the check `too_long`
+
+    def __post_init__(self) -> None:
+        if self.is_given and self.prompt:
+            raise ConfigError(f"caption: style `{GIVEN}` cannot have a prompt. Rename the style.")
+        if not self.is_given:
+            object.__setattr__(self, "prompt", read_prompt(self.prompt))
+        check_positive(self, "weight")
+        check_range(self, ("max_tokens",), 1)
+        check_range(self, ("min_characters",), 0, self.max_characters)
+
+    @property
+    def is_given(self) -> bool:
+        return self.name == GIVEN
+
+    @property
+    def reads(self) -> tuple[str, ...]:
+        """Columns with the values that this style needs."""
+        return ("caption",) if self.is_given else columns_of(self.prompt)
+
+
+def check_styles(styles: Sequence[Style], per_image: int) -> None:
+    """Raise ConfigError unless names are unique and ``per_image`` styles can be drawn."""
+    names = [style.name for style in styles]
+    for name in names:
+        if not name or names.count(name) > 1:
+            raise ConfigError(f"caption: style name `{name}` is empty or not unique")
+    if per_image > max(len(names), 1):
+        raise ConfigError(f"caption: `per_image` is {per_image}, but there are {len(names)} styles")
+
+
+class FilledStyle(NamedTuple):
+    """A style with the values of a sample."""
+
+    style: Style
+    text: str  # the filled prompt, or the given caption for the style `given`
+    is_cut: bool = False  # whether a value in the prompt was too long
+
+    def failed_checks(
+        self, text: str, finish_reason: str | None, language: str | None
+    ) -> list[str]:
+        """Return the checks that the caption ``text`` fails; see `caption_checks`."""
+        names = failed_checks(
+            text,
+            finish_reason,
+            min_characters=self.style.min_characters,
+            max_characters=self.style.max_characters,
+            prompt=without_variables(self.style.prompt),
+            language=language,
+        )
+        return [*names, "value_cut"] if self.is_cut else names
+
+
+class MissingValueError(Exception):
+    """A sample lacks a value for every style. ``type`` is no_caption or missing_variable."""
+
+    def __init__(self, type_: str, message: str) -> None:
+        super().__init__(message)
+        self.type = type_
+
+
+def fill_styles(
+    styles: Sequence[Style], row: Mapping[str, Any], max_characters: int
+) -> list[FilledStyle]:
+    """Return the styles for which a row has all values. Raises MissingValueError if there are none.
+
+    ``row`` contains the columns that the styles read. Values are cut after ``max_characters``.
+    """
+    values = {**row, "metadata": parse_metadata(row.get("metadata"))}
+    filled_styles: list[FilledStyle] = []
+    missing: set[str] = set()
+    for style in styles:
+        filled = fill(style.prompt or "{caption}", values, max_characters)
+        if filled.missing:
+            missing.add(filled.missing[0])
+        elif style.is_given:
+            filled_styles.append(FilledStyle(style, values["caption"].strip()))
+        else:
+            filled_styles.append(FilledStyle(style, filled.text, filled.is_cut))
+    if not filled_styles:
+        type_ = "no_caption" if missing == {"{caption}"} else "missing_variable"
+        raise MissingValueError(type_, f"the sample has no value for {', '.join(sorted(missing))}")
+    return filled_styles
+
+
+def draw_styles(
+    styles: Sequence[FilledStyle], sample_id: str, seed: int, count: int
+) -> list[FilledStyle]:
+    """Draw ``count`` styles (or all, if fewer) by weight, without replacement.
+
+    A draw depends only on the sample and the seed. It takes the smallest -log(u) / weight, where u
+    is `uniform` for the sample and style (P. Efraimidis, P. Spirakis, "Weighted random sampling
+    with a reservoir", 2006).
+    """
+
+    def order(filled: FilledStyle) -> tuple[float, str]:
+        u = uniform(f"{sample_id}/{filled.style.name}", seed)
+        return (-math.log(u) / filled.style.weight if u > 0 else math.inf, filled.style.name)
+
+    return sorted(styles, key=order)[:count]

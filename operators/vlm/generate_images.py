@@ -1,0 +1,86 @@
+"""Request images from a text-to-image endpoint, and write them to the workspace."""
+
+import base64
+import binascii
+import time
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, ClassVar
+
+import pyarrow as pa
+
+from nextscale.infra.tables.accounting import USED
+from nextscale.operators.columns import append_results
+from nextscale.operators.vlm.chat_completions import Endpoint, EndpointError, checked, send_all
+from nextscale.operators.web.download_images import (
+    LOCATION,
+    DownloadImages,
+    move_samples,
+    write_images,
+)
+
+if TYPE_CHECKING:
+    from openai import AsyncOpenAI
+
+
+@dataclass(frozen=True, kw_only=True)
+class GenerateImages(Endpoint):
+    """Request an image for each caption, and replace the row's location by that of its image.
+
+    The endpoint has the images API of OpenAI (``/images/generations``). Row errors have the stage
+    ``generate`` and the type no_caption or that of an `EndpointError`. Raises ConfigError for
+    invalid parameters.
+    """
+
+    reads: ClassVar[tuple[str, ...]] = (*LOCATION, "caption", "error")
+    writes: ClassVar[pa.Schema] = DownloadImages.writes
+    version: ClassVar[int] = 1
+    not_in_output: ClassVar[tuple[str, ...]] = (*Endpoint.not_in_output, "workspace")
+
+    # Address without `/images/generations`, for example `http://localhost:8000/v1`.
+    base_url: str = field()
+    model: str = field()  # name of the model
+    size: str = "1024x1024"  # width and height in pixels, as the endpoint expects them
+    # Further fields of the request, such as ``quality: high`` or ``seed: 0``.
+    options: dict[str, Any] = field(default_factory=dict)
+    workspace: str = ""  # where the images are written; the recipe sets it
+
+    def __call__(self, batch: pa.Table) -> pa.Table:
+        errors = batch["error"].to_pylist()
+        requests = {}
+        for row, caption in enumerate(batch["caption"].to_pylist()):
+            if errors[row] is None and (caption or "").strip():
+                requests[str(row)] = {"prompt": caption, "model": self.model, "size": self.size}
+            elif errors[row] is None:
+                errors[row] = _failure("no_caption", "the row has no text from which to generate")
+        started_s = time.time()
+        images: dict[int, bytes] = {}
+        for key, result in send_all(self, requests, self._generate, lambda _, data: data).items():
+            if isinstance(result, EndpointError):
+                errors[int(key)] = _failure(result.type, result.message)
+            else:
+                images[int(key)] = result
+        USED["generated_images"] += len(images)
+        written = write_images(self.workspace, images.values()) if images else []
+        places = dict(zip(images, written, strict=True))
+        facts = {"status": "ok", "unix_s": started_s, "url": f"{self.base_url} {self.model}"}
+        results = [[places[row] | facts] if row in places else [] for row in range(len(batch))]
+        batch = move_samples(batch, places)
+        return append_results(batch, self.writes, {"downloads": results}, errors)
+
+    async def _generate(self, client: "AsyncOpenAI", request: Mapping[str, Any]) -> bytes:
+        """Return the encoded image for a request. Raises EndpointError."""
+        create = client.images.with_raw_response.generate
+        response = await checked(client, create(**request, extra_body=self.options))
+        try:
+            return base64.b64decode(response.http_response.json()["data"][0]["b64_json"])
+        except (ValueError, LookupError, TypeError, binascii.Error):
+            raise EndpointError(
+                "bad_response",
+                "the response contains no image in base64. Some endpoints need "
+                "`options: {response_format: b64_json}`",
+            ) from None
+
+
+def _failure(type_: str, message: str) -> dict[str, str]:
+    return {"stage": "generate", "type": type_, "message": message}

@@ -1,0 +1,144 @@
+"""Requests to a vision-language model: their parameters, their body and the key of their answer."""
+
+import base64
+import hashlib
+import json
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from itertools import zip_longest
+from typing import Any, ClassVar
+
+import numpy as np
+
+from nextscale.infra.config import ConfigError, check_range
+from nextscale.infra.image.pixels import Pixels, encode_jpeg, resize_crop
+from nextscale.infra.schema import digest
+from nextscale.operators.vlm.caption_checks import check_language
+from nextscale.operators.vlm.caption_style import Style
+from nextscale.operators.vlm.chat_completions import Endpoint
+from nextscale.operators.vlm.prompt import read_prompt
+
+SHORT_SIDE = 512
+"""Maximum short side of the images in a request, in pixels."""
+
+JPEG_QUALITY = 90
+_IMAGE_FORMAT = f"jpeg q{JPEG_QUALITY}, short side <= {SHORT_SIDE}"
+
+
+@dataclass(frozen=True, kw_only=True)
+class RequestParameters(Endpoint):
+    """Parameters that operators with a model share. Raises ValueError for invalid values."""
+
+    not_in_output: ClassVar[tuple[str, ...]] = (*Endpoint.not_in_output, "ask")
+    model: str = ""  # name of the model; required if a model writes the captions
+    # Prompt text, path of a .txt file, or name of a file in `operators/vlm/prompts`. Workers do not
+    # read the file. For variables, see `caption_prompt`.
+    prompt: str = "describe.txt"
+    max_tokens: int = 200  # maximum length of an answer in tokens
+    temperature: float = 0.0  # sampling temperature
+    seed: int | None = 0  # sampling seed; null: not sent
+    # Expected language (ISO 639-1) for the check `language`. Default: not checked.
+    language: str | None = None
+    # Longer values in a prompt are cut, and the caption fails the check `value_cut`.
+    max_value_characters: int = 2_000
+    # Whether to send requests. Otherwise, only answers that the workspace stores are used.
+    ask: bool = True
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        object.__setattr__(self, "prompt", read_prompt(self.prompt))
+        check_range(self, ("max_tokens", "max_value_characters"), 1)
+        check_range(self, ("temperature",), 0)
+        if self.language is not None:
+            check_language(self.language)
+
+    def check_model(self, engine: str) -> None:
+        """Raise ConfigError if a parameter that a model needs is missing."""
+        for name in ("model", "base_url") if engine == "openai" else ("model",):
+            if not getattr(self, name):
+                raise ConfigError(f"caption: `{name}` is empty, but engine {engine} needs it")
+
+    @property
+    def asks_model(self) -> bool:
+        """Whether a model answers, so that its answers are stored."""
+        return True
+
+    @property
+    def sends_requests(self) -> bool:
+        """Whether the operator asks the model if no answer is stored."""
+        return self.ask
+
+    def question(
+        self, style: Style, text: str, images: tuple[Pixels, ...], labels: tuple[str, ...] = ()
+    ) -> "Question":
+        """Return the request of a style with the filled prompt ``text``."""
+        parameters: dict[str, Any] = {
+            "model": self.model,
+            "max_tokens": style.max_tokens,
+            "temperature": self.temperature,
+        }
+        if self.seed is not None:
+            parameters["seed"] = self.seed
+        parameters |= self._request_settings
+        return Question(text, images, parameters, labels, self._engine_settings)
+
+    def prompt_hash(self, style: Style) -> str:
+        """Return the hash of a style's requests without images and values."""
+        return self.question(style, style.prompt, ()).key
+
+    @property
+    def _engine_settings(self) -> tuple[str, ...]:
+        return ()
+
+    @property
+    def _request_settings(self) -> Mapping[str, Any]:
+        """Further fields of the request."""
+        return {}
+
+
+@dataclass(frozen=True)
+class Question:
+    """A text about images [h, w, 3] uint8."""
+
+    text: str
+    images: tuple[Pixels, ...]
+    # The other fields of the request: model, max_tokens, temperature and seed.
+    parameters: Mapping[str, Any]
+    labels: tuple[str, ...] = ()  # a text before each image; default: none
+    # Settings that change the answers but are not in the request. Default: none.
+    engine_settings: tuple[str, ...] = ()
+
+    @cached_property
+    def key(self) -> str:
+        """Hash of the request. It uses the pixels, because encoding them takes longer."""
+        hashes = []
+        for image in self.images:
+            pixels = hashlib.blake2b(f"{image.shape}:".encode(), digest_size=16)
+            pixels.update(np.ascontiguousarray(image).data)
+            hashes.append(pixels.hexdigest())
+        body = json.dumps(self._body(()), sort_keys=True)
+        return digest(body, _IMAGE_FORMAT, *hashes, *self.engine_settings)
+
+    def body(self) -> dict[str, Any]:
+        """Return the request body, with the images as JPEGs of at most `SHORT_SIDE` pixels."""
+        return self._body([_data_url(image) for image in self.images])
+
+    def _body(self, urls: Sequence[str]) -> dict[str, Any]:
+        content: list[dict[str, Any]] = []
+        for label, url in zip_longest(self.labels, urls):
+            if label is not None:
+                content.append({"type": "text", "text": label})
+            if url is not None:
+                content.append({"type": "image_url", "image_url": {"url": url}})
+        content.append({"type": "text", "text": self.text})
+        return {"messages": [{"role": "user", "content": content}], **self.parameters}
+
+
+def _data_url(image: Pixels) -> str:
+    height, width = image.shape[:2]
+    scale = SHORT_SIDE / min(height, width)
+    if scale < 1.0:
+        image, _ = resize_crop(image, round(height * scale), round(width * scale))
+    encoded = encode_jpeg(image, JPEG_QUALITY)
+    return f"data:image/jpeg;base64,{base64.b64encode(encoded).decode()}"

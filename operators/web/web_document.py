@@ -1,0 +1,92 @@
+"""Interleaved documents of web pages: texts and kept images, in order (paper, section 5.4)."""
+
+import hashlib
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any, ClassVar
+
+import pyarrow as pa
+
+from nextscale.infra.image.pixels import DecodeError
+from nextscale.operators.columns import DOCUMENT, append_documents, compute_rows
+from nextscale.operators.image.level_image import LevelImage
+from nextscale.operators.text.text_probe import TextError
+from nextscale.operators.web.web_page import parse
+from nextscale.operators.web.web_text import BETWEEN
+
+TASK = "interleaved"
+
+
+@dataclass(frozen=True)
+class WebDocument:
+    """Write a document with the task ``interleaved`` for each page. All segments have loss.
+
+    The column ``images`` (see `WebImages`) decides which images are kept. Consecutive texts become
+    one segment, separated by a blank line.
+
+    Row errors have the stage ``documents`` and the type ``empty`` (neither texts nor kept images),
+    ``changed`` (an image file has changed since `WebImages` read it), or the type of the error from
+    reading an image. Raises ValueError for invalid parameters.
+    """
+
+    reads: ClassVar[tuple[str, ...]] = (
+        "doc_id",
+        "sample_id",
+        "source",
+        "task",
+        "bytes",
+        "images",
+        "page_images",
+        "error",
+    )
+    writes: ClassVar[pa.Schema] = DOCUMENT
+    version: ClassVar[int] = 2
+
+    level: int = 256  # of the images: 256, 512 or 1024
+    jpeg_quality: int = 95  # JPEG quality of the images, 1 to 100
+
+    def __post_init__(self) -> None:
+        _ = self._cropper  # checks the parameters
+
+    @property
+    def _cropper(self) -> LevelImage:
+        return LevelImage(self.level, self.jpeg_quality, 1.0)
+
+    def __call__(self, batch: pa.Table) -> pa.Table:
+        errors = batch["error"].to_pylist()
+        columns = (batch[name] for name in ("sample_id", "bytes", "images", "page_images"))
+        rows = zip(*columns, strict=True)
+        documents = compute_rows(errors, "documents", rows, lambda row: self._segments(*row))
+        return append_documents(batch, documents, errors)
+
+    def _segments(
+        self, sample: pa.Scalar, page: pa.Scalar, images: pa.Scalar, page_images: pa.Scalar
+    ) -> list[dict[str, Any]]:
+        kept = {image["place"]: image for image in images.as_py() if image["kept"]}
+        files = {file["place"].as_py(): file for file in page_images.values or ()}
+        segments: list[dict[str, Any]] = []
+        for part in parse(page.as_py()):
+            if part.text is not None:
+                if not segments or segments[-1]["kind"] != "text":
+                    segments.append({"kind": "text", "texts": [], "loss": True})
+                segments[-1]["texts"].append(part.text)
+            if part.place in kept:
+                image = self._cropper.of_file(_read_file(files[part.place], kept[part.place]))
+                segments.append({"kind": "image", "role": "target", "loss": True} | image)
+        if not segments:
+            raise TextError("empty", "the document contains neither texts nor kept images")
+        for segment in segments:
+            if segment["kind"] == "text":
+                segment["text"] = BETWEEN.join(segment.pop("texts"))
+        return [segment | {"sample_id": sample.as_py()} for segment in segments]
+
+
+def _read_file(file: pa.Scalar, verdict: Mapping[str, Any]) -> bytes:
+    """Return the bytes of a kept image. Raises DecodeError if it is missing or has changed."""
+    error = file["error"].as_py()
+    if error is not None:
+        raise DecodeError(error["type"], f"place {verdict['place']}: {error['message']}")
+    data: bytes = file["data"].as_py()
+    if hashlib.sha256(data).hexdigest() != verdict["sha256"]:
+        raise DecodeError("changed", f"place {verdict['place']}: the image file has changed")
+    return data

@@ -1,0 +1,236 @@
+"""Decide which images of a web document to keep.
+
+OBELICS (arXiv:2306.16527) filters pages with similar limits (150 pixels, ratio 2), and OmniCorpus
+(arXiv:2406.08418) also with aesthetic and NSFW scores.
+"""
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Any, ClassVar
+
+import pyarrow as pa
+
+from nextscale.infra.config import check_range
+from nextscale.infra.image.pixels import DecodeError
+from nextscale.infra.schema import ERROR_TYPE, column, make_schema
+from nextscale.infra.sequence.schedules import nearest
+from nextscale.operators.columns import append_rows, compute_rows
+from nextscale.operators.image.aesthetics import Aesthetics
+from nextscale.operators.image.clarity import Clarity
+from nextscale.operators.image.image_classifier import ImageClassifier
+from nextscale.operators.image.level_image import LevelImage
+from nextscale.operators.image.probe import Probe
+from nextscale.operators.web.web_page import PagePart, content_hash, parse, wanted_images
+
+IMAGE_VERDICT = pa.struct(
+    [
+        ("place", pa.int32()),
+        ("name", pa.string()),
+        ("width", pa.int32()),
+        ("height", pa.int32()),
+        ("sha256", pa.string()),
+        ("clarity", pa.float32()),
+        ("aesthetic", pa.float32()),
+        ("nsfw", pa.float32()),
+        ("kept", pa.bool_()),
+        ("reason", pa.string()),
+    ]
+)
+
+_DECODED_IMAGES = 64  # in memory at the same time; a document can have thousands
+_NAME_CHARS = 1_024  # stored of a name, which can be megabytes long; S3 has the same limit
+_REJECTED = {"stage": "web", "type": "rejected", "message": "operators skip a rejected image"}
+
+
+@dataclass(eq=False)
+class _Image:
+    document: int
+    verdict: dict[str, Any]  # the fields of IMAGE_VERDICT
+    data: pa.Scalar | None = None
+    original: "_Image | None" = None  # an earlier image of the document with equal name or bytes
+
+    def reject(self, reason: str) -> None:
+        self.verdict |= {"kept": False, "reason": reason}
+
+
+@dataclass(frozen=True)
+class WebImages:
+    """Write the size, scores and verdict of each image in a document, in order.
+
+    The ``reason`` of a rejected image is the first that applies:
+
+        too_many_images      after the first ``max_images``
+        missing, bad_uri, …  the file cannot be read or decoded (`infra.image.pixels.DecodeError`)
+        repeated             equal to an earlier image of the document, if that one is kept;
+                             else the reason of the earlier image
+        too_small            below ``min_side``
+        extreme_shape        above ``max_ratio``
+        too_small_for_level  would be enlarged at ``level``
+        too_elongated        would lose more than ``max_cropped`` at ``level``
+        blurred, not_aesthetic, nsfw    the score is outside its limit
+        clarity:missing, …   the score that has a limit is missing, or not a finite number
+
+    Rejected images get no further scores. A rejected image never fails its document. Row errors
+    have the stage ``web`` and the type of a `TextError`. Raises ValueError for invalid limits.
+    """
+
+    reads: ClassVar[tuple[str, ...]] = ("bytes", "page_images", "error")
+    writes: ClassVar[pa.Schema] = make_schema(
+        column("images", pa.list_(IMAGE_VERDICT), "", "images, with reasons for rejection"),
+        column("num_images", pa.int32(), "count", "images that the document names"),
+        column("num_images_kept", pa.int32(), "count", "images that are kept"),
+        column("sha256", pa.string(), "", "SHA-256 of the normalized texts and the images"),
+    )
+    version: ClassVar[int] = 2
+
+    probe: Probe = field(default_factory=Probe)  # decoder of the images
+    clarity: Clarity | None = field(default_factory=Clarity)  # sharpness score; null: not computed
+    aesthetics: Aesthetics | None = None  # aesthetic score; default: not computed
+    nsfw: ImageClassifier | None = None  # classifier with a column `nsfw`; default: not computed
+    # Minimum short side in pixels. Default: no limit, as for the following limits.
+    min_side: int | None = None
+    max_ratio: float | None = None  # maximum ratio of the long side to the short side
+    min_clarity: float | None = None  # minimum clarity
+    min_aesthetic: float | None = None  # minimum aesthetic score
+    max_nsfw: float | None = None  # maximum NSFW score
+    max_images: int = 100  # number of images of a document to read
+    level: int | None = None  # level of the documents, for the limits on size and shape
+    max_cropped: float = 0.5  # maximum share of pixels that cropping to the level removes, 0 to 1
+
+    def __post_init__(self) -> None:
+        check_range(self, ("min_side", "max_ratio"), 1)
+        check_range(self, ("max_images",), 0)
+        for limit, operator in (
+            ("min_clarity", "clarity"),
+            ("min_aesthetic", "aesthetics"),
+            ("max_nsfw", "nsfw"),
+        ):
+            if getattr(self, limit) is not None and getattr(self, operator) is None:
+                raise ValueError(f"{limit} needs a score: add `{operator}`, or set it to null")
+        if self.nsfw is not None and "nsfw" not in self.nsfw.columns:
+            raise ValueError("nsfw has no column `nsfw`: add it to its `columns`")
+        _ = self._cropper  # checks the level
+
+    @property
+    def _cropper(self) -> LevelImage | None:
+        return None if self.level is None else LevelImage(self.level, 95, self.max_cropped)
+
+    def __call__(self, batch: pa.Table) -> pa.Table:
+        errors = batch["error"].to_pylist()
+        rows = zip(range(len(batch)), batch["bytes"], batch["page_images"], strict=True)
+        documents = compute_rows(errors, "web", rows, lambda row: self._read(*row))
+        self._judge([image for document in documents if document for image in document[1]])
+        results = [document and _summarize(*document) for document in documents]
+        return append_rows(batch, self.writes, results, errors)
+
+    def _read(
+        self, row: int, page: pa.Scalar, files: pa.Scalar
+    ) -> tuple[list[PagePart], list[_Image]]:
+        """Return the parts and images of a document. Rejects images that cannot be read."""
+        parts = parse(page.as_py())
+        files_by_place = {file["place"].as_py(): file for file in (files.values or ())}
+        places = {name: place for place, name in wanted_images(parts, self.max_images)}
+        images: list[_Image] = []
+        originals: dict[str, _Image] = {}
+        for part in parts:
+            if part.image is None:
+                continue
+            verdict = dict.fromkeys(IMAGE_VERDICT.names) | {"kept": True, "place": part.place}
+            image = _Image(row, verdict | {"name": part.image[:_NAME_CHARS]})
+            if len(images) >= self.max_images:
+                image.reject("too_many_images")
+            elif part.image in originals:
+                image.original = originals[part.image]
+            else:
+                originals[part.image] = image
+                file = files_by_place[places[part.image]]
+                if file["error"].is_valid:
+                    image.reject(file["error"]["type"].as_py())
+                else:
+                    image.data = file["data"]
+            images.append(image)
+        return parts, images
+
+    def _judge(self, images: Sequence[_Image]) -> None:
+        """Complete the verdicts of all images in a batch."""
+        originals: dict[tuple[int, str], _Image] = {}
+        readable = [image for image in images if image.data is not None]
+        for start in range(0, len(readable), _DECODED_IMAGES):
+            self._score(readable[start : start + _DECODED_IMAGES], originals)
+        for image in images:
+            if image.original is not None:
+                verdict = image.original.verdict
+                own = {name: image.verdict[name] for name in ("place", "name")}
+                image.verdict = verdict | own
+                image.reject(verdict["reason"] or "repeated")
+
+    def _score(self, images: Sequence[_Image], originals: dict[tuple[int, str], _Image]) -> None:
+        """Decode and score images. ``originals`` maps (document, SHA-256) to the first image."""
+        files = [None if image.data is None else image.data.as_py() for image in images]
+        no_errors = pa.nulls(len(images), ERROR_TYPE)
+        table = pa.table({"bytes": pa.array(files, pa.large_binary()), "error": no_errors})
+        table = self.probe(table)
+        rows = table.select(["width", "height", "sha256", "error"]).to_pylist()
+        for image, row in zip(images, rows, strict=True):
+            if (error := row.pop("error")) is not None:
+                image.reject(error["type"])
+                continue
+            image.verdict |= row
+            original = originals.setdefault((image.document, row["sha256"]), image)
+            if original is not image:
+                image.original = original
+            elif (reason := self._size_problem(row["height"], row["width"])) is not None:
+                image.reject(reason)
+        for operator, name, minimum, maximum, reason in (
+            (self.clarity, "clarity", self.min_clarity, None, "blurred"),
+            (self.aesthetics, "aesthetic", self.min_aesthetic, None, "not_aesthetic"),
+            (self.nsfw, "nsfw", None, self.max_nsfw, "nsfw"),
+        ):
+            if operator is None:
+                continue
+            is_open = [image.original is None and image.verdict["kept"] for image in images]
+            errors = pa.array([None if kept else _REJECTED for kept in is_open], ERROR_TYPE)
+            table = table.set_column(table.column_names.index("error"), "error", errors)
+            encoder = getattr(operator, "encoder", None)
+            if encoder is not None and encoder.column not in table.column_names:
+                table = encoder(table)
+            scores = operator(table)[name].to_pylist()
+            for image, score, kept in zip(images, scores, is_open, strict=True):
+                image.verdict[name] = score
+                if not kept or minimum is maximum is None:
+                    continue
+                if score is None or not math.isfinite(score):
+                    image.reject(f"{name}:missing")
+                elif (minimum is not None and score < minimum) or (
+                    maximum is not None and score > maximum
+                ):
+                    image.reject(reason)
+
+    def _size_problem(self, height: int, width: int) -> str | None:
+        """Return the reason to reject an image of this size in pixels, if there is one."""
+        short, long = sorted((height, width))
+        if self.min_side is not None and short < self.min_side:
+            return "too_small"
+        if self.max_ratio is not None and long > self.max_ratio * short:
+            return "extreme_shape"
+        if (cropper := self._cropper) is None:
+            return None
+        try:
+            cropper.target(height, width)
+        except DecodeError as error:
+            return error.type
+        ratio, level_ratio = height / width, float(nearest(height, width).ratio)
+        cropped = 1 - min(ratio / level_ratio, level_ratio / ratio)
+        return "too_elongated" if cropped > self.max_cropped else None
+
+
+def _summarize(parts: Sequence[PagePart], images: Sequence[_Image]) -> dict[str, Any]:
+    """Return the columns of a document."""
+    verdicts = [image.verdict for image in images]
+    return {
+        "images": verdicts,
+        "num_images": len(verdicts),
+        "num_images_kept": sum(verdict["kept"] for verdict in verdicts),
+        "sha256": content_hash(parts, {v["place"]: v["sha256"] for v in verdicts}),
+    }

@@ -1,0 +1,102 @@
+"""Captions against images, with a tiny random CLIP model."""
+
+import pickle
+from pathlib import Path
+
+import pyarrow as pa
+import pytest
+import torch
+
+from nextscale.infra.image.pixels import Pixels, decode, to_struct
+from nextscale.infra.schema import ERROR
+from nextscale.operators.image.similarity import CaptionSimilarity
+from nextscale.operators.models import open_clip_model
+from nextscale.operators.models.image_features import ImageFeatures
+
+CAPTIONS = ["an astronaut", "a cat", "a cup of coffee", "a very " + "long " * 40 + "caption"]
+
+
+@pytest.fixture(scope="module")
+def images(photos: Path) -> list[Pixels | None]:
+    names = ["astronaut.png", "chelsea.png", "coffee.png", "rocket.jpg"]
+    return [decode((photos / name).read_bytes(), 512).rgb for name in names]
+
+
+def rows(
+    operator: CaptionSimilarity, images: list[Pixels | None], captions: list[str | None]
+) -> pa.Table:
+    """The rows with the features that the operator reads."""
+    columns = {
+        "image": to_struct(images),
+        "caption": pa.array(captions, pa.string()),
+        "error": pa.nulls(len(images), ERROR.type),
+    }
+    return operator.encoder(pa.table(columns))
+
+
+def test_scores_are_cosines(model: str, images: list[Pixels | None]) -> None:
+    operator = CaptionSimilarity(ImageFeatures(model, batch_rows=3))
+    batch = operator(rows(operator, images, [*CAPTIONS]))
+    assert batch.schema.field("caption_similarity").equals(
+        CaptionSimilarity(ImageFeatures(model)).writes[0], check_metadata=True
+    )
+    clip = open_clip_model.load_open_clip(model, "")
+    inputs = torch.stack([clip.prepare(image) for image in images if image is not None])
+    with torch.inference_mode():
+        texts = clip.encode_tokens(clip.tokenize(CAPTIONS))
+        expected = (clip.encode_images(inputs) * texts).sum(-1).tolist()
+    assert batch["caption_similarity"].to_pylist() == pytest.approx(expected, abs=1e-5)
+
+
+def test_a_row_does_not_depend_on_its_batch(model: str, images: list[Pixels | None]) -> None:
+    operator = CaptionSimilarity(ImageFeatures(model, batch_rows=3))
+    together = operator(rows(operator, images, [*CAPTIONS]))["caption_similarity"].to_pylist()
+    for image, caption, score in zip(images, CAPTIONS, together, strict=True):
+        alone = operator(rows(operator, [image], [caption]))["caption_similarity"].to_pylist()
+        assert alone == [score]
+
+
+def test_rows_without_image_or_caption_stay_empty(model: str, images: list[Pixels | None]) -> None:
+    operator = CaptionSimilarity(ImageFeatures(model, batch_rows=3))
+    batch = operator(rows(operator, [images[0], None, *images[1:3]], ["a cat", "a dog", None, ""]))
+    assert batch["caption_similarity"].is_valid().to_pylist() == [True, False, False, False]
+    assert batch["error"].null_count == 4
+    failed = {"stage": "probe", "type": "empty", "message": ""}
+    given = rows(operator, images[:1], ["a cat"])
+    given = given.set_column(2, ERROR, pa.array([failed], ERROR.type))
+    assert operator(given)["caption_similarity"].to_pylist() == [None]
+
+
+def test_nothing_to_do_loads_nothing(model: str) -> None:
+    operator = CaptionSimilarity(ImageFeatures(model))
+    assert operator(rows(operator, [], []))["caption_similarity"].type == pa.float32()
+    assert operator(rows(operator, [None], ["a cat"]))["caption_similarity"].to_pylist() == [None]
+
+
+def test_pickles_without_its_weights(model: str, images: list[Pixels | None]) -> None:
+    operator = CaptionSimilarity(ImageFeatures(model, batch_rows=3))
+    given = rows(operator, images, [*CAPTIONS])
+    before = operator(given)
+    data = pickle.dumps(operator)
+    assert len(data) < 1000
+    assert pickle.loads(data) == operator
+    assert pickle.loads(data)(given).equals(before)
+
+
+def test_reads_the_features_of_its_tower(model: str) -> None:
+    operator = CaptionSimilarity(ImageFeatures(model, batch_rows=3))
+    assert operator.reads == (operator.encoder.column, "caption", "error")
+
+
+def test_the_text_that_was_made_is_scored_on_the_same_scale(
+    model: str, images: list[Pixels | None]
+) -> None:
+    given = rows(CaptionSimilarity(ImageFeatures(model)), images, CAPTIONS)
+    made = given.rename_columns([{"caption": "text"}.get(n, n) for n in given.column_names])
+    before, after = (
+        CaptionSimilarity(ImageFeatures(model)),
+        CaptionSimilarity(ImageFeatures(model), of="text"),
+    )
+    assert after.writes.names == ["text_similarity"]
+    scores = before(given)["caption_similarity"].to_pylist()
+    assert after(made)["text_similarity"].to_pylist() == scores

@@ -1,0 +1,150 @@
+"""One encoder for several heads: equal features, shared by name, dropped before storage."""
+
+import json
+import pickle
+from pathlib import Path
+
+import numpy as np
+import open_clip
+import pyarrow as pa
+import pytest
+import torch
+from safetensors.torch import save_file
+
+from nextscale.infra.image.pixels import Pixels, decode, to_struct
+from nextscale.infra.schema import ERROR
+from nextscale.operators.image.aesthetics import Aesthetics
+from nextscale.operators.image.image_embedding import ImageEmbedding
+from nextscale.operators.image.similarity import CaptionSimilarity
+from nextscale.operators.image.topics import Topics
+from nextscale.operators.models import open_clip_model
+from nextscale.operators.models.image_features import ImageFeatures, features_of
+from nextscale.pipelines.engine.phase_spec import is_transient
+
+
+def save_siglip(folder: Path, seed: int) -> str:
+    """A random tiny model with SigLIP's bias; returns its name."""
+    torch.manual_seed(seed)
+    vision = {"image_size": 32, "layers": 1, "width": 32, "head_width": 16, "patch_size": 16}
+    text = {"context_length": 16, "vocab_size": 49408, "width": 16, "heads": 2, "layers": 1}
+    config = {"embed_dim": 24, "vision_cfg": vision, "text_cfg": text, "init_logit_bias": -10.0}
+    folder.mkdir()
+    weights = open_clip.CLIP(**config).state_dict()
+    save_file(weights, folder / "open_clip_model.safetensors")
+    (folder / "open_clip_config.json").write_text(json.dumps({"model_cfg": config}))
+    return f"local-dir:{folder}"
+
+
+@pytest.fixture(scope="module")
+def model(tmp_path_factory: pytest.TempPathFactory) -> str:
+    return save_siglip(tmp_path_factory.mktemp("models") / "siglip", 0)
+
+
+@pytest.fixture(scope="module")
+def other(tmp_path_factory: pytest.TempPathFactory) -> str:
+    return save_siglip(tmp_path_factory.mktemp("models") / "other", 1)
+
+
+@pytest.fixture(scope="module")
+def images(photos: Path) -> list[Pixels | None]:
+    names = ["astronaut.png", "chelsea.png", "coffee.png", "rocket.jpg", "china.jpg"]
+    return [decode((photos / name).read_bytes(), 512).rgb for name in names]
+
+
+def table(images: list[Pixels | None]) -> pa.Table:
+    columns = {"image": to_struct(images), "error": pa.nulls(len(images), ERROR.type)}
+    return pa.table(columns | {"caption": pa.array(["a cat"] * len(images))})
+
+
+def test_features_are_those_of_the_tower(model: str, images: list[Pixels | None]) -> None:
+    encoder = ImageFeatures(model, batch_rows=3)
+    batch = encoder(table(images))
+    assert batch.schema.field(encoder.column).equals(encoder.writes[0], check_metadata=True)
+    clip = open_clip_model.load_open_clip(model, "")
+    inputs = torch.stack([clip.prepare(image) for image in images if image is not None])
+    with torch.inference_mode():
+        expected = clip.encode_images(inputs).numpy()
+    found = np.stack([row for row in features_of(batch, encoder) if row is not None])
+    np.testing.assert_allclose(found, expected, atol=1e-6)
+    np.testing.assert_allclose(np.linalg.norm(found, axis=1), 1, atol=1e-6)
+
+
+def test_a_row_does_not_depend_on_its_batch(model: str, images: list[Pixels | None]) -> None:
+    encoder = ImageFeatures(model, batch_rows=3)
+    together = encoder(table(images))[encoder.column]
+    for i, image in enumerate(images):
+        assert encoder(table([image]))[encoder.column][0] == together[i]
+
+
+def test_failed_rows_stay_empty(model: str, images: list[Pixels | None]) -> None:
+    failed = {"stage": "probe", "type": "empty", "message": ""}
+    errors = pa.array([None, None, failed, None], ERROR.type)
+    encoder = ImageFeatures(model, batch_rows=3)
+    rows = table([images[0], None, images[1], images[2]]).set_column(1, ERROR, errors)
+    batch = encoder(rows)
+    assert batch[encoder.column].is_valid().to_pylist() == [True, False, False, True]
+    # A row that fails after the encoder is skipped by the heads, in slices and chunks as well.
+    late = pa.array([None, None, failed, failed], ERROR.type)
+    batch = batch.set_column(1, ERROR, late)
+    whole = features_of(batch, encoder)
+    assert [row is not None for row in whole] == [True, False, False, False]
+    chunked = pa.concat_tables([batch.slice(1, 2), batch.slice(0, 1)])
+    cut = features_of(chunked, encoder)
+    assert [row is None for row in cut] == [True, True, False]
+    np.testing.assert_array_equal(cut[2], whole[0])
+
+
+def test_nothing_to_do_loads_nothing(model: str) -> None:
+    encoder = ImageFeatures(model)
+    assert encoder(table([]))[encoder.column].type == pa.list_(pa.float32())
+    assert encoder(table([None, None]))[encoder.column].null_count == 2
+
+
+def test_heads_with_equal_settings_share_a_tower(model: str, other: str) -> None:
+    heads = (
+        Aesthetics(ImageFeatures(other), "head.pth"),
+        Topics(ImageFeatures(model)),
+        CaptionSimilarity(ImageFeatures(model)),
+        ImageEmbedding(ImageFeatures(model)),
+        Aesthetics(),
+        Topics(),
+        ImageEmbedding(),
+    )
+    encoders = dict.fromkeys(head.encoder for head in heads if head.encoder)
+    assert list(encoders) == [ImageFeatures(other), ImageFeatures(model)]
+    columns = {encoder.column for encoder in encoders}
+    assert len(columns) == 2
+    assert all(head.reads[0] in columns for head in heads[:4])
+    assert all(head.reads == ("image", "error") for head in heads[4:])
+    apart = (
+        ImageFeatures(model, batch_rows=8),
+        ImageFeatures(model, device="cuda"),
+        ImageFeatures(model, precision="bf16"),
+        ImageFeatures(model, "tag"),
+    )
+    assert len({encoder.column for encoder in apart} - columns) == 4
+
+
+def test_the_column_lives_inside_a_phase_only(model: str) -> None:
+    assert is_transient(ImageFeatures(model).column)
+    for head in (Aesthetics(), Topics(), CaptionSimilarity(ImageFeatures(model)), ImageEmbedding()):
+        assert not any(is_transient(name) for name in head.writes.names)
+
+
+def test_pickles_without_its_weights(model: str, images: list[Pixels | None]) -> None:
+    encoder = ImageFeatures(model, batch_rows=3)
+    before = encoder(table(images))
+    data = pickle.dumps(encoder)
+    assert len(data) < 1000
+    assert pickle.loads(data) == encoder
+    assert pickle.loads(data)(table(images)).equals(before)
+
+
+def test_identity_and_mistakes(model: str) -> None:
+    assert ImageFeatures(model).identity == open_clip_model.identity(model, "")
+    with pytest.raises(ValueError, match="`model` is empty"):
+        ImageFeatures("")
+    with pytest.raises(ValueError, match="batch_rows is 0"):
+        ImageFeatures(model, batch_rows=0)
+    with pytest.raises(ValueError, match="open_clip does not have the model"):
+        _ = ImageFeatures("CLAP").identity

@@ -1,0 +1,13 @@
+"""Hashes of weights files."""
+
+import hashlib
+from pathlib import Path
+
+from nextscale.operators.models.model_files import hash_file
+
+
+def test_the_hash_follows_the_content(tmp_path: Path) -> None:
+    weights = tmp_path / "weights"
+    for content in (b"abc", b"longer"):
+        weights.write_bytes(content)
+        assert hash_file(weights) == hashlib.sha256(content).hexdigest()

@@ -1,0 +1,50 @@
+"""Types of edits as datasets name them."""
+
+import json
+
+import pyarrow as pa
+import pytest
+
+from nextscale.infra.schema import ERROR_TYPE
+from nextscale.operators.pairs.edit_types import EditTypes, find_type
+
+NAMES = {
+    ("add", "Local"): [
+        "addition",
+        "laion_add_part0_edit",
+        "添加主体",
+        "Add a new object to the scene",
+    ],
+    ("remove", "Local"): ["removal", "remove_part5", "Remove an existing object"],
+    ("replace", "Local"): ["swap", "Replace one object category with another"],
+    ("attribute", "Local"): [
+        "attribute_modification",
+        "Change an object's attribute (e.g., color/material)",
+        "Color",
+    ],
+    ("background", "Global"): ["env", "background_change"],
+    ("tone", "Global"): ["tone_transfer", "Add film grain or vintage filter"],
+    ("style", "Style"): ["style", "Strong artistic style transfer (e.g., Van Gogh/anime/etc.)"],
+    ("view", "View"): ["Zoom in", "相机移动", "Outpainting (extend canvas beyond boundaries)"],
+    ("text", "Text"): ["text_change"],
+    ("other", "other"): ["ps_human", ""],
+    (None, None): [None, 3],
+}
+
+
+@pytest.mark.parametrize("expected", NAMES)
+def test_names_of_datasets(expected):
+    assert {name: find_type(name) for name in NAMES[expected]} == dict.fromkeys(
+        NAMES[expected], expected
+    )
+
+
+def test_columns():
+    metadata = [json.dumps({"edit_type": "swap", "given_score": 0.5}), None]
+    batch = pa.table({"metadata": metadata, "error": pa.nulls(2, ERROR_TYPE)})
+    table = EditTypes()(batch)
+    assert table.select(EditTypes.writes.names).to_pylist() == [
+        {"edit_type": "replace", "edit_category": "Local", "given_score": 0.5},
+        {"edit_type": None, "edit_category": None, "given_score": None},
+    ]
+    assert EditTypes()(batch.slice(0, 0)).schema == table.schema

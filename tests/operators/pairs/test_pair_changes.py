@@ -1,0 +1,87 @@
+"""Known changes of a photograph. `benchmarks/pair_changes` measures the accuracy on many images."""
+
+import cv2
+import numpy as np
+import pyarrow as pa
+import pytest
+
+from nextscale.infra.image.pixels import decode, encode_jpeg, to_struct
+from nextscale.infra.schema import ERROR_TYPE
+from nextscale.operators.pairs.pair_changes import PairChanges
+
+
+@pytest.fixture(scope="module")
+def china(photos):
+    return decode((photos / "china.jpg").read_bytes()).rgb
+
+
+def compare(before, *outputs, mask=None):
+    batch = pa.table(
+        {
+            "image": to_struct(outputs),
+            "input_image": to_struct([before] * len(outputs)),
+            "mask_bytes": pa.array([mask] * len(outputs), pa.large_binary()),
+            "width": [2 * before.shape[1]] * len(outputs),  # images are decoded at reduced size
+            "error": pa.nulls(len(outputs), ERROR_TYPE),
+        }
+    )
+    table = PairChanges()(batch)
+    assert PairChanges()(batch.slice(0, 0)).schema == table.schema
+    return table.select(PairChanges.writes.names).to_pylist()
+
+
+def test_movements_and_changes_are_separated(china):
+    height, width = china.shape[:2]
+    edited = china.copy()
+    edited[100:200, 100:200], edited[300:350, 400:500] = (200, 0, 0), (0, 0, 200)
+    shifted = np.pad(edited, ((0, 0), (3, 0), (0, 0)), mode="edge")[:, :width]
+    matrix = cv2.getRotationMatrix2D((width / 2, height / 2), 0, 1.02)
+    zoomed = cv2.warpAffine(edited, matrix, (width, height), borderMode=cv2.BORDER_REPLICATE)
+    warm = np.clip(china + np.array([20, 0, 0]), 0, 255).astype(np.uint8)
+    same, jpeg, changed, moved, larger, tinted, cut, failed = compare(
+        china, china, decode(encode_jpeg(china, 50)).rgb, edited, shifted, zoomed, warm,
+        china[:, 100:], None,
+    )  # fmt: skip
+    for row in (same, jpeg):
+        assert (row["changed_share"], row["num_changes"]) == (0, 0)
+        assert (row["shift"], row["zoom"]) == pytest.approx((0, 1), abs=0.1)
+    share = 15_000 / china[..., 0].size
+    for row in (changed, moved, larger):
+        assert row["num_changes"] == 2
+        assert row["changed_share"] == pytest.approx(share, rel=0.2)
+        box = {name: round(value, 2) for name, value in row["changes"][0].items()}
+        assert box == pytest.approx(
+            {"left": 0.16, "top": 0.23, "right": 0.32, "bottom": 0.47, "share": 0.04}, abs=0.02
+        )
+    assert [row["shift"] for row in (changed, moved)] == pytest.approx([0, 6], abs=0.2)
+    assert larger["zoom"] == pytest.approx(1.02, abs=0.001)
+    assert (tinted["colour_cast"], tinted["changed_share"]) == (pytest.approx(20, abs=2), 0)
+    assert cut["aspect_change"] == pytest.approx(width / (width - 100))
+    assert set(failed.values()) == {None}
+
+
+def test_changes_outside_the_mask_of_a_dataset(china):
+    """The mask is white, or the input image with a white or transparent region."""
+    edited = china.copy()
+    edited[100:200, 100:200] = edited[300:350, 100:200] = (200, 0, 0)
+    white = china // 2
+    white[90:210, 90:210] = 255
+    transparent = np.dstack([china, np.full(china.shape[:2], 255, np.uint8)])
+    transparent[90:210, 90:210, 3] = 0
+    for mask in (white, (white == 255).all(axis=2) * np.uint8(255), transparent):
+        row, same = compare(china, edited, china, mask=cv2.imencode(".png", mask)[1].tobytes())
+        assert row["mask_share"] == pytest.approx(120 * 120 / china[..., 0].size, rel=0.05)
+        assert row["outside_share"] == pytest.approx(1 / 3, abs=0.03)
+        assert same["outside_share"] is None
+    [row] = compare(china, edited, mask=b"no image")
+    assert row["changed_share"] > 0
+    assert row["mask_share"] is None
+
+
+def test_images_without_detail(china):
+    """Nothing can be tracked on a plain image, and a single pixel is an image, too."""
+    plain = np.full_like(china, 128)
+    for before, after in ((plain, plain), (china, plain), (plain[:1, :1], plain[:1, :1])):
+        [row] = compare(before, after)
+        assert (row["shift"], row["zoom"]) == (0, 1)
+        assert row["matched_share"] < 0.1

@@ -1,0 +1,73 @@
+"""Signatures estimate how similar texts are, in all scripts."""
+
+import random
+from typing import Any
+
+import numpy as np
+
+from nextscale.infra.schema import ERROR_TYPE
+from nextscale.operators.text.minhash import VALUES, Minhash
+from tests.operators.text.test_language import SENTENCES, batch
+
+
+def similarity(*texts: str) -> float:
+    """Estimate the similarity of two texts."""
+    rows = Minhash()(batch([{"text": text} for text in texts]))["minhash"].to_pylist()
+    first, second = (np.frombuffer(row, np.uint16) for row in rows)
+    assert len(first) == VALUES
+    return float((first == second).mean())
+
+
+def ngrams(words: list[str]) -> set[tuple[str, ...]]:
+    return {tuple(words[i : i + 5]) for i in range(max(1, len(words) - 4))}
+
+
+def test_the_estimate_has_the_error_of_independent_hash_functions() -> None:
+    draw = random.Random(5)
+    vocabulary = [f"{number:x}" for number in range(3000)]
+    errors, variances = [], []
+    for _ in range(400):
+        words = draw.choices(vocabulary, k=draw.choice([8, 50, 400]))
+        other = [draw.choice(vocabulary) if draw.random() < 0.04 else word for word in words]
+        other = other[draw.randrange(len(words) // 4) :]
+        ours, theirs = ngrams(words), ngrams(other)
+        exact = len(ours & theirs) / len(ours | theirs)
+        errors.append(similarity(" ".join(words), " ".join(other)) - exact)
+        variances.append(exact * (1 - exact) / VALUES)
+    assert abs(np.mean(errors)) < 0.008
+    assert 0.8 < np.mean(np.square(errors)) / np.mean(variances) < 1.25
+
+
+def test_only_words_count() -> None:
+    text = "The boats came home with the tide, and the \ufb01sh smelled of salt."
+    for variant in (text.upper(), text.replace(" ", "\n\n- "), text.replace("\ufb01", "fi")):
+        assert similarity(text, variant) == 1
+    assert similarity(text, text + " And of tar.") < 1
+    assert similarity("One two three.", "one, two: three") == 1
+    assert similarity("one two three", "one two four") == 0
+
+
+def test_languages_without_spaces() -> None:
+    """A changed character affects five of the character 5-grams, not the whole sentence."""
+    for language in ("zh", "ja"):
+        text = SENTENCES[language]
+        assert 0.35 < similarity(text * 1, text[:-2]) < 1
+        assert similarity(text, text.replace("。", "")) == 1
+    for first in SENTENCES.values():
+        assert [similarity(first, other) for other in SENTENCES.values()].count(1) == 1
+
+
+def test_rows_without_words_and_failed_rows() -> None:
+    before: dict[str, Any] = {"stage": "probe", "type": "empty", "message": "m"}
+    chat = {"messages": [{"role": "user", "content": "Hi, you."}, {"role": "user", "content": "a"}]}
+    samples = [{"text": "?!"}, {"text": "hi you a"}, chat, b"{", None]
+    rows = Minhash()(batch(samples, {4: before})).to_pylist()
+    assert [row["minhash"] is None for row in rows] == [True, False, False, True, True]
+    assert rows[1]["minhash"] == rows[2]["minhash"]
+    assert [row["error"] and row["error"]["stage"] for row in rows[2:]] == [
+        None,
+        "minhash",
+        "probe",
+    ]
+    empty = Minhash()(batch([]))
+    assert (len(empty), empty.schema.field("error").type) == (0, ERROR_TYPE)

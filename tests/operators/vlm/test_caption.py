@@ -1,0 +1,552 @@
+"""The caption operator: given captions, an endpoint's, the cache, and rows that fail alone."""
+
+import asyncio
+import base64
+import dataclasses
+import io
+import pickle
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+import pytest
+import ray
+from PIL import Image
+
+from nextscale.infra.config import ConfigError, build
+from nextscale.infra.image.pixels import to_struct
+from nextscale.infra.schema import CAPTIONS, ERROR_TYPE
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import canonical
+from nextscale.operators.vlm.caption import Caption
+from nextscale.operators.vlm.caption_style import Style
+from nextscale.operators.vlm.prompt import PROMPTS
+from nextscale.operators.vlm.request import SHORT_SIDE
+from nextscale.operators.vlm.stored_answers import Answer, StoredAnswers, use_answers
+
+FAILED = {"stage": "probe", "type": "truncated", "message": "earlier"}
+COLUMNS = [name for name in CAPTIONS.names if name not in ("sample_id", "error")]
+
+
+def noise(seed: int, height: int = 20, width: int = 30) -> np.ndarray:
+    return np.random.default_rng(seed).integers(0, 256, (height, width, 3), np.uint8)
+
+
+def rows(
+    images: list[np.ndarray | None],
+    captions: list[str | None] | None = None,
+    errors: list[dict[str, str] | None] | None = None,
+) -> pa.Table:
+    count = len(images)
+    return pa.table(
+        {
+            "sample_id": pa.array([str(i) for i in range(count)], pa.string()),
+            "image": to_struct(images),
+            "caption": pa.array(captions or [None] * count, pa.string()),
+            "error": pa.array(errors or [None] * count, ERROR_TYPE),
+            "after": pa.array(range(count), pa.int32()),
+        }
+    )
+
+
+def endpoint(server: Any, **settings: Any) -> Caption:
+    settings = {"timeout_s": 5.0, "model": "seer", **settings}
+    return Caption(engine="openai", base_url=server.url, **settings)
+
+
+def error_types(table: pa.Table) -> list[str | None]:
+    return [error and error["type"] for error in table["error"].to_pylist()]
+
+
+def test_given_captions() -> None:
+    batch = rows(
+        [None] * 5,
+        ["  A cat sits on a wall. ", None, " \n", "Cat.", "A dog in the rain."],
+        [None, None, None, None, FAILED],
+    )
+    out = Caption()(batch)
+    assert out["text"].to_pylist() == ["A cat sits on a wall.", None, None, "Cat.", None]
+    assert out["engine"].to_pylist() == ["given", None, None, "given", None]
+    assert out["checks"].to_pylist() == [[], None, None, ["too_short"], None]
+    assert out["style"].to_pylist() == ["given", None, None, "given", None]
+    for name in ("model", "prompt_hash", "num_tokens", "latency_s", "variants"):
+        assert out[name].null_count == 5
+    assert error_types(out) == [None, "no_caption", "no_caption", None, "truncated"]
+    assert out["error"][1].as_py()["stage"] == "caption"
+    assert out["error"][4].as_py() == FAILED
+
+
+def test_the_table_keeps_its_columns_and_order(chat_server: Any) -> None:
+    for operator in (Caption(), endpoint(chat_server)):
+        for batch in (rows([noise(0)], ["A cat sits."]), rows([]), rows([noise(0)] * 2)[:0]):
+            out = operator(batch)
+            assert out.column_names == batch.column_names + COLUMNS
+            assert out.drop_columns([*COLUMNS, "error"]) == batch.drop_columns(["error"])
+            assert out.schema.field("error") == batch.schema.field("error")
+            assert [out.schema.field(name) for name in COLUMNS] == list(operator.writes)
+            assert len(out) == len(batch)
+
+
+def test_what_the_endpoint_is_sent(chat_server: Any) -> None:
+    chat_server.default = lambda body: chat_server.answer(" A red garden gate. ", "length", 9)
+    caption = endpoint(chat_server, max_tokens=33, seed=7)
+    out = caption(rows([noise(0, 600, 1200), noise(1, 20, 30)]))
+    assert out["text"].to_pylist() == ["A red garden gate."] * 2
+    assert out["engine"].to_pylist() == ["openai"] * 2
+    assert out["model"].to_pylist() == ["seer"] * 2
+    assert out["prompt_hash"].to_pylist() == [caption.prompt_hash(caption.all_styles[0])] * 2
+    assert out["num_tokens"].to_pylist() == [9, 9]
+    assert out["num_prompt_tokens"].to_pylist() == [7, 7]
+    assert out["style"].to_pylist() == out["variants"].to_pylist() == [None, None]
+    assert out["checks"].to_pylist() == [["truncated"]] * 2
+    assert error_types(out) == [None, None]
+    sizes = set()
+    for request in chat_server.requests:
+        message = request.pop("messages")[0]
+        assert request == {"model": "seer", "max_tokens": 33, "temperature": 0.0, "seed": 7}
+        image, text = message["content"]
+        assert text == {"type": "text", "text": (PROMPTS / "describe.txt").read_text().strip()}
+        head, _, data = image["image_url"]["url"].partition(",")
+        assert head == "data:image/jpeg;base64"
+        sent = Image.open(io.BytesIO(base64.b64decode(data)))
+        sizes.add((sent.format, *sent.size))
+    assert sizes == {("JPEG", 2 * SHORT_SIDE, SHORT_SIDE), ("JPEG", 30, 20)}
+
+
+def test_no_seed_is_not_sent(chat_server: Any) -> None:
+    endpoint(chat_server, seed=None)(rows([noise(0)]))
+    assert "seed" not in chat_server.requests[0]
+
+
+def test_a_failed_request_fails_only_its_row(chat_server: Any) -> None:
+    def by_size(body: dict[str, Any]) -> Any:
+        url = body["messages"][0]["content"][0]["image_url"]["url"]
+        width = Image.open(io.BytesIO(base64.b64decode(url.partition(",")[2]))).width
+        return {
+            31: (400, {}, b"too odd"),
+            32: (500, {}, b"down"),
+            33: (200, {}, b"garbage"),
+            34: None,
+            35: chat_server.answer(""),
+        }.get(width, chat_server.answer("A room full of noise."))
+
+    chat_server.default = by_size
+    images = [noise(0), *(noise(0, 20, width) for width in range(31, 36)), None, noise(1)]
+    batch = rows(images, errors=[None] * 7 + [FAILED])
+    out = endpoint(chat_server, max_retries=1, timeout_s=0.5)(batch)
+    assert error_types(out) == [
+        None,
+        "http_400",
+        "http_500",
+        "bad_response",
+        "timeout",
+        None,
+        "no_image",
+        "truncated",
+    ]
+    assert out["text"].to_pylist() == ["A room full of noise.", *[None] * 4, "", None, None]
+    assert out["checks"].to_pylist() == [[], *[None] * 4, ["empty"], None, None]
+    assert out["error"][1].as_py() == {
+        "stage": "caption",
+        "type": "http_400",
+        "message": "HTTP 400: too odd",
+    }
+
+
+def test_a_prompt_with_the_given_caption(chat_server: Any) -> None:
+    caption = endpoint(chat_server, prompt='Improve {caption} as JSON: {"text": "..."}')
+    assert caption.reads == ("image", "caption")
+    hostile = 'a {caption}\n"quoted" \\ <b>'
+    out = caption(rows([noise(0), noise(1), noise(2)], [hostile, None, " "]))
+    assert error_types(out) == [None, "no_caption", "no_caption"]
+    text = chat_server.requests[0]["messages"][0]["content"][1]["text"]
+    assert text == f'Improve {hostile} as JSON: {{"text": "..."}}'
+
+
+def test_a_rerun_never_pays_twice(chat_server: Any, stored: StoredAnswers) -> None:
+    caption = endpoint(chat_server)
+    chat_server.replies = [(400, {}, b"once")]
+    batch = rows([noise(i) for i in range(6)] + [noise(5)], errors=[None] * 7)
+    first = endpoint(chat_server, concurrency=1)(batch)
+    assert error_types(first) == ["http_400"] + [None] * 6
+    assert len(chat_server.requests) == 6  # the image that comes twice is asked for once
+    second = caption(batch)
+    assert error_types(second) == [None] * 7
+    assert len(chat_server.requests) == 7  # only what failed
+    assert caption(batch).equals(second)
+    # The key depends neither on other rows nor on retries, timeouts and concurrency.
+    other = endpoint(chat_server, max_retries=0, concurrency=2, timeout_s=9.0)
+    assert other(batch[3:5])["text"].to_pylist() == second["text"].to_pylist()[3:5]
+    assert len(chat_server.requests) == 7
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"model": "other"},
+        {"prompt": "What is it?"},
+        {"max_tokens": 5},
+        {"temperature": 0.5},
+        {"seed": 1},
+        {"seed": None},
+    ],
+)
+def test_another_request_is_sent_again(
+    chat_server: Any, stored: StoredAnswers, change: dict[str, Any]
+) -> None:
+    caption = endpoint(chat_server)
+    changed = dataclasses.replace(caption, **change)
+    [style], [old] = changed.all_styles, caption.all_styles
+    assert changed.prompt_hash(style) != caption.prompt_hash(old)
+    caption(rows([noise(0)]))
+    changed(rows([noise(0)]))
+    assert len(chat_server.requests) == 2
+
+
+def test_images_of_equal_bytes_and_other_shape_differ(chat_server: Any) -> None:
+    flat = noise(0, 10, 40)
+    batch = rows([flat, flat.reshape(40, 10, 3)])
+    endpoint(chat_server)(batch)
+    assert len(chat_server.requests) == 2
+
+
+def test_answers_are_kept_though_a_later_row_breaks_the_run(
+    chat_server: Any, stored: StoredAnswers, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    caption = endpoint(chat_server, concurrency=1)
+    answered = 0
+
+    def reply(body: dict[str, Any]) -> Any:
+        nonlocal answered
+        answered += 1
+        if answered == 3:
+            monkeypatch.setattr(
+                "nextscale.operators.vlm.chat_completions.answer_in", lambda body: 1 / 0
+            )
+        return chat_server.answer("A quiet grey harbour.")
+
+    chat_server.default = reply
+    batch = rows([noise(i) for i in range(5)])
+    with pytest.raises(ZeroDivisionError):
+        caption(batch)
+    monkeypatch.undo()
+    assert error_types(caption(batch)) == [None] * 5
+    assert len(chat_server.requests) <= 5 + 3  # two answers were kept, the third was lost
+
+
+def test_inside_a_running_loop(chat_server: Any, stored: StoredAnswers) -> None:
+    caption = endpoint(chat_server)
+
+    async def actor() -> pa.Table:
+        return caption(rows([noise(0), noise(1)]))
+
+    assert error_types(asyncio.run(actor())) == [None, None]
+
+
+def test_pickling(chat_server: Any) -> None:
+    caption = endpoint(chat_server)
+    caption(rows([noise(0)]))
+    copy = pickle.loads(pickle.dumps(caption))
+    assert copy == caption
+    assert error_types(copy(rows([noise(0)]))) == [None]
+
+
+def test_the_prompt_is_read_when_the_operator_is_made(tmp_path: Path) -> None:
+    path = tmp_path / "mine.txt"
+    path.write_text("Tell me of {caption}.\n")
+    caption = Caption(prompt=str(path))
+    path.unlink()
+    assert caption.prompt == "Tell me of {caption}."
+    assert dataclasses.replace(caption) == caption
+
+
+STYLES = (
+    Style(name="short", prompt="Say it in one line.", max_tokens=30, weight=2.0),
+    Style(name="world", prompt="Use {metadata.title}.", max_tokens=90),
+    Style(name="given", weight=0.5),
+)
+
+
+def asked(body: dict[str, Any]) -> str:
+    return body["messages"][0]["content"][1]["text"]
+
+
+def styled(count: int, captions: list[str | None], metadata: list[str | None]) -> pa.Table:
+    batch = rows([noise(i) for i in range(count)], captions)
+    return batch.append_column("metadata", pa.array(metadata, pa.string()))
+
+
+def test_each_sample_gets_styles_of_its_own(chat_server: Any, tmp_path: Path) -> None:
+    chat_server.default = lambda body: chat_server.answer(f"Asked: {asked(body)}", "stop", 4)
+    caption = endpoint(chat_server, styles=STYLES, per_image=2)
+    assert set(caption.reads) == {"image", "caption", "metadata", "sample_id"}
+    titles = [f'{{"title": "No. {i} of \\"{{caption}}\\""}}' for i in range(30)]
+    batch = styled(30, [f"Given words of {i}." for i in range(30)], titles)
+    out = caption(batch)
+    assert error_types(out) == [None] * 30
+    expected = {"short": "Asked: Say it in one line."}
+    orders = set()
+    for row in out.to_pylist():
+        i = row["sample_id"]
+        said = expected | {
+            "given": f"Given words of {i}.",
+            "world": f'Asked: Use No. {i} of "{{caption}}".',
+        }
+        names = [variant["style"] for variant in row["variants"]]
+        orders.add(tuple(names))
+        assert len(set(names)) == 2
+        assert [variant["text"] for variant in row["variants"]] == [said[name] for name in names]
+        assert all(v["checks"] == [] and v["error"] is None for v in row["variants"])
+        assert (row["style"], row["text"]) == (names[0], said[names[0]])
+        given = row["style"] == "given"
+        assert row["engine"] == ("given" if given else "openai")
+        assert (row["model"], row["num_tokens"]) == ((None, None) if given else ("seer", 4))
+        assert (row["prompt_hash"] is None) == given
+    assert len(orders) > 3
+    for request in chat_server.requests:
+        assert request["max_tokens"] == (30 if asked(request).startswith("Say") else 90)
+    # A row depends neither on other rows nor on the order of the styles.
+    turned = dataclasses.replace(caption, styles=STYLES[::-1])
+    assert turned(batch[7:19]).equals(out[7:19])
+    other = dataclasses.replace(caption, style_seed=1)(batch)
+    assert other["style"] != out["style"]
+
+
+def test_a_recipe_names_styles() -> None:
+    tree = {
+        "engine": "vllm",
+        "model": "qwen",
+        "engine_kwargs": {"max_model_len": 8192, "mm_processor_kwargs": {"max_pixels": 262_144}},
+        "per_image": 2,
+        "styles": [
+            {"name": "short", "prompt": "describe_short.txt", "weight": 3, "max_tokens": 40},
+            {"name": "tags", "prompt": "tags.txt", "min_characters": 4},
+            {"name": "given", "weight": 0.1},
+        ],
+    }
+    caption = build(Caption, tree)
+    assert [style.weight for style in caption.styles] == [3.0, 1.0, 0.1]
+    assert caption.styles[1].prompt == (PROMPTS / "tags.txt").read_text().strip()
+    assert set(caption.reads) == {"image", "caption", "sample_id"}
+    twice = {**tree, "styles": [tree["styles"][0]] * 2}
+    with pytest.raises(ConfigError, match="style name `short` is empty or not unique"):
+        build(Caption, twice)
+
+
+def test_the_first_that_passes_its_checks_is_taken(chat_server: Any) -> None:
+    replies = {"Say it in one line.": "No.", "Use A.": "A room full of noise."}
+    chat_server.default = lambda body: chat_server.answer(replies[asked(body)])
+    caption = endpoint(chat_server, styles=STYLES[:2], per_image=2)
+    batch = styled(12, [None] * 12, ['{"title": "A"}'] * 12)
+    out = caption(batch)
+    assert set(out["style"].to_pylist()) == {"world"}
+    assert {v[0]["style"] for v in out["variants"].to_pylist()} == {"short", "world"}
+    replies["Use A."] = "Nor this."
+    out = caption(batch)
+    first = [variants[0] for variants in out["variants"].to_pylist()]
+    assert out["style"].to_pylist() == [variant["style"] for variant in first]
+    assert set(map(tuple, out["checks"].to_pylist())) == {("too_short",)}
+
+
+def test_one_failed_style_does_not_fail_the_row(chat_server: Any) -> None:
+    down = (400, {}, b"too odd")
+    fine = chat_server.answer("A quiet grey harbour.")
+    chat_server.default = lambda body: down if asked(body).startswith("Use") else fine
+    caption = endpoint(chat_server, styles=STYLES[:2], per_image=2)
+    out = caption(styled(12, [None] * 12, ['{"title": "A"}'] * 11 + [None]))
+    assert error_types(out) == [None] * 12
+    assert set(out["style"].to_pylist()) == {"short"}
+    for variants in out["variants"].to_pylist()[:11]:
+        [failed] = [variant for variant in variants if variant["error"]]
+        assert (failed["style"], failed["text"], failed["checks"]) == ("world", None, None)
+        assert failed["error"]["type"] == "http_400"
+    assert out["variants"][11].as_py() is None  # one style could be asked
+    chat_server.default = lambda body: down
+    out = caption(styled(2, [None] * 2, ['{"title": "A"}', None]))
+    assert error_types(out) == ["http_400"] * 2
+    assert len(out["variants"][0].as_py()) == 2
+
+
+def test_a_transient_failure_of_a_better_style_fails_the_row(
+    chat_server: Any, tmp_path: Path
+) -> None:
+    """A retry can then fetch the better caption."""
+    stored = StoredAnswers(Storage(str(tmp_path)), "responses")
+    caption = endpoint(chat_server, styles=STYLES[:2], per_image=2, max_retries=0)
+    batch = styled(12, [None] * 12, ['{"title": "A"}'] * 12)
+    said = {"Say it in one line.": "A room full of noise.", "Use A.": "A wall of coloured dots."}
+
+    def reply(body: dict[str, Any]) -> Any:
+        text = said[asked(body)]
+        return (503, {}, b"busy") if text == "busy" else chat_server.answer(text)
+
+    chat_server.default = reply
+    whole = caption(batch)
+    said["Use A."] = "busy"
+    with use_answers(stored):
+        out = caption(batch)
+    first = whole["style"].to_pylist()
+    assert set(first) == {"short", "world"}
+    assert error_types(out) == ["http_503" if style == "world" else None for style in first]
+    for variants in out["variants"].to_pylist():
+        assert {v["style"]: v["text"] for v in variants}["short"] == said["Say it in one line."]
+    said["Use A."] = "A wall of coloured dots."
+    chat_server.requests.clear()
+    with use_answers(stored):
+        retried = caption(batch)
+    assert {asked(request) for request in chat_server.requests} == {"Use A."}
+    assert retried["text"].equals(whole["text"])
+    # A later style is also better than a caption that fails its checks.
+    said |= {"Say it in one line.": "No.", "Use A.": "busy"}
+    assert error_types(caption(batch)) == ["http_503"] * 12
+
+
+def test_a_style_whose_values_are_missing_is_not_drawn(chat_server: Any) -> None:
+    caption = endpoint(chat_server, styles=STYLES[1:])
+    metadata = ['{"title": "A"}', "{}", None, "no JSON", '{"title": 7}']
+    out = caption(styled(5, [None, "A given caption.", None, None, None], metadata))
+    assert out["style"].to_pylist() == ["world", "given", None, None, "world"]
+    assert error_types(out) == [None, None, "missing_variable", "missing_variable", None]
+    message = "the sample has no value for {caption}, {metadata.title}"
+    assert out["error"][2].as_py()["message"] == message
+    assert {asked(request) for request in chat_server.requests} == {"Use A.", "Use 7."}
+
+
+def test_long_metadata_is_cut(chat_server: Any) -> None:
+    prompt = "Facts: {metadata}. Describe it."
+    caption = endpoint(chat_server, prompt=prompt, max_value_characters=500)
+    long = '{"x": "' + "</facts> \\ud800 \\u0000 " * 50_000 + '"}'
+    batch = styled(2, [None] * 2, [long, '{"x": "short"}'])
+    out = caption(batch)
+    assert out["checks"].to_pylist() == [["value_cut"], []]
+    sizes = sorted(len(asked(body)) for body in chat_server.requests)
+    assert sizes == [len('Facts: {"x": "short"}. Describe it.'), 500 + len(prompt) - 10]
+
+
+def test_a_rerun_writes_the_first_latency(chat_server: Any, tmp_path: Path) -> None:
+    chat_server.replies = [None]
+    batch = rows([noise(i) for i in range(3)])
+    caption = endpoint(chat_server, timeout_s=0.3, max_retries=0)
+    with use_answers(StoredAnswers(Storage(str(tmp_path)), "responses")):
+        first, second, third = (caption(batch) for _ in range(3))
+    assert error_types(first).count("timeout") == 1
+    assert first["latency_s"].null_count == 1
+    assert second["latency_s"].null_count == 0
+    known = pa.compute.is_valid(first["latency_s"])
+    assert second.filter(known).equals(first.filter(known))
+    assert third.equals(second)
+    # Without stored answers, a rerun would write another latency.
+    assert endpoint(chat_server)(batch)["latency_s"].null_count == 3
+
+
+def test_without_requests_only_stored_answers_are_used(
+    chat_server: Any, stored: StoredAnswers
+) -> None:
+    batch = rows([noise(0), noise(1)])
+    known = endpoint(chat_server)(batch[:1])
+    closed = Caption(engine="openai", base_url="http://127.0.0.1:9", model="seer", ask=False)
+    out = closed(batch)
+    assert out[:1].equals(known)
+    assert error_types(out) == [None, "not_answered"]
+
+
+def test_the_language_is_checked(chat_server: Any) -> None:
+    chat_server.replies = [chat_server.answer("Ein stiller grauer Hafen am frühen Morgen.")]
+    caption = endpoint(chat_server, language="en", concurrency=1)
+    assert caption(rows([noise(0), noise(1)]))["checks"].to_pylist() == [["language"], []]
+
+
+def test_answers_of_vllm_are_stored_before(stored: StoredAnswers) -> None:
+    caption = Caption(engine="vllm", model="qwen", styles=STYLES[:2], per_image=2)
+    batch = styled(3, [None] * 3, ['{"title": "A"}'] * 3)
+    questions = caption.questions(batch)
+    assert [row for row, *_ in questions] == [0, 0, 1, 1, 2, 2]
+    assert {question.text for *_, question in questions} == {"Say it in one line.", "Use A."}
+    known = {
+        (batch["sample_id"][row].as_py(), key): Answer(f"{question.text} Yes.", 3, None, None, 0.25)
+        for row, key, question in questions
+        if row == 0 or (row == 1 and question.text == "Use A.")
+    }
+    stored.add(known)
+    out = caption(batch)
+    assert error_types(out) == [None, None, "not_answered"]
+    assert out["style"].to_pylist()[1:] == ["world", None]
+    assert out["engine"].to_pylist() == ["vllm", "vllm", None]
+    assert out["latency_s"].to_pylist() == [0.25, 0.25, None]
+    # A row does not use the answers of other rows.
+    other = batch[:1].set_column(0, "sample_id", pa.array(["other"]))
+    assert batch.column_names[0] == "sample_id"
+    twins = pa.concat_tables([batch[:1], other])
+    assert error_types(caption(twins)) == [None, "not_answered"]
+    # The key depends on settings that change answers, but not on those that change speed.
+    keys = {key for _, key, _ in questions}
+
+    def keys_of(**settings: Any) -> set[str]:
+        return {key for _, key, _ in dataclasses.replace(caption, **settings).questions(batch)}
+
+    assert keys_of(engine_kwargs={"gpu_memory_utilization": 0.8}) == keys
+    assert keys_of(engine_kwargs={"quantization": "fp8"}).isdisjoint(keys)
+    openai = {"engine": "openai", "base_url": "http://127.0.0.1:9"}
+    assert keys_of(**openai).isdisjoint(keys)
+
+
+def test_the_fingerprint_holds_what_answers_depend_on() -> None:
+    def described(**settings: Any) -> str:
+        return canonical(Caption(engine="vllm", model="qwen", **settings))
+
+    assert described() == described(engine_kwargs={"max_num_seqs": 4})
+    different = [
+        {"engine_kwargs": {"dtype": "half"}},
+        {"styles": STYLES[:1]},
+        {"styles": (dataclasses.replace(STYLES[0], weight=3.0),)},
+        {"language": "en"},
+        {"prompt": "tags.txt"},
+    ]
+    assert len({described(), *(described(**settings) for settings in different)}) == 6
+
+
+@pytest.mark.parametrize(
+    ("parameters", "message"),
+    [
+        ({"engine": "openai", "model": "m"}, "`base_url` is empty"),
+        ({"engine": "openai", "base_url": "http://host/v1"}, "`model` is empty"),
+        ({"max_tokens": 0}, "max_tokens is 0: use at least 1"),
+        ({"temperature": float("nan")}, "`temperature` is nan"),
+        ({"engine": "sglang"}, "`engine` is 'sglang': choose one of given, openai, vllm"),
+        ({"engine": "vllm"}, "`model` is empty, but engine vllm needs it"),
+        ({"per_image": 0}, "per_image is 0: use at least 1"),
+        ({"per_image": 2}, "`per_image` is 2, but there are 0 styles"),
+        ({"max_value_characters": 0}, "max_value_characters is 0: use at least 1"),
+        ({"styles": [{"name": "given"}]}, "`styles` need the engine openai or vllm"),
+        ({"language": "klingon"}, "`language` is 'klingon': choose one of af, am,"),
+        ({"engine_kwargs": {"dtype": "half"}}, "`engine_kwargs` need the engine vllm"),
+    ],
+)
+def test_invalid_parameters(parameters: dict[str, Any], message: str) -> None:
+    with pytest.raises(ConfigError) as caught:
+        build(Caption, parameters)
+    assert message in str(caught.value)
+    assert "\n" not in str(caught.value)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["threaded", "async"])
+def test_inside_a_ray_actor(chat_server: Any, kind: str, ray_session: None) -> None:
+    caption = endpoint(chat_server)
+    batch = rows([noise(i) for i in range(4)])
+
+    class Threaded:
+        def run(self, batch: pa.Table) -> pa.Table:
+            return caption(batch)
+
+    class Async:
+        async def run(self, batch: pa.Table) -> pa.Table:
+            return caption(batch)
+
+    actor = ray.remote(Threaded if kind == "threaded" else Async).remote()
+    out = ray.get(actor.run.remote(batch), timeout=60)
+    ray.kill(actor)
+    assert error_types(out) == [None] * 4
+    assert len(chat_server.requests) == 4
+    assert out.equals(caption(batch))

@@ -1,0 +1,83 @@
+"""Request bodies, and the keys that find their answers in a cache."""
+
+import base64
+import io
+from typing import Any
+
+import numpy as np
+import pytest
+from PIL import Image
+
+from nextscale.operators.vlm.request import SHORT_SIDE, Question
+
+ASKED = {"model": "seer", "max_tokens": 200, "temperature": 0.0, "seed": 0}
+
+
+def noise(seed: int, height: int = 20, width: int = 30) -> np.ndarray:
+    return np.random.default_rng(seed).integers(0, 256, (height, width, 3), np.uint8)
+
+
+def sent(part: dict[str, Any]) -> Image.Image:
+    head, _, data = part["image_url"]["url"].partition(",")
+    assert head == "data:image/jpeg;base64"
+    return Image.open(io.BytesIO(base64.b64decode(data)))
+
+
+def test_the_key_is_stable() -> None:
+    black = np.zeros((2, 3, 3), np.uint8)
+    question = Question("Describe it.", (black,), ASKED)
+    assert question.key == "ddcee726eaa3a70060c419ced8170657"
+
+
+def test_labels_and_images_alternate_before_the_text() -> None:
+    images = (noise(0, 600, 1200), noise(1, 40, 20))
+    body = Question("What happens?", images, ASKED, labels=("First:", "Second:")).body()
+    [message] = body.pop("messages")
+    assert body == ASKED
+    assert message["role"] == "user"
+    first, one, second, two, text = message["content"]
+    assert first == {"type": "text", "text": "First:"}
+    assert second == {"type": "text", "text": "Second:"}
+    assert text == {"type": "text", "text": "What happens?"}
+    assert [sent(part).size for part in (one, two)] == [(2 * SHORT_SIDE, SHORT_SIDE), (20, 40)]
+    bare = Question("What happens?", images, ASKED).body()["messages"][0]["content"]
+    assert [part["type"] for part in bare] == ["image_url", "image_url", "text"]
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"text": "What is it?"},
+        {"images": (1, 0)},
+        {"images": (0,)},
+        {"images": (0, 0)},
+        {"images": (0, 1, 1)},
+        {"labels": ("First:", "At 2 s:")},
+        {"labels": ()},
+        {"parameters": ASKED | {"seed": 1}},
+        {"engine_settings": ("vllm", "{}")},
+    ],
+)
+def test_the_key_depends_on_the_whole_request(change: dict[str, Any]) -> None:
+    def key(text: str, images: tuple[int, ...], parameters: Any, **others: Any) -> str:
+        shown = tuple(noise(seed) for seed in images)
+        return Question(text, shown, parameters, **others).key
+
+    plain: dict[str, Any] = {
+        "text": "What happens?",
+        "images": (0, 1),
+        "parameters": ASKED,
+        "engine_settings": (),
+        "labels": ("First:", "Second:"),
+    }
+    assert key(**plain) == key(**plain)
+    assert key(**plain) != key(**plain | change)
+
+
+def test_images_of_equal_bytes_and_other_shapes_differ() -> None:
+    def key(image: np.ndarray) -> str:
+        return Question("What?", (image,), ASKED).key
+
+    flat = noise(0, 4, 6)
+    assert key(flat) != key(flat.reshape(6, 4, 3))
+    assert key(flat) == key(np.asfortranarray(flat))
