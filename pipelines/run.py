@@ -20,6 +20,7 @@ from nextscale.infra.tables.accounting import Account, charge_to
 from nextscale.infra.tables.records import TableRecord, load_record
 from nextscale.infra.tables.versions import remove_unused
 from nextscale.packing.cost_model import TRAINED, cost_coefficients
+from nextscale.pipelines.curate.paid_answers import confirm_replacement
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.pool import SPENT
 from nextscale.pipelines.engine.progress import say
@@ -27,7 +28,6 @@ from nextscale.pipelines.engine.shares import RunShare, parse_share, wait_for_ta
 from nextscale.pipelines.engine.table import Run, Table, hold_table, materialize
 from nextscale.pipelines.pack.spec import PackComponent, count_text_ids
 from nextscale.pipelines.pack.write_packs import PackTable
-from nextscale.pipelines.paid_answers import confirm_replacement
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.sources.index import Listings, list_sources

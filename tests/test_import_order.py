@@ -10,7 +10,15 @@ import pytest
 ROOT = Path(__file__).parents[1]
 PACKAGES = ("infra", "operators", "tokenize_offline", "packing", "trainer", "pipelines")
 # Folders of pipelines/ from the lowest to the highest; all others are commands, above these.
-LEVELS = {"engine": 0, "sources": 1, "decisions": 2, "duplicates": 2, "recipes": 3, "curate": 4}
+LEVELS = {
+    "pages": 0,
+    "engine": 0,
+    "sources": 1,
+    "decisions": 2,
+    "duplicates": 2,
+    "recipes": 3,
+    "curate": 4,
+}
 COMMANDS = 5
 
 

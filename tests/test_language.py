@@ -11,7 +11,7 @@ SUFFIXES = {".py", ".md", ".yaml", ".html", ".js", ".txt"}
 GENERATED = {ROOT / "infra/tables.md"}  # from strings that are checked themselves
 CAPTIONS = (
     "pipelines/demo/",
-    "pipelines/recipes/demo.yaml",
+    "pipelines/recipes/built_in/demo.yaml",
 )  # everyday English, and the names of sources
 
 REPLACEMENTS = {

@@ -22,8 +22,8 @@ from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import InputPart
 from nextscale.pipelines.engine.pool import Pool, Stage
 from nextscale.pipelines.engine.row_inputs import LISTED, VERSION, read_digests, row_versions
+from nextscale.pipelines.sources.formats.video_rows import clip_key, fragment
 from nextscale.pipelines.sources.source import Source
-from nextscale.pipelines.sources.video_rows import clip_key, fragment
 
 FILE = "_file"
 """Column with the version of a video's file."""

@@ -24,7 +24,7 @@ from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.sources.first_samples import first_samples
 from nextscale.pipelines.sources.index import Listings
-from nextscale.pipelines.sources.pairs import split_archives
+from nextscale.pipelines.sources.pairs.pairs import split_archives
 from nextscale.pipelines.sources.read import read_media
 from nextscale.pipelines.sources.source import Entry, Source
 

@@ -28,7 +28,7 @@ from nextscale.pipelines.engine.table import Run, materialize
 from nextscale.pipelines.recipes.recipe import Recipe, score_schemas
 from nextscale.pipelines.sources.first_samples import check_samples
 from nextscale.pipelines.sources.index import Listings, index_phase, list_sources
-from nextscale.pipelines.sources.pairs import split_archives
+from nextscale.pipelines.sources.pairs.pairs import split_archives
 from nextscale.pipelines.sources.parts import dataset_parts
 from nextscale.pipelines.sources.source import Source
 

@@ -13,8 +13,8 @@ from nextscale.pipelines.demo.clips import write_demo_clips
 from nextscale.pipelines.demo.images import write_demo_source
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.reports.funnel import funnel, funnel_lines
 from nextscale.pipelines.reports.report import write_report
-from nextscale.pipelines.reports.stats import funnel, funnel_lines
 from nextscale.pipelines.run import run
 from nextscale.pipelines.train.train import losses
 

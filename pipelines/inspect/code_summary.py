@@ -6,9 +6,9 @@ from typing import NamedTuple
 import numpy as np
 import torch
 
-from nextscale.pipelines.charts import LineChart, line_chart
 from nextscale.pipelines.inspect.coded_images import CodedImage, Reconstruction
-from nextscale.pipelines.reports.stats import text_table
+from nextscale.pipelines.pages.charts import LineChart, line_chart
+from nextscale.pipelines.reports.funnel import text_table
 from nextscale.tokenize_offline.training.evaluation import perplexity
 
 

@@ -10,7 +10,6 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
-from nextscale.infra import html
 from nextscale.infra.config import ConfigError
 from nextscale.infra.image.pixels import Pixels
 from nextscale.infra.tables.records import TableRecord
@@ -26,10 +25,11 @@ from nextscale.pipelines.inspect.coded_images import (
     find_images,
 )
 from nextscale.pipelines.pack.noise_variants import noise_variant_table
+from nextscale.pipelines.pages import html
+from nextscale.pipelines.pages.templates import TEMPLATES
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.reports.contact_sheets import image_uri, shrink
-from nextscale.pipelines.templates import TEMPLATES
 from nextscale.pipelines.tokenize.phases import token_phases
 from nextscale.tokenize_offline import checkpoint
 from nextscale.tokenize_offline.codes import reduce_by_area

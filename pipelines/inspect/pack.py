@@ -11,7 +11,6 @@ from typing import Any, NamedTuple, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
-from nextscale.infra import html
 from nextscale.infra.config import ConfigError
 from nextscale.infra.sequence.layout import Image, Segment, Text, count, layout
 from nextscale.infra.sequence.schedules import SCHEDULES
@@ -24,8 +23,9 @@ from nextscale.packing.packs import PackError, open_packs, read_pack
 from nextscale.pipelines.arguments import add_workspace, find_packs
 from nextscale.pipelines.engine.table import build_described
 from nextscale.pipelines.inspect import pack_drawing
+from nextscale.pipelines.pages import html
+from nextscale.pipelines.pages.templates import TEMPLATES
 from nextscale.pipelines.reports.contact_sheets import image_uri, shrink
-from nextscale.pipelines.templates import TEMPLATES
 from nextscale.tokenize_offline import checkpoint, codes, text
 from nextscale.tokenize_offline.model.tokenizer import Tokenizer
 from nextscale.tokenize_offline.text import TextTokenizer

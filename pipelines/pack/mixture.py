@@ -3,7 +3,7 @@
     nextscale mix mixture_pretrain_512 num_tokens=10_000_000_000
 
 The recipe is a `pipelines.recipes.mixture.Mixture`. The mixtures of the paper (Table 2) are in
-recipes/mixture_*.yaml.
+recipes/built_in/mixture_*.yaml.
 """
 
 import argparse

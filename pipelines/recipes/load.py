@@ -75,7 +75,7 @@ def build_recipe(tree: dict[str, object]) -> "Recipe":
 
 
 def recipe_path(name: str) -> Path:
-    """Return the path itself, or that of a built-in recipe: ``demo`` is recipes/demo.yaml."""
+    """Return the path itself, or that of a built-in recipe: ``demo`` is built_in/demo.yaml."""
     path = Path(name)
-    built_in = Path(__file__).parent / f"{name}.yaml"
+    built_in = Path(__file__).parent / f"built_in/{name}.yaml"
     return built_in if not path.exists() and built_in.exists() else path

@@ -39,7 +39,7 @@ class Clips:
 
 @dataclass(frozen=True, kw_only=True)
 class Frames:
-    """Which frames of a clip become images of its document (see `operators.video.frame_selection`)."""
+    """Which frames of a clip become images of its document (see `FrameSelection`)."""
 
     every_s: float = 2.0  # distance of the candidates; the paper uses 0.5 frames per second (5.4)
     partner_gap_s: float = 0.125  # motion is measured between a candidate and this much later

@@ -17,7 +17,6 @@ from typing import Any
 import duckdb
 import numpy as np
 
-from nextscale.infra import html
 from nextscale.infra.config import ConfigError
 from nextscale.infra.image.pixels import DecodeError, Pixels, decode, resize_crop
 from nextscale.infra.sql import catalog
@@ -26,10 +25,11 @@ from nextscale.pipelines.arguments import add_recipe
 from nextscale.pipelines.decisions import snapshot
 from nextscale.pipelines.decisions.rules import check_expression
 from nextscale.pipelines.decisions.snapshot import Decided
+from nextscale.pipelines.pages import html
+from nextscale.pipelines.pages.templates import TEMPLATES
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.reports.contact_sheets import PICK_ORDER, image_uri, read_samples, shrink
-from nextscale.pipelines.templates import TEMPLATES
 
 MAX_BAD_SHARE = 0.05
 IMAGE_SIDE = 200  # pixels of the longer side on the page

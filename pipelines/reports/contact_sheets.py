@@ -6,16 +6,16 @@ from typing import Any, NamedTuple
 
 import duckdb
 import numpy as np
-import pyarrow as pa
 import pyarrow.compute as pc
 
-from nextscale.infra.html import jpeg_uri
 from nextscale.infra.image.pixels import DecodeError, Pixels, decode, encode_jpeg, resize_crop
-from nextscale.infra.schema import SAMPLES, uniform_sql
+from nextscale.infra.schema import uniform_sql
 from nextscale.infra.video.process import VideoProcess
 from nextscale.operators.text.text_probe import TextError, parse
 from nextscale.operators.web import web_page
+from nextscale.pipelines.pages.html import jpeg_uri
 from nextscale.pipelines.reports.clips import middle_frame
+from nextscale.pipelines.sources.look_up import look_up
 from nextscale.pipelines.sources.read import read_media
 from nextscale.pipelines.sources.source import Source
 
@@ -24,8 +24,6 @@ GAP = 6  # pixels between the images of a pair
 MAX_INPUTS = 3  # of a pair that are shown
 EXCERPT = 300  # characters of a text
 LOAD_ROWS = 8  # originals in memory at a time
-CREDIT_KEYS = ("attribution", "credit", "author", "photographer", "artist")  # of the metadata
-LICENCE_KEYS = ("licence", "license")
 
 PICK_ORDER = f"{uniform_sql('sample_id', 0)}, sample_id"
 """ORDER BY for a random choice that depends only on the ids."""
@@ -84,35 +82,6 @@ def read_samples(
         rows = samples.filter(pc.equal(samples["source"], source.name))
         for start in range(0, len(rows), LOAD_ROWS):
             yield from read_media(source, rows.slice(start, LOAD_ROWS)).to_pylist()
-
-
-def look_up(con: duckdb.DuckDBPyConnection, dataset: str, ids: Sequence[str]) -> pa.Table:
-    """Return the samples with these ids. ``shown`` is their caption and ``credit`` their author.
-
-    Both are shortened, because metadata may contain texts of any length.
-    """
-    views = {name for (name,) in con.execute("SELECT view_name FROM duckdb_views()").fetchall()}
-    text, join = "s.caption", ""
-    if "captions" in views:
-        text = "coalesce(c.text, s.caption)"
-        join = "LEFT JOIN captions AS c ON c.sample_id = s.sample_id AND c.dataset = $dataset"
-
-    def first_of(keys: Sequence[str]) -> str:
-        values = ", ".join(f"try_cast(s.metadata AS JSON) ->> '$.{key}'" for key in keys)
-        return f"nullif(substr(coalesce({values}), 1, 500), '')"
-
-    known = con.sql("FROM samples LIMIT 0").columns  # earlier versions have written fewer columns
-    names = [name for name in SAMPLES.names if name not in ("caption", "metadata")]
-    columns = ", ".join(f's."{n}"' if n in known else f'NULL AS "{n}"' for n in names)
-    # `read_media` needs the metadata of some images to turn them upright.
-    turned = "CASE WHEN contains(s.metadata, 'Image Orientation') THEN s.metadata END AS metadata"
-    sql = (
-        f"SELECT {columns}, {turned}, substr({text}, 1, 1000) AS shown, "
-        f"concat_ws(', ', {first_of(CREDIT_KEYS)}, {first_of(LICENCE_KEYS)}) AS credit "
-        f"FROM samples AS s {join} WHERE s.sample_id IN (SELECT unnest($ids::VARCHAR[]))"
-    )
-    parameters = {"ids": list(ids)} | ({"dataset": dataset} if join else {})
-    return con.sql(sql, params=parameters).to_arrow_table()
 
 
 def _preview(process: VideoProcess, row: dict[str, Any]) -> Preview:

@@ -7,7 +7,6 @@ from typing import Any, NamedTuple
 import duckdb
 import pyarrow.compute as pc
 
-from nextscale.infra import html
 from nextscale.infra.config import ConfigError
 from nextscale.infra.image.pixels import DecodeError
 from nextscale.infra.schema import REJECTIONS
@@ -16,13 +15,15 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord, run_of
 from nextscale.infra.video.process import VideoProcess
 from nextscale.operators.video.flow.optical_flow import Flow
+from nextscale.pipelines.pages import html
+from nextscale.pipelines.pages.templates import TEMPLATES
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.reports.clips import Clip, choose_clips, class_counts, middle_frame
-from nextscale.pipelines.reports.contact_sheets import PICK_ORDER, image_uri, look_up
+from nextscale.pipelines.reports.contact_sheets import PICK_ORDER, image_uri
 from nextscale.pipelines.reports.filmstrip_cells import Cells, clip_time, make_cells
-from nextscale.pipelines.reports.stats import frames_of
+from nextscale.pipelines.reports.funnel import frames_of
+from nextscale.pipelines.sources.look_up import look_up
 from nextscale.pipelines.sources.read import read_media
-from nextscale.pipelines.templates import TEMPLATES
 
 MAX_CLIPS = 24  # with candidates
 MAX_EARLIER = 8  # clips that were rejected or failed before frames were selected

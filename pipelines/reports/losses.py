@@ -8,7 +8,7 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import load_record
 from nextscale.pipelines.decisions import snapshot
 from nextscale.pipelines.recipes.recipe import Recipe
-from nextscale.pipelines.reports.stats import funnel, tokens_of
+from nextscale.pipelines.reports.funnel import funnel, tokens_of
 
 NOTHING_KEPT = 3
 """Exit status of a command that keeps no sample, unless the user passes --allow-empty."""

@@ -14,7 +14,6 @@ from urllib.parse import quote
 
 import duckdb
 
-from nextscale.infra import html
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.ledger import is_rejection
 from nextscale.infra.sql.queries import literal, scan
@@ -23,14 +22,15 @@ from nextscale.infra.tables.records import TableRecord, load_record
 from nextscale.pipelines.arguments import add_recipe
 from nextscale.pipelines.decisions import snapshot
 from nextscale.pipelines.decisions.snapshot import Decided
+from nextscale.pipelines.pages import html
+from nextscale.pipelines.pages.templates import TEMPLATES
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
-from nextscale.pipelines.reports import sections, stats
+from nextscale.pipelines.reports import funnel, sections
 from nextscale.pipelines.reports.contact_sheets import PICK_ORDER, Choice, Preview, previews
 from nextscale.pipelines.reports.filmstrip import write_filmstrip
 from nextscale.pipelines.reports.sections import Show
 from nextscale.pipelines.reports.what_if_page import write_what_if
-from nextscale.pipelines.templates import TEMPLATES
 from nextscale.pipelines.train.page import training_charts
 from nextscale.pipelines.train.train import train_config
 
@@ -102,7 +102,7 @@ def write_report(recipe: Recipe, path: str | None = None, log: str | None = None
     folder, name = os.path.split(path)
     stem = os.path.splitext(name)[0]
     what_if, filmstrip = f"{stem}-what-if.html", f"{stem}-filmstrip.html"
-    has_frames = bool(stats.frames_of(storage, recipe.dataset))
+    has_frames = bool(funnel.frames_of(storage, recipe.dataset))
     with catalog.connect(storage) as con:
         values = _sections(con, recipe, decided, log)
     links = {"what_if": quote(what_if), "filmstrip": quote(filmstrip) if has_frames else None}
@@ -118,7 +118,7 @@ def _sections(
 ) -> dict[str, Any]:
     """Return the values of the template."""
     storage, dataset = recipe.storage, recipe.dataset
-    steps = stats.funnel(storage, dataset, con)
+    steps = funnel.funnel(storage, dataset, con)
     captions = load_record(storage, f"captions/{dataset}")
     training = [training_charts(path) for path in _logs(recipe, log)]
 
@@ -130,7 +130,7 @@ def _sections(
         "dataset": dataset,
         "heading": HEADINGS[recipe.media],
         "workspace": storage.path(),
-        "stale": stats.STALE if decided.stale else None,
+        "stale": funnel.STALE if decided.stale else None,
         "steps": dict(steps),
         "bars": funnel_bars(steps),
         "rules": [
@@ -140,12 +140,14 @@ def _sections(
         "sheets": _sheets(con, storage, dataset, show),
         "duplicates": [_duplicates(con, storage, r, show) for r in duplicates.values()],
         "failures": _failures(con, storage, decided),
-        "topics": stats.topics(con, decided),
+        "topics": funnel.topics(con, decided),
         "captions": captions and sections.caption_section(con, storage, captions),
         "tokens": [
-            sections.token_section(con, storage, r) for r in stats.tokens_of(storage, dataset)
+            sections.token_section(con, storage, r) for r in funnel.tokens_of(storage, dataset)
         ],
-        "packs": [sections.pack_section(con, storage, r) for r in stats.packs_of(storage, dataset)],
+        "packs": [
+            sections.pack_section(con, storage, r) for r in funnel.packs_of(storage, dataset)
+        ],
         "training": [charts for charts in training if charts is not None],
     }
 
@@ -157,7 +159,7 @@ def funnel_bars(steps: Sequence[tuple[str, int]]) -> list[Bar]:
     left = 0
     for step, count in steps:
         kind, _, name = step.partition(" ")
-        if step.startswith(stats.NOT_SAMPLES):
+        if step.startswith(funnel.NOT_SAMPLES):
             continue
         is_loss = kind in ("failed", "rejected")
         left = left - count if is_loss else count
@@ -207,7 +209,7 @@ def _rejected_later(storage: Storage, dataset: str) -> str:
     sources = [(documents, "unnest(sample_ids)")]
     # Documents contain the errors of frames, except those of clips that caption rules rejected.
     if judged is not None or documents is None:
-        sources += [(record, "sample_id") for record in stats.frames_of(storage, dataset)[-1:]]
+        sources += [(record, "sample_id") for record in funnel.frames_of(storage, dataset)[-1:]]
     for record, sample_id in sources:
         if record is not None:
             selects.append(
@@ -254,8 +256,8 @@ def _failures(
     tables = [f"SELECT key, source, error, sample_id FROM ({decided.scores})"]
     captions = load_record(storage, f"captions/{decided.dataset}")
     documents = load_record(storage, f"documents/{decided.dataset}")
-    by_sample = [*stats.frames_of(storage, decided.dataset)[-1:], captions]
-    by_document = [documents, *stats.tokens_of(storage, decided.dataset)]
+    by_sample = [*funnel.frames_of(storage, decided.dataset)[-1:], captions]
+    by_document = [documents, *funnel.tokens_of(storage, decided.dataset)]
     for records, sample_id in ((by_sample, "t.sample_id"), (by_document, "t.sample_ids[1]")):
         tables += [
             f"SELECT s.key, s.source, t.error, s.sample_id FROM {scan(storage, record)} "

@@ -8,9 +8,9 @@ import duckdb
 from nextscale.infra.sql.queries import scan
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
-from nextscale.pipelines.charts import BarChart, histogram_chart, number
 from nextscale.pipelines.decisions.snapshot import Arrivals
 from nextscale.pipelines.decisions.values import value_sql
+from nextscale.pipelines.pages.charts import BarChart, histogram_chart, number
 from nextscale.pipelines.reports.contact_sheets import Choice, Preview
 from nextscale.pipelines.reports.thresholds import Side, Threshold, thresholds
 

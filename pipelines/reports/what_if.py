@@ -23,7 +23,7 @@ from nextscale.pipelines.decisions.decide import Decide, decisions_sql, prepare_
 from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.decisions.snapshot import Decided, decided
 from nextscale.pipelines.recipes.dataset import Dataset
-from nextscale.pipelines.reports import stats
+from nextscale.pipelines.reports import funnel
 
 MAX_TOPICS = 100
 _NAME = re.compile(r"[\w .-]+")  # of a new rule
@@ -42,7 +42,7 @@ class Outcome:
     def steps(self, rules: Sequence[Rule]) -> list[tuple[str, int]]:
         """Return (step, count) as `stats.funnel` does, up to the kept samples."""
         ends = sorted(self.ends.items(), key=lambda end: (-end[1], end[0][1] or ""))
-        steps = stats.steps_of([rule.name for rule in rules], [(*end, n) for end, n in ends])
+        steps = funnel.steps_of([rule.name for rule in rules], [(*end, n) for end, n in ends])
         total = self.copies.total()
         return steps if total == self.kept.total() else [*steps, ("with copies", total)]
 
@@ -112,14 +112,14 @@ def what_if_lines(recipe: Dataset, changes: Sequence[str]) -> Iterator[str]:
         before, after = (count_outcome(con, now, some) for some in (now.config, config))
     yield f"dataset {recipe.dataset} in {recipe.storage.path()}"
     if now.stale:
-        yield stats.STALE
+        yield funnel.STALE
     yield ""
     old, new = ({r.name: rule_text(r) for r in some.rules} for some in (now.config, config))
     rules = [(name, old.get(name, "-"), new.get(name, "-")) for name in _merge(old, new)]
     if now.config.balance != config.balance:
         rules.append(("balance", "as in the recipe", "-"))
     changed = [row for row in rules if row[1] != row[2]]
-    yield from stats.text_table(("rule", "now", "what if"), changed, right=False)
+    yield from funnel.text_table(("rule", "now", "what if"), changed, right=False)
     yield ""
     yield from _steps(dict(before.steps(now.config.rules)), dict(after.steps(config.rules)))
     if any(topic is not None for topic in before.passed | after.passed):
@@ -138,7 +138,7 @@ def _steps(before: dict[str, int], after: dict[str, int]) -> list[str]:
         old, new = before.get(step, 0), after.get(step, 0)
         share = f"{new / max(after['seen'], 1):.1%}"
         rows.append((step, f"{old:,}", f"{new:,}", f"{new - old:+,}", share))
-    return stats.text_table(("step", "now", "what if", "difference", "of seen"), rows)
+    return funnel.text_table(("step", "now", "what if", "difference", "of seen"), rows)
 
 
 def _topics(before: Outcome, after: Outcome) -> list[str]:
@@ -146,7 +146,7 @@ def _topics(before: Outcome, after: Outcome) -> list[str]:
     order = sorted(topics, key=lambda t: (-max(before.passed[t], after.passed[t]), t))[:MAX_TOPICS]
     heads = ["topic", "passed now", "what if", "kept now", "what if"]
     counts = [before.passed, after.passed, before.kept, after.kept]
-    return stats.text_table(heads, [(t, *(f"{c[t]:,}" for c in counts)) for t in order])
+    return funnel.text_table(heads, [(t, *(f"{c[t]:,}" for c in counts)) for t in order])
 
 
 def _merge(old: Iterable[str], new: Iterable[str]) -> list[str]:

@@ -18,21 +18,21 @@ import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 
-from nextscale.infra import html
-from nextscale.infra.html import clean
 from nextscale.infra.schema import uniform_sql
 from nextscale.infra.sql import catalog
-from nextscale.pipelines.charts import value_axis
 from nextscale.pipelines.decisions.columns import scores_and_topic_sql
 from nextscale.pipelines.decisions.decide import prepare_cuts
 from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.decisions.snapshot import Decided
 from nextscale.pipelines.decisions.values import value_sql
+from nextscale.pipelines.pages import html
+from nextscale.pipelines.pages.charts import value_axis
+from nextscale.pipelines.pages.html import clean
+from nextscale.pipelines.pages.templates import TEMPLATES
 from nextscale.pipelines.recipes.recipe import Recipe
-from nextscale.pipelines.reports import stats
+from nextscale.pipelines.reports import funnel
 from nextscale.pipelines.reports.contact_sheets import Choice, previews
 from nextscale.pipelines.reports.thresholds import Condition, Side, conditions
-from nextscale.pipelines.templates import TEMPLATES
 
 MAX_ROWS = 20_000  # approximately; larger datasets are sampled
 SAMPLE_SEED = 20_000  # differs from the seeds that balance topics
@@ -56,7 +56,7 @@ def write_what_if(recipe: Recipe, decided: Decided, path: str) -> str:
         script="what_if.js",
         dataset=recipe.dataset,
         workspace=recipe.storage.path(),
-        stale=stats.STALE if decided.stale else None,
+        stale=funnel.STALE if decided.stale else None,
         balanced=decided.config.balance is not None,
         data=data,
     )

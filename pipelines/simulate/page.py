@@ -2,11 +2,11 @@
 
 from typing import NamedTuple
 
-from nextscale.infra import html
 from nextscale.packing.simulate import split_into_steps
-from nextscale.pipelines.charts import WIDTH, Axis
+from nextscale.pipelines.pages import html
+from nextscale.pipelines.pages.charts import WIDTH, Axis
+from nextscale.pipelines.pages.templates import TEMPLATES
 from nextscale.pipelines.simulate.scenario import BASELINE, Outcome, Result
-from nextscale.pipelines.templates import TEMPLATES
 
 MAX_RANKS = 12  # rows of a timeline
 MAX_STEPS = 200  # of a timeline

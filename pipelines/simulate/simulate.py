@@ -12,10 +12,10 @@ import os
 from collections.abc import Iterator
 from dataclasses import fields
 
-from nextscale.infra import html
 from nextscale.infra.store.storage import Storage
 from nextscale.packing.cost import PRESETS
 from nextscale.pipelines.arguments import add_workspace, find_packs
+from nextscale.pipelines.pages import html
 from nextscale.pipelines.simulate.lengths import TABLES, read_packs, read_table
 from nextscale.pipelines.simulate.page import write_simulation
 from nextscale.pipelines.simulate.scenario import BASELINE, Result, Scenario, simulate_strategies

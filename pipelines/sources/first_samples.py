@@ -17,7 +17,7 @@ from nextscale.pipelines.sources.index import (
     index_spec,
     stored_index,
 )
-from nextscale.pipelines.sources.pairs import split_archives
+from nextscale.pipelines.sources.pairs.pairs import split_archives
 from nextscale.pipelines.sources.read import read_media
 from nextscale.pipelines.sources.source import Entry, Source
 

@@ -27,13 +27,14 @@ from nextscale.pipelines.engine.phase_spec import InputPart, PhaseSpec
 from nextscale.pipelines.engine.pool import Retry, Stage
 from nextscale.pipelines.engine.progress import say
 from nextscale.pipelines.engine.row_inputs import LISTED, VERSION, text_digests
-from nextscale.pipelines.sources import csv, custom, folder, jsonl, pairs, parquet, webdataset
 from nextscale.pipelines.sources.file_groups import MIN_PART_ROWS, files_per_unit, parts_of
-from nextscale.pipelines.sources.file_types import describe_files, find_files, find_fix
+from nextscale.pipelines.sources.formats import csv, custom, folder, jsonl, parquet, webdataset
+from nextscale.pipelines.sources.formats.file_types import describe_files, find_files, find_fix
+from nextscale.pipelines.sources.formats.video_rows import clip_key
 from nextscale.pipelines.sources.media import video_versions
-from nextscale.pipelines.sources.pair_images import locate_images
+from nextscale.pipelines.sources.pairs import pairs
+from nextscale.pipelines.sources.pairs.pair_images import locate_images
 from nextscale.pipelines.sources.source import Entry, File, Source, listing_paths, sample_row
-from nextscale.pipelines.sources.video_rows import clip_key
 
 
 class Format(Protocol):

@@ -4,12 +4,12 @@ import pyarrow as pa
 
 from nextscale.infra.lazy_modules import pc
 from nextscale.infra.schema import ERROR_TYPE, FILE_TYPE, WORKSPACE
-from nextscale.pipelines.sources import custom, jsonl, parquet
 from nextscale.pipelines.sources.dropped_orientation import restore_orientation
+from nextscale.pipelines.sources.formats import custom, jsonl, parquet
+from nextscale.pipelines.sources.formats.tar_members import read_sparse
 from nextscale.pipelines.sources.media import locate, read_files
-from nextscale.pipelines.sources.pair_images import read_pairs
+from nextscale.pipelines.sources.pairs.pair_images import read_pairs
 from nextscale.pipelines.sources.source import Source
-from nextscale.pipelines.sources.tar_members import read_sparse
 
 
 def read_media(source: Source, rows: pa.Table) -> pa.Table:

@@ -3,10 +3,10 @@
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from nextscale.infra import html
 from nextscale.infra.training.log import read_log
-from nextscale.pipelines.charts import LineChart, line_chart
-from nextscale.pipelines.templates import TEMPLATES
+from nextscale.pipelines.pages import html
+from nextscale.pipelines.pages.charts import LineChart, line_chart
+from nextscale.pipelines.pages.templates import TEMPLATES
 
 MAX_LINES = 12  # of a chart by task or source: those with the most targets
 

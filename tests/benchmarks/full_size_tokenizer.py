@@ -29,7 +29,7 @@ from nextscale.infra.sequence.schedules import NUM_SCALES, Schedule, nearest
 from nextscale.tokenize_offline.model.tokenizer import Tokenizer
 from nextscale.tokenize_offline.training.recipe import TrainTokenizer
 
-RECIPE = Path(__file__).parents[2] / "pipelines/recipes/train_tokenizer_full.yaml"
+RECIPE = Path(__file__).parents[2] / "pipelines/recipes/built_in/train_tokenizer_full.yaml"
 SETTINGS = config.load(TrainTokenizer, RECIPE).tokenizer
 
 # Dense bfloat16 operations per second by the makers' data sheets, by a part of the device's name.

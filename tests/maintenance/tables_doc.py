@@ -35,7 +35,7 @@ from nextscale.packing.plan import PLAN
 from nextscale.packing.shards import PACK_INDEX
 from nextscale.pipelines.decisions.columns import score_schema
 from nextscale.pipelines.engine.phase_spec import is_transient
-from nextscale.pipelines.templates import TEMPLATES
+from nextscale.pipelines.pages.templates import TEMPLATES
 
 PATH = Path(__file__).parents[2] / "infra/tables.md"
 TEXT = (TEMPLATES / "tables.md").read_text(encoding="utf-8")

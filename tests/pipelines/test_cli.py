@@ -22,9 +22,9 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.accounting import Account, Prices, charge_to
 from nextscale.infra.tables.leases import Lease
 from nextscale.pipelines import run
-from nextscale.pipelines import status as status_command
 from nextscale.pipelines.arguments import find_packs
 from nextscale.pipelines.cli import EXTRAS, main, parse
+from nextscale.pipelines.manage import status as status_command
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.reports import sql
 

@@ -47,6 +47,6 @@ def test_impossible_values_name_key_value_and_remedy(wrong, message):
 
 
 def test_the_demo_recipe_is_valid():
-    recipe = Path(__file__).parents[2] / "pipelines/recipes/demo.yaml"
+    recipe = Path(__file__).parents[2] / "pipelines/recipes/built_in/demo.yaml"
     section = yaml.safe_load(recipe.read_text())["train"]
     assert build(TrainConfig, REQUIRED | section).learning_rate == 2e-3

@@ -11,7 +11,7 @@ from nextscale.infra.tables import leases
 
 HOLD = """
 import sys
-from nextscale.infra import leases
+from nextscale.infra.tables import leases
 from nextscale.infra.store.storage import Storage
 
 with leases.hold(Storage(sys.argv[1]), "scores/a/b", "spec", print):

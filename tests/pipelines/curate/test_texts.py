@@ -20,7 +20,7 @@ from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.status import NotDoneError, State, StatusCheck
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.recipes.texts import TextRecipe
-from nextscale.pipelines.reports import stats
+from nextscale.pipelines.reports import funnel
 from nextscale.pipelines.reports.report import write_report
 from nextscale.pipelines.tokenize.phases import token_phases
 from nextscale.tokenize_offline import text
@@ -213,10 +213,10 @@ def test_similar_texts_are_rejected(texts: Path, tmp_path: Path, run_alone: Run)
 
 
 def test_stats_and_report_of_texts(local: TextRecipe) -> None:
-    steps = dict(stats.funnel(local.storage, "words"))
+    steps = dict(funnel.funnel(local.storage, "words"))
     assert (steps["seen"], steps["kept"], steps["documents"]) == (46, 33, 32)
     assert steps["failed later documents:no_response"] == 1
-    output = "\n".join(stats.stats_lines(local))
+    output = "\n".join(funnel.stats_lines(local))
     assert "num_words" in output
     assert "language_score" in output
     page = Path(write_report(local)).read_text()

@@ -36,7 +36,7 @@ from nextscale.pipelines.recipes.recipe import Recipe, Tokenize
 from nextscale.pipelines.recipes.texts import TextRecipe
 from nextscale.pipelines.sources.source import Source
 from nextscale.pipelines.tokenize.phases import token_phases
-from nextscale.pipelines.train_decoder import TokenizedImages
+from nextscale.pipelines.train.diffusion import TokenizedImages
 from nextscale.tokenize_offline import checkpoint
 from nextscale.tokenize_offline.codes import decode
 from nextscale.tokenize_offline.extract_codes import ExtractCodes

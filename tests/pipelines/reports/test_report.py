@@ -22,8 +22,8 @@ from nextscale.pipelines.decisions.snapshot import decided
 from nextscale.pipelines.duplicates.find import Duplicates
 from nextscale.pipelines.recipes.images import Captions
 from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.reports import funnel
 from nextscale.pipelines.reports import report as reporting
-from nextscale.pipelines.reports import stats
 from nextscale.pipelines.reports.report import funnel_bars, write_report
 
 VOID = {"meta", "img"}
@@ -281,7 +281,7 @@ def test_an_empty_dataset_has_a_funnel() -> None:
 
 def test_the_page_counts_what_the_funnel_counts(curated_once: Recipe, report: Path) -> None:
     text = report.read_text(encoding="utf-8")
-    seen = dict(stats.funnel(curated_once.storage, curated_once.dataset))["seen"]
+    seen = dict(funnel.funnel(curated_once.storage, curated_once.dataset))["seen"]
     assert re.search(rf"<b>{seen}</b><span class=\"soft\">samples seen", text)
 
 

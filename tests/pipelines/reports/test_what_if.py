@@ -15,7 +15,7 @@ from nextscale.pipelines.decisions.decide import Decide, Decision, decide
 from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.decisions.snapshot import decided
 from nextscale.pipelines.recipes.recipe import Recipe
-from nextscale.pipelines.reports import stats
+from nextscale.pipelines.reports.funnel import STALE, funnel, topics
 from nextscale.pipelines.reports.what_if import (
     change_rules,
     count_outcome,
@@ -109,14 +109,14 @@ def test_counts_equal_those_of_new_decisions(
         outcome = count_outcome(con, now, config)
     assert sorted(Path(curated.workspace).rglob("*")) == files
     record = decide(storage, Decision(dataset, now.parts, config))
-    funnel = stats.funnel(storage, dataset)
-    funnel = funnel[: [name for name, _ in funnel].index("kept") + 1]
-    assert [step for step in outcome.steps(config.rules) if step[0] != "with copies"] == funnel
+    steps = funnel(storage, dataset)
+    steps = steps[: [name for name, _ in steps].index("kept") + 1]
+    assert [step for step in outcome.steps(config.rules) if step[0] != "with copies"] == steps
     with catalog.connect(storage, views=False) as con:
         if config.balance is not None:
-            topics = stats.topics(con, decided(storage, dataset, curated.sources))
-            assert {t.topic: t.passed for t in topics} == outcome.passed
-            assert {t.topic: t.kept for t in topics if t.kept} == outcome.kept
+            counts = topics(con, decided(storage, dataset, curated.sources))
+            assert {t.topic: t.passed for t in counts} == outcome.passed
+            assert {t.topic: t.kept for t in counts if t.kept} == outcome.kept
         table_scan = scan(storage, record)
         [(copies,)] = con.execute(f"SELECT sum(copies) FROM {table_scan}").fetchall()
     assert copies == outcome.copies.total()
@@ -145,7 +145,7 @@ def test_copies_are_shown_if_balancing_repeats_samples(curated: Recipe) -> None:
 
 def test_outdated_decisions(curated: Recipe, outdate_scores: Callable[[Recipe], None]) -> None:
     outdate_scores(curated)
-    assert stats.STALE in what_if_lines(curated, ["clarity > 0.2"])
+    assert STALE in what_if_lines(curated, ["clarity > 0.2"])
 
 
 def test_without_topics(recipe: Recipe, curate_here: Callable[[Recipe], None]) -> None:

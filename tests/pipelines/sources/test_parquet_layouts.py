@@ -10,8 +10,8 @@ import pytest
 
 from nextscale.infra.config import ConfigError
 from nextscale.infra.store.storage import Storage
-from nextscale.pipelines.sources import parquet as parquet_source
-from nextscale.pipelines.sources import parquet_rows
+from nextscale.pipelines.sources.formats import parquet as parquet_source
+from nextscale.pipelines.sources.formats import parquet_rows
 from nextscale.pipelines.sources.index import list_source
 from nextscale.pipelines.sources.read import read_media
 from nextscale.pipelines.sources.source import Source

@@ -8,7 +8,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from nextscale.pipelines.sources import csv as csv_source
+from nextscale.pipelines.sources.formats import csv as csv_source
 from nextscale.pipelines.sources.read import read_media
 from nextscale.pipelines.sources.source import Source
 

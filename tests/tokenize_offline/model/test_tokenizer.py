@@ -32,7 +32,7 @@ LIKE_FULL = dataclasses.replace(  # the full size's parts, tiny
     semantic_decoder_layers=2,
     semantic_decoder_heads=3,
 )
-RECIPES = Path(__file__).parents[3] / "pipelines/recipes"
+RECIPES = Path(__file__).parents[3] / "pipelines/recipes/built_in"
 
 
 def trained(settings: TokenizerSettings, std: float = 0.1) -> Tokenizer:

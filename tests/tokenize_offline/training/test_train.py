@@ -22,7 +22,7 @@ from nextscale.tokenize_offline.training.images import ImageDataset, open_images
 from nextscale.tokenize_offline.training.recipe import TrainTokenizer
 from nextscale.tokenize_offline.training.train import main, train_tokenizer
 
-RECIPES = Path(__file__).parents[3] / "pipelines/recipes"
+RECIPES = Path(__file__).parents[3] / "pipelines/recipes/built_in"
 Tree = dict[str, Any]
 
 

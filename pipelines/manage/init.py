@@ -1,0 +1,140 @@
+"""``nextscale init KIND PATH``: write a commented recipe for a folder of your data."""
+
+import argparse
+import re
+import shlex
+from functools import partial
+from pathlib import Path
+
+import yaml
+
+from nextscale.infra.config import ConfigError, build
+from nextscale.pipelines.curate.downloads import find_url
+from nextscale.pipelines.recipes.load import load_recipe
+from nextscale.pipelines.run import check
+from nextscale.pipelines.sources.first_samples import samples_to_check
+from nextscale.pipelines.sources.formats.file_types import describe_files, find_files, find_fix
+from nextscale.pipelines.sources.index import FORMATS, files_table, index_files, list_source
+from nextscale.pipelines.sources.pair_columns import PRESETS, PairColumns
+from nextscale.pipelines.sources.pairs.pairs import split_archives
+from nextscale.pipelines.sources.source import MEDIA, Source
+
+STARTERS = {"images": "image", "videos": "video", "texts": "text", "web": "web", "pairs": "pair"}
+# What a recipe contains for pairs without a published layout, by the pattern of their files.
+OTHER_PAIRS = {
+    "": "columns: {images: [before, after], instruction: text}",
+    "*.tar": 'columns: {tables: "*.tar", images: [input, output], instruction: json.instruction}',
+}
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("media", choices=STARTERS, help="what your data consists of")
+    parser.add_argument("path", help="the folder or s3:// prefix that contains it")
+    parser.add_argument("--output", help="the recipe to write (default: images.yaml, for example)")
+
+
+def run_command(args: argparse.Namespace) -> None:
+    output = Path(args.output or f"{args.media}.yaml")
+    if output.exists():
+        raise ConfigError(f"{output} exists: choose another name with --output")
+    detect = detect_format if args.media == "pairs" else partial(detect_kind, media=args.media)
+    kind = detect(args.path)
+    text = (Path(__file__).parents[1] / f"recipes/starters/{args.media}.yaml").read_text(
+        encoding="utf-8"
+    )
+    # Recipes with one name would replace each other's tables.
+    name = re.sub(r"[^a-zA-Z0-9]+", "-", output.stem).strip("-") or args.media
+    path = yaml.safe_dump(args.path, allow_unicode=True, width=1e9).partition("\n")[0]
+    values = {
+        "format: KIND": kind,
+        "KIND": kind,
+        "PATH": path,
+        "RECIPE": str(output),
+        "DATASET": name,
+    }
+    text = re.sub("|".join(values), lambda word: values[word[0]], text)
+    if args.media == "images" and kind not in ("parquet", "csv") and not has_texts(args.path, kind):
+        text = text.replace("{level: 256}            #", '{level: 256, text: ["{topic}"]}  #', 1)
+        print("no captions found: the text of each image is its topic, see `documents.text`")
+    is_table = args.media in ("images", "web") and kind in ("parquet", "jsonl", "csv")
+    if is_table and has_urls(args.path, kind, STARTERS[args.media]):
+        section = "downloads: {}                      # downloads the images, which are URLs"
+        text = text.replace("\nscores:", f"\n{section}\n\nscores:", 1)
+    output.write_text(text, encoding="utf-8")
+    print(f"{output}: a recipe for {args.path} ({kind})")
+    try:
+        check(load_recipe(str(output)))
+    except ConfigError as error:
+        print(f"First, change {output}: {error}")
+    print(f"Next: nextscale curate {shlex.quote(str(output))}")
+
+
+def has_texts(path: str, kind: str) -> bool:
+    """Return whether one of the first images has a caption, or metadata that may contain one."""
+    source = Source(name="mine", kind=kind, path=path)
+    first = [*samples_to_check(source, list_source(source))]
+    if all(sample.get("error") for sample in first):
+        return True  # unknown until the recipe names other columns
+    return any(sample.get("caption") or sample.get("metadata") for sample in first)
+
+
+def has_urls(path: str, kind: str, media: str) -> bool:
+    """Return whether the images of a table have to be downloaded."""
+    source = build(Source, {"name": "mine", "kind": kind, "path": path, "media": media})
+    try:
+        return find_url(source, list_source(source)) is not None
+    except ConfigError:  # the recipe has to state the columns
+        return False
+
+
+def detect_format(path: str) -> str:
+    """Return the line of a recipe that describes the pairs under ``path``.
+
+    It names a published dataset, or columns that the user has to change. Raises ConfigError if
+    the path does not contain any tables.
+    """
+    for name in PRESETS:
+        source = Source(name="mine", kind="pairs", format=name, path=path)
+        try:
+            tables, _ = split_archives(source, list_source(source))
+        except ConfigError:
+            continue
+        samples = index_files(source, files_table(tables[:1]))
+        if not next(samples, {"error": "empty"}).get("error"):
+            return f"format: {name}"
+    for pattern, line in OTHER_PAIRS.items():
+        columns = PairColumns(images=("?",), tables=pattern)
+        try:
+            list_source(Source(name="mine", kind="pairs", columns=columns, path=path))
+        except ConfigError:
+            continue
+        return line
+    raise ConfigError(f"{path} does not contain any tables or tars of pairs: check the path")
+
+
+def detect_kind(path: str, media: str) -> str:
+    """Return the kind of source that finds the most files under ``path``. Raises ConfigError."""
+    media = STARTERS[media]
+    storage = Source(name="mine", kind="folder", path=path).storage
+    storage.check()
+    if not storage.exists():
+        raise ConfigError(f"{path} does not exist: check the path")
+    if storage.is_file():
+        raise ConfigError(f"{path} is a file: use the folder that contains it")
+    files = find_files(storage)
+    counts: dict[str, float] = {}
+    for kind, format_ in FORMATS.items():
+        if media in MEDIA[kind]:
+            try:
+                source = build(Source, {"name": "mine", "kind": kind, "path": path, "media": media})
+                counts[kind] = len(format_.list_entries(source, files))
+            except ValueError:  # the columns have other names, which the recipe has to state
+                counts[kind] = 0.5
+    best = max(counts, key=counts.__getitem__)
+    if not counts[best]:
+        kinds = ", ".join(kind for kind in FORMATS if media in MEDIA[kind])
+        raise ConfigError(
+            f"{path} does not contain any {media} files of the kinds {kinds} ({len(files)} other "
+            f"files{describe_files(files)}): {find_fix(files)}"
+        )
+    return best

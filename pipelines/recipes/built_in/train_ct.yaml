@@ -1,0 +1,23 @@
+# Stage "ct" of the paper's Table 2, at level 1024: continued training on what looks best.
+#   nextscale mix mixture_ct
+#   torchrun --nproc-per-node 8 -m nextscale.pipelines.cli train pipelines/recipes/built_in/train_ct.yaml
+#   nextscale export workspace/nextflow/train/ct/checkpoints/step-… model/ct
+#
+# The table contains learning rates and epochs. The paper does not specify warm-up, decay, clipping and
+# the size of a step: choose `micro_batches` for your number of GPUs.
+
+packs: workspace/nextflow/packs/ct
+output: workspace/nextflow/train/ct
+initialise_from: model/pretrain_1024
+trainable: all
+steps: 1_000_000               # at most: one epoch ends it
+epochs: 1
+learning_rate: 5e-5
+warmup_steps: 500
+scale_alpha: 0.9
+micro_batches: 1
+model: {hidden_size: 3584, intermediate_size: 18944, num_layers: 28, num_heads: 28, num_kv_heads: 4,
+  head_dim: 128, mrope_sections: [16, 24, 24], rope_theta: 1e6}
+zero_stage: 2
+recompute: true
+checkpoint_every: 1000

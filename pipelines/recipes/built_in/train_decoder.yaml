@@ -1,0 +1,19 @@
+# A diffusion decoder, which adds detail to images of any visual tokenizer:
+#   nextscale tokenize photos.yaml
+#   nextscale train-decoder pipelines/recipes/built_in/train_decoder.yaml tokenized_dataset=photos.yaml
+# The same command resumes an interrupted training. Each field is documented in
+# tokenize_offline/diffusion/training.py.
+
+tokenized_dataset: demo # recipe of images; its tokenizer is used
+output: workspace/decoder # the decoder, its log and its checkpoints
+steps: 50_000 # at the size of the images
+double_steps: 10_000 # then at twice the size, with sources that are large enough
+batch_size: 32 # per GPU
+learning_rate: 0.0002
+
+decoder: # this small network is trained in full
+  channels: [128, 256, 384]
+  num_layers: 3
+  # With LoRA instead, on a pretrained network (folder or hub id), which also reads the captions:
+  # pretrained: stabilityai/stable-diffusion-3.5-medium
+  # lora_rank: 64

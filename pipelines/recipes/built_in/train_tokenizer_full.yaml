@@ -1,0 +1,56 @@
+# The tokenizer at the size of the paper, for GPUs; one process per GPU:
+#   torchrun --nproc-per-node 8 -m nextscale.pipelines.cli train-tokenizer \
+#     pipelines/recipes/built_in/train_tokenizer_full.yaml documents=[workspace/documents/web-1024]
+# On several nodes, set --nnodes and --rdzv-endpoint, and use an output folder that all nodes share.
+# The paper specifies the architecture, the stages and the scale dropout. Other sizes, steps,
+# learning rates and loss weights follow TokenFlow and VQGAN.
+
+documents: [workspace/documents/web-1024] # tables of `nextscale curate`; or images: [folder]
+output: workspace/tokenizer_full.safetensors
+teacher: google/siglip2-so400m-patch16-naflex # hub id or folder; also initializes the encoder
+held_out_share: 0.001
+max_evaluation_images: 500 # the Fréchet distance needs more images than features (2,048)
+oversample: # faces and text (paper, section 3.1), from tables with a row per image
+  - { table: workspace/scores/web/faces, where: num_faces >= 1, factor: 2 }
+  - { table: workspace/scores/web/ocr, where: text_area > 0.05, factor: 2 }
+read_ahead: 8 # threads per process that decode images
+cache_mib: 3072 # per process: a row group (30 MB) for each of its 64 images in a step
+log_every: 100
+save_every: 1000
+sample_every: 5000
+evaluate_every: 25000
+frechet: /models/inception.pt # tokenize_offline/training/frechet.py explains how to create it
+
+tokenizer:
+  semantic_encoder: siglip2
+  siglip2: {} # the default sizes are those of so400m
+  num_codes: 32768
+  semantic_dim: 32
+  pixel_dim: 8
+  pixel_weight: 1.0
+  encoder_channels: [256, 512, 512] # at 1/4, 1/8 and 1/16 of the image
+  encoder_blocks: [2, 2, 4]
+  decoder_channels: [512, 512, 256]
+  decoder_blocks: [4, 2, 2] # doubled in the last stage
+  teacher_dim: 1152
+  semantic_decoder_layers: 3
+
+learning: # with 8 GPUs, a step has 512 images at level 256, 128 at 512 and 32 at 1024
+  branch_steps: 50000
+  joint_steps: 200000
+  decoder_steps: 100000
+  batch_size: 32 # per process and pass
+  gradient_accumulation: 2
+  level_512_share: 0.3
+  level_1024_share: 0.1
+  learning_rate: 0.0002
+  semantic_learning_rate_scale: 0.1 # because SigLIP2 is pretrained
+  warmup_steps: 2000
+  perceptual: { network: vgg16, weight: 1.0 } # LPIPS; torchvision downloads VGG-16
+  adversarial: { weight: 0.5, start_step: 20000, learning_rate: 0.0001 }
+  scale_dropout: 0.5 # probability per scale, except the first
+  scale_dropout_share: 0.1 # fraction of the steps
+  fit_batches: [40, 40, 40] # per process, at levels 256, 512 and 1024
+  restart_every: 1000
+  gradient_checkpointing: true # level 1024 has 4,096 patches
+  num_threads: 4

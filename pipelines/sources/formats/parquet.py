@@ -1,0 +1,249 @@
+"""Parquet files: images and their URIs, texts and chats, web documents, tables of videos.
+
+An image is a file's bytes, also as base64 or in a struct with ``bytes``, or the URI of a file.
+"""
+
+import binascii
+import re
+import sys
+from collections.abc import Iterator, Mapping
+from functools import lru_cache
+from typing import Any
+
+import pyarrow as pa
+
+from nextscale.infra.lazy_modules import pq
+from nextscale.infra.store.storage import Storage
+from nextscale.operators.text.text_probe import TextError
+from nextscale.pipelines.sources.formats.file_types import find_tables
+from nextscale.pipelines.sources.formats.jsonl import sample_bytes
+from nextscale.pipelines.sources.formats.metadata import split_caption, to_json
+from nextscale.pipelines.sources.formats.parquet_rows import UNREADABLE, GroupReader, iterate_rows
+from nextscale.pipelines.sources.formats.parquet_schema import (
+    Columns,
+    WrongSchemaError,
+    find_columns,
+)
+from nextscale.pipelines.sources.formats.video_rows import failed_row, video_rows
+from nextscale.pipelines.sources.media import MISSING, explain_missing, file_version, read_ranges
+from nextscale.pipelines.sources.source import Entry, File, Source, failure, sample_row
+
+PIECE_BYTES = 32 << 20
+"""Of a table with URLs, which a worker indexes at a time: about 300,000 rows of LAION."""
+
+# The start of a JPEG, PNG, GIF, WebP, BMP, TIFF or AVIF in base64, or a data URI.
+_BASE64 = re.compile(
+    r"data:[^,]{0,90};base64,|([/_]9j[/_]|iVBOR|R0lGO|UklGR|Qk|SUkqA|TU0AK|AAAA)[\w+/\s-]{90}",
+    re.ASCII,
+)
+_URL_SAFE = str.maketrans("-_", "+/")  # TensorFlow writes this variant
+
+_BUFFER_BYTES = 32 << 20  # per request; larger pages are read at once
+_MAX_DAMAGED = 100  # files, before a source is rejected
+
+
+def list_entries(source: Source, files: list[File]) -> list[Entry]:
+    """Return the Parquet files. Raises ValueError for a wrong schema."""
+    tables = find_tables(source, files, "parquet", "pq")
+    if not tables:
+        return []
+    uri, schema = _first_schema(source, sorted(tables))
+    step = PIECE_BYTES if find_columns(source, uri, schema).has_uris else sys.maxsize
+    return [
+        table._replace(start=start)
+        for table in tables
+        for start in range(0, max(table.size_bytes, 1), step)
+    ]
+
+
+def _first_schema(source: Source, tables: list[Entry]) -> tuple[str, pa.Schema]:
+    """Return the first file that is not damaged, and its schema. Raises ValueError without one."""
+    problem = None
+    for table in tables[:_MAX_DAMAGED]:
+        try:
+            with source.storage.open(table.uri) as file:
+                return table.uri, pq.read_schema(file)
+        except UNREADABLE as error:
+            message = explain(error, "index", table.uri)["message"]
+            problem = problem or f"{table.uri} is not a Parquet file ({message})"
+    raise ValueError(problem)
+
+
+def index(source: Source, storage: Storage, entries: pa.Table) -> Iterator[dict[str, Any]]:
+    """Yield the rows of `samples` for all rows of these files."""
+    for entry in entries.to_pylist():
+        uri = entry["uri"]
+        try:
+            with storage.open(uri) as file:
+                yield from _index_file(source, entry, pq.ParquetFile(file))
+        except (WrongSchemaError, *UNREADABLE) as error:
+            key = f"{uri}#broken{entry['start'] or ''}"
+            yield sample_row(source, key, uri, error=explain(error, "index", uri))
+
+
+def _index_file(
+    source: Source, entry: Mapping[str, Any], file: "pq.ParquetFile"
+) -> Iterator[dict[str, Any]]:
+    uri, size, start = entry["uri"], max(entry["size_bytes"], 1), entry["start"]
+    columns = find_columns(source, uri, file.schema_arrow)
+    has_text = columns.has_uris
+    read = columns.metadata + (columns.media if has_text or source.media == "video" else [])
+    first, stop = 0, file.metadata.num_rows
+    if has_text:  # the piece's share of the rows
+        first, stop = (stop * min(byte, size) // size for byte in (start, start + PIECE_BYTES))
+    for number, values in enumerate(iterate_rows(file, read, first, stop), first):
+        yield from index_row(source, columns, uri, number, values)
+
+
+def index_row(
+    source: Source, columns: Columns, uri: str, number: int, values: dict[str, Any] | None
+) -> Iterator[dict[str, Any]]:
+    """Yield the samples of a row of a table, given None if it is not UTF-8."""
+    if values is None:
+        yield failed_row(source, uri, number, "bad_utf8", f"row {number} is not UTF-8")
+    elif source.media == "video":
+        yield from video_rows(source, uri, number, values)
+    else:
+        image = values.pop(columns.media[0]) if columns.has_uris else None
+        is_base64 = image and source.kind == "parquet" and _BASE64.match(image)
+        row = sample_row(source, f"{uri}#{number}", uri, offset=number)
+        if columns.has_uris and not is_base64:
+            row |= {"uri": image or uri, "offset": None}
+        row |= _describe(source, columns.caption, values, row["key"])
+        if columns.has_uris and not image:
+            row["error"] = failure("load", "no_image", f"{row['key']}: the URI is null")
+        yield row
+
+
+def _describe(
+    source: Source, caption_column: str | None, values: Mapping[str, Any], key: str
+) -> dict[str, Any]:
+    """Return the caption and the metadata of a row, or its error."""
+    caption = None
+    try:
+        if source.media == "image":
+            caption, values = split_caption(caption_column, values)
+        return {"caption": caption, "metadata": to_json(values)}
+    except ValueError as error:
+        return {"error": failure("index", "bad_text", f"{key}: {error}")}
+
+
+def read_rows(
+    source: Source,
+    storage: Storage,
+    wanted: list[tuple[int, str, int]],
+    data: list[Any],
+    errors: list[dict[str, str] | None],
+) -> None:
+    """Fill ``data[i]`` with the media of each wanted (i, uri, row), or ``errors[i]``.
+
+    The media of a pair are the values of its columns with images.
+    """
+    by_file: dict[str, dict[int, int]] = {}
+    for i, uri, number in wanted:
+        by_file.setdefault(uri, {})[number] = i
+    for uri, row_of in by_file.items():
+        try:
+            version = file_version(storage, uri)
+            first = 0
+            for group, count in enumerate(_group_rows(storage, uri, version)):
+                in_group = {n - first: i for n, i in row_of.items() if first <= n < first + count}
+                if in_group:
+                    _read_group(source, storage, (uri, version, group), in_group, data, errors)
+                first += count
+        except UNREADABLE as error:
+            for i in row_of.values():
+                errors[i] = explain(error, "load", uri)
+
+
+def _read_group(
+    source: Source,
+    storage: Storage,
+    group: tuple[str, str, int],
+    row_of: dict[int, int],
+    data: list[Any],
+    errors: list[dict[str, str] | None],
+) -> None:
+    uri, _, number = group
+    files: list[tuple[int, str, int, int | None]] = []
+    rows_in_order = sorted(row_of.items())
+    for row, i in rows_in_order:
+        label = f"{uri} row {row} of row group {number}"
+        try:
+            rows, position = _reader(source, storage, *group).find(row)
+        except (WrongSchemaError, *UNREADABLE) as error:
+            # Rows of other groups may be fine, and the result must not depend on the batch.
+            for later, i in rows_in_order:
+                if later >= row:
+                    errors[i] = explain(error, "load", f"{uri} row group {number}")
+            break
+        try:
+            if source.media != "image":
+                values = {name: rows[name][position].as_py() for name in rows.column_names}
+                data[i] = values if source.media == "pair" else sample_bytes(source, values)
+                continue
+            image = image_of(rows[0][position].as_py())
+            if isinstance(image, bytes):
+                data[i] = image
+            else:
+                files.append((i, image, 0, None))
+        except UnicodeDecodeError:
+            errors[i] = failure("load", "bad_utf8", f"{label} is not UTF-8")
+        except TextError as error:
+            errors[i] = failure("load", error.type, f"{label}: {error}")
+    read_ranges(storage, files, data, errors)
+    for i, *_ in files:
+        problem = errors[i]
+        if problem is not None:
+            message = f"{uri}: the image has no bytes, and its file cannot be read: "
+            errors[i] = failure("load", "no_image", message + problem["message"])
+
+
+def image_of(value: Any) -> bytes | str:
+    """Return the encoded image in a cell, or the path of its file. Raises TextError."""
+    if isinstance(value, list):
+        if len(value) > 1:
+            raise TextError("several_images", f"the row has {len(value)} images, expected one")
+        value = value[0] if value else None
+    if isinstance(value, dict):  # `Dataset.to_parquet` only stores the paths of local files
+        value = value["bytes"] if value["bytes"] is not None else value.get("path")
+    if isinstance(value, bytes) and _BASE64.match(value[:200].decode("latin-1")):
+        value = value.decode("latin-1")
+    if isinstance(value, str):
+        if not _BASE64.match(value):
+            return value
+        try:
+            text = (value.partition(",")[2] or value).translate(_URL_SAFE)
+            return binascii.a2b_base64(text + "==")  # often unpadded
+        except binascii.Error as error:
+            raise TextError("bad_base64", f"the image is not base64: {error}") from None
+    if value is None:
+        raise TextError("no_image", "the image is null")
+    return bytes(value)
+
+
+@lru_cache(maxsize=4)
+def _group_rows(storage: Storage, uri: str, version: str) -> list[int]:
+    with storage.open(uri) as file:
+        metadata = pq.ParquetFile(file).metadata
+        return [metadata.row_group(group).num_rows for group in range(metadata.num_row_groups)]
+
+
+@lru_cache(maxsize=1)
+def _reader(source: Source, storage: Storage, uri: str, version: str, group: int) -> GroupReader:
+    # By default, pyarrow reads all columns of a row group completely, and ignores `buffer_size`.
+    file = pq.ParquetFile(storage.open(uri), buffer_size=_BUFFER_BYTES, pre_buffer=False)
+    return GroupReader(file, group, find_columns(source, uri, file.schema_arrow).media)
+
+
+def explain(
+    error: Exception, stage: str, place: str, type_: str = "broken_parquet"
+) -> dict[str, str]:
+    """Return the error of an unreadable file. Raises errors of the storage again."""
+    # Arrow also raises OSError for damaged files, but without an errno.
+    is_in_store = isinstance(error, ConnectionError) or getattr(error, "errno", None) is not None
+    if isinstance(error, MISSING) or is_in_store:
+        return explain_missing(place, error, stage)
+    if isinstance(error, WrongSchemaError):
+        return failure(stage, "wrong_schema", str(error))
+    return failure(stage, type_, f"{place}: {' '.join(str(error).split())}")

@@ -1,0 +1,40 @@
+"""Find samples by their ids, with their caption and their author."""
+
+from collections.abc import Sequence
+
+import duckdb
+import pyarrow as pa
+
+from nextscale.infra.schema import SAMPLES
+
+CREDIT_KEYS = ("attribution", "credit", "author", "photographer", "artist")  # of the metadata
+LICENCE_KEYS = ("licence", "license")
+
+
+def look_up(con: duckdb.DuckDBPyConnection, dataset: str, ids: Sequence[str]) -> pa.Table:
+    """Return the samples with these ids. ``shown`` is their caption and ``credit`` their author.
+
+    Both are shortened, because metadata may contain texts of any length.
+    """
+    views = {name for (name,) in con.execute("SELECT view_name FROM duckdb_views()").fetchall()}
+    text, join = "s.caption", ""
+    if "captions" in views:
+        text = "coalesce(c.text, s.caption)"
+        join = "LEFT JOIN captions AS c ON c.sample_id = s.sample_id AND c.dataset = $dataset"
+
+    def first_of(keys: Sequence[str]) -> str:
+        values = ", ".join(f"try_cast(s.metadata AS JSON) ->> '$.{key}'" for key in keys)
+        return f"nullif(substr(coalesce({values}), 1, 500), '')"
+
+    known = con.sql("FROM samples LIMIT 0").columns  # earlier versions have written fewer columns
+    names = [name for name in SAMPLES.names if name not in ("caption", "metadata")]
+    columns = ", ".join(f's."{n}"' if n in known else f'NULL AS "{n}"' for n in names)
+    # `read_media` needs the metadata of some images to turn them upright.
+    turned = "CASE WHEN contains(s.metadata, 'Image Orientation') THEN s.metadata END AS metadata"
+    sql = (
+        f"SELECT {columns}, {turned}, substr({text}, 1, 1000) AS shown, "
+        f"concat_ws(', ', {first_of(CREDIT_KEYS)}, {first_of(LICENCE_KEYS)}) AS credit "
+        f"FROM samples AS s {join} WHERE s.sample_id IN (SELECT unnest($ids::VARCHAR[]))"
+    )
+    parameters = {"ids": list(ids)} | ({"dataset": dataset} if join else {})
+    return con.sql(sql, params=parameters).to_arrow_table()

@@ -1,0 +1,120 @@
+"""``nextscale train-decoder RECIPE``: train a diffusion decoder on the images of a dataset.
+
+The codes come from the table of tokens, and the images from their sources at the required size. A
+row group of tokens is joined with `samples` when it is needed, so no table is copied or kept in
+memory.
+"""
+
+import argparse
+from threading import Condition
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+from cachetools import LRUCache, cached
+
+from nextscale.infra import config
+from nextscale.infra.config import ConfigError
+from nextscale.infra.image import pixels
+from nextscale.infra.image.pixels import DecodeError
+from nextscale.infra.lazy_modules import pq
+from nextscale.infra.sequence.schedules import SCHEDULES
+from nextscale.infra.sql import catalog
+from nextscale.infra.tables.records import TableRecord, load_record
+from nextscale.pipelines.arguments import add_recipe
+from nextscale.pipelines.engine.progress import say
+from nextscale.pipelines.recipes.load import load_recipe, recipe_path
+from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.sources.look_up import look_up
+from nextscale.pipelines.sources.read import read_media
+from nextscale.tokenize_offline import checkpoint
+from nextscale.tokenize_offline.diffusion.training import TrainDecoder, TrainingImage, train_decoder
+
+_MAX_FAILED = 1_000  # images that are too small or damaged, before the training stops
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    add_recipe(parser)
+
+
+def run_command(args: argparse.Namespace) -> None:
+    recipe = config.load(TrainDecoder, recipe_path(args.recipe), args.overrides)
+    name = recipe.tokenized_dataset
+    dataset = load_recipe(name)
+    if dataset.media != "image" or dataset.tokenize is None:
+        raise ConfigError(
+            f"tokenized_dataset {name} is not a recipe of images with a `tokenize` section"
+        )
+    tokens = load_record(dataset.storage, f"tokens/{dataset.tokens_name}")
+    if tokens is None or not tokens.num_rows:
+        raise ConfigError(
+            f"tokenized_dataset {name} has no tokens: run `nextscale tokenize {name}`"
+        )
+    tokenizer = dataset.tokenize.operator.checkpoint
+    if checkpoint.identity(tokenizer) != tokens.metadata["tokenizer_id"]:
+        raise ConfigError(
+            f"{tokens.table} was created by another tokenizer than {tokenizer or 'the bundled one'}"
+            f": run `nextscale tokenize {name}`"
+        )
+    images = TokenizedImages(dataset, tokens)
+    train_decoder(recipe, tokenizer, images.draw, tokens.version, say)
+
+
+class TokenizedImages:
+    """The images of a table of tokens. It is safe to use from several threads."""
+
+    def __init__(self, dataset: Recipe, tokens: TableRecord) -> None:
+        self._dataset, self._sources = dataset, {s.name: s for s in dataset.sources}
+        self._groups: list[tuple[str, int]] = []  # file and number of each row group
+        sizes = []
+        for part in range(len(tokens.parts)):
+            with dataset.storage.open(tokens.path(part)) as file:
+                metadata = pq.read_metadata(file)
+            self._groups += [(tokens.path(part), n) for n in range(metadata.num_row_groups)]
+            sizes += [metadata.row_group(n).num_rows for n in range(metadata.num_row_groups)]
+        self._shares = np.array(sizes) / sum(sizes)
+        # While one thread reads a row group, the others wait for the result.
+        self._read = cached(LRUCache[int, pa.Table](2), condition=Condition())(self._read_group)
+
+    def draw(
+        self, rng: np.random.Generator, group_rng: np.random.Generator, factor: int
+    ) -> TrainingImage:
+        """Sample an image of one row group, resized to ``factor`` times the size of its codes.
+
+        Images are never upsampled: smaller ones are skipped, like those that cannot be decoded.
+        Raises ConfigError after 1,000 of them.
+        """
+        rows = self._read(int(group_rng.choice(len(self._shares), p=self._shares)))
+        for _ in range(_MAX_FAILED if len(rows) else 0):
+            row = rows.slice(int(rng.integers(len(rows))), 1)
+            [loaded] = read_media(self._sources[row["source"][0].as_py()], row).to_pylist()
+            if loaded["error"] is not None:
+                continue
+            [image, *_] = (s for s in loaded["segments"] if s["kind"] == "image")
+            schedule, num_scales = SCHEDULES[image["schedule"]], image["num_scales"]
+            height, width = (factor * side for side in schedule.image_size(num_scales))
+            try:
+                rgb = pixels.decode(loaded["bytes"], 2 * max(height, width)).rgb
+            except DecodeError:
+                continue
+            if rgb.shape[0] >= height and rgb.shape[1] >= width:
+                codes = np.array(image["input_codes"], np.int64)
+                rgb = pixels.resize_crop(rgb, height, width)[0]
+                return TrainingImage(schedule, num_scales, codes, rgb, loaded["shown"] or "")
+        raise ConfigError(
+            f"no images of {factor} x the size of their codes were found in {len(rows):,} samples: "
+            "check that the sources still exist, or set double_steps to 0"
+        )
+
+    def _read_group(self, number: int) -> pa.Table:
+        """Return the images of a row group: the columns of `look_up`, and ``segments``."""
+        storage, (path, group) = self._dataset.storage, self._groups[number]
+        with storage.open(path) as file:
+            columns = ["sample_ids", "segments", "error", "task"]
+            coded = pq.ParquetFile(file).read_row_group(group, columns=columns)
+        coded = coded.filter(pc.and_(coded["error"].is_null(), pc.not_equal(coded["task"], "text")))
+        ids = pc.list_element(coded["sample_ids"], 0)
+        with catalog.connect(storage) as con:
+            samples = look_up(con, self._dataset.dataset, ids.to_pylist())
+        positions = pc.index_in(samples["sample_id"], ids)
+        return samples.append_column("segments", coded["segments"].take(positions))

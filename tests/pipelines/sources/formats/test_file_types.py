@@ -1,0 +1,64 @@
+"""Files that cannot be read are rejected before any work, with the fix."""
+
+import gzip
+import io
+import json
+import tarfile
+
+import pytest
+
+from nextscale.infra.config import ConfigError
+from nextscale.infra.store.storage import Storage
+from nextscale.pipelines.sources.first_samples import check_samples
+from nextscale.pipelines.sources.formats.file_types import is_hidden
+from nextscale.pipelines.sources.index import list_source
+from nextscale.pipelines.sources.source import Source
+
+ROW = b'{"text": "A."}\n'
+
+
+def tar_of(*names):
+    buffer = io.BytesIO()
+    with tarfile.open(fileobj=buffer, mode="w") as tar:
+        for name in names:
+            tar.addfile(tarfile.TarInfo(name))
+    return buffer.getvalue()
+
+
+@pytest.mark.parametrize(
+    ("kind", "files", "message"),
+    [
+        ("parquet", {"d/data-0.arrow": b"", "d/state.json": b"{}"}, r"load_from_disk\(FOLDER\)"),
+        ("folder", {"train.zip": b""}, "unpack the compressed files"),
+        ("folder", {"a.tar": b""}, "set `kind: webdataset`"),
+        ("webdataset", {"a.tar": gzip.compress(tar_of("a.jpg"))}, "a.tar is compressed"),
+        ("webdataset", {"a.tar": tar_of("0.ppm", "0.txt")}, "none of .* 1 .* read: .*0 has no im"),
+        ("jsonl", {"a.JSON.gz": b""}, "a.JSON.gz is compressed"),
+        ("jsonl", {"a.jsonl": gzip.compress(ROW)}, "a.jsonl is compressed"),
+        ("jsonl", {"a.json": json.dumps([{"text": "A."}], indent=1).encode()}, r"jq -c '\.\[\]'"),
+        ("csv", {"a.csv": b"video\ra.mp4\r"}, "a.csv is not a valid CSV file"),
+        ("csv", {"a.csv": b"video,caption\na.mp4,A\n"}, "read: a.mp4: missing: check `path`"),
+    ],
+)
+def test_unreadable_files(tmp_path, kind, files, message):
+    source = Source(name="s", kind=kind, path=str(tmp_path / "source"))
+    for name, content in files.items():
+        source.storage.write(name, content)
+    with pytest.raises(ConfigError, match=f"source `s`: .*{message}"):
+        check_samples(Storage(str(tmp_path / "ws")), source, list_source(source), False)
+
+
+@pytest.mark.parametrize("name", ["a.json", "a.ndjson", "A.JSONL"])
+def test_names_of_json_lines(tmp_path, name):
+    """`Dataset.to_json` of `datasets` writes lines, whatever the name of the file is."""
+    (tmp_path / name).write_bytes(ROW * 2)
+    (tmp_path / f"._{name}").write_bytes(b"\0\5\x16\7")  # macOS writes it on other disks
+    files = list_source(Source(name="s", kind="jsonl", path=str(tmp_path)))
+    assert [file.uri for file in files] == [name]
+
+
+def test_hidden_files():
+    hidden = ("._a.jpg", ".cache/a.jpg", "b/.a/a.jpg", "__MACOSX/a.jpg", "b/@eaDir/a.jpg/T.jpg")
+    hidden += ("_delta_log/10.checkpoint.parquet",)
+    assert all(map(is_hidden, hidden))
+    assert not any(map(is_hidden, ("a.jpg", "./a.jpg", "../b/a.jpg", "b.c/a.jpg", "_DSC1.jpg")))
