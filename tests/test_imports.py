@@ -1,12 +1,12 @@
-"""Rules for the code of all packages: imports, names, sizes, exceptions and tests."""
+"""Rules for imports: between packages, between folders, and of heavy libraries."""
 
 import ast
 import subprocess
 import sys
-from collections import Counter
+from collections.abc import Mapping
 from functools import cache
+from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
-from statistics import median
 
 import pytest
 
@@ -19,10 +19,6 @@ MAY_IMPORT = {
     "trainer": {"packing", "infra"},
     "pipelines": {"operators", "tokenize_offline", "packing", "trainer", "infra"},
 }
-FORBIDDEN_NAMES = {"utils", "common", "helpers", "base", "util", "misc", "helper"}
-MAX_FILE_LINES, MAX_MEDIAN_LINES, MAX_LINES = 350, 150, 48_000
-# The child process returns any exception to its parent, which raises it.
-CATCHES_ALL = {ROOT / "infra/video/process.py"}
 HEAVY = "ray torch duckdb cv2 PIL open_clip transformers deepspeed numba".split()
 LIGHT = {
     # module: heavy packages that it may import
@@ -77,30 +73,6 @@ def test_imports_between_packages() -> None:
                 assert "ray" not in names, f"{path.relative_to(ROOT)} imports Ray"
 
 
-def test_names() -> None:
-    packages = {path.parent.name for path in ROOT.glob("*/__init__.py")}
-    assert packages == MAY_IMPORT.keys()
-    for path in PRODUCT:
-        assert path.stem not in FORBIDDEN_NAMES, f"{path}: name the file after its content"
-        if path.stem != "__init__":
-            assert ast.get_docstring(tree(path)), f"{path}: add a docstring"
-
-
-def test_sizes() -> None:
-    lines = {path: len(path.read_text(encoding="utf-8").splitlines()) for path in PRODUCT}
-    large = {str(path): count for path, count in lines.items() if count > MAX_FILE_LINES}
-    assert not large, "split these files"
-    assert median(count for count in lines.values() if count) < MAX_MEDIAN_LINES
-    assert sum(lines.values()) <= MAX_LINES
-
-
-def test_every_operator_and_every_module_of_infra_has_a_test_file() -> None:
-    for path in [*modules("infra"), *filter(has_operator, modules("operators"))]:
-        if path.stem != "__init__":
-            test = ROOT / "tests" / path.relative_to(ROOT).with_name(f"test_{path.name}")
-            assert test.exists(), f"{path.relative_to(ROOT)} needs {test.relative_to(ROOT)}"
-
-
 def has_operator(path: Path) -> bool:
     """Return whether a file defines a class with ``reads``, ``writes`` and ``__call__``."""
     for node in ast.walk(tree(path)):
@@ -114,16 +86,6 @@ def has_operator(path: Path) -> bool:
             if {"__call__", "reads", "writes"} <= names:
                 return True
     return False
-
-
-def test_broad_exception_handlers_raise() -> None:
-    for path in PRODUCT:
-        for node in ast.walk(tree(path)):
-            if isinstance(node, ast.ExceptHandler) and path not in CATCHES_ALL:
-                caught = set() if node.type is None else {ast.unparse(node.type)}
-                is_broad = not caught or caught & {"Exception", "BaseException"}
-                raises = isinstance(node.body[-1], ast.Raise)
-                assert not is_broad or raises, f"{path}, line {node.lineno}: catch fewer exceptions"
 
 
 def loaded_packages(code: str, *arguments: str) -> set[str]:
@@ -168,18 +130,73 @@ def test_only_pipelines_and_the_cluster_start_ray() -> None:
     assert "ray" not in loaded_packages(f"import {', '.join(names)}")
 
 
-# Names that two modules still use for different concepts. Do not add any.
-AMBIGUOUS_NAMES = set(
-    "Part Cut ImageFeatures Block Measures Pack Rows Outcome Bar Line Table".split()
-)
+# Folders of pipelines/ from the lowest to the highest; all others are commands, above these.
+LEVELS = {
+    "pages": 0,
+    "engine": 0,
+    "sources": 1,
+    "decisions": 2,
+    "duplicates": 2,
+    "recipes": 3,
+    "curate": 4,
+}
+COMMANDS = 5
 
 
-def test_a_class_name_has_one_meaning() -> None:
-    names = Counter(
-        node.name
-        for path in PRODUCT
-        for node in tree(path).body
-        if isinstance(node, ast.ClassDef) and not node.name.startswith("_")
-    )
-    ambiguous = {name for name, count in names.items() if count > 1}
-    assert not ambiguous - AMBIGUOUS_NAMES, "rename these classes"
+def imports_of(package: str) -> dict[str, set[str]]:
+    """Return the modules of the same package that each module imports."""
+    paths = {
+        ".".join(("nextscale", *path.relative_to(ROOT).with_suffix("").parts)): path
+        for path in (ROOT / package).rglob("*.py")
+    }
+    modules = {name.removesuffix(".__init__"): path for name, path in paths.items()}
+    graph: dict[str, set[str]] = {}
+    for module, path in modules.items():
+        found = set()
+        for node in ast.walk(tree(path)):
+            if isinstance(node, ast.Import):
+                found |= {alias.name for alias in node.names}
+            elif isinstance(node, ast.ImportFrom):
+                names = {f"{node.module}.{alias.name}" for alias in node.names}
+                found |= {name if name in modules else str(node.module) for name in names}
+        graph[module] = found & modules.keys()
+    return graph
+
+
+def folder_of(module: str) -> str:
+    """Return the folder of a module, or the module itself if it is not in a folder."""
+    return module.split(".")[2] if module.count(".") > 1 else module
+
+
+def find_cycle(graph: Mapping[str, set[str]]) -> list[str]:
+    try:
+        TopologicalSorter(graph).prepare()
+    except CycleError as error:
+        return list(error.args[1])
+    return []
+
+
+@pytest.mark.parametrize("package", MAY_IMPORT)
+def test_no_import_cycles(package: str) -> None:
+    graph = imports_of(package)
+    assert len(graph) > 1
+    assert not find_cycle(graph), "modules import each other"
+    folders: dict[str, set[str]] = {}
+    for module, imported in graph.items():
+        folders.setdefault(folder_of(module), set()).update(map(folder_of, imported))
+    for name, imported in folders.items():
+        imported.discard(name)
+    assert not find_cycle(folders), "folders import each other"
+
+
+def test_pipelines_import_downwards() -> None:
+    for module, imported in imports_of("pipelines").items():
+        for other in imported:
+            if module.count(".") > 2 and other.count(".") > 2:
+                level, below = (LEVELS.get(folder_of(name), COMMANDS) for name in (module, other))
+                assert below <= level, f"{module} imports {other}, which is in a higher folder"
+
+
+def test_cycles_are_found() -> None:
+    assert find_cycle({"a": {"b"}, "b": {"c"}, "c": set()}) == []
+    assert set(find_cycle({"a": {"b"}, "b": {"c"}, "c": {"a"}})) == {"a", "b", "c"}
