@@ -13,11 +13,11 @@ import re
 import types
 import typing
 from collections.abc import Mapping, Sequence
-from functools import cache
 from pathlib import Path
 from typing import Any, TypeVar
 
-from nextscale.infra.lazy_modules import yaml
+import yaml
+
 from nextscale.infra.plugins import Plugin
 
 T = TypeVar("T")
@@ -29,23 +29,19 @@ class ConfigError(ValueError):
     """A mistake in the configuration. Its message has one line with the value and the remedy."""
 
 
-@cache
-def _loader() -> type[Any]:
-    """Return the class that reads YAML. It is created late, because many commands read none."""
+class _Loader(yaml.SafeLoader):
+    """Reads plain values only. Rejects duplicate keys, and reads 1e-3 as a number."""
 
-    class Loader(getattr(yaml, "CSafeLoader", yaml.SafeLoader)):  # type: ignore[misc]
-        """Reads plain values only. Rejects duplicate keys, and reads 1e-3 as a number."""
+    def construct_mapping(self, node: yaml.MappingNode, deep: bool = False) -> dict[Any, Any]:
+        keys = [self.construct_object(key, deep=True) for key, _ in node.value]
+        for key in keys:
+            if keys.count(key) > 1:
+                raise yaml.YAMLError(f"duplicate key `{key}`")
+        return super().construct_mapping(node, deep)
 
-        def construct_mapping(self, node: yaml.MappingNode, deep: bool = False) -> dict[Any, Any]:
-            keys = [self.construct_object(key, deep=True) for key, _ in node.value]
-            for key in keys:
-                if keys.count(key) > 1:
-                    raise yaml.YAMLError(f"duplicate key `{key}`")
-            return super().construct_mapping(node, deep)
 
-    pattern = re.compile(r"^[-+]?(\d+\.?\d*|\.\d+)[eE][-+]?\d+$")
-    Loader.add_implicit_resolver("tag:yaml.org,2002:float", pattern, list("-+.0123456789"))
-    return Loader
+_EXPONENT = re.compile(r"^[-+]?(\d+\.?\d*|\.\d+)[eE][-+]?\d+$")
+_Loader.add_implicit_resolver("tag:yaml.org,2002:float", _EXPONENT, list("-+.0123456789"))
 
 
 def load(cls: type[T], path: str | Path, overrides: Sequence[str] = ()) -> T:
@@ -60,7 +56,7 @@ def read(path: str | Path, overrides: Sequence[str] = ()) -> dict[str, Any]:
     """Return the plain values of a YAML file with its overrides. Raises ConfigError."""
     path = Path(path)
     try:
-        tree = yaml.load(path.read_text(encoding="utf-8"), _loader())
+        tree = yaml.load(path.read_text(encoding="utf-8"), _Loader)
     except FileNotFoundError:
         raise ConfigError(f"recipe {path} does not exist: check the path") from None
     except (yaml.YAMLError, UnicodeDecodeError, OSError) as error:
@@ -157,7 +153,7 @@ def _apply(tree: dict[str, Any], override: str) -> None:
             f"override `{override}`: `{parents[-1]}` is a list: name one of its items"
         )
     try:
-        node[leaf] = yaml.load(raw, _loader())
+        node[leaf] = yaml.load(raw, _Loader)
     except yaml.YAMLError as error:
         raise ConfigError(f"override `{override}`: {_one_line(error)}") from None
 

@@ -7,9 +7,9 @@ from dataclasses import dataclass
 from typing import Any, TypeVar
 
 import pyarrow as pa
+import pyarrow.compute as pc
 
 from nextscale.infra.image.pixels import DecodeError
-from nextscale.infra.lazy_modules import pc
 from nextscale.infra.schema import DOCUMENTS
 
 Value = TypeVar("Value")

@@ -4,8 +4,8 @@ from dataclasses import dataclass
 from typing import Annotated, Any, ClassVar, Protocol
 
 import pyarrow as pa
+import pyarrow.compute as pc
 
-from nextscale.infra.lazy_modules import pc
 from nextscale.infra.plugins import Plugin, PluginError, is_built_in, load, source_of, wrap_error
 from nextscale.infra.schema import column, digest
 

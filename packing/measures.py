@@ -5,9 +5,9 @@ from functools import cached_property, lru_cache
 
 import numpy as np
 import pyarrow as pa
+import pyarrow.compute as pc
 from numpy.typing import NDArray
 
-from nextscale.infra.lazy_modules import pc
 from nextscale.infra.sequence.schedules import MAX_SCALES, SCHEDULES
 from nextscale.infra.sequence.segments import count_image
 from nextscale.packing.strategies import Int64

@@ -15,9 +15,9 @@ from typing import Any
 
 import numpy as np
 import pyarrow as pa
+import pyarrow.parquet as pq
 
 from nextscale.infra.config import as_dict, build
-from nextscale.infra.lazy_modules import pq
 from nextscale.infra.sequence.segments import PackSegments, Vocabulary, join_segments
 from nextscale.infra.store.storage import Storage, client_errors
 from nextscale.packing.members import Document, DocumentRecord, create_documents, decode_members

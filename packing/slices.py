@@ -11,9 +11,9 @@ from dataclasses import dataclass
 
 import numpy as np
 import pyarrow as pa
+import pyarrow.compute as pc
 from numpy.typing import ArrayLike, NDArray
 
-from nextscale.infra.lazy_modules import pc
 from nextscale.infra.schema import make_schema, uniform
 from nextscale.infra.sequence.segments import Counts
 from nextscale.packing.cost import Coefficients, cost

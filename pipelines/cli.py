@@ -2,18 +2,18 @@
 
 import argparse
 import errno
-import gc
 import importlib
 import os
 import sys
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
+from importlib.metadata import version
 from types import ModuleType
-from typing import Any, NoReturn
+from typing import Any
 
 from nextscale.infra.config import ConfigError
-from nextscale.infra.lazy_modules import postpone_duckdb
 from nextscale.infra.plugins import PluginError
+from nextscale.infra.store.storage import client_errors
 
 COMMANDS = {
     # name: (module in nextscale.pipelines, help)
@@ -60,7 +60,6 @@ COMMANDS = {
     "debug": ("manage.debug", "run one unit of a phase in this process, under a debugger"),
 }
 
-READ_ONLY = ("sql", "stats", "status")
 
 EXTRAS = {  # of pyproject.toml, by the modules that they install
     "curate": "ray duckdb PIL pillow_heif simplejpeg cv2 open_clip torch torchvision safetensors "
@@ -85,8 +84,6 @@ def main(argv: Sequence[str] | None = None) -> int:
         overview().parse_args(argv)  # prints the help, or the unknown command
         return 2
     try:
-        if command == "status":  # imports the modules of all phases, but does not run queries
-            postpone_duckdb()
         module = importlib.import_module(f"nextscale.pipelines.{COMMANDS[command][0]}")
         args = parse(module, command, argv[1:])
         with _interrupts():
@@ -107,7 +104,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     except KeyboardInterrupt:
         print("\ninterrupted: run the same command again to resume", file=sys.stderr)
         return 130
-    except importlib.import_module("nextscale.infra.store.storage").client_errors("s3://") as error:
+    except client_errors("s3://") as error:
         cause: Any = getattr(error, "cause", error)  # Ray wraps the exceptions of workers
         is_file_error = isinstance(cause, OSError) and not isinstance(cause, ACCESS_ERRORS)
         if is_file_error and cause.errno not in DISK_ERRORS:
@@ -130,22 +127,8 @@ def _interrupts() -> Iterator[None]:
         raise
 
 
-def run_and_exit() -> NoReturn:
-    """Run the command of this process, and exit with its status."""
-    gc.set_threshold(100_000)  # imports create many objects, but hardly any garbage
-    status = main()
-    if sys.argv[1] in READ_ONLY:
-        # As mypy does: Python would need 0.1 s to remove all modules from memory.
-        with suppress(BrokenPipeError):
-            sys.stdout.flush()
-        os._exit(status)
-    sys.exit(status)
-
-
 def overview() -> argparse.ArgumentParser:
     """Return the parser that lists all commands."""
-    from importlib.metadata import version  # slower than all other imports of this module
-
     parser = argparse.ArgumentParser(
         prog="nextscale",
         description="Convert raw media into packed shards of visual codes and text, and train.",
@@ -172,4 +155,4 @@ def parse(module: ModuleType, command: str, argv: Sequence[str]) -> argparse.Nam
 
 
 if __name__ == "__main__":
-    run_and_exit()
+    sys.exit(main())

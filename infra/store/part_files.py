@@ -3,8 +3,8 @@
 import io
 
 import pyarrow as pa
-
-from nextscale.infra.lazy_modules import pc, pq
+import pyarrow.compute as pc
+import pyarrow.parquet as pq
 
 # Row groups are large for fast scans, and small for tables with media, to save readers' memory.
 ROW_GROUP_ROWS = 16_384

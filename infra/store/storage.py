@@ -15,20 +15,20 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
+from stat import S_ISREG
 from typing import Any, BinaryIO
 
+import fsspec
 import numpy as np
 import pyarrow as pa
+import pyarrow.parquet as pq
 
 from nextscale.infra.config import ConfigError
-from nextscale.infra.lazy_modules import pq
-from nextscale.infra.store.local_files import read_file, read_range, scan_folder
 from nextscale.infra.store.part_files import encode, encode_part, has_media, without_media
 
 # Object stores are slow per request, so that ranges with small gaps are fetched in one.
 MAX_GAP_BYTES = 64 << 10
 MAX_FETCH_BYTES = 16 << 20
-MAX_LOCAL_FETCH_BYTES = 256 << 10  # copying larger parts takes longer than opening the file again
 MAX_JSON_BYTES = 1 << 40
 _ESCAPED = re.compile(rb"\\x([89a-f][0-9a-f])")  # bytes that are not UTF-8
 # A run sets this variable: how often its S3 clients try a request. 12 attempts need a minute.
@@ -56,8 +56,6 @@ class Storage:
     @cached_property
     def fs(self) -> Any:
         """The fsspec filesystem. Raises ConfigError if its scheme is unknown or not installed."""
-        import fsspec  # takes longer than most commands that read a local workspace
-
         scheme = self.root.partition("://")[0] if "://" in self.root else "file"
         if "://" in self.root and scheme in ("file", "local"):
             raise ConfigError(f"`{self.root}`: write local paths without `{scheme}://`")
@@ -111,12 +109,10 @@ class Storage:
             ) from None
 
     def exists(self, relative: str = "") -> bool:
-        path = self.path(relative)
-        return os.path.exists(path) if self.is_local else bool(self.fs.exists(path))
+        return bool(self.fs.exists(self.path(relative)))
 
     def is_file(self, relative: str = "") -> bool:
-        path = self.path(relative)
-        return os.path.isfile(path) if self.is_local else bool(self.fs.isfile(path))
+        return bool(self.fs.isfile(self.path(relative)))
 
     def open(self, relative: str, ahead_bytes: int = 0) -> BinaryIO:
         """Open a file for reading. Raises FileNotFoundError.
@@ -134,8 +130,6 @@ class Storage:
         Raises FileNotFoundError, and for S3 TimeoutError after ``timeout_s`` (default: after all
         retries of the client).
         """
-        if self.is_local:
-            return read_file(self.path(relative), offset, length)
         end = offset + length if length else None
         limit = {"timeout": timeout_s} if self.fs.async_impl and timeout_s else {}
         return self.fs.cat_file(self.path(relative), start=offset or None, end=end, **limit)
@@ -148,22 +142,18 @@ class Storage:
         A range past the end of its file is shorter. Neighbouring ranges are read together, and
         object stores answer several requests at once.
         """
-        max_bytes = MAX_LOCAL_FETCH_BYTES if self.is_local else MAX_FETCH_BYTES
         merged: list[tuple[str, int, int]] = []
         block_of = [0] * len(paths)
         for i in sorted(range(len(paths)), key=lambda i: (paths[i], starts[i])):
             path, start, end = merged[-1] if merged else ("", 0, 0)
             new_end = max(end, ends[i])
             is_near = path == paths[i] and starts[i] - end <= MAX_GAP_BYTES
-            if is_near and new_end - start <= max_bytes:
+            if is_near and new_end - start <= MAX_FETCH_BYTES:
                 merged[-1] = path, start, new_end
             else:
                 merged.append((paths[i], starts[i], ends[i]))
             block_of[i] = len(merged) - 1
-        if self.is_local:
-            blocks = [read_range(*block) for block in merged]
-        else:
-            blocks = self.fs.cat_ranges(*map(list, zip(*merged, strict=True))) if merged else []
+        blocks = self.fs.cat_ranges(*map(list, zip(*merged, strict=True))) if merged else []
         contents: list[bytes | BaseException] = []
         for block, start, end in zip(block_of, starts, ends, strict=True):
             content, first = blocks[block], merged[block][1]
@@ -227,7 +217,7 @@ class Storage:
         """Yield path, size, version and modification time of all files below ``relative``."""
         if self.is_local:
             base = len(self.root.rstrip("/")) + 1
-            for path, size, modified in scan_folder(self.path(relative)):
+            for path, size, modified in _scan_folder(self.path(relative)):
                 name = os.fsencode(path[base:]).decode(errors="backslashreplace")
                 yield name, size, str(modified), modified
             return
@@ -339,3 +329,33 @@ def client_errors(root: str) -> tuple[type[Exception], ...]:
     except ImportError:
         return (OSError,)
     return (OSError, BotoCoreError, ClientError, TimeoutError)
+
+
+def _scan_folder(root: str) -> Iterator[tuple[str, int, float]]:
+    """Yield path, size and modification time of all files below a local folder."""
+    folders: list[tuple[str, tuple[tuple[int, int], ...]]] = [(root, ())]  # and their parents
+    while folders:
+        folder, parents = folders.pop()
+        try:
+            status = os.stat(folder)
+            entries = list(os.scandir(folder))
+        except (FileNotFoundError, NotADirectoryError):
+            continue
+        except PermissionError:
+            yield folder, 0, 0.0  # like a file, so that commands do not ignore it silently
+            continue
+        identity = (status.st_dev, status.st_ino)
+        if identity in parents:
+            continue
+        for entry in entries:
+            if entry.is_dir(follow_symlinks=False) or (
+                entry.is_symlink() and os.path.isdir(entry.path)
+            ):
+                folders.append((entry.path, (*parents, identity)))
+                continue
+            try:
+                status = entry.stat()
+                if S_ISREG(status.st_mode):  # opening a pipe would block
+                    yield entry.path, status.st_size, status.st_mtime
+            except OSError:  # the target of a link does not exist
+                yield entry.path, 0, 0.0

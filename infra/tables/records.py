@@ -21,6 +21,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, fields, is_dataclass, replace
 from functools import cache, cached_property
+from importlib import metadata
 from pathlib import Path
 from typing import Any
 
@@ -303,8 +304,6 @@ def finish(
 
 @cache
 def _versions() -> dict[str, str]:
-    from importlib import metadata  # slow to import, and only needed to write a record
-
     versions = {}
     for name in LIBRARIES:
         with suppress(metadata.PackageNotFoundError):

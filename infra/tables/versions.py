@@ -9,7 +9,8 @@ datasets.
 from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
 
-from nextscale.infra.lazy_modules import pq
+import pyarrow.parquet as pq
+
 from nextscale.infra.schema import WORKSPACE
 from nextscale.infra.store.part_files import WITHOUT_MEDIA
 from nextscale.infra.store.storage import Storage

@@ -7,8 +7,8 @@ from itertools import accumulate
 from typing import Any, ClassVar
 
 import pyarrow as pa
+import pyarrow.compute as pc
 
-from nextscale.infra.lazy_modules import pc
 from nextscale.infra.schema import ERROR_TYPE, IMAGE_TYPE, column, unit_and_meaning
 from nextscale.operators.columns import append_rows, given_numbers
 from nextscale.operators.models.image_features import ImageFeatures

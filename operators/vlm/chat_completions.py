@@ -1,5 +1,6 @@
 """Send requests to an OpenAI-compatible chat endpoint, such as vLLM, SGLang or a hosted service."""
 
+import asyncio
 import dataclasses
 import os
 import re
@@ -9,7 +10,6 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
 
 from nextscale.infra.config import ConfigError, check_positive, check_range
-from nextscale.infra.lazy_modules import asyncio
 from nextscale.operators.vlm.stored_answers import Answer
 
 if TYPE_CHECKING:  # importing openai takes a second, and few recipes need it

@@ -4,6 +4,7 @@ Many images are in one file, because object stores are slow for many small files
 phases read them by byte range, like the members of a tar.
 """
 
+import asyncio
 import itertools
 import re
 import time
@@ -13,7 +14,6 @@ from typing import Any, ClassVar
 
 import pyarrow as pa
 
-from nextscale.infra.lazy_modules import asyncio
 from nextscale.infra.schema import WORKSPACE, column
 from nextscale.infra.store.storage import Storage, content_digest
 from nextscale.operators.columns import append_results

@@ -117,7 +117,7 @@ def score(
     records: list[TableRecord] = []
     for group, schema in zip(recipe.scores, score_schemas(recipe), strict=True):
         operators = recipe.score_operators(group)
-        # For `nextscale stats`, which does not import the operators
+        # For reports, whose recipe may have other operators by now
         columns = [[f.name, str(f.type), *unit_and_meaning(f)] for f in list(schema)[1:-1]]
         phase = Phase(
             table=f"scores/{source.name}/{group.name}",

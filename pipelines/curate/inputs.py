@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 from functools import cached_property
 
 import pyarrow as pa
+import pyarrow.compute as pc
 
-from nextscale.infra.lazy_modules import pc
 from nextscale.infra.schema import CAPTIONS, DOCUMENTS, SAMPLES, doc_id, uniform
 from nextscale.infra.sql.queries import connect_in_memory
 from nextscale.infra.store.storage import Storage

@@ -9,9 +9,9 @@ from typing import Any
 
 import numpy as np
 import pyarrow as pa
+import pyarrow.compute as pc
 
 from nextscale.infra.config import ConfigError
-from nextscale.infra.lazy_modules import pc
 from nextscale.infra.schema import DOCUMENTS, ERROR_TYPE, doc_id
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord

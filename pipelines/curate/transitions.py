@@ -10,8 +10,8 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 import pyarrow as pa
+import pyarrow.compute as pc
 
-from nextscale.infra.lazy_modules import pc
 from nextscale.infra.schema import CAPTIONS, DOCUMENTS, FRAMES, SAMPLES, doc_id
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord

@@ -10,8 +10,8 @@ from functools import partial
 from typing import Any
 
 import pyarrow as pa
+import pyarrow.compute as pc
 
-from nextscale.infra.lazy_modules import pc
 from nextscale.infra.schema import DOCUMENTS, WORKSPACE
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord

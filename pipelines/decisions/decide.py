@@ -17,9 +17,9 @@ from typing import Any, ClassVar, Literal
 
 import duckdb
 import pyarrow as pa
+import pyarrow.compute as pc
 
 from nextscale.infra.config import ConfigError
-from nextscale.infra.lazy_modules import pc
 from nextscale.infra.schema import DECISIONS, digest
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage

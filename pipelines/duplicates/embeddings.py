@@ -22,10 +22,11 @@ from typing import Any
 import duckdb
 import numpy as np
 import pyarrow as pa
+import pyarrow.compute as pc
+import pyarrow.parquet as pq
 from numpy.typing import NDArray
 
 from nextscale.infra.config import ConfigError, check_range
-from nextscale.infra.lazy_modules import pc, pq
 from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.engine.grouped_rows import read_group, to_lists, to_matrix, write_groups
 from nextscale.pipelines.engine.progress import Progress

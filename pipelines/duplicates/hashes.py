@@ -23,9 +23,9 @@ from typing import NamedTuple
 import duckdb
 import numpy as np
 import pyarrow as pa
+import pyarrow.parquet as pq
 from numpy.typing import NDArray
 
-from nextscale.infra.lazy_modules import pq
 from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.engine.progress import Progress
 

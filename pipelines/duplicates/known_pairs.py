@@ -14,8 +14,8 @@ from typing import Any
 
 import duckdb
 import pyarrow as pa
+import pyarrow.parquet as pq
 
-from nextscale.infra.lazy_modules import pq
 from nextscale.infra.schema import make_schema
 from nextscale.infra.sql.queries import scan_files
 from nextscale.infra.store.storage import Storage

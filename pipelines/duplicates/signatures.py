@@ -17,9 +17,9 @@ from dataclasses import dataclass
 import duckdb
 import numpy as np
 import pyarrow as pa
+import pyarrow.parquet as pq
 from numpy.typing import NDArray
 
-from nextscale.infra.lazy_modules import pq
 from nextscale.infra.store.storage import Storage
 from nextscale.operators.text.minhash import VALUES
 from nextscale.pipelines.engine.progress import Progress

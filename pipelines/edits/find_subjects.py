@@ -16,10 +16,10 @@ from typing import Any
 
 import duckdb
 import pyarrow as pa
+import pyarrow.parquet as pq
 
 from nextscale.infra.config import ConfigError
 from nextscale.infra.image.pixels import decode, to_struct
-from nextscale.infra.lazy_modules import pq
 from nextscale.infra.schema import ERROR_TYPE, make_schema, uniform_sql
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import literal, scan

@@ -9,9 +9,9 @@ from typing import Any
 
 import numpy as np
 import pyarrow as pa
+import pyarrow.compute as pc
 from numpy.typing import NDArray
 
-from nextscale.infra.lazy_modules import pc
 from nextscale.infra.store.storage import Storage
 
 _OFFSET_BYTES = 8

@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from typing import Any
 
 import pyarrow as pa
+import pyarrow.compute as pc
 
 from nextscale.infra.config import ConfigError, check_range
-from nextscale.infra.lazy_modules import pc
 from nextscale.infra.schema import REJECTIONS
 from nextscale.infra.store.storage import Storage, client_errors
 from nextscale.infra.tables.accounting import USES, current_account

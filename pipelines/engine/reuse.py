@@ -12,8 +12,8 @@ from typing import NamedTuple
 
 import numpy as np
 import pyarrow as pa
+import pyarrow.compute as pc
 
-from nextscale.infra.lazy_modules import pc
 from nextscale.infra.schema import ERROR_TYPE, digest
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import Part, TableRecord

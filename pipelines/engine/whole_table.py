@@ -8,8 +8,8 @@ from collections.abc import Callable
 from dataclasses import replace
 
 import pyarrow as pa
+import pyarrow.compute as pc
 
-from nextscale.infra.lazy_modules import pc
 from nextscale.infra.store.part_files import encode_part
 from nextscale.infra.store.storage import Storage, content_digest
 from nextscale.infra.tables.records import Part, load_record

@@ -14,8 +14,8 @@ from itertools import pairwise
 from typing import Any, NamedTuple
 
 import pyarrow as pa
+import pyarrow.compute as pc
 
-from nextscale.infra.lazy_modules import pc
 from nextscale.infra.networks.memory import is_out_of_memory, limit_batch_rows, max_batch_rows
 from nextscale.infra.schema import ERROR_TYPE, digest
 from nextscale.infra.store.part_files import encode_part

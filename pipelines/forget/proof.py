@@ -6,8 +6,8 @@ from collections.abc import Iterator
 
 import pyarrow as pa
 import pyarrow.compute as pc
+import pyarrow.parquet as pq
 
-from nextscale.infra.lazy_modules import pq
 from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.forget.removal import PENDING, Removal
 

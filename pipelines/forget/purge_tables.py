@@ -6,8 +6,8 @@ from typing import Any
 
 import pyarrow as pa
 import pyarrow.compute as pc
+import pyarrow.parquet as pq
 
-from nextscale.infra.lazy_modules import pq
 from nextscale.infra.schema import WORKSPACE, digest
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records

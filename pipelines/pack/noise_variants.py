@@ -9,9 +9,9 @@ from collections.abc import Mapping
 from typing import Any
 
 import pyarrow as pa
+import pyarrow.compute as pc
 
 from nextscale.infra.config import ConfigError
-from nextscale.infra.lazy_modules import pc
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
 from nextscale.packing.slices import COUNTS

@@ -16,9 +16,9 @@ from typing import Any
 import duckdb
 import numpy as np
 import pyarrow as pa
+import pyarrow.compute as pc
 
 from nextscale.infra.config import ConfigError
-from nextscale.infra.lazy_modules import pc
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.packing.blend import blend, quotas

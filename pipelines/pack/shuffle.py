@@ -17,9 +17,10 @@ from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 import pyarrow as pa
+import pyarrow.compute as pc
+import pyarrow.parquet as pq
 from numpy.typing import NDArray
 
-from nextscale.infra.lazy_modules import pc, pq
 from nextscale.infra.schema import TOKEN_SEGMENT
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord

@@ -134,5 +134,5 @@ def count_text_ids(storage: Storage, tokens: TableRecord) -> int:
         rows = storage.read_table(tokens.path(part), ["segments.list.element.text_ids"])
         for segments in rows["segments"].chunks:
             ids = segments.values.field("text_ids").values
-            occurs[np.from_dlpack(ids)] = True  # `to_numpy` would import Pandas, for 0.3 s
+            occurs[ids.to_numpy()] = True
     return max(int(occurs.sum()), 1)

@@ -1,49 +1,24 @@
 """Read a recipe: a YAML file, or the name of one that comes with the project."""
 
-import importlib
 from collections.abc import Sequence
 from dataclasses import fields
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from nextscale.infra import config
 from nextscale.infra.config import ConfigError
+from nextscale.pipelines.recipes.images import ImageRecipe
+from nextscale.pipelines.recipes.pairs import PairRecipe
+from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.recipes.texts import TextRecipe
+from nextscale.pipelines.recipes.videos import VideoRecipe
+from nextscale.pipelines.recipes.web import WebRecipe
 
-if TYPE_CHECKING:
-    from nextscale.pipelines.recipes.dataset import Dataset
-    from nextscale.pipelines.recipes.recipe import Recipe
-
-# Only the class of the given recipe is imported, because its operators take time to import.
-RECIPES = {
-    "image": "images:ImageRecipe",
-    "video": "videos:VideoRecipe",
-    "text": "texts:TextRecipe",
-    "web": "web:WebRecipe",
-    "pair": "pairs:PairRecipe",
+RECIPES: dict[str, type[Recipe]] = {
+    recipe.media: recipe for recipe in (ImageRecipe, VideoRecipe, TextRecipe, WebRecipe, PairRecipe)
 }
 
 
-def recipe_class(media: str) -> "type[Recipe]":
-    """Return the class of recipes for a kind of media."""
-    module, _, name = RECIPES[media].partition(":")
-    class_: type[Recipe] = getattr(
-        importlib.import_module(f"nextscale.pipelines.recipes.{module}"), name
-    )
-    return class_
-
-
-def load_dataset(name: str, overrides: Sequence[str] = ()) -> "Dataset":
-    """Return the dataset of a recipe. Raises ConfigError.
-
-    Operators are not imported, and the other sections of the recipe are not checked.
-    """
-    from nextscale.pipelines.recipes.dataset import Dataset  # imports DuckDB
-
-    tree = config.read(recipe_path(name), overrides)
-    return config.build(Dataset, {k: tree[k] for k in Dataset.__annotations__ if k in tree})
-
-
-def load_recipe(name: str, overrides: Sequence[str] = ()) -> "Recipe":
+def load_recipe(name: str, overrides: Sequence[str] = ()) -> Recipe:
     """Return the recipe at a path or with a name, changed by ``key=value`` pairs.
 
     The key ``media`` selects the recipe's class (default: image). Raises ConfigError.
@@ -51,16 +26,16 @@ def load_recipe(name: str, overrides: Sequence[str] = ()) -> "Recipe":
     return build_recipe(config.read(recipe_path(name), overrides))
 
 
-def build_recipe(tree: dict[str, object]) -> "Recipe":
+def build_recipe(tree: dict[str, object]) -> Recipe:
     """Return the recipe of a parsed YAML file. Raises ConfigError."""
     media = str(tree.get("media", "image"))
     if media not in RECIPES:
         raise ConfigError(f"`media` is {media!r}: choose one of {', '.join(RECIPES)}")
-    recipe = recipe_class(media)
+    recipe = RECIPES[media]
     sections = {key: value for key, value in tree.items() if key != "media"}
     known = {field.name for field in fields(recipe)}
     for key in sections.keys() - known:
-        others = [name for name in RECIPES if key in {f.name for f in fields(recipe_class(name))}]
+        others = [name for name in RECIPES if key in {f.name for f in fields(RECIPES[name])}]
         if others:
             raise ConfigError(
                 f"`{key}` is a section of recipes with `media: {others[0]}`, this one has "

@@ -15,6 +15,7 @@ import pyarrow as pa
 
 from nextscale.infra.config import check_range
 from nextscale.infra.plugins import is_built_in, load, top_module
+from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.accounting import Prices
 from nextscale.infra.tables.versions import KEEP_DAYS
 from nextscale.operators.image.level_image import LevelImage
@@ -31,11 +32,11 @@ from nextscale.packing.cost_model import check_cost_model
 from nextscale.packing.slices import Slicing
 from nextscale.packing.strategies import Packing
 from nextscale.pipelines.decisions.columns import score_schema
+from nextscale.pipelines.decisions.decide import Decide
 from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.duplicates.find import Duplicates
 from nextscale.pipelines.engine.pool import Pool
-from nextscale.pipelines.recipes.dataset import Dataset
-from nextscale.pipelines.sources.source import check_name
+from nextscale.pipelines.sources.source import Source, check_name
 from nextscale.tokenize_offline.extract_codes import ExtractCodes
 
 
@@ -153,16 +154,20 @@ class Generate:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Recipe(Dataset):
+class Recipe:
     """All phases of one dataset, from its sources to trained steps."""
 
     media: ClassVar[str]
     media_columns: ClassVar[tuple[str, ...]] = ("bytes",)  # what operators may read besides SAMPLES
 
+    dataset: str  # its name, which is part of the names of its tables
+    workspace: str  # a folder or an s3:// prefix
+    sources: tuple[Source, ...]
     downloads: Downloads | None = None  # for images, pairs and web documents with URLs
     generate: Generate | None = None  # for tables of captions without images
     scores: tuple[ScoreGroup, ...] = ()
     duplicates: Duplicates | None = None
+    decide: Decide = field(default_factory=Decide)
     tokenize: Tokenize | None = None
     pack: Pack | None = None
     cluster: Cluster = field(default_factory=Cluster)
@@ -205,6 +210,10 @@ class Recipe(Dataset):
             raise ValueError(f"`downloads` is not available for media `{self.media}`")
         sources = tuple(replace(source, **changes) for source in self.sources)
         object.__setattr__(self, "sources", sources)
+
+    @property
+    def storage(self) -> Storage:
+        return Storage(self.workspace)
 
     @property
     def media_phase(self) -> Downloads | Generate | None:

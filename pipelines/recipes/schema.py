@@ -10,7 +10,7 @@ import json
 from typing import Any
 
 from nextscale.infra.config_schema import schema_of
-from nextscale.pipelines.recipes.load import RECIPES, recipe_class
+from nextscale.pipelines.recipes.load import RECIPES
 from nextscale.pipelines.recipes.mixture import Mixture
 from nextscale.pipelines.recipes.reinforce import ReinforceRecipe
 from nextscale.tokenize_offline.diffusion.training import TrainDecoder
@@ -31,7 +31,7 @@ def recipe_schema() -> dict[str, Any]:
     schema: dict[str, Any] = {"$ref": "#/$defs/image"}
     definitions = {}
     for media in RECIPES:
-        definitions[media] = schema_of(recipe_class(media))
+        definitions[media] = schema_of(RECIPES[media])
         definitions[media]["properties"]["media"] = {"const": media}
         if media != "image":
             has_media = {"properties": {"media": {"const": media}}, "required": ["media"]}

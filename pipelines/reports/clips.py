@@ -6,9 +6,9 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 import pyarrow as pa
+import pyarrow.compute as pc
 
 from nextscale.infra.image.pixels import DecodeError, Pixels
-from nextscale.infra.lazy_modules import pc
 from nextscale.infra.schema import uniform
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord

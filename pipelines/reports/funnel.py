@@ -19,7 +19,7 @@ from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.decisions import snapshot
 from nextscale.pipelines.decisions.snapshot import Decided
 from nextscale.pipelines.pages.charts import number
-from nextscale.pipelines.recipes.dataset import Dataset
+from nextscale.pipelines.recipes.recipe import Recipe
 
 NOT_SAMPLES = ("frames ", "tokens ", "packs ")
 """Prefixes of funnel steps that do not count samples."""
@@ -207,7 +207,7 @@ def topics(con: duckdb.DuckDBPyConnection, decided: Decided) -> list[TopicCount]
     return [TopicCount(*row) for row in counts]
 
 
-def stats_lines(recipe: Dataset) -> Iterator[str]:
+def stats_lines(recipe: Recipe) -> Iterator[str]:
     """Yield the funnel, distributions, meaning of all scores, and topics. Raises ConfigError."""
     storage = recipe.storage
     decided = snapshot.decided(storage, recipe.dataset, recipe.sources, current=recipe.decide)

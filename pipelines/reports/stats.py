@@ -3,8 +3,9 @@
 import argparse
 
 from nextscale.pipelines.arguments import add_recipe
-from nextscale.pipelines.recipes.load import load_dataset, load_recipe
+from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.reports.funnel import stats_lines
+from nextscale.pipelines.reports.what_if import what_if_lines
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -19,11 +20,6 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run_command(args: argparse.Namespace) -> None:
-    load = load_recipe if args.overrides else load_dataset  # `load_recipe` checks their names
-    dataset = load(args.recipe, args.overrides)
-    lines = stats_lines(dataset)
-    if args.what_if:
-        from nextscale.pipelines.reports.what_if import what_if_lines
-
-        lines = what_if_lines(dataset, args.what_if)
+    recipe = load_recipe(args.recipe, args.overrides)
+    lines = what_if_lines(recipe, args.what_if) if args.what_if else stats_lines(recipe)
     print("\n".join(lines))

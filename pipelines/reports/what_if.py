@@ -22,7 +22,7 @@ from nextscale.infra.sql import catalog
 from nextscale.pipelines.decisions.decide import Decide, decisions_sql, prepare_cuts
 from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.decisions.snapshot import Decided, decided
-from nextscale.pipelines.recipes.dataset import Dataset
+from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.reports import funnel
 
 MAX_TOPICS = 100
@@ -102,7 +102,7 @@ def count_outcome(con: duckdb.DuckDBPyConnection, decided: Decided, config: Deci
     return outcome
 
 
-def what_if_lines(recipe: Dataset, changes: Sequence[str]) -> Iterator[str]:
+def what_if_lines(recipe: Recipe, changes: Sequence[str]) -> Iterator[str]:
     """Yield the rules, steps and topics that change. Raises ConfigError."""
     now = decided(recipe.storage, recipe.dataset, recipe.sources, current=recipe.decide)
     with catalog.connect(recipe.storage, views=False) as con:

@@ -6,9 +6,9 @@ from dataclasses import dataclass
 import numpy as np
 import pyarrow as pa
 import pyarrow.csv
+import pyarrow.parquet as pq
 
 from nextscale.infra.config import ConfigError
-from nextscale.infra.lazy_modules import pq
 from nextscale.infra.store.storage import Storage
 from nextscale.packing.simulate import Lengths
 from nextscale.packing.slices import COUNTS

@@ -15,9 +15,9 @@ from functools import cache, partial
 from typing import Any, Protocol
 
 import pyarrow as pa
+import pyarrow.compute as pc
 
 from nextscale.infra.config import ConfigError
-from nextscale.infra.lazy_modules import pc
 from nextscale.infra.schema import SAMPLES, sample_id
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten, records
@@ -188,7 +188,7 @@ def _table(samples: list[tuple[dict[str, Any], int]], files: pa.Table) -> pa.Tab
     file = files.take(pa.array([i for _, i in samples], pa.int64()))
     is_in_file = pc.equal(table["uri"], file["uri"])
     table = table.append_column(LISTED, file[VERSION])
-    unknown = pa.scalar(_UNKNOWN, pa.uint64())  # not a constant, because Arrow imports pandas here
+    unknown = pa.scalar(_UNKNOWN, pa.uint64())
     return table.append_column(VERSION, pc.if_else(is_in_file, file[_MEDIA_VERSION], unknown))
 
 

@@ -1,8 +1,8 @@
 """Read the media of samples by byte range. Videos are located, and decoded where they are."""
 
 import pyarrow as pa
+import pyarrow.compute as pc
 
-from nextscale.infra.lazy_modules import pc
 from nextscale.infra.schema import ERROR_TYPE, FILE_TYPE, WORKSPACE
 from nextscale.pipelines.sources.dropped_orientation import restore_orientation
 from nextscale.pipelines.sources.formats import custom, jsonl, parquet

@@ -11,13 +11,13 @@ from threading import Condition
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
+import pyarrow.parquet as pq
 from cachetools import LRUCache, cached
 
 from nextscale.infra import config
 from nextscale.infra.config import ConfigError
 from nextscale.infra.image import pixels
 from nextscale.infra.image.pixels import DecodeError
-from nextscale.infra.lazy_modules import pq
 from nextscale.infra.sequence.schedules import SCHEDULES
 from nextscale.infra.sql import catalog
 from nextscale.infra.tables.records import TableRecord, load_record

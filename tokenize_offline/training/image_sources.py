@@ -19,13 +19,13 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
+import pyarrow.parquet as pq
 from cachetools import LRUCache, cached
 from cachetools.keys import hashkey
 from numpy.typing import NDArray
 
 from nextscale.infra.config import ConfigError
 from nextscale.infra.image.pixels import DecodeError
-from nextscale.infra.lazy_modules import pq
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
 

@@ -11,7 +11,8 @@ from collections.abc import Iterator, Mapping
 from functools import lru_cache
 from typing import Any, BinaryIO
 
-from nextscale.infra.lazy_modules import pq
+import pyarrow.parquet as pq
+
 from nextscale.infra.store.storage import Storage
 from nextscale.operators.text.text_probe import TextError
 from nextscale.pipelines.sources.formats.csv import AHEAD_BYTES, parse_cell, read_cells

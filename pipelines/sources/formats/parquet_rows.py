@@ -10,8 +10,7 @@ from contextlib import suppress
 from typing import Any
 
 import pyarrow as pa
-
-from nextscale.infra.lazy_modules import pq
+import pyarrow.parquet as pq
 
 UNREADABLE = (pa.ArrowInvalid, pa.ArrowNotImplementedError, UnicodeDecodeError, OSError)
 

@@ -7,9 +7,9 @@ from functools import lru_cache
 from typing import Any
 
 import pyarrow as pa
+import pyarrow.compute as pc
 
 from nextscale.infra.image.pixels import DecodeError, decode
-from nextscale.infra.lazy_modules import pc
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.text.text_probe import TextError

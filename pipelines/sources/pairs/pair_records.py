@@ -7,7 +7,8 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
-from nextscale.infra.lazy_modules import pq
+import pyarrow.parquet as pq
+
 from nextscale.infra.store.storage import Storage
 from nextscale.operators.text.text_probe import TextError
 from nextscale.pipelines.sources.formats.csv import AHEAD_BYTES, read_cells

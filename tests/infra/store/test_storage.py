@@ -10,7 +10,6 @@ import pytest
 
 from nextscale.infra.config import ConfigError
 from nextscale.infra.schema import column
-from nextscale.infra.store.local_files import read_range
 from nextscale.infra.store.storage import S3_ATTEMPTS, Storage
 from tests.misbehaving_server import misbehaving_server
 
@@ -97,12 +96,7 @@ def test_ranges_are_read_together(storage: Storage, monkeypatch: pytest.MonkeyPa
         requests.extend(paths)
         return cat_ranges(paths, *arguments)
 
-    def record_file(path: str, start: int, end: int) -> bytes | OSError:
-        requests.append(path)
-        return read_range(path, start, end)
-
     monkeypatch.setattr(storage.fs, "cat_ranges", record)
-    monkeypatch.setattr("nextscale.infra.store.storage.read_range", record_file)
     names, starts, ends = zip(*ranges, strict=True)
     contents = storage.read_ranges([storage.path(name) for name in names], starts, ends)
     assert contents == [files[name][start:end] for name, start, end in ranges]
@@ -275,3 +269,17 @@ def test_rows_are_read_by_number_in_any_order(tmp_path: Path) -> None:
         found = store.read_rows("part.parquet", wanted)
         assert found.schema.names == ["id", "image"]
         assert found["id"].to_pylist() == [ids[n] for n in wanted]
+
+
+def test_links_are_followed_once(tmp_path: Path) -> None:
+    (tmp_path / "a/b").mkdir(parents=True)
+    (tmp_path / "a/b/file").write_bytes(b"123")
+    (tmp_path / "a/b/loop").symlink_to(tmp_path / "a")
+    (tmp_path / "link").symlink_to(tmp_path / "a/b")
+    (tmp_path / "broken").symlink_to(tmp_path / "missing")
+    os.mkfifo(tmp_path / "pipe")  # opening it would block
+    sizes = {path: size for path, size, _ in Storage(str(tmp_path)).find()}
+    assert sizes["a/b/file"] == sizes["link/file"] == 3
+    assert sizes["broken"] == 0
+    assert len(sizes) < 10
+    assert "pipe" not in sizes
