@@ -60,9 +60,10 @@ def make_ledger(
     has_documents = "documents" in tables
 
     def join(kind: str) -> str:
+        scan_table = scan if kind == "tokens" else scan_without_media
         rows = " UNION ALL ".join(
             f"SELECT {literal(record.table.split('/')[1])} AS dataset, {_COLUMNS[kind]} "
-            f"FROM {scan_without_media(storage, record, absolute)}"
+            f"FROM {scan_table(storage, record, absolute)}"
             for record in tables[kind]
         )
         return (

@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from functools import lru_cache
 from typing import Any, NamedTuple
 
-from nextscale.infra.store.part_files import WITHOUT_MEDIA, without_media
+from nextscale.infra.store.part_files import without_media
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
 
@@ -47,11 +47,8 @@ def scan(storage: Storage, record: TableRecord, absolute: bool = True) -> str:
 
 
 def scan_without_media(storage: Storage, record: TableRecord, absolute: bool = True) -> str:
-    """Return the SQL that reads the columns without media, if possible from their own files."""
+    """Return the SQL that reads the columns without media of a table that has media."""
     paths = [without_media(record.path(number)) for number in range(len(record.parts))]
-    existing = set(storage.names(f"{record.table}/{WITHOUT_MEDIA}"))
-    if not existing.issuperset(path.rpartition("/")[2] for path in paths):
-        return scan(storage, record, absolute)  # written by an earlier version
     return scan_files(storage, paths, absolute)
 
 

@@ -251,13 +251,6 @@ class Storage:
             is_large = parquet.metadata.num_rows > 1024  # else, starting threads takes longer
             return parquet.read(columns=columns, use_threads=is_large)
 
-    def read_small_columns(self, part: str, columns: list[str]) -> pa.Table:
-        """Read columns of a part that do not contain media. Raises FileNotFoundError."""
-        try:
-            return self.read_table(without_media(part), columns)
-        except FileNotFoundError:  # a table without media, or written by an earlier version
-            return self.read_table(part, columns)
-
     def read_rows(self, relative: str, rows: Sequence[int]) -> pa.Table:
         """Read the rows with these numbers, in this order. Other row groups are not read."""
         numbers = np.asarray(rows, np.int64)

@@ -73,7 +73,7 @@ def _files_of(record: dict[str, Any]) -> set[str]:
     names |= {file.partition("/")[0] for file in files if "/" in file}  # folders of packs
     names |= {part.get("merged", "") for part in record["parts"]}
     names |= {f"{WITHOUT_MEDIA}/{file}" for file in files}
-    listed = record.get("metadata", {}).get("files", [])
+    listed = record["metadata"].get("files", [])
     return names | {path.removeprefix(f"{record['table']}/") for path in listed}
 
 

@@ -13,6 +13,7 @@ import pyarrow.compute as pc
 
 from nextscale.infra.schema import CAPTIONS, DOCUMENTS, SAMPLES, doc_id, uniform
 from nextscale.infra.sql.queries import connect_in_memory
+from nextscale.infra.store.part_files import without_media
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.decisions.values import value_sql
@@ -210,7 +211,7 @@ class DocumentInput:
         return InputPart(part.origin, (part.version,), part.num_rows)
 
     def rows(self, storage: Storage, part: int) -> pa.Table:
-        rows = storage.read_small_columns(self.documents.path(part), ["doc_id", "error"])
+        rows = storage.read_table(without_media(self.documents.path(part)), ["doc_id", "error"])
         rows = rows.append_column("_row", pa.array(range(len(rows)), pa.int32()))
         rows = rows.append_column("_part", pa.repeat(pa.scalar(part), len(rows)))
         return rows.append_column(VERSION, row_versions(storage, self.documents, part))
@@ -222,6 +223,5 @@ class DocumentInput:
         tables = []
         for part in pc.unique(rows["_part"]).to_pylist():
             numbers = rows.filter(pc.equal(rows["_part"], part))["_row"].to_pylist()
-            rows_of_part = storage.read_rows(self.documents.path(part), numbers)
-            tables.append(rows_of_part.select(DOCUMENTS.names))  # earlier versions: other order
+            tables.append(storage.read_rows(self.documents.path(part), numbers))
         return pa.concat_tables(tables)

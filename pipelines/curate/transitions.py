@@ -13,6 +13,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from nextscale.infra.schema import CAPTIONS, DOCUMENTS, FRAMES, SAMPLES, doc_id
+from nextscale.infra.store.part_files import without_media
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.video.clip_document import TASK, ClipDocument
@@ -95,7 +96,7 @@ class FramesInput:
 
     def _clips(self, storage: Storage, number: int, samples: pa.Table) -> pa.Table:
         """Return the clips of a part of the frames, with the part and row of their frames."""
-        frames = storage.read_small_columns(self.frames.path(number), ["sample_id", "error"])
+        frames = storage.read_table(without_media(self.frames.path(number)), ["sample_id", "error"])
         rows = _rows_of_clips(samples, frames)
         rows = rows.set_column(rows.column_names.index("error"), "error", frames["error"])
         rows = rows.append_column(VERSION, row_versions(storage, self.frames, number))

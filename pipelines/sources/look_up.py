@@ -26,9 +26,8 @@ def look_up(con: duckdb.DuckDBPyConnection, dataset: str, ids: Sequence[str]) ->
         values = ", ".join(f"try_cast(s.metadata AS JSON) ->> '$.{key}'" for key in keys)
         return f"nullif(substr(coalesce({values}), 1, 500), '')"
 
-    known = con.sql("FROM samples LIMIT 0").columns  # earlier versions have written fewer columns
     names = [name for name in SAMPLES.names if name not in ("caption", "metadata")]
-    columns = ", ".join(f's."{n}"' if n in known else f'NULL AS "{n}"' for n in names)
+    columns = ", ".join(f's."{name}"' for name in names)
     # `read_media` needs the metadata of some images to turn them upright.
     turned = "CASE WHEN contains(s.metadata, 'Image Orientation') THEN s.metadata END AS metadata"
     sql = (

@@ -87,7 +87,3 @@ def test_columns_without_media_have_their_own_file(tmp_path: Path) -> None:
         "id": ["a", "b"],
         "n": [1, 2],
     }
-    numbers = storage.read_table("t/a.parquet", ["n"])
-    assert storage.read_small_columns("t/a.parquet", ["n"]) == numbers
-    storage.remove(without_media("t/a.parquet"))  # as in tables of earlier versions
-    assert storage.read_small_columns("t/a.parquet", ["n"]) == numbers

@@ -53,9 +53,6 @@ def test_new_files_of_a_run_in_progress_stay(tmp_path: Path) -> None:
     storage = Storage(str(tmp_path))
     write(storage, "a.parquet", "old.parquet", "new.parquet")
     records.save_record(storage, record("a.parquet"))
-    values = storage.read_json("samples/s/_table.json")
-    del values["metadata"]  # as in a record of an earlier version
-    storage.write_json("samples/s/_table.json", values)
     past_s = time.time() - 9 * DAY_S
     for name in ("a.parquet", "old.parquet"):
         os.utime(tmp_path / "samples/s" / name, (past_s, past_s))

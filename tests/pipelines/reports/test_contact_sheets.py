@@ -48,9 +48,6 @@ def test_previews_have_the_order_of_the_choices(curated: Recipe) -> None:
         choices.append(Choice("0" * 32))
         shown = previews(con, curated.sources, curated.dataset, choices)
         assert previews(con, curated.sources, curated.dataset, []) == []
-        # A table that an earlier version has written.
-        con.execute("CREATE TEMP VIEW samples AS SELECT * EXCLUDE (files) FROM memory.main.samples")
-        assert previews(con, curated.sources, curated.dataset, choices[:1]) == shown[:1]
     assert [preview.key for preview in shown] == [*wanted, "0" * 32]
     assert [preview.note for preview in shown] == ["0", "1", "2", "3", "4", ""]
     problems = [preview.problem for preview in shown]
