@@ -21,11 +21,9 @@ from nextscale.infra.tables.records import TableRecord, load_record
 from nextscale.infra.tables.versions import remove_unused
 from nextscale.packing.cost_model import TRAINED, cost_coefficients
 from nextscale.pipelines.curate.paid_answers import confirm_replacement
-from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.pool import SPENT
 from nextscale.pipelines.engine.progress import say
-from nextscale.pipelines.engine.shares import RunShare, parse_share, wait_for_table
-from nextscale.pipelines.engine.table import Run, Table, hold_table, materialize
+from nextscale.pipelines.engine.table import Run, Table, materialize
 from nextscale.pipelines.pack.spec import PackComponent, count_text_ids
 from nextscale.pipelines.pack.write_packs import PackTable
 from nextscale.pipelines.recipes.load import load_recipe
@@ -50,21 +48,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         help="do not ask before the captions of a model are replaced because it has changed",
     )
     add_allow_empty(parser)
-    parser.add_argument(
-        "--share",
-        metavar="K/N",
-        help="compute only this share, while other machines run the others without a Ray cluster",
-    )
 
 
 def run_command(args: argparse.Namespace) -> int:
     last: Step = "train" if args.command == "run" else args.command
     strict = args.command != "run"
-    share = parse_share(args.share) if args.share else None
-    if share is not None and last == "train":
-        raise ConfigError("--share divides curate, tokenize and pack: run `nextscale pack` first")
-    options = (last, strict, args.yes, share)
-    recipe = run(args.recipe, args.overrides, args.ray, args.num_cpus, *options)
+    recipe = run(args.recipe, args.overrides, args.ray, args.num_cpus, last, strict, args.yes)
     return print_losses(recipe, args.allow_empty)
 
 
@@ -86,12 +75,11 @@ def run(
     last: Step = "train",
     strict: bool = True,
     yes: bool = False,
-    share: RunShare | None = None,
 ) -> Recipe:
     """Update all tables of a recipe up to the step ``last``. Raises ConfigError before any work.
 
     With ``strict``, the recipe must have a section for every step. For ``yes``, see
-    `paid_answers.confirm_replacement`. With a ``share``, other machines run the other shares.
+    `paid_answers.confirm_replacement`.
     """
     from nextscale.infra.cluster import session  # imports Ray
 
@@ -106,12 +94,7 @@ def run(
 
     def update(storage: Storage, table: Table) -> TableRecord:
         tables.append(table.table)
-        if share is None:
-            return materialize(storage, table)
-        if isinstance(table, Phase):
-            with hold_table(storage, table, str(share)):
-                return table.materialize_share(storage, share)
-        return materialize(storage, table) if share.is_first else wait_for_table(storage, table)
+        return materialize(storage, table)
 
     account = Account(name, recipe.dataset, recipe.prices)
     earlier = load_record(recipe.storage, f"documents/{recipe.dataset}")
@@ -119,7 +102,7 @@ def run(
     with charge_to(account), joined:
         require_pools(recipe, listings, curate_only=last == "curate")
         documents = curate(recipe, update, listings)
-        if last != "curate" and documents != earlier and share is None:
+        if last != "curate" and documents != earlier:
             # Files may have changed while they were read, and packs are never corrected.
             current = list_sources(recipe.sources)
             documents = documents if current == listings else curate(recipe, update, current)
@@ -130,8 +113,6 @@ def run(
             tokens = [update(recipe.storage, phase) for phase in token_phases(recipe, documents)]
             if last != "tokenize" and recipe.pack is not None:
                 packs = update(recipe.storage, pack_table(recipe, *tokens))
-    if share is not None and not share.is_first:
-        return recipe
     remove_unused_tables(recipe)
     catalog.write_catalog(recipe.storage)  # first, because it names the files that are in use
     for table in tables:  # other recipes may keep their versions longer

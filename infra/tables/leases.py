@@ -14,7 +14,6 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass, replace
 
-from nextscale.infra.schema import digest
 from nextscale.infra.store.storage import Storage, client_errors
 
 FOLDER = "leases"
@@ -42,7 +41,6 @@ class Lease:
     started_unix_s: float
     beat: int = 0
     progress: str = ""
-    share: str = ""  # such as 3/32, if several machines divide the table
 
     def __str__(self) -> str:
         started = time.strftime("%H:%M on %Y-%m-%d", time.localtime(self.started_unix_s))
@@ -69,16 +67,15 @@ def hold(
     row_spec: str,
     wait: Callable[[Lease], None],
     progress: Callable[[], str] = str,
-    share: str = "",
 ) -> Iterator[None]:
-    """Hold the lease of a table with these parameters, or of a share, while the block runs.
+    """Hold the lease of a table with these parameters while the block runs.
 
     If another process holds it, call ``wait`` with its lease once, and wait until it ends. The
     result of ``progress`` is stored in the lease now and then.
     """
-    path = f"{_folder(table)}/{(digest(row_spec, share) if share else row_spec)[:12]}.json"
+    path = f"{_folder(table)}/{row_spec[:12]}.json"
     _wait_for_owner(storage, path, wait)
-    own = Lease(table, user_name(), socket.gethostname(), os.getpid(), time.time(), share=share)
+    own = Lease(table, user_name(), socket.gethostname(), os.getpid(), time.time())
     storage.write_json(path, asdict(own))
     is_over = threading.Event()
 
@@ -103,11 +100,6 @@ def hold(
 def is_held(storage: Storage, table: str) -> bool:
     """Return whether a process updates a table, with any parameters, or removes samples."""
     return any(list_leases(storage, _folder(name)) for name in (table, REMOVAL))
-
-
-def running_shares(storage: Storage, table: str) -> set[str]:
-    """Return the shares of a table that processes compute."""
-    return {lease.share for lease in list_leases(storage, _folder(table))}
 
 
 def list_leases(storage: Storage, folder: str = FOLDER) -> list[Lease]:

@@ -60,7 +60,7 @@ class Meter:
 def start_meter(storage: Storage, phase: PhaseSpec, costs: RunCosts) -> Any:
     """Return a `Meter` for the workers of a phase, or None if it is free or has no budget.
 
-    Each share may use an equal part of what is left. Raises ConfigError if the budget is used.
+    Raises ConfigError if the budget is used.
     """
     prices, stage = current_account().prices, phase.stage
     is_paid = prices.cpu_hour * stage.num_cpus + prices.gpu_hour * stage.num_gpus > 0
@@ -68,7 +68,7 @@ def start_meter(storage: Storage, phase: PhaseSpec, costs: RunCosts) -> Any:
     if prices.budget is None or not is_paid:
         return None
     costs.save()
-    budget = budget_left(storage) / costs.num_shares
+    budget = budget_left(storage)
     return ray.remote(Meter).options(num_cpus=0).remote(prices, stage, budget)
 
 

@@ -16,9 +16,9 @@ import pickle
 import time
 import warnings
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import replace
-from functools import lru_cache, partial
+from functools import lru_cache
 from typing import Any
 
 import ray
@@ -36,7 +36,6 @@ from nextscale.pipelines.engine.phase_spec import PhaseSpec, check_columns
 from nextscale.pipelines.engine.pool import SPENT, FailureLimit, Retry, RunCosts, Stage
 from nextscale.pipelines.engine.progress import Progress, say
 from nextscale.pipelines.engine.reuse import Job, is_finished, make_job
-from nextscale.pipelines.engine.shares import RunShare, help_others, wait_for_table, wait_until
 from nextscale.pipelines.engine.side_workers import (
     fetch_job,
     max_side_tasks,
@@ -47,7 +46,6 @@ from nextscale.pipelines.engine.table import stored
 from nextscale.pipelines.engine.workers import FinishedPart
 
 Units = list[dict[str, Any]]
-WHOLE = RunShare()
 # A worker runs its units in about this many tasks, because each costs the driver some milliseconds.
 TASKS_PER_WORKER = 64
 # Nodes may leave at any time, but repeated crashes mean that one of the unit's rows causes them.
@@ -65,14 +63,12 @@ def run_phase(
     phase: PhaseSpec,
     retry: Retry | None = None,
     costs: RunCosts | None = None,
-    share: RunShare = WHOLE,
 ) -> TableRecord:
     """Update the phase's table if it is outdated, and return its record.
 
     With ``retry``, failed rows that match are computed again even if the table is up to date.
-    ``costs`` adds up what the run costs. With a ``share``, other processes compute the other parts.
-    Raises ConfigError before any work if an operator's columns are missing or a pool does not fit
-    into the session.
+    ``costs`` adds up what the run costs. Raises ConfigError before any work if an operator's
+    columns are missing or a pool does not fit into the session.
     """
     check_columns(phase)
     fingerprint = phase.fingerprint  # the phase keeps it, so that workers do not hash any weights
@@ -88,8 +84,8 @@ def run_phase(
     )
     started, costs = time.time(), costs or RunCosts()
     units, name = f"{phase.table}/_units", f"costs-{phase.row_spec[:12]}-"
-    file, account = f"{started:.3f}-{share.number}.json", current_account()
-    costs.files, costs.num_shares = [(storage, f"{units}/{name}{file}")], share.count
+    file, account = f"{started:.3f}.json", current_account()
+    costs.files = [(storage, f"{units}/{name}{file}")]
     if account.prices != Prices():
         costs.files.append((storage, f"{SPENT}/{account.dataset}/{phase.table}/{file}"))
     try:
@@ -98,17 +94,15 @@ def run_phase(
             costs.add_amounts(take_used())
             phase = replace(phase, prepare=None)  # workers do not need it
         job = make_job(storage, phase, retry)
-        parts = tuple(_update_parts(job, num_workers, costs, share))
+        parts = tuple(_update_parts(job, num_workers, costs))
     except BaseException:  # also a user's Ctrl-C
         costs.add_amounts(take_used())  # of an unfinished `prepare`
         costs.save()
         raise
-    if len(costs.files) > 1 or not share.is_first:
+    if len(costs.files) > 1:
         costs.save()
-    if not share.is_first:
-        return wait_for_table(storage, phase, _helper(job, num_workers, costs, share))
     saved = [f"{units}/{file}" for file in storage.names(units) if file.startswith(name)]
-    for path in saved:  # by interrupted runs and other shares
+    for path in saved:  # by interrupted runs
         if (storage, path) not in costs.files:
             costs.add_amounts(storage.read_json(path))
     record = TableRecord(phase.table, fingerprint, phase.row_spec, phase.key, parts, phase.metadata)
@@ -120,11 +114,8 @@ def run_phase(
     return record
 
 
-def _update_parts(job: Job, num_workers: int, costs: RunCosts, share: RunShare) -> list[Part]:
-    """Compute the outdated parts, and return all parts of the table in order.
-
-    Of a share, only its own parts are computed, and only the first share returns all parts.
-    """
+def _update_parts(job: Job, num_workers: int, costs: RunCosts) -> list[Part]:
+    """Compute the outdated parts, and return all parts of the table in order."""
     existing = set(job.storage.names(job.phase.table))
     reference = ray.put(job)
     parts = {number: job.current(number) for number in range(job.phase.num_parts)}
@@ -133,30 +124,15 @@ def _update_parts(job: Job, num_workers: int, costs: RunCosts, share: RunShare) 
         for number, part in parts.items()
         if part is None or (job.retry is not None and part.num_failed)
     ]
-    missing = [
-        number
-        for number in outdated
-        if not is_finished(job.file(number), existing) and (share.is_first or share.has(number))
-    ]
+    missing = [number for number in outdated if not is_finished(job.file(number), existing)]
     # Reading the rows of new small parts only to count them would double the cost of each part.
     row_counts = {number: job.max_new_rows(number) for number in missing}
     larger = [number for number, count in row_counts.items() if count is None]
     row_counts |= dict(zip(larger, run_on_side(reference, workers.count, larger), strict=True))
     parts |= {number: job.keep(number) for number, count in row_counts.items() if count is None}
     to_compute = {number: count for number, count in row_counts.items() if count is not None}
-    own = {number: count for number, count in to_compute.items() if share.has(number)}
-    finished = _compute_parts(job, reference, own, num_workers, costs)
-    if not share.is_first:
-        return []
-    others = to_compute.keys() - own.keys()
-
-    def are_written() -> bool | None:
-        existing = set(job.storage.names(job.phase.table)) if others else set()
-        return all(is_finished(job.file(number), existing) for number in others) or None
-
-    message = f"{job.phase.table:<28} waiting for other shares"
-    wait_until(message, are_written, _helper(job, num_workers, costs, share))
-    written = [number for number in outdated if number not in row_counts or number in others]
+    finished = _compute_parts(job, reference, to_compute, num_workers, costs)
+    written = [number for number in outdated if number not in row_counts]  # by an interrupted run
     finished |= dict(zip(written, run_on_side(reference, workers.describe, written), strict=True))
     for number, (part, num_retried, num_recovered) in finished.items():
         costs.amounts["rows_retried"] += num_retried
@@ -167,16 +143,6 @@ def _update_parts(job: Job, num_workers: int, costs: RunCosts, share: RunShare) 
         else:  # a retry that recovers no row leaves the table as it was
             job.remove(number)
     return [part for part in parts.values() if part is not None]
-
-
-def _helper(job: Job, num_workers: int, costs: RunCosts, share: RunShare) -> Callable[[], None]:
-    """Return the function that a share calls while it waits."""
-
-    def compute(other: RunShare) -> None:
-        _update_parts(job, num_workers, costs, other)
-        costs.save()
-
-    return partial(help_others, job.storage, job.phase, share, compute)
 
 
 def _compute_parts(

@@ -6,7 +6,6 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
 from nextscale.pipelines.engine.pool import Retry, RunCosts
-from nextscale.pipelines.engine.shares import RunShare
 
 
 @dataclass(frozen=True)
@@ -20,9 +19,3 @@ class Phase(PhaseSpec):
         from nextscale.pipelines.engine.execution import run_phase
 
         return run_phase(storage, self, retry, costs)
-
-    def materialize_share(self, storage: Storage, share: RunShare) -> TableRecord:
-        """Compute the parts of a share, and return the record when all shares are finished."""
-        from nextscale.pipelines.engine.execution import run_phase
-
-        return run_phase(storage, self, share=share)

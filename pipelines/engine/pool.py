@@ -120,7 +120,6 @@ class RunCosts:
         self.watch = watch
         self.amounts: dict[str, float] = dict.fromkeys(AMOUNTS, 0)
         self.files: list[tuple[Storage, str]] = []  # contain them while the run is unfinished
-        self.num_shares = 1  # processes that spend at the same time
         self._saved_s = time.monotonic()
 
     def add(self, stage: Stage, unit: dict[str, Any]) -> dict[str, float]:

@@ -100,8 +100,8 @@ def materialize(
 
 
 @contextmanager
-def hold_table(storage: Storage, table: Table, share: str = "") -> Iterator[None]:
-    """Hold the lease of a table, or of one share of it. Waits while another process holds it.
+def hold_table(storage: Storage, table: Table) -> Iterator[None]:
+    """Hold the lease of a table. Waits while another process holds it.
 
     Raises ConfigError while `nextscale forget` changes the tables, because this run has read their
     earlier versions.
@@ -110,7 +110,7 @@ def hold_table(storage: Storage, table: Table, share: str = "") -> Iterator[None
     def wait(lease: Lease) -> None:
         say(f"  {table.table:<28} waiting: it is being updated by {lease}")
 
-    with hold(storage, table.table, table.row_spec, wait, latest_line, share):
+    with hold(storage, table.table, table.row_spec, wait, latest_line):
         for removal in list_leases(storage, f"{FOLDER}/{REMOVAL}"):
             raise ConfigError(
                 f"{table.table}: samples are being removed by {removal}: run the command again "

@@ -2,14 +2,19 @@
 
 import gzip
 import os
+import signal
+import socket
 import subprocess
 import sys
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import jsonschema
 import pytest
 import yaml
 
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import load_record
 from nextscale.pipelines.recipes.load import load_recipe
 
 DEPLOY = Path(__file__).parents[2] / "infra/deploy"
@@ -120,9 +125,41 @@ def test_slurm_starts_a_cluster_and_waits_for_its_nodes(slurm):
     assert sum("--address node1:6379" in line for line in lines) == 1
 
 
-def test_a_slurm_array_divides_the_data(slurm):
-    array = {"SLURM_ARRAY_TASK_ID": "7", "SLURM_ARRAY_TASK_COUNT": "32"}
-    command = "nextscale pack web.yaml --share 7/32"
-    assert slurm("slurm-array.sh", "pack", "web.yaml", **array) == [command]
-    again = array | {"SLURM_ARRAY_TASK_COUNT": "1", "SHARES": "32"}
-    assert slurm("slurm-array.sh", "pack", "web.yaml", **again) == [command]
+@pytest.mark.slow
+def test_tasks_of_a_slurm_array_join_one_cluster(tmp_path, photos):
+    """Both tasks run Ray on this machine. The run needs the second one, which starts later."""
+    (tmp_path / ".venv").symlink_to(sys.prefix)
+    (tmp_path / "bin").mkdir()
+    (tmp_path / "bin/scancel").write_text('#!/bin/sh\necho "$*" > cancelled\n')
+    (tmp_path / "bin/scancel").chmod(0o755)
+    recipe = {
+        "dataset": "photos",
+        "workspace": str(tmp_path / "workspace"),
+        "sources": [{"name": "a", "kind": "folder", "path": str(photos)}],
+        "scores": [{"name": "large", "operators": ["clarity"], "pool": {"num_cpus": 2}}],
+    }
+    (tmp_path / "photos.yaml").write_text(yaml.safe_dump(recipe))
+    with socket.create_server(("", 0)) as free:
+        port = free.getsockname()[1]
+    variables = os.environ | {"SLURM_ARRAY_JOB_ID": "7", "NEXTSCALE_PORT": str(port)}
+    variables["PATH"] = f"{tmp_path}/bin:{os.environ['PATH']}"
+    command = ["bash", str(DEPLOY / "slurm-array.sh"), "curate", "photos.yaml"]
+
+    @contextmanager
+    def start_task(num_cpus):
+        own = variables | {"RAY_OVERRIDE_RESOURCES": f'{{"CPU": {num_cpus}}}'}
+        options = {"stderr": subprocess.PIPE, "text": True, "start_new_session": True}
+        with subprocess.Popen(command, cwd=tmp_path, env=own, **options) as task:
+            try:
+                yield task
+            finally:
+                with suppress(ProcessLookupError):
+                    os.killpg(task.pid, signal.SIGKILL)  # as Slurm does
+
+    with start_task(1) as head:
+        assert any("waiting for nodes" in line for line in head.stderr)
+        with start_task(2) as worker:
+            assert (head.wait(300), worker.wait(60)) == (0, 0)
+    assert load_record(Storage(recipe["workspace"]), "documents/photos").num_rows == 8
+    assert (tmp_path / "cancelled").read_text() == "--state PENDING 7\n"
+    assert not list(tmp_path.glob(".nextscale-*"))
