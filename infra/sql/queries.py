@@ -42,8 +42,7 @@ def _database() -> Any:
 
 def scan(storage: Storage, record: TableRecord, absolute: bool = True) -> str:
     """Return the SQL that reads the files of a table."""
-    files = dict.fromkeys(part.merged or part.file for part in record.parts)
-    return scan_files(storage, [f"{record.table}/{file}" for file in files], absolute)
+    return scan_files(storage, map(record.path, range(len(record.parts))), absolute)
 
 
 def scan_without_media(storage: Storage, record: TableRecord, absolute: bool = True) -> str:

@@ -17,7 +17,6 @@ import socket
 import subprocess
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, fields, is_dataclass, replace
 from functools import cache, cached_property
@@ -25,11 +24,8 @@ from importlib import metadata
 from pathlib import Path
 from typing import Any
 
-import pyarrow as pa
-
 from nextscale.infra.plugins import is_built_in, source_of
 from nextscale.infra.schema import digest
-from nextscale.infra.store.part_files import has_media
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.accounting import current_account
 from nextscale.infra.tables.leases import user_name
@@ -38,11 +34,6 @@ LIBRARIES = (
     "numpy pyarrow ray duckdb pillow opencv-python-headless torch torchvision open-clip-torch "
     "transformers faiss-cpu rapidocr onnxruntime tiktoken py3langid"
 ).split()
-
-MERGED = "_merged"
-"""The folder of a table with the files of `merge_small_parts`."""
-MERGED_PARTS = 256
-MAX_MERGED_ROWS = 1 << 18
 
 
 @dataclass(frozen=True)
@@ -55,7 +46,6 @@ class Part:
     origin: str = ""  # part of the source that its rows come from, such as ``photos/00003``
     fingerprint: str = ""  # digest of the specification and the versions of the input's parts
     version: str = ""  # digest of the content
-    merged: str = ""  # file with the rows of this and other small parts, if any, for queries
 
 
 @dataclass(frozen=True)
@@ -152,7 +142,7 @@ def _read_record(storage: Storage, path: str) -> TableRecord | None:
     except FileNotFoundError:
         return None
     parts, names = raw.pop("parts"), {field.name for field in fields(Part)}
-    if any(part.keys() | {"merged"} != names for part in parts):
+    if any(part.keys() != names for part in parts):
         return None  # written by an earlier version of nextscale: it is computed again
     return TableRecord(parts=tuple(Part(**part) for part in parts), **raw)
 
@@ -168,31 +158,6 @@ def save_record(storage: Storage, record: TableRecord) -> None:
         if current.settings != record.settings:
             storage.write_json(_settings_path(record.table, current.settings), asdict(current))
     storage.write_json(f"{record.table}/_table.json", asdict(record))
-
-
-def merge_small_parts(storage: Storage, record: TableRecord) -> TableRecord:
-    """Write a common file for each 256 small parts, and return the record with these files.
-
-    Queries read it instead of the parts, because opening a file takes longer than reading a few
-    thousand rows. Tables with media are not merged.
-    """
-    parts = [replace(part, merged="") if part.merged else part for part in record.parts]
-    existing = set(storage.names(f"{record.table}/{MERGED}")) if len(parts) >= MERGED_PARTS else ()
-    for start in range(0, len(parts) - MERGED_PARTS + 1, MERGED_PARTS):
-        group = parts[start : start + MERGED_PARTS]
-        if sum(part.num_rows for part in group) > MAX_MERGED_ROWS:
-            continue
-        name = f"{digest(*(part.file for part in group))}.parquet"
-        if name not in existing:
-            paths = [f"{record.table}/{part.file}" for part in group]
-            if has_media(storage.read_rows(paths[0], []).schema):
-                break
-            with ThreadPoolExecutor(16) as pool:  # object stores answer several requests at once
-                rows = pa.concat_tables(pool.map(storage.read_table, paths))
-            storage.write_rows(f"{record.table}/{MERGED}/{name}", rows)
-        merged = f"{MERGED}/{name}"
-        parts[start : start + MERGED_PARTS] = [replace(part, merged=merged) for part in group]
-    return replace(record, parts=tuple(parts))
 
 
 def runs_of(storage: Storage, table: str) -> Iterator[tuple[float, dict[str, Any]]]:
@@ -272,7 +237,7 @@ def finish(
     Returns the record with its ``inputs``. ``work`` contains further values for the record of the
     run, such as the time of each stage.
     """
-    record = merge_small_parts(storage, replace(record, inputs=lineage(inputs)))
+    record = replace(record, inputs=lineage(inputs))
     save_record(storage, record)
     name = f"{int(started_unix_s * 1000):013d}-{record.table.replace('/', '-')}.json"
     account = current_account()

@@ -71,7 +71,6 @@ def _files_of(record: dict[str, Any]) -> set[str]:
     files = [part["file"] for part in record["parts"]]
     names = {name for file in files for name in (file, f"{file.removesuffix('.parquet')}.rows")}
     names |= {file.partition("/")[0] for file in files if "/" in file}  # folders of packs
-    names |= {part.get("merged", "") for part in record["parts"]}
     names |= {f"{WITHOUT_MEDIA}/{file}" for file in files}
     listed = record["metadata"].get("files", [])
     return names | {path.removeprefix(f"{record['table']}/") for path in listed}

@@ -48,7 +48,7 @@ class SampleInput:
     def part(self, number: int) -> InputPart:
         part = self.samples.parts[number]
         versions = (part.version, *(r.parts[number].version for r in self.earlier))
-        return InputPart(part.origin, versions, part.num_rows)
+        return InputPart(part.origin, versions)
 
     def rows(self, storage: Storage, part: int) -> pa.Table:
         rows = read_samples(storage, self.samples, part)
@@ -135,7 +135,7 @@ class KeptInput:
         if self.captions is not None:
             read.append(self.captions.parts[place.index])
         read += [scores.parts[place.part] for scores in self.scores.of(place.source)]
-        return InputPart(place.origin, tuple(part.version for part in read), read[0].num_rows)
+        return InputPart(place.origin, tuple(part.version for part in read))
 
     def rows(self, storage: Storage, part: int) -> pa.Table:
         place = self.parts[part]
@@ -208,7 +208,7 @@ class DocumentInput:
 
     def part(self, number: int) -> InputPart:
         part = self.documents.parts[number]
-        return InputPart(part.origin, (part.version,), part.num_rows)
+        return InputPart(part.origin, (part.version,))
 
     def rows(self, storage: Storage, part: int) -> pa.Table:
         rows = storage.read_table(without_media(self.documents.path(part)), ["doc_id", "error"])

@@ -8,16 +8,13 @@ the parts computes quantiles and quotas, and the second pass applies them to eac
 import json
 import math
 import time
-from collections.abc import Callable
 from dataclasses import dataclass, replace
 from fractions import Fraction
-from functools import cache, cached_property, partial
-from itertools import groupby
+from functools import cached_property
 from typing import Any, ClassVar, Literal
 
 import duckdb
 import pyarrow as pa
-import pyarrow.compute as pc
 
 from nextscale.infra.config import ConfigError
 from nextscale.infra.schema import DECISIONS, digest
@@ -132,12 +129,10 @@ def decide(storage: Storage, decision: Decision) -> TableRecord:
     version = digest(decision.fingerprint, json.dumps(cuts))  # held cut-offs give other rows
     writer = WholeTable(storage, table, version, DECISIONS, "sample_id")
     written = []
-    for _, group in groupby(enumerate(parts), key=_query_of):
-        some = tuple(part for _, part in group)
-        rows = cache(con.sql(decisions_sql(storage, some, config, failures)).to_arrow_table)
-        for part in some:
-            written.append(writer.write(part.place.origin, partial(_rows_of, storage, part, rows)))
-            progress.add(written[-1].num_rows)
+    for part in parts:
+        rows = con.sql(decisions_sql(storage, (part,), config, failures))
+        written.append(writer.write(part.place.origin, rows.to_arrow_table))
+        progress.add(written[-1].num_rows)
     con.close()
     metadata = {"cuts": cuts}
     record = TableRecord(
@@ -145,19 +140,6 @@ def decide(storage: Storage, decision: Decision) -> TableRecord:
     )
     progress.close()
     return finish(storage, record, {"decide": config}, decision.inputs, started)
-
-
-def _query_of(numbered: tuple[int, ScoredPart]) -> tuple[str, int, int]:
-    """Return the same value for parts that share a query, which takes longer than a small part."""
-    number, part = numbered
-    is_small = part.place.samples.parts[part.place.part].num_rows <= 1024
-    return part.place.source.name, number // 64, -1 if is_small else number
-
-
-def _rows_of(storage: Storage, part: ScoredPart, rows: Callable[[], pa.Table]) -> pa.Table:
-    """Return the rows of one part."""
-    ids = storage.read_table(part.place.samples.path(part.place.part), ["sample_id"])["sample_id"]
-    return rows().filter(pc.is_in(rows()["sample_id"], ids.combine_chunks()))
 
 
 def prepare_cuts(

@@ -16,7 +16,6 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.accounting import USED, Prices, current_account
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
 from nextscale.pipelines.engine.pool import SPENT, RunCosts, Stage
-from nextscale.pipelines.engine.small_parts import run_first_units
 from nextscale.pipelines.engine.workers import UnitWorker
 
 MAX_TASK_S = 300.0  # a lost node repeats its tasks, and progress is reported when they end
@@ -78,7 +77,7 @@ def run_units(worker: UnitWorker, units: pa.Table, meter: Any) -> pa.Table:
     while num_done < len(units) and time.monotonic() < end_s:
         if meter is not None and not ray.get(meter.add.remote([])):
             break
-        summaries.append(run_first_units(worker, units.slice(num_done)))
+        summaries.append(worker.run_unit(units.slice(num_done, 1)))
         num_done += len(summaries[-1])
         if meter is not None:
             meter.add.remote(summaries[-1].to_pylist())

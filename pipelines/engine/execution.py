@@ -125,10 +125,7 @@ def _update_parts(job: Job, num_workers: int, costs: RunCosts) -> list[Part]:
         if part is None or (job.retry is not None and part.num_failed)
     ]
     missing = [number for number in outdated if not is_finished(job.file(number), existing)]
-    # Reading the rows of new small parts only to count them would double the cost of each part.
-    row_counts = {number: job.max_new_rows(number) for number in missing}
-    larger = [number for number, count in row_counts.items() if count is None]
-    row_counts |= dict(zip(larger, run_on_side(reference, workers.count, larger), strict=True))
+    row_counts = dict(zip(missing, run_on_side(reference, workers.count, missing), strict=True))
     parts |= {number: job.keep(number) for number, count in row_counts.items() if count is None}
     to_compute = {number: count for number, count in row_counts.items() if count is not None}
     finished = _compute_parts(job, reference, to_compute, num_workers, costs)
@@ -228,11 +225,7 @@ def _summaries(
             unit |= {"number": number, "batch_rows": batch_rows}
         remaining = [unit for unit in units if not is_done[unit["number"]]]
         try:
-            num_tasks = len(remaining)
-            num_full = -(-sum(unit["num_rows"] for unit in remaining) // job.phase.unit_rows)
-            if num_full <= num_tasks / 2:  # combine units of small parts, which have few rows
-                num_tasks = min(num_tasks, max(num_full, 2 * stage.workers))
-            dataset = _dataset(stage, [reference, meter], remaining, num_workers, num_tasks)
+            dataset = _dataset(stage, [reference, meter], remaining, num_workers)
             for summary in dataset.iter_rows():
                 is_done[summary["number"]] = True
                 if summary["used"]["smaller_batches"] and not is_reported:
@@ -257,10 +250,8 @@ def _summaries(
             raise error from None  # without the frames of Ray Data
 
 
-def _dataset(
-    stage: Stage, job: list[Any], units: Units, num_workers: int, num_tasks: int
-) -> ray.data.Dataset:
-    num_tasks = min(num_tasks, TASKS_PER_WORKER * stage.workers)
+def _dataset(stage: Stage, job: list[Any], units: Units, num_workers: int) -> ray.data.Dataset:
+    num_tasks = min(len(units), TASKS_PER_WORKER * stage.workers)
     max_crashes = MAX_CRASHES if units[0]["batch_rows"] else 10 * MAX_CRASHES  # of several rows
     dataset: ray.data.Dataset = ray.data.from_items(units, override_num_blocks=num_tasks)
     options: dict[str, Any] = {"batch_format": "pyarrow", "num_cpus": stage.num_cpus}

@@ -1,6 +1,5 @@
 """A table that operators compute: where its rows come from, which operators run, and on what."""
 
-import math
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -30,7 +29,6 @@ class InputPart(NamedTuple):
 
     origin: str  # such as ``photos/00003``: rows are reused from a part with the same origin
     versions: tuple[str, ...]  # of the stored parts that `Input.rows` and `Input.load` read
-    max_rows: float = math.inf  # that `Input.rows` returns, if known without reading them
 
 
 class Input(Protocol):

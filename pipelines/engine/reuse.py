@@ -82,12 +82,6 @@ class Job:
                 return part
         return None
 
-    def max_new_rows(self, number: int) -> int | None:
-        """Return an upper bound for the rows to compute of a new part that fits into one unit."""
-        max_rows = self.phase.input.part(number).max_rows
-        is_new = not self.old_parts(number)
-        return int(max_rows) if is_new and max_rows <= self.phase.unit_rows else None
-
     def file(self, number: int) -> str:
         """Return the file of a part, relative to the table."""
         current = self.current(number)

@@ -41,7 +41,6 @@ from nextscale.pipelines.engine.row_inputs import (
     write_row_inputs,
 )
 
-WRITERS = 8  # threads that wait for the disk or the object store at the same time
 MAX_BATCH_BYTES = 256 << 20  # of image files that are in memory at the same time
 MAX_ROW_CRASHES = 3  # of processes that compute the row, which may have another reason
 
@@ -82,28 +81,21 @@ class UnitWorker:
             raise
         assert self.split is not None
         num_rows = len(self.split[1].rows.slice(start, self.job.phase.unit_rows))
-        return self.write_units(unit, [num_rows], [rows], batches)
-
-    def write_units(
-        self, units: pa.Table, num_rows: list[int], results: list[pa.Table], batches: list[Any]
-    ) -> pa.Table:
-        """Write the results of units, and return their summaries. The first has all costs."""
-        before_s, rest = time.perf_counter(), len(units) - 1
-        with ThreadPoolExecutor(WRITERS) as pool:
-            finished = list(pool.map(self._write, units.to_pylist(), results))
+        before_s = time.perf_counter()
+        finished = self._write(row, rows)
         costs = {
-            "num_rows": num_rows,
-            "num_failed": [_num_failed(rows) for rows in results],
-            "worker": [self.name] * len(units),
-            "is_first": [self.num_batches == 0] + [False] * rest,
-            "batches": pa.array([batches] + [[]] * rest, pa.list_(pa.list_(pa.float64()))),
-            "write_s": [time.perf_counter() - before_s] + [0.0] * rest,
-            "finished": pa.array(finished, pa.binary()),
-            "errors": pa.array([_errors(rows) for rows in results], pa.list_(ERROR_TYPE)),
-            "used": [take_used() for _ in results],
+            "num_rows": [num_rows],
+            "num_failed": [_num_failed(rows)],
+            "worker": [self.name],
+            "is_first": [self.num_batches == 0],
+            "batches": pa.array([batches], pa.list_(pa.list_(pa.float64()))),
+            "write_s": [time.perf_counter() - before_s],
+            "finished": pa.array([finished], pa.binary()),
+            "errors": pa.array([_errors(rows)], pa.list_(ERROR_TYPE)),
+            "used": [take_used()],
         }
         self.num_batches += len(batches)
-        return pa.table({**units.to_pydict(), **costs})
+        return pa.table({**unit.to_pydict(), **costs})
 
     def _write(self, unit: dict[str, Any], rows: pa.Table) -> bytes | None:
         """Write the rows of a unit, and return the `FinishedPart` if it is the only one."""

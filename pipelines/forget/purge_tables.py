@@ -47,8 +47,7 @@ def purge_table(storage: Storage, table: str, removal: Removal) -> list[str]:
             file = record.path(number)
             if file in affected and file not in new_parts:
                 new_parts[file] = _write_without(storage, record, part, removal)
-            merged = "" if f"{table}/{part.merged}" in affected else part.merged
-            parts.append(replace(part, merged=merged, **new_parts.get(file, {})))
+            parts.append(replace(part, **new_parts.get(file, {})))
         metadata = _write_listings(storage, record, removal)
         if "largest" in metadata:  # groups of duplicates
             largest = [group for group in metadata["largest"] if group[0] not in removal.samples]

@@ -8,7 +8,6 @@ in ``samples/<source>/_files``, so that a growing source only changes the parts 
 """
 
 import itertools
-import math
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from functools import cache, partial
@@ -85,7 +84,6 @@ class IndexInput:
     layout: int = 0  # how often the files were divided into parts again
     archives: TableRecord | None = None  # tars that contain the images of pairs
     columns: tuple[str, ...] = tuple(SAMPLES.names)
-    num_files: tuple[int, ...] = ()  # of each part, if each file is one sample
 
     @property
     def is_remote(self) -> bool:
@@ -95,8 +93,7 @@ class IndexInput:
         layout = f"c{self.layout}-" if self.layout else ""
         origin = f"{self.source.name}/{layout}{number:05d}"
         versions = (self.archives.version,) if self.archives else ()
-        max_rows = self.num_files[number] if self.num_files else math.inf
-        return InputPart(origin, (self.listings[number], *versions), max_rows)
+        return InputPart(origin, (self.listings[number], *versions))
 
     def rows(self, storage: Storage, part: int) -> pa.Table:
         tars = f"|{self.archives.version}" if self.archives else ""  # may contain missing images
@@ -223,12 +220,11 @@ def index_phase(
     elif record is not None and record.metadata["files"] != listings:
         parts = _assign_parts(storage, source, entries, record)
         listings = listing_paths(table, parts)
-    num_files = tuple(map(len, parts)) if source.kind == "folder" else ()
     return Phase(
         table=table,
         key="sample_id",
         schema=SAMPLES,
-        input=IndexInput(source, tuple(listings), layout, archives, num_files=num_files),
+        input=IndexInput(source, tuple(listings), layout, archives),
         num_parts=len(parts),
         stage=Stage(operators=(), batch_rows=1024),
         inputs=(archives,) if archives else (),

@@ -53,7 +53,7 @@ class Parts:
     is_remote: ClassVar[bool] = False
 
     def part(self, number: int) -> InputPart:
-        return InputPart(f"simulated/{number:05d}", (f"version {number}",), PART_ROWS)
+        return InputPart(f"simulated/{number:05d}", (f"version {number}",))
 
 
 def make_phase(num_parts: int, unit_rows: int = 256) -> Phase:

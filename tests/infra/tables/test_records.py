@@ -1,16 +1,12 @@
 """Fingerprints change with what determines a table, and with nothing else."""
 
 import dataclasses
-import time
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, ClassVar
 
-import pyarrow as pa
 import pytest
 
-from nextscale.infra.sql.catalog import connect
-from nextscale.infra.sql.queries import scan
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
 from nextscale.infra.tables.records import (
@@ -19,12 +15,8 @@ from nextscale.infra.tables.records import (
     canonical,
     describe,
     fingerprint,
-    load_record,
-    merge_small_parts,
     row_spec,
-    save_record,
 )
-from nextscale.infra.tables.versions import unused_files
 
 
 @dataclass(frozen=True)
@@ -125,46 +117,6 @@ def test_earlier_versions_are_kept(tmp_path: Path) -> None:
     assert records.load_record(storage, "t") == new
     [name] = storage.names("t/_versions")
     assert storage.read_json(f"t/_versions/{name}")["fingerprint"] == old.fingerprint
-
-
-def test_queries_read_common_files_of_small_parts(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(records, "MERGED_PARTS", 3)
-    monkeypatch.setattr(records, "MAX_MERGED_ROWS", 6)
-    storage = Storage(str(tmp_path))
-
-    def make_part(name: str, num_rows: int = 2, is_media: bool = False) -> Part:
-        type_ = pa.large_binary() if is_media else pa.string()
-        table = pa.table({"id": pa.array([f"{name}{i}" for i in range(num_rows)], type_)})
-        storage.write_rows(f"t/{name}", table)
-        return Part(name, num_rows)
-
-    def merge(parts: list[Part]) -> list[Part]:
-        merged = merge_small_parts(storage, record(parts=tuple(parts)))
-        rows = connect(storage, views=False).sql(f"SELECT id FROM {scan(storage, merged)}")
-        assert len(rows) == len({*rows.fetchall()}) == merged.num_rows
-        save_record(storage, merged)
-        assert load_record(storage, "t") == merged
-        return list(merged.parts)
-
-    names = ("a", "b", "c", "d", "e", "f", "g")
-    parts = merge([make_part(name, 3 if name == "e" else 2) for name in names])
-    # The second group has too many rows, and the third is not complete.
-    assert [bool(part.merged) for part in parts] == [True] * 3 + [False] * 4
-    assert {*scan(storage, record(parts=tuple(parts)), False).split("'")} >= {"t/d", "t/g"}
-    assert merge(parts) == parts
-    before = storage.names("t/_merged")
-    changed = merge([make_part("new"), *parts[1:]])
-    assert [bool(part.merged) for part in changed] == [True] * 3 + [False] * 4
-    assert len(storage.names("t/_merged")) == 2
-    now_s = time.time()
-    assert not list(unused_files(storage, "t", 7, now_s + 6 * 24 * 3600))
-    unused = {file.path for file in unused_files(storage, "t", 7, now_s + 8 * 24 * 3600)}
-    assert {*before} == {path.removeprefix("t/_merged/") for path in unused if "_merged" in path}
-
-    images = [make_part(f"image{i}", 1, is_media=True) for i in range(3)]
-    assert not any(part.merged for part in merge(images))
 
 
 def test_finished_runs_are_recorded(tmp_path: Path) -> None:

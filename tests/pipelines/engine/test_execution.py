@@ -45,7 +45,7 @@ class Numbers:
 
     def part(self, number: int) -> InputPart:
         count = self.per_part[number]
-        return InputPart(f"numbers/{number:05d}", (str(count),), count)
+        return InputPart(f"numbers/{number:05d}", (str(count),))
 
     def rows(self, storage: Storage, part: int) -> pa.Table:
         numbers = [n for n in range(self.per_part[part]) if n >= self.at_least]

@@ -1,7 +1,6 @@
 """Which rows are computed and which are reused, compared with a simple model of the rule."""
 
-import pickle
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, ClassVar
@@ -11,7 +10,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from nextscale.infra.plugins import PluginError
 from nextscale.infra.schema import ERROR, REJECTIONS, column
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
@@ -22,7 +20,6 @@ from nextscale.pipelines.engine.phase_spec import InputPart
 from nextscale.pipelines.engine.pool import Retry, Stage
 from nextscale.pipelines.engine.reuse import make_job
 from nextscale.pipelines.engine.row_inputs import LISTED, VERSION
-from nextscale.pipelines.engine.small_parts import run_first_units
 from nextscale.pipelines.engine.workers import UnitWorker
 
 SCHEMA = pa.schema([column("id", pa.string(), "", ""), column("v", pa.string(), "", ""), ERROR])
@@ -222,45 +219,3 @@ def test_only_changed_files_are_indexed_again(tmp_path: Path) -> None:
     # A file without rows leaves no trace, so that it is read again.
     assert index(files | {"2": File(4, "de")}) == (["0/0", "0/1", "0/2", "2/0", "2/1"], 2)
     assert index({"2": File(4, "de")}) == (["2/0", "2/1"], 0)
-
-
-@dataclass(frozen=True)
-class SmallParts(Files):
-    """Files in parts whose number of rows is known. A name starts with the number of its part."""
-
-    def part(self, number: int) -> InputPart:
-        return super().part(number)._replace(max_rows=len(self._in(number)))
-
-    def _in(self, part: int) -> dict[str, File]:
-        return {name: file for name, file in self.files.items() if name[0] == str(part)}
-
-
-class FailsAt21(Read):
-    def __call__(self, batch: pa.Table) -> pa.Table:
-        assert "21" not in batch["id"].to_pylist()
-        return super().__call__(batch)
-
-
-def test_new_small_parts_share_a_unit(tmp_path: Path) -> None:
-    files = {name: File(1, name) for name in ("00", "01", "02", "20", "21", "22", "23", "30")}
-    phase = Phase("t", "id", SCHEMA, SmallParts(files), 4, Stage((Read(),)), (), unit_rows=7)
-
-    def run(workspace: str, num_units: int) -> tuple[list[int], list[str]]:
-        worker = UnitWorker(make_job(Storage(str(tmp_path / workspace)), phase))
-        unit = {"start": 0, "is_only": True, "batch_rows": 2}  # batches contain rows of two parts
-        units = pa.Table.from_pylist([{"part": part, **unit} for part in range(4)])
-        counts, versions = list[int](), list[str]()
-        while len(versions) < 4:
-            summaries = run_first_units(worker, units.slice(len(versions), num_units))
-            counts.append(len(summaries))
-            finished = map(pickle.loads, summaries["finished"].to_pylist())
-            versions += [part.version for part, *_ in finished]
-        return counts, versions
-
-    together, alone = run("together", 7), run("alone", 1)
-    assert (together[0], alone[0]) == ([3, 1], [1, 1, 1, 1])  # the second part is empty
-    assert together[1] == alone[1]
-    phase = replace(phase, stage=Stage((FailsAt21(),)))
-    with pytest.raises(PluginError) as raised:
-        run("fails", 7)
-    assert "nextscale debug t 2:0" in raised.value.__notes__[0]

@@ -92,11 +92,9 @@ def documents_in(packs):
     return [d.doc_id for i in range(packs.num_packs) for d in read_pack(packs, i).documents]
 
 
-def test_forget(recipe_file, update, images, capsys, monkeypatch):
-    monkeypatch.setattr("nextscale.infra.tables.records.MERGED_PARTS", 2)
+def test_forget(recipe_file, update, images, capsys):
     assert update() > 0
     storage = load_recipe(recipe_file).storage
-    assert len(storage.names("samples/a/_merged")) == 1  # queries read it
     names = ["samples", "scores", "decisions", "captions", "documents", "tokens"]
     before = {name: rows(storage, f"SELECT count(*) FROM {name}")[0][0] for name in names}
     removal = select_samples(storage, ANNA, [], False)
