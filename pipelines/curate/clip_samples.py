@@ -20,7 +20,7 @@ from nextscale.pipelines.curate.inputs import SampleInput
 from nextscale.pipelines.decisions.columns import score_schema
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import InputPart
-from nextscale.pipelines.engine.pool import Pool, Stage
+from nextscale.pipelines.engine.pool import Pool
 from nextscale.pipelines.engine.row_inputs import LISTED, VERSION, read_digests, row_versions
 from nextscale.pipelines.sources.formats.video_rows import clip_key, fragment
 from nextscale.pipelines.sources.source import Source
@@ -37,9 +37,9 @@ def shot_phase(source: Source, videos: TableRecord, shots: Shots, pool: Pool) ->
         schema=score_schema((shots,)),
         input=SampleInput(source, videos),
         num_parts=len(videos.parts),
-        stage=pool.stage(shots),
+        operators=(shots,),
+        pool=pool,
         inputs=(videos,),
-        unit_rows=pool.unit_rows,
     )
 
 
@@ -51,10 +51,10 @@ def clip_phase(source: Source, videos: TableRecord, shots: TableRecord) -> Phase
         schema=SAMPLES,
         input=ClipInput(source, videos, shots),
         num_parts=len(videos.parts),
-        stage=Stage(operators=(), batch_rows=1024),
+        operators=(),
+        pool=Pool(batch_rows=1024, unit_rows=4096),
         inputs=(videos, shots),
         spec={"clips_of": source.name, "stream": source.video_stream},
-        unit_rows=4096,
         metadata=dict(videos.metadata),
     )
 

@@ -110,8 +110,8 @@ def frame_phase(
         schema=FRAMES,
         input=KeptInput(parts, decisions),
         num_parts=len(parts),
-        stage=section.pool.stage(*frame_operators(recipe)),
+        operators=frame_operators(recipe),
+        pool=section.pool,
         inputs=(*{part.samples.table: part.samples for part in parts}.values(), decisions),
-        unit_rows=section.pool.unit_rows,
         metadata={"level": level, "dataset": recipe.dataset},
     )

@@ -57,9 +57,9 @@ def download_phase(recipe: Recipe, source: Source, links: TableRecord) -> Phase:
         input=LinkInput(source, links),
         num_parts=len(links.parts),
         # Slow servers delay the end of each batch, so that large batches are faster.
-        stage=replace(section.pool, batch_rows=section.pool.unit_rows).stage(operator),
+        operators=(operator,),
+        pool=replace(section.pool, batch_rows=section.pool.unit_rows),
         inputs=(links,),
-        unit_rows=section.pool.unit_rows,
         metadata=links.metadata | {"downloads": True},
     )
 

@@ -125,11 +125,11 @@ def score(
             schema=schema,
             input=score_input(source, samples, tuple(records), group.gate),
             num_parts=len(samples.parts),
-            stage=group.pool.stage(*operators),
+            operators=operators,
+            pool=group.pool,
             inputs=(samples, *records),
             spec={"group": group.name},
             row_filter=group.gate and f"{group.gate} {VERSION}",
-            unit_rows=group.pool.unit_rows,
             metadata={"columns": columns},
         )
         records.append(run(recipe.storage, phase))

@@ -117,11 +117,11 @@ def document_phase(
             has_other_text={*section.operator.text_columns} != {"text"},
         ),
         num_parts=len(parts),
-        stage=section.pool.stage(section.operator),
+        operators=(section.operator,),
+        pool=section.pool,
         inputs=(*curated.samples, captions, *scores.groups, decisions),
         spec={"dataset": recipe.dataset},
         row_filter=section.tasks,
-        unit_rows=section.pool.unit_rows,
         metadata={"level": section.level, "dataset": recipe.dataset},
     )
 
@@ -147,9 +147,9 @@ def caption_phase(recipe: ImageRecipe, curated: flow.Curated) -> Phase:
         schema=caption_schema(scorers),
         input=kept,
         num_parts=len(parts),
-        stage=section.pool.stage(*probe, caption, *scorers),
+        operators=(*probe, caption, *scorers),
+        pool=section.pool,
         inputs=(*curated.samples, *scores.groups, curated.decisions),
-        unit_rows=section.pool.unit_rows,
         prepare=partial(_fetch_answers, section.vllm) if caption.engine == "vllm" else None,
     )
 

@@ -67,10 +67,10 @@ def document_phase(recipe: PairRecipe, curated: flow.Curated) -> Phase:
             kept, recipe.dataset, section.task, section.instruction or "caption"
         ),
         num_parts=len(parts),
-        stage=section.pool.stage(section.operator),
+        operators=(section.operator,),
+        pool=section.pool,
         inputs=(*curated.samples, *scores.groups, curated.decisions),
         spec={"dataset": recipe.dataset, "task": section.task},
-        unit_rows=section.pool.unit_rows,
         metadata={"level": section.level, "dataset": recipe.dataset},
     )
 

@@ -52,9 +52,9 @@ def document_phase(recipe: TextRecipe, curated: flow.Curated) -> Phase:
         schema=DOCUMENTS,
         input=KeptInput(parts, curated.decisions, document=(recipe.dataset, "text")),
         num_parts=len(parts),
-        stage=section.pool.stage(TextDocument(section.loss_on)),
+        operators=(TextDocument(section.loss_on),),
+        pool=section.pool,
         inputs=(*curated.samples, curated.decisions),
         spec={"dataset": recipe.dataset},
-        unit_rows=section.pool.unit_rows,
         metadata={"dataset": recipe.dataset},
     )

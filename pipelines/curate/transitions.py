@@ -144,9 +144,9 @@ def transition_phase(
         schema=CLIP_CAPTIONS,
         input=clips,
         num_parts=clips.num_parts,
-        stage=section.pool.stage(section.operator),
+        operators=(section.operator,),
+        pool=section.pool,
         inputs=(*_samples(parts), frames),
-        unit_rows=section.pool.unit_rows,
     )
 
 
@@ -166,10 +166,10 @@ def clip_document_phase(
         schema=DOCUMENTS,
         input=clips,
         num_parts=clips.num_parts,
-        stage=pool.stage(ClipDocument()),
+        operators=(ClipDocument(),),
+        pool=pool,
         inputs=(*_samples(parts), frames, captions, *([decisions] if decisions else [])),
         spec={"dataset": recipe.dataset},
-        unit_rows=pool.unit_rows,
         metadata={"level": recipe.documents.level, "dataset": recipe.dataset},
     )
 

@@ -112,7 +112,7 @@ class Questions:
 
     def __init__(self, job: Job) -> None:
         phase = job.phase
-        self.job, self.batch_rows = job, phase.stage.batch_rows
+        self.job, self.batch_rows = job, phase.pool.batch_rows
         self.caption = _caption_of(phase)
         self.before = phase.operators[: phase.operators.index(self.caption)]
 

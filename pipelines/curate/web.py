@@ -65,10 +65,10 @@ def document_phase(recipe: WebRecipe, curated: flow.Curated) -> Phase:
             scores=ScoreColumns(groups=verdicts),
         ),
         num_parts=len(parts),
-        stage=section.pool.stage(WebDocument(section.level, section.jpeg_quality)),
+        operators=(WebDocument(section.level, section.jpeg_quality),),
+        pool=section.pool,
         inputs=(*curated.samples, *verdicts, curated.decisions),
         spec={"dataset": recipe.dataset},
-        unit_rows=section.pool.unit_rows,
         metadata={"level": section.level, "dataset": recipe.dataset},
     )
 

@@ -15,7 +15,7 @@ from nextscale.infra.config import ConfigError
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.accounting import USED, Prices, current_account
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
-from nextscale.pipelines.engine.pool import SPENT, RunCosts, Stage
+from nextscale.pipelines.engine.pool import SPENT, Pool, RunCosts
 from nextscale.pipelines.engine.workers import UnitWorker
 
 MAX_TASK_S = 300.0  # a lost node repeats its tasks, and progress is reported when they end
@@ -46,13 +46,13 @@ def budget_left(storage: Storage) -> float:
 class Meter:
     """An actor that adds up the costs of all workers of a phase while they run."""
 
-    def __init__(self, prices: Prices, stage: Stage, budget: float) -> None:
-        self.prices, self.stage, self.budget, self.costs = prices, stage, budget, RunCosts()
+    def __init__(self, prices: Prices, pool: Pool, budget: float) -> None:
+        self.prices, self.pool, self.budget, self.costs = prices, pool, budget, RunCosts()
 
     def add(self, units: list[dict[str, Any]]) -> bool:
         """Add the summaries of finished units, and return whether another unit may start."""
         for unit in units:
-            self.costs.add(self.stage, unit)
+            self.costs.add(self.pool, unit)
         return self.prices.cost(self.costs.amounts) < self.budget
 
 
@@ -61,14 +61,14 @@ def start_meter(storage: Storage, phase: PhaseSpec, costs: RunCosts) -> Any:
 
     Raises ConfigError if the budget is used.
     """
-    prices, stage = current_account().prices, phase.stage
-    is_paid = prices.cpu_hour * stage.num_cpus + prices.gpu_hour * stage.num_gpus > 0
+    prices, pool = current_account().prices, phase.pool
+    is_paid = prices.cpu_hour * pool.num_cpus + prices.gpu_hour * pool.num_gpus > 0
     is_paid |= any(getattr(operator, "base_url", "") for operator in phase.operators)
     if prices.budget is None or not is_paid:
         return None
     costs.save()
     budget = budget_left(storage)
-    return ray.remote(Meter).options(num_cpus=0).remote(prices, stage, budget)
+    return ray.remote(Meter).options(num_cpus=0).remote(prices, pool, budget)
 
 
 def run_units(worker: UnitWorker, units: pa.Table, meter: Any) -> pa.Table:

@@ -33,7 +33,7 @@ from nextscale.pipelines.engine import workers
 from nextscale.pipelines.engine.budget import run_units, start_meter
 from nextscale.pipelines.engine.metrics import PhaseMetrics
 from nextscale.pipelines.engine.phase_spec import PhaseSpec, check_columns
-from nextscale.pipelines.engine.pool import SPENT, FailureLimit, Retry, RunCosts, Stage
+from nextscale.pipelines.engine.pool import SPENT, FailureLimit, Pool, Retry, RunCosts
 from nextscale.pipelines.engine.progress import Progress, say
 from nextscale.pipelines.engine.reuse import Job, is_finished, make_job
 from nextscale.pipelines.engine.side_workers import (
@@ -78,9 +78,9 @@ def run_phase(
         say(f"  {phase.table:<28} up to date ({old.num_rows:,} rows)")
         records.save_record(storage, old)  # a recipe with other settings may have run since
         return old
-    stage = phase.stage
+    pool = phase.pool
     num_workers = wait_for_workers(
-        f"phase {phase.table}", stage.workers, stage.num_cpus, stage.num_gpus
+        f"phase {phase.table}", pool.workers, pool.num_cpus, pool.num_gpus
     )
     started, costs = time.time(), costs or RunCosts()
     units, name = f"{phase.table}/_units", f"costs-{phase.row_spec[:12]}-"
@@ -107,7 +107,7 @@ def run_phase(
             costs.add_amounts(storage.read_json(path))
     record = TableRecord(phase.table, fingerprint, phase.row_spec, phase.key, parts, phase.metadata)
     spec = {"operators": phase.operators, **phase.spec}
-    work = {"pool": stage.resources, "session": describe_session(), **costs.to_dict(retry)}
+    work = {"pool": pool.resources, "session": describe_session(), **costs.to_dict(retry)}
     record = records.finish(storage, record, spec, phase.inputs, started, work)
     for path in saved:
         storage.remove(path)
@@ -150,7 +150,7 @@ def _compute_parts(
     costs: RunCosts,
 ) -> dict[int, FinishedPart]:
     """Compute parts, given the number of rows that each of them needs."""
-    unit_rows = job.phase.unit_rows
+    unit_rows = job.phase.pool.unit_rows
     starts = {part: list(range(0, count, unit_rows)) for part, count in row_counts.items()}
     started = set(job.storage.names(f"{job.phase.table}/_units"))  # by an interrupted run
     open_units = {}
@@ -190,10 +190,10 @@ def _compute_parts(
     if units:
         progress = Progress(job.phase.table, sum(unit["num_rows"] for unit in units))
         num_open = {part: len(open_starts) for part, open_starts in open_units.items()}
-        num_failed, limit = 0, FailureLimit(job.phase.table, job.phase.stage.max_failed)
+        num_failed, limit = 0, FailureLimit(job.phase.table, job.phase.pool.max_failed)
         with PhaseMetrics(progress) as metrics:
             for summary in _summaries(job, reference, units, num_workers, costs):
-                metrics.add(costs.add(job.phase.stage, summary), summary["errors"])
+                metrics.add(costs.add(job.phase.pool, summary), summary["errors"])
                 progress.total += summary["num_rows"] - units[summary["number"]]["num_rows"]
                 progress.add(summary["num_rows"])
                 num_failed += summary["num_failed"]
@@ -217,15 +217,15 @@ def _summaries(
     If workers die repeatedly, the other units continue with smaller batches, until the row that
     ends them is found and fails. Raises ConfigError if units remain when the budget is used.
     """
-    table, stage = job.phase.table, job.phase.stage
-    batch_rows, is_reported, is_done = stage.batch_rows, False, bytearray(len(units))
+    table, pool = job.phase.table, job.phase.pool
+    batch_rows, is_reported, is_done = pool.batch_rows, False, bytearray(len(units))
     while not all(is_done):
         meter = start_meter(job.storage, job.phase, costs)
         for number, unit in enumerate(units):
             unit |= {"number": number, "batch_rows": batch_rows}
         remaining = [unit for unit in units if not is_done[unit["number"]]]
         try:
-            dataset = _dataset(stage, [reference, meter], remaining, num_workers)
+            dataset = _dataset(pool, [reference, meter], remaining, num_workers)
             for summary in dataset.iter_rows():
                 is_done[summary["number"]] = True
                 if summary["used"]["smaller_batches"] and not is_reported:
@@ -250,23 +250,23 @@ def _summaries(
             raise error from None  # without the frames of Ray Data
 
 
-def _dataset(stage: Stage, job: list[Any], units: Units, num_workers: int) -> ray.data.Dataset:
-    num_tasks = min(len(units), TASKS_PER_WORKER * stage.workers)
+def _dataset(pool: Pool, job: list[Any], units: Units, num_workers: int) -> ray.data.Dataset:
+    num_tasks = min(len(units), TASKS_PER_WORKER * pool.workers)
     max_crashes = MAX_CRASHES if units[0]["batch_rows"] else 10 * MAX_CRASHES  # of several rows
     dataset: ray.data.Dataset = ray.data.from_items(units, override_num_blocks=num_tasks)
-    options: dict[str, Any] = {"batch_format": "pyarrow", "num_cpus": stage.num_cpus}
-    max_workers = min(stage.workers, num_tasks)
+    options: dict[str, Any] = {"batch_format": "pyarrow", "num_cpus": pool.num_cpus}
+    max_workers = min(pool.workers, num_tasks)
     with warnings.catch_warnings():
         # Ray 2.60 deprecates these arguments, but does not have a replacement yet.
         warnings.filterwarnings("ignore", "`ray_remote_args` is deprecated")
-        if stage.num_gpus:
+        if pool.num_gpus:
             # Ray ends the process of a GPU task after each call, which would reload weights.
             return dataset.map_batches(
                 GpuWorker,
                 fn_constructor_args=(job,),
                 # Nodes that join later run more workers.
                 concurrency=(1, max_workers, min(num_workers, max_workers)),
-                num_gpus=stage.num_gpus,
+                num_gpus=pool.num_gpus,
                 max_restarts=max_crashes,
                 batch_size=len(units) // num_tasks,  # Ray requires a number for GPUs
                 **options,

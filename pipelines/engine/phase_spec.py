@@ -13,7 +13,7 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
 from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.operator import Operator, name_of
-from nextscale.pipelines.engine.pool import Retry, Stage
+from nextscale.pipelines.engine.pool import Pool, Retry
 
 _OF_PAIRS = ("input_bytes", "input_image", "mask_bytes")
 TRANSIENT = ("bytes", "image", "thumbnail", "file", "frames", "page_images", *_OF_PAIRS)
@@ -64,11 +64,11 @@ class PhaseSpec:
     schema: pa.Schema
     input: Input
     num_parts: int
-    stage: Stage
+    operators: tuple[Operator, ...]
+    pool: Pool
     inputs: tuple[TableRecord, ...]  # the tables that `input` reads
     spec: Mapping[str, Any] = field(default_factory=dict)  # whatever else a row's values depend on
     row_filter: str | None = None  # a condition that selects rows
-    unit_rows: int = 256
     metadata: dict[str, Any] = field(default_factory=dict)  # stored with the table
     # Called with the storage before work starts, but not if the table is up to date.
     prepare: Callable[[Storage, "PhaseSpec", Retry | None], None] | None = None
@@ -85,10 +85,6 @@ class PhaseSpec:
         """Return what determines the rows of a part."""
         origin, versions, _ = self.input.part(part)
         return digest(self.row_spec, self.row_filter or "", origin, *versions)
-
-    @property
-    def operators(self) -> tuple[Operator, ...]:
-        return self.stage.operators
 
     @cached_property
     def read_columns(self) -> frozenset[str]:

@@ -14,27 +14,10 @@ from nextscale.infra.config import ConfigError, check_range
 from nextscale.infra.schema import REJECTIONS
 from nextscale.infra.store.storage import Storage, client_errors
 from nextscale.infra.tables.accounting import USES, current_account
-from nextscale.operators.operator import Operator
 
 MIN_ROWS = 100  # before `FailureLimit` can stop a phase
 SAVE_EVERY_S = 10.0  # the costs of a run, which may be killed at any time
 SPENT = "spent"  # folder with the costs of unfinished runs (see `budget`)
-
-
-@dataclass(frozen=True)
-class Stage:
-    """Operators that run together in one pool of workers, and what each worker may use."""
-
-    operators: tuple[Operator, ...]
-    workers: int = 1
-    num_cpus: float = 1.0
-    num_gpus: float = 0.0
-    batch_rows: int = 64  # rows whose pixels are in memory at the same time
-    max_failed: float = 1.0  # see `Pool`
-
-    @property
-    def resources(self) -> dict[str, float]:
-        return {name: getattr(self, name) for name in ("workers", "num_cpus", "num_gpus")}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -53,10 +36,9 @@ class Pool:
         check_range(self, ("num_cpus", "num_gpus"), 0)
         check_range(self, ("max_failed",), 0, 1)
 
-    def stage(self, *operators: Operator) -> Stage:
-        """Return a stage in which these workers run the given operators."""
-        resources = self.workers, self.num_cpus, self.num_gpus
-        return Stage(operators, *resources, self.batch_rows, self.max_failed)
+    @property
+    def resources(self) -> dict[str, float]:
+        return {name: getattr(self, name) for name in ("workers", "num_cpus", "num_gpus")}
 
 
 @dataclass(frozen=True)
@@ -122,7 +104,7 @@ class RunCosts:
         self.files: list[tuple[Storage, str]] = []  # contain them while the run is unfinished
         self._saved_s = time.monotonic()
 
-    def add(self, stage: Stage, unit: dict[str, Any]) -> dict[str, float]:
+    def add(self, pool: Pool, unit: dict[str, Any]) -> dict[str, float]:
         """Add the summary of a unit, as `UnitWorker` returns it, and return its amounts."""
         load_s = sum(seconds for _, seconds, _ in unit["batches"])
         operators_s = sum(seconds for _, _, seconds in unit["batches"])
@@ -133,8 +115,8 @@ class RunCosts:
             "load_s": load_s,
             "operators_s": operators_s,
             "write_s": unit["write_s"],
-            "cpu_s": busy_s * stage.num_cpus,
-            "gpu_s": busy_s * stage.num_gpus,
+            "cpu_s": busy_s * pool.num_cpus,
+            "gpu_s": busy_s * pool.num_gpus,
         }
         self.add_amounts(amounts)
         if time.monotonic() - self._saved_s > SAVE_EVERY_S:

@@ -110,7 +110,7 @@ class Job:
 
     def unit_path(self, number: int, start: int) -> str:
         # The name contains the unit size: a run resumed with another size starts its parts again.
-        return f"{self.units(number)}/{start:09d}-n{self.phase.unit_rows}.parquet"
+        return f"{self.units(number)}/{start:09d}-n{self.phase.pool.unit_rows}.parquet"
 
     def answers(self, number: int) -> StoredAnswers:
         """Return the answers of vision-language models about a part's samples."""

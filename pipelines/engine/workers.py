@@ -57,18 +57,18 @@ class UnitWorker:
     """Runs units through the operators of a phase, whose weights it loads once."""
 
     def __init__(self, job: Job) -> None:
-        self.job, self.stage = job, job.phase.stage
+        self.job, self.pool = job, job.phase.pool
         self.split: tuple[int, Split] | None = None  # of the last part
         self.answers: StoredAnswers | None = None  # about its samples
         self.name, self.num_batches = uuid.uuid4().hex[:8], 0
-        self.batch_rows = self.stage.batch_rows
+        self.batch_rows = self.pool.batch_rows
         limit_batch_rows(sys.maxsize)  # of an earlier phase
-        _limit_threads(max(1, int(self.stage.num_cpus)))
+        _limit_threads(max(1, int(self.pool.num_cpus)))
 
     def run_unit(self, unit: pa.Table) -> pa.Table:
         """Compute a unit (``part`` and ``start``), write its rows, and return what it cost.
 
-        ``batch_rows`` is smaller than that of the stage after crashes (0: see `_load_singly`).
+        ``batch_rows`` is smaller than that of the pool after crashes (0: see `_load_singly`).
         If it ``is_only`` unit of its part, write the part, and also return its `FinishedPart`.
         """
         [row] = unit.to_pylist()
@@ -80,7 +80,7 @@ class UnitWorker:
             error.add_note(f"Reproduce it with: nextscale debug {table} {part}:{start} RECIPE")
             raise
         assert self.split is not None
-        num_rows = len(self.split[1].rows.slice(start, self.job.phase.unit_rows))
+        num_rows = len(self.split[1].rows.slice(start, self.job.phase.pool.unit_rows))
         before_s = time.perf_counter()
         finished = self._write(row, rows)
         costs = {
@@ -163,7 +163,7 @@ class UnitWorker:
     def _run_operators(self, batch: pa.Table) -> pa.Table:
         assert self.answers is not None
         with use_answers(self.answers):
-            for operator in self.stage.operators:
+            for operator in self.job.phase.operators:
                 batch = apply(operator, batch)
         USED["images"] += _count_images(batch)
         if self.job.phase.key == "doc_id" and "num_tokens" in batch.column_names:
@@ -177,7 +177,7 @@ class UnitWorker:
         if self.split is None or self.split[0] != part:
             self.split, self.answers = (part, self.job.split(part)), self.job.answers(part)
         phase, storage = self.job.phase, self.job.storage
-        unit = self.split[1].rows.slice(start, phase.unit_rows)
+        unit = self.split[1].rows.slice(start, phase.pool.unit_rows)
         if not len(unit):
             return
         slices = split_batches(unit, self.batch_rows or 1)
@@ -190,12 +190,12 @@ class UnitWorker:
             for rows in slices:
                 yield rows, phase.input.load(storage, rows)
             return
-        with ThreadPoolExecutor(1) as pool:
-            ahead = pool.submit(phase.input.load, storage, slices[0])
+        with ThreadPoolExecutor(1) as thread:
+            ahead = thread.submit(phase.input.load, storage, slices[0])
             for rows, following in zip(slices, [*slices[1:], None], strict=True):
                 loaded = ahead.result()
                 if following is not None:
-                    ahead = pool.submit(phase.input.load, storage, following)
+                    ahead = thread.submit(phase.input.load, storage, following)
                 yield rows, loaded
 
     def _load_singly(self, path: str, rows: list[pa.Table]) -> Iterator[tuple[pa.Table, pa.Table]]:

@@ -133,12 +133,12 @@ def _run_sample(recipe: Recipe, sample: Sample) -> list[PhaseEstimate]:
             phases.append(PhaseEstimate(phase.table, packs, packs, ZERO, size))
         elif isinstance(phase, PhaseSpec):
             # Small units, so that the start of a worker can be separated from its work.
-            stage = phase.stage
-            batch_rows = max(1, min(stage.batch_rows, len(sample.ids) // BATCHES))
-            workers = max(1, min(stage.workers, len(sample.ids) // batch_rows // 4))
-            stage = replace(stage, batch_rows=batch_rows, workers=workers)
+            pool = phase.pool
+            batch_rows = max(1, min(pool.batch_rows, len(sample.ids) // BATCHES))
+            workers = max(1, min(pool.workers, len(sample.ids) // batch_rows // 4))
+            pool = replace(pool, batch_rows=batch_rows, unit_rows=batch_rows, workers=workers)
             units: list[dict[str, Any]] = []
-            resized = replace(phase, stage=stage, unit_rows=batch_rows)
+            resized = replace(phase, pool=pool)
             record = run_phase(storage, resized, costs=RunCosts(lambda unit: units.append(unit)))
             scaled = scale_table(storage, record, sample)
             phases.append(_add_times(recipe, phase, units, scaled) if units else scaled)
@@ -216,7 +216,7 @@ def _add_times(
     recipe: Recipe, phase: PhaseSpec, units: list[dict[str, Any]], estimate: PhaseEstimate
 ) -> PhaseEstimate:
     """Add the time of the phase's workers, and of vLLM engines that answer its requests."""
-    stage = phase.stage
+    pool = phase.pool
     rows = np.array([sum(rows for rows, _, _ in unit["batches"]) for unit in units], np.float64)
     seconds = np.array(
         [unit["write_s"] + sum(load + run for _, load, run in unit["batches"]) for unit in units]
@@ -227,8 +227,8 @@ def _add_times(
     counts = bootstrap_counts(int(later.sum()))
     row_s = (counts @ seconds[later]) / (counts @ rows[later])
     start_s = max(0.0, float(np.mean(seconds[first] - row_s[0] * rows[first])))
-    busy_s = estimate.rows * row_s + start_s * stage.workers
-    cpu_s, gpu_s = busy_s * stage.num_cpus, busy_s * stage.num_gpus
+    busy_s = estimate.rows * row_s + start_s * pool.workers
+    cpu_s, gpu_s = busy_s * pool.num_cpus, busy_s * pool.num_gpus
     if (
         isinstance(recipe, ImageRecipe)
         and recipe.captions.operator.engine == "vllm"

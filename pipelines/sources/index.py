@@ -23,7 +23,7 @@ from nextscale.infra.tables import forgotten, records
 from nextscale.infra.tables.records import TableRecord, load_record, save_record
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import InputPart, PhaseSpec
-from nextscale.pipelines.engine.pool import Retry, Stage
+from nextscale.pipelines.engine.pool import Pool, Retry
 from nextscale.pipelines.engine.progress import say
 from nextscale.pipelines.engine.row_inputs import LISTED, VERSION, text_digests
 from nextscale.pipelines.sources.file_groups import MIN_PART_ROWS, files_per_unit, parts_of
@@ -220,16 +220,17 @@ def index_phase(
     elif record is not None and record.metadata["files"] != listings:
         parts = _assign_parts(storage, source, entries, record)
         listings = listing_paths(table, parts)
+    unit_rows = 4096 if source.kind == "folder" else files_per_unit(entries)
     return Phase(
         table=table,
         key="sample_id",
         schema=SAMPLES,
         input=IndexInput(source, tuple(listings), layout, archives),
         num_parts=len(parts),
-        stage=Stage(operators=(), batch_rows=1024),
+        operators=(),
+        pool=Pool(batch_rows=1024, unit_rows=unit_rows),
         inputs=(archives,) if archives else (),
         spec={"source": source.identity},
-        unit_rows=4096 if source.kind == "folder" else files_per_unit(entries),
         metadata={
             "path": source.path,
             "kind": source.kind,

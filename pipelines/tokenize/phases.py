@@ -26,9 +26,9 @@ def token_phases(recipe: Recipe, documents: TableRecord) -> list[Phase]:
             schema=TOKENS,
             input=DocumentInput(documents),
             num_parts=len(documents.parts),
-            stage=section.pool.stage(operator),
+            operators=(operator,),
+            pool=section.pool,
             inputs=(documents,),
-            unit_rows=section.pool.unit_rows,
             metadata=operator.metadata,
         )
         phases.append(phase)

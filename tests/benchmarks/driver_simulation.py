@@ -64,9 +64,9 @@ def make_phase(num_parts: int, unit_rows: int = 256) -> Phase:
         schema=SCHEMA,
         input=Parts(),  # type: ignore[arg-type]
         num_parts=num_parts,
-        stage=pool.stage(),
+        operators=(),
+        pool=pool,
         inputs=(),
-        unit_rows=pool.unit_rows,
     )
 
 
@@ -77,7 +77,7 @@ def skip_rows() -> None:
 
     def compute(worker: workers.UnitWorker, part: int, start: int) -> tuple[pa.Table, list[Any]]:
         worker.split = part, split
-        return NO_ROWS, [[min(worker.job.phase.unit_rows, PART_ROWS - start), 0.0, 0.0]]
+        return NO_ROWS, [[min(worker.job.phase.pool.unit_rows, PART_ROWS - start), 0.0, 0.0]]
 
     def compact(job: Job, part: int, starts: list[int]) -> workers.FinishedPart:
         return workers._describe(job, part, PART_ROWS, {"version": f"{part:032}"} | counts)
@@ -93,7 +93,7 @@ class Summaries:
 
     excluded_s = 0.0  # CPU time of the work that workers would do
 
-    def __init__(self, stage: Any, job: list[Any], units: list[dict[str, Any]], *_: Any) -> None:
+    def __init__(self, pool: Any, job: list[Any], units: list[dict[str, Any]], *_: Any) -> None:
         self.worker, self.units = workers.UnitWorker(job[0]), units
 
     def iter_rows(self) -> Iterator[dict[str, Any]]:

@@ -73,11 +73,11 @@ def run_here(storage: Storage, table: Table, retry: Retry | None = None) -> Tabl
             if num_rows is None:
                 part = job.keep(number)
             else:
-                starts = list(range(0, num_rows, table.unit_rows))
+                starts = list(range(0, num_rows, table.pool.unit_rows))
                 for start in starts:
                     unit = {"part": [number], "start": [start], "is_only": [False]}
-                    unit["batch_rows"] = [table.stage.batch_rows]
-                    costs.add(table.stage, worker.run_unit(pa.table(unit)).to_pylist()[0])
+                    unit["batch_rows"] = [table.pool.batch_rows]
+                    costs.add(table.pool, worker.run_unit(pa.table(unit)).to_pylist()[0])
                 part = workers.compact(job, number, starts).part
         parts.append(part)
     record = TableRecord(
@@ -92,7 +92,7 @@ def without_ray(monkeypatch: pytest.MonkeyPatch) -> None:
     """Lets `run_phase` compute all units and parts in this process, in order."""
 
     class Units:
-        def __init__(self, stage: Any, job: list[Any], units: list[Any], *_: Any) -> None:
+        def __init__(self, pool: Any, job: list[Any], units: list[Any], *_: Any) -> None:
             self.job, self.units = job, units
 
         def iter_rows(self) -> Iterator[dict[str, Any]]:

@@ -22,7 +22,8 @@ from nextscale.pipelines.decisions.balance import Balance
 from nextscale.pipelines.decisions.decide import Decide, Decision, decide
 from nextscale.pipelines.decisions.snapshot import decided
 from nextscale.pipelines.engine.phase import Phase
-from nextscale.pipelines.engine.phase_spec import Stage, check_columns
+from nextscale.pipelines.engine.phase_spec import check_columns
+from nextscale.pipelines.engine.pool import Pool
 from nextscale.pipelines.engine.reuse import Job
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
@@ -58,7 +59,8 @@ def document_phase(recipe: Recipe, decisions: TableRecord, ocr: TableRecord, sha
             scores=ScoreColumns(("ocr_text",), (ocr,)),
         ),
         num_parts=len(parts),
-        stage=Stage((operator,)),
+        operators=(operator,),
+        pool=Pool(),
         inputs=(samples, captions, ocr, decisions),
         spec={"dataset": "mixed"},
         row_filter=f"t2i {share} {SEED}",
@@ -74,7 +76,8 @@ def token_phase(documents: TableRecord) -> Phase:
         schema=TOKENS,
         input=DocumentInput(documents),
         num_parts=len(documents.parts),
-        stage=Stage((ExtractCodes(),)),
+        operators=(ExtractCodes(),),
+        pool=Pool(),
         inputs=(documents,),
     )
 

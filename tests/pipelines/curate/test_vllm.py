@@ -166,8 +166,8 @@ def test_duplicate_images_have_their_own_answers(recipe: ImageRecipe, run_alone:
     assert {q["sample_id"] for q in questions()} == rest != set()
 
     def captions(batch_rows: int) -> list[dict[str, Any]]:
-        stage = replace(phase.stage, batch_rows=batch_rows)
-        worker = UnitWorker(make_job(recipe.storage, replace(phase, stage=stage)))
+        pool = replace(phase.pool, batch_rows=batch_rows)
+        worker = UnitWorker(make_job(recipe.storage, replace(phase, pool=pool)))
         tables = [worker.compute(part, 0)[0] for part in range(phase.num_parts)]
         return pa.concat_tables(tables).select(["sample_id", "text", "error"]).to_pylist()
 

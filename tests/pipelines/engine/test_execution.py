@@ -4,7 +4,7 @@ import hashlib
 import os
 import sys
 from collections import Counter
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
 from pathlib import Path
 from typing import Any, ClassVar
 
@@ -22,7 +22,7 @@ from nextscale.pipelines.engine import execution, workers
 from nextscale.pipelines.engine.execution import run_phase
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import InputPart
-from nextscale.pipelines.engine.pool import RunCosts, Stage
+from nextscale.pipelines.engine.pool import Pool, RunCosts
 from nextscale.pipelines.engine.reuse import Job
 
 pytestmark = pytest.mark.usefixtures("ray_session")
@@ -112,16 +112,17 @@ class Negate:
 
 
 def make_phase(operator: Square, **changes: Any) -> Phase:
-    workers, batch_rows = changes.pop("workers", 1), changes.pop("batch_rows", 4)
+    pool = {"batch_rows": 4, "unit_rows": 4}
+    pool |= {field.name: changes.pop(field.name) for field in fields(Pool) if field.name in changes}
     values: dict[str, Any] = {
         "table": "scores/numbers/square",
         "key": "id",
         "schema": SCHEMA,
         "input": Numbers((23, 0, 9)),
         "num_parts": 3,
-        "stage": Stage((operator,), workers, batch_rows=batch_rows),
+        "operators": (operator,),
+        "pool": Pool(**pool),
         "inputs": (),
-        "unit_rows": 4,
     }
     return Phase(**(values | changes))
 
@@ -294,20 +295,18 @@ def test_a_model_loads_once_per_worker(tmp_path: Path, log: Path) -> None:
 
 
 def test_too_few_cpus_fail_at_once(tmp_path: Path, log: Path) -> None:
-    wide = Stage((Square(str(log)),), num_cpus=9.0)
     with pytest.raises(ConfigError, match="needs 1 worker with 9 CPUs, but only 0 fit"):
-        run_phase(Storage(str(tmp_path)), make_phase(Square(""), stage=wide))
+        run_phase(Storage(str(tmp_path)), make_phase(Square(str(log)), num_cpus=9.0))
     assert not log.exists()
     # Of a larger pool, those workers run that fit.
     record = run_phase(Storage(str(tmp_path)), make_phase(Square(str(log)), workers=9))
     assert record.num_rows == 32
-    stage = Stage((Square(str(log)),), num_gpus=64.0)
     with pytest.raises(ConfigError, match="64 GPUs"):
-        run_phase(Storage(str(tmp_path / "other")), make_phase(Square(""), stage=stage))
+        run_phase(Storage(str(tmp_path / "other")), make_phase(Square(""), num_gpus=64.0))
 
 
 def test_a_missing_column_fails_at_once(tmp_path: Path) -> None:
-    phase = make_phase(Square(""), stage=Stage((Negate(),)))
+    phase = make_phase(Square(""), operators=(Negate(),))
     with pytest.raises(
         ConfigError, match="Negate reads `square`, which no earlier operator writes"
     ):
@@ -348,7 +347,7 @@ def test_many_parts_do_not_start_many_processes(tmp_path: Path, log: Path) -> No
 def test_too_many_failures_stop_the_phase(tmp_path: Path, log: Path) -> None:
     storage, operator = Storage(str(tmp_path)), Square(str(log))
     many = {"input": Numbers((600,)), "num_parts": 1, "unit_rows": 50}
-    limited = make_phase(operator, stage=Stage((operator,), max_failed=0.1), **many)
+    limited = make_phase(operator, max_failed=0.1, **many)
     with pytest.raises(ConfigError, match="rows have failed, more than `max_failed`") as error:
         run_phase(storage, limited)
     assert "for example: " in str(error.value)

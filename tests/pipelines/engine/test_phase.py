@@ -15,7 +15,7 @@ from nextscale.operators.models.image_features import ImageFeatures
 from nextscale.operators.operator import Operator
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import InputPart, check_columns, is_transient
-from nextscale.pipelines.engine.pool import Stage
+from nextscale.pipelines.engine.pool import Pool
 
 
 @dataclass(frozen=True)
@@ -54,8 +54,9 @@ RECORD = TableRecord("samples/p", "f", "s", "id", (Part("a", 3, version="1"),))
 
 def phase(*operators: Operator, **pool: Any) -> Phase:
     schema = pa.schema([("id", pa.string()), ("score", pa.float32())])
-    stage = Stage(operators, **pool)
-    return Phase("scores/p/x", "id", schema, Input(), 1, stage, (RECORD,), {"group": "x"})
+    return Phase(
+        "scores/p/x", "id", schema, Input(), 1, operators, Pool(**pool), (RECORD,), {"group": "x"}
+    )
 
 
 def test_columns_are_followed_through_all_operators() -> None:
@@ -97,7 +98,7 @@ def test_the_fingerprint_does_not_depend_on_the_pool(monkeypatch: pytest.MonkeyP
     base = phase(Decode(), Measure())
     same = (
         phase(Decode(), Measure(), workers=7, batch_rows=3, num_cpus=0.5),
-        dataclasses.replace(base, unit_rows=3),
+        phase(Decode(), Measure(), unit_rows=3),
     )
     assert {p.fingerprint for p in same} == {base.fingerprint}
     assert phase(Decode(2), Measure()).row_spec != base.row_spec

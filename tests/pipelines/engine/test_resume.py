@@ -25,7 +25,7 @@ from nextscale.pipelines.engine import execution
 from nextscale.pipelines.engine.execution import run_phase
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import InputPart
-from nextscale.pipelines.engine.pool import Stage
+from nextscale.pipelines.engine.pool import Pool
 
 PER_PART = (13, 0, 9)
 SCHEMA = pa.schema([column("id", pa.string(), "", ""), column("h", pa.string(), "", ""), ERROR])
@@ -79,9 +79,9 @@ def make_phase(
         schema=SCHEMA,
         input=Ids(),
         num_parts=3,
-        stage=Stage((Hash(str(log), pause_s, poison),), batch_rows=1, **pool),
+        operators=(Hash(str(log), pause_s, poison),),
+        pool=Pool(batch_rows=1, unit_rows=unit_rows, **pool),
         inputs=(),
-        unit_rows=unit_rows,
     )
 
 

@@ -17,7 +17,7 @@ from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.engine import workers
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import InputPart
-from nextscale.pipelines.engine.pool import Retry, Stage
+from nextscale.pipelines.engine.pool import Pool, Retry
 from nextscale.pipelines.engine.reuse import make_job
 from nextscale.pipelines.engine.row_inputs import LISTED, VERSION
 from nextscale.pipelines.engine.workers import UnitWorker
@@ -100,7 +100,7 @@ def update(run_alone: Any) -> Any:
         storage: Storage, files: dict[str, File], retry: Retry | None = None, broken: Any = ()
     ) -> tuple[TableRecord, list[str]]:
         operator = Read(broken=tuple(broken))
-        phase = Phase("t", "id", SCHEMA, Files(files), 2, Stage((operator,)), (), unit_rows=3)
+        phase = Phase("t", "id", SCHEMA, Files(files), 2, (operator,), Pool(unit_rows=3), ())
         return run_alone(storage, phase, retry), sorted(operator.seen)
 
     return run
@@ -202,7 +202,7 @@ def test_only_changed_files_are_indexed_again(tmp_path: Path) -> None:
     storage = Storage(str(tmp_path))
 
     def index(files: dict[str, File]) -> tuple[list[str], int]:
-        phase = Phase("t", "id", SCHEMA, Archives(files), 1, Stage(()), (), unit_rows=1)
+        phase = Phase("t", "id", SCHEMA, Archives(files), 1, (), Pool(unit_rows=1), ())
         job = make_job(storage, phase)
         count = workers.count(job, 0)
         assert count is not None

@@ -14,7 +14,7 @@ from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.engine.execution import run_phase
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import InputPart
-from nextscale.pipelines.engine.pool import Stage
+from nextscale.pipelines.engine.pool import Pool
 from nextscale.pipelines.engine.workers import MAX_BATCH_BYTES, split_batches
 
 ray.cloudpickle.register_pickle_by_value(sys.modules[__name__])
@@ -64,7 +64,8 @@ def make_phase(operator):
         schema=SCHEMA,
         input=Numbers(),
         num_parts=1,
-        stage=Stage((operator,)),
+        operators=(operator,),
+        pool=Pool(),
         inputs=(),
     )
 

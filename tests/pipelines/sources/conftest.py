@@ -41,8 +41,8 @@ def _index(workspace: Path, source: Source) -> pa.Table:
     tables = []
     for part in range(phase.num_parts):
         rows = phase.input.rows(storage, part)
-        for start in range(0, len(rows), phase.unit_rows):
-            tables.append(phase.input.load(storage, rows.slice(start, phase.unit_rows)))
+        for start in range(0, len(rows), phase.pool.unit_rows):
+            tables.append(phase.input.load(storage, rows.slice(start, phase.pool.unit_rows)))
     table = pa.concat_tables(tables).select(SAMPLES.names)
     storage.write_part("check.parquet", table, phase.schema, "sample_id")  # ids, types and text
     return table
@@ -77,7 +77,7 @@ def _fetch(source: Source, samples: pa.Table) -> dict[str, Any]:
 
 @pytest.fixture(scope="session")
 def samples_of() -> Callable[[Source, pa.Table], dict[str, Any]]:
-    """Returns each text as a JSON object, or stage and type of its error, by key."""
+    """Returns each text as a JSON object, or pool and type of its error, by key."""
     return _parse_texts
 
 
