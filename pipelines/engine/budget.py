@@ -4,21 +4,18 @@ Each computation of a table writes what it uses to ``spent/DATASET``. The folder
 tables are up to date. Interrupted attempts therefore count, and new data has the full budget.
 """
 
-import time
+import math
 from collections import defaultdict
-from typing import Any
-
-import pyarrow as pa
-import ray
+from collections.abc import Mapping
 
 from nextscale.infra.config import ConfigError
 from nextscale.infra.store.storage import Storage
-from nextscale.infra.tables.accounting import USED, Prices, current_account
+from nextscale.infra.tables.accounting import USED, current_account
+from nextscale.operators.vlm.chat_completions import Endpoint
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
-from nextscale.pipelines.engine.pool import SPENT, Pool, RunCosts
-from nextscale.pipelines.engine.workers import UnitWorker
+from nextscale.pipelines.engine.pool import SPENT, RunCosts
 
-MAX_TASK_S = 300.0  # a lost node repeats its tasks, and progress is reported when they end
+GROWTH = 4  # a round has at most this many times the units of all earlier rounds
 
 
 def budget_left(storage: Storage) -> float:
@@ -26,7 +23,7 @@ def budget_left(storage: Storage) -> float:
     account = current_account()
     prices, costs = account.prices, defaultdict[str, float](float)
     if prices.budget is None:
-        return float("inf")
+        return math.inf
     for path, *_ in storage.find(f"{SPENT}/{account.dataset}"):
         if path.endswith(".json"):  # not the temporary file of a killed run
             table = "/".join(path.split("/")[2:-1])
@@ -43,42 +40,35 @@ def budget_left(storage: Storage) -> float:
     )
 
 
-class Meter:
-    """An actor that adds up the costs of all workers of a phase while they run."""
+class Allowance:
+    """Divides the units of a phase into rounds that the rest of the budget can pay for.
 
-    def __init__(self, prices: Prices, pool: Pool, budget: float) -> None:
-        self.prices, self.pool, self.budget, self.costs = prices, pool, budget, RunCosts()
-
-    def add(self, units: list[dict[str, Any]]) -> bool:
-        """Add the summaries of finished units, and return whether another unit may start."""
-        for unit in units:
-            self.costs.add(self.pool, unit)
-        return self.prices.cost(self.costs.amounts) < self.budget
-
-
-def start_meter(storage: Storage, phase: PhaseSpec, costs: RunCosts) -> Any:
-    """Return a `Meter` for the workers of a phase, or None if it is free or has no budget.
-
-    Raises ConfigError if the budget is used.
+    Workers do not know the budget, and Ray Data starts their tasks in advance. A round is
+    therefore only as large as the costs of earlier units allow.
     """
-    prices, pool = current_account().prices, phase.pool
-    is_paid = prices.cpu_hour * pool.num_cpus + prices.gpu_hour * pool.num_gpus > 0
-    is_paid |= any(getattr(operator, "base_url", "") for operator in phase.operators)
-    if prices.budget is None or not is_paid:
-        return None
-    costs.save()
-    budget = budget_left(storage)
-    return ray.remote(Meter).options(num_cpus=0).remote(prices, pool, budget)
 
+    def __init__(self, storage: Storage, phase: PhaseSpec, costs: RunCosts) -> None:
+        self.storage, self.costs, self.prices = storage, costs, current_account().prices
+        pool = phase.pool
+        is_paid = self.prices.cpu_hour * pool.num_cpus + self.prices.gpu_hour * pool.num_gpus > 0
+        is_paid |= any(isinstance(op, Endpoint) and op.base_url for op in phase.operators)
+        self.is_limited = is_paid and self.prices.budget is not None
+        self.left, self.num_units, self.max_cost = math.inf, 0, 0.0
 
-def run_units(worker: UnitWorker, units: pa.Table, meter: Any) -> pa.Table:
-    """Compute units until the time or budget is used, and return the finished ones' summaries."""
-    summaries, num_done, end_s = list[pa.Table](), 0, time.monotonic() + MAX_TASK_S
-    while num_done < len(units) and time.monotonic() < end_s:
-        if meter is not None and not ray.get(meter.add.remote([])):
-            break
-        summaries.append(worker.run_unit(units.slice(num_done, 1)))
-        num_done += len(summaries[-1])
-        if meter is not None:
-            meter.add.remote(summaries[-1].to_pylist())
-    return pa.concat_tables(summaries) if summaries else pa.table({})
+    def start_round(self, num_workers: int) -> int | None:
+        """Return how many units to compute next (None: all). Raises ConfigError at the budget."""
+        if not self.is_limited:
+            return None
+        self.costs.save()
+        self.left = budget_left(self.storage)
+        # Rounds grow slowly, because the first units may be cheaper than the others.
+        count = GROWTH * self.num_units
+        if self.max_cost:
+            count = min(count, int(self.left / self.max_cost))
+        return max(count, num_workers)
+
+    def add(self, amounts: Mapping[str, float]) -> None:
+        """Subtract the cost of a finished unit from what is left."""
+        cost = self.prices.cost(amounts)
+        self.left -= cost
+        self.num_units, self.max_cost = self.num_units + 1, max(self.max_cost, cost)

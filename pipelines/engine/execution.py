@@ -16,7 +16,8 @@ import pickle
 import time
 import warnings
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import replace
 from functools import lru_cache
 from typing import Any
@@ -30,18 +31,12 @@ from nextscale.infra.tables import records
 from nextscale.infra.tables.accounting import Prices, current_account, take_used
 from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.pipelines.engine import workers
-from nextscale.pipelines.engine.budget import run_units, start_meter
+from nextscale.pipelines.engine.budget import Allowance
 from nextscale.pipelines.engine.metrics import PhaseMetrics
 from nextscale.pipelines.engine.phase_spec import PhaseSpec, check_columns
 from nextscale.pipelines.engine.pool import SPENT, FailureLimit, Pool, Retry, RunCosts
 from nextscale.pipelines.engine.progress import Progress, say
 from nextscale.pipelines.engine.reuse import Job, is_finished, make_job
-from nextscale.pipelines.engine.side_workers import (
-    fetch_job,
-    max_side_tasks,
-    run_on_side,
-    submit_on_side,
-)
 from nextscale.pipelines.engine.table import stored
 from nextscale.pipelines.engine.workers import FinishedPart
 
@@ -51,6 +46,10 @@ TASKS_PER_WORKER = 64
 # Nodes may leave at any time, but repeated crashes mean that one of the unit's rows causes them.
 MAX_CRASHES = 4
 ADVICE = "continuing with smaller batches. Lower `batch_rows` or `workers` of its pool"
+# Parts that a side worker reads or compacts at the same time: this bounds its memory.
+SIDE_TASKS = 4
+# Smaller sessions have no actors, because threads of this process save the start of another one.
+CPUS_PER_SIDE_WORKER = 32
 CRASHES = (
     ray.exceptions.OutOfMemoryError,
     ray.exceptions.RayActorError,
@@ -191,9 +190,12 @@ def _compute_parts(
         progress = Progress(job.phase.table, sum(unit["num_rows"] for unit in units))
         num_open = {part: len(open_starts) for part, open_starts in open_units.items()}
         num_failed, limit = 0, FailureLimit(job.phase.table, job.phase.pool.max_failed)
+        allowance = Allowance(job.storage, job.phase, costs)
         with PhaseMetrics(progress) as metrics:
-            for summary in _summaries(job, reference, units, num_workers, costs):
-                metrics.add(costs.add(job.phase.pool, summary), summary["errors"])
+            for summary in _summaries(job, reference, units, num_workers, allowance):
+                amounts = costs.add(job.phase.pool, summary)
+                allowance.add(amounts)
+                metrics.add(amounts, summary["errors"])
                 progress.total += summary["num_rows"] - units[summary["number"]]["num_rows"]
                 progress.add(summary["num_rows"])
                 num_failed += summary["num_failed"]
@@ -210,7 +212,7 @@ def _compute_parts(
 
 
 def _summaries(
-    job: Job, reference: ray.ObjectRef, units: Units, num_workers: int, costs: RunCosts
+    job: Job, reference: ray.ObjectRef, units: Units, num_workers: int, allowance: Allowance
 ) -> Iterator[dict[str, Any]]:
     """Run the units and yield the summary of each.
 
@@ -220,13 +222,12 @@ def _summaries(
     table, pool = job.phase.table, job.phase.pool
     batch_rows, is_reported, is_done = pool.batch_rows, False, bytearray(len(units))
     while not all(is_done):
-        meter = start_meter(job.storage, job.phase, costs)
         for number, unit in enumerate(units):
             unit |= {"number": number, "batch_rows": batch_rows}
         remaining = [unit for unit in units if not is_done[unit["number"]]]
+        remaining = remaining[: allowance.start_round(num_workers)]
         try:
-            dataset = _dataset(pool, [reference, meter], remaining, num_workers)
-            for summary in dataset.iter_rows():
+            for summary in _dataset(pool, reference, remaining, num_workers).iter_rows():
                 is_done[summary["number"]] = True
                 if summary["used"]["smaller_batches"] and not is_reported:
                     say(f"  {table:<28} memory ran out: {ADVICE}")
@@ -235,6 +236,8 @@ def _summaries(
                     if error["type"] == "crashed":
                         say(f"  {table:<28} failed: {error['message']}")
                 yield summary
+                if allowance.left < 0 and len(remaining) > num_workers:
+                    break  # the units cost more than the earlier ones
         except CRASHES as error:
             if batch_rows == 0:
                 raise RuntimeError(
@@ -250,7 +253,10 @@ def _summaries(
             raise error from None  # without the frames of Ray Data
 
 
-def _dataset(pool: Pool, job: list[Any], units: Units, num_workers: int) -> ray.data.Dataset:
+def _dataset(
+    pool: Pool, reference: ray.ObjectRef, units: Units, num_workers: int
+) -> ray.data.Dataset:
+    job = [reference]  # in a list, because Ray would replace the reference by the job
     num_tasks = min(len(units), TASKS_PER_WORKER * pool.workers)
     max_crashes = MAX_CRASHES if units[0]["batch_rows"] else 10 * MAX_CRASHES  # of several rows
     dataset: ray.data.Dataset = ray.data.from_items(units, override_num_blocks=num_tasks)
@@ -273,7 +279,7 @@ def _dataset(pool: Pool, job: list[Any], units: Units, num_workers: int) -> ray.
             )
         # Tasks of all phases run in the same processes, which import torch only once.
         return dataset.map_batches(
-            _run_unit,  # type: ignore[arg-type]
+            _run_units,  # type: ignore[arg-type]
             fn_args=(job,),
             concurrency=max_workers,
             max_retries=max_crashes,
@@ -283,21 +289,90 @@ def _dataset(pool: Pool, job: list[Any], units: Units, num_workers: int) -> ray.
 
 
 class GpuWorker:
-    """An actor that runs units, given a `Job` and the `Meter` of the budget."""
+    """An actor that runs the units of a `Job`."""
 
-    def __init__(self, job: list[Any]) -> None:
-        self.worker, self.meter = workers.UnitWorker(fetch_job(job[0])), job[1]
+    def __init__(self, job: list[ray.ObjectRef]) -> None:
+        self.worker = workers.UnitWorker(fetch_job(job[0]))
 
     def __call__(self, units: Any) -> Any:
-        return run_units(self.worker, units, self.meter)
+        return self.worker.run_units(units)
 
 
-def _run_unit(units: Any, job: list[Any]) -> Any:
+def _run_units(units: Any, job: list[ray.ObjectRef]) -> Any:
     """Run units in this process, which keeps the operators of the last phase."""
-    return run_units(_unit_worker(job[0]), units, job[1])
+    return _unit_worker(job[0]).run_units(units)
 
 
 @lru_cache(maxsize=1)
 def _unit_worker(job: ray.ObjectRef) -> workers.UnitWorker:
     """Return this process's worker. That of the previous phase is released."""
     return workers.UnitWorker(fetch_job(job))
+
+
+@lru_cache(maxsize=1)
+def fetch_job(job: ray.ObjectRef) -> Job:
+    """Return a job, which each process unpickles once."""
+    fetched: Job = ray.get(job)
+    return fetched
+
+
+def run_on_side(
+    job: ray.ObjectRef, work: Callable[..., Any], parts: Sequence[int]
+) -> Iterator[Any]:
+    """Count, compact or describe parts next to the workers, and yield the results in order."""
+    running: deque[Future[Any]] = deque()
+    for part in parts:
+        if len(running) == max_side_tasks():
+            yield running.popleft().result()
+        running.append(submit_on_side(job, work, part))
+    while running:
+        yield running.popleft().result()
+
+
+def max_side_tasks() -> int:
+    """Return how many tasks may run on the side at the same time."""
+    return SIDE_TASKS * max(1, len(_side_workers()))
+
+
+def submit_on_side(
+    job: ray.ObjectRef, work: Callable[..., Any], part: int, *arguments: Any
+) -> "Future[Any]":
+    actors = _side_workers()
+    if not actors:
+        return _threads().submit(work, fetch_job(job), part, *arguments)
+    # In a list, because Ray would replace the reference by the job, once per call.
+    result = actors[part % len(actors)].run.remote([job], work, part, *arguments)
+    future: Future[Any] = result.future()
+    return future
+
+
+@lru_cache(maxsize=1)
+def _threads() -> ThreadPoolExecutor:
+    return ThreadPoolExecutor(SIDE_TASKS)
+
+
+class SideWorker:
+    """Counts, compacts and describes parts without reserving a CPU.
+
+    It is an actor, because a task without a CPU starts a new process each time, which costs more
+    than most parts do.
+    """
+
+    def run(self, job: list[ray.ObjectRef], work: Callable[..., Any], *arguments: Any) -> Any:
+        return work(fetch_job(job[0]), *arguments)
+
+
+def _side_workers() -> list[Any]:
+    """Return the side workers of this Ray session."""
+    context = ray.get_runtime_context()
+    return _start_side_workers(context.get_node_id(), context.get_job_id())
+
+
+@lru_cache(maxsize=1)
+def _start_side_workers(node_id: str, job_id: str) -> list[Any]:
+    # Job ids start at 1 in every session of a process, so the node's id is needed as well.
+    cpus = ray.cluster_resources().get("CPU", 1.0)  # type: ignore[no-untyped-call]
+    actor = ray.remote(SideWorker).options(
+        num_cpus=0, max_restarts=-1, max_task_retries=-1, max_concurrency=SIDE_TASKS
+    )
+    return [actor.remote() for _ in range(int(cpus) // CPUS_PER_SIDE_WORKER)]

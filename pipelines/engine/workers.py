@@ -41,6 +41,7 @@ from nextscale.pipelines.engine.row_inputs import (
     write_row_inputs,
 )
 
+MAX_TASK_S = 300.0  # a lost node repeats its tasks, and progress is reported when they end
 MAX_BATCH_BYTES = 256 << 20  # of image files that are in memory at the same time
 MAX_ROW_CRASHES = 3  # of processes that compute the row, which may have another reason
 
@@ -64,6 +65,18 @@ class UnitWorker:
         self.batch_rows = self.pool.batch_rows
         limit_batch_rows(sys.maxsize)  # of an earlier phase
         _limit_threads(max(1, int(self.pool.num_cpus)))
+
+    def run_units(self, units: pa.Table) -> pa.Table:
+        """The main loop of a worker: compute the units of a task, and return their summaries.
+
+        It ends after `MAX_TASK_S`. The driver then sends the remaining units again.
+        """
+        summaries, end_s = [], time.monotonic() + MAX_TASK_S
+        for number in range(len(units)):
+            summaries.append(self.run_unit(units.slice(number, 1)))
+            if time.monotonic() >= end_s:
+                break
+        return pa.concat_tables(summaries)
 
     def run_unit(self, unit: pa.Table) -> pa.Table:
         """Compute a unit (``part`` and ``start``), write its rows, and return what it cost.

@@ -93,8 +93,8 @@ class Summaries:
 
     excluded_s = 0.0  # CPU time of the work that workers would do
 
-    def __init__(self, pool: Any, job: list[Any], units: list[dict[str, Any]], *_: Any) -> None:
-        self.worker, self.units = workers.UnitWorker(job[0]), units
+    def __init__(self, pool: Any, job: Any, units: list[dict[str, Any]], *_: Any) -> None:
+        self.worker, self.units = workers.UnitWorker(job), units
 
     def iter_rows(self) -> Iterator[dict[str, Any]]:
         num_rows = -(-len(self.units) // (execution.TASKS_PER_WORKER * WORKERS))

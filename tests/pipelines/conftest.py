@@ -33,7 +33,6 @@ from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.demo.clips import make_clips
 from nextscale.pipelines.demo.images import DemoFile
 from nextscale.pipelines.engine import workers
-from nextscale.pipelines.engine.budget import run_units
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.pool import Retry, RunCosts
 from nextscale.pipelines.engine.reuse import make_job
@@ -92,13 +91,13 @@ def without_ray(monkeypatch: pytest.MonkeyPatch) -> None:
     """Lets `run_phase` compute all units and parts in this process, in order."""
 
     class Units:
-        def __init__(self, pool: Any, job: list[Any], units: list[Any], *_: Any) -> None:
+        def __init__(self, pool: Any, job: Any, units: list[Any], *_: Any) -> None:
             self.job, self.units = job, units
 
         def iter_rows(self) -> Iterator[dict[str, Any]]:
-            worker = UnitWorker(self.job[0])
+            worker = UnitWorker(self.job)
             for unit in self.units:
-                yield from run_units(worker, pa.Table.from_pylist([unit]), None).to_pylist()
+                yield from worker.run_units(pa.Table.from_pylist([unit])).to_pylist()
 
     def submit(job: Any, work: Callable[..., Any], *arguments: Any) -> Future[Any]:
         future = Future[Any]()

@@ -6,13 +6,15 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-import pyarrow as pa
 import pytest
 import yaml
 
+from nextscale.infra.config import ConfigError
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.accounting import USES, Account, Prices, charge_to
 from nextscale.pipelines.cli import main
-from nextscale.pipelines.engine import budget
+from nextscale.pipelines.engine.budget import Allowance
+from nextscale.pipelines.engine.pool import Pool, RunCosts
 from tests.chat_server import chat_server, completion
 
 
@@ -60,11 +62,18 @@ def test_a_run_stops_at_its_budget(
     assert sum(record.get("cost", 0) for record in records) == pytest.approx(8)
 
 
-def test_a_task_returns_its_units_after_some_minutes(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A lost node then repeats little work, and the run reports its progress."""
-    seconds = iter(range(0, 10_000, 100))
-    monkeypatch.setattr(budget, "time", SimpleNamespace(monotonic=lambda: next(seconds)))
-    monkeypatch.setattr(budget, "run_first_units", lambda _, units: units.slice(0, 1))
-    units: Any = pa.table({"number": range(50)})
-    worker: Any = None
-    assert budget.run_units(worker, units, None)["number"].to_pylist() == [0, 1]
+def test_rounds_grow_until_the_budget_limits_them(tmp_path: Path) -> None:
+    storage, costs, sizes = Storage(str(tmp_path)), RunCosts(), list[int]()
+    costs.files = [(storage, "spent/d/scores/a/1.json")]
+    phase: Any = SimpleNamespace(pool=Pool(), operators=())
+    unit = dict.fromkeys(USES, 0.0) | {"cpu_s": 3600.0}  # costs 1
+    with charge_to(Account("r", "d", Prices(cpu_hour=1, budget=100))):
+        allowance = Allowance(storage, phase, costs)
+        while sum(sizes) < 100:
+            sizes.append(allowance.start_round(num_workers=2))
+            for _ in range(sizes[-1]):
+                costs.add_amounts(unit)
+                allowance.add(unit)
+        with pytest.raises(ConfigError, match="stopped at the budget"):
+            allowance.start_round(num_workers=2)
+    assert sizes == [2, 8, 40, 50]

@@ -1,7 +1,8 @@
 """Errors of operators, as the driver reports them."""
 
 import sys
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from types import SimpleNamespace
 from typing import ClassVar
 
 import pyarrow as pa
@@ -11,11 +12,13 @@ import ray
 from nextscale.infra.plugins import PluginError
 from nextscale.infra.schema import ERROR, column
 from nextscale.infra.store.storage import Storage
+from nextscale.pipelines.engine import workers
 from nextscale.pipelines.engine.execution import run_phase
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import InputPart
 from nextscale.pipelines.engine.pool import Pool
-from nextscale.pipelines.engine.workers import MAX_BATCH_BYTES, split_batches
+from nextscale.pipelines.engine.reuse import make_job
+from nextscale.pipelines.engine.workers import MAX_BATCH_BYTES, UnitWorker, split_batches
 
 ray.cloudpickle.register_pickle_by_value(sys.modules[__name__])
 
@@ -28,7 +31,7 @@ class Numbers:
     is_remote: ClassVar = False
 
     def part(self, number):
-        return InputPart("numbers/00000", ())
+        return InputPart(f"numbers/{number:05d}", ())
 
     def rows(self, storage, part):
         return pa.table({"id": list("abcde"), "number": range(5)})
@@ -100,3 +103,28 @@ def test_batches_of_large_images_are_smaller():
     videos = rows.set_column(0, "media", pa.array(["video"] * 8))
     assert [len(batch) for batch in split_batches(videos, 5)] == [5, 3]
     assert [len(batch) for batch in split_batches(rows.slice(0, 0), 5)] == [0]
+
+
+def test_a_task_returns_its_units_after_some_minutes(tmp_path, monkeypatch):
+    """A lost node then repeats little work, and the run reports its progress."""
+    seconds = iter(range(0, 10_000, 100))
+    monkeypatch.setattr(workers, "time", SimpleNamespace(monotonic=lambda: next(seconds)))
+    worker = UnitWorker(make_job(Storage(str(tmp_path)), make_phase(Half(""))))
+    monkeypatch.setattr(worker, "run_unit", lambda unit: unit)
+    assert worker.run_units(pa.table({"number": range(50)}))["number"].to_pylist() == [0, 1, 2]
+
+
+def test_crashes_of_one_part_do_not_fail_rows_of_another(tmp_path, monkeypatch):
+    job = make_job(Storage(str(tmp_path)), replace(make_phase(Half("")), num_parts=4))
+
+    def run(*parts):
+        units = [{"part": part, "start": 0, "is_only": True, "batch_rows": 0} for part in parts]
+        return UnitWorker(job).run_units(pa.Table.from_pylist(units))["num_failed"].to_pylist()
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Half, "__call__", lambda *_: sys.exit())  # ends the process at the first row
+        for _ in range(workers.MAX_ROW_CRASHES):
+            with pytest.raises(SystemExit):
+                run(0, 1)
+    assert run(2, 3) == [0, 0]
+    assert run(0, 1) == [1, 0]
