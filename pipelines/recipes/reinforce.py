@@ -19,8 +19,6 @@ class RewardSource(Endpoint):
     function: str = ""
     # How long to wait for a server that cannot be reached, before its groups are not trained.
     wait_s: float = 3600.0
-    # SQLite file on a local disk for the responses of a server. Default: none.
-    cache: str | None = None
 
     def __post_init__(self) -> None:
         super().__post_init__()

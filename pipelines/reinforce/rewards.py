@@ -12,10 +12,8 @@ The server returns a number, or null, for each image and reward:
 import base64
 import json
 import math
-import sqlite3
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
@@ -25,7 +23,6 @@ from numpy.typing import NDArray
 from nextscale.infra.config import ConfigError
 from nextscale.infra.image.pixels import Pixels, encode_jpeg
 from nextscale.infra.plugins import load, wrap_error
-from nextscale.infra.schema import digest
 from nextscale.operators.vlm.chat_completions import EndpointError, checked, send_all
 from nextscale.pipelines.engine.progress import say
 from nextscale.pipelines.recipes.reinforce import RewardSource
@@ -44,8 +41,6 @@ def check_rewards(sources: Iterable[RewardSource]) -> dict[str, float]:
     weights: dict[str, float] = {}
     grey = np.full((256, 256, 3), 128, np.uint8)
     for source in sources:
-        with _open_cache(source.cache):
-            pass
         if source.function:
             try:
                 load(source.function)
@@ -76,48 +71,20 @@ def rate_images(
     """
     if source.function:
         return [_call(source, images, prompt) for images, prompt in groups]
-    bodies = [_body(images, prompt) for images, prompt in groups]
-    keys = [digest(source.base_url, json.dumps(body)) for body in bodies]
-    pending = dict(zip(keys, bodies, strict=True))
-    with _open_cache(source.cache) as cache:
-        query = "SELECT key, response FROM responses WHERE key = ?"
-        rows = (row for key in pending for row in cache.execute(query, [key]))
-        answers: dict[str, Any] = {key: json.loads(response) for key, response in rows}
-        give_up = time.monotonic() + source.wait_s
-        while missing := {key: body for key, body in pending.items() if key not in answers}:
-            is_unreachable = False
-            for key, result in _request(source, missing).items():
-                if not isinstance(result, EndpointError):
-                    answers[key] = result
-                    values = _values(source, result, len(missing[key]["images"]))
-                    # A missing value may be the failure of a judge, so ask again after a resume.
-                    if np.isfinite([*values.values()]).all():
-                        row = (key, json.dumps(result))
-                        cache.execute("INSERT OR IGNORE INTO responses VALUES (?, ?)", row)
-                elif result.type == "connection" and time.monotonic() < give_up:
-                    is_unreachable = True
-                else:
-                    say(f"rewards: {source.name}: {result.message}. The group is not trained")
-                    answers[key] = {}
-            if is_unreachable:
-                say(f"rewards: cannot connect to {source.name}. Trying again in {_RETRY_S:.0f} s")
-                time.sleep(_RETRY_S)
-    return [
-        _values(source, answers[key], len(images))
-        for key, (images, _) in zip(keys, groups, strict=True)
-    ]
-
-
-@contextmanager
-def _open_cache(path: str | None) -> Iterator[sqlite3.Connection]:
-    """Open the shared file of responses, or an empty cache in memory. Raises ConfigError."""
-    try:
-        cache = sqlite3.connect(path or ":memory:", timeout=30, isolation_level=None)
-        cache.execute("CREATE TABLE IF NOT EXISTS responses (key TEXT PRIMARY KEY, response TEXT)")
-    except sqlite3.Error as error:
-        raise ConfigError(f"rewards: `cache` is {path}: {error}. Use a writable file") from None
-    with closing(cache):
-        yield cache
+    bodies = {str(number): _body(*group) for number, group in enumerate(groups)}
+    answers: dict[str, Any] = {}
+    give_up = time.monotonic() + source.wait_s
+    while missing := {key: body for key, body in bodies.items() if key not in answers}:
+        for key, result in _request(source, missing).items():
+            if not isinstance(result, EndpointError):
+                answers[key] = result
+            elif result.type != "connection" or time.monotonic() >= give_up:
+                say(f"rewards: {source.name}: {result.message}. The group is not trained")
+                answers[key] = {}
+        if len(answers) < len(bodies):
+            say(f"rewards: cannot connect to {source.name}. Trying again in {_RETRY_S:.0f} s")
+            time.sleep(_RETRY_S)
+    return [_values(source, answers[key], len(body["images"])) for key, body in bodies.items()]
 
 
 def _call(source: RewardSource, images: Sequence[Pixels], prompt: str) -> Values:

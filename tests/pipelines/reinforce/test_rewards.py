@@ -35,12 +35,9 @@ def running(server: ThreadingHTTPServer) -> Iterator[str]:
 class Unreliable(BaseHTTPRequestHandler):
     """Answers as the prompt says, and counts the requests."""
 
-    prompts: list[str] = []
-
     def do_POST(self) -> None:
         body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
         prompt, count = body["prompts"][0], len(body["images"])
-        self.prompts.append(prompt)
         answers = {
             "nan": json.dumps({"a": [math.nan] * count}),
             "null": json.dumps({"a": [1, None]}),
@@ -60,14 +57,12 @@ class Unreliable(BaseHTTPRequestHandler):
 
 
 def test_only_the_groups_of_failed_requests_lose_their_rewards(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(rewards, "_RETRY_S", 0.01)
     prompts = ["good", "nan", "null", "short", "text", "error", "slow"]
     with running(ThreadingHTTPServer(("127.0.0.1", 0), Unreliable)) as url:
-        source = RewardSource(
-            base_url=url, weights={"a": 1.0}, max_retries=0, wait_s=0.1, cache=str(tmp_path / "c")
-        )
+        source = RewardSource(base_url=url, weights={"a": 1.0}, max_retries=0, wait_s=0.1)
         assert check_rewards([source]) == {"a": 1.0}
         groups = [(IMAGES, prompt) for prompt in prompts]
         values = [list(group["a"]) for group in rate_images(source, groups)]
@@ -76,11 +71,6 @@ def test_only_the_groups_of_failed_requests_lose_their_rewards(
         assert np.isnan([values[1], *values[3:]]).all()
         assert np.isnan(values[2][1])
         assert "bad_response" not in capsys.readouterr().out
-        Unreliable.prompts.clear()
-        assert rate_images(source, groups[:1])[0]["a"].tolist() == [0.5, 0.5]
-        assert Unreliable.prompts == []  # from the cache
-        rate_images(source, groups[2:3])
-        assert Unreliable.prompts == ["null"]
         with pytest.raises(ConfigError, match="does not return c: choose from a, b"):
             check_rewards([RewardSource(base_url=url, weights={"c": 1.0})])
         with pytest.raises(ConfigError, match="two sources have `a`"):
