@@ -22,7 +22,7 @@ from ray._common.utils import get_ray_address_file
 from ray.autoscaler.sdk import request_resources
 from ray.data import DataContext
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import S3_ATTEMPTS
 
 PACKAGES = ("infra", "operators", "tokenize_offline", "packing", "trainer", "pipelines")

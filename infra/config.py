@@ -18,15 +18,12 @@ from typing import Any, TypeVar
 
 import yaml
 
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.plugins import Plugin
 
 T = TypeVar("T")
 # Fields of our classes that are never negative: times, sizes and limits.
 SIZE = re.compile(r"(max|min|num)_\w+|\w+_(s|days|bytes|hour|tokens)")
-
-
-class ConfigError(ValueError):
-    """A mistake in the configuration. Its message has one line with the value and the remedy."""
 
 
 class _Loader(yaml.SafeLoader):
@@ -98,8 +95,6 @@ def build(cls: type[T], tree: Mapping[str, Any], place: str = "") -> T:
             raise ConfigError(f"`{where}` is missing: add it to the recipe")
     try:
         return cls(**values)
-    except ConfigError:
-        raise
     except ValueError as error:  # __post_init__ checks the values, but does not know their place
         raise ConfigError(f"`{place}`: {error}" if place else str(error)) from None
 
@@ -107,7 +102,7 @@ def build(cls: type[T], tree: Mapping[str, Any], place: str = "") -> T:
 def check_range(
     settings: object, names: Sequence[str], minimum: float, maximum: float = math.inf
 ) -> None:
-    """Raise ValueError if one of the fields is infinite or outside ``minimum`` to ``maximum``.
+    """Raise ConfigError if one of the fields is infinite or outside ``minimum`` to ``maximum``.
 
     Fields may be None.
     """
@@ -115,15 +110,15 @@ def check_range(
         value = getattr(settings, name)
         if value is not None and not (minimum <= value <= maximum and value < math.inf):
             allowed = f"at least {minimum}" if maximum == math.inf else f"{minimum} to {maximum}"
-            raise ValueError(f"{name} is {value}: use {allowed}")
+            raise ConfigError(f"{name} is {value}: use {allowed}")
 
 
 def check_positive(settings: object, *names: str) -> None:
-    """Raise ValueError if one of the fields is infinite, 0 or less. Fields may be None."""
+    """Raise ConfigError if one of the fields is infinite, 0 or less. Fields may be None."""
     for name in names:
         value = getattr(settings, name)
         if value is not None and not 0 < value < math.inf:
-            raise ValueError(f"{name} is {value}: use a positive number")
+            raise ConfigError(f"{name} is {value}: use a positive number")
 
 
 def as_dict(config: Any) -> Any:

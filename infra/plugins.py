@@ -15,11 +15,9 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
+from nextscale.infra.errors import PluginError
+
 PROJECT = "nextscale"
-
-
-class PluginError(RuntimeError):
-    """A mistake in code that a recipe names by import path. The message names that code."""
 
 
 @dataclass(frozen=True)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pyarrow as pa
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 
 
 def column(name: str, type_: pa.DataType, unit: str, meaning: str) -> pa.Field:

@@ -6,7 +6,8 @@ from typing import Annotated, Any, ClassVar, Protocol
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from nextscale.infra.plugins import Plugin, PluginError, is_built_in, load, source_of, wrap_error
+from nextscale.infra.errors import ConfigError, PluginError
+from nextscale.infra.plugins import Plugin, is_built_in, load, source_of, wrap_error
 from nextscale.infra.schema import column, digest
 
 
@@ -39,12 +40,12 @@ class FunctionOperator:
 
     def __post_init__(self) -> None:
         if not self.columns:
-            raise ValueError("`columns` is empty: list the columns that the function adds")
+            raise ConfigError("`columns` is empty: list the columns that the function adds")
         for name, type_ in self.columns.items():
             try:
                 pa.type_for_alias(type_)
             except ValueError:
-                raise ValueError(
+                raise ConfigError(
                     f"column `{name}` has the unknown type {type_!r}: use an Arrow type such as "
                     "float32, int64, string or bool"
                 ) from None
@@ -81,14 +82,14 @@ def name_of(operator: Operator) -> str:
 
 
 def check_declaration(operator: Operator) -> None:
-    """Raise ValueError unless an operator declares its columns in ``reads`` and ``writes``."""
+    """Raise ConfigError unless an operator declares its columns in ``reads`` and ``writes``."""
     reads, writes = getattr(operator, "reads", None), getattr(operator, "writes", None)
     if not isinstance(reads, tuple | list):
-        raise ValueError(
+        raise ConfigError(
             f"operator {name_of(operator)}: `reads` is {reads!r}, expected a tuple of column names"
         )
     if not isinstance(writes, pa.Schema):
-        raise ValueError(
+        raise ConfigError(
             f"operator {name_of(operator)}: `writes` is {writes!r}, expected a pyarrow.Schema of "
             "its new columns"
         )

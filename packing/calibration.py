@@ -16,7 +16,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from nextscale.infra.config import ConfigError, as_dict, build
+from nextscale.infra.config import as_dict, build
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage, client_errors
 from nextscale.packing.cost import Coefficients, ModelShape
 

@@ -5,6 +5,7 @@ trained                     FLOPs of the model in the recipe's `train` section
 workspace/calibration.json  seconds, measured by `nextscale calibrate`
 """
 
+from nextscale.infra.errors import ConfigError
 from nextscale.packing.calibration import read_calibration
 from nextscale.packing.cost import PRESETS, Coefficients, ModelShape, flop_coefficients, qwen2_5
 
@@ -12,11 +13,11 @@ TRAINED = "trained"
 
 
 def check_cost_model(name: str) -> None:
-    """Raise ValueError if a ``cost_model`` does not exist."""
+    """Raise ConfigError if a ``cost_model`` does not exist."""
     if name == TRAINED or name in PRESETS:
         return
     if not name.endswith(".json"):
-        raise ValueError(
+        raise ConfigError(
             f"cost_model is {name!r}: use one of {', '.join(PRESETS)}, {TRAINED}, or a .json file "
             "written by `nextscale calibrate`"
         )

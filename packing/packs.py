@@ -18,6 +18,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from nextscale.infra.config import as_dict, build
+from nextscale.infra.errors import PackError
 from nextscale.infra.sequence.segments import PackSegments, Vocabulary, join_segments
 from nextscale.infra.store.storage import Storage, client_errors
 from nextscale.packing.members import Document, DocumentRecord, create_documents, decode_members
@@ -38,10 +39,6 @@ WAIT_S = 0.5  # before the second attempt; doubles before each further attempt
 ATTEMPT_S = 60.0  # timeout of an attempt; a store that does not respond fails after 4 minutes
 _ENTRY: dict[str, Any] = {"shard": "iB", "offset": "q", "length": "q", "checksum": "iB"}
 COMPLETION = "_table.json"  # completion record in a workspace, which names the current version
-
-
-class PackError(ValueError):
-    """A pack is missing or damaged. The message names the shard and the pack."""
 
 
 @dataclass(frozen=True)

@@ -20,8 +20,9 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 import numpy as np
 
+from nextscale.infra.errors import PackError
 from nextscale.infra.store.storage import Storage
-from nextscale.packing.packs import Pack, PackError, Packs, decode_pack, fetch_pack, read_pack
+from nextscale.packing.packs import Pack, Packs, decode_pack, fetch_pack, read_pack
 
 if TYPE_CHECKING or find_spec("torch"):
     import torch

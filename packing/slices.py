@@ -14,6 +14,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from numpy.typing import ArrayLike, NDArray
 
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import make_schema, uniform
 from nextscale.infra.sequence.segments import Counts
 from nextscale.packing.cost import Coefficients, cost
@@ -49,7 +50,7 @@ class Slicing:
 
     def __post_init__(self) -> None:
         if not 0 <= self.drop_captions <= 1:  # also rejects NaN
-            raise ValueError(f"drop_captions is {self.drop_captions}: use a share from 0 to 1")
+            raise ConfigError(f"drop_captions is {self.drop_captions}: use a share from 0 to 1")
 
 
 def slice_documents(
@@ -210,11 +211,11 @@ def _rejections(
 
 
 def _check_counts(doc_ids: pa.ChunkedArray, rows: Int64, expected: Int64, measured: Int64) -> None:
-    """Raise ValueError if a row's counts, which determine its cost, do not match its segments."""
+    """Raise ConfigError if a row's counts, which determine its cost, do not match its segments."""
     differing = np.flatnonzero((expected != measured).any(axis=1))
     if len(differing):
         i = int(differing[0])
-        raise ValueError(
+        raise ConfigError(
             f"document {doc_ids[int(rows[i])]}: its segments have {measured[i].tolist()} tokens, "
             f"targets and pairs, but its row has {expected[i].tolist()}: tokenize it again"
         )

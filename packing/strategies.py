@@ -12,6 +12,8 @@ from typing import Literal
 import numpy as np
 from numpy.typing import NDArray
 
+from nextscale.infra.errors import ConfigError
+
 Int64 = NDArray[np.int64]
 Float64 = NDArray[np.float64]
 
@@ -36,22 +38,22 @@ class Packing:
 
     def __post_init__(self) -> None:
         if self.tokens_per_pack < 1 or self.batch_size < 1:
-            raise ValueError(
+            raise ConfigError(
                 f"tokens_per_pack is {self.tokens_per_pack} and batch_size is {self.batch_size}: "
                 "use 1 or more"
             )
         if not 1 <= self.token_slack < math.inf:
-            raise ValueError(f"token_slack is {self.token_slack}: use a finite number from 1.0")
+            raise ConfigError(f"token_slack is {self.token_slack}: use a finite number from 1.0")
         # Compare tokens_per_pack first, because an integer above 10^308 does not fit into a float.
         if self.tokens_per_pack > MAX_PACK_TOKENS or self._max_tokens >= MAX_PACK_TOKENS + 1:
-            raise ValueError(
+            raise ConfigError(
                 f"tokens_per_pack is {self.tokens_per_pack} and token_slack is {self.token_slack}: "
                 f"their product must not exceed {MAX_PACK_TOKENS}"
             )
         if not -(1 << 63) <= self.seed < 1 << 63:
-            raise ValueError(f"seed is {self.seed}: use a 64-bit integer")
+            raise ConfigError(f"seed is {self.seed}: use a 64-bit integer")
         if not 1 <= self.window <= MAX_WINDOW:
-            raise ValueError(f"window is {self.window}: use 1 to {MAX_WINDOW}")
+            raise ConfigError(f"window is {self.window}: use 1 to {MAX_WINDOW}")
 
     @property
     def token_cap(self) -> int:

@@ -3,7 +3,7 @@
 import argparse
 
 from nextscale.infra import config
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
 
 RECIPE_SUFFIXES = (".yaml", ".yml")

@@ -11,8 +11,7 @@ from importlib.metadata import version
 from types import ModuleType
 from typing import Any
 
-from nextscale.infra.config import ConfigError
-from nextscale.infra.plugins import PluginError
+from nextscale.infra.errors import ConfigError, PluginError
 from nextscale.infra.store.storage import client_errors
 
 COMMANDS = {

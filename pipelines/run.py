@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from types import ModuleType
 from typing import Literal, get_args
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.sequence.layout import Vocabulary
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from nextscale.infra import config
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.tokenize_offline.model.settings import TokenizerSettings
 
 if TYPE_CHECKING:

@@ -20,7 +20,8 @@ import torch
 from safetensors import SafetensorError, safe_open
 from safetensors.torch import save_file
 
-from nextscale.infra.config import ConfigError, build
+from nextscale.infra.config import build
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.sequence.layout import Vocabulary
 from nextscale.infra.training.checkpoint import damaged_checkpoint, read_state
 from nextscale.trainer.batch import kept_vocabulary

@@ -8,8 +8,9 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from nextscale.infra.errors import PackError
 from nextscale.infra.training.distributed import Ranks
-from nextscale.packing.packs import Pack, PackError, Packs, read_pack
+from nextscale.packing.packs import Pack, Packs, read_pack
 from nextscale.packing.reader import PackStream
 
 _REMOTE_FETCHES = 16  # in parallel, from a remote store; a single thread reads local disks fastest

@@ -11,7 +11,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.sequence.layout import Text, Vocabulary, layout
 from nextscale.infra.training.checkpoint import list_checkpoints, read_state
 from nextscale.infra.training.distributed import Ranks

@@ -14,7 +14,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import QWEN_VOCABULARY_ID, vocabulary_id
 from nextscale.packing.packs import PackMetadata
 from nextscale.trainer.config import ModelConfig, TrainConfig

@@ -18,7 +18,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.sequence.layout import Text
 from nextscale.infra.sequence.schedules import SCHEDULES, num_scales
 from nextscale.infra.training.checkpoint import list_checkpoints, lock_folder, read_state

@@ -10,7 +10,7 @@ from safetensors import SafetensorError
 from safetensors.torch import load_file
 from torch import nn
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 
 
 def read_weights(path: str | Path) -> Any:

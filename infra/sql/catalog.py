@@ -12,7 +12,7 @@ from functools import partial
 
 import duckdb
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql.ledger import make_ledger
 from nextscale.infra.sql.queries import KEEP_TRY, View, literal, quote, scan, scan_files
 from nextscale.infra.store.storage import Storage

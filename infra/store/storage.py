@@ -23,7 +23,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.part_files import encode, encode_part, has_media, without_media
 
 # Object stores are slow per request, so that ranges with small gaps are fetched in one.

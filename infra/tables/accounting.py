@@ -6,6 +6,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 
 from nextscale.infra.config import check_range
+from nextscale.infra.errors import ConfigError
 
 USED: defaultdict[str, float] = defaultdict(float)
 """What this process has used since `take_used`, by the names in `USES`."""
@@ -39,7 +40,7 @@ class Prices:
     def __post_init__(self) -> None:
         check_range(self, ("cpu_hour", "gpu_hour", "million_tokens", "thousand_images"), 0)
         if self.budget is not None and not self.budget > 0:
-            raise ValueError(f"budget is {self.budget}: use more than 0")
+            raise ConfigError(f"budget is {self.budget}: use more than 0")
 
     def cost(self, used: Mapping[str, float]) -> float:
         """Return the price of ``cpu_s``, ``gpu_s``, ``vlm_tokens`` and ``generated_images``."""

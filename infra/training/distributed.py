@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, distributed, nn
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 
 _TIMEOUT = timedelta(hours=12)  # ranks read and check their data for hours before the first step
 

@@ -9,6 +9,7 @@ import numpy as np
 import pyarrow as pa
 from numpy.typing import NDArray
 
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import Pixels, images_of
 from nextscale.infra.lazy_modules import cv2
 from nextscale.infra.schema import column, make_schema
@@ -48,9 +49,9 @@ class Aesthetics:
 
     def __post_init__(self) -> None:
         if (self.encoder is None) != (not self.head):
-            raise ValueError("`encoder` and `head` need each other: set both or neither")
+            raise ConfigError("`encoder` and `head` need each other: set both or neither")
         if self.batch_rows < 1:
-            raise ValueError(f"batch_rows is {self.batch_rows}: choose at least 1")
+            raise ConfigError(f"batch_rows is {self.batch_rows}: choose at least 1")
 
     @property
     def reads(self) -> tuple[str, ...]:
@@ -128,7 +129,7 @@ def load_head(path: str, device: str = "cpu") -> "nn.Sequential":
 def _check_size(head: "nn.Sequential", path: str, num_features: int | None) -> None:
     expected = next(head.parameters()).shape[1]
     if num_features not in (None, expected):
-        raise ValueError(
+        raise ConfigError(
             f"head {path} takes {expected} features, but the encoder has {num_features}: choose "
             "the head that was trained for this encoder"
         )

@@ -13,6 +13,7 @@ from typing import ClassVar
 import numpy as np
 import pyarrow as pa
 
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import Pixels, images_of
 from nextscale.infra.lazy_modules import cv2
 from nextscale.infra.schema import column, make_schema
@@ -40,7 +41,7 @@ class Clarity:
 
     def __post_init__(self) -> None:
         if self.short_side < 2 * _WINDOW:
-            raise ValueError(f"short_side is {self.short_side}: choose at least {2 * _WINDOW}")
+            raise ConfigError(f"short_side is {self.short_side}: choose at least {2 * _WINDOW}")
 
     def __call__(self, batch: pa.Table) -> pa.Table:
         scores = [None if p is None else clarity(p, self.short_side) for p in images_of(batch)]

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 import pyarrow as pa
 from PIL import Image
 
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import Pixels, images_of
 from nextscale.infra.schema import column
 from nextscale.operators.models.fixed_batches import Network, run_fixed
@@ -46,17 +47,17 @@ class ImageClassifier:
 
     def __post_init__(self) -> None:
         if not self.model:
-            raise ValueError("`model` is empty: set a local folder or a hub id")
+            raise ConfigError("`model` is empty: set a local folder or a hub id")
         if not self.columns:
-            raise ValueError("`columns` is empty: map a column name to a class of the model")
+            raise ConfigError("`columns` is empty: map a column name to a class of the model")
         for name, classes in self.columns.items():
             if not name.isidentifier() or not classes:
-                raise ValueError(
+                raise ConfigError(
                     f"columns: cannot write {classes!r} to {name!r}. Map a column name of letters, "
                     "digits and underscores to a class of the model"
                 )
         if self.batch_rows < 1:
-            raise ValueError(f"batch_rows is {self.batch_rows}: choose at least 1")
+            raise ConfigError(f"batch_rows is {self.batch_rows}: choose at least 1")
 
     @property
     def writes(self) -> pa.Schema:
@@ -163,10 +164,10 @@ def _check_classes(model: str, folder: Path, classes: list[str]) -> None:
     from transformers import AutoConfig
 
     if not any(folder.glob(_WEIGHTS)):
-        raise ValueError(f"model {model!r} has no safetensors weights: choose one that has them")
+        raise ConfigError(f"model {model!r} has no safetensors weights: choose one that has them")
     known = AutoConfig.from_pretrained(folder).id2label.values()
     if unknown := [name for name in classes if name not in known]:
-        raise ValueError(
+        raise ConfigError(
             f"model {model!r} does not have the class {unknown[0]!r}. Its classes are: "
             f"{', '.join(known)}"
         )

@@ -7,6 +7,7 @@ from typing import Any, ClassVar
 
 import pyarrow as pa
 
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import DecodeError
 from nextscale.infra.schema import uniform
 from nextscale.operators.columns import DOCUMENT, append_documents, compute_rows
@@ -48,9 +49,9 @@ class ImageText:
     def __post_init__(self) -> None:
         self._at_level()
         if not all(self.prompts):
-            raise ValueError("`prompts` contains an empty prompt: remove it")
+            raise ConfigError("`prompts` contains an empty prompt: remove it")
         if not self.text_columns:
-            raise ValueError("`text` does not contain a column: use at least '{text}'")
+            raise ConfigError("`text` does not contain a column: use at least '{text}'")
 
     @property
     def text_columns(self) -> tuple[str, ...]:

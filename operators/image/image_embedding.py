@@ -7,6 +7,7 @@ import numpy as np
 import pyarrow as pa
 from numpy.typing import NDArray
 
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.arrays import resize
 from nextscale.infra.image.pixels import Pixels, images_of
 from nextscale.infra.schema import column, make_schema
@@ -39,7 +40,7 @@ class ImageEmbedding:
 
     def __post_init__(self) -> None:
         if self.batch_rows < 1:
-            raise ValueError(f"batch_rows is {self.batch_rows}: choose at least 1")
+            raise ConfigError(f"batch_rows is {self.batch_rows}: choose at least 1")
 
     @property
     def reads(self) -> tuple[str, ...]:

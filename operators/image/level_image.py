@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from nextscale.infra.config import check_range
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import DecodeError, Pixels, decode, encode_jpeg, resize_crop
 from nextscale.infra.sequence.schedules import NUM_SCALES, nearest
 
@@ -28,7 +29,7 @@ class LevelImage:
 
     def __post_init__(self) -> None:
         if self.level not in NUM_SCALES:
-            raise ValueError(f"level is {self.level}: choose {', '.join(map(str, NUM_SCALES))}")
+            raise ConfigError(f"level is {self.level}: choose {', '.join(map(str, NUM_SCALES))}")
         check_range(self, ("jpeg_quality",), 1, 100)
         check_range(self, ("max_cropped",), 0, 1)
 

@@ -11,7 +11,7 @@ import numpy as np
 import pyarrow as pa
 from numpy.typing import NDArray
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import Pixels, images_of
 from nextscale.infra.lazy_modules import cv2
 from nextscale.infra.schema import column, make_schema
@@ -62,7 +62,7 @@ class TextInImage:
 
     def __post_init__(self) -> None:
         if not 0 <= self.min_score <= 1:
-            raise ValueError(f"min_score is {self.min_score}: expected 0 to 1")
+            raise ConfigError(f"min_score is {self.min_score}: expected 0 to 1")
 
     @property
     def identity(self) -> str:

@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 from safetensors import safe_open
 
 from nextscale.infra.config import check_range
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import Pixels, images_of, resize_crop
 from nextscale.infra.schema import column, make_schema
 from nextscale.operators.models.fixed_batches import Network, run_fixed
@@ -86,10 +87,10 @@ class Topics:
         check_range(self, ("floor",), -1, 1)
         for template in self.templates:
             if "{}" not in template:
-                raise ValueError(f"template {template!r} has no placeholder {{}} for the prompt")
+                raise ConfigError(f"template {template!r} has no placeholder {{}} for the prompt")
         for topic, prompts in self.prompts.items():
             if not prompts or topic == OTHER:
-                raise ValueError(
+                raise ConfigError(
                     f"prompts of topic {topic!r} are {list(prompts)}: set at least one prompt, and "
                     f"do not define `{OTHER}`"
                 )
@@ -138,15 +139,15 @@ class Topics:
 
     def _check_known(self) -> None:
         if self.prompts:
-            raise ValueError(
+            raise ConfigError(
                 "`prompts` need a text encoder: set `encoder`, or create a file for `embeddings` "
                 "with tests/maintenance/make_embeddings.py"
             )
         if not self._embeddings_file.is_file():
-            raise ValueError(f"embeddings {self.embeddings} does not exist: check the path")
+            raise ConfigError(f"embeddings {self.embeddings} does not exist: check the path")
         known = _read_prompts(self._embeddings_file)
         if unknown := [topic for topic in self.topics if topic not in known]:
-            raise ValueError(
+            raise ConfigError(
                 f"no embedding for topic {', '.join(unknown)}. Known topics: {', '.join(known)}. "
                 "For others, set `encoder`, or use tests/maintenance/make_embeddings.py"
             )

@@ -11,6 +11,7 @@ import numpy as np
 import pyarrow as pa
 from numpy.typing import NDArray
 
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import Pixels, images_of
 from nextscale.infra.schema import column
 from nextscale.operators.models.fixed_batches import Network, run_fixed
@@ -39,11 +40,11 @@ class ImageFeatures:
 
     def __post_init__(self) -> None:
         if not self.model:
-            raise ValueError(
+            raise ConfigError(
                 "`model` is empty: see operators/models/open_clip_model.py for its forms"
             )
         if self.batch_rows < 1:
-            raise ValueError(f"batch_rows is {self.batch_rows}: choose at least 1")
+            raise ConfigError(f"batch_rows is {self.batch_rows}: choose at least 1")
 
     @property
     def column(self) -> str:

@@ -11,7 +11,7 @@ from typing import Any, ClassVar
 
 import pyarrow as pa
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import column, digest, make_schema
 from nextscale.operators.columns import append_rows
 from nextscale.operators.text.text_probe import Turn, read_texts
@@ -45,7 +45,7 @@ class Language:
 
     def __post_init__(self) -> None:
         if self.max_chars < 1:
-            raise ValueError(f"max_chars is {self.max_chars}, expected at least 1")
+            raise ConfigError(f"max_chars is {self.max_chars}, expected at least 1")
 
     @property
     def identity(self) -> str:

@@ -9,6 +9,7 @@ from typing import Any, ClassVar
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import ERROR_TYPE, IMAGE_TYPE, column, unit_and_meaning
 from nextscale.operators.columns import append_rows, given_numbers
 from nextscale.operators.models.image_features import ImageFeatures
@@ -76,14 +77,14 @@ class FrameScores:
         encoder = getattr(self.operator, "encoder", None)
         known = {"image", "error", *((encoder.column,) if encoder else ())}
         if unknown := [read for read in self.operator.reads if read not in known]:
-            raise ValueError(
+            raise ConfigError(
                 f"{name} reads `{unknown[0]}`: choose an operator that reads only images"
             )
         if self.given == "":
-            raise ValueError("`given` is empty: set a key of the metadata, or remove it")
+            raise ConfigError("`given` is empty: set a key of the metadata, or remove it")
         if self.given and [pa.types.is_floating(f.type) for f in self.operator.writes] != [True]:
             written = ", ".join(self.operator.writes.names)
-            raise ValueError(f"{name} writes {written}: `given` can only replace a single number")
+            raise ConfigError(f"{name} writes {written}: `given` can only replace a single number")
 
     @property
     def encoder(self) -> FrameEncoder | None:

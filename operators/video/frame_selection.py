@@ -8,6 +8,7 @@ from typing import Any, ClassVar
 import numpy as np
 import pyarrow as pa
 
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import DecodeError, Pixels
 from nextscale.infra.lazy_modules import cv2
 from nextscale.infra.schema import FRAMES
@@ -43,7 +44,7 @@ class FrameSelection:
     ``too_small_for_level``, ``too_elongated`` or ``too_few_frames``. Candidates that could not be
     decoded are skipped.
 
-    Raises ValueError for invalid settings.
+    Raises ConfigError for invalid settings.
     """
 
     reads: ClassVar[tuple[str, ...]] = ("frames", "error")
@@ -64,9 +65,9 @@ class FrameSelection:
     def __post_init__(self) -> None:
         self._at_level()
         if self.frame_limit < 1:
-            raise ValueError(f"max_frames is {self.max_frames}: choose at least 1")
+            raise ConfigError(f"max_frames is {self.max_frames}: choose at least 1")
         if not 1 <= self.min_frames <= self.frame_limit:
-            raise ValueError(
+            raise ConfigError(
                 f"min_frames is {self.min_frames}: choose 1 to {self.frame_limit}, the maximum"
             )
 

@@ -6,6 +6,7 @@ from typing import ClassVar
 import numpy as np
 import pyarrow as pa
 
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import Pixels
 from nextscale.infra.schema import column, make_schema
 from nextscale.infra.video.frames import Frame, frames_of
@@ -43,7 +44,7 @@ class Motion:
 
     def __post_init__(self) -> None:
         if self.given == "":
-            raise ValueError("`given` is empty: set a key of the metadata, or remove it")
+            raise ConfigError("`given` is empty: set a key of the metadata, or remove it")
 
     @property
     def reads(self) -> tuple[str, ...]:

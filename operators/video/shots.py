@@ -15,6 +15,7 @@ from typing import Any, ClassVar, Literal
 import pyarrow as pa
 
 from nextscale.infra.config import check_positive, check_range
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import DecodeError
 from nextscale.infra.schema import column, make_schema
 from nextscale.infra.video.decode import small_frames
@@ -43,7 +44,7 @@ class Shots:
     """Write ``spans``, the clips of each video, in order and without overlap.
 
     A video that cannot be decoded, or has no clip (type ``no_clip``), gets ``error`` with stage
-    ``shots``. Raises ValueError for invalid settings, and (from ``identity``) for missing weights.
+    ``shots``. Raises ConfigError for invalid settings, and (from ``identity``) for missing weights.
     """
 
     reads: ClassVar[tuple[str, ...]] = ("file", "error")
@@ -72,14 +73,14 @@ class Shots:
         check_range(self, ("min_shot_s", "trim_s"), 0)
         check_range(self, ("min_clip_s",), 0.05)
         if self.detector == "transnetv2" and (self.threshold or 0.5) >= 1:
-            raise ValueError(f"threshold is {self.threshold}: a probability is below 1")
+            raise ConfigError(f"threshold is {self.threshold}: a probability is below 1")
         if self.max_clip_s is not None and self.max_clip_s < 2 * self.min_clip_s:
-            raise ValueError(
+            raise ConfigError(
                 f"max_clip_s is {self.max_clip_s}: choose at least twice min_clip_s, so that "
                 "the parts of a long shot are long enough"
             )
         if (self.detector == "transnetv2") != bool(self.weights):
-            raise ValueError(
+            raise ConfigError(
                 "`weights` belong to the detector transnetv2: set both or neither, see "
                 "operators/weights/README.md for the file"
             )

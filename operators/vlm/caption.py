@@ -6,7 +6,8 @@ from typing import Any, ClassVar, Literal
 
 import pyarrow as pa
 
-from nextscale.infra.config import ConfigError, check_range
+from nextscale.infra.config import check_range
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import images_of
 from nextscale.infra.schema import CAPTIONS
 from nextscale.operators.columns import append_rows
@@ -65,9 +66,9 @@ class Caption(RequestParameters):
         super().__post_init__()
         check_range(self, ("per_image",), 1)
         if self.styles and self.engine == "given":
-            raise ConfigError("caption: `styles` need the engine openai or vllm")
+            raise ConfigError("`styles` need the engine openai or vllm")
         if self.engine_kwargs and self.engine != "vllm":
-            raise ConfigError("caption: `engine_kwargs` need the engine vllm")
+            raise ConfigError("`engine_kwargs` need the engine vllm")
         check_styles(self.styles, self.per_image)
         if self.engine != "given":
             self.check_model(self.engine)

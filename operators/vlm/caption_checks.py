@@ -17,7 +17,7 @@ value_cut   a value in the prompt was too long (set by `caption_style`)
 import re
 from functools import lru_cache
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.operators.text.language import load_identifier
 
 MIN_CHARACTERS = 12
@@ -78,7 +78,7 @@ def check_language(language: str) -> None:
     """Raise ConfigError unless py3langid can identify the language."""
     known = load_identifier().labels
     if language not in known:
-        raise ConfigError(f"caption: `language` is {language!r}: choose one of {', '.join(known)}")
+        raise ConfigError(f"`language` is {language!r}: choose one of {', '.join(known)}")
 
 
 def _is_repeated(text: str) -> bool:

@@ -9,7 +9,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from nextscale.infra.config import ConfigError, check_positive, check_range
+from nextscale.infra.config import check_positive, check_range
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import uniform
 from nextscale.operators.vlm.caption_checks import MAX_CHARACTERS, MIN_CHARACTERS, failed_checks
 from nextscale.operators.vlm.prompt import (
@@ -36,7 +37,7 @@ class Style:
 
     def __post_init__(self) -> None:
         if self.is_given and self.prompt:
-            raise ConfigError(f"caption: style `{GIVEN}` cannot have a prompt. Rename the style.")
+            raise ConfigError(f"style `{GIVEN}` cannot have a prompt. Rename the style.")
         if not self.is_given:
             object.__setattr__(self, "prompt", read_prompt(self.prompt))
         check_positive(self, "weight")
@@ -58,9 +59,9 @@ def check_styles(styles: Sequence[Style], per_image: int) -> None:
     names = [style.name for style in styles]
     for name in names:
         if not name or names.count(name) > 1:
-            raise ConfigError(f"caption: style name `{name}` is empty or not unique")
+            raise ConfigError(f"style name `{name}` is empty or not unique")
     if per_image > max(len(names), 1):
-        raise ConfigError(f"caption: `per_image` is {per_image}, but there are {len(names)} styles")
+        raise ConfigError(f"`per_image` is {per_image}, but there are {len(names)} styles")
 
 
 class FilledStyle(NamedTuple):

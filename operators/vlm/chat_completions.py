@@ -9,7 +9,8 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
 
-from nextscale.infra.config import ConfigError, check_positive, check_range
+from nextscale.infra.config import check_positive, check_range
+from nextscale.infra.errors import ConfigError
 from nextscale.operators.vlm.stored_answers import Answer
 
 if TYPE_CHECKING:  # importing openai takes a second, and few recipes need it
@@ -51,7 +52,7 @@ class Endpoint:
         if self.base_url and not _URL.fullmatch(self.base_url):
             # The message does not repeat the address, which may contain a password.
             raise ConfigError(
-                "endpoint: `base_url` is not an address like http://localhost:8000/v1 without a "
+                "`base_url` is not an address like http://localhost:8000/v1 without a "
                 "user or query. Pass a key with `api_key_env`."
             )
 

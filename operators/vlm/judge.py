@@ -8,7 +8,7 @@ from typing import Any, ClassVar
 
 import pyarrow as pa
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import DecodeError, Pixels, decode, from_struct
 from nextscale.infra.schema import column, make_schema
 from nextscale.operators.columns import append_rows
@@ -55,12 +55,12 @@ class Judge(RequestParameters):
         columns = [*names, *(name for name, _ in _TEXT.findall(self.prompt)), self.reasons]
         if len(columns) < 2 or len({*columns}) < len(columns):
             raise ConfigError(
-                f"judge: the rubric defines the scores {names}, expected at least one, each once. "
+                f"the rubric defines the scores {names}, expected at least one, each once. "
                 "Write a line such as `natural (1 to 5): Does the image look natural?`"
             )
         for name, (worst, best) in self.scales.items():
             if worst >= best:
-                raise ConfigError(f"judge: `{name} ({worst} to {best})` must end with a larger one")
+                raise ConfigError(f"`{name} ({worst} to {best})` must end with a larger one")
 
     @property
     def scales(self) -> dict[str, tuple[int, int]]:

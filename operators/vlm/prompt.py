@@ -15,7 +15,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 
 PROMPTS = Path(__file__).parent / "prompts"
 COLUMNS = ("caption", "key", "source", "metadata", "topic", "ocr_text")
@@ -43,19 +43,17 @@ def read_prompt(prompt: str) -> str:
         path = next((p for p in (Path(prompt), PROMPTS / prompt) if p.is_file()), None)
         if path is None:
             available = ", ".join(sorted(p.name for p in PROMPTS.glob("*.txt")))
-            raise ConfigError(
-                f"caption: prompt file {prompt} does not exist. Included prompts: {available}"
-            )
+            raise ConfigError(f"prompt file {prompt} does not exist. Included prompts: {available}")
         prompt = path.read_text(encoding="utf-8")
     prompt = prompt.strip()
     if not prompt:
-        raise ConfigError("caption: the prompt is empty. Set it to a text or a .txt file.")
+        raise ConfigError("the prompt is empty. Set it to a text or a .txt file.")
     for variable in _VARIABLE.finditer(prompt):
         column, path_in_column, _ = variable.groups()
         if column not in COLUMNS or (path_in_column and column != "metadata"):
             known = ", ".join(f"{{{name}}}" for name in COLUMNS)
             raise ConfigError(
-                f"caption: unknown variable {variable[0]} in the prompt. Use {known} or a metadata "
+                f"unknown variable {variable[0]} in the prompt. Use {known} or a metadata "
                 "field such as {metadata.title}."
             )
     return prompt

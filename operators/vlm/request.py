@@ -11,7 +11,8 @@ from typing import Any, ClassVar
 
 import numpy as np
 
-from nextscale.infra.config import ConfigError, check_range
+from nextscale.infra.config import check_range
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import Pixels, encode_jpeg, resize_crop
 from nextscale.infra.schema import digest
 from nextscale.operators.vlm.caption_checks import check_language
@@ -57,7 +58,7 @@ class RequestParameters(Endpoint):
         """Raise ConfigError if a parameter that a model needs is missing."""
         for name in ("model", "base_url") if engine == "openai" else ("model",):
             if not getattr(self, name):
-                raise ConfigError(f"caption: `{name}` is empty, but engine {engine} needs it")
+                raise ConfigError(f"`{name}` is empty, but engine {engine} needs it")
 
     @property
     def asks_model(self) -> bool:

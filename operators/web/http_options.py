@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 
 from nextscale.infra.config import check_range
+from nextscale.infra.errors import ConfigError
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -41,4 +42,4 @@ class HttpOptions:
         check_range(self, ("connections", "per_host"), 1)
         check_range(self, ("retries",), 0)
         if not self.user_agent.isprintable() or not self.user_agent.strip():
-            raise ValueError(f"user_agent is {self.user_agent!r}: use a name")
+            raise ConfigError(f"user_agent is {self.user_agent!r}: use a name")

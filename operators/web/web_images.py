@@ -12,6 +12,7 @@ from typing import Any, ClassVar
 import pyarrow as pa
 
 from nextscale.infra.config import check_range
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import DecodeError
 from nextscale.infra.schema import ERROR_TYPE, column, make_schema
 from nextscale.infra.sequence.schedules import nearest
@@ -72,7 +73,7 @@ class WebImages:
         clarity:missing, …   the score that has a limit is missing, or not a finite number
 
     Rejected images get no further scores. A rejected image never fails its document. Row errors
-    have the stage ``web`` and the type of a `TextError`. Raises ValueError for invalid limits.
+    have the stage ``web`` and the type of a `TextError`. Raises ConfigError for invalid limits.
     """
 
     reads: ClassVar[tuple[str, ...]] = ("bytes", "page_images", "error")
@@ -107,9 +108,9 @@ class WebImages:
             ("max_nsfw", "nsfw"),
         ):
             if getattr(self, limit) is not None and getattr(self, operator) is None:
-                raise ValueError(f"{limit} needs a score: add `{operator}`, or set it to null")
+                raise ConfigError(f"{limit} needs a score: add `{operator}`, or set it to null")
         if self.nsfw is not None and "nsfw" not in self.nsfw.columns:
-            raise ValueError("nsfw has no column `nsfw`: add it to its `columns`")
+            raise ConfigError("nsfw has no column `nsfw`: add it to its `columns`")
         _ = self._cropper  # checks the level
 
     @property

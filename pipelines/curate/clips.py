@@ -3,7 +3,7 @@
 nextscale curate RECIPE [key=value ...]     # a recipe with `media: video`
 """
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import FRAMES
 from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.operator import Operator

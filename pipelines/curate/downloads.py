@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 
 import pyarrow as pa
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import SAMPLES
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord

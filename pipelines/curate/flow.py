@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 
 import pyarrow as pa
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import SAMPLES, unit_and_meaning
 from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.image.topics import OTHER, Topics

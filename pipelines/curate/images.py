@@ -9,7 +9,7 @@ from functools import partial
 
 import pyarrow as pa
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import CAPTIONS, DOCUMENTS
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord

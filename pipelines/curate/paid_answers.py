@@ -2,7 +2,7 @@
 
 import sys
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.tables.records import describe, load_record, run_of
 from nextscale.pipelines.recipes.recipe import Recipe
 

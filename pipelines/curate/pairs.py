@@ -11,7 +11,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import DOCUMENTS, ERROR_TYPE, doc_id
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from nextscale.infra.cluster import wait_for_workers
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.operators.vlm.caption import Caption
 from nextscale.pipelines.recipes.images import Vllm
 

@@ -13,7 +13,8 @@ from typing import NamedTuple
 
 import duckdb
 
-from nextscale.infra.config import ConfigError, check_range
+from nextscale.infra.config import check_range
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import uniform_sql
 
 
@@ -24,7 +25,7 @@ class Balance:
     There are two methods. ``keep_rates``, ``temperature`` and ``cap`` remove rows, in this order.
     ``target`` sets the distribution: the result is as large as possible if no row is used more than
     ``max_copies`` times. Rows are selected by u, their uniform number (see `infra.schema.uniform`).
-    Raises ValueError for invalid values.
+    Raises ConfigError for invalid values.
     """
 
     by: str = "topic"  # SQL expression of a row's topic
@@ -42,21 +43,21 @@ class Balance:
         for name in ("keep_rates", "target"):
             for topic, share in getattr(self, name).items():
                 if not 0 <= share <= 1:
-                    raise ValueError(f"{name}: {topic} is {share}, use a share between 0 and 1")
+                    raise ConfigError(f"{name}: {topic} is {share}, use a share between 0 and 1")
         check_range(self, ("temperature", "cap", "max_copies", "total"), 1)
         if self.target:
             self._check_target()
         elif self.max_copies > 1 or self.total is not None:
             name = "total" if self.total is not None else "max_copies"
-            raise ValueError(f"{name} is {getattr(self, name)} without a `target`: add one")
+            raise ConfigError(f"{name} is {getattr(self, name)} without a `target`: add one")
 
     def _check_target(self) -> None:
         shares = sum(map(_exact, self.target.values()))
         if shares > 1:
-            raise ValueError(f"target: the sum of the shares is {float(shares):g}: use at most 1")
+            raise ConfigError(f"target: the sum of the shares is {float(shares):g}: use at most 1")
         for name in ("keep_rates", "temperature", "cap"):
             if getattr(self, name):
-                raise ValueError(f"target and {name} exclude each other: remove one")
+                raise ConfigError(f"target and {name} exclude each other: remove one")
 
     @property
     def named_topics(self) -> list[str]:

@@ -16,7 +16,7 @@ from typing import Any, ClassVar, Literal
 import duckdb
 import pyarrow as pa
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import DECISIONS, digest
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
@@ -49,7 +49,7 @@ class Decide:
         names = [rule.name for rule in self.rules]
         for name in names:
             if names.count(name) > 1:
-                raise ValueError(f"duplicate rule name `{name}`: rename one")
+                raise ConfigError(f"duplicate rule name `{name}`: rename one")
 
     @property
     def topic(self) -> str:

@@ -13,7 +13,7 @@ from typing import Any
 import duckdb
 import pyarrow as pa
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql.queries import connect_in_memory, quote
 from nextscale.pipelines.decisions.values import value_sql, walk
 
@@ -44,11 +44,11 @@ class Rule:
 
     def __post_init__(self) -> None:
         if not self.name or ":" in self.name or self.name == "balance":
-            raise ValueError(f"rule name {self.name!r}: use text without `:`, except `balance`")
+            raise ConfigError(f"rule name {self.name!r}: use text without `:`, except `balance`")
         if (self.keep is None) == (self.top is None) or (self.top is None) != (self.by is None):
-            raise ValueError(f"rule `{self.name}`: set either `keep`, or `top` and `by`")
+            raise ConfigError(f"rule `{self.name}`: set either `keep`, or `top` and `by`")
         if self.top is not None and not 0 < self.top <= 1:
-            raise ValueError(f"rule `{self.name}`: top is {self.top}, use a share up to 1")
+            raise ConfigError(f"rule `{self.name}`: top is {self.top}, use a share up to 1")
 
     @property
     def expression(self) -> str:

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import duckdb
 import pyarrow as pa
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.decisions.balance import Balance

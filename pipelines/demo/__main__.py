@@ -6,7 +6,7 @@ python -m nextscale.pipelines.demo [key=value ...]
 import sys
 from collections.abc import Sequence
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import catalog
 from nextscale.infra.tables.records import load_record
 from nextscale.pipelines.demo.clips import write_demo_clips

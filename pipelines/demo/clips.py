@@ -16,7 +16,7 @@ from pathlib import Path
 import numpy as np
 from PIL import Image, ImageDraw
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.pipelines.demo.images import DemoFile, fingerprint, write_folder
 from nextscale.pipelines.demo.photographs import PACKAGES, Photograph, read_photographs
 

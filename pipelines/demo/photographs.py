@@ -11,7 +11,8 @@ from pathlib import Path
 
 import yaml
 
-from nextscale.infra.config import ConfigError, build
+from nextscale.infra.config import build
+from nextscale.infra.errors import ConfigError
 
 Box = tuple[int, int, int, int]
 """Left, top, right, bottom, in pixels of the original."""

@@ -15,7 +15,8 @@ from typing import Any, Literal
 import duckdb
 import pyarrow as pa
 
-from nextscale.infra.config import ConfigError, check_range
+from nextscale.infra.config import check_range
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import DUPLICATES, digest
 from nextscale.infra.sql.queries import literal, scan
 from nextscale.infra.store.storage import Storage
@@ -55,7 +56,7 @@ class Perceptual:
 
     def __post_init__(self) -> None:
         if not 0 <= self.radius <= 8:
-            raise ValueError(f"radius is {self.radius}: use 0 to 8")
+            raise ConfigError(f"radius is {self.radius}: use 0 to 8")
 
 
 @dataclass(frozen=True, kw_only=True)

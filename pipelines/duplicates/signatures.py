@@ -20,6 +20,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 from numpy.typing import NDArray
 
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
 from nextscale.operators.text.minhash import VALUES
 from nextscale.pipelines.engine.progress import Progress
@@ -42,7 +43,7 @@ class NearText:
 
     def __post_init__(self) -> None:
         if not 0.5 <= self.threshold <= 1:
-            raise ValueError(f"threshold is {self.threshold}: use a similarity between 0.5 and 1")
+            raise ConfigError(f"threshold is {self.threshold}: use a similarity between 0.5 and 1")
 
     @property
     def band_values(self) -> int:

@@ -16,7 +16,7 @@ from typing import Any
 
 import duckdb
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import literal, quote
 from nextscale.pipelines.arguments import add_recipe

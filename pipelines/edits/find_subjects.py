@@ -18,7 +18,7 @@ import duckdb
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import decode, to_struct
 from nextscale.infra.schema import ERROR_TYPE, make_schema, uniform_sql
 from nextscale.infra.sql import catalog

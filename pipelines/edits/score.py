@@ -17,7 +17,7 @@ from typing import Any
 import pyarrow as pa
 import yaml
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import DecodeError, Pixels, decode, to_struct
 from nextscale.infra.schema import ERROR_TYPE
 from nextscale.operators.vlm.request import SHORT_SIDE

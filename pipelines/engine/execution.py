@@ -25,7 +25,7 @@ from typing import Any
 import ray
 
 from nextscale.infra.cluster import describe_session, wait_for_workers
-from nextscale.infra.plugins import PluginError
+from nextscale.infra.errors import PluginError, WorkerError
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
 from nextscale.infra.tables.accounting import Prices, current_account, take_used
@@ -240,7 +240,7 @@ def _summaries(
                     break  # the units cost more than the earlier ones
         except CRASHES as error:
             if batch_rows == 0:
-                raise RuntimeError(
+                raise WorkerError(
                     f"phase {table}: workers die on most rows: native code crashes, or memory runs "
                     "out even with one row per batch"
                 ) from error

@@ -10,7 +10,8 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from nextscale.infra.config import ConfigError, check_range
+from nextscale.infra.config import check_range
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import REJECTIONS
 from nextscale.infra.store.storage import Storage, client_errors
 from nextscale.infra.tables.accounting import USES, current_account

@@ -4,7 +4,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, Protocol, TypeVar
 
-from nextscale.infra.config import ConfigError, build
+from nextscale.infra.config import build
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.leases import FOLDER, REMOVAL, Lease, hold, list_leases
 from nextscale.infra.tables.records import TableRecord, lineage, load_record, run_of

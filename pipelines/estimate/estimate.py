@@ -18,7 +18,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from nextscale.infra.cluster import session
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import REJECTIONS, SAMPLES
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import Part, TableRecord, save_record

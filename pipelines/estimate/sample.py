@@ -12,7 +12,7 @@ import numpy as np
 import pyarrow as pa
 from numpy.typing import NDArray
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import SAMPLES, uniform
 from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.sources.index import IndexInput, files_table, list_source

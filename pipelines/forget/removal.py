@@ -8,7 +8,7 @@ import duckdb
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import TASKS, doc_id
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import literal, quote

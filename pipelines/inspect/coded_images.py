@@ -8,7 +8,7 @@ import duckdb
 import numpy as np
 from numpy.typing import NDArray
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import DecodeError, Pixels
 from nextscale.infra.schema import uniform_sql
 from nextscale.infra.sequence.schedules import SCHEDULES, Schedule

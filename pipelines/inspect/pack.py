@@ -11,7 +11,7 @@ from typing import Any, NamedTuple, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError, PackError
 from nextscale.infra.sequence.layout import Image, Segment, Text, count, layout
 from nextscale.infra.sequence.schedules import SCHEDULES
 from nextscale.infra.store.storage import Storage
@@ -19,7 +19,7 @@ from nextscale.infra.tables import records
 from nextscale.infra.tables.records import TableRecord, run_of
 from nextscale.packing.cost import Coefficients, cost
 from nextscale.packing.members import Document
-from nextscale.packing.packs import PackError, open_packs, read_pack
+from nextscale.packing.packs import open_packs, read_pack
 from nextscale.pipelines.arguments import add_workspace, find_packs
 from nextscale.pipelines.engine.table import build_described
 from nextscale.pipelines.inspect import pack_drawing

@@ -7,8 +7,7 @@ starts the debugger where an exception is raised.
 import argparse
 import pdb
 
-from nextscale.infra.config import ConfigError
-from nextscale.infra.plugins import PluginError
+from nextscale.infra.errors import ConfigError, PluginError
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.arguments import add_recipe

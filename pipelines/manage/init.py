@@ -8,7 +8,8 @@ from pathlib import Path
 
 import yaml
 
-from nextscale.infra.config import ConfigError, build
+from nextscale.infra.config import build
+from nextscale.infra.errors import ConfigError
 from nextscale.pipelines.curate.downloads import find_url
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.run import check

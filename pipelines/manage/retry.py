@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.accounting import Account, charge_to

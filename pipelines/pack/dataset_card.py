@@ -10,7 +10,7 @@ from typing import Any
 
 import yaml
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
 from nextscale.packing.members import INPUT, LAYOUT, SMALL_CODES, TARGET, TEXT
 

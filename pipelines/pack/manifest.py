@@ -15,7 +15,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 from numpy.typing import NDArray
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql.queries import scan_files
 from nextscale.infra.store.storage import Storage
 from nextscale.packing.cost import Coefficients, cost

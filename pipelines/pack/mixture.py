@@ -13,7 +13,7 @@ from typing import Any
 
 from nextscale.infra import config
 from nextscale.infra.cluster import session
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.accounting import Account, charge_to

@@ -12,7 +12,7 @@ import duckdb
 import numpy as np
 from numpy.typing import NDArray
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql.queries import scan, scan_files
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord

@@ -4,6 +4,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar, Literal
 
 from nextscale.infra.config import check_range
+from nextscale.infra.errors import ConfigError
 from nextscale.operators.image.aesthetics import Aesthetics
 from nextscale.operators.image.borders import Borders
 from nextscale.operators.image.clarity import Clarity
@@ -67,7 +68,7 @@ class ImageDocuments(LevelDocuments):
         super().__post_init__()
         check_range(self, ("inversion",), 0, 1)
         if self.inversion and self.task != "t2i":
-            raise ValueError(f"inversion is {self.inversion}, but applies to task t2i only")
+            raise ConfigError(f"inversion is {self.inversion}, but applies to task t2i only")
         _ = self.operator
 
     @property

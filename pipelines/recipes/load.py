@@ -5,7 +5,7 @@ from dataclasses import fields
 from pathlib import Path
 
 from nextscale.infra import config
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.pipelines.recipes.images import ImageRecipe
 from nextscale.pipelines.recipes.pairs import PairRecipe
 from nextscale.pipelines.recipes.recipe import Recipe

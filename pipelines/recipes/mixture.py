@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 
 from nextscale.infra.config import check_positive, check_range
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
 from nextscale.packing.cost_model import TRAINED
 from nextscale.pipelines.recipes.recipe import PackOptions, check_unique
@@ -39,11 +40,11 @@ class Mixture(PackOptions):
         super().__post_init__()
         check_name("name", self.name)
         if not self.components:
-            raise ValueError("components is empty: list at least one")
+            raise ConfigError("components is empty: list at least one")
         check_unique("component", (component.name for component in self.components))
         check_range(self, ("num_tokens",), 1)
         if self.cost_model == TRAINED:
-            raise ValueError("cost_model is `trained`, but a mixture has no model: name a preset")
+            raise ConfigError("cost_model is `trained`, but a mixture has no model: name a preset")
 
     @property
     def storage(self) -> Storage:

@@ -14,6 +14,7 @@ from typing import Any, ClassVar, Literal
 import pyarrow as pa
 
 from nextscale.infra.config import check_range
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.plugins import is_built_in, load, top_module
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.accounting import Prices
@@ -52,7 +53,7 @@ class ScoreGroup:
     def __post_init__(self) -> None:
         check_name("score group", self.name)
         if not self.operators:
-            raise ValueError(f"score group `{self.name}` has no operators: list at least one")
+            raise ConfigError(f"score group `{self.name}` has no operators: list at least one")
         for operator in self.operators:
             check_declaration(operator)
 
@@ -178,20 +179,20 @@ class Recipe:
     def __post_init__(self) -> None:
         check_name("dataset", self.dataset)
         if not self.sources:
-            raise ValueError("sources is empty: list at least one")
+            raise ConfigError("sources is empty: list at least one")
         check_unique("source", (source.name for source in self.sources))
         check_unique("score group", (group.name for group in self.scores))
         for source in self.sources:
             if source.media != self.media:
-                raise ValueError(
+                raise ConfigError(
                     f"source `{source.name}` contains media `{source.media}`, the recipe is for "
                     f"`{self.media}`: use one recipe per kind of media"
                 )
         self._check_media_phase()
         for group in self.scores:
-            self.score_operators(group)  # raises ValueError if an operator does not suit the media
+            self.score_operators(group)  # raises ConfigError if an operator does not suit the media
         if self.pack and self.pack.cost_model == "trained" and self.train is None:
-            raise ValueError("pack.cost_model is `trained`: add a `train` section")
+            raise ConfigError("pack.cost_model is `trained`: add a `train` section")
         self._check_noise_variants()
         self._check_level()
 
@@ -200,14 +201,14 @@ class Recipe:
         changes: dict[str, Any] = {"workspace": self.workspace}
         if self.generate is not None:
             if self.downloads is not None:
-                raise ValueError("a recipe cannot have both `downloads` and `generate`: use two")
+                raise ConfigError("a recipe cannot have both `downloads` and `generate`: use two")
             if self.media != "image" or any(source.kind != "parquet" for source in self.sources):
-                raise ValueError(
+                raise ConfigError(
                     "`generate` needs sources of kind `parquet` with captions, which become images"
                 )
             changes["image_column"] = ""
         elif self.downloads is not None and self.media not in ("image", "web", "pair"):
-            raise ValueError(f"`downloads` is not available for media `{self.media}`")
+            raise ConfigError(f"`downloads` is not available for media `{self.media}`")
         sources = tuple(replace(source, **changes) for source in self.sources)
         object.__setattr__(self, "sources", sources)
 
@@ -221,7 +222,7 @@ class Recipe:
         return self.downloads or self.generate
 
     def _check_noise_variants(self) -> None:
-        """Raise ValueError if several token tables would be equal or are never used."""
+        """Raise ConfigError if several token tables would be equal or are never used."""
         if self.tokenize is None or self.tokenize.noise_variants == 1:
             return
         noise_variants, operator = self.tokenize.noise_variants, self.tokenize.operator
@@ -230,20 +231,20 @@ class Recipe:
             rates = {"top_k": 0.0}
         if not any(rates.values()):
             unused = " and ".join(f"tokenize.operator.{name}" for name in rates) or "the media"
-            raise ValueError(
+            raise ConfigError(
                 f"tokenize.noise_variants is {noise_variants}, but {unused} adds no noise, so that "
                 "all would be equal: set noise_variants to 1"
             )
         if self.pack and self.pack.copies == 1 and self.decide.balance is None:
-            raise ValueError(
+            raise ConfigError(
                 f"tokenize.noise_variants is {noise_variants}, but every document is packed once: "
                 f"set pack.copies to {noise_variants}, or noise_variants to 1"
             )
 
     def _check_level(self) -> None:
-        """Raise ValueError if the tokens need larger images than the documents store."""
+        """Raise ConfigError if the tokens need larger images than the documents store."""
         if self.tokenize and self.level and self.tokenize.operator.level > self.level:
-            raise ValueError(
+            raise ConfigError(
                 f"tokenize.operator.level is {self.tokenize.operator.level}, but the documents "
                 f"store images of level {self.level}: raise documents.level"
             )
@@ -312,11 +313,11 @@ def with_encoders(operators: Iterable[Operator]) -> tuple[Operator, ...]:
 
 
 def check_unique(kind: str, names: Iterable[str]) -> None:
-    """Raise ValueError if a name appears twice."""
+    """Raise ConfigError if a name appears twice."""
     seen: set[str] = set()
     for name in names:
         if name in seen:
-            raise ValueError(f"duplicate {kind} name `{name}`: rename one")
+            raise ConfigError(f"duplicate {kind} name `{name}`: rename one")
         seen.add(name)
 
 

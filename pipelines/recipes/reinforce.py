@@ -3,7 +3,7 @@
 import math
 from dataclasses import dataclass
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.operators.vlm.chat_completions import Endpoint
 from nextscale.trainer.config import ReinforceConfig
 
@@ -23,9 +23,9 @@ class RewardSource(Endpoint):
     def __post_init__(self) -> None:
         super().__post_init__()
         if bool(self.base_url) == bool(self.function):
-            raise ConfigError("rewards: set either `base_url` or `function` of each source")
+            raise ConfigError("set either `base_url` or `function` of each source")
         if not self.weights or not all(map(math.isfinite, self.weights.values())):
-            raise ConfigError(f"rewards: `weights` is {self.weights}, expected at least one number")
+            raise ConfigError(f"`weights` is {self.weights}, expected at least one number")
 
     @property
     def name(self) -> str:
@@ -45,4 +45,4 @@ class ReinforceRecipe(ReinforceConfig):
     def __post_init__(self) -> None:
         super().__post_init__()
         if not self.rewards:
-            raise ValueError("rewards is empty: list at least one server or function")
+            raise ConfigError("rewards is empty: list at least one server or function")

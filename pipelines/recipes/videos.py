@@ -3,6 +3,7 @@
 from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar
 
+from nextscale.infra.errors import ConfigError
 from nextscale.operators.image.aesthetics import Aesthetics
 from nextscale.operators.image.clarity import Clarity
 from nextscale.operators.image.topics import Topics
@@ -79,12 +80,12 @@ class VideoRecipe(Recipe):
         written = {n for group in self.scores for op in group.operators for n in op.writes.names}
         for column, key in self.clips.given.items():
             if column not in written:
-                raise ValueError(
+                raise ConfigError(
                     f"clips.given names `{column}`, which no operator of `scores` writes: add its "
                     "operator, which scores the clips without a given value"
                 )
             if not key:
-                raise ValueError(f"clips.given.{column} is empty: name a key of the metadata")
+                raise ConfigError(f"clips.given.{column} is empty: name a key of the metadata")
         super().__post_init__()
 
     @property

@@ -3,6 +3,7 @@
 from dataclasses import dataclass, field, replace
 from typing import ClassVar
 
+from nextscale.infra.errors import ConfigError
 from nextscale.operators.operator import Operator
 from nextscale.operators.web.web_images import WebImages
 from nextscale.operators.web.web_text import WebText
@@ -31,7 +32,7 @@ class WebRecipe(Recipe):
         super().__post_init__()
         for operator in self.images_group.operators:
             if isinstance(operator, WebImages) and operator.level is not None:
-                raise ValueError("`web_images` has a `level`: set documents.level instead")
+                raise ConfigError("`web_images` has a `level`: set documents.level instead")
 
     @property
     def level(self) -> int:

@@ -14,7 +14,8 @@ import numpy as np
 import pyarrow as pa
 from numpy.typing import NDArray
 
-from nextscale.infra.config import ConfigError, load
+from nextscale.infra.config import load
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import Pixels, encode_jpeg, resize_crop
 from nextscale.infra.sequence.schedules import SCHEDULES, num_scales
 from nextscale.infra.sequence.segments import Text

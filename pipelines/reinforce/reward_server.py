@@ -17,8 +17,8 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from nextscale.infra.config import ConfigError
 from nextscale.infra.config import load as load_config
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import encode_jpeg
 from nextscale.infra.schema import ERROR_TYPE
 from nextscale.operators.image.probe import Probe
@@ -39,13 +39,13 @@ class RewardOperators:
         for operator in with_encoders(self.operators):
             check_declaration(operator)
             if missing := set(operator.reads) - available:
-                raise ValueError(
+                raise ConfigError(
                     f"{name_of(operator)} reads {', '.join(sorted(missing))}: add the operator "
                     "that writes it before this one"
                 )
             available |= {*operator.writes.names}
         if not self.names:
-            raise ValueError("the operators do not write any numbers: add one that does")
+            raise ConfigError("the operators do not write any numbers: add one that does")
 
     @property
     def names(self) -> list[str]:

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import Pixels, encode_jpeg
 from nextscale.infra.plugins import load, wrap_error
 from nextscale.operators.vlm.chat_completions import EndpointError, checked, send_all

@@ -17,7 +17,7 @@ from typing import Any
 import duckdb
 import numpy as np
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import DecodeError, Pixels, decode, resize_crop
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import literal, quote

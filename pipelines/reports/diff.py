@@ -7,7 +7,7 @@ from datetime import datetime
 
 import duckdb
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import scan
 from nextscale.infra.store.storage import Storage

@@ -6,7 +6,7 @@ from typing import Any, cast
 
 import duckdb
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import quote, scan, scan_files
 from nextscale.infra.store.storage import Storage

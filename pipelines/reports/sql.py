@@ -10,7 +10,7 @@ from typing import BinaryIO
 
 import duckdb
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import literal, quote
 from nextscale.pipelines.arguments import add_workspace, open_workspace

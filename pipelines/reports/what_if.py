@@ -17,7 +17,7 @@ from dataclasses import dataclass, field, replace
 
 import duckdb
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import catalog
 from nextscale.pipelines.decisions.decide import Decide, decisions_sql, prepare_cuts
 from nextscale.pipelines.decisions.rules import Rule

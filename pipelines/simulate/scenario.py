@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.packing.cost import PRESETS, flop_coefficients, qwen2_5
 from nextscale.packing.simulate import (
     Barrier,

@@ -7,7 +7,7 @@ from typing import Any
 
 import pyarrow as pa
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
 from nextscale.operators.web.download_images import is_url
 from nextscale.pipelines.sources.index import (

@@ -16,7 +16,7 @@ from typing import Any, Protocol
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import SAMPLES, sample_id
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten, records

@@ -11,6 +11,8 @@ from dataclasses import dataclass
 from fnmatch import fnmatch
 from typing import Any, NamedTuple
 
+from nextscale.infra.errors import ConfigError
+
 TABLES = (".parquet", ".jsonl", ".json", ".csv", ".tsv")
 # Placeholders of images, and the scores that X2Edit appends to its instructions.
 _NOT_INSTRUCTION = re.compile(r"<image>\s*|\s*\[[\d., -]+\]$")
@@ -49,9 +51,9 @@ class PairColumns:
 
     def __post_init__(self) -> None:
         if len(self.images) < 1 or not all(self.images):
-            raise ValueError("`images` is empty: list the columns of the inputs, then the output")
+            raise ConfigError("`images` is empty: list the columns of the inputs, then the output")
         if self.max_score <= 0:
-            raise ValueError(f"max_score is {self.max_score}: use the best possible rating")
+            raise ConfigError(f"max_score is {self.max_score}: use the best possible rating")
 
     def is_table(self, uri: str) -> bool:
         """Return whether a file contains records. Other files contain images."""

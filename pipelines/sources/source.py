@@ -5,6 +5,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, Literal, NamedTuple
 
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import digest, sample_id
 from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.sources.pair_columns import PRESETS, PairColumns
@@ -81,52 +82,52 @@ class Source:
     def __post_init__(self) -> None:
         check_name("source name", self.name)
         if self.video_stream < 0:
-            raise ValueError(f"video_stream is {self.video_stream}: the first stream is 0")
+            raise ConfigError(f"video_stream is {self.video_stream}: the first stream is 0")
         if self.part_rows < 1 or (self.part_files is not None and self.part_files < 1):
-            raise ValueError("part_rows and part_files must be at least 1")
+            raise ConfigError("part_rows and part_files must be at least 1")
         if self.media is None:
             object.__setattr__(self, "media", MEDIA.get(self.kind, ("image",))[0])
         if not self.is_custom:
             self._check_kind()
         elif self.media not in CUSTOM_MEDIA:
-            raise ValueError(
+            raise ConfigError(
                 f"source `{self.name}`: a class provides images or texts, not media "
                 f"`{self.media}`: use one of the kinds {', '.join(MEDIA)}"
             )
 
     def _check_kind(self) -> None:
         if self.kind not in MEDIA:
-            raise ValueError(
+            raise ConfigError(
                 f"kind is {self.kind!r}: choose one of {', '.join(MEDIA)}, or `module:Class`"
             )
         if self.media not in MEDIA[self.kind]:
             kinds = [kind for kind, media in MEDIA.items() if self.media in media]
-            raise ValueError(
+            raise ConfigError(
                 f"kind `{self.kind}` cannot contain media `{self.media}`: use {' or '.join(kinds)}"
             )
         if not self.path:
-            raise ValueError(f"source `{self.name}` has no `path`: add it")
+            raise ConfigError(f"source `{self.name}` has no `path`: add it")
         if self.options:
-            raise ValueError(f"source `{self.name}`: `options` are for classes only: remove them")
+            raise ConfigError(f"source `{self.name}`: `options` are for classes only: remove them")
         if self.kind == "pairs":
             _ = self.pair_columns
         elif self.format or self.columns:
-            raise ValueError(
+            raise ConfigError(
                 f"source `{self.name}`: `format` and `columns` are for kind `pairs`: remove them"
             )
 
     @property
     def pair_columns(self) -> PairColumns:
-        """The columns of a source of pairs. Raises ValueError."""
+        """The columns of a source of pairs. Raises ConfigError."""
         if self.format is None or self.columns is not None:
             if self.columns is not None and self.format is None:
                 return self.columns
-            raise ValueError(
+            raise ConfigError(
                 f"source `{self.name}`: set either `format` to one of {', '.join(PRESETS)}, or "
                 "`columns` to {images: [INPUT, OUTPUT], instruction: TEXT}"
             )
         if self.format not in PRESETS:
-            raise ValueError(f"format is {self.format!r}: choose one of {', '.join(PRESETS)}")
+            raise ConfigError(f"format is {self.format!r}: choose one of {', '.join(PRESETS)}")
         return PRESETS[self.format]
 
     @property
@@ -220,6 +221,6 @@ def failure(stage: str, type_: str, message: str) -> dict[str, str]:
 
 
 def check_name(kind: str, name: str) -> None:
-    """Raise ValueError if a name cannot be a part of paths."""
+    """Raise ConfigError if a name cannot be a part of paths."""
     if not re.fullmatch(r"[a-zA-Z0-9][a-zA-Z0-9_.-]{0,99}", name):
-        raise ValueError(f"{kind} {name!r}: use up to 100 letters, digits, `_.-`")
+        raise ConfigError(f"{kind} {name!r}: use up to 100 letters, digits, `_.-`")

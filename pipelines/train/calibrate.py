@@ -19,12 +19,13 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
-from nextscale.infra.config import ConfigError, build, load, read
+from nextscale.infra.config import build, load, read
+from nextscale.infra.errors import ConfigError, PackError
 from nextscale.infra.sequence.layout import layout
 from nextscale.infra.sequence.segments import Segment, count
 from nextscale.infra.store.storage import Storage
 from nextscale.packing.calibration import Calibration, fit_coefficients, write_calibration
-from nextscale.packing.packs import PackError, Packs, open_packs, read_pack
+from nextscale.packing.packs import Packs, open_packs, read_pack
 from nextscale.pipelines.arguments import add_workspace, find_packs
 from nextscale.pipelines.recipes.load import load_recipe, recipe_path
 from nextscale.trainer.config import TrainConfig

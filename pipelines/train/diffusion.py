@@ -15,7 +15,7 @@ import pyarrow.parquet as pq
 from cachetools import LRUCache, cached
 
 from nextscale.infra import config
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.image import pixels
 from nextscale.infra.image.pixels import DecodeError
 from nextscale.infra.sequence.schedules import SCHEDULES

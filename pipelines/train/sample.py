@@ -9,7 +9,7 @@ import numpy as np
 from PIL import Image as Png
 from PIL.PngImagePlugin import PngInfo
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import DecodeError, Pixels
 from nextscale.infra.schema import digest
 from nextscale.infra.sequence.schedules import NUM_SCALES, Schedule, nearest

@@ -6,11 +6,11 @@ import uuid
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from nextscale.infra.config import ConfigError, build, load, read
+from nextscale.infra.config import build, load, read
+from nextscale.infra.errors import ConfigError, PackError
 from nextscale.infra.tables import leases
 from nextscale.infra.tables.records import TableRecord
 from nextscale.infra.training.log import read_log
-from nextscale.packing.packs import PackError
 from nextscale.pipelines.arguments import add_recipe
 from nextscale.pipelines.engine.progress import Progress, latest_line, say
 from nextscale.pipelines.engine.status import State

@@ -15,12 +15,12 @@ from typing import Any
 import duckdb
 
 from nextscale.infra.cluster import session
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError, PackError
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.packing.cost import Coefficients
 from nextscale.packing.members import decode_documents, documents_from_tokens, encode_documents
-from nextscale.packing.packs import PackError, PackMetadata, Packs, open_packs
+from nextscale.packing.packs import PackMetadata, Packs, open_packs
 from nextscale.packing.shards import SHARD_NAME, create_checksum, split_members
 from nextscale.packing.slices import Slicing
 from nextscale.packing.strategies import Packing

@@ -14,7 +14,7 @@ from ray.data import DataContext
 
 from nextscale.infra import cluster
 from nextscale.infra.cluster import PACKAGES, _copied_code, session, wait_for_workers
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 
 ROOT = Path(__file__).parents[2]
 

@@ -7,7 +7,8 @@ from typing import Any, Literal
 
 import pytest
 
-from nextscale.infra.config import ConfigError, as_dict, build, load
+from nextscale.infra.config import as_dict, build, load
+from nextscale.infra.errors import ConfigError
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -6,8 +6,9 @@ from typing import Any, Literal
 import jsonschema
 import pytest
 
-from nextscale.infra.config import ConfigError, build
+from nextscale.infra.config import build
 from nextscale.infra.config_schema import schema_of
+from nextscale.infra.errors import ConfigError
 
 
 @dataclass(frozen=True)

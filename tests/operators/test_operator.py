@@ -10,8 +10,8 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from nextscale.infra.config import ConfigError, build
-from nextscale.infra.plugins import PluginError
+from nextscale.infra.config import build
+from nextscale.infra.errors import ConfigError, PluginError
 from nextscale.infra.tables.records import canonical
 from nextscale.operators.image.clarity import Clarity
 from nextscale.operators.operator import (

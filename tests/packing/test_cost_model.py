@@ -2,7 +2,8 @@
 
 import pytest
 
-from nextscale.infra.config import ConfigError, build
+from nextscale.infra.config import build
+from nextscale.infra.errors import ConfigError
 from nextscale.packing.calibration import Calibration, FittedCoefficients, write_calibration
 from nextscale.packing.cost import PRESETS, Coefficients, ModelShape, flop_coefficients, qwen2_5
 from nextscale.packing.cost_model import check_cost_model, cost_coefficients

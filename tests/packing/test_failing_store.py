@@ -14,12 +14,13 @@ import pyarrow as pa
 import pytest
 from torch.utils.data import DataLoader
 
+from nextscale.infra.errors import PackError
 from nextscale.infra.sequence.layout import Text
 from nextscale.infra.store.storage import Storage
 from nextscale.packing import packs as module
 from nextscale.packing.cost import Coefficients
 from nextscale.packing.members import Document
-from nextscale.packing.packs import PackError, PackMetadata, open_packs
+from nextscale.packing.packs import PackMetadata, open_packs
 from nextscale.packing.reader import PackStream
 from nextscale.packing.shards import PACK_INDEX, shard_name, write_shard
 

@@ -15,13 +15,13 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError, PackError
 from nextscale.infra.sequence.layout import Image, Text, layout
 from nextscale.infra.sequence.schedules import SCHEDULES
 from nextscale.infra.store.storage import Storage
 from nextscale.packing.cost import Coefficients
 from nextscale.packing.members import Document
-from nextscale.packing.packs import INDEX, METADATA, PackError, PackMetadata, open_packs, read_pack
+from nextscale.packing.packs import INDEX, METADATA, PackMetadata, open_packs, read_pack
 from nextscale.packing.shards import PACK_INDEX, shard_name, write_shard
 
 PACKS_PER_TEST_SHARD = 3

@@ -18,11 +18,12 @@ from hypothesis import strategies as st
 from torch.utils.data import DataLoader
 
 import nextscale
+from nextscale.infra.errors import PackError
 from nextscale.infra.sequence.layout import Sequence, Text, layout
 from nextscale.infra.store.storage import Storage
 from nextscale.packing.cost import Coefficients
 from nextscale.packing.members import Document
-from nextscale.packing.packs import Pack, PackError, PackMetadata, Packs, open_packs, read_pack
+from nextscale.packing.packs import Pack, PackMetadata, Packs, open_packs, read_pack
 from nextscale.packing.reader import PackStream
 from nextscale.packing.shards import PACK_INDEX, shard_name, write_shard
 

@@ -11,7 +11,7 @@ import pytest
 from PIL import Image
 
 from nextscale.infra import cluster
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.operators.vlm.caption import Caption
 from nextscale.pipelines import run
 from nextscale.pipelines.curate import flow

@@ -12,7 +12,8 @@ from hypothesis import strategies as st
 from hypothesis.extra.numpy import arrays
 from safetensors.torch import load_file, save_file
 
-from nextscale.infra.config import ConfigError, build
+from nextscale.infra.config import build
+from nextscale.infra.errors import ConfigError
 from nextscale.tokenize_offline import checkpoint
 from nextscale.tokenize_offline.model.siglip2 import Siglip2Settings
 from nextscale.tokenize_offline.model.tokenizer import Tokenizer, TokenizerSettings

@@ -3,7 +3,7 @@ import pytest
 import torch
 import torch.nn.functional as F
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.sequence.schedules import nearest
 from nextscale.tokenize_offline.codes import to_unit
 from nextscale.tokenize_offline.correction import Correction, encode, uniforms

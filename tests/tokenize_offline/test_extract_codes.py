@@ -8,7 +8,7 @@ import pyarrow as pa
 import pytest
 import torch
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.image import pixels
 from nextscale.infra.image.pixels import encode_jpeg
 from nextscale.infra.schema import DOCUMENTS

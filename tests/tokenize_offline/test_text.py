@@ -2,7 +2,7 @@ from pathlib import Path
 
 import pytest
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.tokenize_offline import text
 
 SAMPLES = [

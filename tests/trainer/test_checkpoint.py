@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.training.checkpoint import list_checkpoints
 from nextscale.trainer.train import train
 from tests.processes import run_code

@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.trainer import codebook
 
 

@@ -5,7 +5,8 @@ from pathlib import Path
 import pytest
 import yaml
 
-from nextscale.infra.config import ConfigError, build
+from nextscale.infra.config import build
+from nextscale.infra.errors import ConfigError
 from nextscale.trainer.config import ModelConfig, TrainConfig
 
 REQUIRED = {"packs": "packs", "output": "out", "steps": 3}

@@ -10,7 +10,7 @@ import torch
 from safetensors.torch import save_file
 from torch.nn import functional as F
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.sequence.layout import layout
 from nextscale.packing.packs import open_packs, read_pack
 from nextscale.trainer.batch import pack_tensors

@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from nextscale.packing.packs import PackError, open_packs
+from nextscale.infra.errors import PackError
+from nextscale.packing.packs import open_packs
 from nextscale.packing.shards import shard_name
 from nextscale.trainer.engine import process_group
 from nextscale.trainer.intact import check_packs

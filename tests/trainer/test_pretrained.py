@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import torch
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.sequence.layout import Text, Vocabulary, layout
 from nextscale.packing.packs import PackMetadata, open_packs
 from nextscale.tokenize_offline import text

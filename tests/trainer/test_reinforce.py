@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import torch
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.sequence.layout import Text
 from nextscale.infra.sequence.schedules import SCHEDULES
 from nextscale.trainer.config import ReinforceConfig

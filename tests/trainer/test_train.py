@@ -12,11 +12,11 @@ import pyarrow.parquet as pq
 import pytest
 import torch
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError, PackError
 from nextscale.infra.sequence.layout import Text
 from nextscale.packing.cost import Coefficients
 from nextscale.packing.members import Document
-from nextscale.packing.packs import CODEBOOK, PackError, open_packs, read_pack
+from nextscale.packing.packs import CODEBOOK, open_packs, read_pack
 from nextscale.packing.shards import write_shard
 from nextscale.trainer import codebook
 from nextscale.trainer.config import TrainConfig

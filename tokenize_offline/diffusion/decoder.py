@@ -21,7 +21,7 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from nextscale.infra import config
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import Pixels
 from nextscale.infra.sequence.schedules import PIXELS_PER_CELL, Grid, Schedule
 from nextscale.tokenize_offline import checkpoint

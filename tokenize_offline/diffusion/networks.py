@@ -12,7 +12,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 
 _ATTENTION = ("to_q", "to_k", "to_v", "to_out.0", "add_q_proj", "add_k_proj", "add_v_proj")
 _DETAIL = 0.1  # typical difference between an image and that of the tokenizer, in [-1, 1]

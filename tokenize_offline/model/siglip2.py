@@ -16,7 +16,7 @@ import torch
 from safetensors import SafetensorError
 from torch import Tensor
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.sequence.schedules import PIXELS_PER_CELL
 from nextscale.tokenize_offline.model.settings import Siglip2Settings
 from nextscale.tokenize_offline.model.vision_transformer import VisionTransformer

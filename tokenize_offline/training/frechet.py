@@ -12,7 +12,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.tokenize_offline.training.teacher import EfficientNetTeacher
 
 _INCEPTION_SIZE = (299, 299)

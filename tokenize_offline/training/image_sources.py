@@ -24,7 +24,7 @@ from cachetools import LRUCache, cached
 from cachetools.keys import hashkey
 from numpy.typing import NDArray
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import DecodeError
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records

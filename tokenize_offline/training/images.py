@@ -17,7 +17,7 @@ import pyarrow as pa
 from numpy.typing import NDArray
 
 from nextscale.infra import schema
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.image import pixels
 from nextscale.infra.image.pixels import DecodeError, Pixels
 from nextscale.infra.sequence.schedules import Schedule, nearest

@@ -15,7 +15,7 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor, nn
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.networks.weight_files import read_weights
 from nextscale.infra.training.checkpoint import (
     damaged_checkpoint,

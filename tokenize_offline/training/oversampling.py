@@ -15,7 +15,8 @@ import numpy as np
 import pyarrow as pa
 from numpy.typing import NDArray
 
-from nextscale.infra.config import ConfigError, check_positive
+from nextscale.infra.config import check_positive
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
 from nextscale.tokenize_offline.training.image_sources import table_files
 

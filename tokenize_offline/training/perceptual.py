@@ -10,7 +10,8 @@ from safetensors import SafetensorError
 from safetensors.torch import load_file
 from torch import Tensor, nn
 
-from nextscale.infra.config import ConfigError, check_range
+from nextscale.infra.config import check_range
+from nextscale.infra.errors import ConfigError
 from nextscale.tokenize_offline.training.teacher import load_efficientnet
 
 PerceptualDistance = nn.Module

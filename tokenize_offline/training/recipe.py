@@ -7,7 +7,8 @@ from pathlib import Path
 from typing import Any
 
 from nextscale.infra import config
-from nextscale.infra.config import ConfigError, check_range
+from nextscale.infra.config import check_range
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.sequence.schedules import NUM_SCALES
 from nextscale.infra.training.distributed import check_device, num_processes
 from nextscale.tokenize_offline.model.settings import TokenizerSettings

@@ -14,7 +14,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.networks.efficientnet import SameConv, lite0_blocks
 from nextscale.infra.networks.weight_files import read_weights
 from nextscale.tokenize_offline.model import siglip2

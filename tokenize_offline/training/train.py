@@ -21,7 +21,7 @@ from pathlib import Path
 import torch
 
 from nextscale.infra import config
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.networks.weight_files import content
 from nextscale.infra.training.checkpoint import lock_folder
 from nextscale.infra.training.distributed import Ranks, join_ranks

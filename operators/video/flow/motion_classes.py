@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import ClassVar, Literal
 
 from nextscale.infra.config import check_positive
+from nextscale.infra.errors import ConfigError
 from nextscale.operators.video.flow.motion_statistics import (
     FOLLOWED,
     SIDE,
@@ -77,10 +78,10 @@ class MotionRule:
     def __post_init__(self) -> None:
         for name in ("other_scene", "other_colours", "direction_variance"):
             if not 0 < getattr(self, name) < 1:
-                raise ValueError(f"{name} is {getattr(self, name)}: choose between 0 and 1")
+                raise ConfigError(f"{name} is {getattr(self, name)}: choose between 0 and 1")
         check_positive(self, "least_speed", "least_shift", "same_points", "large_shift")
         if not self.fade_contrast > 1:
-            raise ValueError(f"fade_contrast is {self.fade_contrast}: choose more than 1")
+            raise ConfigError(f"fade_contrast is {self.fade_contrast}: choose more than 1")
 
     def classify(self, short: Pair | None, across: Pair | None) -> Verdict:
         """Classify the candidate at which ``short`` starts and ``across`` ends."""

@@ -15,6 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from nextscale.infra.config import check_range
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.arrays import resize
 from nextscale.infra.image.pixels import Pixels
 from nextscale.infra.lazy_modules import cv2
@@ -39,7 +40,7 @@ class Flow:
     """Settings of optical flow; `flow` computes it.
 
     RAFT processes frames of one size in batches of a fixed shape, so that a pair's flow does not
-    depend on the other pairs. Raises ValueError for invalid settings, and (from ``identity``) for
+    depend on the other pairs. Raises ConfigError for invalid settings, and (from ``identity``) for
     weights that do not exist or belong to another network.
     """
 
@@ -60,17 +61,17 @@ class Flow:
 
     def __post_init__(self) -> None:
         if self.short_side % _MULTIPLE or self.short_side < _MIN_SIDE:
-            raise ValueError(
+            raise ConfigError(
                 f"short_side is {self.short_side}: choose a multiple of {_MULTIPLE}, at least "
                 f"{_MIN_SIDE}"
             )
         check_range(self, ("updates", "batch_pairs"), 1)
         if self.precision != "fp32" and self.device == "cpu":
-            raise ValueError(f"precision {self.precision} needs an accelerator: set `device`")
+            raise ConfigError(f"precision {self.precision} needs an accelerator: set `device`")
         if not self.is_raft and self.weights:
-            raise ValueError(f"method {self.method} does not use `weights`: leave them empty")
+            raise ConfigError(f"method {self.method} does not use `weights`: leave them empty")
         if self.method == "raft_large" and not self.weights:
-            raise ValueError(
+            raise ConfigError(
                 "method raft_large needs `weights`: torchvision, or a path (see "
                 "operators/weights/README.md)"
             )

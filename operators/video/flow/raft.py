@@ -11,7 +11,7 @@ import torch
 from torch import nn
 from torch.hub import load_state_dict_from_url
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.networks.weight_files import read_weights
 from nextscale.operators.models.model_files import RAFT_SMALL, hash_file
 

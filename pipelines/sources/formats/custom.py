@@ -11,6 +11,7 @@ from typing import Any, Protocol
 import pyarrow as pa
 
 from nextscale.infra import config
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.plugins import Plugin, wrap_error
 from nextscale.operators.text.text_probe import TextError
 from nextscale.pipelines.sources.formats.jsonl import sample_bytes
@@ -43,7 +44,7 @@ def reader(source: Source) -> CustomSource:
         for method in ("list_files", "list_samples", "read"):
             class_ = Plugin("source", "nextscale.pipelines.sources", method).find(source.kind)
     except ValueError as error:
-        raise config.ConfigError(f"{place}: {error}") from None
+        raise ConfigError(f"{place}: {error}") from None
     object_: CustomSource = config.build(class_, source.options, f"{place}.options")
     return object_
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pyarrow as pa
 import pytest
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import column
 from nextscale.infra.store.storage import S3_ATTEMPTS, Storage
 from tests.misbehaving_server import misbehaving_server

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 import torch
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.training.checkpoint import (
     damaged_checkpoint,
     list_checkpoints,

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.training.distributed import Ranks, check_device, join_ranks
 from tests.processes import run_code
 
@@ -15,7 +15,7 @@ ROOT = Path(__file__).parents[3]
 
 TWO_PROCESSES = """
 import torch
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.training import distributed
 with distributed.join_ranks("cpu") as us:
     assert us.size == distributed.num_processes() == 2 and us.is_first == (us.rank == 0)

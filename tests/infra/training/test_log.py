@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.training.log import append_entry, truncate_log
 
 STAGES = ("branches", "joint")

@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from PIL import Image, ImageDraw, ImageFont
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import Pixels, decode, to_struct
 from nextscale.infra.schema import ERROR
 from nextscale.operators.image.text_in_image import TextInImage, covered, is_object, reading_order

@@ -11,7 +11,8 @@ import torch
 from safetensors import safe_open
 from safetensors.torch import save_file
 
-from nextscale.infra.config import ConfigError, build
+from nextscale.infra.config import build
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import Pixels, decode, to_struct
 from nextscale.infra.schema import ERROR
 from nextscale.operators.image.topics import OTHER, TOPICS, Topics

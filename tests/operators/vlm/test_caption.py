@@ -14,7 +14,8 @@ import pytest
 import ray
 from PIL import Image
 
-from nextscale.infra.config import ConfigError, build
+from nextscale.infra.config import build
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import to_struct
 from nextscale.infra.schema import CAPTIONS, ERROR_TYPE
 from nextscale.infra.store.storage import Storage

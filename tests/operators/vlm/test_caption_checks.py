@@ -4,7 +4,7 @@ import time
 
 import pytest
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.operators.vlm.caption_checks import check_language, failed_checks
 
 GOOD = "A red motorcycle stands in a garage, in front of shelves full of boxes."

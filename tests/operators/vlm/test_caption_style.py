@@ -6,7 +6,8 @@ from typing import Any
 
 import pytest
 
-from nextscale.infra.config import ConfigError, build
+from nextscale.infra.config import build
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import digest
 from nextscale.operators.vlm.caption_style import (
     FilledStyle,

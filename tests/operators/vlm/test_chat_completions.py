@@ -9,7 +9,7 @@ from typing import Any
 import pyarrow as pa
 import pytest
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import ERROR_TYPE
 from nextscale.operators.image.probe import Probe
 from nextscale.operators.vlm.caption import Caption

@@ -9,7 +9,8 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from nextscale.infra.config import ConfigError, build
+from nextscale.infra.config import build
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import to_struct
 from nextscale.infra.schema import ERROR_TYPE
 from nextscale.operators.vlm.judge import Judge

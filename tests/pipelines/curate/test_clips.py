@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.demo.images import DemoFile

@@ -9,7 +9,7 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import DOCUMENTS, ERROR, TOKENS, doc_id, uniform
 from nextscale.infra.sequence import layout
 from nextscale.infra.store.storage import Storage

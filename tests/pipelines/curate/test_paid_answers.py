@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.tables import records
 from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.pipelines.curate import paid_answers

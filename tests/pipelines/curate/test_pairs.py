@@ -11,7 +11,7 @@ import pyarrow.parquet as pq
 import pytest
 from PIL import Image, ImageDraw
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import catalog
 from nextscale.packing.packs import open_packs
 from nextscale.pipelines.curate.pairs import check, curate

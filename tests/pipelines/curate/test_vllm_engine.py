@@ -7,7 +7,8 @@ from typing import Any
 
 import pytest
 
-from nextscale.infra.config import ConfigError, build
+from nextscale.infra.config import build
+from nextscale.infra.errors import ConfigError
 from nextscale.operators.vlm.caption import Caption
 from nextscale.pipelines.curate.vllm_engine import check_vllm, engine_config
 from nextscale.pipelines.recipes.images import Vllm

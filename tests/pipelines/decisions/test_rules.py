@@ -3,7 +3,7 @@
 import pyarrow as pa
 import pytest
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.pipelines.decisions.rules import Rule, check_expression, check_rule
 
 COLUMNS = pa.schema(

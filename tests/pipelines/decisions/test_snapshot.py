@@ -6,7 +6,7 @@ from dataclasses import replace
 import pyarrow as pa
 import pytest
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import DUPLICATES
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import scan

@@ -17,7 +17,7 @@ from av.error import FFmpegError
 from numpy.typing import NDArray
 from PIL import Image
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.pipelines.demo import clips
 from nextscale.pipelines.demo.clips import (
     FPS,

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import DecodeError, decode
 from nextscale.pipelines.demo import images as demo_source
 from nextscale.pipelines.demo.images import MARKER, write_demo_source

@@ -5,7 +5,7 @@ import io
 import pytest
 from PIL import Image
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.sequence.schedules import nearest
 from nextscale.pipelines.demo.photographs import Photograph, crop_boxes, describe, read_photographs
 

@@ -7,7 +7,8 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from nextscale.infra.config import ConfigError, build
+from nextscale.infra.config import build
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import ERROR, digest
 from nextscale.infra.store.storage import Storage
 from nextscale.operators.image.image_embedding import ImageEmbedding

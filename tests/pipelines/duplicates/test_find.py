@@ -10,7 +10,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from nextscale.infra.config import ConfigError, build
+from nextscale.infra.config import build
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import ERROR, SAMPLES, sample_id
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import Part, TableRecord, load_record

@@ -13,7 +13,7 @@ import pytest
 import yaml
 from PIL import Image
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.pipelines import cli
 from nextscale.pipelines.curate.pairs import curate
 from nextscale.pipelines.edits.published import read_benchmark

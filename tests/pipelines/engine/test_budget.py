@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import yaml
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.accounting import USES, Account, Prices, charge_to
 from nextscale.pipelines.cli import main

@@ -13,7 +13,7 @@ import pyarrow as pa
 import pytest
 import ray
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import ERROR, column
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage

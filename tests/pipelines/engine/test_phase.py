@@ -7,7 +7,7 @@ from typing import Any, ClassVar
 import pyarrow as pa
 import pytest
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.operators.image.aesthetics import Aesthetics

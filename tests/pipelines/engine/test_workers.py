@@ -9,7 +9,7 @@ import pyarrow as pa
 import pytest
 import ray
 
-from nextscale.infra.plugins import PluginError
+from nextscale.infra.errors import PluginError
 from nextscale.infra.schema import ERROR, column
 from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.engine import workers

@@ -9,7 +9,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten
 from nextscale.pipelines.estimate import sample as estimate_sample

@@ -8,7 +8,8 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from nextscale.infra.config import ConfigError, build
+from nextscale.infra.config import build
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten, leases

@@ -17,7 +17,7 @@ import yaml
 from PIL import Image
 
 from nextscale.infra import config
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import decode as decode_picture
 from nextscale.infra.schema import DOCUMENTS, TOKENS
 from nextscale.infra.sequence.schedules import SCHEDULES

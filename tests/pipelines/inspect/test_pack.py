@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.sequence.layout import Image, Text, count
 from nextscale.infra.sequence.schedules import SCHEDULES
 from nextscale.infra.store.storage import Storage

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from nextscale.infra.plugins import PluginError
+from nextscale.infra.errors import PluginError
 from nextscale.pipelines.cli import main
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.run import curate

@@ -22,7 +22,7 @@ import pyarrow.parquet as pq
 import pytest
 import ray
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import ERROR, REJECTIONS
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage

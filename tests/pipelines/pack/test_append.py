@@ -7,13 +7,14 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
+from nextscale.infra.errors import PackError
 from nextscale.infra.sequence.layout import Image, Text
 from nextscale.infra.sequence.schedules import SCHEDULES
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import load_record
 from nextscale.infra.tables.versions import remove_unused
 from nextscale.packing.cost import Coefficients
-from nextscale.packing.packs import PackError, open_packs, read_pack
+from nextscale.packing.packs import open_packs, read_pack
 from nextscale.packing.reader import PackStream
 from nextscale.packing.strategies import Packing
 from nextscale.pipelines.cli import main

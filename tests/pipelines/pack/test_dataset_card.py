@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 import yaml
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.sequence.layout import Image, Text
 from nextscale.infra.sequence.schedules import SCHEDULES
 from nextscale.infra.store.storage import Storage

@@ -10,7 +10,8 @@ import pyarrow.compute as pc
 import pytest
 
 from nextscale.infra import config
-from nextscale.infra.config import ConfigError, build
+from nextscale.infra.config import build
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.sequence.schedules import SCHEDULES
 from nextscale.infra.sequence.segments import Image, Text
 from nextscale.infra.sql import catalog

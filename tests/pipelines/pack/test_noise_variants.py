@@ -7,7 +7,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.sequence.segments import Image, Text
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord

@@ -7,7 +7,7 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import DECISIONS, TOKENS
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage

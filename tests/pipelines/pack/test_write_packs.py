@@ -10,7 +10,7 @@ import pyarrow as pa
 import pytest
 import torch
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import DECISIONS, TOKENS
 from nextscale.infra.sequence.schedules import SCHEDULES
 from nextscale.infra.sequence.segments import Image, Segment, Text, count

@@ -4,7 +4,7 @@ import pytest
 import yaml
 
 from nextscale.infra import config
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.pipelines.curate.flow import check_scores
 from nextscale.pipelines.recipes.load import build_recipe, load_recipe, recipe_path
 from nextscale.pipelines.recipes.mixture import Mixture

@@ -8,7 +8,7 @@ import pyarrow as pa
 import pytest
 import yaml
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import DOCUMENTS
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import Part, TableRecord, save_record

@@ -13,8 +13,8 @@ from types import ModuleType
 import numpy as np
 import pytest
 
-from nextscale.infra.config import ConfigError, build
-from nextscale.infra.plugins import PluginError
+from nextscale.infra.config import build
+from nextscale.infra.errors import ConfigError, PluginError
 from nextscale.pipelines.cli import main
 from nextscale.pipelines.recipes.reinforce import RewardSource
 from nextscale.pipelines.reinforce import rewards

@@ -7,7 +7,7 @@ import pytest
 import yaml
 from scipy.stats import binomtest
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import catalog
 from nextscale.pipelines import cli
 from nextscale.pipelines.decisions.decide import Decide

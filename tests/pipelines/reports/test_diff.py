@@ -6,7 +6,7 @@ from datetime import datetime
 
 import pytest
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import catalog
 from nextscale.infra.tables.records import load_record, record_at
 from nextscale.pipelines.cli import main

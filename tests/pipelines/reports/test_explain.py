@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import sample_id
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage

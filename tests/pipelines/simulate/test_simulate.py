@@ -9,7 +9,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.packing.simulate import Lengths
 from nextscale.packing.strategies import Packing
 from nextscale.pipelines.cli import main

@@ -7,7 +7,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
 from nextscale.operators.image.clarity import Clarity
 from nextscale.operators.image.similarity import CaptionSimilarity

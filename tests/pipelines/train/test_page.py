@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.pipelines.train.page import training_charts, write_train_page
 
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.pipelines.recipes.images import ImageRecipe
 from nextscale.pipelines.recipes.recipe import Tokenize

@@ -8,7 +8,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import DECISIONS, TOKENS
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records

@@ -13,7 +13,7 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import DECISIONS
 from nextscale.infra.sequence.schedules import SCHEDULES
 from nextscale.infra.sequence.segments import Image, Segment, Text

@@ -9,7 +9,7 @@ import torch
 from safetensors.torch import load_file
 from torch import Tensor
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import Pixels, resize_crop
 from nextscale.infra.sequence.schedules import nearest
 from nextscale.tokenize_offline import checkpoint

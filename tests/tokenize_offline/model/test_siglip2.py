@@ -12,7 +12,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.sequence.schedules import SCHEDULES
 from nextscale.tokenize_offline import checkpoint
 from nextscale.tokenize_offline.model import siglip2

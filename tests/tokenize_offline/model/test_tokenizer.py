@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from nextscale.infra import config
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.tokenize_offline.model.siglip2 import Siglip2Settings
 from nextscale.tokenize_offline.model.tokenizer import (
     Block,

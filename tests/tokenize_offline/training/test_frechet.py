@@ -4,7 +4,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.tokenize_offline.codes import to_unit
 from nextscale.tokenize_offline.training.frechet import efficientnet_features, load_inception
 from nextscale.tokenize_offline.training.images import NamedImage

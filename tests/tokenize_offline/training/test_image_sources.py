@@ -13,7 +13,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.image import pixels
 from nextscale.infra.image.pixels import encode_jpeg
 from nextscale.infra.schema import DOCUMENTS, doc_id, sample_id

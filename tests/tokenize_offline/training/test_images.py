@@ -9,7 +9,7 @@ import pytest
 import torch
 from PIL import Image
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import DecodeError, encode_jpeg, resize_crop
 from nextscale.infra.sequence.schedules import SCHEDULES
 from nextscale.tokenize_offline.codes import to_pixels, to_unit

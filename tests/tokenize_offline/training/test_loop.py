@@ -12,7 +12,8 @@ import pytest
 import torch
 import yaml
 
-from nextscale.infra.config import ConfigError, build
+from nextscale.infra.config import build
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.training.checkpoint import list_checkpoints, read_state
 from nextscale.infra.training.distributed import Ranks
 from nextscale.tokenize_offline.training import train as training
@@ -59,7 +60,7 @@ TWO_KILLED_AND_RESUMED = """
 import os, signal, socket, sys
 from pathlib import Path
 import torch
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.training.checkpoint import lock_folder, save_checkpoint
 from nextscale.infra.training.distributed import Ranks
 from nextscale.tokenize_offline.training import loop, train as training

@@ -7,7 +7,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from nextscale.infra import config
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import encode_jpeg
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records

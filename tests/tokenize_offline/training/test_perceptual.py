@@ -14,7 +14,8 @@ from safetensors.torch import save_file
 from torch import Tensor, nn
 from torchvision.models import resnet50, vgg16
 
-from nextscale.infra.config import ConfigError, build
+from nextscale.infra.config import build
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import Pixels
 from nextscale.tokenize_offline.codes import to_unit
 from nextscale.tokenize_offline.training.images import NamedImage

@@ -2,7 +2,8 @@
 
 import pytest
 
-from nextscale.infra.config import ConfigError, build
+from nextscale.infra.config import build
+from nextscale.infra.errors import ConfigError
 from nextscale.tokenize_offline.training.recipe import Learning
 
 

@@ -4,7 +4,7 @@ import pytest
 import torch
 from safetensors.torch import save_file
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.tokenize_offline.training.teacher import (
     EfficientNetTeacher,
     Siglip2Teacher,

@@ -11,7 +11,8 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
-from nextscale.infra.config import ConfigError, build, load
+from nextscale.infra.config import build, load
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import encode_jpeg
 from nextscale.infra.training.distributed import Ranks
 from nextscale.tokenize_offline import checkpoint

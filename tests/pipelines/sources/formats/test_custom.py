@@ -4,8 +4,7 @@ import json
 
 import pytest
 
-from nextscale.infra.config import ConfigError
-from nextscale.infra.plugins import PluginError
+from nextscale.infra.errors import ConfigError, PluginError
 from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.sources.first_samples import check_samples
 from nextscale.pipelines.sources.index import index_phase, list_source

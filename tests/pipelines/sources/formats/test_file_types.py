@@ -7,7 +7,7 @@ import tarfile
 
 import pytest
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.sources.first_samples import check_samples
 from nextscale.pipelines.sources.formats.file_types import is_hidden

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord, save_record
 from nextscale.pipelines.recipes.images import ImageRecipe

@@ -6,7 +6,7 @@ import tarfile
 
 import pytest
 
-from nextscale.infra.config import ConfigError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.sources.file_groups import parts_of
 from nextscale.pipelines.sources.index import (
