@@ -6,24 +6,23 @@ import os
 import shutil
 import signal
 import socket
-import sys
+import threading
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from tempfile import TemporaryDirectory
+from tempfile import TemporaryDirectory, gettempdir
 from types import ModuleType
 from typing import Any
 
 import ray
-import ray._private.services as services
-import ray._private.worker as ray_worker
-from ray._common.utils import get_ray_address_file
 from ray.autoscaler.sdk import request_resources
 from ray.data import DataContext
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import S3_ATTEMPTS
+
+logger = logging.getLogger(__name__)
 
 PACKAGES = ("infra", "operators", "tokenize_offline", "packing", "trainer", "pipelines")
 # Variables that workers on other nodes need to access the store.
@@ -37,13 +36,29 @@ ALLOCATOR = {
 }
 ENVIRONMENT = ALLOCATOR | {S3_ATTEMPTS: "12"}  # of all processes of a session
 START_S = 300  # Ray starts in seconds, but a busy machine may need minutes
-START_ATTEMPTS = 4
+RAY_SETTINGS = {
+    "RAY_USAGE_STATS_ENABLED": "0",
+    "RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO": "0",
+    # By default, Ray retries a task without end if it runs out of memory. The engine continues
+    # with smaller batches.
+    "RAY_task_oom_retries": "3",
+    "RAY_gcs_server_port_wait_time_s": str(START_S),
+    "RAY_agent_register_timeout_ms": str(START_S * 1000),
+    "RAY_worker_register_timeout_seconds": str(START_S),
+    "RAY_BACKEND_LOG_LEVEL": "fatal",  # Ray 2.60 reports every actor pool of Ray Data as an error
+    # Inside of a Ray job, combine its environment with ours, which contains the same variables.
+    "RAY_OVERRIDE_JOB_RUNTIME_ENV": "1",
+}
+DATA_SETTINGS = {
+    "enable_progress_bars": False,
+    "target_max_block_size": 1 << 40,  # Ray Data would split a unit above 128 MiB
+    "execution_no_progress_timeout_s": -1,  # slow units, or no nodes for some hours
+    "raise_original_map_exception": True,  # else the cause arrives only as text
+}
+DATA_LOGGERS = ("ray.data", "ray.data._internal.execution.streaming_executor")
 RAY_JOB = "RAY_JOB_CONFIG_JSON_ENV_VAR"  # `ray job submit` sets it for its driver
-QUIET: dict[str, Any] = {"log_to_driver": False, "logging_level": logging.ERROR}
 WAIT_S = 600.0  # by default
 _wait_s = 0.0  # seconds that phases wait for nodes; only in a cluster that was joined
-# Ray Data must not split a unit, which it does above 128 MiB by default (2.60).
-WHOLE_BLOCKS_BYTES = 1 << 40
 
 
 @contextmanager
@@ -60,114 +75,68 @@ def session(
     ``modules`` of custom operators, and the environment variables named in ``secrets``. Phases wait
     up to ``wait_s`` seconds for its nodes. None joins the cluster of this Ray job, or starts a
     session of ``num_cpus`` (default: all) here. Raises ConfigError if a cluster is not reachable.
+
+    Afterwards, the environment and Ray's settings are as before.
     """
-    global _wait_s
-    address = address or ("auto" if RAY_JOB in os.environ and num_cpus is None else None)
-    is_new = not ray.is_initialized()
-    if is_new:
-        os.environ.setdefault("RAY_USAGE_STATS_ENABLED", "0")
-        os.environ.setdefault("RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO", "0")
-        # By default, Ray retries a task without end if it runs out of memory. The engine continues
-        # with smaller batches.
-        os.environ.setdefault("RAY_task_oom_retries", "3")
-        os.environ.setdefault("RAY_gcs_server_port_wait_time_s", str(START_S))
-        os.environ.setdefault("RAY_agent_register_timeout_ms", str(START_S * 1000))
-        os.environ.setdefault("RAY_worker_register_timeout_seconds", str(START_S))
-        for name, value in ENVIRONMENT.items():
-            os.environ.setdefault(name, value)
-        if address:
-            _join(address, secrets, modules)
-            _wait_s = wait_s
-            print(f"  joined a Ray cluster: {describe_session()}", file=sys.stderr, flush=True)
-        else:
-            print("  starting Ray on this machine", file=sys.stderr, flush=True)
-            _start(num_cpus)
-        with suppress(ValueError):  # in another thread
-            signal.signal(signal.SIGTERM, signal.default_int_handler)  # else, leases would stay
-    _configure_data()
-    ray_worker.print_to_stdstream = _report_message
-    try:
+    with ExitStack() as restore:
+        for ray_logger in map(logging.getLogger, ("ray", *DATA_LOGGERS)):
+            restore.callback(ray_logger.setLevel, ray_logger.level)
+        if not ray.is_initialized():
+            restore.enter_context(_new_session(address, num_cpus, secrets, modules, wait_s))
+        context = DataContext.get_current()
+        for name, setting in DATA_SETTINGS.items():
+            restore.callback(setattr, context, name, getattr(context, name))
+            setattr(context, name, setting)
+        for data_logger in map(logging.getLogger, DATA_LOGGERS):
+            data_logger.setLevel(logging.CRITICAL)  # errors are raised as well
         yield
-    finally:
-        if is_new:
-            ray.shutdown()
-            _wait_s = 0.0
-
-
-def _start(num_cpus: int | None) -> None:
-    """Start a session on this machine. Raises ConfigError if it does not start.
-
-    If the machine is busy, a process of Ray 2.60 ends after waiting 15 s for another one.
-    """
-    import psutil  # a part of Ray
-
-    started_s, others = time.monotonic(), psutil.Process().children()
-    for attempt in range(1, START_ATTEMPTS + 1):
-        try:
-            with _quiet_core(), _patient_start():
-                ray.init(
-                    address="local",  # otherwise, Ray joins a cluster that runs on this machine
-                    num_cpus=num_cpus,
-                    include_dashboard=False,
-                    # Stages are fused, so they exchange little data.
-                    object_store_memory=512 * 2**20,
-                    **QUIET,
-                )
-            return
-        except ConfigError:
-            for child in set(psutil.Process().children()).difference(others):
-                child.kill()  # Ray would end it with this process, and the next attempt be slower
-            if attempt == START_ATTEMPTS or time.monotonic() - started_s > START_S:
-                raise
 
 
 @contextmanager
-def _patient_start() -> Iterator[None]:
-    """Wait up to `START_S` for a new session, and raise ConfigError if it does not start.
-
-    Ray 2.60 has options for all of its other limits, but gives up if the node needs 30 s.
-    """
-    get_node: Any = services.get_node
-    started_s = time.monotonic()
-
-    def wait_for_node(gcs_address: str, node_id: str) -> Any:
-        while True:
-            try:
-                return get_node(gcs_address, node_id)
-            except RuntimeError:  # it is not registered yet
-                if _has_ended_child():
-                    raise TimeoutError("one of its processes has ended") from None
-                if time.monotonic() - started_s > START_S:
-                    raise TimeoutError(f"no node after {START_S} s") from None
-            time.sleep(0.1)
-
-    services.get_node = wait_for_node
+def _new_session(
+    address: str | None,
+    num_cpus: int | None,
+    secrets: tuple[str, ...],
+    modules: tuple[ModuleType, ...],
+    wait_s: float,
+) -> Iterator[None]:
+    global _wait_s
+    address = address or ("auto" if RAY_JOB in os.environ and num_cpus is None else None)
+    added = {k: v for k, v in (RAY_SETTINGS | ENVIRONMENT).items() if k not in os.environ}
+    os.environ.update(added)
     try:
+        if address:
+            _join(address, secrets, modules)
+            _wait_s = wait_s
+            logger.info(f"  joined a Ray cluster: {describe_session()}")
+        else:
+            logger.info("  starting Ray on this machine")
+            _start(num_cpus)
         yield
-    except (RuntimeError, TimeoutError) as error:
+    finally:
+        ray.shutdown()
+        _wait_s = 0.0
+        for name in added:
+            os.environ.pop(name, None)
+
+
+def _start(num_cpus: int | None) -> None:
+    """Start a session on this machine. Raises ConfigError if it does not start."""
+    try:
+        _init(
+            address="local",  # otherwise, Ray joins a cluster that runs on this machine
+            num_cpus=num_cpus,
+            include_dashboard=False,
+            object_store_memory=512 * 2**20,  # stages are fused, so they exchange little data
+        )
+    except Exception as error:  # Ray raises this base class after a timeout
         raise ConfigError(
             f"Ray did not start ({' '.join(str(error).split())[:200]}): end other programs if this "
             "machine is busy or has little free memory, and run the command again"
-        ) from None
-    finally:
-        services.get_node = get_node
-
-
-def _has_ended_child() -> bool:
-    """Return whether one of Ray's processes has ended, and forget it for the next attempt."""
-    import psutil  # a part of Ray
-
-    for child in psutil.Process().children():
-        with suppress(psutil.NoSuchProcess):
-            if child.name() in ("raylet", "gcs_server") and child.status() == psutil.STATUS_ZOMBIE:
-                os.waitpid(child.pid, 0)
-                return True
-    return False
+        ) from error
 
 
 def _join(address: str, secrets: tuple[str, ...], modules: tuple[ModuleType, ...]) -> None:
-    # Inside of a Ray job, combine its environment with ours, which contains the same variables.
-    os.environ.setdefault("RAY_OVERRIDE_JOB_RUNTIME_ENV", "1")
     job = json.loads(os.environ.get(RAY_JOB, "{}")).get("runtime_env") or {}
     environment = ENVIRONMENT | {
         name: value
@@ -177,10 +146,10 @@ def _join(address: str, secrets: tuple[str, ...], modules: tuple[ModuleType, ...
     _check_owner(address)
     try:
         _check_port(address)
-        with _copied_code(modules) as folders, _quiet_core():
+        with _copied_code(modules) as folders:
             folders = [*job.get("py_modules", ()), *folders]  # `excludes` is for the job's files
             own = {"py_modules": folders, "env_vars": environment, "excludes": []}
-            ray.init(address=address, runtime_env=own, **QUIET)
+            _init(address=address, runtime_env=own)
     except (OSError, RuntimeError, ValueError) as error:
         # Ray hides the cause, such as another version, in `__cause__`.
         reason = " ".join(str(error.__cause__ or error).split())[:200]
@@ -215,7 +184,8 @@ def _check_owner(address: str) -> None:
     """Raise ConfigError if ``auto`` would join the session of another user on this machine."""
     if address != "auto" or "RAY_ADDRESS" in os.environ:
         return
-    file = Path(get_ray_address_file(None))
+    temporary = os.environ.get("RAY_TMPDIR") or gettempdir()
+    file = Path(temporary, "ray", "ray_current_cluster")  # `ray start` writes it
     if file.exists() and file.stat().st_uid != os.getuid():
         raise ConfigError(
             f"the Ray session on this machine belongs to the user {file.owner()}: to join it, "
@@ -230,48 +200,22 @@ def _check_port(address: str) -> None:
         socket.create_connection((host.strip("[]"), int(port)), timeout=10).close()
 
 
-@contextmanager
-def _quiet_core() -> Iterator[None]:
-    """Hide messages of Ray's C++ core, which writes to stderr directly.
+def _init(**options: Any) -> None:
+    """Call `ray.init` without its output, and keep the program's handler of SIGTERM.
 
-    Ray 2.60 reports every actor pool of Ray Data as an error. Real errors are raised as exceptions,
-    and Ray's log files contain everything. The core also prints its log level when it starts.
+    Ray's C++ core writes to stderr directly. Real errors are raised as exceptions, and Ray's log
+    files contain everything.
     """
-    os.environ.setdefault("RAY_BACKEND_LOG_LEVEL", "fatal")
-    stderr = os.dup(2)
-    devnull = os.open(os.devnull, os.O_WRONLY)
-    os.dup2(devnull, 2)
+    handler, stderr = signal.getsignal(signal.SIGTERM), os.dup(2)
+    with open(os.devnull, "w") as devnull:
+        os.dup2(devnull.fileno(), 2)
     try:
-        yield
+        ray.init(log_to_driver=False, logging_level=logging.ERROR, **options)
     finally:
         os.dup2(stderr, 2)
         os.close(stderr)
-        os.close(devnull)
-
-
-def _report_message(data: dict[str, Any], ignore_prefix: bool) -> None:
-    """Print the first sentence of a message from Ray, and write all of it to a log file.
-
-    Ray 2.60 prints pages to stdout when it ends a worker to free memory, and does not have an
-    option for it.
-    """
-    message = "\n".join(data["lines"])
-    node: Any = ray_worker._global_node
-    log = Path(node.get_logs_dir_path(), "nextscale.log")
-    with log.open("a") as file:
-        file.write(f"{time.strftime('%Y-%m-%d %H:%M:%S')} {message}\n")
-    summary = message.partition("\n")[0].partition(". ")[0][:200]
-    print(f"  Ray: {summary} (details: {log})", file=sys.stderr, flush=True)
-
-
-def _configure_data() -> None:
-    context = DataContext.get_current()
-    context.enable_progress_bars = False
-    context.target_max_block_size = WHOLE_BLOCKS_BYTES
-    context.execution_no_progress_timeout_s = -1  # slow units, or no nodes for some hours
-    context.raise_original_map_exception = True  # else the cause arrives only as text
-    for name in ("ray.data", "ray.data._internal.execution.streaming_executor"):
-        logging.getLogger(name).setLevel(logging.CRITICAL)  # errors are raised as well
+        if handler is not None and threading.current_thread() is threading.main_thread():
+            signal.signal(signal.SIGTERM, handler)
 
 
 def wait_for_workers(
@@ -292,7 +236,7 @@ def wait_for_workers(
                 f"{problem}: lower `num_cpus` or `num_gpus`, or join a larger cluster with --ray"
             )
         if not is_waiting:
-            print(f"  {problem}: waiting for nodes", file=sys.stderr, flush=True)
+            logger.warning(f"  {problem}: waiting for nodes")
             bundle = {"CPU": num_cpus, "GPU": num_gpus}
             request_resources(bundles=[{k: v for k, v in bundle.items() if v}] * workers)
             is_waiting = True

@@ -7,6 +7,7 @@ All Ray phases share one session. Training starts after it is closed, so that it
 
 import argparse
 import importlib
+import logging
 import time
 from collections.abc import Sequence
 from types import ModuleType
@@ -22,7 +23,6 @@ from nextscale.infra.tables.versions import remove_unused
 from nextscale.packing.cost_model import TRAINED, cost_coefficients
 from nextscale.pipelines.curate.paid_answers import confirm_replacement
 from nextscale.pipelines.engine.pool import SPENT
-from nextscale.pipelines.engine.progress import say
 from nextscale.pipelines.engine.table import Run, Table, materialize
 from nextscale.pipelines.pack.spec import PackComponent, count_text_ids
 from nextscale.pipelines.pack.write_packs import PackTable
@@ -31,6 +31,8 @@ from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.sources.index import Listings, list_sources
 from nextscale.pipelines.tokenize.phases import token_phases
 from nextscale.pipelines.train.train import train_config, train_packs
+
+logger = logging.getLogger(__name__)
 
 Step = Literal["curate", "tokenize", "pack", "train"]
 STEPS: tuple[Step, ...] = get_args(Step)
@@ -63,7 +65,7 @@ def print_losses(recipe: Recipe, allow_empty: bool) -> int:
     from nextscale.pipelines.reports.losses import NOTHING_KEPT, count_kept, loss_lines
 
     for line in loss_lines(recipe):
-        say(line)
+        logger.warning(line)
     return 0 if allow_empty or count_kept(recipe) else NOTHING_KEPT
 
 

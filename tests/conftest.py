@@ -13,9 +13,12 @@ import time
 import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 import pytest
+
+from nextscale.pipelines.cli import show_messages
 
 CAPTIONS = {
     "skimage/data/astronaut.png": "An astronaut in an orange suit before a flag and a shuttle.",
@@ -38,6 +41,22 @@ os.fsync = lambda _: None
 
 if "PYTEST_XDIST_WORKER" in os.environ:
     os.environ.setdefault("OMP_NUM_THREADS", "1")  # each process has one core
+
+
+@pytest.fixture(scope="session", autouse=True)
+def ray_folder() -> Iterator[None]:
+    """Keep Ray's files apart. `ray start` would replace the user's pointer to a cluster."""
+    # Not in pytest's folder, because the paths of sockets must be short.
+    folder = TemporaryDirectory(dir="/tmp", ignore_cleanup_errors=True)
+    with folder as path, pytest.MonkeyPatch.context() as patch:
+        patch.setenv("RAY_TMPDIR", path)
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def messages() -> None:
+    """Print the messages of nextscale as its command line does."""
+    show_messages()
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

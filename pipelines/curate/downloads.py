@@ -6,7 +6,6 @@ The phase commits its rows in units, so that an interrupted run resumes, and ``n
 requests only the images that have failed.
 """
 
-import importlib.util
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
@@ -16,6 +15,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import SAMPLES
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
+from nextscale.infra.user_errors import require_packages
 from nextscale.operators.text.text_probe import TextError
 from nextscale.operators.web.download_images import is_url
 from nextscale.operators.web.web_page import parse
@@ -67,11 +67,7 @@ def download_phase(recipe: Recipe, source: Source, links: TableRecord) -> Phase:
 def check_downloads(recipe: Recipe, listings: Listings) -> None:
     """Raise ConfigError if images are URLs that would not be downloaded."""
     if recipe.downloads is not None:
-        for package in ("aiohttp", "protego", "cachetools"):
-            if importlib.util.find_spec(package) is None:
-                raise ConfigError(
-                    f"`downloads` needs the package {package}: pip install 'nextscale[download]'"
-                )
+        require_packages("aiohttp", "protego", "cachetools")
     if recipe.media_phase is not None:
         return
     for source in recipe.sources:

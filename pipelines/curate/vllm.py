@@ -11,6 +11,7 @@ vLLM is optional: pip install 'ray[llm]'.
 """
 
 import json
+import logging
 import time
 from collections import defaultdict
 from collections.abc import Iterator
@@ -30,10 +31,11 @@ from nextscale.pipelines.curate.vllm_engine import engine_gpus, require_vllm, vl
 from nextscale.pipelines.engine.budget import budget_left
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
 from nextscale.pipelines.engine.pool import Retry
-from nextscale.pipelines.engine.progress import say
 from nextscale.pipelines.engine.reuse import Job, make_job
 from nextscale.pipelines.engine.table import stored
 from nextscale.pipelines.recipes.images import Vllm
+
+logger = logging.getLogger(__name__)
 
 WAVE_PARTS = 16
 REPORT_EVERY_S = 10.0
@@ -99,9 +101,9 @@ def fetch_answers(
                 USED["gpu_s"] += (now_s - reported_s) * num_gpus
                 reported_s = now_s
                 budget_left(storage)
-                say(f"  {phase.table:<28} {kept:,} answers so far, {failed:,} without")
+                logger.info(f"  {phase.table:<28} {kept:,} answers so far, {failed:,} without")
     USED["gpu_s"] += (time.monotonic() - reported_s) * num_gpus
-    say(f"  {phase.table:<28} {kept:,} new answers, {failed:,} without {message}".rstrip())
+    logger.info(f"  {phase.table:<28} {kept:,} new answers, {failed:,} without {message}".rstrip())
 
 
 class Questions:

@@ -6,6 +6,7 @@ the parts computes quantiles and quotas, and the second pass applies them to eac
 """
 
 import json
+import logging
 import math
 import time
 from dataclasses import dataclass, replace
@@ -26,8 +27,10 @@ from nextscale.pipelines.decisions.columns import ScoredPart, scores_and_topic_s
 from nextscale.pipelines.decisions.rules import Rule, check_expression, check_rule, failure_sql
 from nextscale.pipelines.decisions.values import VERSION, value_sql
 from nextscale.pipelines.engine.pool import Retry, RunCosts
-from nextscale.pipelines.engine.progress import Progress, say
+from nextscale.pipelines.engine.progress import Progress
 from nextscale.pipelines.engine.whole_table import WholeTable
+
+logger = logging.getLogger(__name__)
 
 Stage = Literal["decisions", "caption_decisions"]
 
@@ -112,7 +115,7 @@ def decide(storage: Storage, decision: Decision) -> TableRecord:
         and old.fingerprint == decision.fingerprint
         and (config.hold_cuts or not was_held)
     ):
-        say(f"  {table:<28} up to date ({old.num_rows:,} rows)")
+        logger.info(f"  {table:<28} up to date ({old.num_rows:,} rows)")
         return old
     started = time.time()
     con = catalog.connect(storage, views=False)
@@ -120,11 +123,13 @@ def decide(storage: Storage, decision: Decision) -> TableRecord:
     cuts = read_cuts(con, config)
     if config.hold_cuts and held is not None:
         for name, change in changed_cuts(held, cuts).items():
-            say(f"  note: {table} keeps the cut-off of `{name}`: {change} from all rows")
+            logger.warning(f"  note: {table} keeps the cut-off of `{name}`: {change} from all rows")
         hold(con, config, held)
         cuts = read_cuts(con, config) | {"held": True}
     for topic in absent_topics(con, config.balance) if config.balance else ():
-        say(f"  note: decide.balance names the topic `{topic}`, which no kept row of {table} has")
+        logger.warning(
+            f"  note: decide.balance names the topic `{topic}`, which no kept row of {table} has"
+        )
     progress = Progress(table, sum(p.place.samples.parts[p.place.part].num_rows for p in parts))
     version = digest(decision.fingerprint, json.dumps(cuts))  # held cut-offs give other rows
     writer = WholeTable(storage, table, version, DECISIONS, "sample_id")

@@ -6,9 +6,10 @@ python -m nextscale.pipelines.demo [key=value ...]
 import sys
 from collections.abc import Sequence
 
-from nextscale.infra.errors import ConfigError
+from nextscale.infra.errors import NextscaleError
 from nextscale.infra.sql import catalog
 from nextscale.infra.tables.records import load_record
+from nextscale.pipelines.cli import show_messages
 from nextscale.pipelines.demo.clips import write_demo_clips
 from nextscale.pipelines.demo.images import write_demo_source
 from nextscale.pipelines.recipes.load import load_recipe
@@ -26,13 +27,14 @@ QUERIES = (
 
 
 def main(overrides: Sequence[str]) -> int:
+    show_messages()
     try:
         recipe = load_recipe("demo", overrides)
         write_demo_source(recipe.sources[0].path)
         run("demo", overrides)
         page = write_report(recipe)
         clips = run_clips(recipe)
-    except ConfigError as error:
+    except NextscaleError as error:
         print(f"demo: {error}", file=sys.stderr)
         return 2
     print_results(recipe, str(page))

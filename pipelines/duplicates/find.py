@@ -5,6 +5,7 @@ and one row per group as its representative. Rules can reject the other rows by 
 ``exact_duplicate``, ``near_text_duplicate``, ``perceptual_duplicate`` and ``semantic_duplicate``.
 """
 
+import logging
 import re
 import time
 from collections.abc import Sequence
@@ -28,10 +29,12 @@ from nextscale.pipelines.duplicates import embeddings, groups, hashes, known_pai
 from nextscale.pipelines.duplicates.embeddings import Semantic
 from nextscale.pipelines.duplicates.signatures import NearText
 from nextscale.pipelines.engine.pool import Retry, RunCosts
-from nextscale.pipelines.engine.progress import Progress, say
+from nextscale.pipelines.engine.progress import Progress
 from nextscale.pipelines.engine.table import stored
 from nextscale.pipelines.engine.temporary_folder import temporary_folder
 from nextscale.pipelines.engine.whole_table import WholeTable
+
+logger = logging.getLogger(__name__)
 
 Kind = Literal["exact", "near_text", "perceptual", "semantic"]
 
@@ -160,7 +163,7 @@ class DuplicatesPhase:
         """
         old = stored(storage, self)
         if old is not None and old.fingerprint == self.fingerprint:
-            say(f"  {self.table:<28} up to date ({old.num_rows:,} rows)")
+            logger.info(f"  {self.table:<28} up to date ({old.num_rows:,} rows)")
             # It exists if the last run was killed at its end.
             storage.remove(f"{self.table}/_units/{old.metadata.get('search')}")
             return old
@@ -247,7 +250,7 @@ class DuplicatesPhase:
         if self.kind == "exact":
             return
         num_new, num_rows = known_pairs.mark_known_rows(con, storage, known)
-        say(f"  {self.table:<28} compares {num_new:,} of {num_rows:,} rows with all others")
+        logger.info(f"  {self.table:<28} compares {num_new:,} of {num_rows:,} rows with all others")
         paths: list[str] = []
         column = "key"
         if self.kind == "perceptual" and self.config.perceptual:

@@ -12,6 +12,7 @@ written last, so that an interrupted phase resumes where it was, and the bytes d
 workers, blocks or unit size.
 """
 
+import logging
 import pickle
 import time
 import warnings
@@ -35,10 +36,12 @@ from nextscale.pipelines.engine.budget import Allowance
 from nextscale.pipelines.engine.metrics import PhaseMetrics
 from nextscale.pipelines.engine.phase_spec import PhaseSpec, check_columns
 from nextscale.pipelines.engine.pool import SPENT, FailureLimit, Pool, Retry, RunCosts
-from nextscale.pipelines.engine.progress import Progress, say
+from nextscale.pipelines.engine.progress import Progress
 from nextscale.pipelines.engine.reuse import Job, is_finished, make_job
 from nextscale.pipelines.engine.table import stored
 from nextscale.pipelines.engine.workers import FinishedPart
+
+logger = logging.getLogger(__name__)
 
 Units = list[dict[str, Any]]
 # A worker runs its units in about this many tasks, because each costs the driver some milliseconds.
@@ -74,7 +77,7 @@ def run_phase(
     old = stored(storage, phase)
     is_current = old is not None and old.fingerprint == fingerprint
     if old is not None and is_current and (retry is None or not old.num_failed):
-        say(f"  {phase.table:<28} up to date ({old.num_rows:,} rows)")
+        logger.info(f"  {phase.table:<28} up to date ({old.num_rows:,} rows)")
         records.save_record(storage, old)  # a recipe with other settings may have run since
         return old
     pool = phase.pool
@@ -230,11 +233,11 @@ def _summaries(
             for summary in _dataset(pool, reference, remaining, num_workers).iter_rows():
                 is_done[summary["number"]] = True
                 if summary["used"]["smaller_batches"] and not is_reported:
-                    say(f"  {table:<28} memory ran out: {ADVICE}")
+                    logger.warning(f"  {table:<28} memory ran out: {ADVICE}")
                     is_reported = True
                 for error in summary["errors"]:
                     if error["type"] == "crashed":
-                        say(f"  {table:<28} failed: {error['message']}")
+                        logger.warning(f"  {table:<28} failed: {error['message']}")
                 yield summary
                 if allowance.left < 0 and len(remaining) > num_workers:
                     break  # the units cost more than the earlier ones
@@ -245,7 +248,7 @@ def _summaries(
                     "out even with one row per batch"
                 ) from error
             batch_rows = batch_rows // 8 if batch_rows > 8 else 0
-            say(f"  {table:<28} workers died, probably because memory ran out: {ADVICE}")
+            logger.warning(f"  {table:<28} workers died, probably because memory ran out: {ADVICE}")
         except ray.exceptions.RayTaskError as error:
             if isinstance(error.cause, PluginError):
                 message = str(error.cause).partition("\n")[0]  # Ray appends advice on its retries

@@ -1,20 +1,22 @@
 """One line of progress per phase: rows done, rate, time left."""
 
-import sys
+import logging
 import time
 from dataclasses import dataclass, field
+
+logger = logging.getLogger(__name__)
 
 _latest = [""]
 
 
 def latest_line() -> str:
-    """Return the line that this process has printed last about its progress."""
+    """Return the line that this process has logged last about its progress."""
     return _latest[0]
 
 
 @dataclass
 class Progress:
-    """Prints ``scores/photos/cheap  512/3,000 rows  85 rows/s  0:00:29 left`` every few seconds."""
+    """Logs ``scores/photos/cheap  512/3,000 rows  85 rows/s  0:00:29 left`` every few seconds."""
 
     label: str
     total: int
@@ -30,7 +32,7 @@ class Progress:
         now = time.monotonic()
         if now - self.printed_s >= self.interval_s:
             self.printed_s = now
-            say(self.line(now))
+            logger.info(self.line(now))
             _latest[0] = self.line(now).strip()
 
     def line(self, now: float) -> str:
@@ -45,7 +47,7 @@ class Progress:
         _latest[0] = ""
         elapsed = time.monotonic() - self.started_s
         rate = self.done / max(elapsed, 1e-9)
-        say(
+        logger.info(
             f"  {self.label:<28} {self.done:,} {self.unit} in {clock(elapsed)}"
             f"  ({per_second(rate)} {self.unit}/s){'  ' + note if note else ''}"
         )
@@ -59,8 +61,3 @@ def clock(seconds: float) -> str:
     minutes, s = divmod(int(seconds), 60)
     hours, minutes = divmod(minutes, 60)
     return f"{hours}:{minutes:02d}:{s:02d}"
-
-
-def say(line: str) -> None:
-    """Print a line for the user to stderr."""
-    print(line, file=sys.stderr, flush=True)

@@ -1,5 +1,6 @@
 """What the engine asks of a table: its identity, and to update itself."""
 
+import logging
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, Protocol, TypeVar
@@ -11,7 +12,9 @@ from nextscale.infra.tables.leases import FOLDER, REMOVAL, Lease, hold, list_lea
 from nextscale.infra.tables.records import TableRecord, lineage, load_record, run_of
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
 from nextscale.pipelines.engine.pool import Retry, RunCosts
-from nextscale.pipelines.engine.progress import latest_line, say
+from nextscale.pipelines.engine.progress import latest_line
+
+logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
@@ -109,7 +112,7 @@ def hold_table(storage: Storage, table: Table) -> Iterator[None]:
     """
 
     def wait(lease: Lease) -> None:
-        say(f"  {table.table:<28} waiting: it is being updated by {lease}")
+        logger.info(f"  {table.table:<28} waiting: it is being updated by {lease}")
 
     with hold(storage, table.table, table.row_spec, wait, latest_line):
         for removal in list_leases(storage, f"{FOLDER}/{REMOVAL}"):

@@ -8,6 +8,7 @@ times are then scaled to the whole sources, with a bootstrap range.
 
 import argparse
 import io
+import logging
 import uuid
 from collections import defaultdict
 from dataclasses import replace
@@ -28,7 +29,6 @@ from nextscale.pipelines.curate.vllm_engine import engine_gpus
 from nextscale.pipelines.engine.execution import run_phase
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
 from nextscale.pipelines.engine.pool import RunCosts
-from nextscale.pipelines.engine.progress import say
 from nextscale.pipelines.engine.table import Table
 from nextscale.pipelines.estimate.sample import (
     MIN_GROUPS,
@@ -45,6 +45,8 @@ from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.recipes.videos import VideoRecipe
 from nextscale.pipelines.run import check, curate, pack_table, require_pools
 from nextscale.pipelines.tokenize.phases import token_phases
+
+logger = logging.getLogger(__name__)
 
 VLM_NUMBERS = {
     "prompt_tokens": "num_prompt_tokens",
@@ -154,7 +156,7 @@ def _run_sample(recipe: Recipe, sample: Sample) -> list[PhaseEstimate]:
             try:
                 run(recipe.storage, pack_table(recipe, *tokens))
             except ConfigError as error:
-                say(f"  the sample cannot be packed: {error}")
+                logger.warning(f"  the sample cannot be packed: {error}")
     return phases
 
 

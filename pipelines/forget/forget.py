@@ -6,6 +6,7 @@ resumes when the command runs again. No other sample is computed again.
 """
 
 import argparse
+import logging
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -16,7 +17,6 @@ from nextscale.infra.tables import forgotten, leases
 from nextscale.infra.tables.records import load_record
 from nextscale.operators.vlm.stored_answers import ANSWERS
 from nextscale.pipelines.arguments import add_recipe
-from nextscale.pipelines.engine.progress import say
 from nextscale.pipelines.forget.proof import find_remains
 from nextscale.pipelines.forget.purge_packs import affected_packs, pack_folders, purge_packs
 from nextscale.pipelines.forget.purge_tables import (
@@ -28,6 +28,8 @@ from nextscale.pipelines.forget.purge_tables import (
 from nextscale.pipelines.forget.removal import PENDING, Removal, load_pending, select_samples
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
+
+logger = logging.getLogger(__name__)
 
 NOT_REACHED = (
     "the source itself, trained models and their checkpoints, and copies, pages or exports outside "
@@ -58,7 +60,7 @@ def run_command(args: argparse.Namespace) -> int:
 
 
 def _wait(lease: leases.Lease) -> None:
-    say(f"waiting: samples are being removed by {lease}")
+    logger.info(f"waiting: samples are being removed by {lease}")
 
 
 def _remove(recipe: Recipe, args: argparse.Namespace) -> int:

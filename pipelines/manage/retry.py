@@ -8,6 +8,7 @@ either unchanged or complete, and the same command resumes it.
 """
 
 import argparse
+import logging
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -20,7 +21,6 @@ from nextscale.infra.tables.records import TableRecord, load_record
 from nextscale.pipelines.arguments import add_allow_empty, add_recipe, add_session
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
 from nextscale.pipelines.engine.pool import Retry, RunCosts
-from nextscale.pipelines.engine.progress import say
 from nextscale.pipelines.engine.table import Table, materialize, stored
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
@@ -33,6 +33,8 @@ from nextscale.pipelines.run import (
     require_pools,
 )
 from nextscale.pipelines.tokenize.phases import token_phases
+
+logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
@@ -87,7 +89,9 @@ def retry(recipe: Recipe, choice: Retry) -> list[Outcome]:
         recovered = int(costs.amounts["rows_recovered"])
         if tried:
             outcomes.append(Outcome(table.table, tried, recovered))
-            say(f"  {table.table:<28} {recovered:,} recovered, {tried - recovered:,} still failing")
+            logger.info(
+                f"  {table.table:<28} {recovered:,} recovered, {tried - recovered:,} still failing"
+            )
         return record
 
     documents = curate(recipe, run)

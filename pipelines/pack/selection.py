@@ -4,6 +4,7 @@ DuckDB reads the columns without segments once. All sums are integers, so that t
 depend on the number of threads or the order of rows.
 """
 
+import logging
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -19,8 +20,9 @@ from nextscale.infra.tables.records import TableRecord
 from nextscale.packing.cost import Coefficients, cost
 from nextscale.packing.slices import COUNTS
 from nextscale.packing.strategies import Packing, pack_budget
-from nextscale.pipelines.engine.progress import say
 from nextscale.pipelines.pack.spec import PackComponent, group_parts
+
+logger = logging.getLogger(__name__)
 
 GROUPED_ROWS = 1 << 21  # rows that DuckDB joins or groups at a time, because it does so in memory
 
@@ -111,7 +113,7 @@ def leave_out_packed(
         "SELECT (SELECT count(*) FROM planned) - (SELECT count(*) FROM packed)"
     ).fetchall()
     if num_gone:
-        say(
+        logger.warning(
             f"  note: {num_gone:,} documents of {earlier.table} are not in the dataset any more: "
             "set pack.mode=rebuild to leave them out"
         )

@@ -3,6 +3,7 @@
 A resumed run keeps everything that is complete.
 """
 
+import logging
 import time
 from collections import Counter
 from dataclasses import dataclass, replace
@@ -14,10 +15,11 @@ from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.packing.packs import CODEBOOK, INDEX, METADATA, PackMetadata
 from nextscale.packing.shards import PACKS_PER_SHARD
 from nextscale.pipelines.engine.pool import Retry, RunCosts
-from nextscale.pipelines.engine.progress import say
 from nextscale.pipelines.pack.dataset_card import write_card
 from nextscale.pipelines.pack.noise_variants import SHARED
 from nextscale.pipelines.pack.spec import PackPhase
+
+logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
@@ -34,7 +36,7 @@ class PackTable(PackPhase):
         old = records.load_record(storage, self.table)
         is_whole = old is not None and (self.append or len(old.parts) == 1)
         if old is not None and is_whole and old.fingerprint == self.fingerprint:
-            say(f"  {self.table:<28} up to date ({old.num_rows:,} packs)")
+            logger.info(f"  {self.table:<28} up to date ({old.num_rows:,} packs)")
             folder = old.path(-1).rpartition("/")[0]
             storage.remove(f"{folder}/_plan")  # if the last run was killed before it did this
             _write_card(storage, old)
@@ -57,7 +59,7 @@ class PackTable(PackPhase):
         _write_card(storage, record)
         if new.earlier is not None:
             added, total = plan["num_packs"], new.earlier.num_rows
-            say(f"  {self.table:<28} {added:,} packs added to {total:,}")
+            logger.info(f"  {self.table:<28} {added:,} packs added to {total:,}")
         return record
 
     def _continues(self, old: TableRecord | None) -> bool:

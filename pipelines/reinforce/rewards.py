@@ -11,6 +11,7 @@ The server returns a number, or null, for each image and reward:
 
 import base64
 import json
+import logging
 import math
 import time
 from collections.abc import Iterable, Mapping, Sequence
@@ -24,11 +25,12 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import Pixels, encode_jpeg
 from nextscale.infra.plugins import load, wrap_error
 from nextscale.operators.vlm.chat_completions import EndpointError, checked, send_all
-from nextscale.pipelines.engine.progress import say
 from nextscale.pipelines.recipes.reinforce import RewardSource
 
 if TYPE_CHECKING:
     from openai import AsyncOpenAI
+
+logger = logging.getLogger(__name__)
 
 _RETRY_S = 10.0  # between requests to a server that cannot be reached
 
@@ -79,10 +81,14 @@ def rate_images(
             if not isinstance(result, EndpointError):
                 answers[key] = result
             elif result.type != "connection" or time.monotonic() >= give_up:
-                say(f"rewards: {source.name}: {result.message}. The group is not trained")
+                logger.warning(
+                    f"rewards: {source.name}: {result.message}. The group is not trained"
+                )
                 answers[key] = {}
         if len(answers) < len(bodies):
-            say(f"rewards: cannot connect to {source.name}. Trying again in {_RETRY_S:.0f} s")
+            logger.warning(
+                f"rewards: cannot connect to {source.name}. Trying again in {_RETRY_S:.0f} s"
+            )
             time.sleep(_RETRY_S)
     return [_values(source, answers[key], len(body["images"])) for key, body in bodies.items()]
 

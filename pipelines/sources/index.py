@@ -8,6 +8,7 @@ in ``samples/<source>/_files``, so that a growing source only changes the parts 
 """
 
 import itertools
+import logging
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from functools import cache, partial
@@ -24,7 +25,6 @@ from nextscale.infra.tables.records import TableRecord, load_record, save_record
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import InputPart, PhaseSpec
 from nextscale.pipelines.engine.pool import Pool, Retry
-from nextscale.pipelines.engine.progress import say
 from nextscale.pipelines.engine.row_inputs import LISTED, VERSION, text_digests
 from nextscale.pipelines.sources.file_groups import MIN_PART_ROWS, files_per_unit, parts_of
 from nextscale.pipelines.sources.formats import csv, custom, folder, jsonl, parquet, webdataset
@@ -34,6 +34,8 @@ from nextscale.pipelines.sources.media import video_versions
 from nextscale.pipelines.sources.pairs import pairs
 from nextscale.pipelines.sources.pairs.pair_images import locate_images
 from nextscale.pipelines.sources.source import Entry, File, Source, listing_paths, sample_row
+
+logger = logging.getLogger(__name__)
 
 
 class Format(Protocol):
@@ -72,7 +74,7 @@ _MEDIA_VERSION = "_media_version"
 _UNKNOWN = 0  # version of a file to which a table only refers
 INDEX_ROWS = 8_192  # rows of `samples` that are Python objects at the same time
 MANY_PARTS = 64  # from which `compact` is recommended
-_say = cache(say)  # each line once, because a run lists its sources several times
+_warn_once = cache(logger.warning)  # each line once, because a run lists its sources several times
 
 
 @dataclass(frozen=True)
@@ -272,13 +274,13 @@ def _write_listings(
     """Write the files of each part, unless they are unchanged."""
     files = list(itertools.chain(*parts)) if len(parts) >= MANY_PARTS else []
     if files and len(parts) > 4 * (num_needed := len(parts_of(source, files))):
-        say(
+        logger.warning(
             f"  {phase.table:<28} has {len(parts)} small parts, which slow down new scores. "
             f"`nextscale compact` merges them into {num_needed}"
         )
     old, num_files = load_record(storage, phase.table), sum(map(len, parts))
     if old is not None and (num_gone := old.metadata.get("num_files", 0) - num_files) > 0:
-        say(
+        logger.warning(
             f"  {phase.table:<28} {num_gone:,} files fewer than before: their samples are removed. "
             "If a disk is missing, mount it and run the command again"
         )
@@ -328,5 +330,5 @@ def list_source(source: Source) -> list[Entry]:
         ignored = [f for f in ignored if f.uri.rpartition(".")[2].lower() not in media]
     if ignored:
         number = f"{len(ignored):,} files without media are ignored"
-        _say(f"  {place}: {number}{describe_files(ignored)}")
+        _warn_once(f"  {place}: {number}{describe_files(ignored)}")
     return sorted(entries)

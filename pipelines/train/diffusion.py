@@ -1,4 +1,4 @@
-"""``nextscale train-decoder RECIPE``: train a diffusion decoder on the images of a dataset.
+"""``nextscale train-diffusion RECIPE``: train a diffusion decoder on the images of a dataset.
 
 The codes come from the table of tokens, and the images from their sources at the required size. A
 row group of tokens is joined with `samples` when it is needed, so no table is copied or kept in
@@ -22,7 +22,6 @@ from nextscale.infra.sequence.schedules import SCHEDULES
 from nextscale.infra.sql import catalog
 from nextscale.infra.tables.records import TableRecord, load_record
 from nextscale.pipelines.arguments import add_recipe
-from nextscale.pipelines.engine.progress import say
 from nextscale.pipelines.recipes.load import load_recipe, recipe_path
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.sources.look_up import look_up
@@ -57,7 +56,7 @@ def run_command(args: argparse.Namespace) -> None:
             f": run `nextscale tokenize {name}`"
         )
     images = TokenizedImages(dataset, tokens)
-    train_decoder(recipe, tokenizer, images.draw, tokens.version, say)
+    train_decoder(recipe, tokenizer, images.draw, tokens.version)
 
 
 class TokenizedImages:

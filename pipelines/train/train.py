@@ -1,6 +1,7 @@
 """``nextscale train RECIPE``: train the decoder on the packs of a dataset, or on any packs."""
 
 import argparse
+import logging
 import os
 import uuid
 from pathlib import Path
@@ -12,7 +13,7 @@ from nextscale.infra.tables import leases
 from nextscale.infra.tables.records import TableRecord
 from nextscale.infra.training.log import read_log
 from nextscale.pipelines.arguments import add_recipe
-from nextscale.pipelines.engine.progress import Progress, latest_line, say
+from nextscale.pipelines.engine.progress import Progress, latest_line
 from nextscale.pipelines.engine.status import State
 from nextscale.pipelines.engine.table import load_existing
 from nextscale.pipelines.recipes.load import load_recipe, recipe_path
@@ -22,6 +23,8 @@ if TYPE_CHECKING:
     # given packs does not need the packages of recipes.
     from nextscale.pipelines.recipes.recipe import Recipe
     from nextscale.trainer.config import TrainConfig
+
+logger = logging.getLogger(__name__)
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -105,7 +108,7 @@ def _train(config: "TrainConfig", name: str) -> None:
         progress.add(entry.step - progress.done)
 
     try:
-        result = train(config, show, say)
+        result = train(config, show, logger.info)
     except (PackError, FloatingPointError) as error:
         raise ConfigError(str(error)) from None
     if os.environ.get("RANK", "0") != "0":  # only the first rank of a launcher prints and writes
@@ -115,7 +118,7 @@ def _train(config: "TrainConfig", name: str) -> None:
     else:
         progress.close(f"{result.last.tokens_per_s:,.0f} tokens/s at the end")
         write_train_page(str(result.log), str(result.log.with_name("training.html")))
-    say(f"  the checkpoints and training.html are in {result.log.parent}")
+    logger.info(f"  the checkpoints and training.html are in {result.log.parent}")
 
 
 def train_state(recipe: "Recipe", packs: TableRecord) -> State:

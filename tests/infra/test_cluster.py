@@ -1,15 +1,15 @@
 """Sessions on this machine, existing sessions, and pools that do not fit."""
 
+import logging
 import os
 import signal
 import subprocess
 import sys
-import time
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 import ray
-from ray._private import services
 from ray.data import DataContext
 
 from nextscale.infra import cluster
@@ -26,70 +26,27 @@ def test_an_existing_session_is_used_and_left_open() -> None:
     assert ray.is_initialized()
 
 
-def test_a_busy_machine_has_more_time_to_start(monkeypatch: pytest.MonkeyPatch) -> None:
-    answers = iter([RuntimeError("not registered"), RuntimeError("not registered"), {"id": 1}])
-
-    def get_node(*_: str) -> dict[str, int]:
-        answer = next(answers, RuntimeError("not registered"))
-        if isinstance(answer, RuntimeError):
-            raise answer
-        return answer
-
-    monkeypatch.setattr(services, "get_node", get_node)
-    monkeypatch.setattr(cluster, "_has_ended_child", lambda: False)
-    with cluster._patient_start():
-        assert services.get_node("address", "id") == {"id": 1}
-    monkeypatch.setattr(cluster, "START_S", 0)
-    message = r"Ray did not start \(no node after 0 s\)"
-    with pytest.raises(ConfigError, match=message), cluster._patient_start():
-        services.get_node("address", "id")
-    assert services.get_node is get_node
-
-
-def test_ray_is_started_again_if_one_of_its_processes_ends(monkeypatch: pytest.MonkeyPatch) -> None:
-    results, children = [True, False], list[subprocess.Popen[bytes]]()
-
-    def init(**_: object) -> None:
-        children.append(subprocess.Popen(["sleep", "60"]))
-        services.get_node("address", "id")
-
-    def get_node(*_: str) -> None:
-        if results[0]:
-            raise RuntimeError("not registered")
-
-    monkeypatch.setattr(ray, "init", init)
-    monkeypatch.setattr(services, "get_node", get_node)
-    monkeypatch.setattr(cluster, "_has_ended_child", lambda: results.pop(0))
-    cluster._start(1)
-    assert results == [False]
-    results[:] = [True] * 5
-    with pytest.raises(ConfigError, match="one of its processes has ended"):
-        cluster._start(1)
-    assert len(results) == 5 - cluster.START_ATTEMPTS
-    started = children.pop(1)
-    assert {child.wait(10) for child in children} == {-signal.SIGKILL}  # of failed attempts
-    assert started.poll() is None
-    started.kill()
-    started.wait()
-
-
 @pytest.mark.usefixtures("ray_session")
-def test_a_long_message_from_ray_is_one_line(capsys: pytest.CaptureFixture[str]) -> None:
-    """Ray sends such a message when it ends a worker to free memory."""
-    message = "Task f failed due to oom. 3 retries remain.\nObject store memory usage: [\n- 0\n]"
-    client = ray._private.worker.global_worker.gcs_client
-    output, deadline = "", time.monotonic() + 60
-    ray._private.utils.publish_error_to_driver("oom", message, client)
-    while "oom" not in output:
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
-        printed = capsys.readouterr()
-        assert not printed.out  # which may be the result of a query
-        output += printed.err
-    [line] = output.splitlines()
-    assert line.startswith("  Ray: Task f failed due to oom (details: ")
-    log = Path(line.partition("details: ")[2].removesuffix(")"))
-    assert message in log.read_text()
+def test_the_settings_of_an_existing_session_are_restored(monkeypatch: pytest.MonkeyPatch) -> None:
+    context, data_logger = DataContext.get_current(), logging.getLogger("ray.data")
+    monkeypatch.setattr(context, "target_max_block_size", 1234)
+    monkeypatch.setattr(data_logger, "level", logging.INFO)
+    with suppress(ZeroDivisionError), session():
+        assert context.target_max_block_size > 1 << 35
+        raise ZeroDivisionError
+    assert (context.target_max_block_size, data_logger.level) == (1234, logging.INFO)
+
+
+def test_a_session_that_does_not_start(monkeypatch: pytest.MonkeyPatch) -> None:
+    def time_out(**_: object) -> None:
+        signal.signal(signal.SIGTERM, signal.SIG_IGN)
+        raise Exception("The current node timed out during startup.")
+
+    monkeypatch.setattr(ray, "init", time_out)
+    handler = signal.getsignal(signal.SIGTERM)
+    with pytest.raises(ConfigError, match=r"Ray did not start \(The current node timed out"):
+        cluster._start(1)
+    assert signal.getsignal(signal.SIGTERM) is handler
 
 
 @pytest.mark.usefixtures("ray_session")
@@ -136,9 +93,10 @@ def test_wait_for_a_node(
 def test_auto_does_not_join_the_session_of_another_user(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    file = tmp_path / "ray_current_cluster"
+    file = tmp_path / "ray/ray_current_cluster"
+    file.parent.mkdir()
     monkeypatch.delenv("RAY_ADDRESS", raising=False)
-    monkeypatch.setattr(cluster, "get_ray_address_file", lambda _: str(file))
+    monkeypatch.setenv("RAY_TMPDIR", str(tmp_path))
     cluster._check_owner("auto")
     file.write_text("10.0.0.1:6379")
     cluster._check_owner("auto")

@@ -21,9 +21,10 @@ from fsspec import AbstractFileSystem
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.accounting import Account, Prices, charge_to
 from nextscale.infra.tables.leases import Lease
+from nextscale.infra.user_errors import EXTRAS
 from nextscale.pipelines import run
 from nextscale.pipelines.arguments import find_packs
-from nextscale.pipelines.cli import EXTRAS, main, parse
+from nextscale.pipelines.cli import COMMANDS, main, parse
 from nextscale.pipelines.manage import status as status_command
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.reports import sql
@@ -137,17 +138,17 @@ def test_an_interrupt_is_one_line_while_duckdb_reads_from_a_store(capsys, monkey
     assert capsys.readouterr().err == "\ninterrupted: run the same command again to resume\n"
 
 
-def test_a_process_ends_with_all_output_and_the_status(tmp_path):
-    """Commands that only read tables skip the cleanup of Python."""
-    for query, status, num_lines in (("FROM range(9999)", 0, 10_000), ("FROM nothing", 2, 0)):
-        command = [sys.executable, "-m", "nextscale.pipelines.cli", "sql", query, "--format=csv"]
-        done = subprocess.run([*command, "-w", tmp_path], capture_output=True, text=True)
-        assert (done.returncode, done.stdout.count("\n")) == (status, num_lines), done.stderr
+def test_the_help_lists_the_commands_in_five_groups(capsys):
+    with pytest.raises(SystemExit):
+        main(["--help"])
+    groups = [block.splitlines() for block in capsys.readouterr().out.split("\n\n")[-6:-1]]
+    assert [line.split()[0] for group in groups for line in group[1:]] == list(COMMANDS)
+    assert max(len(line) for group in groups for line in group) <= 80
 
 
 def test_a_missing_package_is_reported_with_its_extra():
     code = "import sys; sys.modules['{}'] = None; from nextscale.pipelines.cli import main; main()"
-    for package, command, extra in (("duckdb", "run", "curate"), ("torch", "export", "curate")):
+    for package, command, extra in (("duckdb", "run", "query"), ("torch", "export", "models")):
         arguments = [sys.executable, "-c", code.format(package), command, "demo", "folder"]
         run_ = subprocess.run(arguments, capture_output=True, text=True)
         [message] = run_.stderr.splitlines()

@@ -1,10 +1,11 @@
-"""Train a diffusion decoder, in the training loop of the tokenizer: ``nextscale train-decoder``.
+"""Train a diffusion decoder, in the training loop of the tokenizer: ``nextscale train-diffusion``.
 
 The first stage draws images of the tokenizer's size, and the second stage of twice the size (paper,
 section 3.3). All random choices are functions of the seed, the step and the image's number in the
 step, so that training resumes exactly.
 """
 
+import logging
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -40,6 +41,8 @@ from nextscale.tokenize_offline.training.perceptual import (
 from nextscale.tokenize_offline.training.recipe import Learning
 from nextscale.tokenize_offline.training.stages import Log
 
+logger = logging.getLogger(__name__)
+
 _STEPS_PER_GROUP = 256  # steps whose images come from the same row group of tokens
 _NOT_IN_IDENTITY = (
     *("tokenized_dataset", "output", "device", "num_threads", "read_ahead"),
@@ -49,7 +52,7 @@ _NOT_IN_IDENTITY = (
 
 @dataclass(frozen=True, kw_only=True)
 class TrainDecoder:
-    """The recipe of ``nextscale train-decoder``."""
+    """The recipe of ``nextscale train-diffusion``."""
 
     tokenized_dataset: str  # its recipe: images after `nextscale tokenize`
     output: str  # a folder for the decoder, its log and its checkpoints
@@ -242,7 +245,7 @@ class DecoderTask:
 
 
 def train_decoder(
-    recipe: TrainDecoder, tokenizer: str, draw: Draw, images: str, log: Log = print
+    recipe: TrainDecoder, tokenizer: str, draw: Draw, images: str, log: Log = logger.info
 ) -> None:
     """Train or resume, and write the decoder to the output folder.
 

@@ -4,6 +4,7 @@ Training uses random crops of random zoom and aspect ratio. Evaluation uses whol
 and center-cropped to their nearest schedule, as in extraction.
 """
 
+import logging
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from fnmatch import fnmatch
@@ -30,6 +31,8 @@ from nextscale.tokenize_offline.training.image_sources import (
     open_documents,
     open_files,
 )
+
+logger = logging.getLogger(__name__)
 
 _MAX_SMALL = 16  # images that are smaller than a crop, before one of them is used
 _MAX_FAILED = 1_000  # images that cannot be decoded, before sampling fails
@@ -152,7 +155,7 @@ def open_images(
     short_side: int,
     exclude: Sequence[str] = (),
     oversample: Sequence[oversampling.Oversample] = (),
-    log: Callable[[str], None] = print,
+    log: Callable[[str], None] = logger.info,
     cache_bytes: int = 2**30,
 ) -> ImageDataset:
     """Open the images of folders, files and documents tables, without decoding them.

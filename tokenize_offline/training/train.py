@@ -12,6 +12,7 @@ time, quality), and the folder NAME.training/ with checkpoints/, log.jsonl and s
 
 import dataclasses
 import json
+import logging
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from functools import partial
@@ -44,6 +45,8 @@ from nextscale.tokenize_offline.training.teacher import (
 )
 from nextscale.tokenize_offline.training.tokenizer_task import TokenizerTask
 
+logger = logging.getLogger(__name__)
+
 _NUM_SAMPLES = 6  # images in a sample grid
 _MAX_NAMES = 10_000  # training images that the record lists
 
@@ -53,7 +56,9 @@ def main(path: str | Path, overrides: Sequence[str] = ()) -> None:
     train_tokenizer(config.load(TrainTokenizer, path, overrides))
 
 
-def train_tokenizer(recipe: TrainTokenizer, log: Callable[[str], None] = print) -> list[Quality]:
+def train_tokenizer(
+    recipe: TrainTokenizer, log: Callable[[str], None] = logger.info
+) -> list[Quality]:
     """Train or resume, write the tokenizer, and return its quality on held-out images by level.
 
     Every process of torchrun calls this; only the first returns the qualities. Raises ConfigError

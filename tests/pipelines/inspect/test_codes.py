@@ -167,7 +167,7 @@ def test_images_of_a_diffusion_decoder(
     network = {"channels": [16], "num_layers": 1}
     tree = {"tokenized_dataset": str(dataset), "output": str(output), "decoder": network}
     recipe.write_text(yaml.safe_dump(tree | {"steps": 1, "batch_size": 2, "device": "cpu"}))
-    assert main(["train-decoder", str(recipe)]) == 0, capsys.readouterr().err
+    assert main(["train-diffusion", str(recipe)]) == 0, capsys.readouterr().err
     page, _ = page_of(coded, num_documents=1, decoder=str(output))
     assert page.count("diffusion decoder, from inputs, ") == 1
     tokens = tokens_of(coded)

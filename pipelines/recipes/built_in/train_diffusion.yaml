@@ -1,6 +1,6 @@
 # A diffusion decoder, which adds detail to images of any visual tokenizer:
 #   nextscale tokenize photos.yaml
-#   nextscale train-decoder pipelines/recipes/built_in/train_decoder.yaml tokenized_dataset=photos.yaml
+#   nextscale train-diffusion pipelines/recipes/built_in/train_diffusion.yaml tokenized_dataset=photos.yaml
 # The same command resumes an interrupted training. Each field is documented in
 # tokenize_offline/diffusion/training.py.
 
