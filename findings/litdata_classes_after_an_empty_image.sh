@@ -46,4 +46,4 @@ if __name__ == "__main__":
         assert len(found) == len(images)
         assert (found == images) == is_correct, "the behaviour has changed"
 PYTHON
-"$folder/venv/bin/python" -W ignore "$folder/images.py" "$folder"
+TMPDIR="$folder" "$folder/venv/bin/python" -W ignore "$folder/images.py" "$folder"
