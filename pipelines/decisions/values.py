@@ -10,6 +10,8 @@ alternatives, as in `num = 0 OR size // num > 10`. Therefore, each part of an ex
 """
 
 import json
+import re
+import uuid
 from collections.abc import Callable, Iterator
 from functools import lru_cache
 from typing import Any
@@ -54,7 +56,20 @@ def value_sql(expression: str) -> str:
     templates = {name: parse(sql)["node"]["select_list"][0] for name, sql in _TEMPLATES.items()}
     statement = parse(expression)
     [node] = statement["node"]["select_list"]
-    return f"({to_sql(_guard(node, templates), statement)})"
+    # DuckDB 2.0.1 reads 256 levels of JSON, which 19 guarded additions exceed. Guarded parts are
+    # therefore converted one by one, and a name takes their place in the tree.
+    prefix, parts = f"part_{uuid.uuid4().hex}_", list[str]()
+
+    def convert(tree: Node) -> str:
+        return re.sub(rf"{prefix}(\d+)", lambda name: parts[int(name[1])], to_sql(tree, statement))
+
+    def shorten(tree: Node) -> Node:
+        parts.append(f"({convert(tree)})")
+        return parse("name")["node"]["select_list"][0] | {
+            "column_names": [f"{prefix}{len(parts) - 1}"]
+        }
+
+    return f"({convert(_guard(node, templates, shorten))})"
 
 
 def to_sql(node: Node, statement: Node) -> str:
@@ -86,7 +101,9 @@ def parse(sql: str) -> Node:
     return dict(statement)
 
 
-def _guard(node: Node, templates: dict[str, Node], raises: bool = False) -> Node:
+def _guard(
+    node: Node, templates: dict[str, Node], shorten: Callable[[Node], Node], raises: bool = False
+) -> Node:
     """Return a node whose value is NULL if it cannot be computed, or with ``raises``, an error."""
 
     def wrap(name: str, inner: Node) -> Node:
@@ -94,7 +111,7 @@ def _guard(node: Node, templates: dict[str, Node], raises: bool = False) -> Node
             is_value = part.get("column_names") == ["value"]
             return inner if is_value else _change_parts(part, replace)
 
-        return replace(templates[name])
+        return shorten(replace(templates[name]))
 
     kind, function = node["class"], node.get("function_name", "").lower()
     if kind in ("CONSTANT", "TYPE"):
@@ -103,7 +120,7 @@ def _guard(node: Node, templates: dict[str, Node], raises: bool = False) -> Node
         return wrap("column_or_error" if raises else "column", node)
     if function not in ("isnan", "isfinite"):  # they need the original value
         hides_null = raises or kind == "CASE" or function in _IGNORE_NULL
-        node = _change_parts(node, lambda part: _guard(part, templates, hides_null))
+        node = _change_parts(node, lambda part: _guard(part, templates, shorten, hides_null))
     if not raises and kind != "CONJUNCTION":
         node = wrap("try", node)
     if kind == "CAST" or function in _ARITHMETIC:

@@ -11,7 +11,7 @@ spec:
   shutdownAfterJobFinishes: true
   ttlSecondsAfterFinished: 3600       # time to read the logs
   rayClusterSpec:
-    rayVersion: "2.60.0"
+    rayVersion: "2.61.0"
     authOptions: {mode: token}        # sets RAY_AUTH_MODE and RAY_AUTH_TOKEN in the pods
     enableInTreeAutoscaling: true
     autoscalerOptions: {idleTimeoutSeconds: 300}

@@ -124,13 +124,13 @@ def test_the_database_is_on_disk_and_reads_only_the_workspace(tmp_path: Path) ->
     outside.write_text("secret\n1\n")
     folder = tmp_path / "temporary"
     folder.mkdir()
-    con = open_database(Storage(str(tmp_path / "ws")), str(folder), 64 << 20)
-    # 60 MB of rows, and the same to sort them, with a limit of 64 MB.
+    con = open_database(Storage(str(tmp_path / "ws")), str(folder), 96 << 20)
+    # 90 MB of rows, and the same to sort them, with a limit of 96 MB.
     con.execute(
-        "CREATE TABLE t AS SELECT md5(i::VARCHAR) AS id, hash(i) AS h FROM range(1500000) t(i) "
+        "CREATE TABLE t AS SELECT md5(i::VARCHAR) AS id, hash(i) AS h FROM range(2250000) t(i) "
         "ORDER BY h"
     )
-    assert con.execute("SELECT count(DISTINCT h) FROM t").fetchall() == [(1_500_000,)]
+    assert con.execute("SELECT count(DISTINCT h) FROM t").fetchall() == [(2_250_000,)]
     assert (folder / "groups.duckdb").stat().st_size > 0
     for sql in (
         f"SELECT * FROM read_csv('{outside}')",
