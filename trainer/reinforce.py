@@ -33,6 +33,8 @@ from nextscale.trainer.model import Decoder
 from nextscale.trainer.policy import CodeLoss, cross_entropy_weights, normalise_rewards
 from nextscale.trainer.sampling import Sampling, image_documents, sample_images
 
+MAX_LOST_STEPS = 10  # in a row, without the rewards of any group
+
 
 class ImageGroup(NamedTuple):
     """Images for one prompt."""
@@ -89,7 +91,8 @@ def reinforce(
 
     ``prompts`` are text ids, which are used in turn. ``weights`` are those of the rewards by name.
     Groups without the rewards of all images are not trained. Raises ConfigError if the model or the
-    checkpoint does not fit, and FloatingPointError if the gradient is not finite.
+    checkpoint does not fit or if the rewards train nothing, and FloatingPointError if the gradient
+    is not finite.
     """
     if config.num_threads:
         torch.set_num_threads(config.num_threads)
@@ -108,6 +111,7 @@ def reinforce(
                         f"step {entry.step} has gradient norm {entry.gradient_norm}: resume from "
                         "the last checkpoint with a lower learning_rate"
                     )
+                _check_progress(run, entry)
                 finish_step(entry)
         engine.destroy()
         exported = output / f"model-{state['step']:08d}"
@@ -115,6 +119,24 @@ def reinforce(
             export(list_checkpoints(output / "checkpoints")[-1], exported)
         ranks.wait_for_all()
     return exported
+
+
+def _check_progress(run: _Run, entry: ReinforceLog) -> None:
+    """Raise ConfigError if the rewards keep failing, or if the model would stay unchanged."""
+    state, num_groups = run.state, run.ranks.size * run.config.micro_batches
+    state["lost_steps"] = state["lost_steps"] + 1 if entry.lost_groups == num_groups else 0
+    state["is_trained"] |= entry.gradient_norm > 0
+    is_unchanged = entry.step == run.config.steps and not state["is_trained"]
+    if state["lost_steps"] >= MAX_LOST_STEPS or (is_unchanged and state["lost_steps"]):
+        raise ConfigError(
+            f"rewards: no group of the last {state['lost_steps']} steps has received all of them: "
+            "repair the server or function, and run the same command again"
+        )
+    if is_unchanged:
+        raise ConfigError(
+            "rewards: all images of a group always had the same reward, so that nothing was "
+            "trained: use rewards that differ between images, or a larger group_size"
+        )
 
 
 def _prepare(
@@ -146,6 +168,7 @@ def _prepare(
     state: dict[str, Any] = {"step": 0, "settings": settings, "text_ids": None}
     if newest:
         state = read_state(newest, settings)
+    state = {"is_trained": False} | state | {"lost_steps": 0}
     if state["step"] > config.steps:
         raise ConfigError(f"steps is {config.steps}, but {newest} has more: choose another output")
     model = load_model(config.model).float().train()

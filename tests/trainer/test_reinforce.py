@@ -104,7 +104,7 @@ def test_later_scales_keep_their_distributions(config, model, tmp_path, cached_l
         assert difference[:end].max() > 0.1
 
 
-def test_groups_without_all_rewards_are_not_trained(config, model, tmp_path, weights_of):
+def test_groups_without_all_rewards_are_not_trained(config, tmp_path, weights_of):
     def incomplete(groups):
         rewards = few(groups)
         rewards[1]["few"][2] = np.nan
@@ -118,13 +118,24 @@ def test_groups_without_all_rewards_are_not_trained(config, model, tmp_path, wei
     for name, values in weights_of(lost).items():
         torch.testing.assert_close(values, expected[name], atol=1e-6, rtol=1e-5)
 
-    def none(groups):
-        return [{"few": np.full(4, np.nan)} for _ in groups]
 
-    checkpoint, [entry] = run(replace(short, output=str(tmp_path / "none")), none)
-    assert (entry["reward"], entry["lost_groups"], entry["gradient_norm"]) == (None, 2, 0)
-    start = load_model(model).state_dict()
-    assert all(torch.equal(v, start[name]) for name, v in weights_of(checkpoint).items())
+@pytest.mark.parametrize(
+    ("reward", "steps", "message"),
+    [
+        (np.nan, 1, "no group of the last 1 steps"),
+        (np.nan, 1000, "no group of the last 3 steps"),
+        (0.5, 2, "always had the same reward"),
+    ],
+)
+def test_an_unchanged_model_is_not_exported(config, monkeypatch, reward, steps, message):
+    monkeypatch.setattr("nextscale.trainer.reinforce.MAX_LOST_STEPS", 3)
+    with pytest.raises(ConfigError, match=message):
+        run(
+            replace(config, steps=steps), lambda groups: [{"few": np.full(4, reward)}] * len(groups)
+        )
+    assert not list(Path(config.output).glob("model-*"))
+    run(replace(config, steps=3))  # with repaired rewards
+    assert list(Path(config.output).glob("model-*"))
 
 
 RANK = """
