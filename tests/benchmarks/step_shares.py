@@ -22,7 +22,6 @@ import torch
 from real_steps import FACTS_OF, MODEL, RANKS, TOKENS_PER_PACK, mixture, write_packs
 from torch import distributed, multiprocessing
 
-import nextscale.trainer.preparation
 import nextscale.trainer.train
 from nextscale.packing.cost import flop_coefficients
 from nextscale.packing.strategies import Packing
@@ -76,7 +75,7 @@ def work(rank: int, folder: str, steps: int, zero_stage: int, seed: int) -> None
     clock = Clock()
     for name in COLLECTIVES:  # DeepSpeed looks some of them up when it starts
         setattr(distributed, name, clock.timed("communication", getattr(distributed, name)))
-    build = nextscale.trainer.preparation.build_engine
+    build = nextscale.trainer.train.build_engine
 
     def build_timed(*arguments: Any, **named: Any) -> Any:
         engine = build(*arguments, **named)
@@ -85,7 +84,7 @@ def work(rank: int, folder: str, steps: int, zero_stage: int, seed: int) -> None
         engine.step = clock.timed("optimiser", engine.step)
         return engine
 
-    nextscale.trainer.preparation.build_engine = build_timed
+    nextscale.trainer.train.build_engine = build_timed
     entries: list[StepLog] = []
 
     def on_step(entry: StepLog, _: int) -> None:

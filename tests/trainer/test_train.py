@@ -190,9 +190,7 @@ def test_zero_stages_recomputing_and_reader_processes_change_no_loss(
 
 @pytest.mark.parametrize("zero_stage", [0, 2, 3])
 def test_bf16_as_on_a_gpu_gives_similar_losses(trained, tmp_path, zero_stage, log_of, monkeypatch):
-    monkeypatch.setattr(
-        "nextscale.trainer.preparation.build_engine", partial(build_engine, bf16=True)
-    )
+    monkeypatch.setattr("nextscale.trainer.train.build_engine", partial(build_engine, bf16=True))
     other = replace(trained, output=str(tmp_path / "bf16"), zero_stage=zero_stage)
     train(replace(other, steps=4))
     assert train(other).resumed_from == 4
