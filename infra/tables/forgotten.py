@@ -1,6 +1,7 @@
 """Samples that were removed on request, and must not return while their source contains them.
 
 ``forgotten/<name>.json`` contains salted hashes of their ids, from which the ids cannot be read.
+All files have the same salt, so that a sample is hashed once for any number of requests.
 """
 
 import hashlib
@@ -10,16 +11,17 @@ from functools import lru_cache
 
 import pyarrow as pa
 
+from nextscale.infra.schema import digest
 from nextscale.infra.store.storage import Storage
 
 FOLDER = "forgotten"
 
 
 def add(storage: Storage, sample_ids: Iterable[str]) -> None:
-    """Add samples to the list."""
-    salt = secrets.token_hex(16)
+    """Add samples to the list. Needs `leases.lock_workspace`."""
+    salt = next(iter(_hashes(storage)), None) or secrets.token_hex(16)
     hashes = sorted(_hash(salt, id_) for id_ in sample_ids)
-    storage.write_json(f"{FOLDER}/{salt}.json", {"salt": salt, "hashes": hashes})
+    storage.write_json(f"{FOLDER}/{digest(salt, *hashes)}.json", {"salt": salt, "hashes": hashes})
 
 
 def exist(storage: Storage) -> bool:
@@ -29,7 +31,7 @@ def exist(storage: Storage) -> bool:
 
 def find(storage: Storage, sample_ids: Iterable[str]) -> set[str]:
     """Return those of these samples that are on the list."""
-    lists = [_read(storage, name) for name in storage.names(FOLDER)]
+    lists = _hashes(storage).items()
     return {id_ for id_ in sample_ids if any(_hash(salt, id_) in ids for salt, ids in lists)}
 
 
@@ -42,10 +44,18 @@ def drop(storage: Storage, samples: pa.Table) -> pa.Table:
     return samples.filter(pa.array([id_ not in found for id_ in ids], pa.bool_()))
 
 
-@lru_cache(maxsize=64)
-def _read(storage: Storage, name: str) -> tuple[str, frozenset[str]]:
-    content = storage.read_json(f"{FOLDER}/{name}")  # never changes
-    return content["salt"], frozenset(content["hashes"])
+def _hashes(storage: Storage) -> dict[str, set[str]]:
+    """Return the hashes of all files by salt. Files from another workspace may have their own."""
+    return _read(storage, tuple(storage.names(FOLDER)))
+
+
+@lru_cache(maxsize=4)  # the files never change
+def _read(storage: Storage, names: tuple[str, ...]) -> dict[str, set[str]]:
+    hashes: dict[str, set[str]] = {}
+    for name in names:
+        content = storage.read_json(f"{FOLDER}/{name}")
+        hashes.setdefault(content["salt"], set()).update(content["hashes"])
+    return hashes
 
 
 def _hash(salt: str, sample_id: str) -> str:

@@ -1,5 +1,7 @@
 """Removed samples are recognised, but their ids cannot be read from the list."""
 
+import json
+
 import pyarrow as pa
 
 from nextscale.infra.store.storage import Storage
@@ -18,3 +20,4 @@ def test_a_list_of_hashes(tmp_path):
     files = [storage.read(path) for path, *_ in storage.find()]
     assert len(files) == 2
     assert not any(b"id-" in data for data in files)
+    assert len({json.loads(data)["salt"] for data in files}) == 1  # so a sample is hashed once
