@@ -5,7 +5,7 @@ READY := .venv/.ready
 PACKAGE ?=
 # Three processes for two cores, because many tests wait for Ray or a server.
 TEST_OPTIONS ?= -n 3 --dist loadgroup --no-loadscope-reorder
-PACKAGES := infra operators tokenize_offline packing trainer pipelines
+PACKAGES := __init__.py __init__.pyi docs infra operators tokenize_offline packing trainer pipelines
 
 .PHONY: help setup lint check test test-fast demo bench peers clean
 

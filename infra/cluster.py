@@ -167,6 +167,8 @@ def _copied_code(modules: tuple[ModuleType, ...]) -> Iterator[list[str]]:
     with TemporaryDirectory() as folder:
         for package in PACKAGES:
             shutil.copytree(root / package, f"{folder}/nextscale/{package}", ignore=ignored)
+        for name in ("__init__.py", "__init__.pyi"):
+            shutil.copy(root / name, f"{folder}/nextscale")
         folders = [f"{folder}/nextscale"]
         for module in modules:
             package_folders = list(getattr(module, "__path__", ()))

@@ -5,10 +5,12 @@
 Overrides have precedence over the YAML file, which has precedence over defaults.
 """
 
+import copy
 import dataclasses
 import difflib
 import json
 import math
+import os
 import re
 import types
 import typing
@@ -22,6 +24,8 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.plugins import Plugin
 
 T = TypeVar("T")
+Overrides = Sequence[str] | Mapping[str, Any]
+"""Changes of a file: texts such as ``documents.level=512``, or values by such dotted keys."""
 # Fields of our classes that are never negative: times, sizes and limits.
 SIZE = re.compile(r"(max|min|num)_\w+|\w+_(s|days|bytes|hour|tokens)")
 
@@ -49,7 +53,7 @@ def load(cls: type[T], path: str | Path, overrides: Sequence[str] = ()) -> T:
     return build(cls, read(path, overrides))
 
 
-def read(path: str | Path, overrides: Sequence[str] = ()) -> dict[str, Any]:
+def read(path: str | Path, overrides: Overrides = ()) -> dict[str, Any]:
     """Return the plain values of a YAML file with its overrides. Raises ConfigError."""
     path = Path(path)
     try:
@@ -62,8 +66,9 @@ def read(path: str | Path, overrides: Sequence[str] = ()) -> dict[str, Any]:
         raise ConfigError(
             f"recipe {path} contains {type(tree).__name__}, expected `key: value` lines"
         )
-    for override in overrides:
-        _apply(tree, override)
+    changes = overrides.items() if isinstance(overrides, Mapping) else map(_parse, overrides)
+    for key, value in changes:
+        _apply(tree, key, value)
     return tree
 
 
@@ -87,7 +92,7 @@ def build(cls: type[T], tree: Mapping[str, Any], place: str = "") -> T:
     for name, field in fields.items():
         where = _join(place, name)
         if name in tree:
-            values[name] = _convert(tree[name], hints[name], where)
+            values[name] = convert(tree[name], hints[name], where)
             is_size = SIZE.fullmatch(name) and isinstance(values[name], int | float)
             if is_size and not values[name] >= 0 and cls.__module__.startswith("nextscale."):
                 raise ConfigError(f"`{where}` is {values[name]}: use at least 0")
@@ -126,10 +131,17 @@ def as_dict(config: Any) -> Any:
     return json.loads(json.dumps(dataclasses.asdict(config), default=str))
 
 
-def _apply(tree: dict[str, Any], override: str) -> None:
+def _parse(override: str) -> tuple[str, Any]:
     key, sign, raw = override.partition("=")
     if not sign or not key:
         raise ConfigError(f"override `{override}` is not of the form key=value")
+    try:
+        return key, yaml.load(raw, _Loader)
+    except yaml.YAMLError as error:
+        raise ConfigError(f"override `{override}`: {_one_line(error)}") from None
+
+
+def _apply(tree: dict[str, Any], key: str, value: Any) -> None:
     *parents, leaf = key.split(".")
     node: Any = tree
     for parent in parents:
@@ -137,23 +149,19 @@ def _apply(tree: dict[str, Any], override: str) -> None:
             named = [item for item in node if isinstance(item, dict) and item.get("name") == parent]
             if not named:
                 names = ", ".join(str(item.get("name")) for item in node if isinstance(item, dict))
-                raise ConfigError(f"override `{override}`: choose one of {names}, not `{parent}`")
+                raise ConfigError(f"override `{key}`: choose one of {names}, not `{parent}`")
             node = named[0]
         else:
             node = node.setdefault(parent, {})
         if not isinstance(node, dict | list):
-            raise ConfigError(f"override `{override}`: `{parent}` is a value, not a section")
+            raise ConfigError(f"override `{key}`: `{parent}` is a value, not a section")
     if not isinstance(node, dict):
-        raise ConfigError(
-            f"override `{override}`: `{parents[-1]}` is a list: name one of its items"
-        )
-    try:
-        node[leaf] = yaml.load(raw, _Loader)
-    except yaml.YAMLError as error:
-        raise ConfigError(f"override `{override}`: {_one_line(error)}") from None
+        raise ConfigError(f"override `{key}`: `{parents[-1]}` is a list: name one of its items")
+    node[leaf] = os.fspath(value) if isinstance(value, os.PathLike) else copy.deepcopy(value)
 
 
-def _convert(value: Any, hint: Any, where: str) -> Any:
+def convert(value: Any, hint: Any, where: str) -> Any:
+    """Return a plain value as the type ``hint``. Raises ConfigError, which names ``where``."""
     origin, args = typing.get_origin(hint), typing.get_args(hint)
     if hint is Any:
         return value
@@ -167,7 +175,7 @@ def _convert(value: Any, hint: Any, where: str) -> Any:
         errors = []
         for option in options:
             try:
-                return _convert(value, option, where)
+                return convert(value, option, where)
             except ConfigError as error:
                 errors.append(error)
         raise errors[0]
@@ -176,6 +184,8 @@ def _convert(value: Any, hint: Any, where: str) -> Any:
             raise ConfigError(f"`{where}` is {value!r}: choose one of {', '.join(map(str, args))}")
         return value
     if dataclasses.is_dataclass(hint):
+        if type(value) is hint:  # from a program
+            return value
         if not isinstance(value, Mapping):
             raise ConfigError(f"`{where}` is {value!r}: expected a section of `key: value` lines")
         return build(typing.cast(type[Any], hint), value, where)
@@ -183,17 +193,17 @@ def _convert(value: Any, hint: Any, where: str) -> Any:
         if not isinstance(value, list | tuple):
             raise ConfigError(f"`{where}` is {value!r}: expected a list")
         if origin is list or args[-1] is Ellipsis:
-            return origin(_convert(v, args[0], f"{where}[{i}]") for i, v in enumerate(value))
+            return origin(convert(v, args[0], f"{where}[{i}]") for i, v in enumerate(value))
         if len(value) != len(args):
             raise ConfigError(f"`{where}` has {len(value)} values: expected {len(args)}")
         return tuple(
-            _convert(v, arg, f"{where}[{i}]")
+            convert(v, arg, f"{where}[{i}]")
             for i, (v, arg) in enumerate(zip(value, args))  # noqa: B905
         )
     if origin is dict:
         if not isinstance(value, Mapping):
             raise ConfigError(f"`{where}` is {value!r}: expected `key: value` lines")
-        return {str(k): _convert(v, args[1], _join(where, k)) for k, v in value.items()}
+        return {str(k): convert(v, args[1], _join(where, k)) for k, v in value.items()}
     if hint is float and isinstance(value, int) and not isinstance(value, bool):
         return float(value)
     if hint is float and isinstance(value, str):  # YAML 1.1 reads 1e-4, without a dot, as text
@@ -212,6 +222,8 @@ def _convert(value: Any, hint: Any, where: str) -> Any:
 
 def _build_named(value: Any, plugin: Plugin, where: str) -> Any:
     """Return an object of the class that ``value`` names: ``clarity`` or {use: clarity, ...}."""
+    if hasattr(value, plugin.method) and not isinstance(value, type):  # from a program
+        return value
     parameters = {"use": value} if isinstance(value, str) else value
     if not isinstance(parameters, Mapping) or not isinstance(parameters.get("use"), str):
         raise ConfigError(f"`{where}` is {value!r}: expected a name, or `use: name` and parameters")

@@ -15,6 +15,14 @@ class ConfigError(NextscaleError, ValueError):
 class ConfirmationError(ConfigError):
     """A run would discard expensive results. Nothing was changed."""
 
+    @property
+    def problem(self) -> str:
+        """The message without the fix, which differs on the command line."""
+        return str(self.args[0])
+
+    def __str__(self) -> str:
+        return f"{self.problem}. Pass yes=True to do so, or undo the change"
+
 
 class PluginError(NextscaleError, RuntimeError):
     """A mistake in your own operator, source or reward. The message names that code."""
@@ -25,7 +33,11 @@ class PackError(NextscaleError, ValueError):
 
 
 class StorageError(NextscaleError, OSError):
-    """A disk or an object store has failed, or another process uses the workspace."""
+    """A disk or an object store has failed."""
+
+
+class WorkspaceBusyError(NextscaleError):
+    """Files cannot be deleted, because a run uses the workspace."""
 
 
 class MissingExtraError(NextscaleError, ImportError):

@@ -10,6 +10,7 @@ import os
 import sys
 import traceback
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, is_dataclass
 from pathlib import Path
 from types import ModuleType
@@ -48,7 +49,11 @@ class Plugin:
 
     def names(self) -> list[str]:
         """Return the short names of all built-in classes. Imports every module of the package."""
-        return sorted(name for name in self._modules() if self._classes(name))
+        names = []
+        for name in sorted(self._modules()):
+            with suppress(ModuleNotFoundError):  # a network, whose extra is not installed
+                names += [name] if self._classes(name) else []
+        return names
 
     def _modules(self) -> dict[str, str]:
         """Return the modules of the package and its folders, by the names of their files."""
@@ -133,7 +138,8 @@ def source_of(value: type | Callable[..., Any]) -> str:
         return inspect.getsource(sys.modules[value.__module__])
     except (OSError, TypeError):
         raise ValueError(
-            f"cannot read the source of `{value.__module__}`: write the code to a file"
+            f"cannot read the source of `{value.__module__}`: write the code to a file, or give "
+            "the class a `version`"
         ) from None
 
 

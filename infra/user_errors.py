@@ -11,9 +11,9 @@ from nextscale.infra.errors import MissingExtraError, NextscaleError, StorageErr
 from nextscale.infra.store.storage import client_errors
 
 EXTRAS = {  # of pyproject.toml, by the modules that they install
-    "query": "duckdb pandas",
+    "query": "duckdb pandas safetensors",
     "curate": "ray PIL pillow_heif simplejpeg cv2 jinja2 numba",
-    "models": "torch torchvision open_clip safetensors",
+    "models": "torch torchvision open_clip",
     "tokenize": "transformers tiktoken torchmetrics",
     "train": "deepspeed",
     "diffusion": "diffusers peft",

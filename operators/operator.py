@@ -1,5 +1,6 @@
 """What an operator is, and how a phase calls one: Arrow table in, Arrow table out."""
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Annotated, Any, ClassVar, Protocol
 
@@ -9,13 +10,15 @@ import pyarrow.compute as pc
 from nextscale.infra.errors import ConfigError, PluginError
 from nextscale.infra.plugins import Plugin, is_built_in, load, source_of, wrap_error
 from nextscale.infra.schema import column, digest
+from nextscale.operators.models.image_features import ImageFeatures
 
 
 class Operator(Protocol):
     """Annotates the rows of a table. Keeps every row in its place and never raises for a bad row.
 
     Implement it as a frozen dataclass of the parameters. ``writes`` lists the new columns. A row
-    that cannot be processed gets nulls, and optionally an ``error``.
+    that cannot be processed gets nulls, and optionally an ``error``. An operator may also define
+    any of the `OptionalAttributes`.
     """
 
     @property
@@ -23,6 +26,40 @@ class Operator(Protocol):
     @property
     def writes(self) -> pa.Schema: ...
     def __call__(self, batch: pa.Table, /) -> pa.Table: ...
+
+
+class OptionalAttributes(Operator, Protocol):
+    """What an operator may define in addition, as class variables, fields or properties."""
+
+    # Increase it when results change, also with the default of a parameter. Without it, a custom
+    # operator runs again whenever the source of its module changes.
+    version: int
+    # Digest of what else determines the results, such as weights. Default: none.
+    identity: str
+    # Parameters that do not change the results, such as time limits. Default: none.
+    not_in_output: tuple[str, ...]
+    # Runs before this one, once for all with an equal encoder. Default: none.
+    encoder: ImageFeatures | None
+    # The short side in pixels that images need, so that they are decoded faster. Default: all.
+    enough_pixels: int
+    # Whether a model answers its questions, so that the answers are stored. Default: False.
+    asks_model: bool
+    # Packages of optional extras that it imports later, checked before a run. Default: none.
+    packages: tuple[str, ...]
+
+
+def encoder_of(operator: Operator) -> ImageFeatures | None:
+    return getattr(operator, "encoder", None)
+
+
+def asks_model(operator: Operator) -> bool:
+    return getattr(operator, "asks_model", False)
+
+
+def with_encoders(operators: Iterable[Operator]) -> tuple[Operator, ...]:
+    """Return the operators, preceded by each image encoder that they need, once."""
+    operators = tuple(operators)
+    return (*dict.fromkeys(filter(None, map(encoder_of, operators))), *operators)
 
 
 @dataclass(frozen=True)
@@ -93,6 +130,13 @@ def check_declaration(operator: Operator) -> None:
             f"operator {name_of(operator)}: `writes` is {writes!r}, expected a pyarrow.Schema of "
             "its new columns"
         )
+    for field in writes:
+        # DuckDB 2.0 cannot read this type from Arrow, and misses its values in Parquet files.
+        if "halffloat" in str(field.type) and field.name != "embedding":
+            raise ConfigError(
+                f"operator {name_of(operator)}: `{field.name}` has the type float16, which rules "
+                "cannot read: use float32"
+            )
 
 
 def apply(operator: Operator, batch: pa.Table) -> pa.Table:

@@ -8,9 +8,9 @@ import signal
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
-from importlib.metadata import version
 from types import ModuleType
 
+from nextscale import __version__
 from nextscale.infra.errors import NextscaleError
 from nextscale.infra.user_errors import explain_errors
 
@@ -121,7 +121,7 @@ def overview() -> argparse.ArgumentParser:
         epilog="\n\n".join([*groups, "Run `nextscale COMMAND --help` for its arguments."]),
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("--version", action="version", version=version("nextscale"))
+    parser.add_argument("--version", action="version", version=__version__)
     parser.add_argument("command", metavar="COMMAND", choices=COMMANDS, help="see below")
     return parser
 

@@ -1,4 +1,4 @@
-"""A recipe from sources to trained steps: ``nextscale run``, ``curate``, ``tokenize``, ``pack``.
+"""A recipe from sources to trained steps: `run`, and the commands that call it.
 
     curate  ->  tokenize  ->  pack  ->  train
 
@@ -6,28 +6,36 @@ All Ray phases share one session. Training starts after it is closed, so that it
 """
 
 import argparse
-import importlib
 import logging
-import time
-from collections.abc import Sequence
-from types import ModuleType
-from typing import Literal, get_args
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any, Literal, NamedTuple, get_args
 
-from nextscale.infra.errors import ConfigError
+from nextscale.infra.errors import ConfigError, ConfirmationError
 from nextscale.infra.sequence.layout import Vocabulary
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables import leases, versions
 from nextscale.infra.tables.accounting import Account, charge_to
-from nextscale.infra.tables.records import TableRecord, load_record
-from nextscale.infra.tables.versions import remove_unused
+from nextscale.infra.tables.records import TableRecord, hide_table, load_record
+from nextscale.infra.user_errors import explain_errors
 from nextscale.packing.cost_model import TRAINED, cost_coefficients
-from nextscale.pipelines.curate.paid_answers import confirm_replacement
+from nextscale.pipelines.arguments import add_allow_empty, add_recipe, add_session
+from nextscale.pipelines.curate import clips, images, pairs, texts, web
+from nextscale.pipelines.curate.endpoints import check_endpoints, wait_for_engines
+from nextscale.pipelines.curate.expensive_results import protect_results
+from nextscale.pipelines.curate.flow import Pipeline
 from nextscale.pipelines.engine.pool import SPENT
+from nextscale.pipelines.engine.status import Comparison, compare_tables
 from nextscale.pipelines.engine.table import Run, Table, materialize
 from nextscale.pipelines.pack.spec import PackComponent, count_text_ids
 from nextscale.pipelines.pack.write_packs import PackTable
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.reports.funnel import funnel
+from nextscale.pipelines.reports.losses import NOTHING_KEPT, count_kept, loss_lines
+from nextscale.pipelines.reports.result import RunResult
 from nextscale.pipelines.sources.index import Listings, list_sources
 from nextscale.pipelines.tokenize.phases import token_phases
 from nextscale.pipelines.train.train import train_config, train_packs
@@ -36,115 +44,219 @@ logger = logging.getLogger(__name__)
 
 Step = Literal["curate", "tokenize", "pack", "train"]
 STEPS: tuple[Step, ...] = get_args(Step)
-PIPELINES = {"image": "images", "text": "texts", "video": "clips", "web": "web", "pair": "pairs"}
+PIPELINES: tuple[Pipeline[Any], ...] = (
+    images.PIPELINE,
+    clips.PIPELINE,
+    texts.PIPELINE,
+    web.PIPELINE,
+    pairs.PIPELINE,
+)
+
+
+class RunPlan(NamedTuple):
+    """What is known before a run starts."""
+
+    listings: Listings  # the files of the sources
+    outdated: list[Comparison]  # the tables that it may compute, without the packs
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    from nextscale.pipelines.arguments import add_allow_empty, add_recipe, add_session
-
     add_recipe(parser)
     add_session(parser)
     parser.add_argument(
         "--yes",
         action="store_true",
-        help="do not ask before the captions of a model are replaced because it has changed",
+        help="do not ask before GPU results, answers of models or downloads are computed again",
     )
     add_allow_empty(parser)
 
 
 def run_command(args: argparse.Namespace) -> int:
-    last: Step = "train" if args.command == "run" else args.command
-    strict = args.command != "run"
-    recipe = run(args.recipe, args.overrides, args.ray, args.num_cpus, last, strict, args.yes)
-    return print_losses(recipe, args.allow_empty)
+    recipe = load_recipe(args.recipe, args.overrides)
+    until = None if args.command == "run" else args.command
+    options = {"ray_address": args.ray, "num_cpus": args.num_cpus, "name": args.recipe}
+    try:
+        run(recipe, until, yes=args.yes, **options)
+    except ConfirmationError as error:
+        if not sys.stdin.isatty():
+            raise ConfigError(f"{error.problem}. Add --yes to do so, or undo the change") from None
+        if input(f"{error.problem}. Continue? [y/N] ").strip().lower() not in ("y", "yes"):
+            raise ConfigError("stopped: nothing was changed") from None
+        run(recipe, until, yes=True, **options)
+    return exit_status(recipe, args.allow_empty)
 
 
-def print_losses(recipe: Recipe, allow_empty: bool) -> int:
-    """Print why most samples were lost, if they were. Returns the exit status of the command."""
-    # `status` imports this module, but does not need the reports.
-    from nextscale.pipelines.reports.losses import NOTHING_KEPT, count_kept, loss_lines
-
-    for line in loss_lines(recipe):
-        logger.warning(line)
+def exit_status(recipe: Recipe, allow_empty: bool) -> int:
+    """Return the exit status of a command that has updated the documents."""
     return 0 if allow_empty or count_kept(recipe) else NOTHING_KEPT
 
 
 def run(
-    name: str,
-    overrides: Sequence[str] = (),
-    address: str | None = None,
+    recipe: Recipe,
+    until: Step | None = None,
+    *,
+    ray_address: str | None = None,
     num_cpus: int | None = None,
-    last: Step = "train",
-    strict: bool = True,
     yes: bool = False,
-) -> Recipe:
-    """Update all tables of a recipe up to the step ``last``. Raises ConfigError before any work.
+    name: str = "",
+) -> RunResult:
+    """Update the tables of a recipe, and return its funnel, tables and packs.
 
-    With ``strict``, the recipe must have a section for every step. For ``yes``, see
-    `paid_answers.confirm_replacement`.
+    Tables that are up to date are skipped, and an interrupted run resumes. Progress goes to the
+    logger ``nextscale`` at the level INFO.
+
+    Args:
+        recipe: from `load_recipe`, or built from its dataclasses.
+        until: the last step. By default, all steps run for which the recipe has a section.
+        ray_address: a Ray cluster to join, "auto" or host:port. If this process has a Ray session
+            already, it is used and left open. Otherwise, one starts on this machine.
+        num_cpus: CPUs of a session on this machine. Default: all.
+        yes: whether to repeat expensive work if its parameters have changed.
+        name: the recipe's name in the view ``runs``. Default: the name of the dataset.
+
+    Raises:
+        ConfigError: before any work, for a mistake in the recipe or its sources.
+        ConfirmationError: before any work, if the run needs ``yes``.
+        NextscaleError: the base class of these, and of errors of stores and custom operators.
+    """
+    steps = _steps(recipe, until)
+    with explain_errors():
+        plan = check(recipe, "tokenize" in steps)
+        train_config(recipe)
+        if not yes:
+            protect_results(recipe.storage, plan.outdated)
+        with open_run(recipe, name, ray_address, num_cpus) as confirm_lease:
+            require_pools(recipe, plan.outdated, curate_only="tokenize" not in steps)
+            tables = _update_tables(recipe, steps, plan.listings, confirm_lease)
+        versions.remove_expired(recipe.storage, tables)
+        packs = tables.get(f"packs/{recipe.tokens_name}")
+        if "train" in steps and packs is not None:
+            train_packs(recipe, packs)
+        log_losses(recipe)
+        return RunResult(
+            dataset=recipe.dataset,
+            workspace=recipe.storage.root,
+            funnel=dict(funnel(recipe.storage, recipe.dataset)),
+            tables={table: record.num_rows for table, record in tables.items()},
+            packs=None if packs is None else recipe.storage.path(packs.table),
+        )
+
+
+def _steps(recipe: Recipe, until: Step | None) -> tuple[Step, ...]:
+    """Return the steps to run. Raises ConfigError if the recipe does not reach ``until``."""
+    if not isinstance(recipe, Recipe):
+        raise ConfigError(f"recipe is {recipe!r}: pass the result of nextscale.load_recipe")
+    if until not in (None, *STEPS):
+        raise ConfigError(f"until is {until!r}: choose one of {', '.join(STEPS)}")
+    steps = STEPS if until is None else STEPS[: STEPS.index(until) + 1]
+    missing = next((step for step in steps[1:] if getattr(recipe, step) is None), None)
+    if missing is None:
+        return steps
+    if until is not None:
+        raise ConfigError(f"the recipe does not have a `{missing}` section: add it")
+    return steps[: steps.index(missing)]
+
+
+def _update_tables(
+    recipe: Recipe, steps: Sequence[Step], listings: Listings, confirm_lease: Callable[[], None]
+) -> dict[str, TableRecord]:
+    """Update the tables of these steps, and return their records by name."""
+    tables: dict[str, TableRecord] = {}
+
+    def update(storage: Storage, table: Table) -> TableRecord:
+        confirm_lease()
+        tables[table.table] = materialize(storage, table)
+        return tables[table.table]
+
+    earlier = load_record(recipe.storage, f"documents/{recipe.dataset}")
+    documents = curate(recipe, update, listings)
+    if "tokenize" in steps and documents != earlier:
+        # Files may have changed while they were read.
+        current = list_sources(recipe.sources)
+        documents = documents if current == listings else curate(recipe, update, current)
+    if "tokenize" in steps and documents.num_failed < documents.num_rows:
+        tokens = [update(recipe.storage, phase) for phase in token_phases(recipe, documents)]
+        if "pack" in steps:
+            update(recipe.storage, pack_table(recipe, *tokens))
+    return tables
+
+
+@contextmanager
+def open_run(
+    recipe: Recipe, name: str, ray_address: str | None, num_cpus: int | None
+) -> Iterator[Callable[[], None]]:
+    """Run the block with a lease of the workspace and a Ray session, and then update the views.
+
+    Yields the function of `leases.hold`. The block must update all tables up to the documents.
     """
     from nextscale.infra.cluster import session  # imports Ray
 
-    recipe = load_recipe(name, overrides)
-    for section in STEPS[1 : STEPS.index(last) + 1] if strict else ():
-        if getattr(recipe, section) is None:
-            raise ConfigError(f"recipe {name} does not have a `{section}` section: add it")
-    listings = check(recipe)
-    train_config(recipe)
-    confirm_replacement(recipe, yes)
-    tables = []
-
-    def update(storage: Storage, table: Table) -> TableRecord:
-        tables.append(table.table)
-        return materialize(storage, table)
-
-    account = Account(name, recipe.dataset, recipe.prices)
-    earlier = load_record(recipe.storage, f"documents/{recipe.dataset}")
-    joined = session(address, num_cpus, recipe.secrets, recipe.modules, recipe.cluster.wait_s)
-    with charge_to(account), joined:
-        require_pools(recipe, listings, curate_only=last == "curate")
-        documents = curate(recipe, update, listings)
-        if last != "curate" and documents != earlier:
-            # Files may have changed while they were read, and packs are never corrected.
-            current = list_sources(recipe.sources)
-            documents = documents if current == listings else curate(recipe, update, current)
-        if documents.num_failed == documents.num_rows:  # `print_losses` explains why
-            last = "curate"
-        packs = None
-        if last != "curate" and recipe.tokenize is not None:
-            tokens = [update(recipe.storage, phase) for phase in token_phases(recipe, documents)]
-            if last != "tokenize" and recipe.pack is not None:
-                packs = update(recipe.storage, pack_table(recipe, *tokens))
-    remove_unused_tables(recipe)
-    catalog.write_catalog(recipe.storage)  # first, because it names the files that are in use
-    for table in tables:  # other recipes may keep their versions longer
-        remove_unused(recipe.storage, table, recipe.keep_versions_days, time.time())
-    if last == "train" and packs is not None and recipe.train is not None:
-        train_packs(recipe, packs)
-    return recipe
+    storage = recipe.storage
+    with (
+        leases.use_workspace(storage) as confirm_lease,
+        charge_to(Account(name or recipe.dataset, recipe.dataset, recipe.prices)),
+        session(ray_address, num_cpus, recipe.secrets, recipe.modules, recipe.cluster.wait_s),
+    ):
+        versions.save_keep_days(storage, recipe.dataset, recipe.keep_versions_days)
+        yield confirm_lease
+        storage.remove(f"{SPENT}/{recipe.dataset}")  # the next run has the full budget
+        if not recipe.caption_rules:  # the ledger would still apply them
+            hide_table(storage, f"caption_decisions/{recipe.dataset}")
+        catalog.write_catalog(storage)
 
 
-def pipeline_of(recipe: Recipe) -> ModuleType:
-    """Return the module that curates the recipe's kind of media."""
-    return importlib.import_module(f"nextscale.pipelines.curate.{PIPELINES[recipe.media]}")
+def log_losses(recipe: Recipe) -> None:
+    """Log how many samples were kept, and warn if most were lost."""
+    summary, *losses = loss_lines(recipe)
+    logger.info(summary)
+    for line in losses:
+        logger.warning(line)
 
 
-def check(recipe: Recipe) -> Listings:
-    """Check everything that can be known before work starts, and list the sources.
+def pipeline_of(recipe: Recipe) -> Pipeline[Recipe]:
+    """Return the pipeline for the recipe's kind of media."""
+    return next(pipeline for pipeline in PIPELINES if isinstance(recipe, pipeline.recipe))
 
-    Raises ConfigError.
-    """
-    listings: Listings = pipeline_of(recipe).check(recipe)
-    return listings
+
+def check(recipe: Recipe, with_tokens: bool = True) -> RunPlan:
+    """Check everything that can be known before work starts. Raises ConfigError."""
+    pipeline = pipeline_of(recipe)
+    pipeline.check_rules(recipe)
+    listings = pipeline.check_inputs(recipe)
+    outdated = outdated_tables(recipe, listings, with_tokens)
+    check_endpoints(recipe, outdated)
+    return RunPlan(listings, outdated)
 
 
 def curate(recipe: Recipe, run: Run = materialize, listings: Listings | None = None) -> TableRecord:
     """Update all tables up to the documents, and return the record of the documents."""
-    documents: TableRecord = pipeline_of(recipe).curate(recipe, run, listings)
-    return documents
+    return pipeline_of(recipe).curate(recipe, run, listings)
 
 
-def require_pools(recipe: Recipe, listings: Listings, curate_only: bool = False) -> None:
+def compare_recipe(
+    recipe: Recipe, listings: Listings | None = None, with_tokens: bool = True
+) -> list[Comparison]:
+    """Compare the tables up to the documents or tokens with their stored versions, in order."""
+
+    def pipeline(compare: Run) -> None:
+        documents = curate(recipe, compare, listings)
+        if with_tokens and recipe.tokenize is not None:
+            for phase in token_phases(recipe, documents):
+                compare(recipe.storage, phase)
+
+    return compare_tables(pipeline)
+
+
+def outdated_tables(
+    recipe: Recipe, listings: Listings | None = None, with_tokens: bool = True
+) -> list[Comparison]:
+    """Return the tables of `compare_recipe` that a run may compute."""
+    return [table for table in compare_recipe(recipe, listings, with_tokens) if table.is_outdated]
+
+
+def require_pools(
+    recipe: Recipe, outdated: Sequence[Comparison], curate_only: bool = False
+) -> None:
     """Wait until a worker of each pool fits into the session, and vLLM if it is needed.
 
     Raises ConfigError if the nodes do not join in time.
@@ -153,8 +265,7 @@ def require_pools(recipe: Recipe, listings: Listings, curate_only: bool = False)
 
     for place, pool in recipe.pools(curate_only).items():
         wait_for_workers(f"{place}.pool", pool.workers, pool.num_cpus, pool.num_gpus)
-    if recipe.media == "image":
-        pipeline_of(recipe).require_vllm_engines(recipe, listings)
+    wait_for_engines(recipe, outdated)
 
 
 def pack_table(recipe: Recipe, tokens: TableRecord, *noise_variants: TableRecord) -> PackTable:
@@ -184,19 +295,5 @@ def pack_table(recipe: Recipe, tokens: TableRecord, *noise_variants: TableRecord
         pack.slicing,
         tokenizer=tokenizer,
         append=pack.mode == "append",
+        outdated=pack.outdated,
     )
-
-
-def remove_unused_tables(recipe: Recipe) -> None:
-    """Remove tables that an earlier version of the recipe needed and this one does not update."""
-    storage = recipe.storage
-    storage.remove(f"{SPENT}/{recipe.dataset}")  # the next run has the full budget
-    unused = [] if recipe.caption_rules else [f"caption_decisions/{recipe.dataset}"]
-    if recipe.tokenize is not None:
-        for name in storage.names("tokens"):
-            base, noise_variant = catalog.tokens_name(name)
-            if base == recipe.tokens_name and noise_variant >= recipe.tokenize.noise_variants:
-                unused.append(f"tokens/{name}")
-    for table in unused:
-        storage.remove(f"{table}/_table.json")  # first, so that the table never looks complete
-        storage.remove(table)

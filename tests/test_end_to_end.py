@@ -12,6 +12,7 @@ import pytest
 from nextscale.infra.sql import catalog
 from nextscale.pipelines.demo.__main__ import print_results
 from nextscale.pipelines.demo.images import write_demo_source
+from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.run import run
 
 pytestmark = pytest.mark.slow
@@ -35,7 +36,9 @@ def overrides(source, workspace):
 @pytest.fixture(scope="module")
 def recipe(source, tmp_path_factory, ray_session):
     """The recipe after an uninterrupted run of all phases."""
-    return run("demo", overrides(source, tmp_path_factory.mktemp("demo") / "workspace"))
+    recipe = load_recipe("demo", overrides(source, tmp_path_factory.mktemp("demo") / "workspace"))
+    run(recipe)
+    return recipe
 
 
 def contents(storage):
@@ -83,9 +86,9 @@ def test_training_reduces_the_loss(recipe, capsys):
         assert word in output
 
 
-def test_a_second_run_computes_nothing(recipe, source, capsys):
+def test_a_second_run_computes_nothing(recipe, capsys):
     before = contents(recipe.storage)
-    run("demo", overrides(source, recipe.workspace))
+    run(recipe)
     lines = [line for line in capsys.readouterr().err.splitlines() if line.startswith("  ")]
     *tables, checkpoints = lines
     assert tables

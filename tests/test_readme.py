@@ -2,10 +2,12 @@
 
 import io
 import re
+import shutil
 import sys
 import zipfile
 from pathlib import Path
 from types import ModuleType
+from typing import Any
 
 import numpy as np
 import pyarrow as pa
@@ -21,7 +23,6 @@ from nextscale.packing.cost import Coefficients
 from nextscale.packing.members import Document
 from nextscale.packing.packs import PackMetadata
 from nextscale.packing.shards import PACK_INDEX, shard_name, write_shard
-from nextscale.pipelines.curate.flow import check_scores
 from nextscale.pipelines.pack.mixture import Mixture
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.recipes.reinforce import ReinforceRecipe
@@ -46,6 +47,9 @@ OTHER_RECIPES = {
 def blocks(page: Path | str, language: str) -> list[str]:
     text = (ROOT / page).read_text(encoding="utf-8")
     return re.findall(rf"^```{language}\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
+
+
+[RUN_EXAMPLE] = [block for block in blocks("README.md", "python") if "nextscale.run(" in block]
 
 
 def all_blocks(language: str) -> list[object]:
@@ -94,8 +98,7 @@ def test_recipes_are_valid(block: str, tmp_path: Path) -> None:
             config.build(class_, tree)
             return
     recipe = build_recipe(tree)
-    pipeline = pipeline_of(recipe)
-    getattr(pipeline, "check_rules", check_scores)(recipe)
+    pipeline_of(recipe).check_rules(recipe)
 
 
 @pytest.mark.filterwarnings("ignore:This DataLoader will create")
@@ -104,7 +107,21 @@ def test_python_code_runs(block: str, folder: Path, monkeypatch: pytest.MonkeyPa
     if "megatron.energon" in block:
         pytest.importorskip("megatron.energon")
     monkeypatch.chdir(folder)
-    exec(block, {"__name__": "my_lab"})
+    if block != RUN_EXAMPLE:
+        exec(block, {"__name__": "my_lab"})
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("ray_session")
+def test_the_recipe_runs_from_python(
+    photos: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    shutil.copytree(photos, "my/photos")
+    Path("photos.yaml").write_text(blocks("README.md", "yaml")[0], encoding="utf-8")
+    names: dict[str, Any] = {}
+    exec(RUN_EXAMPLE, names)
+    assert names["packs"].num_packs == names["result"].funnel["packs photos-256"] > 0
 
 
 def test_example_operators_write_their_columns(photos: Path) -> None:

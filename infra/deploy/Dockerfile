@@ -4,7 +4,7 @@ FROM python:3.11-slim
 # KubeRay's probes call wget, and the dashboard's agent of ray[default].
 RUN apt-get update && apt-get install -y --no-install-recommends wget && rm -rf /var/lib/apt/lists/*
 WORKDIR /opt/nextscale
-COPY pyproject.toml constraints.txt README.md ./
+COPY pyproject.toml constraints.txt README.md __init__.py __init__.pyi py.typed ./
 COPY infra infra
 COPY operators operators
 COPY tokenize_offline tokenize_offline

@@ -7,6 +7,7 @@ import os
 import re
 import tempfile
 from collections.abc import Iterable, Set
+from contextlib import suppress
 from datetime import datetime
 from functools import partial
 
@@ -101,6 +102,8 @@ def connect(
             storage = storage.with_client(client)
     elif not storage.is_local:
         con.register_filesystem(storage.fs)
+    with suppress(duckdb.InvalidInputException):  # in a notebook without ipywidgets, and so no bar
+        con.execute("SET enable_progress_bar = false")
     con.execute("SET allowed_directories = ?", [[storage.path() + "/"]])
     con.execute("SET enable_external_access = false")
     con.execute("SET lock_configuration = true")
@@ -202,8 +205,11 @@ def make_views(
         views.append(View("token_noise_variants", "\nUNION ALL BY NAME\n".join(selects)))
     for (kind, group), group_tables in sorted(groups.items()):
         views.append(View(f"{kind}_{group}", union(group_tables, _NAME_COLUMNS[kind])))
-    # Embeddings are not scores: the joined view lacks them, and their errors do not fail a sample.
-    score_groups = sorted(g for kind, g in groups if kind == "scores" and g != "embeddings")
+    score_groups = sorted(
+        group
+        for (kind, group), records in groups.items()
+        if kind == "scores" and not all(map(_has_only_embeddings, records))
+    )
     if score_groups and "samples" in tables:
         views.append(View("scores", _joined_scores(score_groups)))
     if "decisions" in tables and kinds.issuperset(_NAME_COLUMNS):
@@ -225,6 +231,11 @@ def make_views(
         until = "" if at_s is None else f" WHERE started_unix_s + duration_s <= {at_s}"
         views.append(View("runs", f"SELECT {times}, * FROM {rows}{until}"))
     return views
+
+
+def _has_only_embeddings(scores: TableRecord) -> bool:
+    """Such a group is not in the joined view, and its errors do not fail a sample."""
+    return [name for name, *_ in scores.metadata.get("columns", ())] == ["embedding"]
 
 
 def _kinds_in(query: str) -> frozenset[str]:

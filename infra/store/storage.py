@@ -183,6 +183,26 @@ class Storage:
             # Ray 2.60 replaces the attribute `filename` of errors in workers by its own message.
             raise OSError(error.errno, f"{error.strerror}: {target}") from None
 
+    def create(self, relative: str, data: bytes) -> None:
+        """Write a small file. Raises FileExistsError, so only one of several processes succeeds.
+
+        A local file is empty for a moment. S3 needs conditional writes (``If-None-Match``).
+        """
+        target = self.path(relative)
+        if self.is_local:
+            os.makedirs(os.path.dirname(target), exist_ok=True)
+            with open(target, "xb") as file:  # O_EXCL
+                file.write(data)
+            return
+        try:
+            self.fs.pipe_file(target, data, mode="create")
+        except OSError as error:
+            # s3fs 2026.9 only recognises the 412 of AWS, and not the 409 of concurrent requests.
+            answer = getattr(error.__cause__, "response", {}).get("ResponseMetadata", {})
+            if answer.get("HTTPStatusCode") in (409, 412):
+                raise FileExistsError(target) from None
+            raise
+
     def read_json(self, relative: str) -> Any:
         # With a length, S3's client does not request the size of the file first.
         return json.loads(self.read(relative, length=0 if self.is_local else MAX_JSON_BYTES))

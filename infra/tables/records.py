@@ -18,12 +18,13 @@ import subprocess
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import asdict, dataclass, field, fields, is_dataclass, replace
+from dataclasses import Field, asdict, dataclass, field, fields, is_dataclass, replace
 from functools import cache, cached_property
 from importlib import metadata
 from pathlib import Path
 from typing import Any
 
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.plugins import is_built_in, source_of
 from nextscale.infra.schema import digest
 from nextscale.infra.store.storage import Storage
@@ -34,6 +35,8 @@ LIBRARIES = (
     "numpy pyarrow ray duckdb pillow opencv-python-headless torch torchvision open-clip-torch "
     "transformers faiss-cpu rapidocr onnxruntime tiktoken py3langid"
 ).split()
+FORMAT = 1
+"""Of records. Increase it if earlier code would misread them, but not for a new optional field."""
 
 
 @dataclass(frozen=True)
@@ -59,6 +62,7 @@ class TableRecord:
     parts: tuple[Part, ...]
     metadata: dict[str, Any] = field(default_factory=dict)
     inputs: dict[str, str] = field(default_factory=dict)  # `settings` of all earlier tables
+    format: int = FORMAT
 
     @property
     def num_rows(self) -> int:
@@ -141,10 +145,19 @@ def _read_record(storage: Storage, path: str) -> TableRecord | None:
         raw = storage.read_json(path)
     except FileNotFoundError:
         return None
-    parts, names = raw.pop("parts"), {field.name for field in fields(Part)}
-    if any(part.keys() != names for part in parts):
-        return None  # written by an earlier version of nextscale: it is computed again
-    return TableRecord(parts=tuple(Part(**part) for part in parts), **raw)
+    if raw.get("format", FORMAT) != FORMAT:
+        # Treating it as missing would compute the table again, and replace it.
+        raise ConfigError(
+            f"{storage.path(path)} has the format {raw['format']}, but this version of nextscale "
+            f"reads format {FORMAT}: install the version that has written it"
+        )
+    parts = tuple(_from_json(Part, part) for part in raw["parts"])
+    return _from_json(TableRecord, raw | {"parts": parts})
+
+
+def _from_json(class_: type[Any], values: Mapping[str, Any]) -> Any:
+    """Return a dataclass without the fields that other versions of nextscale have added."""
+    return class_(**{f.name: values[f.name] for f in fields(class_) if f.name in values})
 
 
 def save_record(storage: Storage, record: TableRecord) -> None:
@@ -153,11 +166,22 @@ def save_record(storage: Storage, record: TableRecord) -> None:
     if current == record:
         return
     if current is not None:
-        name = f"{int(time.time() * 1000):013d}.json"  # when this version was replaced
-        storage.write_json(f"{record.table}/_versions/{name}", asdict(current))
+        _keep_version(storage, current)
         if current.settings != record.settings:
             storage.write_json(_settings_path(record.table, current.settings), asdict(current))
     storage.write_json(f"{record.table}/_table.json", asdict(record))
+
+
+def hide_table(storage: Storage, table: str) -> None:
+    """Remove a table from the views. Its files stay as long as those of a replaced version."""
+    if current := load_record(storage, table):
+        _keep_version(storage, current)
+        storage.remove(f"{table}/_table.json")
+
+
+def _keep_version(storage: Storage, record: TableRecord) -> None:
+    name = f"{int(time.time() * 1000):013d}.json"  # when this version was replaced
+    storage.write_json(f"{record.table}/_versions/{name}", asdict(record))
 
 
 def runs_of(storage: Storage, table: str) -> Iterator[tuple[float, dict[str, Any]]]:
@@ -187,11 +211,15 @@ def row_spec(spec: Mapping[str, Any]) -> str:
 
 
 def canonical(value: Any) -> str:
-    """Return JSON that is equal for equal specifications."""
-    return json.dumps(describe(value), sort_keys=True)
+    """Return JSON that is equal for equal specifications.
+
+    Parameters with their default are left out, so that a new option does not change any
+    fingerprint. If the default of an existing option changes, increase the class's ``version``.
+    """
+    return json.dumps(describe(value, with_defaults=False), sort_keys=True)
 
 
-def describe(value: Any) -> Any:
+def describe(value: Any, with_defaults: bool = True) -> Any:
     """Return a specification as JSON values. Operators become class, version and parameters.
 
     An operator with weights has an ``identity``, the hash of the weights that it would load. Its
@@ -200,11 +228,12 @@ def describe(value: Any) -> Any:
     """
     if is_dataclass(value) and not isinstance(value, type):
         left_out = getattr(value, "not_in_output", ())
-        described = {
-            f.name: describe(getattr(value, f.name))
-            for f in fields(value)
-            if f.name not in left_out
-        }
+        described = {}
+        for f in fields(value):
+            if f.name not in left_out:
+                item = describe(getattr(value, f.name), with_defaults)
+                if with_defaults or not _is_default(item, f):
+                    described[f.name] = item
         for extra in ("version", "identity"):
             if hasattr(value, extra):
                 described[extra] = getattr(value, extra)
@@ -216,12 +245,23 @@ def describe(value: Any) -> Any:
                 described["source"] = digest(source_of(class_))
         return described
     if isinstance(value, Mapping):
-        return {str(key): describe(item) for key, item in value.items()}
+        return {str(key): describe(item, with_defaults) for key, item in value.items()}
     if isinstance(value, list | tuple):
-        return [describe(item) for item in value]
+        return [describe(item, with_defaults) for item in value]
+    if isinstance(value, float) and value.is_integer() and not with_defaults:
+        return int(value)  # a program may pass 4 where YAML gives 4.0
     if value is None or isinstance(value, str | int | float | bool):
         return value
     raise TypeError(f"cannot describe {type(value).__name__} in a fingerprint")
+
+
+def _is_default(described: Any, field: Field[Any]) -> bool:
+    """Return whether the description of a field contains nothing but its default."""
+    # Not `is MISSING`, because Ray's pickling of a script's classes copies this constant.
+    default = field.default_factory() if callable(field.default_factory) else field.default
+    if is_dataclass(default):  # its version and its weights still count
+        return bool(described == {"class": type(default).__name__})
+    return bool(described == json.loads(json.dumps(default, default=repr)))
 
 
 def finish(

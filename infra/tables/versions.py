@@ -4,13 +4,19 @@ Earlier versions of a table stay for some days after they have been replaced, be
 training runs may still read them. Unfinished work of a killed run stays as long, so that it can be
 resumed. If recipes with other settings use the same table, their versions stay as long as their
 datasets.
+
+Hold `leases.lock_workspace` from listing unused files until they are removed, because a run would
+use the files that it finds.
 """
 
+import time
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from typing import Any, NamedTuple
 
 import pyarrow.parquet as pq
 
+from nextscale.infra.errors import WorkspaceBusyError
 from nextscale.infra.schema import WORKSPACE
 from nextscale.infra.store.part_files import WITHOUT_MEDIA
 from nextscale.infra.store.storage import Storage
@@ -18,6 +24,8 @@ from nextscale.infra.tables import leases
 from nextscale.infra.tables.records import load_record, load_versions
 
 KEEP_DAYS = 7.0
+RETENTION = "retention"
+"""The folder with the `keep_versions_days` of each dataset, for runs of other recipes and `gc`."""
 _DAY_S = 24 * 3600
 
 
@@ -28,14 +36,33 @@ class Unused(NamedTuple):
     size_bytes: int
 
 
+def save_keep_days(storage: Storage, dataset: str, days: float) -> None:
+    """Store how long the replaced versions of a dataset's tables are kept."""
+    storage.write_json(f"{RETENTION}/{dataset}.json", days)
+
+
+def load_keep_days(storage: Storage) -> dict[str, float]:
+    """Return the days of `save_keep_days` by dataset."""
+    names = storage.names(RETENTION)
+    return {name.removesuffix(".json"): storage.read_json(f"{RETENTION}/{name}") for name in names}
+
+
+def remove_expired(storage: Storage, tables: Iterable[str]) -> None:
+    """Remove the versions of these tables that no dataset keeps, unless a run is active."""
+    # Datasets may share tables, so the longest time applies.
+    days = max(load_keep_days(storage).values(), default=KEEP_DAYS)
+    with suppress(WorkspaceBusyError), leases.lock_workspace(storage):
+        for table in tables:
+            remove_unused(storage, table, days, time.time())
+
+
 def unused_files(storage: Storage, table: str, keep_days: float, now_s: float) -> Iterator[Unused]:
     """Yield the files of a table that no version uses since ``keep_days`` days.
 
     Remove them in this order: records before their files, and ``.rows`` before ``.parquet``,
-    because a part is complete if they exist. A table that a process updates or trains on has no
-    unused files.
+    because a part is complete if they exist. Packs that a process trains on have no unused files.
     """
-    if any(leases.is_held(storage, name) for name in {table, leases.trainers_of(table)}):
+    if leases.is_held(storage, leases.trainers_of(table)):
         return
     oldest_s = now_s - keep_days * _DAY_S
     used = {"README.md", ".nv-meta"}  # for other readers: Hugging Face and Megatron-Energon
@@ -78,8 +105,6 @@ def _files_of(record: dict[str, Any]) -> set[str]:
 
 def unused_media(storage: Storage, keep_days: float, now_s: float) -> Iterator[Unused]:
     """Yield the files of downloaded images, older than ``keep_days`` days, that no sample uses."""
-    if any(leases.is_held(storage, f"samples/{name}") for name in storage.names("samples")):
-        return  # a run may have written images, but not their samples
     files = storage.ages("media")
     used = _used_media(storage) if files else set()
     for path, size_bytes, modified_s in files:
@@ -101,9 +126,8 @@ def unused_answers(
         for record in load_versions(storage, table).values()
         for part in record.parts
     }
-    updated = tuple(f"responses/{lease.table}/" for lease in leases.list_leases(storage))
     for path, size_bytes, modified_s in files:
-        is_used = path.rpartition("/")[0] in used or path.startswith(updated)
+        is_used = path.rpartition("/")[0] in used
         if not is_used and modified_s < now_s - keep_days * _DAY_S:
             yield Unused(path, size_bytes)
 

@@ -41,6 +41,7 @@ class Aesthetics:
         column("aesthetic", pa.float32(), "1..10", "mean aesthetic rating the model expects")
     )
     version: ClassVar[int] = 1
+    packages: ClassVar[tuple[str, ...]] = ("torch",)
 
     encoder: ImageFeatures | None = None
     head: str = ""  # path of the head's weights, for an encoder

@@ -6,7 +6,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar
 
 import pyarrow as pa
-from PIL import Image
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import Pixels, images_of
@@ -91,6 +90,7 @@ class ImageClassifier:
 
     def _load(self) -> Network[Pixels]:
         import torch
+        from PIL import Image
 
         network, processor = load_classifier(find_model(self.model, self.revision), self.device)
         config = network.config
@@ -133,7 +133,7 @@ def load_classifier(folder: Path, device: str) -> tuple[Any, Any]:
             f"{folder} has no weights for {missing[0]}: choose a model that was trained for image "
             "classification"
         )
-    processor = AutoImageProcessor.from_pretrained(folder)  # type: ignore[no-untyped-call]
+    processor = AutoImageProcessor.from_pretrained(folder)
     return network.eval().requires_grad_(False).to(device), processor
 
 

@@ -33,6 +33,7 @@ class ImageEmbedding:
         column("embedding", pa.list_(pa.float16()), "", "L2-normalised; compare by cosine")
     )
     version: ClassVar[int] = 1
+    packages: ClassVar[tuple[str, ...]] = ("torch",)
 
     encoder: ImageFeatures | None = None  # its features are the embedding
     batch_rows: int = 16  # images per forward pass, without an encoder

@@ -67,6 +67,7 @@ class Topics:
         column("topic_score", pa.float32(), "-1..1", "how well the best topic fits"),
     )
     version: ClassVar[int] = 1
+    packages: ClassVar[tuple[str, ...]] = ("torch",)
 
     encoder: ImageFeatures | None = None  # its text encoder is used, too
     topics: tuple[str, ...] = ()  # default: all of `prompts`, or all that are known

@@ -6,7 +6,6 @@ from typing import Any, ClassVar
 
 import pyarrow as pa
 
-from nextscale.infra.image.pillow_settings import decoding
 from nextscale.infra.image.pixels import DecodeError, Pixels, decode, to_struct
 from nextscale.infra.schema import IMAGE_TYPE, column, make_schema
 from nextscale.operators.columns import append_rows, compute_rows
@@ -40,6 +39,8 @@ class PairProbe:
         return pa.schema([*self.probe.writes, *INPUT, image])
 
     def __call__(self, batch: pa.Table) -> pa.Table:
+        from nextscale.infra.image.pillow_settings import decoding  # imports Pillow
+
         batch = self.probe(batch)
         errors = batch["error"].to_pylist()
         with decoding():

@@ -7,6 +7,7 @@ A. Barbaresi). The package contains the model. A page takes about 0.5 ms.
 
 from dataclasses import dataclass
 from functools import lru_cache
+from importlib import metadata
 from typing import Any, ClassVar
 
 import pyarrow as pa
@@ -50,8 +51,6 @@ class Language:
     @property
     def identity(self) -> str:
         """Digest of the model's version. Raises ConfigError if py3langid is not installed."""
-        from importlib import metadata  # slow to import, and `status` imports this module
-
         try:
             return digest("py3langid", metadata.version("py3langid"))
         except metadata.PackageNotFoundError:

@@ -13,7 +13,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import ERROR_TYPE, IMAGE_TYPE, column, unit_and_meaning
 from nextscale.operators.columns import append_rows, given_numbers
 from nextscale.operators.models.image_features import ImageFeatures
-from nextscale.operators.operator import Operator, apply, name_of
+from nextscale.operators.operator import Operator, apply, encoder_of, name_of
 
 _SKIPPED = {
     "stage": "frames",
@@ -74,7 +74,7 @@ class FrameScores:
 
     def __post_init__(self) -> None:
         name = name_of(self.operator)
-        encoder = getattr(self.operator, "encoder", None)
+        encoder = encoder_of(self.operator)
         known = {"image", "error", *((encoder.column,) if encoder else ())}
         if unknown := [read for read in self.operator.reads if read not in known]:
             raise ConfigError(
@@ -89,7 +89,7 @@ class FrameScores:
     @property
     def encoder(self) -> FrameEncoder | None:
         """The image encoder that the operator needs, to run before this operator."""
-        encoder = getattr(self.operator, "encoder", None)
+        encoder = encoder_of(self.operator)
         return None if encoder is None else FrameEncoder(encoder)
 
     @property

@@ -5,12 +5,12 @@ import dataclasses
 import os
 import re
 from collections.abc import Awaitable, Callable, Mapping
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
 
 from nextscale.infra.config import check_positive, check_range
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.event_loop import run_coroutine
 from nextscale.operators.vlm.stored_answers import Answer
 
 if TYPE_CHECKING:  # importing openai takes a second, and few recipes need it
@@ -160,12 +160,7 @@ def send_all(
             results = await asyncio.gather(*map(send_one, requests))
             return dict(zip(requests, results, strict=True))
 
-    try:
-        asyncio.get_running_loop()
-    except RuntimeError:
-        return asyncio.run(send_concurrently())
-    with ThreadPoolExecutor(1) as pool:  # a thread can run only one event loop
-        return pool.submit(lambda: asyncio.run(send_concurrently())).result()
+    return run_coroutine(send_concurrently())
 
 
 def answer_in(body: Any) -> Answer:

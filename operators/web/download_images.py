@@ -9,11 +9,12 @@ import itertools
 import re
 import time
 from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass, fields
+from dataclasses import dataclass
 from typing import Any, ClassVar
 
 import pyarrow as pa
 
+from nextscale.infra.event_loop import run_coroutine
 from nextscale.infra.schema import WORKSPACE, column
 from nextscale.infra.store.storage import Storage, content_digest
 from nextscale.operators.columns import append_results
@@ -55,8 +56,12 @@ class DownloadImages(HttpOptions):
         [column("downloads", pa.list_(DOWNLOAD), "", "what happened to each URL of the sample")]
     )
     version: ClassVar[int] = 1
+    # The other options decide which images may be used. Rows that fail for these can be retried.
     not_in_output: ClassVar[tuple[str, ...]] = (
-        *(field.name for field in fields(HttpOptions)),
+        "connections",
+        "per_host",
+        "timeout_s",
+        "retries",
         "workspace",
     )
 
@@ -72,7 +77,7 @@ class DownloadImages(HttpOptions):
             )
         ]
         urls = {name for row in names for name in row if is_url(name)}
-        downloads = asyncio.run(self._download(urls)) if urls else {}
+        downloads = run_coroutine(self._download(urls)) if urls else {}
         places = {}
         results = [[downloads[name] for name in row if name in downloads] for row in names]
         for i, (row, page) in enumerate(zip(results, batch["bytes"], strict=True)):

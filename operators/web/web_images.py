@@ -22,6 +22,7 @@ from nextscale.operators.image.clarity import Clarity
 from nextscale.operators.image.image_classifier import ImageClassifier
 from nextscale.operators.image.level_image import LevelImage
 from nextscale.operators.image.probe import Probe
+from nextscale.operators.operator import encoder_of
 from nextscale.operators.web.web_page import PagePart, content_hash, parse, wanted_images
 
 IMAGE_VERDICT = pa.struct(
@@ -193,7 +194,7 @@ class WebImages:
             is_open = [image.original is None and image.verdict["kept"] for image in images]
             errors = pa.array([None if kept else _REJECTED for kept in is_open], ERROR_TYPE)
             table = table.set_column(table.column_names.index("error"), "error", errors)
-            encoder = getattr(operator, "encoder", None)
+            encoder = encoder_of(operator)
             if encoder is not None and encoder.column not in table.column_names:
                 table = encoder(table)
             scores = operator(table)[name].to_pylist()

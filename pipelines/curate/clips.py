@@ -50,17 +50,11 @@ def index_clips(
     return tuple(samples)
 
 
-def check(recipe: VideoRecipe) -> Listings:
-    """Check the recipe and its sources, and return their files. Raises ConfigError."""
-    check_rules(recipe)
+def check_inputs(recipe: VideoRecipe) -> Listings:
+    """Check weights, workspace and sources, and return their files. Raises ConfigError."""
     shots = () if recipe.clips.shots is None else (recipe.clips.shots,)
-    texts = recipe.transitions.operator
-    operators = (*frame_operators(recipe), *shots)
-    listings = flow.check_workspace(recipe, operators, needs_captions=texts.engine == "given")
-    if texts.engine == "openai" and flow.needs_captions(lambda run: curate(recipe, run, listings)):
-        flow.check_caption_endpoint(texts)
-    flow.check_early_endpoints(recipe, lambda run: curate(recipe, run, listings))
-    return listings
+    needs_captions = recipe.transitions.operator.engine == "given"
+    return flow.check_workspace(recipe, (*frame_operators(recipe), *shots), needs_captions)
 
 
 def check_rules(recipe: VideoRecipe) -> None:
@@ -115,3 +109,6 @@ def frame_phase(
         inputs=(*{part.samples.table: part.samples for part in parts}.values(), decisions),
         metadata={"level": level, "dataset": recipe.dataset},
     )
+
+
+PIPELINE = flow.Pipeline(VideoRecipe, check_rules, check_inputs, curate)

@@ -1,8 +1,8 @@
 """The steps that all media share: sources -> samples -> scores -> duplicates -> decisions."""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import replace
-from typing import Any, NamedTuple
+from dataclasses import dataclass, replace
+from typing import Generic, NamedTuple, TypeVar
 
 import pyarrow as pa
 
@@ -11,19 +11,21 @@ from nextscale.infra.schema import SAMPLES, unit_and_meaning
 from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.image.topics import OTHER, Topics
 from nextscale.operators.operator import Operator, name_of
-from nextscale.operators.vlm.chat_completions import check_address, check_endpoint
-from nextscale.operators.vlm.judge import Judge
 from nextscale.pipelines.curate.downloads import check_downloads, download_phase
 from nextscale.pipelines.curate.inputs import SampleInput, ScoreColumns
 from nextscale.pipelines.decisions.balance import check_topics
-from nextscale.pipelines.decisions.columns import ScoredPart, duplicate_columns, rule_columns
+from nextscale.pipelines.decisions.columns import (
+    ScoredPart,
+    duplicate_columns,
+    is_for_rules,
+    rule_columns,
+)
 from nextscale.pipelines.decisions.decide import Decide, Decision
 from nextscale.pipelines.decisions.rules import check_expression
 from nextscale.pipelines.decisions.values import VERSION
 from nextscale.pipelines.duplicates.find import DuplicatesPhase
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import check_reads, check_weights
-from nextscale.pipelines.engine.status import NotDoneError, StatusCheck
 from nextscale.pipelines.engine.table import Run, materialize
 from nextscale.pipelines.recipes.recipe import Recipe, score_schemas
 from nextscale.pipelines.sources.first_samples import check_samples
@@ -31,6 +33,21 @@ from nextscale.pipelines.sources.index import Listings, index_phase, list_source
 from nextscale.pipelines.sources.pairs.pairs import split_archives
 from nextscale.pipelines.sources.parts import dataset_parts
 from nextscale.pipelines.sources.source import Source
+
+R = TypeVar("R", bound=Recipe)
+
+
+@dataclass(frozen=True)
+class Pipeline(Generic[R]):
+    """What the module of each medium provides, as its `PIPELINE`."""
+
+    recipe: type[R]
+    # Raises ConfigError if a gate, rule or template names an unknown column. Reads no files.
+    check_rules: Callable[[R], object]
+    # Raises ConfigError for unusable weights, workspaces and sources. Returns the sources' files.
+    check_inputs: Callable[[R], Listings]
+    # Passes each table up to the documents to its `Run`, and returns the record of the documents.
+    curate: Callable[[R, Run, Listings | None], TableRecord]
 
 
 class Curated(NamedTuple):
@@ -80,7 +97,7 @@ def judge(
         source.name: score(recipe, source, record, run, score_input)
         for source, record in zip(recipe.sources, samples, strict=True)
     }
-    for_rules = [group.is_for_rules for group in recipe.scores]
+    for_rules = [is_for_rules(schema.names) for schema in score_schemas(recipe)]
     parts = tuple(
         ScoredPart(part, tuple(_choose(groups[part.source.name], for_rules)))
         for part in dataset_parts(recipe.sources, samples)
@@ -167,8 +184,7 @@ def check_scores(recipe: Recipe) -> pa.Schema:
             kind = check_expression(group.gate, rule_columns(*schemas), place)
             if kind != "BOOLEAN":
                 raise ConfigError(f"{place}: `{group.gate}` is {kind}, expected a condition")
-        if group.is_for_rules:
-            schemas.append(schema)
+        schemas.append(schema)
     columns = rule_columns(*schemas)
     if recipe.duplicates is not None:
         recipe.duplicates.check(columns)
@@ -185,7 +201,7 @@ def _check_operators(recipe: Recipe) -> None:
         operators = recipe.score_operators(group)
         check_reads(place, (*SAMPLES.names, *recipe.media_columns), operators)
         decoder = operators[0]
-        if decoder not in group.operators:  # every group decodes, and writes the same columns
+        if type(decoder) not in map(type, group.operators):  # it writes the same in all groups
             writers |= dict.fromkeys(decoder.writes.names, name_of(decoder))
         for operator in group.operators:
             for name in operator.writes.names:
@@ -226,43 +242,3 @@ def check_workspace(
         check_samples(recipe.storage, source, listings[source.name], needs_captions)
     check_downloads(recipe, listings)
     return listings
-
-
-def needs_captions(curate: Callable[[Run], TableRecord]) -> bool:
-    """Return whether ``curate`` would request captions: they or an earlier table are outdated."""
-    return _first_outdated(curate) not in (None, "caption_decisions", "documents")
-
-
-def check_early_endpoints(recipe: Recipe, curate: Callable[[Run], TableRecord]) -> None:
-    """Check the endpoints that generate or judge images, if ``curate`` would use them.
-
-    Raises ConfigError.
-    """
-    operators = [operator for group in recipe.scores for operator in group.operators]
-    judges = [operator for operator in operators if isinstance(operator, Judge)]
-    if not judges and recipe.generate is None:
-        return
-    outdated = _first_outdated(curate)
-    if recipe.generate is not None and outdated in ("links", "samples"):
-        check_address(recipe.generate.operator)
-    if outdated in _UP_TO_SCORES:
-        for operator in judges:
-            check_caption_endpoint(operator)
-
-
-_UP_TO_SCORES = ("archives", "links", "videos", "shots", "samples", "scores")  # kinds of tables
-
-
-def _first_outdated(curate: Callable[[Run], TableRecord]) -> str | None:
-    """Return the kind of the first table that ``curate`` would compute, such as ``scores``."""
-    try:
-        curate(StatusCheck([]))
-    except NotDoneError as error:
-        return str(error).partition("/")[0]
-    return None
-
-
-def check_caption_endpoint(operator: Any) -> None:
-    """Check that the endpoint of a caption operator works. Raises ConfigError."""
-    if operator.ask:
-        check_endpoint(operator.base_url, operator.model, operator.api_key_env)

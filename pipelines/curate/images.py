@@ -13,7 +13,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import CAPTIONS, DOCUMENTS
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
-from nextscale.operators.operator import Operator
+from nextscale.operators.operator import Operator, with_encoders
 from nextscale.pipelines.curate import flow
 from nextscale.pipelines.curate.inputs import KeptInput
 from nextscale.pipelines.decisions.columns import SAMPLE_COLUMNS
@@ -22,7 +22,6 @@ from nextscale.pipelines.engine.phase_spec import PhaseSpec, is_transient
 from nextscale.pipelines.engine.pool import Retry
 from nextscale.pipelines.engine.table import Run, materialize
 from nextscale.pipelines.recipes.images import ImageRecipe, Vllm
-from nextscale.pipelines.recipes.recipe import with_encoders
 from nextscale.pipelines.sources.index import Listings
 from nextscale.pipelines.sources.parts import SAMPLES_PER_MEDIA_PART, dataset_parts
 
@@ -38,20 +37,9 @@ def curate(
     return run(recipe.storage, document_phase(recipe, curated, captions, decisions))
 
 
-def check(recipe: ImageRecipe) -> Listings:
-    """Check the recipe and its sources, and return their files. Raises ConfigError."""
-    check_rules(recipe)
-    listings = flow.check_workspace(recipe, caption_scorers(recipe), reads_given_captions(recipe))
-    caption = recipe.captions.operator
-    if caption.engine != "given" and flow.needs_captions(lambda run: curate(recipe, run, listings)):
-        if caption.engine == "vllm":
-            from nextscale.pipelines.curate.vllm_engine import check_vllm
-
-            check_vllm(caption, recipe.captions.vllm)
-        else:
-            flow.check_caption_endpoint(caption)
-    flow.check_early_endpoints(recipe, lambda run: curate(recipe, run, listings))
-    return listings
+def check_inputs(recipe: ImageRecipe) -> Listings:
+    """Check weights, workspace and sources, and return their files. Raises ConfigError."""
+    return flow.check_workspace(recipe, caption_scorers(recipe), reads_given_captions(recipe))
 
 
 def reads_given_captions(recipe: ImageRecipe) -> bool:
@@ -62,15 +50,6 @@ def reads_given_captions(recipe: ImageRecipe) -> bool:
     return bool(in_text & {*recipe.documents.operator.text_columns}) or any(
         "caption" in operator.reads for operator in operators
     )
-
-
-def require_vllm_engines(recipe: ImageRecipe, listings: Listings) -> None:
-    """Raise ConfigError if the recipe needs vLLM and the Ray session has too few GPUs for it."""
-    caption = recipe.captions.operator
-    if caption.engine == "vllm" and flow.needs_captions(lambda run: curate(recipe, run, listings)):
-        from nextscale.pipelines.curate.vllm_engine import require_vllm
-
-        require_vllm(caption, recipe.captions.vllm)
 
 
 def check_rules(recipe: ImageRecipe) -> None:
@@ -176,3 +155,6 @@ def caption_schema(scorers: Sequence[Operator] = ()) -> pa.Schema:
     scores = [f for scorer in scorers for f in scorer.writes if not is_transient(f.name)]
     error = CAPTIONS.get_field_index("error")
     return pa.schema([*list(CAPTIONS)[:error], *scores, CAPTIONS.field(error)])
+
+
+PIPELINE = flow.Pipeline(ImageRecipe, check_rules, check_inputs, curate)

@@ -10,12 +10,14 @@ from functools import cached_property
 
 import pyarrow as pa
 import pyarrow.compute as pc
+import pyarrow.parquet as pq
 
 from nextscale.infra.schema import CAPTIONS, DOCUMENTS, SAMPLES, doc_id, uniform
 from nextscale.infra.sql.queries import connect_in_memory
 from nextscale.infra.store.part_files import without_media
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
+from nextscale.pipelines.decisions.columns import EMBEDDING
 from nextscale.pipelines.decisions.values import value_sql
 from nextscale.pipelines.engine.phase_spec import InputPart
 from nextscale.pipelines.engine.row_inputs import VERSION, row_versions
@@ -52,7 +54,7 @@ class SampleInput:
 
     def rows(self, storage: Storage, part: int) -> pa.Table:
         rows = read_samples(storage, self.samples, part)
-        if self.earlier:
+        if self.earlier or self.gate:
             passed = self._passed(storage, part, rows)["sample_id"].combine_chunks()
             rows = rows.filter(pc.is_in(rows["sample_id"], passed))
         return load_order(rows)
@@ -64,14 +66,15 @@ class SampleInput:
         groups = []
         for i, record in enumerate(self.earlier):
             groups.append(f"g{i}")
-            con.register(groups[-1], storage.read_table(record.path(part)))
+            with storage.open(record.path(part)) as file:
+                names = [name for name in pq.read_schema(file).names if name != EMBEDDING]
+            con.register(groups[-1], storage.read_table(record.path(part), names))
         joins = " ".join(f"LEFT JOIN {name} USING (sample_id)" for name in groups)
         no_errors = " AND ".join(f"{name}.error IS NULL" for name in ("s", *groups))
-        scores = ", ".join(f"{name}.* EXCLUDE (sample_id, error)" for name in groups)
         # The gate was checked before the start (rules.check_expression).
         return con.sql(
-            f"SELECT sample_id FROM (SELECT s.* EXCLUDE (error), {scores} FROM s {joins} "
-            f"WHERE {no_errors}) WHERE {value_sql(self.gate or 'true')}"
+            f"SELECT sample_id FROM (SELECT * EXCLUDE (error) FROM s {joins} WHERE {no_errors}) "
+            f"WHERE {value_sql(self.gate or 'true')}"
         ).to_arrow_table()
 
     def load(self, storage: Storage, rows: pa.Table) -> pa.Table:

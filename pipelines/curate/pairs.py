@@ -39,17 +39,14 @@ def curate(
     return run(recipe.storage, document_phase(recipe, flow.judge(recipe, samples, run)))
 
 
-def check(recipe: PairRecipe) -> Listings:
-    """Check the recipe and its sources, and return their files. Raises ConfigError."""
+def check_rules(recipe: PairRecipe) -> None:
+    """Check that gates, rules and the instruction name known columns. Raises ConfigError."""
     columns, instruction = flow.check_scores(recipe), recipe.documents.instruction
     if instruction and instruction not in columns.names:
         raise ConfigError(
             f"documents.instruction names `{instruction}`, which no operator of `scores` writes: "
             "add a `judge` whose rubric contains it"
         )
-    listings = flow.check_workspace(recipe)
-    flow.check_early_endpoints(recipe, lambda run: curate(recipe, run, listings))
-    return listings
 
 
 def document_phase(recipe: PairRecipe, curated: flow.Curated) -> Phase:
@@ -153,3 +150,6 @@ class ConversationInput:
 
 def _next(turn: int | None) -> int | None:
     return None if turn is None else turn + 1
+
+
+PIPELINE = flow.Pipeline(PairRecipe, check_rules, flow.check_workspace, curate)

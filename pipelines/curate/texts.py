@@ -26,9 +26,8 @@ def curate(
     return run(recipe.storage, document_phase(recipe, flow.judge(recipe, samples, run)))
 
 
-def check(recipe: TextRecipe) -> Listings:
-    """Check the recipe and its sources, and return their files. Raises ConfigError."""
-    flow.check_scores(recipe)
+def check_inputs(recipe: TextRecipe) -> Listings:
+    """Check weights, workspace and sources, and return their files. Raises ConfigError."""
     listings = flow.check_workspace(recipe)
     if recipe.tokenize is None or text.load(recipe.tokenize.operator.vocabulary).marks is not None:
         return listings
@@ -58,3 +57,6 @@ def document_phase(recipe: TextRecipe, curated: flow.Curated) -> Phase:
         spec={"dataset": recipe.dataset},
         metadata={"dataset": recipe.dataset},
     )
+
+
+PIPELINE = flow.Pipeline(TextRecipe, flow.check_scores, check_inputs, curate)

@@ -42,12 +42,6 @@ def curate(
     return run(recipe.storage, document_phase(recipe, curated))
 
 
-def check(recipe: WebRecipe) -> Listings:
-    """Check the recipe and its sources, and return their files. Raises ConfigError."""
-    flow.check_scores(recipe)
-    return flow.check_workspace(recipe)
-
-
 def document_phase(recipe: WebRecipe, curated: flow.Curated) -> Phase:
     """One document per kept page. Its kept images are cropped to their schedules."""
     section = recipe.documents
@@ -184,3 +178,6 @@ def _name_error(storage: Storage, name: str) -> dict[str, str] | None:
     elif storage.is_local and os.path.exists(path) and not os.path.isfile(path):
         problem = f"{name[:200]!r} is not a file"  # reading a device or a pipe would never end
     return None if problem is None else {"stage": "load", "type": "bad_uri", "message": problem}
+
+
+PIPELINE = flow.Pipeline(WebRecipe, flow.check_scores, flow.check_workspace, curate)

@@ -15,6 +15,8 @@ from nextscale.pipelines.engine.phase_spec import is_transient
 from nextscale.pipelines.sources.parts import DatasetPart
 
 SAMPLE_COLUMNS = ("sample_id", "source", "key", "caption", "metadata")
+EMBEDDING = "embedding"  # large, and of a type that DuckDB cannot read from Arrow
+NOT_FOR_RULES = ("sample_id", "error", EMBEDDING)
 SAMPLE_ID = column("sample_id", pa.string(), "", "the sample")
 
 
@@ -43,8 +45,13 @@ def score_schema(operators: Sequence[Operator], stored: Sequence[pa.Schema] = ()
 def rule_columns(*groups: pa.Schema) -> pa.Schema:
     """Return the columns that rules may use, with their types."""
     fields = [SAMPLES.field(name) for name in SAMPLE_COLUMNS]
-    fields += [f for group in groups for f in group if f.name not in ("sample_id", "error")]
+    fields += [f for group in groups for f in group if f.name not in NOT_FOR_RULES]
     return pa.schema([field.remove_metadata() for field in fields])
+
+
+def is_for_rules(columns: Iterable[str]) -> bool:
+    """Return whether the table of a score group has a column that rules may use."""
+    return not set(columns) <= set(NOT_FOR_RULES)
 
 
 def duplicate_columns(kinds: Sequence[str]) -> list[pa.Field]:

@@ -31,7 +31,7 @@ def main(overrides: Sequence[str]) -> int:
     try:
         recipe = load_recipe("demo", overrides)
         write_demo_source(recipe.sources[0].path)
-        run("demo", overrides)
+        run(recipe)
         page = write_report(recipe)
         clips = run_clips(recipe)
     except NextscaleError as error:
@@ -47,7 +47,9 @@ def run_clips(images: Recipe) -> Recipe:
     path = f"{images.sources[0].path}-clips"
     write_demo_clips(path)
     overrides = [f"workspace={images.workspace}-clips", f"sources.clips.path={path}"]
-    return run("demo_clips", overrides, last="pack")
+    recipe = load_recipe("demo_clips", overrides)
+    run(recipe, until="pack")
+    return recipe
 
 
 def print_results(recipe: Recipe, page: str) -> None:

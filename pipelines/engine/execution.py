@@ -251,8 +251,9 @@ def _summaries(
             logger.warning(f"  {table:<28} workers died, probably because memory ran out: {ADVICE}")
         except ray.exceptions.RayTaskError as error:
             if isinstance(error.cause, PluginError):
+                notes = [note for note in error.cause.__notes__ if note.startswith("Reproduce")]
                 message = str(error.cause).partition("\n")[0]  # Ray appends advice on its retries
-                raise PluginError(". ".join([message, *error.cause.__notes__])) from None
+                raise PluginError(". ".join([message, *notes])) from None
             raise error from None  # without the frames of Ray Data
 
 
@@ -374,7 +375,7 @@ def _side_workers() -> list[Any]:
 @lru_cache(maxsize=1)
 def _start_side_workers(node_id: str, job_id: str) -> list[Any]:
     # Job ids start at 1 in every session of a process, so the node's id is needed as well.
-    cpus = ray.cluster_resources().get("CPU", 1.0)  # type: ignore[no-untyped-call]
+    cpus = ray.cluster_resources().get("CPU", 1.0)
     actor = ray.remote(SideWorker).options(
         num_cpus=0, max_restarts=-1, max_task_retries=-1, max_concurrency=SIDE_TASKS
     )

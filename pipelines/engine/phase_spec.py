@@ -12,6 +12,7 @@ from nextscale.infra.schema import digest
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
 from nextscale.infra.tables.records import TableRecord
+from nextscale.infra.user_errors import require_packages
 from nextscale.operators.operator import Operator, name_of
 from nextscale.pipelines.engine.pool import Pool, Retry
 
@@ -83,7 +84,7 @@ class PhaseSpec:
 
     def part_fingerprint(self, part: int) -> str:
         """Return what determines the rows of a part."""
-        origin, versions, _ = self.input.part(part)
+        origin, versions = self.input.part(part)
         return digest(self.row_spec, self.row_filter or "", origin, *versions)
 
     @cached_property
@@ -123,6 +124,7 @@ def check_reads(place: str, columns: Iterable[str], operators: Iterable[Operator
 def check_weights(operators: Iterable[Operator]) -> None:
     """Check that weights and packages of the operators exist. Raises ConfigError."""
     for operator in operators:
+        require_packages(*getattr(operator, "packages", ()))
         try:
             records.describe(operator)
         except ValueError as error:

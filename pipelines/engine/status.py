@@ -1,53 +1,67 @@
-"""``nextscale status RECIPE``: which tables are complete, outdated or missing, and why."""
+"""Which tables of a pipeline are up to date, and what a run would compute. Nothing is written."""
 
-from collections.abc import Sequence
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.leases import is_held
-from nextscale.infra.tables.records import TableRecord
+from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
 from nextscale.pipelines.engine.reuse import make_job
-from nextscale.pipelines.engine.table import Table, stored
-
-
-class NotDoneError(Exception):
-    """A table that later ones need is not complete. Its message is the table's path."""
+from nextscale.pipelines.engine.table import Run, Table, stored
 
 
 class State(NamedTuple):
-    """The state of a table (done, stale, missing or waiting) and the reason."""
+    """A line of `nextscale status`."""
 
     table: str
-    state: str
+    state: Literal["done", "partial", "stale", "missing", "waiting"]
     reason: str
 
 
 @dataclass(frozen=True)
-class StatusCheck:
-    """Takes the place of `engine.table.materialize`: records the state of each table instead.
+class Comparison:
+    """A table as a recipe describes it, and its stored version."""
 
-    Raises NotDoneError at the first table that is missing or, unless ``past_outdated``, outdated.
-    """
+    table: Table
+    record: TableRecord | None
+    waits_for: tuple[str, ...] = ()  # its inputs that are outdated
 
-    states: list[State]
-    past_outdated: bool = False
+    @property
+    def has_new_parameters(self) -> bool:
+        """Whether a run computes all stored rows again."""
+        return self.record is not None and self.record.row_spec != self.table.row_spec
 
-    def __call__(self, storage: Storage, table: Table) -> TableRecord:
-        record = stored(storage, table)
-        outdated = [state.table for state in self.states if state.state != "done"]
-        waits_for = [record.table for record in table.inputs if record.table in outdated]
-        self.states.append(state_of(storage, table, record, waits_for))
-        if record is None or (record.fingerprint != table.fingerprint and not self.past_outdated):
-            raise NotDoneError(table.table)
-        return record
+    @property
+    def is_outdated(self) -> bool:
+        """Whether a run may compute rows of the table."""
+        if self.record is None or self.waits_for:
+            return True
+        return self.record.fingerprint != self.table.fingerprint
 
 
-def state_of(
-    storage: Storage, table: Table, record: TableRecord | None, waits_for: Sequence[str] = ()
-) -> State:
-    """Compare a table with its stored version. ``waits_for`` are its outdated inputs."""
+def compare_tables(pipeline: Callable[[Run], object]) -> list[Comparison]:
+    """Compare all tables that ``pipeline`` passes to its argument with their stored versions."""
+    comparisons: list[Comparison] = []
+    outdated: set[str] = set()
+
+    def compare(storage: Storage, table: Table) -> TableRecord:
+        waits_for = tuple(record.table for record in table.inputs if record.table in outdated)
+        comparison = Comparison(table, stored(storage, table), waits_for)
+        comparisons.append(comparison)
+        if comparison.is_outdated:
+            outdated.add(table.table)
+        # Later tables can be described with an empty input, and then wait for it.
+        return comparison.record or TableRecord(table.table, "", "", "", (Part("", 0),))
+
+    pipeline(compare)
+    return comparisons
+
+
+def state_of(storage: Storage, comparison: Comparison) -> State:
+    """Return the state of a table with its reason. This may read the outdated parts."""
+    table, record = comparison.table, comparison.record
     if record is None:
         reason = "never computed"
         if is_held(storage, table.table):
@@ -55,18 +69,16 @@ def state_of(
         elif storage.names(table.table):
             reason += ", a run was interrupted"
         return State(table.table, "missing", reason)
-    if record.row_spec != table.row_spec:
+    if comparison.has_new_parameters:
         return State(
             table.table, "stale", f"its parameters have changed: all {record.num_rows:,} rows"
         )
-    if waits_for:
-        return State(table.table, "waiting", f"for {waits_for[0]}: only changed rows")
-    if record.fingerprint == table.fingerprint:
-        reason = f"{record.num_rows:,} rows"
-        if record.num_failed:
-            reason += f", {record.num_failed:,} failed"
-        return State(table.table, "done", reason)
-    return State(table.table, "stale", _changes(storage, table, record))
+    if comparison.waits_for:
+        return State(table.table, "waiting", f"for {comparison.waits_for[0]}: only changed rows")
+    if comparison.is_outdated:
+        return State(table.table, "stale", _changes(storage, table, record))
+    failed = f", {record.num_failed:,} failed" if record.num_failed else ""
+    return State(table.table, "done", f"{record.num_rows:,} rows{failed}")
 
 
 def _changes(storage: Storage, table: Table, record: TableRecord) -> str:

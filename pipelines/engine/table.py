@@ -1,14 +1,13 @@
 """What the engine asks of a table: its identity, and to update itself."""
 
 import logging
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from typing import Any, Protocol, TypeVar
 
 from nextscale.infra.config import build
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
-from nextscale.infra.tables.leases import FOLDER, REMOVAL, Lease, hold, list_leases
+from nextscale.infra.tables.leases import Lease, hold
 from nextscale.infra.tables.records import TableRecord, lineage, load_record, run_of
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
 from nextscale.pipelines.engine.pool import Retry, RunCosts
@@ -99,25 +98,8 @@ def materialize(
     if retry is None and old is not None and old.fingerprint == table.fingerprint:
         return table.materialize(storage, retry, costs)
 
-    with hold_table(storage, table):
-        return table.materialize(storage, retry, costs)
-
-
-@contextmanager
-def hold_table(storage: Storage, table: Table) -> Iterator[None]:
-    """Hold the lease of a table. Waits while another process holds it.
-
-    Raises ConfigError while `nextscale forget` changes the tables, because this run has read their
-    earlier versions.
-    """
-
     def wait(lease: Lease) -> None:
         logger.info(f"  {table.table:<28} waiting: it is being updated by {lease}")
 
     with hold(storage, table.table, table.row_spec, wait, latest_line):
-        for removal in list_leases(storage, f"{FOLDER}/{REMOVAL}"):
-            raise ConfigError(
-                f"{table.table}: samples are being removed by {removal}: run the command again "
-                "when it has finished"
-            )
-        yield
+        return table.materialize(storage, retry, costs)

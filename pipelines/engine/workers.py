@@ -21,7 +21,7 @@ from nextscale.infra.schema import ERROR_TYPE, digest
 from nextscale.infra.store.part_files import encode_part
 from nextscale.infra.tables.accounting import USED, take_used
 from nextscale.infra.tables.records import Part
-from nextscale.operators.operator import apply
+from nextscale.operators.operator import apply, asks_model
 from nextscale.operators.vlm.stored_answers import (
     ESTIMATE,
     StoredAnswers,
@@ -321,7 +321,7 @@ def _write_part(job: Job, part: int, split: Split, computed: list[pa.Table]) -> 
         tables.append(job.read_old(split.old.filter(split.reused)))
     table = pa.concat_tables(tables).sort_by(phase.key)
     content = storage.write_part(path, table, phase.schema, phase.key)
-    if any(getattr(operator, "asks_model", False) for operator in phase.operators):
+    if any(map(asks_model, phase.operators)):
         _merge_answers(job, part, split, table[phase.key])
     num_recovered = 0
     if len(split.retried):

@@ -6,7 +6,6 @@ resumes when the command runs again. No other sample is computed again.
 """
 
 import argparse
-import logging
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -18,7 +17,6 @@ from nextscale.infra.tables.records import load_record
 from nextscale.operators.vlm.stored_answers import ANSWERS
 from nextscale.pipelines.arguments import add_recipe
 from nextscale.pipelines.forget.proof import find_remains
-from nextscale.pipelines.forget.purge_packs import affected_packs, pack_folders, purge_packs
 from nextscale.pipelines.forget.purge_tables import (
     affected_files,
     purge_downloads,
@@ -26,10 +24,9 @@ from nextscale.pipelines.forget.purge_tables import (
     purge_table,
 )
 from nextscale.pipelines.forget.removal import PENDING, Removal, load_pending, select_samples
+from nextscale.pipelines.pack.purge_packs import affected_packs, pack_folders, purge_packs
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
-
-logger = logging.getLogger(__name__)
 
 NOT_REACHED = (
     "the source itself, trained models and their checkpoints, and copies, pages or exports outside "
@@ -55,42 +52,59 @@ def run_command(args: argparse.Namespace) -> int:
     recipe = load_recipe(args.recipe, args.overrides)
     if args.dry_run:
         return _remove(recipe, args)
-    with leases.hold(recipe.storage, leases.REMOVAL, "", _wait):
+    with leases.lock_workspace(recipe.storage):
         return _remove(recipe, args)
 
 
-def _wait(lease: leases.Lease) -> None:
-    logger.info(f"waiting: samples are being removed by {lease}")
-
-
 def _remove(recipe: Recipe, args: argparse.Namespace) -> int:
+    """Finish an earlier request, and then the new one. Returns 0 if all their samples are gone."""
+    storage, earlier = recipe.storage, load_pending(recipe.storage)
+    names = _read_names(args.ids) if args.ids else []
+    has_request = args.where is not None or args.ids is not None
+    if args.where is None and not names and (has_request or earlier is None):
+        raise ConfigError("which samples? Use --where 'SQL condition' or --ids FILE")
+    status = 0
+    if earlier is not None:
+        print("an earlier request is not finished:")
+        status = _carry_out(recipe, earlier, args.dry_run)
+    if not has_request:
+        return status
+    # The same command may run again, although its samples have left the tables.
+    is_repeated = earlier is not None and args.where in earlier.conditions
+    removal = select_samples(storage, args.where, names, args.with_copies, is_repeated)
+    if not removal.samples:
+        print("this request names only samples of earlier requests")
+        return status
+    if earlier is not None:
+        print("this request:")
+    return _carry_out(recipe, removal, args.dry_run)
+
+
+def _carry_out(recipe: Recipe, removal: Removal, is_dry_run: bool) -> int:
+    """Remove samples and search for remains, also of an unfinished request. Returns the status."""
     storage = recipe.storage
-    removal = load_pending(storage)
-    if removal is not None:
-        print("resuming the interrupted removal; run the command again for another one")
-    else:
-        names = _read_names(args.ids) if args.ids else []
-        if args.where is None and not names:
-            raise ConfigError("which samples? Use --where 'SQL condition' or --ids FILE")
-        removal = select_samples(storage, args.where, names, args.with_copies)
     for line in describe(storage, removal):
         print(line)
-    if args.dry_run:
+    if is_dry_run:
         return 0
+    if unfinished := load_pending(storage):
+        removal |= unfinished
     forget(recipe, removal)
     remains = list(find_remains(storage, removal))
     for path in remains:
         print(f"still contains a removed sample: {storage.path(path)}")
-    if not remains:
-        storage.remove(PENDING)  # which contains the ids
-        print("removed: no file of the workspace contains an id, a key or a hash of the samples")
+    if remains:
+        print("not finished: delete these files or their samples, and run the command again")
+        return 1
+    storage.remove(PENDING)  # which contains the ids
+    print("removed: no file of the workspace contains an id, a key or a hash of the samples")
     print(f"not reached: {NOT_REACHED}")
-    return 1 if remains else 0
+    return 0
 
 
 def _read_names(path: str) -> list[str]:
     try:
-        lines = Path(path).read_text(encoding="utf-8").splitlines()
+        lines = Path(path).read_text(encoding="utf-8-sig").splitlines()
     except OSError as error:
         raise ConfigError(f"--ids {path}: {error.strerror}") from None
     return [line.strip() for line in lines if line.strip()]
@@ -115,18 +129,15 @@ def describe(storage: Storage, removal: Removal) -> Iterator[str]:
 
 
 def forget(recipe: Recipe, removal: Removal) -> None:
-    """Remove the samples from all files of the workspace. Raises ConfigError during a run."""
+    """Remove the samples from all files of the workspace. Needs `leases.lock_workspace`."""
     storage = recipe.storage
-    for lease in leases.list_leases(storage):
-        if lease.table != leases.REMOVAL and not lease.table.startswith(leases.TRAINING):
-            raise ConfigError(f"{lease.table} is being updated by {lease}: run the command later")
     tables = catalog.table_paths(storage)
     removal.save(storage)
     forgotten.add(storage, removal.samples)
     unused: list[str] = []
     for table in tables:
         if table.startswith("packs/"):
-            purge_packs(storage, table, removal.documents)
+            purge_packs(storage, table, pack_folders(storage, table), removal.documents)
         else:
             unused += purge_table(storage, table, removal)
     catalog.write_catalog(storage)  # before the files are removed, because it names them
@@ -138,5 +149,5 @@ def forget(recipe: Recipe, removal: Removal) -> None:
         if name.endswith(".html"):  # pages with images; the commands can write them again
             storage.remove(name)
     for path, _, _ in storage.find():
-        if ".tmp-" in path:  # of killed writers
+        if ".tmp-" in path and not path.startswith(f"{leases.FOLDER}/"):  # of killed writers
             storage.remove(path)

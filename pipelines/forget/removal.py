@@ -2,17 +2,19 @@
 
 import itertools
 from collections.abc import Iterable
-from dataclasses import asdict, dataclass, fields
+from dataclasses import asdict, dataclass, replace
 
 import duckdb
 import pyarrow as pa
 import pyarrow.compute as pc
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.schema import TASKS, doc_id
+from nextscale.infra.schema import SAMPLES, TASKS, doc_id, sample_id
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import literal, quote
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables import forgotten
+from nextscale.infra.tables.records import load_versions
 
 METADATA = "Other fields of a sample are in `metadata`: use metadata->>'user' = 'anna'"
 PENDING = "removal.json"
@@ -29,6 +31,10 @@ class Removal:
     keys: frozenset[str]  # keys and files that no other sample has
     hashes: frozenset[str]  # SHA-256 of files that no other sample has
     downloads: frozenset[str]  # their downloaded images: OFFSET:LENGTH:PATH
+    conditions: frozenset[str] = frozenset()  # the SQL that has selected them
+
+    def __or__(self, other: "Removal") -> "Removal":
+        return Removal(**{name: ids | getattr(other, name) for name, ids in asdict(self).items()})
 
     def save(self, storage: Storage) -> None:
         storage.write_json(PENDING, {name: sorted(ids) for name, ids in asdict(self).items()})
@@ -40,32 +46,57 @@ def load_pending(storage: Storage) -> Removal | None:
         values = storage.read_json(PENDING)
     except FileNotFoundError:
         return None
-    return Removal(**{field.name: frozenset(values[field.name]) for field in fields(Removal)})
+    return Removal(**{name: frozenset(ids) for name, ids in values.items()})
 
 
 def select_samples(
-    storage: Storage, where: str | None, names: Iterable[str], with_copies: bool
+    storage: Storage,
+    where: str | None,
+    names: Iterable[str],
+    with_copies: bool,
+    allow_empty: bool = False,
 ) -> Removal:
     """Return the removal of samples that match an SQL condition or have one of these ids or keys.
 
     The condition may use the columns of the views `samples` and `scores`. With ``with_copies``, it
-    includes all samples with equal files, and those in the same groups of duplicates. Raises
-    ConfigError for an invalid condition, an unknown name, and if no sample matches.
+    includes all samples with equal files, and those in the same groups of duplicates. Samples
+    that only earlier versions of the tables contain are found, too. Names of samples that were
+    removed before are skipped. Raises ConfigError for an invalid condition, an unknown name, and,
+    unless ``allow_empty``, for a condition that matches no sample.
     """
     with catalog.connect(storage) as con:
         views = {name for (name,) in con.execute("SELECT view_name FROM duckdb_views()").fetchall()}
         if "samples" not in views:
             raise ConfigError(f"{storage.path()} does not contain any samples: check the workspace")
         con.execute("CREATE TEMP TABLE removed (sample_id VARCHAR)")
+        _add_earlier_samples(con, storage)
         if where is not None:
             _select_by_condition(con, where, "scores" in views)
-        _select_by_name(con, list(names))
+            if not allow_empty and not con.execute("FROM removed LIMIT 1").fetchall():
+                raise ConfigError(f"no sample matches: nothing was removed. {METADATA}")
+        _select_by_name(con, storage, list(names))
         if with_copies:
             _add_copies(con, views)
-        [(count,)] = con.execute("SELECT count(*) FROM removed").fetchall()
-        if not count:
-            raise ConfigError(f"no sample matches: nothing was removed. {METADATA}")
-        return _describe(con, storage, views)
+        conditions = frozenset(() if where is None else (where,))
+        return replace(_describe(con, storage, views), conditions=conditions)
+
+
+def _add_earlier_samples(con: duckdb.DuckDBPyConnection, storage: Storage) -> None:
+    """Add samples whose files have left the source to the view, because packs may contain them."""
+    files: set[str] = set()
+    for table in catalog.table_paths(storage, {"samples"}):
+        versions = load_versions(storage, table)
+        paths = {name: {*map(r.path, range(len(r.parts)))} for name, r in versions.items()}
+        files |= set().union(*paths.values()) - paths.get(f"{table}/_table.json", set())
+    if files:
+        columns = ", ".join(map(quote, SAMPLES.names))
+        listed = ", ".join(literal(storage.path(file)) for file in sorted(files))
+        earlier = f"SELECT {columns} FROM read_parquet([{listed}], union_by_name = true)"
+        con.execute("ALTER VIEW samples RENAME TO current_samples")
+        con.execute(
+            "CREATE VIEW samples AS FROM current_samples UNION ALL BY NAME "
+            f"FROM ({earlier}) ANTI JOIN current_samples USING (sample_id)"
+        )
 
 
 def _select_by_condition(con: duckdb.DuckDBPyConnection, where: str, has_scores: bool) -> None:
@@ -78,13 +109,15 @@ def _select_by_condition(con: duckdb.DuckDBPyConnection, where: str, has_scores:
         raise ConfigError(f"--where `{where}`: {message} {METADATA}") from None
 
 
-def _select_by_name(con: duckdb.DuckDBPyConnection, names: list[str]) -> None:
+def _select_by_name(con: duckdb.DuckDBPyConnection, storage: Storage, names: list[str]) -> None:
+    sources = storage.names("samples")
     for name in names:
         sql = "SELECT DISTINCT sample_id FROM samples WHERE sample_id = $name OR key = $name"
         ids = con.execute(sql, {"name": name}).fetchall()
-        if not ids:
+        if ids:
+            con.executemany("INSERT INTO removed VALUES (?)", ids)
+        elif not forgotten.find(storage, [name, *(sample_id(s, name) for s in sources)]):
             raise ConfigError(f"--ids: no sample has the id or key `{name}`: nothing was removed")
-        con.executemany("INSERT INTO removed VALUES (?)", ids)
 
 
 def _add_copies(con: duckdb.DuckDBPyConnection, views: set[str]) -> None:

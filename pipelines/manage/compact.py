@@ -6,11 +6,13 @@ created at once.
 
 import argparse
 
+from nextscale.infra.errors import ConfigError, ConfirmationError
+from nextscale.infra.tables import leases
 from nextscale.pipelines.arguments import add_recipe, add_session
-from nextscale.pipelines.curate.paid_answers import confirm_replacement
+from nextscale.pipelines.curate.expensive_results import protect_results
 from nextscale.pipelines.engine.table import load_existing
 from nextscale.pipelines.recipes.load import load_recipe
-from nextscale.pipelines.run import Step, run
+from nextscale.pipelines.run import Step, check, run
 from nextscale.pipelines.sources.index import compact
 
 INDEXED = ("samples", "videos", "links", "archives")  # samples may be created from the others
@@ -24,9 +26,13 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run_command(args: argparse.Namespace) -> None:
     recipe = load_recipe(args.recipe, args.overrides)
     load_existing(recipe.storage, f"documents/{recipe.dataset}", "run `nextscale curate` first")
-    confirm_replacement(recipe)  # before the parts change
-    for source in recipe.sources:
-        for kind in INDEXED:
-            compact(recipe.storage, source, f"{kind}/{source.name}")
     last: Step = "curate" if recipe.tokenize is None else "pack" if recipe.pack else "tokenize"
-    run(args.recipe, args.overrides, args.ray, args.num_cpus, last, yes=True)
+    try:
+        protect_results(recipe.storage, check(recipe).outdated)  # before the parts change
+    except ConfirmationError as error:
+        raise ConfigError(f"{error.problem}. Run `nextscale {last}` first") from None
+    with leases.use_workspace(recipe.storage):
+        for source in recipe.sources:
+            for kind in INDEXED:
+                compact(recipe.storage, source, f"{kind}/{source.name}")
+    run(recipe, last, ray_address=args.ray, num_cpus=args.num_cpus, name=args.recipe)

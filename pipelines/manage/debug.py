@@ -9,16 +9,13 @@ import pdb
 
 from nextscale.infra.errors import ConfigError, PluginError
 from nextscale.infra.store.storage import Storage
-from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.arguments import add_recipe
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
 from nextscale.pipelines.engine.reuse import make_job
-from nextscale.pipelines.engine.table import Table, stored
 from nextscale.pipelines.engine.workers import UnitWorker
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
-from nextscale.pipelines.run import curate
-from nextscale.pipelines.tokenize.phases import token_phases
+from nextscale.pipelines.run import compare_recipe
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -59,32 +56,13 @@ def run_unit(storage: Storage, phase: PhaseSpec, part: int, start: int) -> int:
     return len(rows) - rows["error"].null_count if "error" in rows.column_names else 0
 
 
-class _FoundError(Exception):
-    """Ends the walk through a recipe's tables at the phase that was searched."""
-
-    def __init__(self, phase: PhaseSpec) -> None:
-        super().__init__(phase.table)
-        self.phase = phase
-
-
 def find_phase(recipe: Recipe, table: str) -> PhaseSpec:
     """Return the phase that computes a table. Raises ConfigError if earlier tables are missing."""
-
-    def look(storage: Storage, candidate: Table) -> TableRecord:
-        if candidate.table == table and isinstance(candidate, PhaseSpec):
-            raise _FoundError(candidate)
-        record = stored(storage, candidate)
-        if record is None:
-            raise ConfigError(f"{candidate.table} does not exist: run `nextscale run` first")
-        return record
-
-    try:
-        documents = curate(recipe, look)
-        if recipe.tokenize is not None:
-            for phase in token_phases(recipe, documents):
-                look(recipe.storage, phase)
-    except _FoundError as end:
-        return end.phase
+    for comparison in compare_recipe(recipe):
+        if comparison.table.table == table and isinstance(comparison.table, PhaseSpec):
+            return comparison.table
+        if comparison.record is None:
+            raise ConfigError(f"{comparison.table.table} does not exist: run `nextscale run` first")
     raise ConfigError(
         f"`{table}` is not a table that workers of this recipe compute: see `nextscale status`"
     )

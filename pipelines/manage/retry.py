@@ -14,22 +14,22 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
-from nextscale.infra.tables.accounting import Account, charge_to
 from nextscale.infra.tables.records import TableRecord, load_record
 from nextscale.pipelines.arguments import add_allow_empty, add_recipe, add_session
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
 from nextscale.pipelines.engine.pool import Retry, RunCosts
-from nextscale.pipelines.engine.table import Table, materialize, stored
+from nextscale.pipelines.engine.table import Table, materialize
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.run import (
     check,
+    compare_recipe,
     curate,
+    exit_status,
+    log_losses,
+    open_run,
     pack_table,
-    print_losses,
-    remove_unused_tables,
     require_pools,
 )
 from nextscale.pipelines.tokenize.phases import token_phases
@@ -55,24 +55,19 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run_command(args: argparse.Namespace) -> int:
-    from nextscale.infra.cluster import session  # imports Ray
-
     recipe, choice = load_recipe(args.recipe, args.overrides), Retry(args.stage, args.type)
-    listings = check(recipe)
+    plan = check(recipe)
     check_choice(recipe, choice)
-    account = Account(args.recipe, recipe.dataset, recipe.prices)
-    cluster = recipe.cluster
-    joined = session(args.ray, args.num_cpus, recipe.secrets, recipe.modules, cluster.wait_s)
-    with charge_to(account), joined:
-        require_pools(recipe, listings)
+    with open_run(recipe, args.recipe, args.ray, args.num_cpus):
+        require_pools(recipe, plan.outdated)
         outcomes = retry(recipe, choice)
-    catalog.write_catalog(recipe.storage)
     for outcome in outcomes:
         failing = outcome.num_tried - outcome.num_recovered
         print(f"{outcome.table:<30} {outcome.num_recovered:,} recovered, {failing:,} still failing")
     if not outcomes:
         print("no failed rows found")
-    return print_losses(recipe, args.allow_empty)
+    log_losses(recipe)
+    return exit_status(recipe, args.allow_empty)
 
 
 def retry(recipe: Recipe, choice: Retry) -> list[Outcome]:
@@ -99,7 +94,6 @@ def retry(recipe: Recipe, choice: Retry) -> list[Outcome]:
         tokens = [run(recipe.storage, phase) for phase in token_phases(recipe, documents)]
         if _stored(recipe, "packs") is not None and recipe.pack is not None:
             run(recipe.storage, pack_table(recipe, *tokens))
-    remove_unused_tables(recipe)
     return outcomes
 
 
@@ -109,25 +103,18 @@ def check_choice(recipe: Recipe, choice: Retry) -> None:
     A retry computes failed rows only. `nextscale curate` computes missing and outdated tables.
     """
     tables: list[TableRecord] = []
-
-    def look(storage: Storage, table: Table) -> TableRecord:
-        record = stored(storage, table)
+    for comparison in compare_recipe(recipe, with_tokens=_stored(recipe, "tokens") is not None):
+        table, record = comparison.table, comparison.record
         command = "tokenize" if table.table.startswith("tokens/") else "curate"
         if record is None:
             raise ConfigError(f"{table.table} does not exist: run `nextscale {command}` first")
-        if record.row_spec != table.row_spec:
+        if comparison.has_new_parameters:
             raise ConfigError(
                 f"the parameters of {table.table} have changed, so that all of its rows would be "
                 f"computed: run `nextscale {command}` instead"
             )
         if isinstance(table, PhaseSpec):
             tables.append(record)
-        return record
-
-    documents = curate(recipe, look)
-    if _stored(recipe, "tokens") is not None:
-        for phase in token_phases(recipe, documents):
-            look(recipe.storage, phase)
     failed = failed_rows(recipe.storage, tables)
     if not any(choice.stage in (None, s) and choice.type in (None, t) for s, t in failed):
         if choice == Retry() or _was_tried(recipe.storage, choice):

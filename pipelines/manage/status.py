@@ -7,19 +7,15 @@ from collections.abc import Mapping
 from typing import Any
 
 from nextscale.infra.store.storage import Storage
-from nextscale.infra.tables.leases import BEAT_S, Lease, list_leases
+from nextscale.infra.tables.leases import BEAT_S, RUN, Lease, list_leases
 from nextscale.pipelines.arguments import add_recipe
 from nextscale.pipelines.engine.progress import clock
-from nextscale.pipelines.engine.status import NotDoneError, State, StatusCheck
+from nextscale.pipelines.engine.status import Comparison, State, state_of
+from nextscale.pipelines.engine.table import stored
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
-from nextscale.pipelines.run import curate, pack_table
-from nextscale.pipelines.tokenize.phases import token_phases
+from nextscale.pipelines.run import compare_recipe, pack_table
 from nextscale.pipelines.train.train import train_state
-
-GAPS_S = (1.0, 2.0, 4.0)
-"""Between two of its tables, a run does not have a lease for some seconds."""
-
 
 RUN_LINE = "{:<16}  {:>8}  {:>11}  {:>8}  {:>8}  {:>10}  {:<30}  {}".format
 NO_COSTS = {"cpu_s": 0.0, "gpu_s": 0.0, "cost": 0.0}  # of tables that no operator computes
@@ -42,8 +38,9 @@ def run_command(args: argparse.Namespace) -> None:
         print_runs(storage, recipe.dataset)
         return
     num_seen = Counter[Lease]()  # an owner that is alive changes its lease
-    while runs := _list_runs(storage, args.watch):
-        for run in runs:
+    while leases := list_leases(storage):
+        # The lease of the whole run has no progress, so it is only shown between two tables.
+        for run in [lease for lease in leases if lease.table != RUN] or leases:
             num_seen[run] += 1
             silence = f" (silent for {num_seen[run] * BEAT_S:.0f} s)" if num_seen[run] > 3 else ""
             print(
@@ -76,28 +73,21 @@ def _format_costs(run: Mapping[str, Any]) -> tuple[str, ...]:
     return f"{run['cpu_s'] / 3600:,.2f}", f"{run['gpu_s'] / 3600:,.2f}", f"{run['cost']:,.2f}"
 
 
-def _list_runs(storage: Storage, watch: bool) -> list[Lease]:
-    """Return the leases of all runs. To ``watch`` them, wait for a run that starts a new table."""
-    for wait_s in GAPS_S if watch else ():
-        if runs := list_leases(storage):
-            return runs
-        time.sleep(wait_s)
-    return list_leases(storage)
-
-
 def status(recipe: Recipe) -> list[State]:
-    """Return the state of every table, up to the first missing one that later ones need."""
-    states: list[State] = []
-    check_state = StatusCheck(states, past_outdated=True)
-    try:
-        documents = curate(recipe, check_state)
-        if recipe.tokenize is not None:
-            phases = token_phases(recipe, documents)
-            tokens = [check_state(recipe.storage, phase) for phase in phases]
-            if recipe.pack is not None:
-                packs = check_state(recipe.storage, pack_table(recipe, *tokens))
-                if recipe.train is not None:
-                    states.append(train_state(recipe, packs))
-    except NotDoneError as missing:
-        states.append(State("later tables", "waiting", f"for {missing}"))
+    """Return the state of every table, and of the training run."""
+    storage, tables = recipe.storage, compare_recipe(recipe)
+    states = [state_of(storage, table) for table in tables]
+    if recipe.tokenize is None or recipe.pack is None:
+        return states
+    tokens = tables[-recipe.tokenize.noise_variants :]
+    if outdated := [table.table.table for table in tokens if table.is_outdated]:
+        return [*states, State(f"packs/{recipe.tokens_name}", "waiting", f"for {outdated[0]}")]
+    table = pack_table(recipe, *(table.record for table in tokens if table.record is not None))
+    packs = stored(storage, table)
+    state = state_of(storage, Comparison(table, packs))
+    if packs is not None and state.state == "done" and not table.is_current(packs):
+        state = State(table.table, "stale", "`pack.mode` or `pack.outdated` has changed")
+    states.append(state)
+    if recipe.train is not None and packs is not None:
+        states.append(train_state(recipe, packs))
     return states

@@ -16,15 +16,16 @@ from nextscale.infra.cluster import session
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables import leases
 from nextscale.infra.tables.accounting import Account, charge_to
 from nextscale.infra.tables.records import TableRecord, load_record
 from nextscale.packing.cost_model import cost_coefficients
 from nextscale.pipelines.arguments import add_recipe, add_session
-from nextscale.pipelines.engine.table import load_existing
+from nextscale.pipelines.engine.table import load_existing, materialize
 from nextscale.pipelines.pack.noise_variants import check_metadata, has_images, noise_variant_table
 from nextscale.pipelines.pack.spec import PackComponent
 from nextscale.pipelines.pack.write_packs import PackTable
-from nextscale.pipelines.recipes.load import recipe_path
+from nextscale.pipelines.recipes.built_in import recipe_path
 from nextscale.pipelines.recipes.mixture import Mixture, MixtureComponent
 
 
@@ -45,10 +46,11 @@ def pack_mixture(
 ) -> TableRecord:
     """Write the packs of a mixture and print a summary. Raises ConfigError before any work."""
     mixture = config.load(Mixture, recipe_path(name), overrides)
-    packs = mixture_table(mixture)
-    with charge_to(Account(name, mixture.name)), session(ray_address, num_cpus):
-        record = packs.materialize(mixture.storage)
-    catalog.write_catalog(mixture.storage)
+    with leases.use_workspace(mixture.storage):
+        packs = mixture_table(mixture)
+        with charge_to(Account(name, mixture.name)), session(ray_address, num_cpus):
+            record = materialize(mixture.storage, packs)
+        catalog.write_catalog(mixture.storage)
     metadata = record.metadata
     rejected = ", ".join(f"{n:,} {reason}" for reason, n in metadata["rejected"].items())
     for line in format_components(metadata["components"]):

@@ -4,7 +4,6 @@ DuckDB reads the columns without segments once. All sums are integers, so that t
 depend on the number of threads or the order of rows.
 """
 
-import logging
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -21,8 +20,6 @@ from nextscale.packing.cost import Coefficients, cost
 from nextscale.packing.slices import COUNTS
 from nextscale.packing.strategies import Packing, pack_budget
 from nextscale.pipelines.pack.spec import PackComponent, group_parts
-
-logger = logging.getLogger(__name__)
 
 GROUPED_ROWS = 1 << 21  # rows that DuckDB joins or groups at a time, because it does so in memory
 
@@ -97,8 +94,6 @@ def leave_out_packed(
 ) -> int:
     """Set the copies of documents in ``earlier`` packs to 0. Returns the number of other documents.
 
-    Prints how many packed documents the tokens do not contain any more.
-
     ``component`` is the only one of its packs, and `count_copies` has counted its copies.
     """
     plan = scan_files(storage, earlier.metadata["plan"])
@@ -109,14 +104,6 @@ def leave_out_packed(
         FROM ({scan_documents(storage, component, "doc_id")})
         SEMI JOIN planned USING (doc_id)
     """)
-    [(num_gone,)] = con.execute(
-        "SELECT (SELECT count(*) FROM planned) - (SELECT count(*) FROM packed)"
-    ).fetchall()
-    if num_gone:
-        logger.warning(
-            f"  note: {num_gone:,} documents of {earlier.table} are not in the dataset any more: "
-            "set pack.mode=rebuild to leave them out"
-        )
     con.execute("DROP TABLE planned")
     con.execute("""
         CREATE OR REPLACE TABLE copies_0 AS

@@ -67,7 +67,9 @@ class PackPhase:
     leading: int = 0  # index of the component that determines the tokenizer and level of the packs
     tokenizer: str = ""  # path of the tokenizer, to store its codebook; "": the built-in tokenizer
     append: bool = False  # keep existing packs, and write new ones for new documents only
+    outdated: str = "stop"  # with `append`, see `recipes.recipe.Pack`
     earlier: TableRecord | None = None  # the packs to which new ones are added
+    num_purges: int = 0  # how often outdated documents were removed from packs of this table
 
     @property
     def table(self) -> str:
@@ -108,6 +110,8 @@ class PackPhase:
     def folder(self) -> str:
         """The folder of the new packs in the workspace."""
         name = self.fingerprint
+        if self.num_purges:  # an earlier folder with this fingerprint may lack documents
+            name = digest(name, str(self.num_purges))
         if self.earlier is not None:
             name = digest(name, *(part.file for part in self.earlier.parts))
         return f"{self.table}/v-{name[:12]}"

@@ -9,6 +9,7 @@ from collections import Counter
 from dataclasses import dataclass, replace
 from typing import Any
 
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
 from nextscale.infra.tables.records import Part, TableRecord
@@ -17,6 +18,9 @@ from nextscale.packing.shards import PACKS_PER_SHARD
 from nextscale.pipelines.engine.pool import Retry, RunCosts
 from nextscale.pipelines.pack.dataset_card import write_card
 from nextscale.pipelines.pack.noise_variants import SHARED
+from nextscale.pipelines.pack.packed_versions import find_outdated, write_versions
+from nextscale.pipelines.pack.plan import plan_packs
+from nextscale.pipelines.pack.purge_packs import purge_packs
 from nextscale.pipelines.pack.spec import PackPhase
 
 logger = logging.getLogger(__name__)
@@ -31,25 +35,25 @@ class PackTable(PackPhase):
     ) -> TableRecord:
         """Write the packs if they are outdated, and return their record.
 
-        Raises ConfigError if there is nothing to pack, or if tables or shares do not match.
+        Raises ConfigError if there is nothing to pack, if tables or shares do not match, or if
+        existing packs contain outdated documents and ``outdated`` is `stop`.
         """
         old = records.load_record(storage, self.table)
-        is_whole = old is not None and (self.append or len(old.parts) == 1)
-        if old is not None and is_whole and old.fingerprint == self.fingerprint:
+        if old is not None and self.is_current(old):
             logger.info(f"  {self.table:<28} up to date ({old.num_rows:,} packs)")
             folder = old.path(-1).rpartition("/")[0]
             storage.remove(f"{folder}/_plan")  # if the last run was killed before it did this
             _write_card(storage, old)
             return old
-        from nextscale.pipelines.pack.plan import plan_packs  # `status` does not need it
         from nextscale.tokenize_offline import checkpoint  # imports torch
 
         started = time.time()
         own_tokenizer = checkpoint.identity(self.tokenizer)  # fails if the file does not exist
-        new = replace(self, earlier=old if self._continues(old) else None)
+        new, num_outdated = self._prepare(storage, old)
         plan = plan_packs(storage, new)
         parts = () if new.earlier is None else new.earlier.parts
         metadata = plan if new.earlier is None else _add_up(new.earlier.metadata, plan)
+        metadata |= {"num_outdated": num_outdated, "num_purges": new.num_purges}
         if plan["num_packs"]:
             metadata |= vars(new.write(storage, plan, own_tokenizer))
             parts = (*parts, Part(f"{new.folder.rpartition('/')[2]}/{INDEX}", plan["num_packs"]))
@@ -62,12 +66,51 @@ class PackTable(PackPhase):
             logger.info(f"  {self.table:<28} {added:,} packs added to {total:,}")
         return record
 
-    def _continues(self, old: TableRecord | None) -> bool:
+    def is_current(self, old: TableRecord) -> bool:
+        """Return whether stored packs are up to date."""
+        keeps_outdated = self.append and self.outdated == "keep"
+        return (
+            old.fingerprint == self.fingerprint
+            and (self.append or len(old.parts) == 1)
+            and (keeps_outdated or not old.metadata.get("num_outdated"))
+        )
+
+    def _prepare(self, storage: Storage, old: TableRecord | None) -> tuple["PackTable", int]:
+        """Apply the choice ``outdated`` to the stored packs.
+
+        Returns this table with the packs that it continues, and their outdated documents' number.
+        """
+        fresh = replace(self, num_purges=old.metadata.get("num_purges", 0) if old else 0)
+        if old is None or not self._continues(old):
+            return fresh, 0
+        folders = [old.path(number).rpartition("/")[0] for number in range(len(old.parts))]
+        documents = find_outdated(storage, folders, self.components[0].tokens)
+        if not documents:
+            return replace(fresh, earlier=old), 0
+        problem = f"{len(documents):,} packed documents were since rejected, deleted or changed"
+        if self.outdated == "stop":
+            raise ConfigError(
+                f"{self.table}: {problem}. Set pack.outdated=remove to take them out of their "
+                "packs (training can continue), pack.outdated=rebuild to write all packs again, or "
+                "pack.outdated=keep to train on them"
+            )
+        logger.warning(f"  {self.table:<28} {problem} (pack.outdated: {self.outdated})")
+        if self.outdated == "rebuild":
+            return fresh, 0
+        if self.outdated == "keep":
+            return replace(fresh, earlier=old), len(documents)
+        # First, so that half of a removal is never up to date
+        metadata = old.metadata | {"num_purges": fresh.num_purges + 1, "purged": True}
+        old = replace(old, metadata=metadata | {"num_outdated": len(documents)})
+        records.save_record(storage, old)
+        purge_packs(storage, self.table, folders, documents)
+        return replace(self, earlier=old, num_purges=fresh.num_purges + 1), 0
+
+    def _continues(self, old: TableRecord) -> bool:
         """Return whether new packs can be added to existing ones."""
         tokens = self.components[self.leading].tokens.metadata
         return (
             self.append
-            and old is not None
             and old.row_spec == self.row_spec
             and all(old.metadata[name] == tokens[name] for name in SHARED)
         )
@@ -90,6 +133,8 @@ class PackTable(PackPhase):
             first_shard=sum(-(-part.num_rows // PACKS_PER_SHARD) for part in parts),
         )
         write_shards(storage, job)
+        if len(self.components) == 1:  # later runs may append to these packs
+            write_versions(storage, self.folder, plan["plan"], self.components[0].tokens)
         if own_tokenizer == tokens["tokenizer_id"]:
             write_codebook(storage.path(f"{self.folder}/{CODEBOOK}"), self.tokenizer)
         metadata = PackMetadata(

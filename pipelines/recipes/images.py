@@ -1,5 +1,6 @@
 """Recipes of images: each image and its text become a text-to-image or a captioning document."""
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar, Literal
 
@@ -14,11 +15,11 @@ from nextscale.operators.image.perceptual_hash import PerceptualHash
 from nextscale.operators.image.probe import Probe
 from nextscale.operators.image.similarity import CaptionSimilarity
 from nextscale.operators.image.topics import Topics
-from nextscale.operators.operator import Operator
+from nextscale.operators.operator import Operator, with_encoders
 from nextscale.operators.vlm.caption import Caption
 from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.engine.pool import Pool
-from nextscale.pipelines.recipes.recipe import LevelDocuments, Recipe, ScoreGroup, with_encoders
+from nextscale.pipelines.recipes.recipe import LevelDocuments, Recipe, ScoreGroup
 
 
 def default_scores() -> tuple[ScoreGroup, ...]:
@@ -116,7 +117,12 @@ class ImageRecipe(Recipe):
         return (*super().endpoints, self.captions.operator)
 
     def score_operators(self, group: ScoreGroup) -> tuple[Operator, ...]:
-        # Pixels are not stored, so every group decodes them, but not larger than it needs them.
-        side = self.probe.short_side
-        needed = max(getattr(operator, "enough_pixels", side) for operator in group.operators)
-        return (replace(self.probe, short_side=min(side, needed)), *with_encoders(group.operators))
+        return image_operators(self.probe, group.operators)
+
+
+def image_operators(probe: Probe, operators: Sequence[Operator]) -> tuple[Operator, ...]:
+    """Return the operators, preceded by the probe that decodes images and by their encoders."""
+    # Pixels are not stored, so every group decodes them, but not larger than it needs them.
+    side = probe.short_side
+    needed = max(getattr(operator, "enough_pixels", side) for operator in operators)
+    return (replace(probe, short_side=min(side, needed)), *with_encoders(operators))

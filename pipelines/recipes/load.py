@@ -1,11 +1,11 @@
 """Read a recipe: a YAML file, or the name of one that comes with the project."""
 
-from collections.abc import Sequence
 from dataclasses import fields
 from pathlib import Path
 
 from nextscale.infra import config
 from nextscale.infra.errors import ConfigError
+from nextscale.pipelines.recipes.built_in import recipe_path
 from nextscale.pipelines.recipes.images import ImageRecipe
 from nextscale.pipelines.recipes.pairs import PairRecipe
 from nextscale.pipelines.recipes.recipe import Recipe
@@ -18,10 +18,11 @@ RECIPES: dict[str, type[Recipe]] = {
 }
 
 
-def load_recipe(name: str, overrides: Sequence[str] = ()) -> Recipe:
-    """Return the recipe at a path or with a name, changed by ``key=value`` pairs.
+def load_recipe(name: str | Path, overrides: config.Overrides = ()) -> Recipe:
+    """Return the recipe in a YAML file, or a built-in one such as ``demo``.
 
-    The key ``media`` selects the recipe's class (default: image). Raises ConfigError.
+    ``overrides`` change it: ``{"documents.level": 512}``, or ``["documents.level=512"]`` as on the
+    command line. The key ``media`` selects the recipe's class (default: image). Raises ConfigError.
     """
     return build_recipe(config.read(recipe_path(name), overrides))
 
@@ -47,10 +48,3 @@ def build_recipe(tree: dict[str, object]) -> Recipe:
             {"media": media, **source} if isinstance(source, dict) else source for source in sources
         ]
     return config.build(recipe, sections)
-
-
-def recipe_path(name: str) -> Path:
-    """Return the path itself, or that of a built-in recipe: ``demo`` is built_in/demo.yaml."""
-    path = Path(name)
-    built_in = Path(__file__).parent / f"built_in/{name}.yaml"
-    return built_in if not path.exists() and built_in.exists() else path

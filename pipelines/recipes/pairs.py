@@ -4,13 +4,13 @@ from dataclasses import dataclass, field
 from typing import ClassVar, Literal
 
 from nextscale.operators.image.perceptual_hash import PerceptualHash
-from nextscale.operators.operator import Operator
+from nextscale.operators.operator import Operator, with_encoders
 from nextscale.operators.pairs.edit_types import EditTypes
 from nextscale.operators.pairs.pair_changes import PairChanges
 from nextscale.operators.pairs.pair_document import PairDocument
 from nextscale.operators.pairs.pair_probe import PairProbe
 from nextscale.pipelines.engine.pool import Pool
-from nextscale.pipelines.recipes.recipe import LevelDocuments, Recipe, ScoreGroup, with_encoders
+from nextscale.pipelines.recipes.recipe import LevelDocuments, Recipe, ScoreGroup
 
 
 def pair_pool() -> Pool:

@@ -6,6 +6,7 @@ sources: [{name: web, kind: webdataset, path: s3://bucket/web}]
 decide: {rules: [{name: small, keep: "least(width, height) >= 256"}]}
 """
 
+import os
 from collections.abc import Iterable
 from dataclasses import dataclass, field, fields, replace
 from types import ModuleType
@@ -13,7 +14,7 @@ from typing import Any, ClassVar, Literal
 
 import pyarrow as pa
 
-from nextscale.infra.config import check_range
+from nextscale.infra.config import check_range, convert
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.plugins import is_built_in, load, top_module
 from nextscale.infra.store.storage import Storage
@@ -54,6 +55,9 @@ class ScoreGroup:
         check_name("score group", self.name)
         if not self.operators:
             raise ConfigError(f"score group `{self.name}` has no operators: list at least one")
+        # A program may also use the names and sections of YAML files.
+        operators = convert(self.operators, tuple[NamedOperator, ...], "operators")
+        object.__setattr__(self, "operators", operators)
         for operator in self.operators:
             check_declaration(operator)
 
@@ -61,11 +65,6 @@ class ScoreGroup:
     def columns(self) -> pa.Schema:
         """The columns that the operators write."""
         return pa.schema([column for operator in self.operators for column in operator.writes])
-
-    @property
-    def is_for_rules(self) -> bool:
-        """Whether rules may name a column. Embeddings are large, and rules cannot use them."""
-        return any(not pa.types.is_nested(column.type) for column in self.columns)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -123,8 +122,11 @@ class Pack(PackOptions):
 
     copies: int = 1  # how often each document is packed, multiplied by what balancing decides
     # New documents are appended as new packs, so that a trainer can continue. `rebuild` mixes all
-    # documents again, and leaves out those that the dataset does not contain any more.
+    # documents again.
     mode: Literal["append", "rebuild"] = "append"
+    # What to do if appended packs contain documents that were since rejected, deleted or changed:
+    # `stop` the run, `remove` them from their packs, `rebuild` all packs, or `keep` them.
+    outdated: Literal["stop", "remove", "rebuild", "keep"] = "stop"
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -177,6 +179,7 @@ class Recipe:
     train: dict[str, Any] | None = None  # the fields of trainer.config.TrainConfig without `packs`
 
     def __post_init__(self) -> None:
+        object.__setattr__(self, "workspace", os.fspath(self.workspace))  # it may be a Path
         check_name("dataset", self.dataset)
         if not self.sources:
             raise ConfigError("sources is empty: list at least one")
@@ -282,7 +285,8 @@ class Recipe:
         names = [op.function for op in operators if isinstance(op, FunctionOperator)]
         names += [source.kind for source in self.sources if source.is_custom]
         objects = [*map(type, operators), *map(load, names)]
-        return tuple({top_module(item): None for item in objects if not is_built_in(item)})
+        modules = {top_module(item): None for item in objects if not is_built_in(item)}
+        return tuple(m for m in modules if m.__name__ != "__main__")  # Ray pickles its classes
 
     @property
     def level(self) -> int | None:
@@ -303,13 +307,6 @@ class Recipe:
             if pool is not None and not (curate_only and section.name == "tokenize"):
                 pools[section.name] = pool
         return pools
-
-
-def with_encoders(operators: Iterable[Operator]) -> tuple[Operator, ...]:
-    """Return the operators, preceded by each image encoder that they need, once."""
-    operators = tuple(operators)
-    encoders = (getattr(operator, "encoder", None) for operator in operators)
-    return (*dict.fromkeys(encoder for encoder in encoders if encoder is not None), *operators)
 
 
 def check_unique(kind: str, names: Iterable[str]) -> None:

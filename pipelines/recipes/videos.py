@@ -7,7 +7,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.operators.image.aesthetics import Aesthetics
 from nextscale.operators.image.clarity import Clarity
 from nextscale.operators.image.topics import Topics
-from nextscale.operators.operator import Operator
+from nextscale.operators.operator import Operator, with_encoders
 from nextscale.operators.video.clip_probe import ClipProbe
 from nextscale.operators.video.flow.motion_classes import MotionRule
 from nextscale.operators.video.flow.optical_flow import Flow
@@ -17,7 +17,7 @@ from nextscale.operators.video.shots import Shots
 from nextscale.operators.vlm.transitions import Transitions
 from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.engine.pool import Pool
-from nextscale.pipelines.recipes.recipe import LevelDocuments, Recipe, ScoreGroup, with_encoders
+from nextscale.pipelines.recipes.recipe import LevelDocuments, Recipe, ScoreGroup
 
 
 def default_scores() -> tuple[ScoreGroup, ...]:

@@ -40,11 +40,11 @@ class WebRecipe(Recipe):
 
     @property
     def images_group(self) -> ScoreGroup:
-        """The score group that decides which images of a page are kept. Raises ValueError."""
+        """The score group that decides which images of a page are kept. Raises ConfigError."""
         for group in self.scores:
             if any(isinstance(operator, WebImages) for operator in group.operators):
                 return group
-        raise ValueError("no score group contains `web_images`, which selects the images: add it")
+        raise ConfigError("no score group contains `web_images`, which selects the images: add it")
 
     def score_operators(self, group: ScoreGroup) -> tuple[Operator, ...]:
         """The group's operators; images are judged by the size that the documents need."""

@@ -28,7 +28,7 @@ from nextscale.pipelines.engine.progress import Progress
 from nextscale.pipelines.pages import html
 from nextscale.pipelines.pages.charts import LineChart, line_chart
 from nextscale.pipelines.pages.templates import TEMPLATES
-from nextscale.pipelines.recipes.load import recipe_path
+from nextscale.pipelines.recipes.built_in import recipe_path
 from nextscale.pipelines.recipes.reinforce import ReinforceRecipe
 from nextscale.pipelines.reinforce.rewards import check_rewards, rate_images
 from nextscale.pipelines.train.sample import check_identities, nearest_schedule

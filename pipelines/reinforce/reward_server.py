@@ -22,8 +22,13 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import encode_jpeg
 from nextscale.infra.schema import ERROR_TYPE
 from nextscale.operators.image.probe import Probe
-from nextscale.operators.operator import NamedOperator, apply, check_declaration, name_of
-from nextscale.pipelines.recipes.recipe import with_encoders
+from nextscale.operators.operator import (
+    NamedOperator,
+    apply,
+    check_declaration,
+    name_of,
+    with_encoders,
+)
 
 _COLUMNS = ("bytes", "caption", "text", "error")  # the prompt is both the caption and the text
 

@@ -228,7 +228,7 @@ def stats_lines(recipe: Recipe) -> Iterator[str]:
     )
     groups = decided.parts[0].groups if decided.parts else ()
     columns = [column for group in groups for column in group.metadata.get("columns", ())]
-    if columns:  # not in tables of earlier versions
+    if columns:
         yield ""
         yield from text_table(("score", "type", "unit", "meaning"), columns, right=False)
     for record in frames_of(storage, recipe.dataset):

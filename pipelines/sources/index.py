@@ -9,6 +9,7 @@ in ``samples/<source>/_files``, so that a growing source only changes the parts 
 
 import itertools
 import logging
+import math
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from functools import cache, partial
@@ -26,7 +27,6 @@ from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import InputPart, PhaseSpec
 from nextscale.pipelines.engine.pool import Pool, Retry
 from nextscale.pipelines.engine.row_inputs import LISTED, VERSION, text_digests
-from nextscale.pipelines.sources.file_groups import MIN_PART_ROWS, files_per_unit, parts_of
 from nextscale.pipelines.sources.formats import csv, custom, folder, jsonl, parquet, webdataset
 from nextscale.pipelines.sources.formats.file_types import describe_files, find_files, find_fix
 from nextscale.pipelines.sources.formats.video_rows import clip_key
@@ -36,6 +36,14 @@ from nextscale.pipelines.sources.pairs.pair_images import locate_images
 from nextscale.pipelines.sources.source import Entry, File, Source, listing_paths, sample_row
 
 logger = logging.getLogger(__name__)
+# About 300,000 compressed pages. Images reach this size with a tenth of that number.
+PARQUET_TEXT_BYTES = 256 << 20
+# Files with less data share a part, because each part has a fixed cost.
+MIN_PART_BYTES = {"webdataset": 256 << 20, "parquet": 16 << 20, "jsonl": 16 << 20}
+# New files join the last part of a source until it has this size, so that small updates share it.
+# With videos, they always form a new part, because its tables contain large frames.
+MIN_PART_ROWS = 256
+MAX_UNIT_BYTES = 16 << 20  # of small tars or tables that are indexed together
 
 
 class Format(Protocol):
@@ -332,3 +340,28 @@ def list_source(source: Source) -> list[Entry]:
         number = f"{len(ignored):,} files without media are ignored"
         _warn_once(f"  {place}: {number}{describe_files(ignored)}")
     return sorted(entries)
+
+
+def parts_of(source: Source, entries: list[Entry]) -> list[list[Entry]]:
+    """Group the files into parts of limited number and, for texts in Parquet, limited size."""
+    min_bytes = MIN_PART_BYTES.get(source.kind, 0) if source.part_files is None else 0
+    max_bytes = (
+        PARQUET_TEXT_BYTES if (source.kind, source.media) == ("parquet", "text") else math.inf
+    )
+    parts: list[list[Entry]] = []
+    size = 0
+    for entry in entries:
+        is_full = bool(parts) and len(parts[-1]) >= source.files_per_part and size >= min_bytes
+        size += entry.size_bytes
+        is_piece = entry.start > 0 and source.kind != "jsonl"  # of a table with millions of URLs
+        if not parts or is_full or size > max_bytes or is_piece:
+            parts.append([])
+            size = entry.size_bytes
+        parts[-1].append(entry)
+    return parts
+
+
+def files_per_unit(entries: list[Entry]) -> int:
+    """Return how many tars or tables are indexed together: one, or several small ones."""
+    mean_bytes = sum(entry.size_bytes for entry in entries) // max(len(entries), 1)
+    return min(64, max(1, MAX_UNIT_BYTES // mean_bytes)) if mean_bytes else 1  # 0: not known

@@ -1,5 +1,6 @@
 """The settings of a source, and what is known about each of its files."""
 
+import os
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass, field
@@ -80,6 +81,7 @@ class Source:
     part_files: int | None = None
 
     def __post_init__(self) -> None:
+        object.__setattr__(self, "path", os.fspath(self.path))  # it may be a Path
         check_name("source name", self.name)
         if self.video_stream < 0:
             raise ConfigError(f"video_stream is {self.video_stream}: the first stream is 0")

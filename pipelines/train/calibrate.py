@@ -27,7 +27,8 @@ from nextscale.infra.store.storage import Storage
 from nextscale.packing.calibration import Calibration, fit_coefficients, write_calibration
 from nextscale.packing.packs import Packs, open_packs, read_pack
 from nextscale.pipelines.arguments import add_workspace, find_packs
-from nextscale.pipelines.recipes.load import load_recipe, recipe_path
+from nextscale.pipelines.recipes.built_in import recipe_path
+from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.trainer.config import TrainConfig
 
 if TYPE_CHECKING:  # torch takes seconds to import

@@ -22,7 +22,8 @@ from nextscale.infra.sequence.schedules import SCHEDULES
 from nextscale.infra.sql import catalog
 from nextscale.infra.tables.records import TableRecord, load_record
 from nextscale.pipelines.arguments import add_recipe
-from nextscale.pipelines.recipes.load import load_recipe, recipe_path
+from nextscale.pipelines.recipes.built_in import recipe_path
+from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.sources.look_up import look_up
 from nextscale.pipelines.sources.read import read_media

@@ -3,7 +3,7 @@
 import argparse
 
 from nextscale.pipelines.arguments import add_recipe
-from nextscale.pipelines.recipes.load import recipe_path
+from nextscale.pipelines.recipes.built_in import recipe_path
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:

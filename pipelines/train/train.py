@@ -16,7 +16,8 @@ from nextscale.pipelines.arguments import add_recipe
 from nextscale.pipelines.engine.progress import Progress, latest_line
 from nextscale.pipelines.engine.status import State
 from nextscale.pipelines.engine.table import load_existing
-from nextscale.pipelines.recipes.load import load_recipe, recipe_path
+from nextscale.pipelines.recipes.built_in import recipe_path
+from nextscale.pipelines.recipes.load import load_recipe
 
 if TYPE_CHECKING:
     # Most commands import this module, but only few need the trainer's settings, and training on
@@ -132,8 +133,8 @@ def train_state(recipe: "Recipe", packs: TableRecord) -> State:
     steps = read_log(str(log))
     packs_per_step = steps[0]["packs_consumed"] if steps else config.micro_batches
     total = min(config.steps, config.epochs * (packs.num_rows // packs_per_step))
-    state = "done" if len(steps) >= total else "partial"
-    return State(name, state, f"{len(steps):,} of {total:,} steps")
+    progress = f"{len(steps):,} of {total:,} steps"
+    return State(name, "done" if len(steps) >= total else "partial", progress)
 
 
 def losses(recipe: "Recipe", packs: TableRecord) -> list[str]:

@@ -138,5 +138,9 @@ def test_the_reason_why_a_cluster_cannot_be_joined(monkeypatch: pytest.MonkeyPat
 def test_a_cluster_receives_our_packages_only() -> None:
     with _copied_code(()) as [folder]:
         assert Path(folder).name == "nextscale"
-        assert {path.name for path in Path(folder).iterdir()} == set(PACKAGES)
+        assert {path.name for path in Path(folder).iterdir()} == {
+            *PACKAGES,
+            "__init__.py",
+            "__init__.pyi",
+        }
         assert Path(folder, "packing/reader.py").is_file()

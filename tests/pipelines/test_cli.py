@@ -260,7 +260,8 @@ def test_sql_reads_nothing_outside_the_workspace(capsys, tmp_path):
 
 def test_watch_continues_between_two_tables(monkeypatch, capsys, recipe):
     lease = Lease("scores/p/models", "ada", "laptop", 1, 0.0)
-    leases = [[lease], [], [lease], [lease], [lease], [], [], [], []]
+    run = Lease("run", "ada", "laptop", 1, 0.0)
+    leases = [[run, lease], [run], [run, lease], [run, lease], [run, lease], []]
     monkeypatch.setattr(status_command, "list_leases", lambda _: leases.pop(0))
     monkeypatch.setattr(time, "sleep", lambda _: None)
     assert main(["status", recipe(), "--watch"]) == 0

@@ -278,7 +278,9 @@ def test_killed_at_any_change(run, tmp_path, changes, monkeypatch):
     storage, copies = Storage(str(workspace)), []
 
     def make_recipe(folder):
-        return history.recipe(folder, pack={"packing": {"tokens_per_pack": 64}})
+        return history.recipe(
+            folder, pack={"packing": {"tokens_per_pack": 64}, "outdated": "remove"}
+        )
 
     def copy():
         if changes.left % KILL_EVERY == 0:

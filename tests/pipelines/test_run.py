@@ -5,21 +5,22 @@ import json
 import shutil
 from contextlib import nullcontext
 from dataclasses import replace
-from types import SimpleNamespace
 
 import pytest
 from PIL import Image
 
 from nextscale.infra import cluster
-from nextscale.infra.errors import ConfigError
+from nextscale.infra.errors import ConfigError, WorkspaceBusyError
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables import leases
+from nextscale.infra.tables.records import load_record, runs_of
 from nextscale.operators.vlm.caption import Caption
 from nextscale.pipelines import run
-from nextscale.pipelines.curate import flow
 from nextscale.pipelines.engine.pool import Pool
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.recipes.images import Captions, ImageDocuments, Vllm
-from nextscale.pipelines.run import curate, require_pools
-from nextscale.pipelines.sources.index import list_sources
+from nextscale.pipelines.recipes.load import build_recipe
+from nextscale.pipelines.run import curate, outdated_tables, require_pools
 
 
 @pytest.mark.usefixtures("without_ray")
@@ -33,9 +34,7 @@ def test_files_that_change_during_a_run_are_read_again(tmp_path, photos, monkeyp
         "sources": [{"name": "s", "kind": "folder", "path": str(source)}],
         "scores": [{"name": "clarity", "operators": ["clarity"]}],
         "tokenize": {},
-        "pack": {},
     }
-    (tmp_path / "recipe.yaml").write_text(json.dumps(recipe))
     replacements = iter(["coffee.png", "chelsea.png"])
     tokenized = []
 
@@ -47,30 +46,76 @@ def test_files_that_change_during_a_run_are_read_again(tmp_path, photos, monkeyp
     shutil.copy(photos / "astronaut.png", source / "a.png")
     monkeypatch.setattr(cluster, "session", lambda *_: nullcontext())
     monkeypatch.setattr(cluster, "wait_for_workers", lambda *_: 1)
+    monkeypatch.setattr(run, "outdated_tables", lambda *_: [])
     monkeypatch.setattr(run, "curate", curate_and_replace)
     monkeypatch.setattr(run, "token_phases", lambda _, record: tokenized.append(record) or [])
-    # A recipe without `train` ends with its packs.
-    monkeypatch.setattr(run, "pack_table", lambda _: SimpleNamespace(table="packs/d"))
-    monkeypatch.setattr(
-        run, "materialize", lambda s, t: t if t.table == "packs/d" else materialize(s, t)
-    )
-    storage = run.run(str(tmp_path / "recipe.yaml"), last="train", strict=False).storage
+    storage = Storage(run.run(build_recipe(recipe)).workspace)
     [document] = storage.read_table(tokenized[0].path(0)).to_pylist()
     assert Image.open(io.BytesIO(document["segments"][1]["image"])).width > 256  # not the square
 
 
 @pytest.mark.usefixtures("ray_session")
-def test_pools_and_vllm_are_checked_before_the_work(curated, monkeypatch):
+def test_pools_and_vllm_are_checked_before_the_work(curated):
     wide = {"tensor_parallel_size": 4}
     caption = Caption(engine="vllm", model="m", engine_kwargs=wide)
-    require_pools(curated, {})
+    require_pools(curated, outdated_tables(curated))
     recipe = replace(curated, captions=Captions(operator=caption, vllm=Vllm(engines=2)))
-    listings = list_sources(recipe.sources)
     with pytest.raises(ConfigError, match="needs 2 workers with 0 CPUs and 4 GPUs, but only 0 fit"):
-        require_pools(recipe, listings)
-    # Existing captions do not need an engine.
-    monkeypatch.setattr(flow, "needs_captions", lambda curate: False)
-    require_pools(recipe, listings)
+        require_pools(recipe, outdated_tables(recipe))
+    require_pools(recipe, [])  # existing captions do not need an engine
     wide_pool = ImageDocuments(pool=Pool(num_cpus=90))
     with pytest.raises(ConfigError, match=r"documents\.pool needs 1 worker with 90 CPUs"):
-        require_pools(replace(curated, documents=wide_pool), {})
+        require_pools(replace(curated, documents=wide_pool), [])
+
+
+@pytest.fixture
+def texts(tmp_path, without_ray, monkeypatch):
+    """Returns a recipe of three texts with changes. It runs in this process."""
+    monkeypatch.setattr(cluster, "session", lambda *_: nullcontext())
+    monkeypatch.setattr(cluster, "wait_for_workers", lambda *_: 1)
+    (tmp_path / "texts").mkdir()
+    lines = [json.dumps({"text": f"This is text number {number}."}) for number in range(3)]
+    (tmp_path / "texts/a.jsonl").write_text("\n".join(lines))
+    tree = {"media": "text", "dataset": "d", "workspace": str(tmp_path / "workspace")}
+    tree["sources"] = [{"name": "s", "kind": "jsonl", "path": str(tmp_path / "texts")}]
+    return lambda **changes: build_recipe(tree | changes)
+
+
+def test_a_run_holds_its_lease_between_tables(texts, monkeypatch):
+    recipe, states = texts(), []
+
+    def try_to_lock(storage, table):
+        with pytest.raises(WorkspaceBusyError), leases.lock_workspace(storage):
+            pass
+        states.append(table.table)
+        return materialize(storage, table)
+
+    monkeypatch.setattr(run, "materialize", try_to_lock)
+    assert list(run.run(recipe).tables) == states
+    assert not leases.list_leases(recipe.storage)
+
+
+def test_the_gate_of_the_first_group_applies(texts):
+    scores = [{"name": "g", "gate": "key LIKE '%#0'", "operators": ["minhash"]}]
+    assert run.run(texts(scores=scores)).tables["scores/s/g"] == 1
+
+
+def test_a_run_does_not_delete_tables_of_other_settings(texts, photos, tmp_path):
+    (tmp_path / "images").mkdir()
+    for name in ("chelsea.png", "chelsea.txt"):
+        shutil.copy(photos / name, tmp_path / "images")
+    images = {
+        "media": "image",
+        "sources": [{"name": "s", "kind": "folder", "path": str(tmp_path / "images")}],
+        "scores": [{"name": "g", "operators": ["clarity"]}],
+    }
+    rules = {"rules": [{"name": "long", "keep": "len(text) > 3"}]}
+    recipe = texts(**images, captions=rules, tokenize={"noise_variants": 2})
+    run.run(recipe)
+    storage = recipe.storage
+    files = {path for path, *_ in storage.find() if path.endswith(".parquet")}
+    run.run(texts(**images, tokenize={}))
+    assert files <= {path for path, *_ in storage.find()}
+    assert load_record(storage, "caption_decisions/d") is None  # the ledger would apply them
+    assert run.run(recipe).tables["tokens/d-256-r1"] == 1
+    assert len(list(runs_of(storage, "tokens/d-256-r1"))) == 1

@@ -1,11 +1,16 @@
 """A second process waits until the first has finished, has died, or is silent for too long."""
 
+import os
+import socket
 import subprocess
 import sys
+import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from nextscale.infra.errors import StorageError, WorkspaceBusyError
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import leases
 
@@ -101,3 +106,76 @@ def test_a_store_that_fails_does_not_hide_the_error(tmp_path, monkeypatch):
     monkeypatch.setattr(Storage, "remove", fail)
     with pytest.raises(ZeroDivisionError), leases.hold(Storage(str(tmp_path)), "a", "b", print):
         raise ZeroDivisionError
+
+
+@pytest.mark.parametrize("is_abandoned", [False, True])
+def test_only_one_of_many_holds_a_lease(storage, monkeypatch, is_abandoned):
+    monkeypatch.setattr(leases, "POLL_S", 0.01)
+    if is_abandoned:  # all of them take it over at the same time
+        with subprocess.Popen(["true"]) as ended:
+            lease = leases.Lease("t", "anna", socket.gethostname(), ended.pid, 0.0)
+        storage.write("leases/t/spec.json", lease.encode())
+    start, inside, counts = threading.Barrier(6), [], []
+
+    def work(_):
+        start.wait()
+        with leases.hold(storage, "t", "spec", lambda _: None):
+            inside.append(1)
+            time.sleep(0.02)
+            counts.append(len(inside))
+            inside.pop()
+
+    with ThreadPoolExecutor(6) as pool:
+        list(pool.map(work, range(6)))
+    assert counts == [1] * 6
+    assert not storage.find("leases")
+
+
+def test_a_lost_lease_is_noticed_and_not_released(storage):
+    other = leases.Lease("t", "anna", "elsewhere", 1, time.time(), "her token")
+    with leases.hold(storage, "t", "spec", pytest.fail) as confirm:
+        confirm()
+        storage.write("leases/t/spec.json", other.encode())
+        with pytest.raises(StorageError, match="has lost its lease"):
+            confirm()
+    assert leases.list_leases(storage) == [other]
+
+
+def test_an_owner_that_died_before_it_wrote_its_lease(storage, monkeypatch):
+    monkeypatch.setattr(leases, "EXPIRY_S", 0.1)
+    storage.write("leases/t/spec.json", b"")
+    with leases.hold(storage, "t", "spec", pytest.fail) as confirm:
+        confirm()
+
+
+def test_runs_and_removals_exclude_each_other(storage, monkeypatch):
+    monkeypatch.setattr(leases, "POLL_S", 0.01)
+    with leases.use_workspace(storage), leases.use_workspace(storage):
+        busy = pytest.raises(WorkspaceBusyError, match="is being updated by")
+        with busy, leases.lock_workspace(storage):
+            pass
+    events, is_waiting = [], threading.Event()
+    monkeypatch.setattr(leases, "_report_removal", lambda _: is_waiting.set())
+
+    def run():
+        with leases.use_workspace(storage):
+            events.append("run")
+
+    with ThreadPoolExecutor(1) as pool:
+        with leases.lock_workspace(storage):
+            started = pool.submit(run)
+            assert is_waiting.wait(60)
+            events.append("removal")
+        started.result()
+    assert events == ["removal", "run"]
+
+
+def test_a_suspended_run_does_not_continue_after_a_removal(tmp_path):
+    storage = Storage(str(tmp_path))
+    with leases.use_workspace(storage) as confirm:
+        [(path, *_)] = storage.find("leases")
+        os.utime(storage.path(path), (0, 0))
+        with leases.lock_workspace(storage):
+            pass
+        with pytest.raises(StorageError, match="has lost its lease"):
+            confirm()

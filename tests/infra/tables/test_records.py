@@ -7,6 +7,7 @@ from typing import Any, ClassVar
 
 import pytest
 
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
 from nextscale.infra.tables.records import (
@@ -102,11 +103,34 @@ def test_records_are_saved_and_loaded(tmp_path: Path) -> None:
     assert (written.num_rows, written.num_failed) == (3, 0)
 
 
-def test_tables_of_an_earlier_release_are_computed_again(tmp_path: Path) -> None:
-    storage = Storage(str(tmp_path))
-    old = dataclasses.asdict(record("t")) | {"parts": [{"file": "v-x/part-00000.parquet"}]}
-    storage.write_json("t/_table.json", old)
-    assert records.load_record(storage, "t") is None
+def test_records_of_other_versions_never_count_as_missing(tmp_path: Path) -> None:
+    storage, values = Storage(str(tmp_path)), dataclasses.asdict(record("t"))
+    values["parts"][0]["new_field"] = values["new_field"] = 1
+    storage.write_json("t/_table.json", values)
+    assert records.load_record(storage, "t") == record("t")
+    storage.write_json("t/_table.json", values | {"format": 2})
+    with pytest.raises(ConfigError, match="has the format 2, but this version of nextscale reads"):
+        records.load_record(storage, "t")
+
+
+@pytest.mark.parametrize("default", [0.5, None, ("a", "b"), {"a": (1, 2)}, "a"])
+def test_a_new_option_with_its_default_keeps_the_row_spec(default: Any) -> None:
+    option = ("option", Any, dataclasses.field(default_factory=lambda: default))
+    old, new = (
+        dataclasses.make_dataclass("Score", added, bases=(Score,), frozen=True)
+        for added in ([], [option])
+    )
+    assert row_spec({"operators": [new(size=4)]}) == row_spec({"operators": [old(size=4.0)]})
+    assert row_spec({"operators": [new(option=1)]}) != row_spec({"operators": [old()]})
+
+
+def test_the_weights_of_a_default_operator_count() -> None:
+    @dataclass(frozen=True)
+    class Outer:
+        one: Weighted = Weighted()
+        several: tuple[Weighted, ...] = (Weighted(),)
+
+    assert canonical(Outer()).count("hash of here.safetensors") == 2
 
 
 def test_earlier_versions_are_kept(tmp_path: Path) -> None:

@@ -9,7 +9,13 @@ import pytest
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import leases, records
 from nextscale.infra.tables.records import Part, TableRecord
-from nextscale.infra.tables.versions import remove_unused, unused_answers, unused_files
+from nextscale.infra.tables.versions import (
+    remove_expired,
+    remove_unused,
+    save_keep_days,
+    unused_answers,
+    unused_files,
+)
 from nextscale.pipelines.cli import main
 
 DAY_S = 24 * 3600
@@ -72,8 +78,6 @@ def test_answers_stay_as_long_as_their_part(tmp_path: Path) -> None:
     later_s = now_s + 8 * DAY_S
     unused = "responses/scores/s/judge/old/00000/all-1.parquet"
     assert [file.path for file in unused_answers(storage, tables, 7, later_s)] == [unused]
-    with leases.hold(storage, "scores/s/judge", "", lambda lease: None):  # for example, it resumes
-        assert not list(unused_answers(storage, tables, 7, later_s))
 
 
 def test_a_folder_of_packs_is_used_as_a_whole(tmp_path: Path) -> None:
@@ -101,3 +105,27 @@ def test_the_command_reports_sizes_first(
         assert output.split()[:3] == ["samples/s", "1", "files"]
         assert names(storage) == {"_table.json", "a.parquet"}
     assert main(["gc", "-w", str(tmp_path / "nothing")]) == 2
+
+
+def test_gc_keeps_versions_as_long_as_any_dataset(tmp_path: Path, capsys) -> None:
+    storage, recipe = Storage(str(tmp_path / "workspace")), tmp_path / "recipe.yaml"
+    recipe.write_text(
+        f"{{dataset: a, workspace: {storage.root}, keep_versions_days: 90, "
+        "sources: [{name: s, kind: folder, path: photos}]}"
+    )
+    write(storage, "old.parquet")
+    past_s = time.time() - 30 * DAY_S
+    os.utime(storage.path("samples/s/old.parquet"), (past_s, past_s))
+    assert main(["gc", "-w", str(recipe)]) == 0
+    save_keep_days(storage, "a", 90)  # as its run does
+    save_keep_days(storage, "b", 0)
+    assert main(["gc", "-w", storage.root]) == 0
+    remove_expired(storage, ["samples/s"])  # after a run of b
+    save_keep_days(storage, "a", 20)
+    with leases.use_workspace(storage):  # a run may be about to use the file
+        remove_expired(storage, ["samples/s"])
+        assert main(["gc", "-w", storage.root, "--days", "0"]) == 2
+    assert "is being updated by" in capsys.readouterr().err
+    assert names(storage) == {"old.parquet"}
+    remove_expired(storage, ["samples/s"])
+    assert not names(storage)

@@ -21,7 +21,7 @@ from nextscale.infra.tables.records import TableRecord, load_record
 from nextscale.operators.vlm.caption import Caption
 from nextscale.operators.vlm.judge import Judge
 from nextscale.pipelines.curate.flow import Curated
-from nextscale.pipelines.curate.images import caption_phase, check, check_rules, curate
+from nextscale.pipelines.curate.images import caption_phase, check_rules, curate
 from nextscale.pipelines.decisions.decide import Decide
 from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.engine.phase import Phase
@@ -31,6 +31,7 @@ from nextscale.pipelines.recipes.images import Captions, ImageRecipe
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.recipes.recipe import ScoreGroup
 from nextscale.pipelines.reports.report import write_report
+from nextscale.pipelines.run import check
 
 Run = Callable[[Storage, Phase], TableRecord]
 SCRIPT = "<script>document.title='owned'</script>\"'><img src=x onerror=alert(1)>"

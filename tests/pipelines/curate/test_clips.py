@@ -10,10 +10,9 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.demo.images import DemoFile
-from nextscale.pipelines.engine.status import NotDoneError, StatusCheck
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
-from nextscale.pipelines.run import check, curate
+from nextscale.pipelines.run import check, curate, outdated_tables
 
 NAMES = (
     "bigbuckbunny.mp4",
@@ -63,7 +62,7 @@ def contents(workspace: Path) -> dict[str, list[str]]:
 def workspace(clips: Path, tmp_path_factory: pytest.TempPathFactory, run_alone: Any) -> Path:
     folder = tmp_path_factory.mktemp("curated")
     recipe = make_recipe(folder, clips)
-    curate(recipe, run_alone, check(recipe))
+    curate(recipe, run_alone, check(recipe).listings)
     return folder
 
 
@@ -109,14 +108,11 @@ def test_documents_contain_the_kept_frames(workspace: Path) -> None:
 
 
 def test_a_new_threshold_only_computes_decisions(workspace: Path, clips: Path) -> None:
-    states: list = []
-    curate(make_recipe(workspace, clips), StatusCheck(states))
-    assert {state.state for state in states} == {"done"}
-    states = []
+    assert outdated_tables(make_recipe(workspace, clips), with_tokens=False) == []
     longer = {"rules": [{"name": "short", "keep": "duration_s >= 6"}]}
-    with pytest.raises(NotDoneError, match="decisions"):
-        curate(make_recipe(workspace, clips, decide=longer), StatusCheck(states))
-    assert [state.state for state in states[:-1]] == ["done"] * 2  # samples and scores
+    first, *later = outdated_tables(make_recipe(workspace, clips, decide=longer), with_tokens=False)
+    assert first.table.table.startswith("decisions/")
+    assert all(table.waits_for and not table.has_new_parameters for table in later)
 
 
 @pytest.mark.parametrize(

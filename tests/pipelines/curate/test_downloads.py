@@ -1,5 +1,6 @@
 """Images and web documents whose images are URLs, from the published layouts to documents."""
 
+import asyncio
 import io
 import time
 from collections.abc import Callable, Iterator
@@ -18,11 +19,13 @@ from nextscale.infra.tables.records import TableRecord
 from nextscale.infra.tables.versions import unused_media
 from nextscale.operators.web import http_images
 from nextscale.pipelines.curate import images, web
+from nextscale.pipelines.curate.flow import index_sources
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.pool import Retry
 from nextscale.pipelines.forget.forget import forget
 from nextscale.pipelines.forget.removal import select_samples
 from nextscale.pipelines.recipes.load import build_recipe
+from nextscale.pipelines.run import check
 from tests.misbehaving_server import Server, misbehaving_server
 
 Run = Callable[..., TableRecord]
@@ -64,9 +67,9 @@ def test_an_image_table_with_urls(
         "scores": [{"name": "heuristics", "operators": ["clarity"]}],
     }
     with pytest.raises(ConfigError, match=r"source `laion`: the images are URLs.*downloads: \{\}"):
-        images.check(build_recipe(tree))  # type: ignore[arg-type]
+        check(build_recipe(tree))  # type: ignore[arg-type]
     recipe: Any = build_recipe(tree | {"downloads": DOWNLOADS})
-    images.check(recipe)
+    check(recipe)
     images.curate(recipe, run_alone)
     with catalog.connect(recipe.storage) as con:
         rows = con.execute("SELECT key, status, reason FROM ledger ORDER BY key").fetchall()
@@ -132,9 +135,9 @@ def test_web_documents_with_urls(server: Server, tmp_path: Path, run_alone: Run)
         "sources": [source],
     }
     with pytest.raises(ConfigError, match="source `pages`: the images are URLs"):
-        web.check(build_recipe(tree))  # type: ignore[arg-type]
+        check(build_recipe(tree))  # type: ignore[arg-type]
     recipe: Any = build_recipe(tree | {"downloads": DOWNLOADS})
-    web.check(recipe)
+    check(recipe)
     web.curate(recipe, run_alone)
     with catalog.connect(recipe.storage) as con:
         [(images_of_pages,)] = con.execute(
@@ -145,3 +148,45 @@ def test_web_documents_with_urls(server: Server, tmp_path: Path, run_alone: Run)
     kinds = [[segment["kind"] for segment in segments] for (segments,) in documents]
     assert sorted(kinds) == [["image", "text"], ["text", "image"]]
     assert server.requests["/chelsea.png"] == 1
+
+
+@pytest.mark.parametrize(
+    ("name", "lax", "strict", "path", "reason"),
+    [
+        ("opt_outs", False, True, "reserved", "download:opted_out"),
+        ("robots", False, True, "coffee.png", "download:robots"),
+        ("max_bytes", 10**7, 1000, "coffee.png", "download:too_large"),
+        ("allow_private", True, False, "coffee.png", "download:private_address"),
+    ],
+)
+def test_a_stricter_setting_applies_to_downloaded_images(
+    server: Server, tmp_path: Path, run_alone: Run, name, lax, strict, path, reason
+) -> None:
+    urls = table(tmp_path / "laion", URL=[f"{server.url}/{path}"], TEXT=["A cup."])
+    if name == "robots":
+        server.robots = b"User-agent: *\nDisallow: /\n"
+    for value in (lax, strict):
+        tree = {
+            "dataset": "laion",
+            "workspace": str(tmp_path / "workspace"),
+            "sources": [{"name": "laion", "kind": "parquet", "path": urls}],
+            "downloads": {"operator": DOWNLOADS["operator"] | {name: value}},
+            "scores": [{"name": "heuristics", "operators": ["clarity"]}],
+        }
+        recipe: Any = build_recipe(tree)
+        images.curate(recipe, run_alone)
+        with catalog.connect(recipe.storage) as con:
+            reasons = con.execute("SELECT reason FROM ledger").fetchall()
+        assert reasons == [(None if value == lax else reason,)]
+
+
+def test_downloads_work_inside_of_an_event_loop(server: Server, tmp_path: Path, run_alone: Run):
+    urls = table(tmp_path / "laion", URL=[f"{server.url}/coffee.png"], TEXT=["A cup."])
+    tree = {"dataset": "d", "workspace": str(tmp_path / "workspace"), "downloads": DOWNLOADS}
+    recipe: Any = build_recipe(tree | {"sources": [{"name": "a", "kind": "parquet", "path": urls}]})
+
+    async def cell() -> tuple[TableRecord, ...]:
+        return index_sources(recipe, run_alone, None)
+
+    [samples] = asyncio.run(cell())
+    assert (samples.num_rows, samples.num_failed) == (1, 0)

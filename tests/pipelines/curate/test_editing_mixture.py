@@ -16,9 +16,9 @@ from nextscale.infra.sql import catalog
 from nextscale.infra.tables.records import TableRecord, load_record
 from nextscale.operators.web import http_images
 from nextscale.pipelines.cli import main
-from nextscale.pipelines.curate.pairs import check, curate
+from nextscale.pipelines.curate.pairs import curate
 from nextscale.pipelines.recipes.load import load_recipe
-from nextscale.pipelines.run import pack_table
+from nextscale.pipelines.run import check, pack_table
 from nextscale.pipelines.tokenize.phases import token_phases
 from tests.misbehaving_server import Server, misbehaving_server
 

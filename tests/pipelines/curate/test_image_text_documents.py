@@ -27,6 +27,7 @@ from nextscale.pipelines.engine.pool import Pool
 from nextscale.pipelines.engine.reuse import Job
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.run import check
 from nextscale.pipelines.sources.parts import SAMPLES_PER_MEDIA_PART, dataset_parts
 from nextscale.tokenize_offline.extract_codes import ExtractCodes
 
@@ -216,8 +217,8 @@ def test_images_without_captions_can_have_other_text(
         "scores": [{"name": "heuristics", "operators": ["clarity"]}],
     }
     with pytest.raises(ConfigError, match="or set `documents"):
-        images.check(build_recipe(tree))  # type: ignore[arg-type]
+        check(build_recipe(tree))  # type: ignore[arg-type]
     recipe: Any = build_recipe(tree | {"documents": {"text": ["{key}"]}})
-    images.check(recipe)
+    check(recipe)
     documents = images.curate(recipe, run_alone)
     assert documents.num_failed == 0

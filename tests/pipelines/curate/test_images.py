@@ -23,6 +23,7 @@ from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.engine.pool import Pool
 from nextscale.pipelines.recipes.images import Captions, ImageDocuments, ImageRecipe
 from nextscale.pipelines.recipes.recipe import ScoreGroup
+from nextscale.pipelines.run import check as check_recipe
 from nextscale.pipelines.sources.source import Source
 
 SMALL = Rule(name="small", keep="least(width, height) >= 256")
@@ -67,7 +68,7 @@ def make_recipe(workspace: Path, folder: Path, **changes: Any) -> ImageRecipe:
 @pytest.fixture
 def curate(run_alone: Any) -> Callable[[ImageRecipe], None]:
     def check_and_run(recipe: ImageRecipe) -> None:
-        images.check(recipe)
+        check_recipe(recipe)
         images.curate(recipe, run=run_alone)
 
     return check_and_run
@@ -183,7 +184,7 @@ def test_two_sources_and_balancing(tmp_path: Path, photos: Path, broken: Path, c
 
 def error_of(recipe: ImageRecipe) -> str:
     with pytest.raises(ValueError) as raised:
-        images.check(recipe)
+        check_recipe(recipe)
     assert "\n" not in str(raised.value)
     return str(raised.value)
 

@@ -14,11 +14,11 @@ from PIL import Image, ImageDraw
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import catalog
 from nextscale.packing.packs import open_packs
-from nextscale.pipelines.curate.pairs import check, curate
+from nextscale.pipelines.curate.pairs import curate
 from nextscale.pipelines.estimate.sample import sample_sources
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.reports.report import write_report
-from nextscale.pipelines.run import pack_table
+from nextscale.pipelines.run import check, pack_table
 from nextscale.pipelines.tokenize.phases import token_phases
 
 SIZES = {"wide": (640, 480), "tiny": (64, 48)}
@@ -86,7 +86,7 @@ def edit(*numbers):
 
 def test_from_files_to_packs(imgedit, tmp_path, run_alone):
     recipe = make_recipe(imgedit, tmp_path)
-    assert [len(files) for files in check(recipe).values()] == [3]
+    assert [len(files) for files in check(recipe).listings.values()] == [3]
     record = curate(recipe, run=run_alone)
     storage = recipe.storage
     assert documents(storage) == sorted([edit(0), edit(0, 1, 2), "too_small_for_level"])

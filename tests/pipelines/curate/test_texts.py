@@ -18,11 +18,13 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.curate import texts as text_pipeline
 from nextscale.pipelines.engine.phase import Phase
-from nextscale.pipelines.engine.status import NotDoneError, State, StatusCheck
+from nextscale.pipelines.engine.status import Comparison, state_of
+from nextscale.pipelines.engine.table import stored
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.recipes.texts import TextRecipe
 from nextscale.pipelines.reports import funnel
 from nextscale.pipelines.reports.report import write_report
+from nextscale.pipelines.run import check, compare_recipe
 from nextscale.pipelines.tokenize.phases import token_phases
 from nextscale.tokenize_offline import text
 
@@ -140,7 +142,7 @@ def test_from_jsonl_and_parquet_to_tokens(
 ) -> None:
     recipe = make_recipe(tmp_path / "ws", texts, documents={"loss_on": "responses"})
     storage = recipe.storage
-    text_pipeline.check(recipe)
+    check(recipe)
     [phase] = token_phases(recipe, text_pipeline.curate(recipe))
     assert ledger(storage) == expected_ends(texts)
 
@@ -154,8 +156,7 @@ def test_from_jsonl_and_parquet_to_tokens(
     [phase] = token_phases(recipe, text_pipeline.curate(recipe))
     assert run_alone(storage, phase) == tokens
     assert storage.names("runs") == before
-    states: list[State] = []
-    text_pipeline.curate(recipe, run=StatusCheck(states))
+    states = [state_of(recipe.storage, t) for t in compare_recipe(recipe, with_tokens=False)]
     assert [state.table for state in states] == [
         "samples/lines",
         "samples/chats",
@@ -206,7 +207,7 @@ def test_similar_texts_are_rejected(texts: Path, tmp_path: Path, run_alone: Run)
         duplicates={"near_text": {}},
         decide={"rules": [{"name": "copy", "keep": "NOT near_text_duplicate"}]},
     )
-    text_pipeline.check(recipe)
+    check(recipe)
     text_pipeline.curate(recipe, run=run_alone)
     ends = ledger(recipe.storage)
     similar = [ends[key] for key in list(expected_ends(texts))[6:30]]  # differ in one word
@@ -234,11 +235,9 @@ def test_only_what_depends_on_a_change_runs_again(
     ran: list[str] = []
 
     def run(storage: Storage, phase: Any) -> TableRecord:
-        try:
-            return StatusCheck([])(storage, phase)
-        except NotDoneError:
+        if Comparison(phase, stored(storage, phase)).is_outdated:
             ran.append(phase.table)
-            return run_alone(storage, phase)
+        return run_alone(storage, phase)
 
     def again(recipe: TextRecipe) -> list[str]:
         ran.clear()
@@ -268,7 +267,7 @@ def test_mistakes_are_reported_before_any_work(
 
     def error_of(**changes: Any) -> str:
         with pytest.raises(ConfigError) as raised:
-            text_pipeline.check(make_recipe(workspace, texts, **changes))
+            check(make_recipe(workspace, texts, **changes))
         assert "\n" not in str(raised.value)
         return str(raised.value)
 
@@ -279,7 +278,7 @@ def test_mistakes_are_reported_before_any_work(
     images = {"name": "photos", "kind": "folder", "path": str(texts)}
     sources = [{"name": "lines", "kind": "jsonl", "path": f"{texts}/jsonl"}, images]
     with pytest.raises(ConfigError, match="kind `folder` cannot contain media `text`"):
-        text_pipeline.check(make_recipe(workspace, texts, sources=sources))
+        check(make_recipe(workspace, texts, sources=sources))
     gone = [{"name": "lines", "kind": "jsonl", "path": f"{texts}/gone"}]
     assert "does not exist: check `path`" in error_of(sources=gone)
 
@@ -287,7 +286,7 @@ def test_mistakes_are_reported_before_any_work(
     monkeypatch.setattr(text, "load", lambda source="": plain)
     assert "source `chats` contains chats, but the vocabulary of tokenize.operator" in error_of()
     only_texts = make_recipe(workspace, texts, sources=[sources[0]])
-    text_pipeline.check(only_texts)  # only the first line is checked
+    check(only_texts)  # only the first line is checked
 
     def missing(name: str) -> str:
         raise PackageNotFoundError(name)

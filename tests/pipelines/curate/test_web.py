@@ -16,11 +16,14 @@ from nextscale.infra.schema import doc_id
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
-from nextscale.pipelines.curate.web import check, curate
+from nextscale.packing.packs import open_packs, read_pack
+from nextscale.pipelines.curate.web import curate
 from nextscale.pipelines.engine.phase import Phase
-from nextscale.pipelines.engine.status import NotDoneError, State, StatusCheck
+from nextscale.pipelines.engine.status import Comparison, state_of
+from nextscale.pipelines.engine.table import stored
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.recipes.web import WebRecipe
+from nextscale.pipelines.run import check, compare_recipe, pack_table
 from nextscale.pipelines.tokenize.phases import token_phases
 
 pytest.importorskip("py3langid")
@@ -180,8 +183,7 @@ def test_with_ray_to_tokens(web: Path, storage: Storage, tmp_path: Path, run_alo
     before = recipe.storage.names("runs")
     curate(recipe)
     assert recipe.storage.names("runs") == before
-    states: list[State] = []
-    curate(recipe, run=StatusCheck(states))
+    states = [state_of(recipe.storage, t) for t in compare_recipe(recipe, with_tokens=False)]
     assert [state.table for state in states] == [
         "samples/a",
         "samples/b",
@@ -208,11 +210,9 @@ def test_only_what_depends_on_a_change_runs_again(
     ran: list[str] = []
 
     def run(storage: Storage, phase: Any) -> TableRecord:
-        try:
-            return StatusCheck([])(storage, phase)
-        except NotDoneError:
+        if Comparison(phase, stored(storage, phase)).is_outdated:
             ran.append(phase.table)
-            return run_alone(storage, phase)
+        return run_alone(storage, phase)
 
     def again(recipe: WebRecipe) -> list[str]:
         ran.clear()
@@ -299,3 +299,26 @@ def test_mistakes_are_reported_before_any_work(web: Path, tmp_path: Path) -> Non
     source = {"name": "a", "kind": "jsonl", "path": f"{web}/gone"}
     assert "does not exist: check `path`" in error_of(sources=[source])
     assert not (workspace / "samples").exists()
+
+
+def test_a_page_that_loses_an_image_is_outdated_in_its_pack(
+    web: Path, tmp_path: Path, run_alone: Run
+) -> None:
+    def count_images(min_side: int, outdated: str = "stop") -> int:
+        operators = ["web_text", {"use": "web_images", "min_side": min_side}]
+        changes = {
+            "scores": [{"name": "pages", "operators": operators}],
+            "decide": {"rules": [{"name": "first", "keep": "key = 'pages.jsonl#0'"}]},
+            "pack": {"outdated": outdated},
+        }
+        recipe = make_recipe(tmp_path, web, **changes)
+        [phase] = token_phases(recipe, curate(recipe, run_alone))
+        table = run_alone(recipe.storage, pack_table(recipe, run_alone(recipe.storage, phase)))
+        packs = open_packs(recipe.storage.path(table.table))
+        documents = [d for n in range(packs.num_packs) for d in read_pack(packs, n).documents]
+        return sum(hasattr(segment, "schedule") for d in documents for segment in d.segments)
+
+    assert count_images(150) == 2
+    with pytest.raises(ConfigError, match="1 packed documents were since rejected"):
+        count_images(410)
+    assert count_images(410, "remove") == 1

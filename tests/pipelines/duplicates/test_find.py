@@ -25,7 +25,8 @@ from nextscale.pipelines.duplicates.find import (
     TextDuplicates,
 )
 from nextscale.pipelines.duplicates.signatures import NearText
-from nextscale.pipelines.engine.status import NotDoneError, StatusCheck
+from nextscale.pipelines.engine.status import Comparison
+from nextscale.pipelines.engine.table import stored
 from nextscale.pipelines.sources.parts import dataset_parts
 from nextscale.pipelines.sources.source import Source
 
@@ -284,15 +285,12 @@ def test_a_new_copy_does_not_replace_the_sample_that_is_kept(tmp_path, kind):
 def test_a_table_that_is_up_to_date(tmp_path, capsys):
     storage = Storage(str(tmp_path))
     phase = make_phase(write_tables(storage, {"a": make_rows(1, 20, "a")}, 7), "perceptual")
-    states = []
-    with pytest.raises(NotDoneError):
-        StatusCheck(states)(storage, phase)
+    assert stored(storage, phase) is None
     record = phase.materialize(storage)
     capsys.readouterr()
     assert phase.materialize(storage) == record
     assert "up to date" in capsys.readouterr().err
-    assert StatusCheck(states)(storage, phase) == record
-    assert [state.state for state in states] == ["missing", "done"]
+    assert not Comparison(phase, stored(storage, phase)).is_outdated
 
 
 def test_fingerprints_depend_only_on_the_settings_of_the_kind(tmp_path):

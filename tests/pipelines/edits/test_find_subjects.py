@@ -12,9 +12,10 @@ from PIL import Image, ImageOps
 from nextscale.infra.sql import catalog
 from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.cli import main
-from nextscale.pipelines.curate.pairs import check, curate
+from nextscale.pipelines.curate.pairs import curate
 from nextscale.pipelines.curate.web import curate as curate_web
 from nextscale.pipelines.recipes.load import load_recipe
+from nextscale.pipelines.run import check
 
 
 def write_pages(folder: Path, photos: Path) -> None:

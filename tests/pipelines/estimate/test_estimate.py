@@ -14,9 +14,8 @@ from nextscale.infra.schema import ERROR_TYPE
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.pipelines.cli import main
-from nextscale.pipelines.estimate.estimate import scale_table
+from nextscale.pipelines.estimate.estimate import scale_table, value_range
 from nextscale.pipelines.estimate.sample import sample_sources
-from nextscale.pipelines.estimate.table import value_range
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.run import curate
 from nextscale.pipelines.sources.source import Source
@@ -96,7 +95,7 @@ def test_a_sample_runs_through_all_phases_up_to_the_packs(
     assert rows["tokens/photos-256"][:2] == ["6", "6"]
     assert "price:" in rows
     # The run does not ask again.
-    assert [path.name for path in (tmp_path / "workspace").iterdir()] == ["responses"]
+    assert [path.name for path in (tmp_path / "workspace").iterdir()] == ["leases", "responses"]
     [next_answer, *_] = answers
     assert next_answer != "Boat number 0 leaves the harbour at night."
     assert curate(load_recipe(recipe, [operator]), run_alone).num_rows == 6

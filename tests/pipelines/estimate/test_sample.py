@@ -13,8 +13,8 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten
 from nextscale.pipelines.estimate import sample as estimate_sample
+from nextscale.pipelines.estimate.estimate import value_range
 from nextscale.pipelines.estimate.sample import Sample, bootstrap_counts, sample_sources
-from nextscale.pipelines.estimate.table import value_range
 from nextscale.pipelines.sources.source import Source
 
 

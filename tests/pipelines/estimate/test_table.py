@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from nextscale.pipelines.estimate.table import (
+from nextscale.pipelines.estimate.estimate import (
     COUNT,
     SIZE,
     TIME,

@@ -3,13 +3,14 @@
 import json
 import shutil
 from collections import Counter
+from dataclasses import replace
+from pathlib import Path
 
 import numpy as np
 import pytest
 from PIL import Image
 
 from nextscale.infra.config import build
-from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten, leases
@@ -18,7 +19,6 @@ from nextscale.packing.packs import open_packs, read_pack
 from nextscale.packing.reader import PackStream
 from nextscale.pipelines.cli import main
 from nextscale.pipelines.curate.clips import index_clips
-from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.forget import forget as command
 from nextscale.pipelines.forget.proof import find_remains
 from nextscale.pipelines.forget.removal import Removal, load_pending, select_samples
@@ -153,9 +153,9 @@ def test_copies_leases_and_cut_offs(recipe_file, update, capsys):
     update()
     recipe = load_recipe(recipe_file)
     storage = recipe.storage
-    with leases.hold(storage, "scores/a/heuristics", "spec", pytest.fail):
+    with leases.use_workspace(storage):  # a run between two of its tables
         assert main(["forget", recipe_file, "--where", ANNA]) == 2
-    assert "scores/a/heuristics is being updated by" in capsys.readouterr().err
+    assert "workspace is being updated by" in capsys.readouterr().err
     assert load_pending(storage) is None
     with leases.hold(storage, leases.REMOVAL, "", pytest.fail):
         assert main(["forget", recipe_file, "--where", ANNA, "--dry-run"]) == 0
@@ -163,10 +163,42 @@ def test_copies_leases_and_cut_offs(recipe_file, update, capsys):
     assert len(alone.hashes) == 1  # Ben's copy has the hash of the other one
     assert len(select_samples(storage, ANNA, [], True).samples) == 3
     assert main(["forget", recipe_file, "--where", ANNA]) == 0
-    storage.remove("scores/a/heuristics/_table.json")
-    blocked = pytest.raises(ConfigError, match=": samples are being removed by")
-    with leases.hold(storage, leases.REMOVAL, "", pytest.fail), blocked:
-        curate(recipe, materialize)
+
+
+def test_a_request_after_an_unfinished_one(recipe_file, update, images, capsys):
+    update()
+    storage = load_recipe(recipe_file).storage
+    [(anna,), *_] = rows(storage, f"SELECT key FROM samples WHERE {ANNA}")
+    storage.write("notes.csv", f"key\n{anna}\n".encode())
+    for _ in range(2):
+        assert main(["forget", recipe_file, "--where", ANNA]) == 1
+        output = capsys.readouterr().out
+        assert "notes.csv" in output
+        assert "removed:" not in output
+    assert main(["forget", recipe_file, "--where", "key LIKE 'ben/copy%'"]) == 1
+    assert rows(storage, "SELECT count(*) FROM samples") == [(3,)]
+    storage.remove("notes.csv")
+    assert main(["forget", recipe_file, "--where", "key = 'nobody'"]) == 2
+    assert load_pending(storage) is None  # the earlier requests are finished
+    [(ben,), *_] = rows(storage, "SELECT key FROM samples")
+    (images / "ids.txt").write_text(f"{anna}\n{ben}\n")
+    for _ in range(2):
+        assert main(["forget", recipe_file, "--ids", str(images / "ids.txt")]) == 0
+        assert rows(storage, "SELECT count(*) FROM samples") == [(2,)]
+
+
+def test_samples_whose_files_were_deleted_before(recipe_file, update, images):
+    """They have left the tables, but not the packs and the earlier versions."""
+    path = Path(recipe_file)
+    path.write_text(path.read_text().replace("\npack: {", "\npack: {outdated: keep, "))
+    update()
+    storage = load_recipe(recipe_file).storage
+    removal = select_samples(storage, ANNA, [], False)
+    max((images / "anna").glob("*.[jp][pn]g")).unlink()
+    update()
+    assert main(["forget", recipe_file, "--where", ANNA]) == 0
+    assert list(find_remains(storage, replace(removal, hashes=frozenset()))) == []
+    assert len(documents_in(open_packs(storage.path("packs/photos-256")))) == 3  # of Ben
 
 
 def test_all_samples_of_a_file(update, tmp_path):

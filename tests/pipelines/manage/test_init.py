@@ -12,7 +12,7 @@ import pytest
 
 from nextscale.pipelines.cli import main
 from nextscale.pipelines.recipes.load import load_recipe
-from nextscale.pipelines.run import pipeline_of
+from nextscale.pipelines.run import check
 
 
 def write_tar(folder, name):
@@ -45,7 +45,7 @@ def test_the_kind_of_the_source_is_detected(tmp_path, monkeypatch, capsys, photo
         recipe = load_recipe(f"{media}.yaml")
         assert (recipe.sources[0].kind, recipe.sources[0].path) == (kind, path)
         assert (recipe.dataset, recipe.workspace) == (media, f"workspace/{media}")
-        assert pipeline_of(recipe).check(recipe)["mine"]
+        assert check(recipe).listings["mine"]
 
 
 def test_images_without_captions_get_a_recipe_that_runs(tmp_path, monkeypatch, capsys, photos):
@@ -58,7 +58,7 @@ def test_images_without_captions_get_a_recipe_that_runs(tmp_path, monkeypatch, c
     assert "curate 'my images.yaml'" in text
     recipe = load_recipe("my images.yaml")
     assert recipe.documents.text == ("{topic}",)
-    assert pipeline_of(recipe).check(recipe)["mine"]
+    assert check(recipe).listings["mine"]
 
 
 def test_images_with_urls_are_downloaded(tmp_path, monkeypatch, capsys):

@@ -33,7 +33,6 @@ from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.duplicates.find import Duplicates, Perceptual
 from nextscale.pipelines.engine.execution import run_phase
 from nextscale.pipelines.engine.pool import Pool, Retry
-from nextscale.pipelines.manage import retry as retry_module
 from nextscale.pipelines.manage.retry import Outcome, check_choice, failed_rows, retry
 from nextscale.pipelines.recipes.images import (
     Captions,
@@ -248,17 +247,6 @@ def test_a_retry_requires_unchanged_rules(
         message = f"the parameters of {table} have changed.*nextscale curate"
         with pytest.raises(ConfigError, match=message):
             check_choice(dataclasses.replace(made, **change), Retry())
-
-
-def test_unused_caption_decisions_are_removed(
-    curated: ImageRecipe, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    storage, table = curated.storage, "caption_decisions/mixed"
-    monkeypatch.setattr(retry_module, "curate", lambda recipe, run: None)
-    for rules, stays in (((Rule(name="any", keep="true"),), True), ((), False)):
-        storage.write_json(f"{table}/_table.json", {})
-        retry(dataclasses.replace(curated, captions=Captions(rules=rules)), Retry())
-        assert storage.exists(table) == stays
 
 
 @dataclass

@@ -7,7 +7,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from nextscale.infra.errors import PackError
+from nextscale.infra.errors import ConfigError, PackError
 from nextscale.infra.sequence.layout import Image, Text
 from nextscale.infra.sequence.schedules import SCHEDULES
 from nextscale.infra.store.storage import Storage
@@ -87,9 +87,43 @@ def test_new_documents_are_new_packs(storage, pack):
     assert [pack.index for pack in resumed] == list(range(before.num_packs, after.num_packs))
 
     # Nothing is new, although a document is missing now.
-    _, third = pack(1, 90)
+    _, third = pack(1, 90, outdated="keep")
     assert third.parts == second.parts
-    assert pack(1, 90)[1] == third
+    assert pack(1, 90, outdated="keep")[1] == third
+
+
+def packed_ids(storage):
+    packs = open_packs(storage.path("packs/photos-256"))
+    return [id_ for some in ids_of(packs, range(packs.num_packs)) for id_ in some]
+
+
+@pytest.mark.parametrize("was_kept", [False, True])
+@pytest.mark.parametrize(
+    "choice", [{"outdated": "remove"}, {"outdated": "rebuild"}, {"append": False}], ids=str
+)
+def test_rejected_documents_need_a_choice(storage, pack, choice, was_kept):
+    _, first = pack(0, 60)
+    before = packed_ids(storage)
+    if was_kept:
+        pack(10, 60, outdated="keep")
+    with pytest.raises(ConfigError, match=r"10 packed documents .*=remove.*=rebuild.*=keep"):
+        pack(10, 60)
+    assert packed_ids(storage) == before
+    phase, second = pack(10, 60, **choice)
+    assert sorted(packed_ids(storage)) == list(documents(10, 60))
+    assert list(find_errors(storage, phase, Counter())) == []
+    if choice == {"outdated": "remove"}:  # a trainer can continue
+        assert second.num_rows == first.num_rows
+        assert packed_ids(storage) == [id_ for id_ in before if id_ >= "d010"]
+    assert pack(10, 60)[1] == second
+
+
+@pytest.mark.parametrize("append", [False, True])
+def test_removed_documents_can_return(storage, pack, append):
+    pack(0, 60)
+    pack(10, 60, outdated="remove")
+    pack(0, 60, append=append)
+    assert sorted(packed_ids(storage)) == list(documents(0, 60))
 
 
 def test_a_trainer_reads_1000_steps_during_two_updates_and_gc(storage, pack):

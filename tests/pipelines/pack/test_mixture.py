@@ -25,7 +25,7 @@ from nextscale.pipelines.cli import main
 from nextscale.pipelines.pack.mixture import mixture_table, pack_mixture
 from nextscale.pipelines.pack.spec import PackComponent
 from nextscale.pipelines.pack.write_packs import PackTable
-from nextscale.pipelines.recipes.load import recipe_path
+from nextscale.pipelines.recipes.built_in import recipe_path
 from nextscale.pipelines.recipes.mixture import Mixture
 from nextscale.pipelines.reports.sections import pack_section
 from nextscale.pipelines.simulate.lengths import read_packs

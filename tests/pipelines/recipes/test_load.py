@@ -5,8 +5,8 @@ import yaml
 
 from nextscale.infra import config
 from nextscale.infra.errors import ConfigError
-from nextscale.pipelines.curate.flow import check_scores
-from nextscale.pipelines.recipes.load import build_recipe, load_recipe, recipe_path
+from nextscale.pipelines.recipes.built_in import recipe_path
+from nextscale.pipelines.recipes.load import build_recipe, load_recipe
 from nextscale.pipelines.recipes.mixture import Mixture
 from nextscale.pipelines.run import pipeline_of
 from nextscale.trainer.config import ModelConfig, TrainConfig
@@ -28,8 +28,7 @@ LEARNING_RATES = {
 
 
 def check_rules(recipe):
-    pipeline = pipeline_of(recipe)
-    getattr(pipeline, "check_rules", check_scores)(recipe)
+    pipeline_of(recipe).check_rules(recipe)
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ import jsonschema
 import pytest
 import yaml
 
-from nextscale.pipelines.recipes.load import recipe_path
+from nextscale.pipelines.recipes.built_in import recipe_path
 from nextscale.pipelines.recipes.schema import recipe_schema
 
 FOLDER = recipe_path("demo").parent

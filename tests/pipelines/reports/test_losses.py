@@ -14,7 +14,7 @@ from nextscale.pipelines.engine.table import Run
 from nextscale.pipelines.recipes.images import ImageDocuments, ImageRecipe
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.reports.losses import NOTHING_KEPT, loss_lines
-from nextscale.pipelines.run import curate, print_losses
+from nextscale.pipelines.run import curate, exit_status, log_losses
 
 
 def keep(condition: str) -> Decide:
@@ -91,11 +91,13 @@ def test_the_exit_status_without_kept_samples(
     curate_here: Callable[[ImageRecipe], None],
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    assert print_losses(curated, allow_empty=False) == 0
+    log_losses(curated)
+    assert exit_status(curated, allow_empty=False) == 0
     [line] = capsys.readouterr().err.splitlines()
     assert re.fullmatch(r"mixed: \d+ of \d+ samples kept, documents: \d+", line)
     recipe = replace(curated, decide=keep("width > 9000"))
     curate_here(recipe)
-    assert print_losses(recipe, allow_empty=False) == NOTHING_KEPT
-    assert print_losses(recipe, allow_empty=True) == 0
+    log_losses(recipe)
+    assert exit_status(recipe, allow_empty=False) == NOTHING_KEPT
+    assert exit_status(recipe, allow_empty=True) == 0
     assert "\nno sample of mixed was kept\n" in capsys.readouterr().err

@@ -10,7 +10,6 @@ import pytest
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
-from nextscale.pipelines.sources import file_groups
 from nextscale.pipelines.sources.first_samples import first_media
 from nextscale.pipelines.sources.index import (
     index_phase,
@@ -127,7 +126,7 @@ def test_parts_of_texts_are_bounded_by_bytes(tmp_path, workspace, monkeypatch, i
     size = (tmp_path / "0.parquet").stat().st_size
     whole = index(workspace / "whole", text_source(str(tmp_path)))
     for most, parts in ((3 * size + 5, 3), (size, 7), (1, 7), (8 * size, 1)):
-        monkeypatch.setattr(file_groups, "PARQUET_TEXT_BYTES", most)
+        monkeypatch.setattr("nextscale.pipelines.sources.index.PARQUET_TEXT_BYTES", most)
         source = text_source(str(tmp_path))
         phase = index_phase(Storage(str(workspace)), source, list_source(source))
         assert phase.num_parts == parts

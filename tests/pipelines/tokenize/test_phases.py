@@ -26,7 +26,6 @@ from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import check_columns
 from nextscale.pipelines.recipes.images import ImageRecipe
 from nextscale.pipelines.recipes.recipe import Tokenize
-from nextscale.pipelines.run import remove_unused_tables
 from nextscale.pipelines.sources.source import Source
 from nextscale.pipelines.tokenize.phases import token_phases
 from nextscale.tokenize_offline import checkpoint
@@ -213,29 +212,6 @@ def test_flips_per_scale_are_one_query_over_the_table(tmp_path: Path, upright: I
         for image in images
     )
     assert sum(changed for *_, changed in found) == flips > 100
-
-
-def test_only_unused_noise_variants_are_removed(tmp_path: Path) -> None:
-    storage = Storage(str(tmp_path))
-    tables = [f"mixed-256{end}" for end in ("", "-r1", "-r2", "-r10")]
-    others = ["mixed-512", "mixed-512-r1", "mixed-256-r2-256", "mixed-256-r2-256-r1", "m-256-r1"]
-    for name in tables + others:
-        file = f"tokens/{name}/v/part-00000.parquet"
-        storage.write_part(file, TOKENS.empty_table(), TOKENS, "doc_id")
-        record = TableRecord(f"tokens/{name}", "f", "r", "doc_id", (Part(file, 0),))
-        records.save_record(storage, record)
-    storage.write("tokens/mixed-256-r3/v/_units/p0.parquet", b"of an interrupted run")
-    recipe = ImageRecipe(
-        dataset="mixed",
-        workspace=str(tmp_path),
-        sources=(Source(name="some", kind="folder", path=str(tmp_path)),),
-        tokenize=Tokenize(operator=ExtractCodes(device="cpu"), noise_variants=2),
-    )
-    for noise_variants, left in ((2, tables[:2]), (1, tables[:1])):
-        assert recipe.tokenize is not None
-        section = dataclasses.replace(recipe.tokenize, noise_variants=noise_variants)
-        remove_unused_tables(dataclasses.replace(recipe, tokenize=section))
-        assert storage.names("tokens") == sorted(left + others)
 
 
 def test_the_table_has_the_level_and_the_metadata_of_the_codes(tmp_path: Path) -> None:

@@ -2,7 +2,7 @@
 
 import io
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import asdict, replace
 
 import pyarrow as pa
@@ -15,6 +15,7 @@ from nextscale.packing.members import Document, decode_documents
 from nextscale.packing.packs import INDEX, METADATA, parse_index_file
 from nextscale.packing.shards import PACK_INDEX, split_members, write_shard
 from nextscale.pipelines.engine.table import build_described, load_run
+from nextscale.pipelines.pack.packed_versions import VERSIONS
 
 
 def affected_packs(storage: Storage, folder: str, documents: frozenset[str]) -> set[int]:
@@ -33,19 +34,22 @@ def pack_folders(storage: Storage, table: str) -> list[str]:
     return [folder for folder in folders if storage.exists(f"{folder}/{INDEX}")]
 
 
-def purge_packs(storage: Storage, table: str, documents: frozenset[str]) -> None:
-    """Write the shards that contain documents again without them.
+def purge_packs(
+    storage: Storage, table: str, folders: Iterable[str], documents: frozenset[str]
+) -> None:
+    """Write the shards in these folders of a table again without the documents.
 
     The index is replaced before the old shards are deleted. A reader that has opened the packs
     before finds its shard missing and reads the index again (`packing.packs.fetch_pack`).
     """
-    for folder in pack_folders(storage, table):
+    for folder in folders:
         packs = affected_packs(storage, folder, documents)
         if packs:
             _, run = load_run(storage, table)
             coefficients = build_described(Coefficients, run["config"]["coefficients"])
             _write_shards_again(storage, folder, packs, documents, coefficients)
-        _purge_plan(storage, folder, documents)  # last, because it lists the packs
+        for listing in ("plan", VERSIONS):  # last, because they list the documents
+            _purge_listing(storage, f"{folder}/{listing}", documents)
     if record := load_record(storage, table):
         metadata = record.metadata | {"purged": True}  # `verify` accepts that the tokens changed
         storage.write_json(f"{table}/_table.json", asdict(replace(record, metadata=metadata)))
@@ -97,11 +101,11 @@ def _next_name(shard: str) -> str:
     return f"{match[1]}-{int(match[2] or 0) + 1}.tar"
 
 
-def _purge_plan(storage: Storage, folder: str, documents: frozenset[str]) -> None:
+def _purge_listing(storage: Storage, folder: str, documents: frozenset[str]) -> None:
     ids = pa.array(sorted(documents), pa.string())
-    for name in storage.names(f"{folder}/plan"):
-        plan = storage.read_table(f"{folder}/plan/{name}")
-        is_removed = pc.is_in(plan["doc_id"], ids)
+    for name in storage.names(folder):
+        rows = storage.read_table(f"{folder}/{name}")
+        is_removed = pc.is_in(rows["doc_id"], ids)
         if pc.any(is_removed).as_py():
-            kept = plan.filter(pc.invert(is_removed))
-            storage.write_part(f"{folder}/plan/{name}", kept, kept.schema, "row")
+            kept = rows.filter(pc.invert(is_removed))
+            storage.write_rows(f"{folder}/{name}", kept.combine_chunks())

@@ -1,0 +1,18 @@
+"""Run asynchronous code from an operator, also in a notebook or in an asynchronous Ray actor."""
+
+import asyncio
+from collections.abc import Coroutine
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any, TypeVar
+
+T = TypeVar("T")
+
+
+def run_coroutine(coroutine: Coroutine[Any, Any, T]) -> T:
+    """Return the result of a coroutine, whether or not this thread has a running event loop."""
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return asyncio.run(coroutine)
+    with ThreadPoolExecutor(1) as pool:  # a thread can run only one event loop
+        return pool.submit(asyncio.run, coroutine).result()

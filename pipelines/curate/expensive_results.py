@@ -1,0 +1,59 @@
+"""Stop before a run computes results again that have cost GPU time, money or many downloads.
+
+The reason may be a changed recipe, or an upgrade that has changed an operator.
+"""
+
+from collections.abc import Iterator, Sequence
+
+from nextscale.infra.errors import ConfirmationError
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import TableRecord, describe, run_of, runs_of
+from nextscale.operators.vlm.chat_completions import Endpoint
+from nextscale.operators.web.download_images import DownloadImages
+from nextscale.pipelines.engine.phase_spec import PhaseSpec
+from nextscale.pipelines.engine.progress import clock
+from nextscale.pipelines.engine.status import Comparison
+
+# Less is computed again without a question.
+MAX_GPU_S = 300.0
+MAX_REQUESTS = 100
+CONTENT = ("frames/", "captions/", "documents/")  # if they change, all tokens may change
+
+
+def protect_results(storage: Storage, outdated: Sequence[Comparison]) -> None:
+    """Raise ConfirmationError if updating these tables repeats expensive work."""
+    changed = [comparison.table.table for comparison in outdated if comparison.has_new_parameters]
+    has_new_content = any(table.startswith(CONTENT) for table in changed)
+    gpu_s, losses = 0.0, list[str]()
+    for comparison in outdated:
+        table, record = comparison.table, comparison.record
+        if record is None or not isinstance(table, PhaseSpec):
+            continue
+        if comparison.has_new_parameters:
+            losses += _requests(storage, table, record)
+        if comparison.has_new_parameters or (has_new_content and table.table.startswith("tokens/")):
+            runs = (run for _, run in runs_of(storage, table.table))
+            gpu_s += sum(run["gpu_s"] for run in runs if run["row_spec"] == record.row_spec)
+    if gpu_s > MAX_GPU_S:
+        losses.append(f"up to {clock(gpu_s)} hours of GPU time")
+    if losses:
+        raise ConfirmationError(
+            f"the parameters or operators of {', '.join(changed)} have changed, so the run would "
+            f"repeat {' and '.join(losses)}"
+        )
+
+
+def _requests(storage: Storage, phase: PhaseSpec, record: TableRecord) -> Iterator[str]:
+    """Yield the requests that a phase with new parameters sends again, if they are many."""
+    run = run_of(storage, record)
+    if run is None or record.num_rows <= MAX_REQUESTS:
+        return
+    earlier = {operator["class"]: operator for operator in run["config"]["operators"]}
+    for operator in phase.operators:
+        old = earlier.get(type(operator).__name__)
+        if old is None or old.get("engine") in ("given", "none"):
+            continue
+        if isinstance(operator, DownloadImages):
+            yield f"the downloads of {record.num_rows:,} samples"
+        elif isinstance(operator, Endpoint) and old != describe(operator):  # else, they are stored
+            yield f"{record.num_rows:,} answers of a model"

@@ -1,0 +1,56 @@
+"""Fingerprints leave out parameters with their default, so a new default needs a new version.
+
+After increasing a `version` or adding a parameter: python -m tests.operators.test_defaults
+"""
+
+import json
+from dataclasses import MISSING, fields, is_dataclass
+from pathlib import Path
+from typing import get_args, get_type_hints
+
+from nextscale.operators.operator import NamedOperator
+from nextscale.packing.cost import Coefficients
+from nextscale.packing.slices import Slicing
+from nextscale.packing.strategies import Packing
+from nextscale.pipelines.decisions.decide import Decide
+from nextscale.pipelines.duplicates.find import Duplicates
+from nextscale.tokenize_offline.extract_codes import ExtractCodes
+
+PATH = Path(__file__).with_name("defaults.json")
+
+
+def list_defaults():
+    """Return the version and the defaults of each class that is part of a fingerprint."""
+    plugin = get_args(NamedOperator)[1]
+    pending = [*map(plugin.find, plugin.names()), Decide, Duplicates, ExtractCodes]
+    pending += [Coefficients, Packing, Slicing]
+    classes = {}
+    while pending:
+        hint = pending.pop()
+        pending += get_args(hint)
+        if isinstance(hint, type) and is_dataclass(hint) and hint.__name__ not in classes:
+            pending += get_type_hints(hint).values()
+            skipped = getattr(hint, "not_in_output", ())
+            classes[hint.__name__] = {"version": getattr(hint, "version", None)} | {
+                field.name: field.default
+                if field.default is not MISSING
+                else field.default_factory()
+                for field in fields(hint)
+                if field.name not in skipped
+                and (field.default, field.default_factory) != (MISSING, MISSING)
+            }
+    return json.loads(json.dumps(classes, default=lambda value: type(value).__name__))
+
+
+def test_a_default_only_changes_with_the_version():
+    current, recorded = list_defaults(), json.loads(PATH.read_text(encoding="utf-8"))
+    for name in current.keys() & recorded.keys():
+        if current[name]["version"] == recorded[name]["version"]:
+            kept = {key: current[name].get(key, value) for key, value in recorded[name].items()}
+            assert kept == recorded[name], f"increase {name}.version"
+    assert current == recorded, "run python -m tests.operators.test_defaults"
+
+
+if __name__ == "__main__":
+    lines = (f"{json.dumps(k)}: {json.dumps(v)}" for k, v in sorted(list_defaults().items()))
+    PATH.write_text("{\n" + ",\n".join(lines) + "\n}\n", encoding="utf-8")

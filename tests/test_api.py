@@ -1,0 +1,197 @@
+"""nextscale as a library: its names, its examples, and how it treats the program that calls it."""
+
+import logging
+import os
+import runpy
+import shutil
+import subprocess
+import sys
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+from typing import ClassVar
+
+import nbformat
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+import ray
+from nbclient import NotebookClient
+
+import nextscale
+from nextscale.operators.image.clarity import Clarity
+from nextscale.operators.image.image_embedding import ImageEmbedding
+from nextscale.operators.image.similarity import CaptionSimilarity
+from nextscale.operators.models.image_features import ImageFeatures
+from tests.operators.conftest import model, save_clip
+
+__all__ = ["model", "save_clip"]
+
+EXAMPLES = Path(__file__).parents[1] / "docs/examples"
+
+
+def test_all_names_exist_and_are_imported_late():
+    code = "import sys, nextscale; print({'duckdb', 'ray', 'pyarrow'} & sys.modules.keys())"
+    assert subprocess.check_output([sys.executable, "-c", code], text=True) == "set()\n"
+    for name in nextscale.__all__:
+        value = getattr(nextscale, name)
+        assert value.__doc__, name
+        assert not name.endswith("Error") or issubclass(value, nextscale.NextscaleError)
+    assert not hasattr(nextscale, "nothing")
+
+
+def test_overrides_are_values_or_objects(tmp_path):
+    group = nextscale.ScoreGroup(name="g", operators=["colour", Clarity(short_side=64)])
+    changes = {"documents.level": 512, "workspace": tmp_path, "scores": [group], "train.steps": 9}
+    recipe = nextscale.load_recipe("demo", changes)
+    assert (recipe.level, recipe.workspace, recipe.scores) == (512, str(tmp_path), (group,))
+
+
+def test_mistakes_are_errors_of_one_tree(tmp_path):
+    source = nextscale.Source(name="a", kind="folder", path=tmp_path / "missing")
+    recipe = nextscale.ImageRecipe(dataset="d", workspace=tmp_path / "w", sources=(source,))
+    for mistake, message in (
+        (lambda: nextscale.load_recipe("demo", {"documents.levl": 1}), "did you mean `level`"),
+        (lambda: nextscale.Pool(workers=0), "workers is 0"),
+        (lambda: nextscale.Rule(name="a"), "keep"),
+        (lambda: nextscale.ScoreGroup(name="g", operators=["clarty"]), "did you mean `clarity`"),
+        (lambda: nextscale.run("photos.yaml"), "nextscale.load_recipe"),
+        (lambda: nextscale.run(recipe, until="packs"), "choose one of"),
+        (lambda: nextscale.run(recipe, until="pack"), "`tokenize` section"),
+        (lambda: nextscale.run(recipe), "missing does not exist"),
+        (lambda: nextscale.connect(tmp_path / "nothing"), "does not exist"),
+        (lambda: nextscale.open_packs(str(tmp_path)), "packs"),
+    ):
+        with pytest.raises(nextscale.NextscaleError, match=message):
+            mistake()
+
+
+@pytest.fixture
+def run_example(monkeypatch, capsys):
+    """Run a script in this process, which has a Ray session, and return its output."""
+
+    def run(name, *arguments):
+        monkeypatch.setattr(sys, "argv", [name, *map(str, arguments)])
+        monkeypatch.setattr(logging, "basicConfig", lambda **_: None)
+        runpy.run_path(str(EXAMPLES / f"{name}.py"), run_name="__main__")
+        return capsys.readouterr().out
+
+    return run
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("ray_session")
+def test_from_a_folder_to_a_training_loop(run_example, photos, tmp_path):
+    output = run_example("folder_to_packs", photos, tmp_path)
+    assert "rejected aesthetic" in output
+    [packs] = [line.split()[1] for line in output.splitlines() if line.startswith("packs   ")]
+    losses = [float(line.split()[-1]) for line in run_example("training_loop", packs).splitlines()]
+    assert losses[-1] < losses[0] - 1
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("ray_session")
+def test_an_operator_in_the_script(run_example, photos, tmp_path):
+    output = run_example("own_operator", photos, tmp_path)
+    assert "rocket.jpg" in output  # at night
+    assert nextscale.connect(tmp_path).sql("FROM ledger WHERE reason = 'dark'").fetchall()
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("ray_session")
+def test_operators_in_a_ray_data_pipeline(run_example, photos, tmp_path):
+    (tmp_path / "photos").mkdir()  # with one file, so that only one worker imports PyTorch
+    shutil.copy(photos / "rocket.jpg", tmp_path / "photos")
+    run_example("ray_data_pipeline", tmp_path / "photos", tmp_path / "scores")
+    rows = {Path(row["path"]).name: row for row in pq.read_table(tmp_path / "scores").to_pylist()}
+    assert (rows["rocket.jpg"]["width"], rows["rocket.jpg"]["topic"]) == (640, "vehicle")
+
+
+@dataclass(frozen=True)
+class CountsLoads:
+    reads: ClassVar = ("image",)
+    writes: ClassVar = pa.schema([("model", pa.string())])
+    version: ClassVar = 1
+
+    @cached_property
+    def model(self):
+        return f"{os.getpid()} {os.urandom(4).hex()}"
+
+    def __call__(self, batch):
+        return batch.append_column("model", [[self.model] * len(batch)])
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("ray_session")
+@pytest.mark.parametrize("options", [{}, {"num_gpus": 1}])
+def test_score_images(photos, options):
+    files = [(photos / "rocket.jpg").read_bytes()] * 10 + [b"<html>", None]
+    items = [{"image": {"bytes": file}, "caption": "A rocket.", "width": "?"} for file in files]
+    operators = [CountsLoads()]
+    dataset = ray.data.from_items(items, override_num_blocks=12)
+    scored = nextscale.score_images(dataset, operators, "image", batch_rows=1, **options)
+    rows = scored.take_all()
+    assert sorted(row["error"]["stage"] for row in rows if row["error"]) == ["probe"] * 2
+    good = [row for row in rows if not row["error"]]
+    assert {(row["width"], row["caption"]) for row in good} == {(640, "A rocket.")}
+    assert all(row["image"]["bytes"] == files[0] and "bytes" not in row for row in good)
+    models = {row["model"] for row in rows}
+    assert len(models) == len({name.split()[0] for name in models})  # one in each process
+
+
+def test_operators_share_their_encoder(photos, model):
+    class Batches:
+        """The two methods of a Ray dataset that are used, for one batch in this process."""
+
+        def columns(self, fetch_if_missing):
+            return ["bytes", "caption"]
+
+        def map_batches(self, function, fn_args, **_):
+            self.operators = fn_args[0].operators
+            data = [(photos / "rocket.jpg").read_bytes()]
+            return function(pa.table({"bytes": data, "caption": ["A rocket."]}), *fn_args)
+
+    encoder, dataset = ImageFeatures(model), Batches()
+    rows = nextscale.score_images(dataset, [CaptionSimilarity(encoder), ImageEmbedding(encoder)])
+    assert dataset.operators.count(encoder) == 1
+    assert rows.column_names[-3:] == ["caption_similarity", "embedding", "error"]
+
+
+@pytest.mark.usefixtures("ray_session")
+def test_score_texts_and_missing_columns():
+    dataset = ray.data.from_items([{"body": "The boats came home with the tide."}, {"body": None}])
+    rows = nextscale.score_texts(dataset, ["language"], "body").take_all()
+    assert {(row["language"], row["num_words"]) for row in rows} == {("en", 7), (None, None)}
+    with pytest.raises(nextscale.ConfigError, match="no column `bytes`: set `column` to one of"):
+        nextscale.score_images(dataset, ["clarity"])
+    with pytest.raises(nextscale.ConfigError, match="reads `image`"):
+        nextscale.score_texts(dataset, ["clarity"], "body")
+
+
+NOTEBOOK = """
+import logging, os, signal, nextscale
+from ray.data import DataContext
+
+def settings():
+    ours = {{name: os.environ.get(name) for name in ("RAY_task_oom_retries", "MALLOC_ARENA_MAX")}}
+    handlers = signal.getsignal(signal.SIGTERM), logging.getLogger("nextscale").handlers[:]
+    return ours, handlers, DataContext.get_current().target_max_block_size
+
+before = settings()
+source = nextscale.Source(name="a", kind="folder", path={photos!r})
+scores = [nextscale.ScoreGroup(name="g", operators=["clarity"])]
+recipe = nextscale.ImageRecipe(dataset="d", workspace="workspace", sources=[source], scores=scores)
+result = nextscale.run(recipe, num_cpus=1)
+assert settings() == before
+result
+"""
+
+
+@pytest.mark.slow
+def test_a_run_in_a_notebook_prints_nothing_and_restores_the_settings(photos, tmp_path):
+    cell = nbformat.v4.new_code_cell(NOTEBOOK.format(photos=str(photos)))
+    notebook = nbformat.v4.new_notebook(cells=[cell])
+    NotebookClient(notebook, timeout=600, resources={"metadata": {"path": tmp_path}}).execute()
+    [result] = [output for output in cell.outputs if "ipywidgets" not in output.get("text", "")]
+    assert ">documents/d</td>" in result.data["text/html"]
+    assert "kept" in result.data["text/plain"]

@@ -1,0 +1,82 @@
+"""The wheel works in an empty environment. Texts need no PyTorch, and queries no Ray."""
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+import zipfile
+from pathlib import Path
+
+import pytest
+
+from nextscale.infra.cluster import PACKAGES
+
+ROOT = Path(__file__).parents[1]
+RECIPE = """
+media: text
+dataset: texts
+workspace: workspace
+sources: [{name: a, kind: jsonl, path: texts}]
+duplicates: {near_text: {}}
+decide: {rules: [{name: copy, keep: NOT near_text_duplicate}]}
+"""
+QUERY = """
+import nextscale
+recipe = nextscale.load_recipe("texts.yaml")
+print(nextscale.connect(recipe).sql("SELECT * FROM ledger WHERE status = 'kept'").df().shape[0])
+"""
+
+
+def run(*command, cwd=None, status=0):
+    variables = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
+    done = subprocess.run(command, cwd=cwd, env=variables, capture_output=True, text=True)
+    assert done.returncode == status, done.stdout + done.stderr
+    return done.stdout + done.stderr
+
+
+@pytest.fixture
+def wheel(tmp_path):
+    """Built from a copy, because setuptools writes into the project."""
+    ignored = shutil.ignore_patterns(".*", "workspace", "build", "*.egg-info")
+    shutil.copytree(ROOT, tmp_path / "project", ignore=ignored)
+    run(sys.executable, "-m", "pip", "wheel", "--no-deps", "./project", cwd=tmp_path)
+    [path] = tmp_path.glob("nextscale-*.whl")
+    return path
+
+
+@pytest.mark.slow
+def test_install_and_use_the_wheel(wheel, tmp_path):
+    with zipfile.ZipFile(wheel) as archive:
+        names = {name for name in archive.namelist() if ".dist-info/" not in name}
+    files = (path for package in PACKAGES for path in (ROOT / package).rglob("*") if path.is_file())
+    expected = {str(path.relative_to(ROOT)) for path in files if "__pycache__" not in path.parts}
+    expected |= {"__init__.py", "__init__.pyi", "py.typed"}
+    assert names == {f"nextscale/{name}" for name in expected}
+
+    folder, programs = tmp_path / "elsewhere", tmp_path / "venv/bin"
+    (folder / "texts").mkdir(parents=True)
+    (folder / "texts.yaml").write_text(RECIPE)
+    texts = ["The boats came home with the tide."] * 2 + ["The harbour smelled of salt and tar."]
+    (folder / "texts/a.jsonl").write_text("\n".join(json.dumps({"text": text}) for text in texts))
+    run(sys.executable, "-m", "venv", "--without-pip", tmp_path / "venv")
+    pip = (sys.executable, "-m", "pip", "--python", programs / "python")
+    install = (*pip, "install", "--no-compile", "--constraint", ROOT / "constraints.txt")
+
+    def nextscale(*arguments, status=0):
+        return run(programs / "nextscale", *arguments, cwd=folder, status=status)
+
+    run(*install, f"{wheel}[curate,text]")
+    assert "torch" not in run(*pip, "list")
+    assert "2 of 3 samples kept" in nextscale("curate", "texts.yaml")
+    assert "nextscale[models]" in nextscale("curate", "demo", status=2)
+
+    # What remains is the extra `query`.
+    heavy = "ray pillow pillow-heif simplejpeg opencv-python-headless jinja2 numba py3langid"
+    run(*pip, "uninstall", "--yes", *heavy.split())
+    run(*install, f"{wheel}[query]")
+    assert "ray" not in run(*pip, "list").split()
+    assert run(programs / "python", "-c", QUERY, cwd=folder) == "2\n"
+    assert "rejected copy" in nextscale("stats", "texts.yaml")
+    assert "missing" not in nextscale("status", "texts.yaml")
+    assert "duplicates" in nextscale("sql", "SHOW TABLES", "-w", "texts.yaml")
