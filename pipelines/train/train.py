@@ -17,7 +17,6 @@ from nextscale.pipelines.engine.progress import Progress, latest_line
 from nextscale.pipelines.engine.status import State
 from nextscale.pipelines.engine.table import load_existing
 from nextscale.pipelines.recipes.built_in import recipe_path
-from nextscale.pipelines.recipes.load import load_recipe
 
 if TYPE_CHECKING:
     # Most commands import this module, but only few need the trainer's settings, and training on
@@ -41,6 +40,8 @@ def run_command(args: argparse.Namespace) -> None:
         config = load(TrainConfig, path, args.overrides)
         _train(config, f"train {config.packs}")
         return
+    from nextscale.pipelines.recipes.load import load_recipe  # needs the extra `query`
+
     recipe = load_recipe(args.recipe, args.overrides)
     for section in ("tokenize", "train"):
         if getattr(recipe, section) is None:
