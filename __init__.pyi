@@ -11,6 +11,7 @@ from .infra.errors import WorkerError as WorkerError
 from .infra.errors import WorkspaceBusyError as WorkspaceBusyError
 from .infra.image.pixels import images_of as images_of
 from .infra.sequence.layout import layout as layout
+from .infra.tables.accounting import Prices as Prices
 from .operators.operator import Operator as Operator
 from .packing.packs import open_packs as open_packs
 from .packing.reader import PackStream as PackStream
@@ -29,6 +30,9 @@ from .pipelines.recipes.images import ImageDocuments as ImageDocuments
 from .pipelines.recipes.images import ImageRecipe as ImageRecipe
 from .pipelines.recipes.load import load_recipe as load_recipe
 from .pipelines.recipes.pairs import PairRecipe as PairRecipe
+from .pipelines.recipes.recipe import Cluster as Cluster
+from .pipelines.recipes.recipe import Downloads as Downloads
+from .pipelines.recipes.recipe import Generate as Generate
 from .pipelines.recipes.recipe import Pack as Pack
 from .pipelines.recipes.recipe import Recipe as Recipe
 from .pipelines.recipes.recipe import ScoreGroup as ScoreGroup

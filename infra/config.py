@@ -66,6 +66,7 @@ def read(path: str | Path, overrides: Overrides = ()) -> dict[str, Any]:
         raise ConfigError(
             f"recipe {path} contains {type(tree).__name__}, expected `key: value` lines"
         )
+    overrides = [overrides] if isinstance(overrides, str) else overrides
     changes = overrides.items() if isinstance(overrides, Mapping) else map(_parse, overrides)
     for key, value in changes:
         _apply(tree, key, value)
@@ -184,7 +185,8 @@ def convert(value: Any, hint: Any, where: str) -> Any:
             raise ConfigError(f"`{where}` is {value!r}: choose one of {', '.join(map(str, args))}")
         return value
     if dataclasses.is_dataclass(hint):
-        if type(value) is hint:  # from a program
+        if isinstance(hint, type) and isinstance(value, hint):  # from a program
+            _check_choices(value, where)
             return value
         if not isinstance(value, Mapping):
             raise ConfigError(f"`{where}` is {value!r}: expected a section of `key: value` lines")
@@ -218,6 +220,20 @@ def convert(value: Any, hint: Any, where: str) -> Any:
     if not isinstance(value, hint) or (type(value) is bool and hint is not bool):
         raise ConfigError(f"`{where}` is {value!r}: expected {hint.__name__}")
     return value
+
+
+def _check_choices(section: Any, where: str) -> None:
+    """Raise ConfigError if a field with a Literal type has another value, at any depth."""
+    if not type(section).__module__.startswith("nextscale."):
+        return
+    hints = typing.get_type_hints(type(section))
+    for field in dataclasses.fields(section):
+        value, place = getattr(section, field.name), _join(where, field.name)
+        if typing.get_origin(hints[field.name]) is typing.Literal:
+            convert(value, hints[field.name], place)
+        for item in value if isinstance(value, tuple) else (value,):
+            if dataclasses.is_dataclass(item):
+                _check_choices(item, place)
 
 
 def _build_named(value: Any, plugin: Plugin, where: str) -> Any:

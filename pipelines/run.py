@@ -16,7 +16,7 @@ from nextscale.infra.errors import ConfigError, ConfirmationError
 from nextscale.infra.sequence.layout import Vocabulary
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
-from nextscale.infra.tables import leases, versions
+from nextscale.infra.tables import forgotten, leases, versions
 from nextscale.infra.tables.accounting import Account, charge_to
 from nextscale.infra.tables.records import TableRecord, hide_table, load_record
 from nextscale.infra.user_errors import explain_errors
@@ -174,7 +174,9 @@ def _update_tables(
         # Files may have changed while they were read.
         current = list_sources(recipe.sources)
         documents = documents if current == listings else curate(recipe, update, current)
-    if "tokenize" in steps and documents.num_failed < documents.num_rows:
+    # If no document is left, those in existing packs are outdated.
+    has_packs = load_record(recipe.storage, f"packs/{recipe.tokens_name}") is not None
+    if "tokenize" in steps and (has_packs or documents.num_failed < documents.num_rows):
         tokens = [update(recipe.storage, phase) for phase in token_phases(recipe, documents)]
         if "pack" in steps:
             update(recipe.storage, pack_table(recipe, *tokens))
@@ -195,10 +197,11 @@ def open_run(
     with (
         leases.use_workspace(storage) as confirm_lease,
         charge_to(Account(name or recipe.dataset, recipe.dataset, recipe.prices)),
-        session(ray_address, num_cpus, recipe.secrets, recipe.modules, recipe.cluster.wait_s),
     ):
-        versions.save_keep_days(storage, recipe.dataset, recipe.keep_versions_days)
-        yield confirm_lease
+        forgotten.require_finished(storage)  # after the lease, which waits for a running removal
+        with session(ray_address, num_cpus, recipe.secrets, recipe.modules, recipe.cluster.wait_s):
+            versions.save_keep_days(storage, recipe.dataset, recipe.keep_versions_days)
+            yield confirm_lease
         storage.remove(f"{SPENT}/{recipe.dataset}")  # the next run has the full budget
         if not recipe.caption_rules:  # the ledger would still apply them
             hide_table(storage, f"caption_decisions/{recipe.dataset}")

@@ -71,8 +71,8 @@ def test_install_and_use_the_wheel(wheel, tmp_path):
     assert "2 of 3 samples kept" in nextscale("curate", "texts.yaml")
     assert "nextscale[models]" in nextscale("curate", "demo", status=2)
 
-    # What remains is the extra `query`.
-    heavy = "ray pillow pillow-heif simplejpeg opencv-python-headless jinja2 numba py3langid"
+    # What remains is the extra `query`, and py3langid, whose version `status` compares.
+    heavy = "ray pillow pillow-heif simplejpeg opencv-python-headless jinja2 numba"
     run(*pip, "uninstall", "--yes", *heavy.split())
     run(*install, f"{wheel}[query]")
     assert "ray" not in run(*pip, "list").split()

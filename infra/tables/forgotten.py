@@ -11,10 +11,20 @@ from functools import lru_cache
 
 import pyarrow as pa
 
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import digest
 from nextscale.infra.store.storage import Storage
 
 FOLDER = "forgotten"
+PENDING = "removal.json"
+"""Contains the ids while a removal is in progress, so that an interrupted one can resume."""
+UNFINISHED = "a removal of samples is not finished: run `nextscale forget RECIPE` without options"
+
+
+def require_finished(storage: Storage) -> None:
+    """Raise ConfigError if the workspace may still contain samples whose removal has started."""
+    if storage.exists(PENDING):
+        raise ConfigError(f"{storage.root}: {UNFINISHED}")
 
 
 def add(storage: Storage, sample_ids: Iterable[str]) -> None:

@@ -136,12 +136,12 @@ def use_workspace(storage: Storage) -> Iterator[Callable[[], None]]:
 
 
 @contextmanager
-def lock_workspace(storage: Storage) -> Iterator[None]:
+def lock_workspace(storage: Storage) -> Iterator[Callable[[], None]]:
     """Be the only process that changes the workspace. Raises WorkspaceBusyError during a run.
 
-    Training runs may continue, because they only read packs.
+    Training runs may continue, because they only read packs. Yields the function of `hold`.
     """
-    with hold(storage, REMOVAL, "", _report_removal):
+    with hold(storage, REMOVAL, "", _report_removal) as confirm:
         earlier_runs = storage.names(_folder(RUN))
         for lease in list_leases(storage):
             if lease.table not in (REMOVAL, TAKEOVER) and not lease.table.startswith(TRAINING):
@@ -152,7 +152,7 @@ def lock_workspace(storage: Storage) -> Iterator[None]:
             path = f"{_folder(RUN)}/{name}"
             if _read(storage, path):  # an empty file belongs to a run that is starting
                 storage.remove(path)
-        yield
+        yield confirm
 
 
 def _report_removal(lease: Lease) -> None:

@@ -17,21 +17,24 @@ from nextscale.pipelines.engine.status import Comparison
 # Less is computed again without a question.
 MAX_GPU_S = 300.0
 MAX_REQUESTS = 100
-CONTENT = ("frames/", "captions/", "documents/")  # if they change, all tokens may change
+# If their parameters change, all rows of the tables that are computed from them may change.
+CONTENT = ("shots/", "frames/", "captions/", "documents/")
 
 
 def protect_results(storage: Storage, outdated: Sequence[Comparison]) -> None:
     """Raise ConfirmationError if updating these tables repeats expensive work."""
     changed = [comparison.table.table for comparison in outdated if comparison.has_new_parameters]
-    has_new_content = any(table.startswith(CONTENT) for table in changed)
+    new_content = {table for table in changed if table.startswith(CONTENT)}
     gpu_s, losses = 0.0, list[str]()
     for comparison in outdated:
         table, record = comparison.table, comparison.record
+        has_new_inputs = not new_content.isdisjoint(comparison.waits_for)
+        if has_new_inputs:
+            new_content.add(table.table)
         if record is None or not isinstance(table, PhaseSpec):
             continue
-        if comparison.has_new_parameters:
-            losses += _requests(storage, table, record)
-        if comparison.has_new_parameters or (has_new_content and table.table.startswith("tokens/")):
+        if comparison.has_new_parameters or has_new_inputs:
+            losses += _requests(storage, table, record, has_new_inputs)
             runs = (run for _, run in runs_of(storage, table.table))
             gpu_s += sum(run["gpu_s"] for run in runs if run["row_spec"] == record.row_spec)
     if gpu_s > MAX_GPU_S:
@@ -43,8 +46,10 @@ def protect_results(storage: Storage, outdated: Sequence[Comparison]) -> None:
         )
 
 
-def _requests(storage: Storage, phase: PhaseSpec, record: TableRecord) -> Iterator[str]:
-    """Yield the requests that a phase with new parameters sends again, if they are many."""
+def _requests(
+    storage: Storage, phase: PhaseSpec, record: TableRecord, has_new_inputs: bool
+) -> Iterator[str]:
+    """Yield the requests that a changed phase sends again, if they are many."""
     run = run_of(storage, record)
     if run is None or record.num_rows <= MAX_REQUESTS:
         return
@@ -55,5 +60,6 @@ def _requests(storage: Storage, phase: PhaseSpec, record: TableRecord) -> Iterat
             continue
         if isinstance(operator, DownloadImages):
             yield f"the downloads of {record.num_rows:,} samples"
-        elif isinstance(operator, Endpoint) and old != describe(operator):  # else, they are stored
+        # Otherwise, the answers are stored.
+        elif isinstance(operator, Endpoint) and (has_new_inputs or old != describe(operator)):
             yield f"{record.num_rows:,} answers of a model"

@@ -95,7 +95,9 @@ def materialize(
     `Table.materialize`.
     """
     old = stored(storage, table)
-    if retry is None and old is not None and old.fingerprint == table.fingerprint:
+    # Packs with an equal fingerprint are still written if they lose their outdated documents.
+    is_current = getattr(table, "is_current", lambda old: old.fingerprint == table.fingerprint)
+    if retry is None and old is not None and is_current(old):
         return table.materialize(storage, retry, costs)
 
     def wait(lease: Lease) -> None:

@@ -23,7 +23,7 @@ from nextscale.pipelines.forget.purge_tables import (
     purge_rows,
     purge_table,
 )
-from nextscale.pipelines.forget.removal import PENDING, Removal, load_pending, select_samples
+from nextscale.pipelines.forget.removal import Removal, load_pending, select_samples
 from nextscale.pipelines.pack.purge_packs import affected_packs, pack_folders, purge_packs
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
@@ -96,7 +96,7 @@ def _carry_out(recipe: Recipe, removal: Removal, is_dry_run: bool) -> int:
     if remains:
         print("not finished: delete these files or their samples, and run the command again")
         return 1
-    storage.remove(PENDING)  # which contains the ids
+    storage.remove(forgotten.PENDING)  # which contains the ids
     print("removed: no file of the workspace contains an id, a key or a hash of the samples")
     print(f"not reached: {NOT_REACHED}")
     return 0
@@ -113,6 +113,11 @@ def _read_names(path: str) -> list[str]:
 def describe(storage: Storage, removal: Removal) -> Iterator[str]:
     """Yield how many rows and packs contain the samples, for each table."""
     yield f"{len(removal.samples):,} samples"
+    if removal.orphans:
+        yield (
+            f"{len(removal.orphans):,} documents that left the dataset long ago, because no table "
+            "shows any more whether they contain these samples"
+        )
     for table in catalog.table_paths(storage):
         if table.startswith("packs/"):
             folders = pack_folders(storage, table)
@@ -144,7 +149,7 @@ def forget(recipe: Recipe, removal: Removal) -> None:
     for path in unused:
         storage.remove(path)
     purge_rows(storage, ANSWERS, removal)
-    purge_downloads(storage, removal)
+    purge_downloads(storage)
     for name in storage.names():
         if name.endswith(".html"):  # pages with images; the commands can write them again
             storage.remove(name)

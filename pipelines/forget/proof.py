@@ -9,7 +9,8 @@ import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
 from nextscale.infra.store.storage import Storage
-from nextscale.pipelines.forget.removal import PENDING, Removal
+from nextscale.infra.tables import forgotten, leases
+from nextscale.pipelines.forget.removal import Removal
 
 _HEX = re.compile(rb"[0-9a-f]{32,64}")
 
@@ -20,7 +21,7 @@ def find_remains(storage: Storage, removal: Removal) -> Iterator[str]:
     encoded = {text.encode() for text in ids}
     keys = _make_pattern(removal.keys)
     for path, _, _ in storage.find():
-        if path == PENDING:
+        if path == forgotten.PENDING or path.startswith(f"{leases.FOLDER}/"):
             continue
         if path.endswith(".parquet"):
             if _parquet_contains(storage, path, ids | removal.keys):

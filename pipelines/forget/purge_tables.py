@@ -9,12 +9,13 @@ import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
 from nextscale.infra.schema import WORKSPACE, digest
+from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
 from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.pipelines.duplicates.known_pairs import FOLDER as PAIRS
 from nextscale.pipelines.engine.row_inputs import READ, path_of, read_row_inputs, write_row_inputs
-from nextscale.pipelines.forget.removal import Removal
+from nextscale.pipelines.forget.removal import Removal, parquet_files, scan_all
 from nextscale.pipelines.sources.source import listing_path
 
 _IDS = ("sample_id", "sample_ids", "doc_id", "uri")
@@ -81,18 +82,35 @@ def purge_rows(storage: Storage, folder: str, removal: Removal) -> None:
         storage.write_rows(path, kept.combine_chunks())
 
 
-def purge_downloads(storage: Storage, removal: Removal) -> None:
-    """Overwrite the downloaded images of the samples. Their files also contain other images."""
-    ranges: dict[str, list[tuple[int, int]]] = {}
-    for place in removal.downloads:
-        offset, length, uri = place.split(":", 2)
-        ranges.setdefault(uri.removeprefix(WORKSPACE), []).append((int(offset), int(length)))
-    for path, images in ranges.items():
-        if storage.exists(path):
-            data = bytearray(storage.read(path))
-            for start, num_bytes in images:
-                data[start : start + num_bytes] = bytes(num_bytes)
-            storage.write(path, bytes(data))
+def purge_downloads(storage: Storage) -> None:
+    """Erase all downloaded images that no sample uses. A file may also contain other images.
+
+    An image that was downloaded twice has an earlier copy, of which no table may know any more.
+    """
+    sizes = {WORKSPACE + path: size_bytes for path, size_bytes, _ in storage.find("media")}
+    files = parquet_files(storage, "samples", "downloads") if sizes else []
+    if files:
+        with catalog.connect(storage, views=False) as con:
+            used = con.execute(f"""
+                SELECT uri, list(DISTINCT ["offset", length]) FROM (
+                    SELECT unnest(downloads, recursive := true) FROM {scan_all(storage, files)}
+                ) WHERE uri IS NOT NULL GROUP BY uri
+            """)
+            for uri, images in iter(used.fetchone, None):
+                if sizes.pop(uri, 0) > sum(length for _, length in images):
+                    _keep_ranges(storage, uri.removeprefix(WORKSPACE), images)
+    for uri in sizes:
+        storage.remove(uri.removeprefix(WORKSPACE))
+
+
+def _keep_ranges(storage: Storage, path: str, ranges: list[list[int]]) -> None:
+    """Overwrite a file with zeros, except for these ranges (offset, length)."""
+    old = storage.read(path)
+    new = bytearray(len(old))
+    for start, length in ranges:
+        new[start : start + length] = old[start : start + length]
+    if new != old:
+        storage.write(path, bytes(new))
 
 
 def _removed_rows(storage: Storage, path: str, removal: Removal) -> pa.ChunkedArray:

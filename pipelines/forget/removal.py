@@ -14,11 +14,10 @@ from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import literal, quote
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten
+from nextscale.infra.tables.forgotten import PENDING
 from nextscale.infra.tables.records import load_versions
 
 METADATA = "Other fields of a sample are in `metadata`: use metadata->>'user' = 'anna'"
-PENDING = "removal.json"
-"""Contains the ids while a removal is in progress, so that an interrupted one can resume."""
 
 
 @dataclass(frozen=True)
@@ -30,8 +29,9 @@ class Removal:
     files: frozenset[str]  # their files with the source: SOURCE/URI
     keys: frozenset[str]  # keys and files that no other sample has
     hashes: frozenset[str]  # SHA-256 of files that no other sample has
-    downloads: frozenset[str]  # their downloaded images: OFFSET:LENGTH:PATH
     conditions: frozenset[str] = frozenset()  # the SQL that has selected them
+    # Those of the documents whose samples are unknown by now, so that they may be among these
+    orphans: frozenset[str] = frozenset()
 
     def __or__(self, other: "Removal") -> "Removal":
         return Removal(**{name: ids | getattr(other, name) for name, ids in asdict(self).items()})
@@ -74,11 +74,43 @@ def select_samples(
             _select_by_condition(con, where, "scores" in views)
             if not allow_empty and not con.execute("FROM removed LIMIT 1").fetchall():
                 raise ConfigError(f"no sample matches: nothing was removed. {METADATA}")
-        _select_by_name(con, storage, list(names))
+        orphans = _find_orphans(con, storage)
+        _select_by_name(con, storage, list(names), orphans)
         if with_copies:
             _add_copies(con, views)
         conditions = frozenset(() if where is None else (where,))
-        return replace(_describe(con, storage, views), conditions=conditions)
+        removal = _describe(con, storage, views)
+        documents, orphans = removal.documents | orphans, orphans - removal.documents
+        return replace(removal, documents=documents, conditions=conditions, orphans=orphans)
+
+
+def parquet_files(storage: Storage, folder: str, column: str) -> list[str]:
+    """Return the files with a column in a folder, of all versions and unfinished runs."""
+    files = (path for path, _, _ in storage.find(folder) if path.endswith(".parquet"))
+    return [path for path in files if column in storage.read_rows(path, []).column_names]
+
+
+def _find_orphans(con: duckdb.DuckDBPyConnection, storage: Storage) -> frozenset[str]:
+    """Return the tokenized or packed documents that no version of the documents contains."""
+
+    def ids_in(*folders: str) -> str:
+        files = [path for folder in folders for path in parquet_files(storage, folder, "doc_id")]
+        return f"SELECT doc_id FROM {scan_all(storage, files)}" if files else "SELECT NULL::VARCHAR"
+
+    orphans = con.execute(f"{ids_in('tokens', 'packs')} EXCEPT {ids_in('documents')}").fetchall()
+    return frozenset(id_ for (id_,) in orphans if id_ is not None)
+
+
+def scan_all(storage: Storage, files: Iterable[str]) -> str:
+    """Return SQL that reads Parquet files, whose columns may differ."""
+    listed = ", ".join(literal(storage.path(file)) for file in sorted(files))
+    return f"read_parquet([{listed}], union_by_name = true)"
+
+
+def _documents_of(storage: Storage, samples: Iterable[str]) -> frozenset[str]:
+    """Return the ids that documents of one of these samples may have."""
+    choices = itertools.product(storage.names("documents"), TASKS, samples)
+    return frozenset(doc_id(dataset, task, [sample]) for dataset, task, sample in choices)
 
 
 def _add_earlier_samples(con: duckdb.DuckDBPyConnection, storage: Storage) -> None:
@@ -90,8 +122,7 @@ def _add_earlier_samples(con: duckdb.DuckDBPyConnection, storage: Storage) -> No
         files |= set().union(*paths.values()) - paths.get(f"{table}/_table.json", set())
     if files:
         columns = ", ".join(map(quote, SAMPLES.names))
-        listed = ", ".join(literal(storage.path(file)) for file in sorted(files))
-        earlier = f"SELECT {columns} FROM read_parquet([{listed}], union_by_name = true)"
+        earlier = f"SELECT {columns} FROM {scan_all(storage, files)}"
         con.execute("ALTER VIEW samples RENAME TO current_samples")
         con.execute(
             "CREATE VIEW samples AS FROM current_samples UNION ALL BY NAME "
@@ -109,14 +140,18 @@ def _select_by_condition(con: duckdb.DuckDBPyConnection, where: str, has_scores:
         raise ConfigError(f"--where `{where}`: {message} {METADATA}") from None
 
 
-def _select_by_name(con: duckdb.DuckDBPyConnection, storage: Storage, names: list[str]) -> None:
+def _select_by_name(
+    con: duckdb.DuckDBPyConnection, storage: Storage, names: list[str], orphans: frozenset[str]
+) -> None:
     sources = storage.names("samples")
     for name in names:
         sql = "SELECT DISTINCT sample_id FROM samples WHERE sample_id = $name OR key = $name"
         ids = con.execute(sql, {"name": name}).fetchall()
+        possible = [name, *(sample_id(source, name) for source in sources)]
+        ids = ids or [(id_,) for id_ in possible if _documents_of(storage, [id_]) & orphans]
         if ids:
             con.executemany("INSERT INTO removed VALUES (?)", ids)
-        elif not forgotten.find(storage, [name, *(sample_id(s, name) for s in sources)]):
+        elif not forgotten.find(storage, possible):
             raise ConfigError(f"--ids: no sample has the id or key `{name}`: nothing was removed")
 
 
@@ -143,11 +178,10 @@ def _has_hashes(con: duckdb.DuckDBPyConnection, views: set[str]) -> bool:
 def _find_earlier(storage: Storage, hashes: frozenset[str]) -> frozenset[str]:
     """Return the samples with these files in all versions, because files may have been renamed."""
     samples: set[str] = set()
-    for path, _, _ in storage.find("scores"):
-        if path.endswith(".parquet") and "sha256" in storage.read_rows(path, []).column_names:
-            rows = storage.read_table(path, ["sample_id", "sha256"])
-            is_equal = pc.is_in(rows["sha256"], pa.array(sorted(hashes), pa.string()))
-            samples.update(rows.filter(is_equal)["sample_id"].to_pylist())
+    for path in parquet_files(storage, "scores", "sha256"):
+        rows = storage.read_table(path, ["sample_id", "sha256"])
+        is_equal = pc.is_in(rows["sha256"], pa.array(sorted(hashes), pa.string()))
+        samples.update(rows.filter(is_equal)["sample_id"].to_pylist())
     return frozenset(samples)
 
 
@@ -176,26 +210,14 @@ def _describe(con: duckdb.DuckDBPyConnection, storage: Storage, views: set[str])
     if _has_hashes(con, views):
         hashes = column(only_removed("sha256", "scores"))
         samples |= _find_earlier(storage, hashes)
-    downloads: frozenset[str] = frozenset()
-    if "downloads" in views:
-        place = "concat_ws(':', \"offset\", length, uri)"
-        downloads = column(only_removed(place, "downloads"))
-    datasets = storage.names("documents")
-    conversations: frozenset[str] = frozenset()
-    if "documents" in views:  # with several samples
-        ids = "(SELECT list(sample_id) FROM removed)"
-        conversations = column(
-            f"SELECT doc_id FROM documents WHERE list_has_any(sample_ids, {ids})"
-        )
+    documents = _documents_of(storage, samples)
+    if files := parquet_files(storage, "documents", "sample_ids"):  # those with several samples
+        has_removed = "list_has_any(sample_ids, (SELECT list(sample_id) FROM removed))"
+        documents |= column(f"SELECT doc_id FROM {scan_all(storage, files)} WHERE {has_removed}")
     return Removal(
         samples=samples,
-        documents=conversations
-        | {
-            doc_id(dataset, task, [sample])
-            for dataset, task, sample in itertools.product(datasets, TASKS, samples)
-        },
+        documents=documents,
         files=column(f"SELECT source || '/' || uri {own_files}"),
         keys=column(only_removed("key", "samples")) | column(f"SELECT uri {own_files}"),
         hashes=hashes,
-        downloads=frozenset(place for place in downloads if place.count(":") > 1),
     )

@@ -60,6 +60,10 @@ def find_phase(recipe: Recipe, table: str) -> PhaseSpec:
     """Return the phase that computes a table. Raises ConfigError if earlier tables are missing."""
     for comparison in compare_recipe(recipe):
         if comparison.table.table == table and isinstance(comparison.table, PhaseSpec):
+            if comparison.waits_for:
+                raise ConfigError(
+                    f"{comparison.waits_for[0]} is not up to date: run `nextscale run` first"
+                )
             return comparison.table
         if comparison.record is None:
             raise ConfigError(f"{comparison.table.table} does not exist: run `nextscale run` first")

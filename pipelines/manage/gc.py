@@ -2,7 +2,7 @@
 
 import argparse
 import time
-from contextlib import nullcontext
+from collections.abc import Callable
 
 from nextscale.infra import config
 from nextscale.infra.sql import catalog
@@ -35,8 +35,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run_command(args: argparse.Namespace) -> None:
     storage = open_workspace(args.workspace)
     days = keep_days(storage, args.workspace) if args.days is None else args.days
-    with nullcontext() if args.dry_run else leases.lock_workspace(storage):
-        _collect(storage, days, args.dry_run)
+    if args.dry_run:
+        _collect(storage, days, None)
+        return
+    with leases.lock_workspace(storage) as confirm_lease:
+        _collect(storage, days, confirm_lease)
 
 
 def keep_days(storage: Storage, place: str) -> float:
@@ -48,7 +51,9 @@ def keep_days(storage: Storage, place: str) -> float:
     return max(days.values(), default=KEEP_DAYS)
 
 
-def _collect(storage: Storage, days: float, is_dry_run: bool) -> None:
+def _collect(storage: Storage, days: float, confirm_lease: Callable[[], None] | None) -> None:
+    """Print the unused files, and remove them if there is a lease."""
+    is_dry_run = confirm_lease is None
     tables, now_s = catalog.table_paths(storage), time.time()
     unused = {table: list(unused_files(storage, table, days, now_s)) for table in tables}
     unused["media"] = list(unused_media(storage, days, now_s))
@@ -59,7 +64,9 @@ def _collect(storage: Storage, days: float, is_dry_run: bool) -> None:
         total += size_bytes
         if files:
             print(f"{table:<30} {len(files):>7,} files  {size_bytes / MEGABYTE:>12,.1f} MB")
-        for file in files if not is_dry_run else ():
-            storage.remove(file.path)
+        if confirm_lease is not None:
+            for file in files:
+                confirm_lease()  # after a long pause, a run may use the file again
+                storage.remove(file.path)
     verb = "can be removed" if is_dry_run else "removed"
     print(f"{total / MEGABYTE:,.1f} MB {verb}, versions of the last {days:g} days are kept")

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables import forgotten
 from nextscale.infra.tables.leases import BEAT_S, RUN, Lease, list_leases
 from nextscale.pipelines.arguments import add_recipe
 from nextscale.pipelines.engine.progress import clock
@@ -49,6 +50,8 @@ def run_command(args: argparse.Namespace) -> None:
         if not args.watch:
             break
         time.sleep(BEAT_S)
+    if storage.exists(forgotten.PENDING):
+        print(forgotten.UNFINISHED)
     for state in status(recipe):
         print(f"{state.state:<8} {state.table:<28} {state.reason}")
 

@@ -16,7 +16,7 @@ from nextscale.infra.cluster import session
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
-from nextscale.infra.tables import leases
+from nextscale.infra.tables import forgotten, leases
 from nextscale.infra.tables.accounting import Account, charge_to
 from nextscale.infra.tables.records import TableRecord, load_record
 from nextscale.packing.cost_model import cost_coefficients
@@ -47,6 +47,7 @@ def pack_mixture(
     """Write the packs of a mixture and print a summary. Raises ConfigError before any work."""
     mixture = config.load(Mixture, recipe_path(name), overrides)
     with leases.use_workspace(mixture.storage):
+        forgotten.require_finished(mixture.storage)
         packs = mixture_table(mixture)
         with charge_to(Account(name, mixture.name)), session(ray_address, num_cpus):
             record = materialize(mixture.storage, packs)

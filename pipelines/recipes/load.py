@@ -8,7 +8,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.pipelines.recipes.built_in import recipe_path
 from nextscale.pipelines.recipes.images import ImageRecipe
 from nextscale.pipelines.recipes.pairs import PairRecipe
-from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.recipes.recipe import Recipe, with_media
 from nextscale.pipelines.recipes.texts import TextRecipe
 from nextscale.pipelines.recipes.videos import VideoRecipe
 from nextscale.pipelines.recipes.web import WebRecipe
@@ -42,9 +42,6 @@ def build_recipe(tree: dict[str, object]) -> Recipe:
                 f"`{key}` is a section of recipes with `media: {others[0]}`, this one has "
                 f"`media: {media}`: remove the section, or change `media`"
             )
-    sources = sections.get("sources")
-    if isinstance(sources, list):
-        sections["sources"] = [
-            {"media": media, **source} if isinstance(source, dict) else source for source in sources
-        ]
+    if "sources" in sections:
+        sections["sources"] = with_media(sections["sources"], media)
     return config.build(recipe, sections)

@@ -10,7 +10,7 @@ import os
 from collections.abc import Iterable
 from dataclasses import dataclass, field, fields, replace
 from types import ModuleType
-from typing import Any, ClassVar, Literal
+from typing import Any, ClassVar, Literal, get_type_hints
 
 import pyarrow as pa
 
@@ -180,6 +180,7 @@ class Recipe:
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "workspace", os.fspath(self.workspace))  # it may be a Path
+        self._convert_sections()
         check_name("dataset", self.dataset)
         if not self.sources:
             raise ConfigError("sources is empty: list at least one")
@@ -189,7 +190,7 @@ class Recipe:
             if source.media != self.media:
                 raise ConfigError(
                     f"source `{source.name}` contains media `{source.media}`, the recipe is for "
-                    f"`{self.media}`: use one recipe per kind of media"
+                    f"`{self.media}`: set its `media`, or use one recipe per kind of media"
                 )
         self._check_media_phase()
         for group in self.scores:
@@ -199,9 +200,20 @@ class Recipe:
         self._check_noise_variants()
         self._check_level()
 
+    def _convert_sections(self) -> None:
+        """Check the sections that a program has passed, which may also be those of YAML files."""
+        if type(self) is Recipe:
+            raise ConfigError("Recipe is a base class: use ImageRecipe, TextRecipe or another one")
+        hints = get_type_hints(type(self), include_extras=True)
+        for name in (section.name for section in fields(self)):
+            value = getattr(self, name)
+            if name == "sources":
+                value = with_media(value, self.media)
+            object.__setattr__(self, name, convert(value, hints[name], name))
+
     def _check_media_phase(self) -> None:
         """Prepare the sources for the workspace, and images that are written to it first."""
-        changes: dict[str, Any] = {"workspace": self.workspace}
+        changes: dict[str, Any] = {"workspace": self.storage.root}
         if self.generate is not None:
             if self.downloads is not None:
                 raise ConfigError("a recipe cannot have both `downloads` and `generate`: use two")
@@ -307,6 +319,13 @@ class Recipe:
             if pool is not None and not (curate_only and section.name == "tokenize"):
                 pools[section.name] = pool
         return pools
+
+
+def with_media(sources: object, media: str) -> object:
+    """Return the plain values of a recipe's sources with the recipe's media as their default."""
+    if not isinstance(sources, list | tuple):
+        return sources
+    return [{"media": media, **s} if isinstance(s, dict) else s for s in sources]
 
 
 def check_unique(kind: str, names: Iterable[str]) -> None:

@@ -91,6 +91,8 @@ class Source:
             object.__setattr__(self, "media", MEDIA.get(self.kind, ("image",))[0])
         if not self.is_custom:
             self._check_kind()
+            if self.storage.is_local:  # workers may have another current folder
+                object.__setattr__(self, "path", self.storage.root)
         elif self.media not in CUSTOM_MEDIA:
             raise ConfigError(
                 f"source `{self.name}`: a class provides images or texts, not media "

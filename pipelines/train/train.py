@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from nextscale.infra.config import build, load, read
 from nextscale.infra.errors import ConfigError, PackError
-from nextscale.infra.tables import leases
+from nextscale.infra.tables import forgotten, leases
 from nextscale.infra.tables.records import TableRecord
 from nextscale.infra.training.log import read_log
 from nextscale.pipelines.arguments import add_recipe
@@ -87,6 +87,7 @@ def train_packs(recipe: "Recipe", packs: TableRecord) -> None:
     config = train_config(recipe, packs)
     assert config is not None
     assert recipe.tokenize is not None
+    forgotten.require_finished(recipe.storage)
     for name, value in recipe.tokenize.operator.metadata.items():
         if packs.metadata[name] != value:
             raise ConfigError(

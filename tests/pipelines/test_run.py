@@ -20,6 +20,7 @@ from nextscale.pipelines.engine.pool import Pool
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.recipes.images import Captions, ImageDocuments, Vllm
 from nextscale.pipelines.recipes.load import build_recipe
+from nextscale.pipelines.recipes.recipe import Pack
 from nextscale.pipelines.run import curate, outdated_tables, require_pools
 
 
@@ -119,3 +120,21 @@ def test_a_run_does_not_delete_tables_of_other_settings(texts, photos, tmp_path)
     assert load_record(storage, "caption_decisions/d") is None  # the ledger would apply them
     assert run.run(recipe).tables["tokens/d-256-r1"] == 1
     assert len(list(runs_of(storage, "tokens/d-256-r1"))) == 1
+
+
+def test_packs_are_outdated_if_a_rule_rejects_everything(texts):
+    recipe = texts(tokenize={}, pack={})
+    assert run.run(recipe).packs
+    with pytest.raises(ConfigError, match="since rejected"):
+        run.run(replace(recipe, decide={"rules": [{"name": "none", "keep": "false"}]}))
+
+
+def test_recipes_of_programs_are_checked(texts, tmp_path, monkeypatch):
+    recipe = texts()
+    with pytest.raises(ConfigError, match="outdated` is 'Keep': choose one of"):
+        replace(recipe, pack=Pack(outdated="Keep"))
+    with pytest.raises(ConfigError, match="expected a list"):
+        replace(recipe, sources=recipe.sources[0])
+    monkeypatch.chdir(tmp_path)
+    [source] = replace(recipe, sources=[{"name": "a", "kind": "parquet", "path": "rows"}]).sources
+    assert (source.media, source.path) == ("text", str(tmp_path / "rows"))

@@ -3,6 +3,7 @@
 import json
 import subprocess
 import sys
+from pathlib import Path
 
 import yaml
 
@@ -23,7 +24,7 @@ for arguments in json.loads(sys.argv[1]):
 """
 
 
-def test_reading_commands_import_few_packages(curated: Recipe) -> None:
+def test_reading_commands_import_few_packages(curated: Recipe, tmp_path: Path) -> None:
     tree = {
         "dataset": curated.dataset,
         "workspace": curated.workspace,
@@ -32,10 +33,17 @@ def test_reading_commands_import_few_packages(curated: Recipe) -> None:
     }
     path = curated.storage.path("recipe.yaml")
     curated.storage.write("recipe.yaml", yaml.safe_dump(tree).encode())
+    (tmp_path / "a.mp4").write_bytes(b"only listed")
     commands = [
         ["--help"],
         ["sql", "SELECT count(*) FROM ledger", "--workspace", curated.workspace],
         ["stats", path],
         ["status", path],
+        [
+            "status",
+            "demo_clips",
+            f"workspace={curated.workspace}",
+            f"sources.clips.path={tmp_path}",
+        ],
     ]
     subprocess.run([sys.executable, "-c", CODE, json.dumps(commands)], check=True)

@@ -20,6 +20,7 @@ from nextscale.infra.image.arrays import resize
 from nextscale.infra.image.pixels import Pixels
 from nextscale.infra.lazy_modules import cv2
 from nextscale.operators.models.fixed_batches import Network, run_fixed
+from nextscale.operators.models.model_files import RAFT_SMALL, hash_file
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -85,6 +86,8 @@ class Flow:
         """Hash or published name of RAFT's weights; "" for the other methods."""
         if not self.is_raft:
             return ""
+        if self.method == "raft_small" and not self.weights:  # without importing PyTorch
+            return hash_file(RAFT_SMALL)
         from nextscale.operators.video.flow import raft
 
         return raft.identity(self.method, self.weights)

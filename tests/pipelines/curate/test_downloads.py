@@ -106,7 +106,8 @@ def test_an_image_table_with_urls(
     assert [file.path for file in unused] == ["media/old.bin"]
     recipe.storage.write("samples/laion/_table.json", record)
 
-    # A removed image is overwritten, although it shares a file with others.
+    # A removed image is overwritten, although it shares a file with others, and so are copies.
+    recipe.storage.write("media/earlier.bin", (photos / "chelsea.png").read_bytes())
     forget(recipe, select_samples(recipe.storage, "caption = 'A cat.'", [], False))
     media = b"".join(recipe.storage.read(f"media/{n}") for n in recipe.storage.names("media"))
     cup, cat = ((photos / name).read_bytes() for name in ("coffee.png", "chelsea.png"))

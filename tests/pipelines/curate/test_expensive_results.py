@@ -128,3 +128,18 @@ def test_the_command_line_asks(recipe, monkeypatch, capsys, answer, status, mess
         sys.exit(main(["curate", "photos.yaml"]))
     assert end.value.code == status
     assert message in capsys.readouterr().err
+
+
+def test_transitions_of_other_frames(tmp_path):
+    (tmp_path / "clips").mkdir()
+    (tmp_path / "clips/a.mp4").write_bytes(b"only listed")
+
+    def clips(**frames):
+        source = {"name": "a", "kind": "folder", "path": str(tmp_path / "clips")}
+        tree = {"media": "video", "dataset": "d", "workspace": f"{tmp_path}/w", "sources": [source]}
+        return build_recipe(tree | {"frames": frames, "transitions": {"operator": CAPTIONS}})
+
+    for table in ("frames/d-256", "captions/d"):
+        store(clips(), table)
+    assert not problem(clips())
+    assert "5,000 answers of a model" in problem(clips(every_s=1))

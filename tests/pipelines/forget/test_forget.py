@@ -201,6 +201,67 @@ def test_samples_whose_files_were_deleted_before(recipe_file, update, images):
     assert len(documents_in(open_packs(storage.path("packs/photos-256")))) == 3  # of Ben
 
 
+@pytest.mark.parametrize("option", ["--where", "--ids"])
+def test_packed_samples_that_no_table_knows(recipe_file, update, images, option, capsys):
+    path = Path(recipe_file)
+    path.write_text(path.read_text().replace("\npack: {", "\npack: {outdated: keep, "))
+    update()
+    deleted = max((images / "anna").glob("*.[jp][pn]g"))
+    deleted.unlink()
+    update()
+    assert main(["gc", "-w", recipe_file, "--days", "0"]) == 0
+    (path.parent / "ids.txt").write_text(f"anna/{deleted.name}")
+    value = ANNA if option == "--where" else str(path.parent / "ids.txt")
+    assert main(["forget", recipe_file, option, value]) == 0
+    assert ("1 documents that left" in capsys.readouterr().out) == (option == "--where")
+    packs = open_packs(load_recipe(recipe_file).storage.path("packs/photos-256"))
+    assert len(documents_in(packs)) == (3 if option == "--where" else 4)
+
+
+def test_a_conversation_that_a_rule_has_rejected_since(update, photos, tmp_path, run_alone):
+    folder = tmp_path / "pairs"
+    folder.mkdir()
+    for name in ("coffee.png", "chelsea.png"):
+        shutil.copy(photos / name, folder)
+    turns = [("secret one", "x", 1), ("secret two", "x", 2), ("other", "y", 1)]
+    Image.open(folder / "coffee.png").rotate(180).save(folder / "turned.png")
+    files = {1: ("coffee.png", "chelsea.png"), 2: ("chelsea.png", "turned.png")}
+    lines = [
+        {"a": files[turn][0], "b": files[turn][1], "instruction": text, "g": group, "t": turn}
+        for text, group, turn in turns
+    ]
+    (folder / "t.jsonl").write_text("\n".join(map(json.dumps, lines)))
+    path = tmp_path / "pairs.yaml"
+    path.write_text(f"""
+media: pair
+dataset: p
+workspace: {tmp_path}/workspace
+sources: [{{name: s, kind: pairs, path: {folder}, columns: {{images: [a, b], group: g, turn: t}}}}]
+scores: [{{name: h, operators: [clarity]}}]
+tokenize: {{}}
+pack: {{packing: {{tokens_per_pack: 8192}}}}
+""")
+    update(path)
+    packs = str(tmp_path / "workspace/packs/p-256")
+    assert len(documents_in(open_packs(packs))) == 2
+    rule = {"name": "r", "keep": "caption = 'other'"}
+    curate(load_recipe(path, {"decide.rules": [rule]}), run_alone)
+    assert main(["forget", str(path), "--where", "caption LIKE 'secret%'"]) == 0
+    assert len(documents_in(open_packs(packs))) == 1
+
+
+def test_runs_wait_for_an_unfinished_removal(recipe_file, update, capsys):
+    update()
+    storage = load_recipe(recipe_file).storage
+    select_samples(storage, ANNA, [], False).save(storage)
+    assert main(["status", recipe_file]) == 0
+    assert "is not finished" in capsys.readouterr().out
+    assert main(["pack", recipe_file]) == 2
+    assert "nextscale forget" in capsys.readouterr().err
+    assert main(["forget", recipe_file]) == 0
+    forgotten.require_finished(storage)
+
+
 def test_all_samples_of_a_file(update, tmp_path):
     """Its name remains, because the source still contains it, and an empty pack is valid."""
     for name, count in (("00000.jsonl", 20), ("00001.jsonl", 3)):
@@ -264,7 +325,7 @@ def test_keys_are_whole_names(tmp_path, text, is_found):
     storage.write("rows.txt", text.encode())
     nothing = frozenset()
     keys = frozenset(["00001.tar", "b.jsonl#2", "Zoë.jpg"])
-    removal = Removal(nothing, nothing, nothing, keys, nothing, nothing)
+    removal = Removal(nothing, nothing, nothing, keys, nothing)
     assert bool(list(find_remains(storage, removal))) == is_found
 
 
