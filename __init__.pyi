@@ -12,6 +12,7 @@ from .infra.errors import WorkspaceBusyError as WorkspaceBusyError
 from .infra.image.pixels import images_of as images_of
 from .infra.sequence.layout import layout as layout
 from .infra.tables.accounting import Prices as Prices
+from .operators.models.image_features import ImageFeatures as ImageFeatures
 from .operators.operator import Operator as Operator
 from .packing.packs import open_packs as open_packs
 from .packing.reader import PackStream as PackStream

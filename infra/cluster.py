@@ -8,7 +8,7 @@ import signal
 import socket
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory, gettempdir
@@ -18,6 +18,7 @@ from typing import Any
 import ray
 from ray.autoscaler.sdk import request_resources
 from ray.data import DataContext
+from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import S3_ATTEMPTS
@@ -246,6 +247,29 @@ def wait_for_workers(
     if is_waiting:
         request_resources(bundles=[])  # tasks keep the nodes from now on
     return min(workers, num_fitting)
+
+
+def run_on_other_nodes(work: Callable[[], None]) -> None:
+    """Call ``work`` once on each other node that can run workers. Raises its exceptions."""
+    if not ray.is_initialized():
+        return
+    own = ray.get_runtime_context().get_node_id()
+    task = ray.remote(lambda: work())  # Ray only accepts functions
+    results = [
+        task.options(
+            num_cpus=0,
+            scheduling_strategy=NodeAffinitySchedulingStrategy(node["NodeID"], soft=False),
+        ).remote()
+        for node in ray.nodes()  # type: ignore[no-untyped-call]
+        if node["Alive"] and node["NodeID"] != own and node["Resources"].get("CPU")
+    ]
+    for result in results:
+        try:
+            ray.get(result)
+        except ray.exceptions.RayTaskError as error:
+            raise error.cause from None
+        except ray.exceptions.RayError:
+            pass  # the node has left
 
 
 def _count_fitting(num_cpus: float, num_gpus: float) -> int:

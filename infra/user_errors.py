@@ -13,8 +13,8 @@ from nextscale.infra.store.storage import client_errors
 EXTRAS = {  # of pyproject.toml, by the modules that they install
     "query": "duckdb pandas safetensors",
     "curate": "ray PIL pillow_heif simplejpeg cv2 jinja2 numba",
-    "models": "torch torchvision open_clip",
-    "tokenize": "transformers tiktoken torchmetrics",
+    "models": "torch torchvision open_clip transformers",
+    "tokenize": "tiktoken torchmetrics",
     "train": "deepspeed",
     "diffusion": "diffusers peft",
     "video": "av scenedetect",

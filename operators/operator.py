@@ -1,8 +1,8 @@
 """What an operator is, and how a phase calls one: Arrow table in, Arrow table out."""
 
 from collections.abc import Iterable
-from dataclasses import dataclass
-from typing import Annotated, Any, ClassVar, Protocol
+from dataclasses import dataclass, fields, is_dataclass, replace
+from typing import Annotated, Any, ClassVar, Protocol, TypeVar
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -11,6 +11,8 @@ from nextscale.infra.errors import ConfigError, PluginError
 from nextscale.infra.plugins import Plugin, is_built_in, load, source_of, wrap_error
 from nextscale.infra.schema import column, digest
 from nextscale.operators.models.image_features import ImageFeatures
+
+T = TypeVar("T")
 
 
 class Operator(Protocol):
@@ -40,12 +42,48 @@ class OptionalAttributes(Operator, Protocol):
     not_in_output: tuple[str, ...]
     # Runs before this one, once for all with an equal encoder. Default: none.
     encoder: ImageFeatures | None
+    # Whether a field `encoder` that is None receives the encoder of the recipe. Default: True.
+    takes_encoder: bool
     # The short side in pixels that images need, so that they are decoded faster. Default: all.
     enough_pixels: int
     # Whether a model answers its questions, so that the answers are stored. Default: False.
     asks_model: bool
     # Packages of optional extras that it imports later, checked before a run. Default: none.
     packages: tuple[str, ...]
+
+    def prepare(self) -> None:
+        """Download and check its models. Runs on each node before a run that needs the operator."""
+
+
+def prepare_operators(operators: Iterable[Operator]) -> None:
+    """Call ``prepare`` of operators, after that of the operators in their fields, once for each.
+
+    Raises ConfigError, which names the operator.
+    """
+    prepared: list[Any] = []
+
+    def prepare(operator: Any) -> None:
+        if operator in prepared:
+            return
+        prepared.append(operator)
+        for field in fields(operator) if is_dataclass(operator) else ():
+            if is_dataclass(type(value := getattr(operator, field.name))):
+                prepare(value)
+        try:
+            getattr(operator, "prepare", lambda: None)()
+        except ConfigError as error:
+            raise type(error)(f"operator {type(operator).__name__}: {error}") from None
+
+    for operator in operators:
+        prepare(operator)
+
+
+def use_encoder(operator: T, encoder: ImageFeatures | None) -> T:
+    """Return the operator with this encoder, unless it has its own or does not take one."""
+    has_field = is_dataclass(operator) and "encoder" in {field.name for field in fields(operator)}
+    if encoder and has_field and getattr(operator, "takes_encoder", True):
+        return replace(operator, encoder=encoder_of(operator) or encoder)  # type: ignore[type-var, arg-type]
+    return operator
 
 
 def encoder_of(operator: Operator) -> ImageFeatures | None:

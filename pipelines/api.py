@@ -19,7 +19,7 @@ from nextscale.infra.schema import ERROR_TYPE
 from nextscale.infra.sql import catalog
 from nextscale.infra.user_errors import explain_errors
 from nextscale.operators.image.probe import Probe
-from nextscale.operators.operator import Operator, apply
+from nextscale.operators.operator import Operator, apply, prepare_operators
 from nextscale.operators.text.text_probe import TextProbe
 from nextscale.pipelines.arguments import open_workspace
 from nextscale.pipelines.engine.phase_spec import check_reads, check_weights, is_transient
@@ -158,6 +158,7 @@ def _map(
 ) -> "Dataset":
     with explain_errors():
         check_weights(scoring.operators)
+        prepare_operators(scoring.operators)
     if (columns := dataset.columns(fetch_if_missing=False)) is not None:
         scoring.check(columns)
     options |= {"batch_format": "pyarrow", "batch_size": batch_rows}

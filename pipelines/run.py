@@ -23,7 +23,7 @@ from nextscale.infra.user_errors import explain_errors
 from nextscale.packing.cost_model import TRAINED, cost_coefficients
 from nextscale.pipelines.arguments import add_allow_empty, add_recipe, add_session
 from nextscale.pipelines.curate import clips, images, pairs, texts, web
-from nextscale.pipelines.curate.endpoints import check_endpoints, wait_for_engines
+from nextscale.pipelines.curate.endpoints import check_endpoints, prepare_models, wait_for_engines
 from nextscale.pipelines.curate.expensive_results import protect_results
 from nextscale.pipelines.curate.flow import Pipeline
 from nextscale.pipelines.engine.pool import SPENT
@@ -260,15 +260,16 @@ def outdated_tables(
 def require_pools(
     recipe: Recipe, outdated: Sequence[Comparison], curate_only: bool = False
 ) -> None:
-    """Wait until a worker of each pool fits into the session, and vLLM if it is needed.
+    """Wait until a worker of each pool fits into the session, and prepare the needed models.
 
-    Raises ConfigError if the nodes do not join in time.
+    Raises ConfigError if the nodes do not join in time, or a model cannot be used.
     """
     from nextscale.infra.cluster import wait_for_workers  # imports Ray
 
     for place, pool in recipe.pools(curate_only).items():
         wait_for_workers(f"{place}.pool", pool.workers, pool.num_cpus, pool.num_gpus)
     wait_for_engines(recipe, outdated)
+    prepare_models(outdated)
 
 
 def pack_table(recipe: Recipe, tokens: TableRecord, *noise_variants: TableRecord) -> PackTable:

@@ -18,6 +18,7 @@ from typing import Any
 
 import pytest
 
+from nextscale.operators.models.hub import HubOfflineError, find_checkpoint
 from nextscale.pipelines.cli import show_messages
 
 CAPTIONS = {
@@ -51,6 +52,25 @@ def ray_folder() -> Iterator[None]:
     with folder as path, pytest.MonkeyPatch.context() as patch:
         patch.setenv("RAY_TMPDIR", path)
         yield
+
+
+def published(model: str) -> str:
+    """Download a model, or skip the test if the hub is not reachable."""
+    try:
+        find_checkpoint(model).download()
+    except HubOfflineError as error:
+        pytest.skip(str(error))
+    return model
+
+
+@pytest.fixture(scope="session")
+def siglip2() -> str:
+    return published("google/siglip2-base-patch16-224")
+
+
+@pytest.fixture(scope="session")
+def smolvlm() -> str:
+    return published("HuggingFaceTB/SmolVLM-256M-Instruct")
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -1,6 +1,7 @@
 """The demo's recipe from files to trained steps.
 
-`tests/pipelines/test_changing_cluster.py` interrupts runs and compares their bytes.
+`tests/pipelines/test_changing_cluster.py` interrupts runs and compares their bytes, and
+`tests/pipelines/curate/test_real_models.py` runs the demo's encoder.
 """
 
 import hashlib
@@ -10,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from nextscale.infra.sql import catalog
-from nextscale.pipelines.demo.__main__ import print_results
+from nextscale.pipelines.demo.__main__ import OFFLINE, print_results
 from nextscale.pipelines.demo.images import write_demo_source
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.run import run
@@ -30,7 +31,7 @@ def source(tmp_path_factory):
 
 def overrides(source, workspace):
     paths = [f"workspace={workspace}", f"sources.photographs.path={source}"]
-    return [*paths, "train.steps=3", "train.warmup_steps=1"]
+    return [*paths, *OFFLINE, "train.steps=3", "train.warmup_steps=1"]
 
 
 @pytest.fixture(scope="module")

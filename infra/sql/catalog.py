@@ -55,8 +55,8 @@ _RUN_COLUMNS = {
     "retry",
     "BIGINT": "rows_in rows_out rows_failed num_cpus units rows_computed rows_retried "
     "rows_recovered",
-    "DOUBLE": "started_unix_s duration_s load_s operators_s write_s cpu_s gpu_s cost images tokens "
-    "vlm_tokens generated_images smaller_batches",
+    "DOUBLE": "started_unix_s duration_s load_s operators_s write_s cpu_s reserved_cpu_s gpu_s "
+    "cost images tokens vlm_tokens generated_images smaller_batches",
     "VARCHAR[]": "inputs",
     "JSON": "config versions pool session",
 }

@@ -17,7 +17,8 @@ USES = {
     "vlm_tokens": "tokens that a vision-language model has read or written",
     "generated_images": "images that an endpoint has generated",
     "smaller_batches": "how often memory has run out, so that later batches are smaller",
-    "cpu_s": "seconds of CPUs, besides those of a pool's workers",
+    "cpu_s": "CPU time in seconds",
+    "reserved_cpu_s": "seconds of CPUs, besides those of a pool's workers",
     "gpu_s": "seconds of GPUs, besides those of a pool's workers",
 }
 
@@ -43,8 +44,8 @@ class Prices:
             raise ConfigError(f"budget is {self.budget}: use more than 0")
 
     def cost(self, used: Mapping[str, float]) -> float:
-        """Return the price of ``cpu_s``, ``gpu_s``, ``vlm_tokens`` and ``generated_images``."""
-        hours = used["cpu_s"] * self.cpu_hour + used["gpu_s"] * self.gpu_hour
+        """Return the price of reserved CPUs and GPUs, answers and generated images."""
+        hours = used["reserved_cpu_s"] * self.cpu_hour + used["gpu_s"] * self.gpu_hour
         answers = used["vlm_tokens"] * self.million_tokens / 1e6
         return hours / 3600 + answers + used["generated_images"] * self.thousand_images / 1e3
 

@@ -1,5 +1,6 @@
 """How pleasing people would find an image: a mean rating between 1 and 10."""
 
+import os
 import re
 from dataclasses import dataclass
 from functools import lru_cache
@@ -10,11 +11,16 @@ import pyarrow as pa
 from numpy.typing import NDArray
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.image.pixels import Pixels, images_of
+from nextscale.infra.image.pixels import Pixels, images_of, to_struct
 from nextscale.infra.lazy_modules import cv2
-from nextscale.infra.schema import column, make_schema
-from nextscale.operators.models.fixed_batches import Network, run_fixed
-from nextscale.operators.models.image_features import Features, ImageFeatures, features_of
+from nextscale.infra.schema import ERROR_TYPE, column, make_schema
+from nextscale.operators.models.fixed_batches import Network, choose_device, run_fixed
+from nextscale.operators.models.image_features import (
+    Features,
+    ImageFeatures,
+    features_of,
+    require_encoder,
+)
 from nextscale.operators.models.model_files import NIMA, hash_file
 
 if TYPE_CHECKING:
@@ -34,7 +40,7 @@ class Aesthetics:
     christophschuhmann/improved-aesthetic-predictor. Both exist for ViT-L-14-quickgelu of OpenAI,
     the linear one also for ViT-B-32 and ViT-B-16.
 
-    Raises ValueError (from ``identity``) if the head is not found or does not fit the encoder.
+    Raises ConfigError (from ``prepare``) if the head is not found or does not fit the encoder.
     """
 
     writes: ClassVar[pa.Schema] = make_schema(
@@ -43,14 +49,14 @@ class Aesthetics:
     version: ClassVar[int] = 1
     packages: ClassVar[tuple[str, ...]] = ("torch",)
 
-    encoder: ImageFeatures | None = None
+    encoder: ImageFeatures | None = None  # default with a `head`: that of the recipe
     head: str = ""  # path of the head's weights, for an encoder
     batch_rows: int = 16  # images per forward pass, without an encoder
     device: str = "cpu"  # without an encoder
 
     def __post_init__(self) -> None:
-        if (self.encoder is None) != (not self.head):
-            raise ConfigError("`encoder` and `head` need each other: set both or neither")
+        if self.encoder is not None and not self.head:
+            raise ConfigError("`encoder` needs a `head`: set both or neither")
         if self.batch_rows < 1:
             raise ConfigError(f"batch_rows is {self.batch_rows}: choose at least 1")
 
@@ -59,15 +65,22 @@ class Aesthetics:
         return (self.encoder.column if self.encoder else "image", "error")
 
     @property
+    def takes_encoder(self) -> bool:
+        return bool(self.head)
+
+    @property
     def identity(self) -> str:
         """Hash of the bundled weights or of the head; an encoder has its own identity."""
-        if self.encoder is None:
-            return hash_file(NIMA)
-        import open_clip
+        if self.head and not os.path.isfile(self.head):
+            raise ConfigError(f"head {self.head} does not exist: check the path")
+        return hash_file(self.head or NIMA)
 
-        config = open_clip.get_model_config(self.encoder.model) or {}
-        _check_size(load_head(self.head), self.head, config.get("embed_dim"))
-        return hash_file(self.head)
+    def prepare(self) -> None:
+        """Raise ConfigError if the head does not fit the encoder."""
+        if self.head:
+            encoder = require_encoder(self.encoder)
+            grey = to_struct([np.full((64, 64, 3), 128, np.uint8)])
+            self(encoder(pa.table({"image": grey, "error": pa.nulls(1, ERROR_TYPE)})))
 
     def __call__(self, batch: pa.Table) -> pa.Table:
         if self.encoder is None:
@@ -91,7 +104,7 @@ class Aesthetics:
 
     def _load_head(self) -> Network[Features]:
         assert self.encoder is not None
-        head = load_head(self.head, self.encoder.device)
+        head = load_head(self.head, choose_device(self.encoder.device))
 
         def rate(features: "Tensor") -> "Tensor":
             _check_size(head, self.head, features.shape[1])
@@ -123,13 +136,13 @@ def load_head(path: str, device: str = "cpu") -> "nn.Sequential":
         layer.load_state_dict({"weight": weight, "bias": bias})
         layers.append(layer)
     if not layers or layers[-1].out_features != 1:
-        raise ValueError(f"{path} is not a LAION aesthetic head: it contains {', '.join(tensors)}")
+        raise ConfigError(f"{path} is not a LAION aesthetic head: it contains {', '.join(tensors)}")
     return nn.Sequential(*layers).eval().requires_grad_(False).to(device)
 
 
-def _check_size(head: "nn.Sequential", path: str, num_features: int | None) -> None:
+def _check_size(head: "nn.Sequential", path: str, num_features: int) -> None:
     expected = next(head.parameters()).shape[1]
-    if num_features not in (None, expected):
+    if num_features != expected:
         raise ConfigError(
             f"head {path} takes {expected} features, but the encoder has {num_features}: choose "
             "the head that was trained for this encoder"

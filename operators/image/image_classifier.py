@@ -1,7 +1,7 @@
 """Probabilities by any image classifier of Hugging Face transformers."""
 
 from dataclasses import dataclass
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar
 
@@ -10,14 +10,11 @@ import pyarrow as pa
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import Pixels, images_of
 from nextscale.infra.schema import column
-from nextscale.operators.models.fixed_batches import Network, run_fixed
-from nextscale.operators.models.model_files import hash_folder
+from nextscale.operators.models.fixed_batches import Network, choose_device, run_fixed
+from nextscale.operators.models.hub import Checkpoint, find_checkpoint
 
 if TYPE_CHECKING:
     from torch import Tensor
-
-_WEIGHTS = "model*.safetensors*"  # in one file, or in several with an index
-_FILES = ("config.json", "preprocessor_config.json", _WEIGHTS)
 
 
 @dataclass(frozen=True)
@@ -29,12 +26,12 @@ class ImageClassifier:
     the transformers pipeline ``image-classification``. For several classes in one column, they are
     added, or for a multi-label model (see ``problem_type`` in its config) the highest is taken.
 
-    Raises ValueError (from ``identity``) if the model is not found, is not stored as safetensors,
-    or does not have the classes.
+    Raises ConfigError (from ``prepare``) if the model has no trained head or lacks a class.
     """
 
     reads: ClassVar[tuple[str, ...]] = ("image", "error")
-    version: ClassVar[int] = 1
+    version: ClassVar[int] = 2
+    packages: ClassVar[tuple[str, ...]] = ("torch", "transformers")
     not_in_output: ClassVar[tuple[str, ...]] = ("model", "revision")  # their hash is the identity
 
     model: str  # a local folder, or a hub id (`organisation/name`) to download
@@ -42,7 +39,7 @@ class ImageClassifier:
     columns: dict[str, str | tuple[str, ...]]
     revision: str | None = None  # of a hub id: commit, tag or branch; default: the main branch
     batch_rows: int = 16  # images per forward pass
-    device: str = "cpu"
+    device: str = "auto"  # cpu, cuda or cuda:N; auto: a GPU if the worker has one
 
     def __post_init__(self) -> None:
         if not self.model:
@@ -67,12 +64,28 @@ class ImageClassifier:
             ]
         )
 
+    @cached_property
+    def checkpoint(self) -> Checkpoint:
+        return find_checkpoint(self.model, self.revision)
+
     @property
     def identity(self) -> str:
-        """Hashes of the weights, the config and the preprocessor config."""
-        folder = find_model(self.model, self.revision)
-        _check_classes(self.model, folder, [c for some in self._classes.values() for c in some])
-        return hash_folder(folder, *_FILES)
+        """The commit, or the hashes of the folder's files."""
+        return self.checkpoint.identity
+
+    def prepare(self) -> None:
+        """Download the model. Raises ConfigError unless it has a trained head with the classes."""
+        self.checkpoint.check()
+        folder = self.checkpoint.download()
+        if not any(folder.glob("model*.safetensors")):
+            raise ConfigError(f"model {self.model!r} has no safetensors weights: choose another")
+        network, _ = load_classifier.__wrapped__(folder, "cpu")
+        known = network.config.id2label.values()
+        if unknown := [c for some in self._classes.values() for c in some if c not in known]:
+            raise ConfigError(
+                f"model {self.model!r} does not have the class {unknown[0]!r}. Its classes are: "
+                f"{', '.join(known)[:500]}"
+            )
 
     def __call__(self, batch: pa.Table) -> pa.Table:
         rows = run_fixed(images_of(batch), self._load, self.batch_rows, self.device)
@@ -92,7 +105,7 @@ class ImageClassifier:
         import torch
         from PIL import Image
 
-        network, processor = load_classifier(find_model(self.model, self.revision), self.device)
+        network, processor = load_classifier(self.checkpoint.download(), choose_device(self.device))
         config = network.config
         # As the pipeline of transformers decides it.
         is_multi_label = (
@@ -121,53 +134,12 @@ class ImageClassifier:
 def load_classifier(folder: Path, device: str) -> tuple[Any, Any]:
     """Load the model in ``folder`` in fp32, and its image processor, once per process.
 
-    Raises ValueError if weights are missing, for example those of the classification layer.
+    Raises ConfigError if weights are missing, for which transformers would use random values.
     """
+    import torch
     from transformers import AutoImageProcessor, AutoModelForImageClassification
 
-    network, report = AutoModelForImageClassification.from_pretrained(
-        folder, use_safetensors=True, dtype="float32", output_loading_info=True
-    )
-    if missing := sorted(report["missing_keys"]):
-        raise ValueError(
-            f"{folder} has no weights for {missing[0]}: choose a model that was trained for image "
-            "classification"
-        )
-    processor = AutoImageProcessor.from_pretrained(folder)
-    return network.eval().requires_grad_(False).to(device), processor
+    from nextscale.operators.models.transformers_encoder import load_weights
 
-
-def find_model(model: str, revision: str | None = None) -> Path:
-    """Return the folder of a model; a hub id is downloaded unless it is in the local cache.
-
-    Raises ValueError if there is no such folder or hub id.
-    """
-    return Path(model) if Path(model).is_dir() else _download(model, revision)
-
-
-@lru_cache
-def _download(hub_id: str, revision: str | None) -> Path:
-    from huggingface_hub import snapshot_download
-    from huggingface_hub.errors import HfHubHTTPError, HFValidationError, LocalEntryNotFoundError
-
-    try:
-        return Path(snapshot_download(hub_id, revision=revision, allow_patterns=list(_FILES)))
-    except (HfHubHTTPError, HFValidationError, LocalEntryNotFoundError) as error:
-        reason = " ".join(str(error).split())
-        raise ValueError(
-            f"model {hub_id!r} is not a local folder and cannot be downloaded ({reason}). Check "
-            "`model` and `revision`"
-        ) from None
-
-
-def _check_classes(model: str, folder: Path, classes: list[str]) -> None:
-    from transformers import AutoConfig
-
-    if not any(folder.glob(_WEIGHTS)):
-        raise ConfigError(f"model {model!r} has no safetensors weights: choose one that has them")
-    known = AutoConfig.from_pretrained(folder).id2label.values()
-    if unknown := [name for name in classes if name not in known]:
-        raise ConfigError(
-            f"model {model!r} does not have the class {unknown[0]!r}. Its classes are: "
-            f"{', '.join(known)}"
-        )
+    network = load_weights(AutoModelForImageClassification, folder, torch.float32)
+    return network.to(device), AutoImageProcessor.from_pretrained(folder)

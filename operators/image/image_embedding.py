@@ -35,7 +35,7 @@ class ImageEmbedding:
     version: ClassVar[int] = 1
     packages: ClassVar[tuple[str, ...]] = ("torch",)
 
-    encoder: ImageFeatures | None = None  # its features are the embedding
+    encoder: ImageFeatures | None = None  # default: that of the recipe, if it has one
     batch_rows: int = 16  # images per forward pass, without an encoder
     device: str = "cpu"  # without an encoder
 

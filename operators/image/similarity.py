@@ -3,30 +3,32 @@
 from dataclasses import dataclass
 from typing import ClassVar, Literal
 
+import numpy as np
 import pyarrow as pa
 
 from nextscale.infra.schema import column
-from nextscale.operators.models.fixed_batches import Network, run_fixed
-from nextscale.operators.models.image_features import ImageFeatures, features_of
+from nextscale.operators.models.image_features import ImageFeatures, features_of, require_encoder
+
+MAX_CHARACTERS = 4_000  # of a caption that are scored, which are about 20 pieces
 
 
 @dataclass(frozen=True)
 class CaptionSimilarity:
     """Write ``caption_similarity`` or ``text_similarity``, the cosine of image and text features.
 
-    The scale depends on the model: CLIP ViT-L/14 gives 0.2 to 0.3 for a fitting caption, so look at
-    the distribution before you choose a threshold. Captions are truncated to the model's context.
-    Rows without a caption get null.
+    The scale depends on the model. In rules, ``$caption_threshold`` is the measured threshold of
+    the encoder. A caption that exceeds the model's context is scored in pieces, and the best one
+    counts. Rows without a caption get null.
     """
 
-    version: ClassVar[int] = 1
+    version: ClassVar[int] = 2
 
-    encoder: ImageFeatures  # its text encoder is used, too
+    encoder: ImageFeatures | None = None  # default: that of the recipe
     of: Literal["caption", "text"] = "caption"  # the given caption, or the generated one
 
     @property
     def reads(self) -> tuple[str, ...]:
-        return (self.encoder.column, self.of, "error")
+        return (self.encoder.column if self.encoder else "image", self.of, "error")
 
     @property
     def writes(self) -> pa.Schema:
@@ -37,20 +39,22 @@ class CaptionSimilarity:
         name = f"{self.of}_similarity"
         return pa.schema([column(name, pa.float32(), "-1..1", meaning[self.of])])
 
-    def __call__(self, batch: pa.Table) -> pa.Table:
-        images = features_of(batch, self.encoder)
-        captions = [
-            None if image is None else text or None
-            for image, text in zip(images, batch.column(self.of).to_pylist(), strict=True)
-        ]
-        texts = run_fixed(captions, self.load, self.encoder.batch_rows, self.encoder.device)
-        scores = [
-            None if image is None or text is None else float(image @ text)
-            for image, text in zip(images, texts, strict=True)
-        ]
-        return batch.append_column(self.writes.field(0), pa.array(scores, pa.float32()))
+    def prepare(self) -> None:
+        """Raise ConfigError unless there is an encoder for texts."""
+        require_encoder(self.encoder).encode_prompts(["a photo"])
 
-    def load(self) -> Network[str]:
-        """Return the text encoder."""
-        model = self.encoder.open_clip()
-        return Network(lambda caption: model.tokenize([caption])[0], model.encode_tokens)
+    def __call__(self, batch: pa.Table) -> pa.Table:
+        encoder = require_encoder(self.encoder)
+        images = features_of(batch, encoder)
+        pieces = [
+            (row, piece)
+            for row, text in enumerate(batch.column(self.of).to_pylist())
+            if text and images[row] is not None
+            for piece in encoder.split_text(text[:MAX_CHARACTERS])
+        ]
+        scores: dict[int, float] = {}
+        texts = encoder.encode_texts([piece for _, piece in pieces])
+        for (row, _), features in zip(pieces, texts, strict=True):
+            scores[row] = max(scores.get(row, -1.0), float(np.dot(images[row], features)))  # type: ignore[arg-type]
+        values = pa.array(map(scores.get, range(len(batch))), pa.float32())
+        return batch.append_column(self.writes.field(0), values)

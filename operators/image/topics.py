@@ -1,10 +1,11 @@
 """What an image shows: zero-shot topics, for balancing a dataset."""
 
 import json
+import re
 from dataclasses import dataclass, field
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from pathlib import Path
-from typing import TYPE_CHECKING, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar
 
 import numpy as np
 import pyarrow as pa
@@ -15,14 +16,14 @@ from nextscale.infra.config import check_range
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import Pixels, images_of, resize_crop
 from nextscale.infra.schema import column, make_schema
+from nextscale.operators.columns import append_rows
 from nextscale.operators.models.fixed_batches import Network, run_fixed
 from nextscale.operators.models.image_features import Features, ImageFeatures, features_of
 from nextscale.operators.models.model_files import EFFICIENTNET, TOPIC_EMBEDDINGS, hash_file
+from nextscale.operators.models.thresholds import default_threshold
 
 if TYPE_CHECKING:
     from torch import Tensor
-
-    from nextscale.operators.models.open_clip_model import OpenClip
 
 OTHER = "other"
 _NUM_LABELS = 10  # T of the ConSE paper, which found 10 best
@@ -43,6 +44,27 @@ _PROMPTS = {
 }
 TOPICS = {topic: tuple(prompts.split(", ")) for topic, prompts in _PROMPTS.items()}
 
+# The same topics for an encoder, whose prompts complete a template.
+_PHRASES = {
+    "landscape": "a landscape, mountains, the sea, a beach, a field, a forest, the sky",
+    "human": "a person, people, a man, a woman, a child, a group of people",
+    "animal": "an animal, a dog, a cat, a bird, an insect, a fish, a horse, a reptile, "
+    "wild animals, farm animals",
+    "plant": "a plant, flowers, a tree, a mushroom, a garden",
+    "food": "food, a meal, fruit, vegetables, a drink, a dessert",
+    "vehicle": "a vehicle, a car, a bus, a train, an aircraft, a boat, a motorcycle, a bicycle, "
+    "a truck",
+    "building": "a building, a house, a church, a tower, a bridge, a city street",
+    "indoor": "a room, a kitchen, a living room, a bathroom, a bedroom, a shop, an office",
+    "sport": "a sports game, an athlete, a person doing sports",
+    "object": "an object, a tool, an electronic device, a toy, a musical instrument, "
+    "a household item",
+    "text": "text, a document, a sign, a screenshot, handwriting, a book cover",
+}
+# Some images are closer to all texts than others. These prompts measure by how much.
+_NEUTRAL = ("something", "a scene", "a thing", "a place")
+_LOGIT_SCALE = 100.0  # that of CLIP (A. Radford et al., arXiv:2103.00020); SigLIP's is similar
+
 
 @dataclass(frozen=True)
 class Topics:
@@ -55,24 +77,19 @@ class Topics:
     probabilities, so it is low if the classifier does not recognise anything. ImageNet has no
     people: ``human`` is recognised by clothes.
 
-    With an ``encoder``, the score is the probability of the topic's best prompt, 0..1: sigmoid for
-    SigLIP, softmax over the topics for CLIP. A good model is SigLIP 2
-    (``ViT-SO400M-16-SigLIP2-384``, ``webli``).
+    With an ``encoder``, each topic also has a column such as ``topic_human``, 0..1, which does not
+    depend on the other topics. It compares the topic's best prompt with neutral prompts such as
+    "something": at 0.5, they fit equally well. With SigLIP 2, an image shows a topic above 0.6.
 
-    Raises ValueError for unknown topics and for prompts or templates that cannot be used.
+    Raises ConfigError for unknown topics and for prompts or templates that cannot be used.
     """
 
-    writes: ClassVar[pa.Schema] = make_schema(
-        column("topic", pa.string(), "", "best topic, or `other` below the floor"),
-        column("topic_score", pa.float32(), "-1..1", "how well the best topic fits"),
-    )
-    version: ClassVar[int] = 1
+    version: ClassVar[int] = 2
     packages: ClassVar[tuple[str, ...]] = ("torch",)
 
-    encoder: ImageFeatures | None = None  # its text encoder is used, too
+    encoder: ImageFeatures | None = None  # default: that of the recipe, if it has one
     topics: tuple[str, ...] = ()  # default: all of `prompts`, or all that are known
-    # The topic is `other` if the best score is lower. Default: 0.2 without an encoder, 0 with one;
-    # each model has its own scale, so look at the scores of images that show none of the topics.
+    # The topic is `other` if the best score is lower. Default: see `operators.models.thresholds`.
     floor: float | None = None
     # Without an encoder: file of tests/maintenance/make_embeddings.py, for topics of your own.
     embeddings: str = ""
@@ -95,8 +112,19 @@ class Topics:
                     f"prompts of topic {topic!r} are {list(prompts)}: set at least one prompt, and "
                     f"do not define `{OTHER}`"
                 )
-        if self.encoder is None:
-            self._check_known()
+        if len({*self.writes.names}) < len(self.writes):
+            raise ConfigError(f"the columns {', '.join(self.writes.names)} repeat: rename a topic")
+
+    @property
+    def writes(self) -> pa.Schema:
+        return make_schema(
+            column("topic", pa.string(), "", "best topic, or `other` below the floor"),
+            column("topic_score", pa.float32(), "-1..1", "how well the best topic fits"),
+            *(
+                column(_column_of(name), pa.float32(), "0..1", f"how well the topic `{name}` fits")
+                for name in (self.names if self.encoder else ())
+            ),
+        )
 
     @property
     def reads(self) -> tuple[str, ...]:
@@ -107,32 +135,45 @@ class Topics:
         """Hashes of the classifier and the embeddings; an encoder has its own identity."""
         if self.encoder:
             return ""
+        self._check_known()
         return f"{hash_file(EFFICIENTNET)} {hash_file(self._embeddings_file)}"
 
     @property
     def names(self) -> tuple[str, ...]:
         """The topics that images are compared with."""
-        known = self.prompts or TOPICS if self.encoder else _read_prompts(self._embeddings_file)
-        return self.topics or tuple(known)
+        if self.topics or self.prompts or not self.embeddings or self.encoder:
+            return self.topics or tuple(self.prompts or TOPICS)
+        self._check_known()
+        return tuple(_read_prompts(self._embeddings_file))
+
+    def prepare(self) -> None:
+        """Encode the prompts, so that workers do not load the text encoder. Raises ConfigError."""
+        self._min_score()
+        if self.encoder is None:
+            self._check_known()
+        else:
+            _ = self._prompt_features
 
     def __call__(self, batch: pa.Table) -> pa.Table:
         if self.encoder is None:
-            images = images_of(batch)
-            outputs = run_fixed(images, self._load_conse, self.batch_rows, self.device)
+            outputs = run_fixed(images_of(batch), self._load_conse, self.batch_rows, self.device)
         else:
             features = features_of(batch, self.encoder)
-            rows, device = self.encoder.batch_rows, self.encoder.device
-            outputs = run_fixed(features, self._load_zero_shot, rows, device)
-        default = 0.0 if self.encoder else 0.2
-        floor = default if self.floor is None else self.floor
-        names = self.names
-        scores = [None if output is None else float(output.max()) for output in outputs]
-        topics = [
-            None if output is None else names[output.argmax()] if output.max() >= floor else OTHER
-            for output in outputs
-        ]
-        batch = batch.append_column(self.writes.field("topic"), pa.array(topics, pa.string()))
-        return batch.append_column(self.writes.field("topic_score"), pa.array(scores, pa.float32()))
+            outputs = [None if row is None else self._zero_shot(row) for row in features]
+        names, floor = self.names, self._min_score()
+        rows: list[dict[str, Any]] = [{} for _ in outputs]
+        for row, scores in zip(rows, outputs, strict=True):
+            if scores is not None:
+                row["topic"] = names[scores.argmax()] if scores.max() >= floor else OTHER
+                row["topic_score"] = float(scores.max())
+                row |= dict(zip(self.writes.names[2:], scores.tolist(), strict=False))
+        return append_rows(batch, self.writes, rows)
+
+    def _min_score(self) -> float:
+        if self.floor is not None:
+            return self.floor
+        model = self.encoder.model if self.encoder else ""
+        return float(default_threshold(model, "topic", "`floor`"))
 
     @property
     def _embeddings_file(self) -> Path:
@@ -175,30 +216,27 @@ class Topics:
 
         return Network(_prepare, score)
 
-    def _load_zero_shot(self) -> Network[Features]:
-        import torch
-
+    @cached_property
+    def _prompt_features(self) -> list[Features]:
+        """The features [prompts, d] of the neutral prompts, and then those of each topic."""
         assert self.encoder is not None
-        model = self.encoder.open_clip()
-        prompts = [self.prompts.get(name, TOPICS.get(name, (name,))) for name in self.names]
-        wordings = tuple(
-            tuple(template.format(prompt) for template in self.templates or ("{}",))
-            for prompts_of_topic in prompts
-            for prompt in prompts_of_topic
-        )
-        texts = _encode_prompts(model, wordings)
-        num_prompts = [len(prompts_of_topic) for prompts_of_topic in prompts]
+        known = {name: tuple(text.split(", ")) for name, text in _PHRASES.items()} | self.prompts
+        groups = [_NEUTRAL, *(known.get(name, (name,)) for name in self.names)]
+        templates = self.templates or ("{}",)
+        texts = [t.format(prompt) for group in groups for prompt in group for t in templates]
+        features = self.encoder.encode_prompts(texts)
+        means = features.reshape(-1, len(templates), features.shape[1]).mean(1)
+        means /= np.linalg.norm(means, axis=1, keepdims=True)
+        return np.split(means, np.cumsum([len(group) for group in groups[:-1]]))
 
-        def score(features: "Tensor") -> "Tensor":
-            cosines = torch.split(features @ texts.T, num_prompts, dim=1)
-            return model.probabilities(torch.stack([c.amax(1) for c in cosines], dim=1))
-
-        return Network(np.asarray, score)
+    def _zero_shot(self, features: Features) -> NDArray[np.float32]:
+        neutral, *topics = (prompts @ features for prompts in self._prompt_features)
+        logits = _LOGIT_SCALE * (np.array([cosines.max() for cosines in topics]) - neutral.mean())
+        return (1 / (1 + np.exp(-logits.astype(np.float64)))).astype(np.float32)
 
 
-@lru_cache(maxsize=4)
-def _encode_prompts(model: "OpenClip", wordings: tuple[tuple[str, ...], ...]) -> "Tensor":
-    return model.prompt_features(wordings)
+def _column_of(topic: str) -> str:
+    return "topic_" + re.sub(r"\W+", "_", topic.lower())
 
 
 @lru_cache(maxsize=4)

@@ -16,6 +16,7 @@ from numpy.typing import ArrayLike, NDArray
 from nextscale.infra.networks.memory import max_batch_rows
 
 if TYPE_CHECKING:  # torch takes seconds to import, and recipes import all operators
+    import torch
     from torch import Tensor
 
 Row = TypeVar("Row")
@@ -30,6 +31,27 @@ class Network(NamedTuple, Generic[Row]):
 
     prepare: Callable[[Row], ArrayLike]
     forward: "Callable[[Tensor], Tensor]"
+
+
+def choose_device(device: str) -> str:
+    """Return the device, which for `auto` is a GPU if this process can use one."""
+    import torch
+
+    if device != "auto":
+        return device
+    return "cuda" if torch.cuda.is_available() else "cpu"
+
+
+def choose_dtype(precision: str, device: str) -> "torch.dtype":
+    """Return fp32 or bf16. `auto` selects bf16 if the device has instructions for it."""
+    import torch
+
+    is_half = precision == "bf16"
+    if precision == "auto" and device == "cpu":
+        is_half = bool(torch.cpu.get_capabilities().get("avx512_bf16"))
+    elif precision == "auto" and device.startswith("cuda"):
+        is_half = torch.cuda.is_bf16_supported(including_emulation=False)
+    return torch.bfloat16 if is_half else torch.float32
 
 
 def run_fixed(
@@ -50,6 +72,7 @@ def run_fixed(
         return outputs
     import torch
 
+    device = choose_device(device)
     network, batch_rows = load(), min(batch_rows, max_batch_rows())
     exact = torch.backends.cudnn.flags(
         enabled=True, benchmark=False, deterministic=True, allow_tf32=False

@@ -1,23 +1,29 @@
-"""Image features of a CLIP or SigLIP model, computed once for all operators that need them.
+"""Image features of a SigLIP, CLIP or DINOv2 model, computed once for all operators that need them.
 
 Aesthetic heads, zero-shot topics, caption similarity and embeddings may use the same image encoder.
 The encoder is therefore an operator of its own, and they read its column, which is never stored.
 """
 
+import io
+import os
+import re
+from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, ClassVar, Literal
+from functools import cached_property, lru_cache, partial
+from typing import Any, ClassVar, Literal
 
 import numpy as np
 import pyarrow as pa
 from numpy.typing import NDArray
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.image.pixels import Pixels, images_of
-from nextscale.infra.schema import column
-from nextscale.operators.models.fixed_batches import Network, run_fixed
-
-if TYPE_CHECKING:
-    from nextscale.operators.models.open_clip_model import OpenClip
+from nextscale.infra.image.pixels import images_of
+from nextscale.infra.schema import column, digest
+from nextscale.infra.store.storage import Storage
+from nextscale.operators.models.fixed_batches import Network, choose_device, choose_dtype, run_fixed
+from nextscale.operators.models.hub import Checkpoint, explain_damage, find_checkpoint
+from nextscale.operators.models.thresholds import SIGLIP2
 
 Features = NDArray[np.float32]
 
@@ -26,30 +32,36 @@ Features = NDArray[np.float32]
 class ImageFeatures:
     """Write L2-normalised image features; operators with equal encoders share the column.
 
-    Raises ValueError (from ``identity``) for a model that is not found.
+    Raises ConfigError (from ``identity`` and ``prepare``) for a model that cannot be used.
     """
 
     reads: ClassVar[tuple[str, ...]] = ("image", "error")
-    version: ClassVar[int] = 1
+    version: ClassVar[int] = 2
+    packages: ClassVar[tuple[str, ...]] = ("torch", "transformers", "open_clip")
+    not_in_output: ClassVar[tuple[str, ...]] = ("model", "revision")  # they are in the identity
 
-    model: str  # an architecture of open_clip, hf-hub:ID or local-dir:PATH: see `open_clip_model`
+    # A hub id or a folder, in the format of transformers or open_clip, or an architecture of the
+    # latter
+    model: str
     pretrained: str = ""  # of an architecture: a published tag, or the path of a weights file
-    batch_rows: int = 16  # images per forward pass; best a divisor of the pool's `batch_rows`
-    device: str = "cpu"
-    precision: Literal["fp32", "bf16"] = "fp32"  # bf16 is many times as fast on a GPU
+    revision: str | None = None  # of a hub id: commit, tag or branch; default: the main branch
+    batch_rows: int = 8  # images per forward pass; best a divisor of the pool's `batch_rows`
+    device: str = "auto"  # cpu, cuda or cuda:N; auto: a GPU if the worker has one
+    # auto: bf16 on GPUs and on CPUs that have instructions for it, where it is much faster
+    precision: Literal["auto", "fp32", "bf16"] = "auto"
 
     def __post_init__(self) -> None:
         if not self.model:
-            raise ConfigError(
-                "`model` is empty: see operators/models/open_clip_model.py for its forms"
-            )
+            raise ConfigError(f"`model` is empty: set a folder, or a hub id such as {SIGLIP2}")
+        # open_clip's own prefixes for hub ids and folders
+        object.__setattr__(self, "model", re.sub("^(hf-hub|local-dir):", "", self.model))
         if self.batch_rows < 1:
             raise ConfigError(f"batch_rows is {self.batch_rows}: choose at least 1")
 
     @property
     def column(self) -> str:
         """Name of the column, which contains every setting that the features depend on."""
-        encoder = f"{self.model}/{self.pretrained}" if self.pretrained else self.model
+        encoder = "/".join(filter(None, (self.model, self.pretrained, self.revision)))
         return f"features:{encoder}:{self.device}:{self.precision}:{self.batch_rows}"
 
     @property
@@ -57,28 +69,107 @@ class ImageFeatures:
         meaning = f"L2-normalised image features of {self.model}"
         return pa.schema([column(self.column, pa.list_(pa.float32()), "", meaning)])
 
+    @cached_property
+    def checkpoint(self) -> Checkpoint | None:
+        """The version of the model; None for an architecture of open_clip."""
+        is_architecture = "/" not in self.model and not os.path.isdir(self.model)
+        return None if is_architecture else find_checkpoint(self.model, self.revision)
+
     @property
     def identity(self) -> str:
-        """Hash or published name of the weights."""
+        """The commit, hash or published name of the weights."""
+        if self.checkpoint is not None:
+            return self.checkpoint.identity
         from nextscale.operators.models import open_clip_model
 
         return open_clip_model.identity(self.model, self.pretrained)
 
+    def prepare(self) -> None:
+        """Download the model, and check that it can be loaded."""
+        if self.checkpoint is not None:
+            self.checkpoint.check()
+        self._load_checked(False)
+
     def __call__(self, batch: pa.Table) -> pa.Table:
-        features = run_fixed(images_of(batch), self._load, self.batch_rows, self.device)
+        features = run_fixed(
+            images_of(batch), partial(self._network, False), self.batch_rows, self.device
+        )
         return batch.append_column(self.writes.field(0), to_lists(features, pa.float32()))
 
-    def open_clip(self) -> "OpenClip":
-        """Load the model, once per process for all operators that use it."""
-        from nextscale.operators.models import open_clip_model
+    def encode_texts(self, texts: Sequence[str | None]) -> list[Features | None]:
+        """Return the L2-normalised features [d] of texts, which are cut at the model's context."""
+        return run_fixed(texts, partial(self._network, True), self.batch_rows, self.device)
 
-        return open_clip_model.load_open_clip(
-            self.model, self.pretrained, self.device, self.precision
-        )
+    def split_text(self, text: str) -> list[str]:
+        """Return pieces of a text that fit into the model's context, cut between sentences."""
+        tokenize = self._network(True).prepare
+        # Only a text that is cut has the same tokens with another word at its end.
+        if len(text) < 2 or not np.array_equal(tokenize(text), tokenize(f"{text} end")):
+            return [text]
+        middle = len(text) // 2
+        for gap in (r"[.!?]\s|[。！？\n]", r"\s", "."):
+            ends = [m.end() for m in re.finditer(gap, text) if abs(m.end() - middle) <= middle // 2]
+            if ends:
+                break
+        end = min(ends, key=lambda end: abs(end - middle))
+        halves = (text[:end].strip(), text[end:].strip())
+        return [piece for half in halves if half for piece in self.split_text(half)]
 
-    def _load(self) -> Network[Pixels]:
-        model = self.open_clip()
-        return Network(model.prepare, model.encode_images)
+    def encode_prompts(self, prompts: Sequence[str]) -> Features:
+        """Return the features [prompts, d] of fixed texts, from a cache next to the hub's.
+
+        Workers then need neither the time for them nor the memory of the text encoder.
+        """
+        from huggingface_hub import constants
+
+        name = digest(str(self.version), self.identity, *prompts)
+        cache, file = Storage(f"{constants.HF_ASSETS_CACHE}/nextscale"), f"prompts-{name}.npy"
+        with suppress(OSError):
+            return np.load(io.BytesIO(cache.read(file)))
+        load = partial(self._load_checked, True)
+        features = np.stack([row for row in run_fixed(prompts, load, 4) if row is not None])
+        content = io.BytesIO()
+        np.save(content, features)
+        with suppress(OSError):  # the cache may be read-only
+            cache.write(file, content.getvalue())
+        return features
+
+    def _network(self, is_text: bool) -> Network[Any]:
+        return _load_once(self, is_text, self.identity)
+
+    def _load_checked(self, is_text: bool) -> Network[Any]:
+        """Load an encoder that gives the same values on every machine. Raises ConfigError."""
+        with explain_damage(self.model):
+            return self._load(is_text, "cpu", "fp32")
+
+    def _load(self, is_text: bool, device: str, precision: str) -> Network[Any]:
+        from nextscale.operators.models import open_clip_model, transformers_encoder
+
+        device = choose_device(device)
+        dtype = choose_dtype(precision, device)
+        folder = None if self.checkpoint is None else self.checkpoint.download()
+        if folder is None or transformers_encoder.model_type(folder) is None:
+            name = self.model if folder is None else f"local-dir:{folder}"
+            both = open_clip_model.load_open_clip(
+                name, self.pretrained, device, dtype, self.identity
+            )
+            return both.texts if is_text else both.images
+        if is_text:
+            return transformers_encoder.load_text_encoder(folder, device, dtype)
+        return transformers_encoder.load_image_encoder(folder, device, dtype)
+
+
+@lru_cache(maxsize=4)
+def _load_once(encoder: ImageFeatures, is_text: bool, _identity: str) -> Network[Any]:
+    """Load an encoder once per process, and again if its files have changed."""
+    return encoder._load(is_text, encoder.device, encoder.precision)
+
+
+def require_encoder(encoder: ImageFeatures | None) -> ImageFeatures:
+    """Return the encoder of an operator that cannot work without one. Raises ConfigError."""
+    if encoder is None:
+        raise ConfigError(f"it needs an encoder: add `encoder: {{model: {SIGLIP2}}}` to the recipe")
+    return encoder
 
 
 def features_of(batch: pa.Table, encoder: ImageFeatures) -> list[Features | None]:

@@ -8,8 +8,7 @@ import pyarrow as pa
 
 from nextscale.infra.schema import column, make_schema
 from nextscale.operators.image.similarity import CaptionSimilarity
-from nextscale.operators.models.fixed_batches import run_fixed
-from nextscale.operators.models.image_features import ImageFeatures, features_of
+from nextscale.operators.models.image_features import ImageFeatures, features_of, require_encoder
 
 
 @dataclass(frozen=True)
@@ -28,21 +27,25 @@ class EditSimilarity:
     )
     version: ClassVar[int] = 1
 
-    encoder: ImageFeatures  # its text encoder is used, too
+    encoder: ImageFeatures | None = None  # default: that of the recipe
 
     @property
     def reads(self) -> tuple[str, ...]:
-        return (self.encoder.column, "input_image", "caption", "error")
+        return (self.encoder.column if self.encoder else "image", "input_image", "caption", "error")
+
+    def prepare(self) -> None:
+        """Raise ConfigError unless there is an encoder for texts."""
+        CaptionSimilarity(self.encoder).prepare()
 
     def __call__(self, batch: pa.Table) -> pa.Table:
-        inputs = self.encoder(pa.table({"image": batch["input_image"], "error": batch["error"]}))
-        before, after = features_of(inputs, self.encoder), features_of(batch, self.encoder)
+        encoder = require_encoder(self.encoder)
+        inputs = encoder(pa.table({"image": batch["input_image"], "error": batch["error"]}))
+        before, after = features_of(inputs, encoder), features_of(batch, encoder)
         captions = [
             None if image is None else text or None
             for image, text in zip(after, batch["caption"].to_pylist(), strict=True)
         ]
-        load_text_encoder = CaptionSimilarity(self.encoder).load
-        texts = run_fixed(captions, load_text_encoder, self.encoder.batch_rows, self.encoder.device)
+        texts = encoder.encode_texts(captions)
         similarities: list[float | None] = [None] * len(batch)
         directions: list[float | None] = [None] * len(batch)
         for row, (first, second, text) in enumerate(zip(before, after, texts, strict=True)):

@@ -58,10 +58,10 @@ class FrameEncoder:
 class FrameScores:
     """Write the columns of an image operator for clips with ``frames``.
 
-    Numbers are averaged over the frames. For a text with a score (such as a topic), the text with
-    the highest sum of scores is chosen, and the score is averaged over the frames with this text.
-    Other values (hashes, counts, embeddings) are those of the middle frame. Frames that could not
-    be decoded are ignored; clips without any frame get null.
+    Numbers are averaged over the frames. For a text with a score (such as a topic and the first
+    number), the text with the highest sum of scores is chosen, and the score is averaged over the
+    frames with this text. Other values (hashes, counts, embeddings) are those of the middle frame.
+    Frames that could not be decoded are ignored; clips without any frame get null.
 
     Raises ValueError for an operator that reads more than an image, and for ``given`` with an
     operator that does not write exactly one number.
@@ -131,11 +131,13 @@ class FrameScores:
         """Combine the values of a clip's frames into one per column."""
         numbers = [f.name for f in self.operator.writes if pa.types.is_floating(f.type)]
         texts = [f.name for f in self.operator.writes if pa.types.is_string(f.type)]
-        if len(texts) == len(numbers) == 1:
-            frames = _frames_with_best_text(values[texts[0]], values[numbers[0]], frames)
+        chosen = dict.fromkeys(values, frames)
+        if len(texts) == 1 and numbers:
+            best = _frames_with_best_text(values[texts[0]], values[numbers[0]], frames)
+            chosen |= {texts[0]: best, numbers[0]: best}
         combined: dict[str, Any] = {}
         for name, column_ in values.items():
-            known = [column_[i] for i in frames if column_[i] is not None]
+            known = [column_[i] for i in chosen[name] if column_[i] is not None]
             if not known:
                 combined[name] = None
             elif name in numbers:

@@ -1,6 +1,7 @@
-"""Answers of a vision-language model: stored ones, or else from an endpoint."""
+"""Answers of a vision-language model: stored ones, or else from its engine."""
 
-from collections.abc import Callable, Iterable
+import re
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from typing import Any
 
@@ -12,6 +13,13 @@ from nextscale.operators.vlm.caption_style import FilledStyle
 from nextscale.operators.vlm.chat_completions import EndpointError, ask_all
 from nextscale.operators.vlm.request import Question, RequestParameters
 from nextscale.operators.vlm.stored_answers import Answer, current_answers
+
+_START_OF_REASONING = re.compile(r"<think(?:ing)?>|\[THINK\]|◁think▷")
+_END_OF_REASONING = re.compile(r"</think(?:ing)?>|\[/THINK\]|◁/think▷")
+_END_OF_TURN = re.compile(r"<\|(?:im_end|eot_id|endoftext)\|>|<end_of_(?:turn|utterance)>")
+_SPECIAL_TOKEN = re.compile(
+    r"<[|｜][^<>\s]{1,40}[|｜]>|</?answer>|<(eos|bos|pad|unk|image|(start|end)_of_\w+)>|</s>\s*$"
+)
 
 Failure = dict[str, str]
 """A row error with the fields stage, type and message."""
@@ -43,12 +51,13 @@ def answer_questions(
         known = stored.find(ids[row] for row, _ in asked)
         answers |= {(row, key): known.get((ids[row], key), missing) for row, key in asked}
     open_questions = [place for place in asked if answers[place] is missing]
-    if not open_questions or not parameters.sends_requests:
+    if not open_questions or not (parameters.sends_requests or parameters.runs_model):
         return answers
     new: dict[str, Answer] = {}
 
     def keep(key: str, answer: Answer) -> Answer:
-        USED["vlm_tokens"] += (answer.num_tokens or 0) + (answer.num_prompt_tokens or 0)
+        if parameters.sends_requests:  # a local model costs the time of its worker instead
+            USED["vlm_tokens"] += (answer.num_tokens or 0) + (answer.num_prompt_tokens or 0)
         if stored and is_worth_keeping(answer):
             new[key] = answer
             return answer
@@ -56,7 +65,7 @@ def answer_questions(
 
     by_key = {key: asked[row, key] for row, key in open_questions}
     try:
-        results = ask_all(parameters, {key: q.body() for key, q in by_key.items()}, keep)
+        results = _ask(parameters, by_key, keep)
     finally:  # an exception does not lose the answers that have arrived
         if stored:
             stored.add({(ids[row], key): new[key] for row, key in open_questions if key in new})
@@ -67,6 +76,34 @@ def answer_questions(
         else:
             answers[row, key] = result
     return answers
+
+
+def prepare_model(parameters: RequestParameters) -> None:
+    """Download and check the model, if it runs in the workers. Raises ConfigError."""
+    if parameters.runs_model:
+        from nextscale.operators.vlm.local_model import check_model  # imports torch
+
+        check_model(parameters)
+
+
+def _ask(
+    parameters: RequestParameters,
+    questions: Mapping[str, Question],
+    keep: Callable[[str, Answer], Answer],
+) -> Mapping[str, Answer | EndpointError]:
+    if parameters.sends_requests:
+        return ask_all(parameters, {key: q.body() for key, q in questions.items()}, keep)
+    from nextscale.operators.vlm.local_model import answer_all  # imports torch
+
+    return {key: keep(key, answer) for key, answer in answer_all(parameters, questions)}
+
+
+def clean_answer(text: str) -> str:
+    """Return an answer without the model's reasoning and special tokens."""
+    # Some chat templates contain the start of the reasoning, and a cut answer lacks its end.
+    text = _START_OF_REASONING.split(_END_OF_REASONING.split(text)[-1])[0]
+    text = _END_OF_TURN.split(text)[0]  # the model may have continued the conversation
+    return _SPECIAL_TOKEN.sub("", text).strip()
 
 
 def to_variant(
@@ -80,10 +117,11 @@ def to_variant(
     assert answer is not None
     if not isinstance(answer, Answer):
         return variant | {"error": answer}
+    text = clean_answer(answer.text)  # a model may also have written a given caption
     return variant | {
-        "text": answer.text.strip(),
+        "text": text,
         "num_tokens": answer.num_tokens,
         "num_prompt_tokens": answer.num_prompt_tokens,
         "latency_s": answer.latency_s,
-        "checks": filled.failed_checks(answer.text, answer.finish_reason, language),
+        "checks": filled.failed_checks(text, answer.finish_reason, language),
     }

@@ -2,6 +2,7 @@
 
 import json
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import Any, ClassVar, Literal
 
 import pyarrow as pa
@@ -11,7 +12,13 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import images_of
 from nextscale.infra.schema import CAPTIONS
 from nextscale.operators.columns import append_rows
-from nextscale.operators.vlm.answers import Failure, answer_questions, failure, to_variant
+from nextscale.operators.vlm.answers import (
+    Failure,
+    answer_questions,
+    failure,
+    prepare_model,
+    to_variant,
+)
 from nextscale.operators.vlm.caption_style import (
     GIVEN,
     FilledStyle,
@@ -51,12 +58,13 @@ class Caption(RequestParameters):
     writes: ClassVar[pa.Schema] = pa.schema(
         [CAPTIONS.field(n) for n in CAPTIONS.names if n not in ("sample_id", "error")]
     )
-    version: ClassVar[int] = 3
+    version: ClassVar[int] = 4
     not_in_output: ClassVar[tuple[str, ...]] = (*RequestParameters.not_in_output, "engine_kwargs")
 
     # `given`: the caption that came with the sample. `openai`: an OpenAI-compatible endpoint.
-    # `vllm`: vLLM in the cluster, whose answers are stored before.
-    engine: Literal["given", "openai", "vllm"] = "given"
+    # `transformers`: the model runs in the workers. `vllm`: vLLM in the cluster, whose answers are
+    # stored before.
+    engine: Literal["given", "openai", "transformers", "vllm"] = "given"
     styles: tuple[Style, ...] = ()  # kinds of captions; they replace `prompt` and `max_tokens`
     per_image: int = 1  # number of styles that each image draws, by weight
     style_seed: int = 0  # seed for drawing styles
@@ -66,22 +74,23 @@ class Caption(RequestParameters):
         super().__post_init__()
         check_range(self, ("per_image",), 1)
         if self.styles and self.engine == "given":
-            raise ConfigError("`styles` need the engine openai or vllm")
+            raise ConfigError("`styles` need the engine openai, transformers or vllm")
         if self.engine_kwargs and self.engine != "vllm":
             raise ConfigError("`engine_kwargs` need the engine vllm")
         check_styles(self.styles, self.per_image)
-        if self.engine != "given":
-            self.check_model(self.engine)
+        self.check_model()
 
-    @property
+    @cached_property
     def identity(self) -> str:
-        """The settings of vLLM that change its answers, as JSON."""
+        """The version of a local model, or the settings of vLLM that change its answers."""
+        if self.engine == "transformers":
+            return self.checkpoint.identity
         settings = {k: v for k, v in self.engine_kwargs.items() if k not in SPEED_SETTINGS}
         return json.dumps(settings, sort_keys=True)
 
     @property
     def _engine_settings(self) -> tuple[str, ...]:
-        return ("vllm", self.identity) if self.engine == "vllm" else ()
+        return ("vllm", self.identity) if self.engine == "vllm" else super()._engine_settings
 
     @property
     def all_styles(self) -> tuple[Style, ...]:
@@ -97,18 +106,13 @@ class Caption(RequestParameters):
         return (*columns, *(("sample_id",) if len(self.all_styles) > 1 else ()))
 
     @property
-    def asks_model(self) -> bool:
-        return self.engine != "given"
-
-    @property
-    def sends_requests(self) -> bool:
-        return self.ask and self.engine == "openai"  # answers of vLLM are stored before
-
-    @property
     def reads(self) -> tuple[str, ...]:
         """Columns that this engine needs."""
         image = () if self.engine == "given" else ("image",)
         return (*image, *self._value_columns)
+
+    def prepare(self) -> None:
+        prepare_model(self)
 
     def __call__(self, batch: pa.Table) -> pa.Table:
         errors: list[Failure | None] = batch["error"].to_pylist()

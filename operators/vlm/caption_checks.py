@@ -6,10 +6,11 @@ too_long    more characters than the style allows (default 4,000)
 truncated   the answer was cut at ``max_tokens``
 refusal     starts like a model that refuses to answer, in one of nine languages
 repeated    fewer than half of the word triples are distinct (from 12 words on), or one
-            character is repeated 20 times
+            character is repeated 20 times, or the engine has stopped a loop
 markup      HTML tags, Markdown fences or headings, or control characters
 file_name   is a URL, or ends like the name of an image file
 echo        repeats eight consecutive words of the prompt
+paraphrase  takes at least 85% of its content words, and at least three, from the prompt
 language    py3langid is at least 80% sure that it is not in the expected language
 value_cut   a value in the prompt was too long (set by `caption_style`)
 """
@@ -24,6 +25,11 @@ MIN_CHARACTERS = 12
 MAX_CHARACTERS = 4_000
 MIN_WORDS_FOR_REPEATS = 12
 ECHO_WORDS = 8
+MIN_PARAPHRASE_WORDS = 3
+MIN_PARAPHRASE_SHARE = 0.85
+_STOP_WORDS = frozenset(
+    "the and are was for with that this these there what which from has have its into".split()
+)
 MIN_LANGUAGE_PROBABILITY = 0.8
 LANGUAGE_CHARACTERS = 2_000
 
@@ -65,10 +71,11 @@ def failed_checks(
         "too_long": len(text) > max_characters,
         "truncated": finish_reason == "length",
         "refusal": _REFUSAL.match(text) is not None,
-        "repeated": _is_repeated(text),
+        "repeated": finish_reason == "loop" or _is_repeated(text),
         "markup": _MARKUP.search(text) is not None,
         "file_name": _FILE_NAME.fullmatch(text) is not None,
         "echo": not _word_runs(prompt).isdisjoint(_word_runs(text)) if prompt else False,
+        "paraphrase": _is_paraphrase(text, prompt),
         "language": language is not None and _is_other_language(text, language),
     }
     return [name for name, failed in results.items() if failed]
@@ -97,6 +104,19 @@ def _word_runs(text: str) -> frozenset[str]:
     return frozenset(
         " ".join(words[i : i + ECHO_WORDS]) for i in range(len(words) - ECHO_WORDS + 1)
     )
+
+
+def _is_paraphrase(text: str, prompt: str) -> bool:
+    words = _stems(text)
+    num_shared = len(words & _stems(prompt))
+    return num_shared >= max(MIN_PARAPHRASE_WORDS, MIN_PARAPHRASE_SHARE * len(words))
+
+
+@lru_cache(maxsize=32)
+def _stems(text: str) -> frozenset[str]:
+    """Return the first letters of content words, so that `frame` and `frames` are equal."""
+    words = re.findall(r"\w{3,}", text[: 4 * MAX_CHARACTERS].lower())
+    return frozenset(word[:4] for word in words if word not in _STOP_WORDS)
 
 
 def _is_other_language(text: str, language: str) -> bool:

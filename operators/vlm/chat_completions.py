@@ -2,8 +2,12 @@
 
 import asyncio
 import dataclasses
+import json
+import math
 import os
 import re
+import time
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
@@ -11,6 +15,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
 from nextscale.infra.config import check_positive, check_range
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.event_loop import run_coroutine
+from nextscale.operators.vlm.concurrency import AdaptiveLimit
 from nextscale.operators.vlm.stored_answers import Answer
 
 if TYPE_CHECKING:  # importing openai takes a second, and few recipes need it
@@ -20,6 +25,7 @@ T = TypeVar("T")
 
 _URL = re.compile(r"https?://([^\s/:@?#]+|\[[\da-f:]+\])(:\d+)?(/[^\s@?#]*)?")
 _MAX_EXCERPT_CHARACTERS = 300
+_OVERLOADED = ("timeout", "http_429", "http_503")
 _NO_KEY = "no-key"  # the client requires a value and would else use OPENAI_API_KEY
 
 
@@ -43,7 +49,7 @@ class Endpoint:
     timeout_s: float = 120.0  # seconds to wait for a response in each attempt
     # Retries after a timeout, a connection error or the HTTP status 408, 409, 429 or 5xx.
     max_retries: int = 5
-    concurrency: int = 16  # maximum number of concurrent requests of a worker
+    concurrency: int = 16  # maximum requests of a worker at once; fewer while answers are slow
 
     def __post_init__(self) -> None:
         check_range(self, ("concurrency",), 1)
@@ -146,15 +152,18 @@ def send_all(
     """
 
     async def send_concurrently() -> dict[str, T | EndpointError]:
-        semaphore = asyncio.Semaphore(endpoint.concurrency)
+        limit = AdaptiveLimit(endpoint.base_url, endpoint.concurrency, endpoint.timeout_s)
         async with _client(endpoint) as client:
 
             async def send_one(key: str) -> T | EndpointError:
-                async with semaphore:
+                async with limit.slot():
+                    started_s = time.monotonic()
                     try:
                         result = await send(client, requests[key])
                     except EndpointError as error:
+                        limit.observe(time.monotonic() - started_s, error.type in _OVERLOADED)
                         return error
+                    limit.observe(time.monotonic() - started_s)
                 return store(key, result)
 
             results = await asyncio.gather(*map(send_one, requests))
@@ -188,13 +197,35 @@ def _count(value: Any) -> int | None:
 
 async def _ask(client: "AsyncOpenAI", request: Mapping[str, Any]) -> Answer:
     """Send a request. Raises EndpointError."""
-    response = await checked(client, client.chat.completions.with_raw_response.create(**request))
+    # The client would reject fields that only some servers know.
+    named = {name: request[name] for name in ("model", "messages")}
+    others = {name: value for name, value in request.items() if name not in named}
+    create = client.chat.completions.with_raw_response.create
+    response = await checked(client, create(**named, extra_body=others))
     try:
-        answer = answer_in(response.http_response.json())
+        body = response.http_response.json()
+        answer = answer_in(body)
     except (ValueError, RecursionError, EndpointError):
         message = f"not a chat completion: {_excerpt(response.text, client.api_key)}"
         raise EndpointError("bad_response", message) from None
+    if request.get("top_logprobs"):
+        answer = dataclasses.replace(answer, text=json.dumps(_probabilities(body)))
     return dataclasses.replace(answer, latency_s=response.elapsed.total_seconds())
+
+
+def _probabilities(body: Any) -> list[dict[str, float]]:
+    """Return the likeliest tokens at each position of an answer, without their spaces."""
+    probabilities: list[dict[str, float]] = []
+    try:
+        for position in body["choices"][0]["logprobs"]["content"]:
+            shares: dict[str, float] = defaultdict(float)
+            probabilities.append(shares)
+            for option in position["top_logprobs"]:
+                shares[option["token"].strip()] += math.exp(option["logprob"])
+    except (LookupError, TypeError, AttributeError, OverflowError):
+        message = "the answer has no log-probabilities: set `logprobs: false`"
+        raise EndpointError("bad_response", message) from None
+    return probabilities
 
 
 async def checked(client: "AsyncOpenAI", response: Awaitable[Any]) -> Any:

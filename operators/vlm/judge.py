@@ -2,9 +2,10 @@
 
 import json
 import re
-from collections.abc import Mapping
-from dataclasses import dataclass, field
-from typing import Any, ClassVar
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from string import ascii_uppercase
+from typing import Any, ClassVar, Literal
 
 import pyarrow as pa
 
@@ -12,8 +13,8 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import DecodeError, Pixels, decode, from_struct
 from nextscale.infra.schema import column, make_schema
 from nextscale.operators.columns import append_rows
-from nextscale.operators.vlm.answers import Failure, answer_questions
-from nextscale.operators.vlm.caption_style import MissingValueError, Style, fill_styles
+from nextscale.operators.vlm.answers import Failure, answer_questions, clean_answer, prepare_model
+from nextscale.operators.vlm.caption_style import FilledStyle, MissingValueError, Style, fill_styles
 from nextscale.operators.vlm.prompt import columns_of
 from nextscale.operators.vlm.request import SHORT_SIDE, Question, RequestParameters
 from nextscale.operators.vlm.stored_answers import Answer
@@ -26,15 +27,20 @@ _TEXT = re.compile(r"^([A-Za-z_]\w*) \((text|[^()\n]+ \| [^()\n]+)\): ", re.MULT
 class Judge(RequestParameters):
     """Write a column for each score of a rubric, and the model's reasons.
 
-    The model gives its reasons before the scores, because they then depend on the reasons. Row
+    An endpoint's model gives its reasons before the scores, because they then depend on the
+    reasons. With ``logprobs`` or the engine `transformers`, each line of the rubric is a question
+    of its own, and there are no reasons. A score is then the mean of the allowed values, weighted
+    by their probabilities (Y. Liu et al., "G-Eval", arXiv:2303.16634), so that any model gives one.
+
+    Row
     errors are those of `Caption`, or have the type ``unreadable_answer`` if the answer is not JSON
     or a score is missing or out of range. Such answers are not stored, so that
     ``nextscale retry`` asks again. Raises ConfigError for invalid parameters.
     """
 
-    version: ClassVar[int] = 1
+    version: ClassVar[int] = 2
 
-    base_url: str = field()  # as for `Caption`
+    engine: Literal["openai", "transformers"] = "openai"  # as for `Caption`
     model: str = field()  # as for `Caption`
     # The rubric: a text or file as for `Caption`. Each line such as ``natural (1 to 5): Does the
     # image look natural?`` defines a score and its column, ``name (text): …`` a text, and
@@ -46,11 +52,12 @@ class Judge(RequestParameters):
     reasons: str = "judge_reasons"
     # Whether to send the JSON Schema of the answer. Some servers do not accept it.
     json_schema: bool = True
+    logprobs: bool = False  # whether to compute scores from the endpoint's log-probabilities
     max_tokens: int = 500
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        self.check_model("openai")
+        self.check_model()
         names = [score["name"] for score in _SCORE.finditer(self.prompt)]
         columns = [*names, *(name for name, _ in _TEXT.findall(self.prompt)), self.reasons]
         if len(columns) < 2 or len({*columns}) < len(columns):
@@ -61,6 +68,8 @@ class Judge(RequestParameters):
         for name, (worst, best) in self.scales.items():
             if worst >= best:
                 raise ConfigError(f"`{name} ({worst} to {best})` must end with a larger one")
+        for name in (*self.scales, *self.texts) if self._asks_separately else ():
+            self._options(name)  # raises ConfigError if there are too many
 
     @property
     def scales(self) -> dict[str, tuple[int, int]]:
@@ -91,26 +100,67 @@ class Judge(RequestParameters):
             *(column(name, pa.string(), "", f"text by {self.model}") for name in self.texts),
         )
 
+    def prepare(self) -> None:
+        prepare_model(self)
+
     def __call__(self, batch: pa.Table) -> pa.Table:
         errors: list[Failure | None] = batch["error"].to_pylist()
         questions = self._questions(batch, errors)
-        answers = answer_questions(self, batch, questions.items(), self._is_readable)
+        asked = [(row, question) for (row, _), question in questions.items()]
+        answers = answer_questions(self, batch, asked, self._is_readable)
         rows: list[dict[str, Any]] = [{} for _ in errors]
-        for row, question in questions.items():
+        for (row, name), question in questions.items():
             answer = answers[row, question.key]
             if isinstance(answer, Answer):
                 try:
-                    rows[row] = self.read_scores(answer.text)
+                    rows[row] |= self._read(name, answer.text)
                 except ValueError as error:
                     errors[row] = _failure("unreadable_answer", f"{error}: {answer.text[:200]}")
             else:
                 errors[row] = _failure(answer["type"], answer["message"])
+        rows = [{} if error else row for row, error in zip(rows, errors, strict=True)]
         return append_rows(batch, self.writes, rows, errors)
+
+    @property
+    def _asks_separately(self) -> bool:
+        return self.logprobs or self.engine == "transformers"
+
+    def _options(self, name: str) -> dict[str, int | str]:
+        """Return the values of a score or choice by their labels, which are one token each."""
+        values: Sequence[int | str] = self.texts.get(name, ())
+        if name in self.scales:
+            worst, best = self.scales[name]
+            values = range(worst, best + 1)
+            if best <= 9:
+                return {str(value): value for value in values}
+        if len(values) > len(ascii_uppercase):
+            raise ConfigError(f"`{name}` has {len(values)} values: use at most 26")
+        return dict(zip(ascii_uppercase, values, strict=False))
+
+    def _read(self, name: str, text: str) -> dict[str, Any]:
+        """Return the columns in the answer about one line, or all (""). Raises ValueError."""
+        if not name:
+            return self.read_scores(text)
+        options = self._options(name)
+        if not options:
+            if not clean_answer(text):
+                raise ValueError(f"`{name}` is not a text")
+            return {name: clean_answer(text)}
+        # The first position at which the model prefers one of the labels
+        positions = (p for p in json.loads(text) if p and max(p, key=p.get) in options)
+        probabilities: dict[str, float] = next(positions, {})
+        shares = {value: probabilities.get(label, 0.0) for label, value in options.items()}
+        total = sum(shares.values())
+        if not total:
+            raise ValueError(f"the answer does not start with a value of `{name}`")
+        if name in self.scales:
+            return {name: sum(int(value) * share for value, share in shares.items()) / total}
+        return {name: max(shares, key=shares.__getitem__)}
 
     def read_scores(self, text: str) -> dict[str, Any]:
         """Return the reasons and scores of an answer by column. Raises ValueError."""
         try:
-            answer = _json_in(text)
+            answer = _json_in(clean_answer(text))
         except ValueError:
             raise ValueError("the answer is not JSON") from None
         reasons = answer.get("reasons") if isinstance(answer, dict) else None
@@ -139,13 +189,18 @@ class Judge(RequestParameters):
 
     def _is_readable(self, answer: Answer) -> bool:
         try:
-            return bool(self.read_scores(answer.text))
+            return self._asks_separately or bool(self.read_scores(answer.text))
         except ValueError:
             return False
 
-    def _questions(self, batch: pa.Table, errors: list[Failure | None]) -> dict[int, Question]:
-        """Return the question about each row. Rows without an image or a value fail."""
-        style = Style(name="", prompt=self.prompt, max_tokens=self.max_tokens)
+    def _questions(
+        self, batch: pa.Table, errors: list[Failure | None]
+    ) -> dict[tuple[int, str], Question]:
+        """Return the questions by row and line of the rubric. Rows that lack an input fail."""
+        names = [*self.scales, *self.texts] if self._asks_separately else [""]
+        styles = [
+            Style(name="", prompt=self._prompt_of(n), max_tokens=self.max_tokens) for n in names
+        ]
         images = [_images_of(batch[name]) for name in self.images]
         values = batch.select(list(columns_of(self.prompt))).to_pylist()
         questions = {}
@@ -157,14 +212,44 @@ class Judge(RequestParameters):
                 errors[row] = _failure("no_image", "the row does not have all images")
                 continue
             try:
-                [filled] = fill_styles(
-                    (style,), values[row] if values else {}, self.max_value_characters
-                )
+                filled = [
+                    fill_styles((style,), values[row] if values else {}, self.max_value_characters)[
+                        0
+                    ]
+                    for style in styles
+                ]
             except MissingValueError as error:
                 errors[row] = _failure(error.type, str(error))
                 continue
-            questions[row] = self.question(style, f"{filled.text}\n\n{self._format}", shown)
+            for name, prompt in zip(names, filled, strict=True):
+                questions[row, name] = self._question(name, prompt, shown)
         return questions
+
+    def _prompt_of(self, name: str) -> str:
+        """Return the rubric with only the question of this line, or all ("") of it."""
+        if not name:
+            return self.prompt
+        lines = []
+        for line in self.prompt.splitlines():
+            definition = _SCORE.match(line) or _TEXT.match(line)
+            if definition is None or definition[1] == name:
+                lines.append(line[definition.end() :] if definition else line)
+        return "\n".join(lines)
+
+    def _question(self, name: str, prompt: FilledStyle, images: tuple[Pixels, ...]) -> Question:
+        options = self._options(name)
+        if not options:
+            form = "Answer with the text alone." if name else self._format
+            return self.question(prompt.style, f"{prompt.text}\n\n{form}", images)
+        if "A" in options:
+            listed = "".join(f"{label}. {value}\n" for label, value in options.items())
+            form = f"{listed}Answer with the letter."
+        else:
+            form = f"Answer with one number from {min(options)} to {max(options)}."
+        question = self.question(prompt.style, f"{prompt.text}\n\n{form}", images)
+        # The label may follow "Answer: ". OpenAI returns at most 20 alternatives.
+        changes = {"max_tokens": 5, "logprobs": True, "top_logprobs": 20}
+        return replace(question, parameters={**question.parameters, **changes}, choices=(*options,))
 
     @property
     def _format(self) -> str:
@@ -181,7 +266,7 @@ class Judge(RequestParameters):
 
     @property
     def _request_settings(self) -> Mapping[str, Any]:
-        if not self.json_schema:
+        if not self.json_schema or self._asks_separately:
             return {}
         numbers = {
             name: {"type": "integer", "enum": list(range(worst, best + 1))}

@@ -4,7 +4,7 @@ import base64
 import hashlib
 import json
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import zip_longest
 from typing import Any, ClassVar
@@ -15,6 +15,7 @@ from nextscale.infra.config import check_range
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import Pixels, encode_jpeg, resize_crop
 from nextscale.infra.schema import digest
+from nextscale.operators.models.hub import Checkpoint, find_checkpoint
 from nextscale.operators.vlm.caption_checks import check_language
 from nextscale.operators.vlm.caption_style import Style
 from nextscale.operators.vlm.chat_completions import Endpoint
@@ -24,6 +25,7 @@ SHORT_SIDE = 512
 """Maximum short side of the images in a request, in pixels."""
 
 JPEG_QUALITY = 90
+_OWN_FIELDS = {"model", "messages", "max_tokens", "max_new_tokens", "stream", "top_logprobs"}
 _IMAGE_FORMAT = f"jpeg q{JPEG_QUALITY}, short side <= {SHORT_SIDE}"
 
 
@@ -31,8 +33,14 @@ _IMAGE_FORMAT = f"jpeg q{JPEG_QUALITY}, short side <= {SHORT_SIDE}"
 class RequestParameters(Endpoint):
     """Parameters that operators with a model share. Raises ValueError for invalid values."""
 
-    not_in_output: ClassVar[tuple[str, ...]] = (*Endpoint.not_in_output, "ask")
-    model: str = ""  # name of the model; required if a model writes the captions
+    not_in_output: ClassVar[tuple[str, ...]] = (
+        *Endpoint.not_in_output,
+        "ask",
+        "device",
+        "batch_rows",
+    )
+    engine: str = "openai"  # each operator has its own choices
+    model: str = ""  # name of the model; for the engine `transformers`, a hub id or a folder
     # Prompt text, path of a .txt file, or name of a file in `operators/vlm/prompts`. Workers do not
     # read the file. For variables, see `caption_prompt`.
     prompt: str = "describe.txt"
@@ -45,30 +53,64 @@ class RequestParameters(Endpoint):
     max_value_characters: int = 2_000
     # Whether to send requests. Otherwise, only answers that the workspace stores are used.
     ask: bool = True
+    # Further fields of each request, such as {top_p: 0.9}. For the engine `transformers`, those of
+    # its GenerationConfig.
+    extra_body: dict[str, Any] = field(default_factory=dict, hash=False)
+    # The other parameters are for the engine `transformers`.
+    revision: str | None = None  # of a hub id: commit, tag or branch; default: the main branch
+    # Options of the model's image processor. Images are not split into tiles by default.
+    processor_options: dict[str, Any] = field(default_factory=dict, hash=False)
+    device: str = "auto"  # cpu, cuda or cuda:N; auto: a GPU if the worker has one
+    batch_rows: int = 8  # questions that the model answers at once
 
     def __post_init__(self) -> None:
         super().__post_init__()
         object.__setattr__(self, "prompt", read_prompt(self.prompt))
-        check_range(self, ("max_tokens", "max_value_characters"), 1)
+        check_range(self, ("max_tokens", "max_value_characters", "batch_rows"), 1)
         check_range(self, ("temperature",), 0)
         if self.language is not None:
             check_language(self.language)
+        if self.processor_options and self.engine != "transformers":
+            raise ConfigError(
+                "`processor_options` need the engine transformers: for a server, use `extra_body`"
+            )
+        if reserved := _OWN_FIELDS & self.extra_body.keys():
+            raise ConfigError(f"`extra_body` cannot set `{min(reserved)}`: remove it")
 
-    def check_model(self, engine: str) -> None:
+    def check_model(self) -> None:
         """Raise ConfigError if a parameter that a model needs is missing."""
-        for name in ("model", "base_url") if engine == "openai" else ("model",):
-            if not getattr(self, name):
-                raise ConfigError(f"`{name}` is empty, but engine {engine} needs it")
+        for name in ("model", "base_url") if self.engine == "openai" else ("model",):
+            if self.asks_model and not getattr(self, name):
+                raise ConfigError(f"`{name}` is empty, but engine {self.engine} needs it")
 
     @property
     def asks_model(self) -> bool:
         """Whether a model answers, so that its answers are stored."""
-        return True
+        return self.engine not in ("none", "given")
 
     @property
     def sends_requests(self) -> bool:
-        """Whether the operator asks the model if no answer is stored."""
-        return self.ask
+        """Whether the operator asks an endpoint if no answer is stored."""
+        return self.ask and self.engine == "openai"
+
+    @property
+    def runs_model(self) -> bool:
+        """Whether the operator runs the model itself if no answer is stored."""
+        return self.ask and self.engine == "transformers"
+
+    @property
+    def packages(self) -> tuple[str, ...]:
+        return ("torch", "transformers") if self.engine == "transformers" else ()
+
+    @cached_property
+    def checkpoint(self) -> Checkpoint:
+        """The version of the model, for the engine `transformers`."""
+        return find_checkpoint(self.model, self.revision)
+
+    @cached_property
+    def identity(self) -> str:
+        """The commit or the hashes of a local model."""
+        return self.checkpoint.identity if self.engine == "transformers" else ""
 
     def question(
         self, style: Style, text: str, images: tuple[Pixels, ...], labels: tuple[str, ...] = ()
@@ -81,7 +123,7 @@ class RequestParameters(Endpoint):
         }
         if self.seed is not None:
             parameters["seed"] = self.seed
-        parameters |= self._request_settings
+        parameters |= {**self._request_settings, **self.extra_body}
         return Question(text, images, parameters, labels, self._engine_settings)
 
     def prompt_hash(self, style: Style) -> str:
@@ -90,7 +132,9 @@ class RequestParameters(Endpoint):
 
     @property
     def _engine_settings(self) -> tuple[str, ...]:
-        return ()
+        if self.engine != "transformers":
+            return ()
+        return (self.identity, json.dumps(self.processor_options, sort_keys=True))
 
     @property
     def _request_settings(self) -> Mapping[str, Any]:
@@ -109,6 +153,9 @@ class Question:
     labels: tuple[str, ...] = ()  # a text before each image; default: none
     # Settings that change the answers but are not in the request. Default: none.
     engine_settings: tuple[str, ...] = ()
+    # The allowed answers, one character each, which the text lists. If there are any, the answer is
+    # JSON: for each of its first positions, the probabilities of tokens.
+    choices: tuple[str, ...] = ()
 
     @cached_property
     def key(self) -> str:
@@ -125,21 +172,31 @@ class Question:
         """Return the request body, with the images as JPEGs of at most `SHORT_SIDE` pixels."""
         return self._body([_data_url(image) for image in self.images])
 
-    def _body(self, urls: Sequence[str]) -> dict[str, Any]:
+    def messages(self, images: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
+        """Return the chat, with these items of its content for the images."""
         content: list[dict[str, Any]] = []
-        for label, url in zip_longest(self.labels, urls):
+        for label, image in zip_longest(self.labels, images):
             if label is not None:
                 content.append({"type": "text", "text": label})
-            if url is not None:
-                content.append({"type": "image_url", "image_url": {"url": url}})
+            if image is not None:
+                content.append(image)
         content.append({"type": "text", "text": self.text})
-        return {"messages": [{"role": "user", "content": content}], **self.parameters}
+        return [{"role": "user", "content": content}]
+
+    def _body(self, urls: Sequence[str]) -> dict[str, Any]:
+        images = [{"type": "image_url", "image_url": {"url": url}} for url in urls]
+        return {"messages": self.messages(images), **self.parameters}
 
 
-def _data_url(image: Pixels) -> str:
+def shrink(image: Pixels) -> Pixels:
+    """Return an image with a short side of at most `SHORT_SIDE` pixels."""
     height, width = image.shape[:2]
     scale = SHORT_SIDE / min(height, width)
     if scale < 1.0:
         image, _ = resize_crop(image, round(height * scale), round(width * scale))
-    encoded = encode_jpeg(image, JPEG_QUALITY)
+    return image
+
+
+def _data_url(image: Pixels) -> str:
+    encoded = encode_jpeg(shrink(image), JPEG_QUALITY)
     return f"data:image/jpeg;base64,{base64.b64encode(encoded).decode()}"

@@ -10,7 +10,13 @@ import pyarrow as pa
 from nextscale.infra.image.pixels import DecodeError, decode
 from nextscale.infra.schema import CAPTION_VARIANT, CAPTIONS, column, make_schema
 from nextscale.operators.columns import KeptFrame, append_rows, kept_frames
-from nextscale.operators.vlm.answers import Failure, answer_questions, failure, to_variant
+from nextscale.operators.vlm.answers import (
+    Failure,
+    answer_questions,
+    failure,
+    prepare_model,
+    to_variant,
+)
 from nextscale.operators.vlm.caption_style import (
     GIVEN,
     FilledStyle,
@@ -48,45 +54,43 @@ class Transitions(RequestParameters):
         *(CAPTIONS.field(n) for n in CAPTIONS.names if n not in ("sample_id", "error")),
         TRANSITIONS,
     )
-    version: ClassVar[int] = 1
+    version: ClassVar[int] = 2
 
     # `none`: no transitions. `given`: no transitions, and clips without a given caption fail.
-    # `openai`: an OpenAI-compatible endpoint whose model accepts two images.
-    engine: Literal["none", "given", "openai"] = "none"
+    # `openai` and `transformers`: as for `Caption`, with a model that accepts two images.
+    engine: Literal["none", "given", "openai", "transformers"] = "none"
     # As for `Caption`, with the variables {caption}, {key}, {source} and {metadata}.
     prompt: str = "transition.txt"
     max_tokens: int = 120  # maximum length of a transition in tokens
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        if self.engine == "openai":
-            self.check_model(self.engine)
+        self.check_model()
 
     @property
     def style(self) -> Style:
         return Style(name="", prompt=self.prompt, max_tokens=self.max_tokens)
 
     @property
-    def asks_model(self) -> bool:
-        return self.engine == "openai"
-
-    @property
     def reads(self) -> tuple[str, ...]:
         """Columns that this engine needs."""
-        frames = ("candidates", "start_s") if self.engine == "openai" else ()
+        frames = ("candidates", "start_s") if self.asks_model else ()
         return (*frames, *self._value_columns, "error")
 
     @property
     def _value_columns(self) -> tuple[str, ...]:
-        prompt_columns = columns_of(self.prompt) if self.engine == "openai" else ()
+        prompt_columns = columns_of(self.prompt) if self.asks_model else ()
         return tuple(dict.fromkeys(("caption", *prompt_columns)))
+
+    def prepare(self) -> None:
+        prepare_model(self)
 
     def __call__(self, batch: pa.Table) -> pa.Table:
         errors: list[Failure | None] = batch["error"].to_pylist()
         rows = batch.select(list(self._value_columns)).to_pylist()
         plans: dict[int, tuple[FilledStyle, list[Question]]] = {}
         answers: dict[tuple[int, str], Answer | Failure] = {}
-        if self.engine == "openai":
+        if self.asks_model:
             plans = self._plan(batch, rows, errors)
             asked = [(row, q) for row, (_, questions) in plans.items() for q in questions]
             answers = answer_questions(self, batch, asked)

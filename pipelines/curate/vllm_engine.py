@@ -103,7 +103,7 @@ def ray_llm() -> Iterator[Any]:
 def to_vllm(row: dict[str, Any]) -> dict[str, Any]:
     """Return the columns that the engine's stages read, without the large request."""
     request = json.loads(row["request"])
-    sampling = {k: request[k] for k in ("max_tokens", "temperature", "seed") if k in request}
+    sampling = {name: value for name, value in request.items() if name not in ("model", "messages")}
     return {"messages": request["messages"], "sampling_params": sampling, "request": ""}
 
 

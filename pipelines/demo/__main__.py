@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from nextscale.infra.errors import NextscaleError
 from nextscale.infra.sql import catalog
 from nextscale.infra.tables.records import load_record
+from nextscale.operators.models.hub import HubOfflineError
 from nextscale.pipelines.cli import show_messages
 from nextscale.pipelines.demo.clips import write_demo_clips
 from nextscale.pipelines.demo.images import write_demo_source
@@ -19,6 +20,7 @@ from nextscale.pipelines.reports.report import write_report
 from nextscale.pipelines.run import run
 from nextscale.pipelines.train.train import losses
 
+OFFLINE = ("encoder=null", "scores.models.operators=[aesthetics, topics]")
 QUERIES = (
     "SELECT topic, status, count(*) FROM ledger GROUP BY ALL ORDER BY ALL",
     "SELECT key, aesthetic, clarity FROM scores ORDER BY aesthetic DESC NULLS LAST LIMIT 5",
@@ -29,7 +31,7 @@ QUERIES = (
 def main(overrides: Sequence[str]) -> int:
     show_messages()
     try:
-        recipe = load_recipe("demo", overrides)
+        recipe = choose_models(overrides)
         write_demo_source(recipe.sources[0].path)
         run(recipe)
         page = write_report(recipe)
@@ -40,6 +42,18 @@ def main(overrides: Sequence[str]) -> int:
     print_results(recipe, str(page))
     print(f"clips     {write_report(clips)}")
     return 0
+
+
+def choose_models(overrides: Sequence[str]) -> Recipe:
+    """Return the demo's recipe, with the bundled models if its encoder cannot be downloaded."""
+    recipe = load_recipe("demo", overrides)
+    try:
+        if recipe.encoder is not None and recipe.encoder.checkpoint is not None:
+            recipe.encoder.checkpoint.download()
+    except HubOfflineError:
+        print("Hugging Face is not reachable: the demo uses the small bundled models instead")
+        return load_recipe("demo", [*overrides, *OFFLINE])
+    return recipe
 
 
 def run_clips(images: Recipe) -> Recipe:

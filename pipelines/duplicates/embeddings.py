@@ -53,7 +53,7 @@ Integers = NDArray[np.int64]
 class Semantic:
     """Images with similar content, found by their embeddings."""
 
-    threshold: float = 0.85  # minimum cosine; the default fits `image_embedding` without an encoder
+    threshold: float | None = None  # minimum cosine; a recipe sets that of its encoder by default
     probes: int = 8  # clusters to search per image; more clusters find more pairs but take longer
 
     def __post_init__(self) -> None:
@@ -112,6 +112,7 @@ def find_pairs(
     num_new = sum(count for *_, count in counts)
     if not num_new:
         return []
+    assert semantic.threshold is not None
     threshold = semantic.threshold - ROUNDING
     search = Search(storage, folder, threshold, -(-num_rows // GROUP_ROWS))
     finished = {path for path, *_ in storage.find(folder)}

@@ -26,6 +26,7 @@ from nextscale.infra.sql.queries import literal, scan
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord, load_record
 from nextscale.operators.image.image_embedding import ImageEmbedding
+from nextscale.operators.models.thresholds import default_threshold
 from nextscale.pipelines.arguments import add_recipe, add_session
 from nextscale.pipelines.decisions import snapshot
 from nextscale.pipelines.decisions.rules import check_expression
@@ -55,9 +56,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--similarity",
         type=float,
         nargs=2,
-        default=(0.5, 0.85),
         metavar=("MIN", "MAX"),
-        help="of the embeddings (default: 0.5 0.85, for `image_embedding` without an encoder)",
+        help="of the embeddings (default: the measured range of their model)",
     )
     parser.add_argument("--inputs", type=int, default=4, help="at most (default: 4)")
     parser.add_argument(
@@ -81,6 +81,8 @@ def run_command(args: argparse.Namespace) -> None:
     folder = Path(args.output)
     if folder.exists():
         raise ConfigError(f"--output {folder} exists: name a new folder")
+    model = "" if args.by is None else recipe.model_of("embedding")  # see `_embed_images`
+    similarity = args.similarity or default_threshold(model, "subject", "--similarity")
     with catalog.connect(recipe.storage) as con:
         if args.by is not None:
             decided = snapshot.decided(recipe.storage, recipe.dataset, recipe.sources)
@@ -95,7 +97,7 @@ def run_command(args: argparse.Namespace) -> None:
             with session(args.ray, args.num_cpus):
                 list_document_images(con, recipe.storage, documents)
             read = partial(read_document_images, recipe.storage, documents)
-        find(con, tuple(args.similarity), args.inputs, args.outputs)
+        find(con, tuple(similarity), args.inputs, args.outputs)
         [(count,)] = con.execute("SELECT count(*) FROM candidates").fetchall()
         if not count:
             raise ConfigError("no images that occur together have a similarity in this range")

@@ -19,7 +19,7 @@ COUNTERS = {
         ("tokens", "tokens", "Tokens of documents, for training"),
         ("vlm_tokens", "vlm_tokens", "Tokens that a vision-language model has read or written"),
         ("smaller_batches", "smaller_batches", "How often workers have run out of memory"),
-        ("cpu_s", "cpu_seconds", "Seconds of reserved CPUs"),
+        ("reserved_cpu_s", "cpu_seconds", "Seconds of reserved CPUs"),
         ("gpu_s", "gpu_seconds", "Seconds of reserved GPUs"),
         ("cost", "cost", "Cost by the recipe's prices"),
     )
@@ -68,6 +68,7 @@ class PhaseMetrics:
     def _refresh(self) -> None:
         is_over = False
         while not is_over:
+            self.progress.remind()
             ROWS_LEFT.set(self.progress.total - self.progress.done, self.labels)
             if self.account.prices.budget is not None:
                 BUDGET.set(self.account.prices.budget, {"dataset": self.account.dataset})

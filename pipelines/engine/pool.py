@@ -116,7 +116,7 @@ class RunCosts:
             "load_s": load_s,
             "operators_s": operators_s,
             "write_s": unit["write_s"],
-            "cpu_s": busy_s * pool.num_cpus,
+            "reserved_cpu_s": busy_s * pool.num_cpus,
             "gpu_s": busy_s * pool.num_gpus,
         }
         self.add_amounts(amounts)
@@ -138,6 +138,6 @@ class RunCosts:
         self._saved_s = time.monotonic()
 
     def to_dict(self, retry: Retry | None) -> dict[str, Any]:
-        """Return sums over all workers. CPU and GPU seconds are those that were reserved."""
+        """Return sums over all workers. GPU seconds are those that were reserved."""
         cost = current_account().prices.cost(self.amounts)
         return {**self.amounts, "cost": cost, "retry": str(retry) if retry else None}

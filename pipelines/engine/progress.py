@@ -6,6 +6,8 @@ from dataclasses import dataclass, field
 
 logger = logging.getLogger(__name__)
 
+MAX_SILENCE_S = 20.0
+
 _latest = [""]
 
 
@@ -34,6 +36,16 @@ class Progress:
             self.printed_s = now
             logger.info(self.line(now))
             _latest[0] = self.line(now).strip()
+
+    def remind(self) -> None:
+        """Log a line if none was logged for a while, because the work's units take long."""
+        now = time.monotonic()
+        if now - self.printed_s >= MAX_SILENCE_S:
+            self.printed_s = now
+            line = (
+                self.line(now) if self.done else f"  {self.label:<28} 0/{self.total:,} {self.unit}"
+            )
+            logger.info(f"{line}  (running for {clock(now - self.started_s)})")
 
     def line(self, now: float) -> str:
         rate = self.done / max(now - self.started_s, 1e-9)

@@ -86,6 +86,7 @@ class UnitWorker:
         """
         [row] = unit.to_pylist()
         part, start, self.batch_rows = row["part"], row["start"], row["batch_rows"]
+        started_cpu_s = _cpu_time()
         try:
             rows, batches = self.compute(part, start)
         except Exception as error:
@@ -96,6 +97,7 @@ class UnitWorker:
         num_rows = len(self.split[1].rows.slice(start, self.job.phase.pool.unit_rows))
         before_s = time.perf_counter()
         finished = self._write(row, rows)
+        USED["cpu_s"] += _cpu_time() - started_cpu_s
         costs = {
             "num_rows": [num_rows],
             "num_failed": [_num_failed(rows)],
@@ -264,6 +266,12 @@ def _count_images(batch: pa.Table) -> int:
         kinds = pc.struct_field(pc.list_flatten(batch["segments"]), "kind")
         return pc.sum(pc.equal(kinds, "image")).as_py() or 0
     return 0
+
+
+def _cpu_time() -> float:
+    """Return the CPU seconds of this process, and of its children that have ended."""
+    times = os.times()
+    return time.process_time() + times.children_user + times.children_system
 
 
 def _num_failed(table: pa.Table) -> int:

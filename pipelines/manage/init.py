@@ -10,6 +10,7 @@ import yaml
 
 from nextscale.infra.config import build
 from nextscale.infra.errors import ConfigError
+from nextscale.operators.models.hub import HubOfflineError, find_checkpoint
 from nextscale.pipelines.curate.downloads import find_url
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.run import check
@@ -26,18 +27,38 @@ OTHER_PAIRS = {
     "": "columns: {images: [before, after], instruction: text}",
     "*.tar": 'columns: {tables: "*.tar", images: [input, output], instruction: json.instruction}',
 }
+CAPTIONER = """\
+  operator:                        # seconds per image on a CPU; larger models write better captions
+    engine: transformers
+    model: HuggingFaceTB/SmolVLM-256M-Instruct
+    prompt: Describe this image in one sentence.
+    max_tokens: 80
+  similarity: {}                   # of the new caption and the image
+  rules:
+    - {name: bad_caption, keep: "len(checks) = 0"}             # no loops, refusals or markup
+    - {name: wrong_caption, keep: "text_similarity > $caption_threshold"}
+  pool: {workers: 2, unit_rows: 16}
+"""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("media", choices=STARTERS, help="what your data consists of")
     parser.add_argument("path", help="the folder or s3:// prefix that contains it")
     parser.add_argument("--output", help="the recipe to write (default: images.yaml, for example)")
+    parser.add_argument(
+        "--offline", action="store_true", help="use the small bundled models instead of SigLIP 2"
+    )
+    parser.add_argument(
+        "--captions", action="store_true", help="let a small local model write captions of images"
+    )
 
 
 def run_command(args: argparse.Namespace) -> None:
     output = Path(args.output or f"{args.media}.yaml")
     if output.exists():
         raise ConfigError(f"{output} exists: choose another name with --output")
+    if args.captions and (args.offline or args.media != "images"):
+        raise ConfigError("--captions is for `init images` without --offline: remove an option")
     detect = detect_format if args.media == "pairs" else partial(detect_kind, media=args.media)
     kind = detect(args.path)
     text = (Path(__file__).parents[1] / f"recipes/starters/{args.media}.yaml").read_text(
@@ -54,9 +75,10 @@ def run_command(args: argparse.Namespace) -> None:
         "DATASET": name,
     }
     text = re.sub("|".join(values), lambda word: values[word[0]], text)
-    if args.media == "images" and kind not in ("parquet", "csv") and not has_texts(args.path, kind):
-        text = text.replace("{level: 256}            #", '{level: 256, text: ["{topic}"]}  #', 1)
-        print("no captions found: the text of each image is its topic, see `documents.text`")
+    if args.media == "images":
+        is_captioned = kind in ("parquet", "csv") or has_texts(args.path, kind)
+        text = adapt_images(text, is_captioned, args.captions, args.offline)
+    text = re.sub(r"encoder:.*\n.*\n\n", "", text) if args.offline else pin_models(text)
     is_table = args.media in ("images", "web") and kind in ("parquet", "jsonl", "csv")
     if is_table and has_urls(args.path, kind, STARTERS[args.media]):
         section = "downloads: {}                      # downloads the images, which are URLs"
@@ -68,6 +90,38 @@ def run_command(args: argparse.Namespace) -> None:
     except ConfigError as error:
         print(f"First, change {output}: {error}")
     print(f"Next: nextscale curate {shlex.quote(str(output))}")
+
+
+def adapt_images(text: str, is_captioned: bool, writes_captions: bool, is_offline: bool) -> str:
+    """Return the starter for images with the chosen models and source of texts."""
+    if is_offline:
+        text = re.sub(r".*- image_embedding.*\n| +# this and the next.*", "", text)
+    if is_offline or writes_captions or not is_captioned:
+        text = re.sub(r".*(- similarity|caption_similarity).*\n", "", text)
+    if writes_captions:
+        return re.sub(r"  operator: \{engine: given.*\n.*\n", CAPTIONER, text)
+    if not is_captioned:
+        print(
+            "no captions found: the text of each image is its topic. To let a local model write "
+            "captions, create the recipe with --captions"
+        )
+        text = re.sub(r"\n  (rules: \[\{name: bad_caption.*)", r"\n  # \1", text)
+        return text.replace("{level: 256}            #", '{level: 256, text: ["{topic}"]}  #', 1)
+    return text
+
+
+def pin_models(text: str) -> str:
+    """Return a starter with the commits of its models, so that all machines use the same."""
+
+    def pin(line: re.Match[str]) -> str:
+        return f"{line[0]}\n{line[1]}revision: {find_checkpoint(line[2]).commit}"
+
+    try:
+        return re.sub(r"(?m)^( +)model: (\S+).*", pin, text)
+    except HubOfflineError:
+        raise ConfigError(
+            "Hugging Face is not reachable: try again, or add --offline to use the bundled models"
+        ) from None
 
 
 def has_texts(path: str, kind: str) -> bool:

@@ -15,11 +15,11 @@ from nextscale.operators.image.perceptual_hash import PerceptualHash
 from nextscale.operators.image.probe import Probe
 from nextscale.operators.image.similarity import CaptionSimilarity
 from nextscale.operators.image.topics import Topics
-from nextscale.operators.operator import Operator, with_encoders
+from nextscale.operators.operator import Operator, encoder_of, use_encoder, with_encoders
 from nextscale.operators.vlm.caption import Caption
 from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.engine.pool import Pool
-from nextscale.pipelines.recipes.recipe import LevelDocuments, Recipe, ScoreGroup
+from nextscale.pipelines.recipes.recipe import LevelDocuments, Recipe, ScoreGroup, with_threshold
 
 
 def default_scores() -> tuple[ScoreGroup, ...]:
@@ -95,6 +95,16 @@ class ImageRecipe(Recipe):
     scores: tuple[ScoreGroup, ...] = field(default_factory=default_scores)
     captions: Captions = field(default_factory=Captions)
     documents: ImageDocuments = field(default_factory=ImageDocuments)
+
+    def _use_encoder(self) -> None:
+        super()._use_encoder()
+        similarity = use_encoder(self.captions.similarity, self.encoder)
+        model = self.model_of("caption_similarity")
+        if similarity is not None and (encoder := encoder_of(similarity)):
+            model = encoder.model
+        rules = with_threshold(self.captions.rules, model)
+        captions = replace(self.captions, similarity=similarity, rules=rules)
+        object.__setattr__(self, "captions", captions)
 
     @property
     def level(self) -> int:

@@ -20,12 +20,18 @@ from nextscale.infra.plugins import is_built_in, load, top_module
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.accounting import Prices
 from nextscale.infra.tables.versions import KEEP_DAYS
+from nextscale.operators.image.image_embedding import ImageEmbedding
 from nextscale.operators.image.level_image import LevelImage
+from nextscale.operators.models.image_features import ImageFeatures
+from nextscale.operators.models.thresholds import default_threshold
 from nextscale.operators.operator import (
     FunctionOperator,
     NamedOperator,
     Operator,
     check_declaration,
+    encoder_of,
+    name_of,
+    use_encoder,
 )
 from nextscale.operators.vlm.chat_completions import Endpoint
 from nextscale.operators.vlm.generate_images import GenerateImages
@@ -168,6 +174,8 @@ class Recipe:
     sources: tuple[Source, ...]
     downloads: Downloads | None = None  # for images, pairs and web documents with URLs
     generate: Generate | None = None  # for tables of captions without images
+    # For all operators that take an encoder and have none. Without it, they use bundled models.
+    encoder: ImageFeatures | None = None
     scores: tuple[ScoreGroup, ...] = ()
     duplicates: Duplicates | None = None
     decide: Decide = field(default_factory=Decide)
@@ -193,6 +201,7 @@ class Recipe:
                     f"`{self.media}`: set its `media`, or use one recipe per kind of media"
                 )
         self._check_media_phase()
+        self._use_encoder()
         for group in self.scores:
             self.score_operators(group)  # raises ConfigError if an operator does not suit the media
         if self.pack and self.pack.cost_model == "trained" and self.train is None:
@@ -226,6 +235,31 @@ class Recipe:
             raise ConfigError(f"`downloads` is not available for media `{self.media}`")
         sources = tuple(replace(source, **changes) for source in self.sources)
         object.__setattr__(self, "sources", sources)
+
+    def _use_encoder(self) -> None:
+        """Give operators the recipe's encoder, and settings the thresholds of their encoders."""
+        scores = tuple(
+            replace(group, operators=tuple(use_encoder(op, self.encoder) for op in group.operators))
+            for group in self.scores
+        )
+        object.__setattr__(self, "scores", scores)
+        rules = with_threshold(self.decide.rules, self.model_of("caption_similarity"))
+        object.__setattr__(self, "decide", replace(self.decide, rules=rules))
+        if self.duplicates and (semantic := self.duplicates.semantic) and not semantic.threshold:
+            setting = "duplicates.semantic.threshold"
+            threshold = default_threshold(self.model_of("embedding"), "duplicate", setting)
+            duplicates = replace(self.duplicates, semantic=replace(semantic, threshold=threshold))
+            object.__setattr__(self, "duplicates", duplicates)
+
+    def model_of(self, column: str) -> str:
+        """Return the name of the model that computes a score; "" for a bundled one."""
+        for operator in (operator for group in self.scores for operator in group.operators):
+            if column in operator.writes.names:
+                encoder = encoder_of(operator)
+                if encoder is not None:
+                    return encoder.model
+                return "" if isinstance(operator, ImageEmbedding) else name_of(operator)
+        return ""
 
     @property
     def storage(self) -> Storage:
@@ -319,6 +353,19 @@ class Recipe:
             if pool is not None and not (curate_only and section.name == "tokenize"):
                 pools[section.name] = pool
         return pools
+
+
+def with_threshold(rules: tuple[Rule, ...], model: str) -> tuple[Rule, ...]:
+    """Return rules in which `$caption_threshold` is the model's value. Raises ConfigError."""
+    name = "$caption_threshold"
+
+    def fill(rule: Rule) -> Rule:
+        if rule.keep is None or name not in rule.keep:
+            return rule
+        value = default_threshold(model, "caption", f"rule `{rule.name}`: {name}")
+        return replace(rule, keep=rule.keep.replace(name, str(value)))
+
+    return tuple(map(fill, rules))
 
 
 def with_media(sources: object, media: str) -> object:

@@ -27,6 +27,7 @@ from nextscale.operators.operator import (
     apply,
     check_declaration,
     name_of,
+    prepare_operators,
     with_encoders,
 )
 
@@ -87,6 +88,7 @@ def run_command(args: argparse.Namespace) -> None:
     try:  # loads all models, so that mistakes are found now and the first request is fast
         for operator in with_encoders(operators.operators):
             getattr(operator, "identity", None)  # raises an error if the weights do not exist
+        prepare_operators(operators.operators)
         operators.rate([grey], ["a grey square"])
     except (ValueError, RuntimeError) as error:  # open_clip raises the latter for hub models
         message = " ".join(str(error).split())[:300]

@@ -28,7 +28,8 @@ _FIXES = dict.fromkeys(("corrupt", "truncated", "unknown_format"), _DOWNLOAD) | 
     'or set documents.text, for example to ["{topic}"]',
     "no_image": "set `image_column` of the source",
     "private_address": "set downloads.operator.allow_private, and run `nextscale retry`",
-    "timeout": "check the network, and run `nextscale retry`",
+    "timeout": "if the server is slow, raise `timeout_s` or use fewer workers, and run "
+    "`nextscale retry`",
     "too_elongated": "raise documents.max_cropped",
     "too_small_for_level": "use larger images, or lower documents.level",
     "unknown_host": "check the network, and run `nextscale retry`",

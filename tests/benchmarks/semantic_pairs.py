@@ -16,6 +16,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from nextscale.operators.models.thresholds import THRESHOLDS
+
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
 import duckdb
@@ -113,7 +115,7 @@ def as_decoded(image: Pixels) -> Pixels:
 
 
 def copies_table(names: list[str], originals: Vectors, copies: dict[str, Vectors]) -> None:
-    threshold = Semantic().threshold
+    threshold = THRESHOLDS[""].duplicate
     print(f"| copy | found at {threshold} | median cosine | lowest |\n|---|---|---|---|")
     for kind, vectors in copies.items():
         cosines = (vectors * originals).sum(1)

@@ -19,7 +19,7 @@ from nextscale.infra.schema import ERROR_TYPE
 from nextscale.operators.image.topics import Topics
 from nextscale.operators.models.image_features import ImageFeatures
 
-LABELS = Path(__file__).parents[1] / "operators/photograph_topics.json"
+LABELS = Path(__file__).parents[1] / "operators/image/photograph_topics.json"
 
 
 def found_topics(operator: Topics, files: list[Path]) -> list[str]:

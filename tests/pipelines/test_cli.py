@@ -286,7 +286,7 @@ def test_status_follows_a_dataset_from_missing_to_stale(capsys, recipe, curate_h
     assert {(run["recipe"], run["user"], run["host"]) for run in records} == {
         (path, getpass.getuser(), socket.gethostname())
     }
-    cpu_s = sum(run.get("cpu_s", 0) for run in records)
+    cpu_s = sum(run.get("reserved_cpu_s", 0) for run in records)
     assert cpu_s > 0
     assert float(total.split()[-1].replace(",", "")) == pytest.approx(cpu_s * 10_000, abs=0.01)
     rule = json.dumps([{"name": "sharp", "keep": "clarity > 0.9"}])

@@ -20,6 +20,8 @@ sources:
 clips:
   given: {aesthetic: aesthetic_score, clarity: clarity_score, motion: motion_score}
 
+encoder: {model: google/siglip2-base-patch16-224}
+
 scores:
   - name: heuristics
     operators: [clarity, motion]
@@ -29,13 +31,14 @@ scores:
     operators:
       - aesthetics
       - use: topics
-        encoder: {model: ViT-SO400M-16-SigLIP2-384, pretrained: webli, device: cuda}
         prompts:
           person: [a person, people, a man, a woman, a face]
           television news broadcast: [a television news broadcast, a news anchor in a studio]
           animal: [an animal, a pet, a bird]
           landscape: [a landscape, the sea, mountains, a forest]
           city: [a city, a street, buildings, traffic]
+          indoor: [a room, a kitchen, a living room, a bathroom, a bedroom, an office, a shop]
+          object: [an object, a tool, an electronic device, a toy, a sign]
           sport: [a sports match, an athlete]
           food: [food, cooking]
           vehicle: [a car, a train, an aircraft, a boat]

@@ -9,13 +9,15 @@ sources:
     kind: folder             # captions are in sidecar files: a.jpg and a.json
     path: workspace/demo-photos
 
+encoder: {model: google/siglip2-base-patch16-224}
+
 scores:
   - name: heuristics         # no models: runs on every image
     operators: [perceptual_hash, clarity, borders, colour]
     pool: {workers: 2, unit_rows: 32}
   - name: models             # runs only on images that pass the gate
     gate: least(width, height) >= 200
-    operators: [aesthetics, topics]
+    operators: [aesthetics, topics, similarity, image_embedding]
     pool: {workers: 2, unit_rows: 32}
 
 duplicates:                  # equal files and images that look the same; the best one is kept

@@ -10,14 +10,21 @@ sources:
     kind: KIND                     # folder, webdataset, parquet or csv
     path: PATH
 
+encoder:                           # a hub id or a folder
+  model: google/siglip2-base-patch16-224       # 1.5 GB, downloaded once
+
 scores:                            # one table per group; adding a group recomputes no other
   - name: heuristics               # no models: runs on every image
     operators: [perceptual_hash, clarity, borders, colour]
     pool: {workers: 2}             # processes
   - name: models
     gate: least(width, height) >= 256          # SQL over earlier groups
-    operators: [aesthetics, topics]            # add your own: {use: my_module:MyOperator}
-    pool: {workers: 2}
+    operators:                     # add your own: {use: my_module:MyOperator}
+      - aesthetics
+      - topics                     # this and the next share one pass of the encoder
+      - similarity                 # of the image and its caption
+      - image_embedding            # for `duplicates: {semantic: {}}`
+    pool: {workers: 2, unit_rows: 64}          # with GPUs, add num_gpus: 1
 
 duplicates: {}                     # exact and perceptual; the largest image is kept
 
@@ -27,11 +34,12 @@ decide:
     - {name: blurred, keep: "clarity > 0.3"}
     - {name: copy, keep: "NOT (exact_duplicate OR perceptual_duplicate)"}
     - {name: aesthetic, keep: "aesthetic > 4.3"}
+    - {name: wrong_caption, keep: "caption IS NULL OR caption_similarity > $caption_threshold"}
   # balance: {cap: 10000}          # at most this many images per topic
 
 captions:
-  operator: {engine: given}        # captions of the source; openai: an endpoint writes them
-  # rules: [{name: good_caption, keep: "len(checks) = 0"}]     # no file names, URLs or markup
+  operator: {engine: given}        # of the source; `transformers` or `openai`: a model writes them
+  rules: [{name: bad_caption, keep: "len(checks) = 0"}]        # no loops, file names or markup
 
 documents: {level: 256}            # 256, 512 or 1024: images are stored at this size
 tokenize: {operator: {level: 256}}

@@ -13,18 +13,29 @@ sources:
 clips:
   shots: {}                        # cut videos where the scene changes; null keeps them whole
 
+encoder:                           # a hub id or a folder
+  model: google/siglip2-base-patch16-224       # 1.5 GB, downloaded once
+
 scores:
   - name: heuristics
     operators: [clarity, motion]   # image operators run on frames of each clip
     pool: {workers: 2, unit_rows: 32, batch_rows: 8}
+  - name: models
+    gate: duration_s BETWEEN 2 AND 20 AND motion > 4
+    operators: [topics]
+    pool: {workers: 2, unit_rows: 16, batch_rows: 8}
 
 decide:
   rules:                           # applied in order
     - {name: short, keep: "duration_s >= 2"}
     - {name: long, keep: "duration_s <= 20"}
     - {name: still, keep: "motion > 4"}        # pixels per second at a short side of 256
+  # balance: {keep_rates: {human: 0.5}}
 
 frames: {every_s: 2}               # candidates; their motion decides which are kept
+transitions:
+  operator: {engine: none}         # `transformers` or `openai`: a model describes what happens
+  rules: [{name: bad_text, keep: "len(checks) = 0"}]           # no loops, refusals or markup
 documents: {level: 256}
 tokenize: {operator: {level: 256}}
 pack: {packing: {tokens_per_pack: 20480}, split_at_images: true}

@@ -14,7 +14,8 @@ from nextscale.infra.tables.accounting import (
 
 def test_cost() -> None:
     prices = Prices(cpu_hour=0.04, gpu_hour=2.5, million_tokens=0.3, thousand_images=40)
-    used = {"cpu_s": 7200.0, "gpu_s": 1800.0, "vlm_tokens": 2_000_000.0, "generated_images": 50.0}
+    used = {"cpu_s": 1.0, "reserved_cpu_s": 7200.0, "gpu_s": 1800.0}
+    used |= {"vlm_tokens": 2_000_000.0, "generated_images": 50.0}
     assert prices.cost(used) == pytest.approx(0.08 + 1.25 + 0.6 + 2)
     assert Prices().cost(used) == 0
 

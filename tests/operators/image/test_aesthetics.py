@@ -103,9 +103,10 @@ def test_identity_names_the_weights() -> None:
 
 
 def test_mistakes_are_told() -> None:
-    for half in ({"encoder": ImageFeatures("ViT-B-32")}, {"head": "head.pth"}):
-        with pytest.raises(ValueError, match="`encoder` and `head` need each other"):
-            Aesthetics(**half)
+    with pytest.raises(ValueError, match="`encoder` needs a `head`"):
+        Aesthetics(ImageFeatures("ViT-B-32"))
+    with pytest.raises(ValueError, match="it needs an encoder"):
+        Aesthetics(head="head.pth").prepare()
     with pytest.raises(ValueError, match="batch_rows is 0"):
         Aesthetics(batch_rows=0)
     with pytest.raises(ValueError, match=r"/no/head\.pth cannot be loaded"):

@@ -100,7 +100,7 @@ def test_identity_is_the_content(checkpoints: Path, tmp_path: Path) -> None:
     assert describe(copy) == describe(classifier) == describe(pickle.loads(pickle.dumps(copy)))
     with (tmp_path / "copy/preprocessor_config.json").open("a") as file:
         file.write("\n")
-    assert copy.identity != classifier.identity
+    assert ImageClassifier(copy.model, COLUMNS).identity != classifier.identity
 
 
 def test_a_hub_id_is_found_in_the_local_cache(
@@ -116,9 +116,9 @@ def test_a_hub_id_is_found_in_the_local_cache(
     local = ImageClassifier(str(checkpoints / "vit"), COLUMNS)
     for revision in (None, "main", commit):
         remote = ImageClassifier("lab/nsfw", COLUMNS, revision)
-        assert describe(remote) == describe(local)
+        assert remote.identity == f"lab/nsfw@{commit}"
         assert remote(table([images[0]])).equals(local(table([images[0]])))
-    with pytest.raises(ValueError, match=r"'lab/gone' is not a local folder and cannot be downloa"):
+    with pytest.raises(ValueError, match="cannot download the model lab/gone"):
         describe(ImageClassifier("lab/gone", COLUMNS))
 
 
@@ -135,20 +135,20 @@ def test_models_that_cannot_be_used(
     with pytest.raises(
         ValueError, match=r"not have the class 'nude'.*: drawing, hentai, neutral, porn, sexy$"
     ):
-        describe(ImageClassifier(str(checkpoints / "vit"), {"nsfw": ("porn", "nude")}))
-    with pytest.raises(ValueError, match="is not a local folder and cannot be downloaded"):
+        ImageClassifier(str(checkpoints / "vit"), {"nsfw": ("porn", "nude")}).prepare()
+    with pytest.raises(ValueError, match="neither a folder nor a hub id"):
         describe(ImageClassifier(str(tmp_path / "gone"), COLUMNS))
     shutil.copytree(checkpoints / "vit", tmp_path / "pickled")
     (tmp_path / "pickled/model.safetensors").rename(tmp_path / "pickled/pytorch_model.bin")
     with pytest.raises(ValueError, match="pickled' has no safetensors weights"):
-        describe(ImageClassifier(str(tmp_path / "pickled"), COLUMNS))
+        ImageClassifier(str(tmp_path / "pickled"), COLUMNS).prepare()
     backbone = transformers.ViTModel.from_pretrained(checkpoints / "vit")
     shutil.copytree(checkpoints / "vit", tmp_path / "backbone")
     backbone.save_pretrained(tmp_path / "backbone")
     config = tmp_path / "backbone/config.json"
     config.write_text((checkpoints / "vit/config.json").read_text())
     with pytest.raises(ValueError, match=r"has no weights for classifier\.bias"):
-        ImageClassifier(str(tmp_path / "backbone"), COLUMNS)(table([images[0]]))
+        ImageClassifier(str(tmp_path / "backbone"), COLUMNS).prepare()
 
 
 @pytest.mark.parametrize(

@@ -3,14 +3,15 @@
 import pickle
 from pathlib import Path
 
+import open_clip
 import pyarrow as pa
 import pytest
 import torch
+from PIL import Image
 
 from nextscale.infra.image.pixels import Pixels, decode, to_struct
 from nextscale.infra.schema import ERROR
 from nextscale.operators.image.similarity import CaptionSimilarity
-from nextscale.operators.models import open_clip_model
 from nextscale.operators.models.image_features import ImageFeatures
 
 CAPTIONS = ["an astronaut", "a cat", "a cup of coffee", "a very " + "long " * 40 + "caption"]
@@ -35,17 +36,28 @@ def rows(
 
 
 def test_scores_are_cosines(model: str, images: list[Pixels | None]) -> None:
-    operator = CaptionSimilarity(ImageFeatures(model, batch_rows=3))
+    operator = CaptionSimilarity(ImageFeatures(model, batch_rows=3, precision="fp32"))
     batch = operator(rows(operator, images, [*CAPTIONS]))
     assert batch.schema.field("caption_similarity").equals(
         CaptionSimilarity(ImageFeatures(model)).writes[0], check_metadata=True
     )
-    clip = open_clip_model.load_open_clip(model, "")
-    inputs = torch.stack([clip.prepare(image) for image in images if image is not None])
+    clip, preprocess = open_clip.create_model_from_pretrained(model)
+    inputs = torch.stack([preprocess(Image.fromarray(image)) for image in images[:3]])
     with torch.inference_mode():
-        texts = clip.encode_tokens(clip.tokenize(CAPTIONS))
-        expected = (clip.encode_images(inputs) * texts).sum(-1).tolist()
-    assert batch["caption_similarity"].to_pylist() == pytest.approx(expected, abs=1e-5)
+        texts = clip.eval().encode_text(
+            open_clip.get_tokenizer(model)(CAPTIONS[:3]), normalize=True
+        )
+        expected = (clip.encode_image(inputs, normalize=True) * texts).sum(-1).tolist()
+    assert batch["caption_similarity"].to_pylist()[:3] == pytest.approx(expected, abs=1e-5)
+
+
+def test_pieces_fit_and_contain_the_whole_caption(model: str) -> None:
+    sentences = [f"This is sentence {number}." for number in range(9)]
+    for text in (" ".join(sentences), CAPTIONS[-1], "猫" * 50):
+        pieces = ImageFeatures(model).split_text(text)
+        assert "".join("".join(pieces).split()) == "".join(text.split())
+        assert all(len(open_clip.tokenizer.SimpleTokenizer().encode(p)) <= 14 for p in pieces[:2])
+    assert all(p.endswith(".") for p in ImageFeatures(model).split_text(" ".join(sentences)))
 
 
 def test_a_row_does_not_depend_on_its_batch(model: str, images: list[Pixels | None]) -> None:

@@ -47,7 +47,7 @@ def test_topics_of_images(topics: Topics, images: list[Pixels | None]) -> None:
     batch = topics(table(images))
     assert batch["topic"].to_pylist() == list(EXPECTED.values())
     assert all(0.2 <= score <= 1 for score in batch["topic_score"].to_pylist())
-    for field in Topics.writes:
+    for field in topics.writes:
         assert batch.schema.field(field.name).equals(field, check_metadata=True)
 
 
@@ -160,14 +160,14 @@ def test_mistakes_are_told() -> None:
     with pytest.raises(
         ValueError, match=r"no embedding for topic cars\. Known topics: landscape, .*`encoder`"
     ):
-        Topics(topics=("animal", "cars"))
+        Topics(topics=("animal", "cars")).prepare()
     with pytest.raises(ValueError, match="embeddings /no/file does not exist"):
-        Topics(embeddings="/no/file")
+        Topics(embeddings="/no/file").prepare()
     encoder = ImageFeatures("ViT-B-32")
     with pytest.raises(ValueError, match="template 'a photo' has no placeholder"):
         Topics(encoder, templates=("a photo",))
     with pytest.raises(ValueError, match="`prompts` need a text encoder"):
-        Topics(prompts={"sky": ("sky", "clouds")})
+        Topics(prompts={"sky": ("sky", "clouds")}).prepare()
     for mistake in ({"sky": ()}, {OTHER: ("something",)}):
         with pytest.raises(ValueError, match=r"prompts of topic '(sky|other)' are"):
             Topics(encoder, prompts=mistake)

@@ -9,6 +9,7 @@ import open_clip
 import pyarrow as pa
 import pytest
 import torch
+from PIL import Image
 from safetensors.torch import save_file
 
 from nextscale.infra.image.pixels import Pixels, decode, to_struct
@@ -17,7 +18,6 @@ from nextscale.operators.image.aesthetics import Aesthetics
 from nextscale.operators.image.image_embedding import ImageEmbedding
 from nextscale.operators.image.similarity import CaptionSimilarity
 from nextscale.operators.image.topics import Topics
-from nextscale.operators.models import open_clip_model
 from nextscale.operators.models.image_features import ImageFeatures, features_of
 from nextscale.pipelines.engine.phase_spec import is_transient
 
@@ -57,13 +57,13 @@ def table(images: list[Pixels | None]) -> pa.Table:
 
 
 def test_features_are_those_of_the_tower(model: str, images: list[Pixels | None]) -> None:
-    encoder = ImageFeatures(model, batch_rows=3)
+    encoder = ImageFeatures(model, batch_rows=3, precision="fp32")
     batch = encoder(table(images))
     assert batch.schema.field(encoder.column).equals(encoder.writes[0], check_metadata=True)
-    clip = open_clip_model.load_open_clip(model, "")
-    inputs = torch.stack([clip.prepare(image) for image in images if image is not None])
+    clip, preprocess = open_clip.create_model_from_pretrained(model)
+    inputs = torch.stack([preprocess(Image.fromarray(image)) for image in images])
     with torch.inference_mode():
-        expected = clip.encode_images(inputs).numpy()
+        expected = clip.eval().encode_image(inputs, normalize=True).numpy()
     found = np.stack([row for row in features_of(batch, encoder) if row is not None])
     np.testing.assert_allclose(found, expected, atol=1e-6)
     np.testing.assert_allclose(np.linalg.norm(found, axis=1), 1, atol=1e-6)
@@ -117,7 +117,7 @@ def test_heads_with_equal_settings_share_a_tower(model: str, other: str) -> None
     assert all(head.reads[0] in columns for head in heads[:4])
     assert all(head.reads == ("image", "error") for head in heads[4:])
     apart = (
-        ImageFeatures(model, batch_rows=8),
+        ImageFeatures(model, batch_rows=16),
         ImageFeatures(model, device="cuda"),
         ImageFeatures(model, precision="bf16"),
         ImageFeatures(model, "tag"),
@@ -141,10 +141,10 @@ def test_pickles_without_its_weights(model: str, images: list[Pixels | None]) ->
 
 
 def test_identity_and_mistakes(model: str) -> None:
-    assert ImageFeatures(model).identity == open_clip_model.identity(model, "")
+    assert ImageFeatures(model).identity == ImageFeatures(model.removeprefix("local-dir:")).identity
     with pytest.raises(ValueError, match="`model` is empty"):
         ImageFeatures("")
     with pytest.raises(ValueError, match="batch_rows is 0"):
         ImageFeatures(model, batch_rows=0)
-    with pytest.raises(ValueError, match="open_clip does not have the model"):
+    with pytest.raises(ValueError, match="is not a folder, a hub id"):
         _ = ImageFeatures("CLAP").identity

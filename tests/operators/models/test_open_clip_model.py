@@ -11,22 +11,18 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import Pixels, decode, to_struct
 from nextscale.infra.schema import ERROR
 from nextscale.operators.image.aesthetics import Aesthetics
-from nextscale.operators.image.topics import OTHER, TOPICS, Topics
+from nextscale.operators.image.topics import OTHER, Topics
 from nextscale.operators.models import open_clip_model
-from nextscale.operators.models.image_features import ImageFeatures
+from nextscale.operators.models.image_features import ImageFeatures, features_of
 
 
 @pytest.fixture(scope="module")
 def clip(save_clip: Any, tmp_path_factory: pytest.TempPathFactory) -> str:
     return save_clip(tmp_path_factory.mktemp("models") / "clip")
-
-
-@pytest.fixture(scope="module")
-def siglip(save_clip: Any, tmp_path_factory: pytest.TempPathFactory) -> str:
-    return save_clip(tmp_path_factory.mktemp("models") / "siglip", init_logit_bias=-10.0)
 
 
 @pytest.fixture(scope="module")
@@ -39,81 +35,53 @@ def table(images: list[Pixels | None]) -> pa.Table:
     return pa.table({"image": to_struct(images), "error": pa.nulls(len(images), ERROR.type)})
 
 
-def test_towers_give_unit_features(clip: str, images: list[Pixels | None]) -> None:
-    model = open_clip_model.load_open_clip(clip, "")
-    image = model.prepare(images[0])  # type: ignore[arg-type]
-    assert image.shape == (3, 32, 32)
-    assert image.min() >= -1
-    with torch.inference_mode():
-        for features in (
-            model.encode_images(image[None]),
-            model.encode_tokens(model.tokenize(["a cat", "a dog"])),
-            model.prompt_features([("a cat", "two cats"), ("a dog",)]),
-        ):
-            assert features.shape[1] == 24
-            torch.testing.assert_close(features.norm(dim=-1), torch.ones(len(features)))
+def features(encoder: ImageFeatures, images: list[Pixels | None]) -> np.ndarray:
+    return np.stack(features_of(encoder(table(images)), encoder))
 
 
-def test_probabilities_follow_the_models_loss(clip: str, siglip: str) -> None:
-    cosines = torch.tensor([[0.3, 0.1], [-0.2, 0.2]])
-    shared = open_clip_model.load_open_clip(clip, "").probabilities(cosines)
-    scale = np.log(1 / 0.07)
-    torch.testing.assert_close(shared, (cosines * np.exp(scale)).softmax(-1))
-    own = open_clip_model.load_open_clip(siglip, "").probabilities(cosines)
-    torch.testing.assert_close(own, (cosines * np.exp(scale) - 10).sigmoid())
-
-
-def test_a_model_is_loaded_once_and_again_when_its_files_change(clip: str, tmp_path: Path) -> None:
-    first = open_clip_model.load_open_clip(clip, "")
-    assert open_clip_model.load_open_clip(clip, "") is first
-    assert open_clip_model.load_open_clip(clip, "", precision="bf16") is not first
-    folder = tmp_path / "copy"
-    shutil.copytree(clip.removeprefix("local-dir:"), folder)
-    copy = open_clip_model.load_open_clip(f"local-dir:{folder}", "")
-    weights = folder / "open_clip_model.safetensors"
-    save_file({n: t + 1 for n, t in load_file(weights).items()}, weights)
-    assert open_clip_model.load_open_clip(f"local-dir:{folder}", "") is not copy
+def test_a_model_is_loaded_again_when_its_files_change(
+    clip: str, images: list[Pixels | None], tmp_path: Path
+) -> None:
+    shutil.copytree(clip.removeprefix("local-dir:"), tmp_path / "copy")
+    encoder = ImageFeatures(str(tmp_path / "copy"))
+    assert encoder.identity == ImageFeatures(clip).identity
+    before, weights = features(encoder, images), tmp_path / "copy/open_clip_model.safetensors"
+    save_file({name: tensor + 1 for name, tensor in load_file(weights).items()}, weights)
+    assert encoder.identity != ImageFeatures(clip).identity
+    assert not np.allclose(features(encoder, images), before)
 
 
 def test_half_precision_is_near(clip: str, images: list[Pixels | None]) -> None:
-    full = open_clip_model.load_open_clip(clip, "")
-    half = open_clip_model.load_open_clip(clip, "", precision="bf16")
-    image = full.prepare(images[0])[None]  # type: ignore[arg-type]
-    with torch.inference_mode():
-        features = half.encode_images(image)
-        assert features.dtype == torch.float32
-        assert (features * full.encode_images(image)).sum() > 0.99
-        texts = half.encode_tokens(half.tokenize(["a cat"]))
-    torch.testing.assert_close(features.norm(dim=-1), torch.ones(1))
-    assert half.probabilities(features @ texts.T).dtype == torch.float32
+    full, half = (features(ImageFeatures(clip, precision=p), images) for p in ("fp32", "bf16"))
+    assert not np.array_equal(full, half)
+    assert (full * half).sum(1).min() > 0.99
+    np.testing.assert_allclose(np.linalg.norm(half, axis=1), 1, atol=1e-6)
 
 
-def test_identity_is_of_the_files(clip: str, siglip: str, tmp_path: Path) -> None:
-    names = {open_clip_model.identity(clip, ""), open_clip_model.identity(siglip, "")}
-    assert len(names) == 2
-    assert open_clip_model.identity(clip, "") in names
-    assert open_clip_model.identity("hf-hub:timm/some-model", "") == "hf-hub:timm/some-model"
+def test_weights_files_of_an_architecture(tmp_path: Path) -> None:
     assert open_clip_model.identity("ViT-B-32", "openai") == "ViT-B-32:openai"
     weights = tmp_path / "weights.safetensors"
     weights.write_bytes(b"1")
     first = open_clip_model.identity("ViT-B-32", str(weights))
     weights.write_bytes(b"2")
     assert first != open_clip_model.identity("ViT-B-32", str(weights))
+    settings = open_clip_model.preprocessing("ViT-B-16-SigLIP2", str(weights))
+    assert settings["mean"] == settings["std"] == (0.5, 0.5, 0.5)
+    assert (settings["interpolation"], settings["resize_mode"]) == ("bilinear", "squash")
 
 
 @pytest.mark.parametrize(
     ("model", "pretrained", "message"),
     [
-        ("ViT-Z-99", "openai", "open_clip does not have the model 'ViT-Z-99'"),
+        ("ViT-Z-99", "openai", "'ViT-Z-99' is not a folder, a hub id"),
         ("ViT-B-32", "", "neither a file nor a tag of ViT-B-32: choose one of openai"),
         ("ViT-B-32", "nonsense", "pretrained 'nonsense' is neither a file nor a tag"),
-        ("local-dir:/nowhere", "", "/nowhere does not contain open_clip_config.json"),
+        ("local-dir:/nowhere", "", "'/nowhere' is neither a folder nor a hub id"),
     ],
 )
 def test_models_that_cannot_be_found(model: str, pretrained: str, message: str) -> None:
-    for use in (open_clip_model.identity, open_clip_model.load_open_clip):
-        with pytest.raises(ValueError, match=message):
-            use(model, pretrained)
+    with pytest.raises(ValueError, match=message):
+        _ = ImageFeatures(model, pretrained).identity
 
 
 def encoded(operator: Aesthetics | Topics, images: list[Pixels | None]) -> pa.Table:
@@ -122,68 +90,45 @@ def encoded(operator: Aesthetics | Topics, images: list[Pixels | None]) -> pa.Ta
     return operator.encoder(table(images))
 
 
-def test_topics_of_clip_share_out_one(clip: str, images: list[Pixels | None]) -> None:
-    names = ("a cat", "a cup of coffee", "vehicle")
-    operator = Topics(ImageFeatures(clip, batch_rows=3), names)
-    batch = operator(encoded(operator, images))
-    assert set(batch["topic"].to_pylist()) <= set(names)
-    assert all(1 / 3 <= score <= 1 for score in batch["topic_score"].to_pylist())
-    known = Topics(ImageFeatures(clip, batch_rows=3))
-    assert set(known(encoded(known, images))["topic"].to_pylist()) <= set(TOPICS)
-    strict = Topics(ImageFeatures(clip, batch_rows=3), names, floor=0.9)
+def test_an_unknown_encoder_needs_a_floor(clip: str, images: list[Pixels | None]) -> None:
+    with pytest.raises(ConfigError, match="`floor` has no measured default"):
+        Topics(ImageFeatures(clip)).prepare()
+    strict = Topics(ImageFeatures(clip), ("a cat", "a car"), floor=1.0)
     assert strict(encoded(strict, images))["topic"].to_pylist() == [OTHER] * 5
 
 
-def test_topics_of_siglip_have_their_own_level(siglip: str, images: list[Pixels | None]) -> None:
-    operator = Topics(ImageFeatures(siglip, batch_rows=3), ("a cat", "a car"), floor=0.5)
-    batch = operator(encoded(operator, images))
-    assert batch["topic"].to_pylist() == [OTHER] * 5  # a random model is never sure
-    assert all(0 < score < 0.5 for score in batch["topic_score"].to_pylist())
-    low = Topics(ImageFeatures(siglip, batch_rows=3), ("a cat", "a car"))
-    assert set(low(encoded(low, images))["topic"].to_pylist()) <= {"a cat", "a car"}
-
-
-def test_a_topic_scores_as_its_best_prompt(siglip: str, images: list[Pixels | None]) -> None:
-    prompts = {"sky": ("sky", "clouds"), "animal": ("dog", "bird", "cat")}
-    templates = ("a photo of {}.", "{}")
-    operator = Topics(ImageFeatures(siglip, batch_rows=3), prompts=prompts, templates=templates)
-    batch = operator(encoded(operator, images))
-    model = open_clip_model.load_open_clip(siglip, "")
-    inputs = torch.stack([model.prepare(image) for image in images if image is not None])
-    with torch.inference_mode():
-        features = model.encode_images(inputs)
-        scores = {}
-        for topic, texts in prompts.items():
-            best = torch.zeros(len(inputs))
-            for text in texts:
-                wordings = [template.format(text) for template in templates]
-                mean = model.encode_tokens(model.tokenize(wordings)).mean(0)
-                cosines = features @ (mean / mean.norm())
-                logits = cosines * model.model.logit_scale.exp() + model.model.logit_bias
-                best = torch.maximum(best, logits.sigmoid())
-            scores[topic] = best
-    expected = torch.stack([*scores.values()])
-    assert batch["topic"].to_pylist() == [[*prompts][i] for i in expected.argmax(0)]
-    assert batch["topic_score"].to_pylist() == pytest.approx(expected.amax(0).tolist(), rel=1e-4)
+def test_the_score_of_a_topic_does_not_depend_on_the_others(
+    clip: str, images: list[Pixels | None]
+) -> None:
+    prompts = {"blue sky": ("sky", "clouds"), "animal": ("dog", "bird", "cat")}
+    both = Topics(ImageFeatures(clip), prompts=prompts, floor=0.0)
+    rows = both(encoded(both, [*images, None])).select(both.writes.names).to_pylist()
+    assert set(rows.pop().values()) == {None}
+    for row in rows:
+        scores = {"blue sky": row["topic_blue_sky"], "animal": row["topic_animal"]}
+        assert row["topic_score"] == scores[row["topic"]] == max(scores.values())
+    alone = Topics(ImageFeatures(clip), ("animal",), prompts=prompts, floor=0.0)
+    scores = alone(encoded(alone, images))["topic_animal"].to_pylist()
+    assert scores == pytest.approx([row["topic_animal"] for row in rows], abs=1e-4)
 
 
 def test_prompts_of_ones_own_beside_known_topics(clip: str, images: list[Pixels | None]) -> None:
     prompts = {"animal": ("cat",), "sky": ("sky", "clouds")}
-    named = Topics(ImageFeatures(clip, batch_rows=3), ("sky", "food"), prompts=prompts)
+    named = Topics(ImageFeatures(clip, batch_rows=3), ("sky", "food"), prompts=prompts, floor=0.0)
     assert set(named(encoded(named, images))["topic"].to_pylist()) <= {"sky", "food"}
-    own = Topics(ImageFeatures(clip, batch_rows=3), prompts=prompts)
+    own = Topics(ImageFeatures(clip, batch_rows=3), prompts=prompts, floor=0.0)
     assert set(own(encoded(own, images))["topic"].to_pylist()) <= {"sky", "animal"}
 
 
 def test_rows_do_not_depend_on_their_batch(clip: str, images: list[Pixels | None]) -> None:
-    operator = Topics(ImageFeatures(clip, batch_rows=3), ("a cat", "a car"))
+    operator = Topics(ImageFeatures(clip, batch_rows=3), ("a cat", "a car"), floor=0.0)
     together = operator(encoded(operator, images))
     for i, image in enumerate(images):
         assert operator(encoded(operator, [image])).equals(together.slice(i, 1))
     copy = pickle.loads(pickle.dumps(operator))
     assert copy == operator
     assert copy(encoded(copy, images)).equals(together)
-    assert len(pickle.dumps(operator)) < 1000
+    assert len(pickle.dumps(operator)) < 2000  # with its prompts' features, without weights
 
 
 @pytest.mark.parametrize("kind", ["linear", "layers"])
@@ -202,10 +147,8 @@ def test_a_laion_head_on_a_tower(
     operator = Aesthetics(ImageFeatures(clip, batch_rows=3), str(tmp_path / "head.pth"))
     batch = operator(encoded(operator, [*images, None]))
     assert batch["aesthetic"].to_pylist()[-1] is None
-    model = open_clip_model.load_open_clip(clip, "")
-    inputs = torch.stack([model.prepare(image) for image in images if image is not None])
     with torch.inference_mode():
-        expected = network(model.encode_images(inputs))[:, 0].tolist()
+        expected = network(torch.from_numpy(features(operator.encoder, images)))[:, 0].tolist()
     assert batch["aesthetic"].to_pylist()[:-1] == pytest.approx(expected, abs=1e-5)
     assert operator(encoded(operator, images[2:3]))["aesthetic"][0] == batch["aesthetic"][2]
     before = operator.identity
@@ -220,4 +163,4 @@ def test_a_head_of_another_tower_is_told(
     head = str(assets / "weights/laion_sa_0_4_vit_b_32_linear.pth")
     operator = Aesthetics(ImageFeatures(clip), head)
     with pytest.raises(ValueError, match=r"takes 512 features, but the encoder has 24"):
-        operator(encoded(operator, images))
+        operator.prepare()

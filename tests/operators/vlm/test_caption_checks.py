@@ -5,7 +5,9 @@ import time
 import pytest
 
 from nextscale.infra.errors import ConfigError
+from nextscale.operators.vlm.answers import clean_answer
 from nextscale.operators.vlm.caption_checks import check_language, failed_checks
+from nextscale.operators.vlm.prompt import read_prompt
 
 GOOD = "A red motorcycle stands in a garage, in front of shelves full of boxes."
 
@@ -114,3 +116,35 @@ def test_a_million_characters_take_no_time(text: str) -> None:
     start = time.process_time()
     assert "too_long" in failed_checks(text, prompt=PROMPT, language="en")
     assert time.process_time() - start < 20
+
+
+@pytest.mark.parametrize(
+    "answer",
+    [
+        "<think>\nThe user wants a caption.\n</think>\n\nA grey harbour.",
+        "The user wants a caption.\n</think>\n\nA grey harbour.",
+        "<|begin_of_box|>A grey harbour.<|end_of_box|>",
+        " A grey harbour.<end_of_utterance>",
+        "A grey harbour.</s>",
+        "[THINK]A port?[/THINK]A grey harbour.<|im_end|>\n<|im_start|>user\nThanks",
+    ],
+)
+def test_reasoning_and_special_tokens_are_removed(answer: str) -> None:
+    assert clean_answer(answer) == "A grey harbour."
+    assert failed_checks(clean_answer("<think>The answer was cut")) == ["empty"]
+
+
+@pytest.mark.parametrize(
+    ("text", "is_paraphrase"),
+    [
+        ("The second frame moves.", True),  # both by SmolVLM-256M
+        ("The second frame shows another scene, what it turns to.", True),
+        ("A dog appears and moves between the cars.", False),
+        ("The scene changes from day to night.", False),
+        ("The rabbit turns and disappears between two trees.", False),
+        ("The scene changes to a kitchen, where a woman appears.", False),
+    ],
+)
+def test_paraphrases_of_the_prompt(text: str, is_paraphrase: bool) -> None:
+    checks = failed_checks(text, prompt=read_prompt("transition.txt"))
+    assert ("paraphrase" in checks) == is_paraphrase

@@ -2,6 +2,7 @@
 
 import asyncio
 import socket
+import threading
 import time
 from pathlib import Path
 from typing import Any
@@ -19,6 +20,7 @@ from nextscale.operators.vlm.chat_completions import (
     ask_all,
     check_endpoint,
 )
+from nextscale.operators.vlm.concurrency import AdaptiveLimit
 from nextscale.operators.vlm.stored_answers import Answer
 
 REQUEST = {"model": "seer", "messages": [{"role": "user", "content": "What is it?"}]}
@@ -294,3 +296,27 @@ def test_transformers_serve_captions_images(qwen: tuple[str, str]) -> None:
     assert min(first["num_prompt_tokens"].to_pylist()) > 64  # image tokens are counted
     assert all("truncated" in checks for checks in first["checks"].to_pylist())
     assert caption(batch).equals(first)
+
+
+def test_a_server_that_answers_one_request_at_a_time(chat_server: Any) -> None:
+    """All 16 requests at once would need 3.2 s, and the server completes abandoned ones."""
+    lock = threading.Lock()
+
+    def in_turn(body: dict[str, Any]) -> Any:
+        with lock:
+            time.sleep(0.2)
+        return chat_server.answer("A quiet grey harbour.")
+
+    chat_server.default = in_turn
+    assert ask(chat_server, 16, timeout_s=2.5, max_retries=0) == [HARBOUR] * 16
+    assert 1 < chat_server.most_at_once < 12
+
+
+def test_long_answers_of_a_parallel_server() -> None:
+    limit = AdaptiveLimit("http://parallel", 16, timeout_s=120)
+    for _ in range(20):
+        limit.observe(60)
+    assert limit.limit == 16
+    limit.observe(120, is_overloaded=True)
+    limit.observe(60)
+    assert limit.limit == 8

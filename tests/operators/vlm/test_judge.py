@@ -150,5 +150,32 @@ def test_rubrics() -> None:
     ):
         with pytest.raises(ConfigError, match=message):
             Judge(prompt=rubric, **settings)
-    with pytest.raises(ConfigError, match="`base_url` is missing"):
+    with pytest.raises(ConfigError, match="`base_url` is empty"):
         build(Judge, {"model": "seer"})
+
+
+def test_scores_from_log_probabilities(chat_server: Any) -> None:
+    def reply(*positions: dict[str, float]) -> Any:
+        content = [
+            {
+                "token": next(iter(shares)),
+                "top_logprobs": [{"token": t, "logprob": np.log(p)} for t, p in shares.items()],
+            }
+            for shares in positions
+        ]
+        choice = {"message": {"content": "?"}, "logprobs": {"content": content}}
+        return 200, {}, json.dumps({"choices": [choice]}).encode()
+
+    rubric = "{caption}\nred (1 to 5): Is it red?\nsize (0 to 10): How large?\nkind (a | b): Which?"
+    chat_server.replies = [
+        reply({"I": 0.9, "1": 0.01}, {"5": 0.2, "The": 0.15, " 5": 0.1, "1": 0.1, "9": 0.1}),
+        reply({"K": 0.5, "I": 0.5}),
+        reply({"B": 0.6, "A": 0.4}),
+        chat_server.answer("5"),
+    ]
+    operator = judge(chat_server, prompt=rubric, logprobs=True, concurrency=1)
+    first, second, _ = operator(pairs(3)).select(["red", "size", "kind", "error"]).to_pylist()
+    assert first == {"red": pytest.approx(4), "size": pytest.approx(9), "kind": "b", "error": None}
+    assert "no log-probabilities" in second["error"]["message"]
+    text = chat_server.requests[0]["messages"][0]["content"][-1]["text"]
+    assert text == "Paint wall 0 red.\nIs it red?\n\nAnswer with one number from 1 to 5."

@@ -145,16 +145,16 @@ def test_a_crowd_of_similar_images_costs_linear_time(tmp_path, monkeypatch):
 
 def test_workers_write_the_same_files(tmp_path, vectors, ray_session, monkeypatch):
     dataset = Dataset(tmp_path, vectors[:500])
-    alone = dataset.find(Semantic(), "alone")
+    alone = dataset.find(Semantic(threshold=0.85), "alone")
     monkeypatch.setattr("ray.is_initialized", lambda: True)
-    with_workers = dataset.find(Semantic(), "workers")
+    with_workers = dataset.find(Semantic(threshold=0.85), "workers")
     read = dataset.storage.read
     assert [read(path) for path in with_workers] == [read(path) for path in alone]
 
 
 def test_an_interrupted_search_resumes(tmp_path, vectors, small_groups, monkeypatch):
     dataset = Dataset(tmp_path, vectors)
-    expected = dataset.find(Semantic(), "expected")
+    expected = dataset.find(Semantic(threshold=0.85), "expected")
     write, written = Storage.write, []
 
     def interrupt(storage, path, data):
@@ -166,11 +166,11 @@ def test_an_interrupted_search_resumes(tmp_path, vectors, small_groups, monkeypa
     monkeypatch.setattr(Storage, "write", interrupt)
     for _ in range(3):
         with pytest.raises(KeyboardInterrupt):
-            dataset.find(Semantic())
-    paths = dataset.find(Semantic())
+            dataset.find(Semantic(threshold=0.85))
+    paths = dataset.find(Semantic(threshold=0.85))
     assert len(written) == len(set(written)) == 1 + 3 + 6  # the index, parts, and groups
     assert [dataset.storage.read(p) for p in paths] == [dataset.storage.read(p) for p in expected]
-    assert dataset.find(Semantic()) == paths
+    assert dataset.find(Semantic(threshold=0.85)) == paths
     assert len(written) == 10
 
 
@@ -183,7 +183,7 @@ def test_a_group_that_exceeds_the_memory_is_split_by_parts(tmp_path, vectors, mo
 
 
 def test_without_embeddings(tmp_path, vectors):
-    assert Dataset(tmp_path, vectors[:1]).find(Semantic()) == []
+    assert Dataset(tmp_path, vectors[:1]).find(Semantic(threshold=0.85)) == []
 
 
 def test_invalid_settings(monkeypatch):

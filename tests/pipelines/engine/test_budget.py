@@ -66,7 +66,7 @@ def test_rounds_grow_until_the_budget_limits_them(tmp_path: Path) -> None:
     storage, costs, sizes = Storage(str(tmp_path)), RunCosts(), list[int]()
     costs.files = [(storage, "spent/d/scores/a/1.json")]
     phase: Any = SimpleNamespace(pool=Pool(), operators=())
-    unit = dict.fromkeys(USES, 0.0) | {"cpu_s": 3600.0}  # costs 1
+    unit = dict.fromkeys(USES, 0.0) | {"reserved_cpu_s": 3600.0}  # costs 1
     with charge_to(Account("r", "d", Prices(cpu_hour=1, budget=100))):
         allowance = Allowance(storage, phase, costs)
         while sum(sizes) < 100:

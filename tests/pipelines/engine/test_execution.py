@@ -182,7 +182,7 @@ def test_all_rows_are_stored_in_order_of_their_ids(tmp_path: Path, log: Path) ->
     assert (costs["rows_out"], costs["rows_failed"]) == (32, 6)
     assert (costs["units"], costs["rows_computed"], costs["retry"]) == (6 + 3, 32, None)
     seconds = costs["load_s"] + costs["operators_s"] + costs["write_s"]
-    assert costs["cpu_s"] == pytest.approx(seconds)
+    assert costs["reserved_cpu_s"] == pytest.approx(seconds)
     assert 0 < seconds < costs["duration_s"]
     assert costs["gpu_s"] == 0
     assert costs["pool"] == {"workers": 1, "num_cpus": 1, "num_gpus": 0}

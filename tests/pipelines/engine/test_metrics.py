@@ -19,6 +19,7 @@ import yaml
 
 from nextscale.infra.tables.accounting import Account, Prices, charge_to
 from nextscale.pipelines.engine import metrics
+from nextscale.pipelines.engine import metrics as metrics_module
 from nextscale.pipelines.engine.pool import AMOUNTS
 from nextscale.pipelines.engine.progress import Progress
 
@@ -156,7 +157,7 @@ def test_prometheus_shows_what_a_phase_has_counted(prometheus):
                 pass
             assert time.monotonic() < deadline, "the metrics did not arrive in 120 s"
             time.sleep(1)
-        expected = amounts | {"cost": amounts["cpu_s"]}
+        expected = amounts | {"cost": amounts["reserved_cpu_s"]}
         for name, counter in metrics.COUNTERS.items():
             [row] = prometheus(f"ray_{counter.info['name']}_total{{phase='{phase}'}}")
             assert float(row["value"][1]) == pytest.approx(expected[name])
@@ -172,3 +173,10 @@ def test_prometheus_shows_what_a_phase_has_counted(prometheus):
             time.sleep(1)
         budget = next(a["expr"] for a in ALERTS if a["alert"] == "NextscaleBudgetNearlyUsed")
         assert prometheus(budget)
+
+
+def test_a_phase_is_not_silent_during_a_long_unit(monkeypatch, capsys):
+    monkeypatch.setattr(metrics_module, "REFRESH_S", 0.01)
+    with metrics_module.PhaseMetrics(Progress("scores/a", 9, printed_s=time.monotonic() - 21)):
+        time.sleep(0.1)
+    assert capsys.readouterr().err.count("0/9 rows  (running for") == 1

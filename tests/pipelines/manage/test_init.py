@@ -40,10 +40,10 @@ def test_the_kind_of_the_source_is_detected(tmp_path, monkeypatch, capsys, photo
         "pairs": ("edits", "pairs"),
     }
     for media, (path, kind) in cases.items():
-        assert main(["init", media, path]) == 0
+        assert main(["init", media, path, "--offline"]) == 0
         assert f"nextscale curate {media}.yaml" in capsys.readouterr().out
         recipe = load_recipe(f"{media}.yaml")
-        assert (recipe.sources[0].kind, recipe.sources[0].path) == (kind, path)
+        assert (recipe.sources[0].kind, recipe.sources[0].path) == (kind, str(tmp_path / path))
         assert (recipe.dataset, recipe.workspace) == (media, f"workspace/{media}")
         assert check(recipe).listings["mine"]
 
@@ -52,7 +52,7 @@ def test_images_without_captions_get_a_recipe_that_runs(tmp_path, monkeypatch, c
     monkeypatch.chdir(tmp_path)
     (tmp_path / "PATH #1").mkdir()
     shutil.copy(photos / "chelsea.png", "PATH #1")
-    assert main(["init", "images", "PATH #1", "--output", "my images.yaml"]) == 0
+    assert main(["init", "images", "PATH #1", "--output", "my images.yaml", "--offline"]) == 0
     text = capsys.readouterr().out
     assert "no captions found" in text
     assert "curate 'my images.yaml'" in text
@@ -70,12 +70,12 @@ def test_images_with_urls_are_downloaded(tmp_path, monkeypatch, capsys):
     }.items():
         (tmp_path / name).mkdir()
         pq.write_table(pa.table(table), f"{name}/a.parquet")
-        assert main(["init", name, name]) == 0
+        assert main(["init", name, name, "--offline"]) == 0
         assert "First, change" not in capsys.readouterr().out
         assert load_recipe(f"{name}.yaml").downloads is not None
     (tmp_path / "lists").mkdir()
     (tmp_path / "lists/a.tsv").write_text(f"A cat\t{url}\n")  # Conceptual Captions
-    assert main(["init", "images", "lists", "--output", "lists.yaml"]) == 0
+    assert main(["init", "images", "lists", "--output", "lists.yaml", "--offline"]) == 0
     recipe = load_recipe("lists.yaml")
     assert (recipe.sources[0].kind, recipe.downloads is None) == ("csv", False)
 
@@ -102,7 +102,7 @@ def test_other_columns_are_reported(tmp_path, monkeypatch, capsys, photos):
     }
     for arguments, message in cases.items():
         output = f"{arguments.replace(' ', '-')}.yaml"
-        assert main(["init", *arguments.split(), "--output", output]) == 0
+        assert main(["init", *arguments.split(), "--output", output, "--offline"]) == 0
         assert message in capsys.readouterr().out
         assert Path(output).exists()
 

@@ -5,6 +5,7 @@ import yaml
 
 from nextscale.infra import config
 from nextscale.infra.errors import ConfigError
+from nextscale.operators.models.thresholds import SIGLIP2, THRESHOLDS
 from nextscale.pipelines.recipes.built_in import recipe_path
 from nextscale.pipelines.recipes.load import build_recipe, load_recipe
 from nextscale.pipelines.recipes.mixture import Mixture
@@ -136,3 +137,19 @@ def test_curating_needs_no_workers_of_later_phases():
     recipe = build_recipe(SMALLEST | {"tokenize": {"pool": {"workers": 9}}})
     assert recipe.pools()["tokenize"].workers == 9
     assert "tokenize" not in recipe.pools(curate_only=True)
+
+
+def test_thresholds_follow_the_encoder():
+    changes = {
+        "duplicates.semantic": {},
+        "decide.rules": [{"name": "wrong", "keep": "caption_similarity > $caption_threshold"}],
+    }
+    recipe, known = load_recipe("demo", changes), THRESHOLDS[SIGLIP2]
+    aesthetics, *others = recipe.scores[1].operators
+    assert aesthetics.encoder is None
+    assert {operator.encoder for operator in others} == {recipe.encoder}
+    assert recipe.duplicates.semantic.threshold == known.duplicate
+    assert recipe.decide.rules[0].keep == f"caption_similarity > {known.caption}"
+    for key, value in changes.items():
+        with pytest.raises(ConfigError, match="no measured default for lab/other: set it"):
+            load_recipe("demo", {key: value, "encoder.model": "lab/other"})

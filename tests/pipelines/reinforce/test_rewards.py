@@ -118,7 +118,7 @@ def test_mistakes_are_reported_before_the_server_starts(
     encoder = "{model: 'local-dir:missing'}"
     (tmp_path / "a.yaml").write_text(f"operators: [{{use: similarity, encoder: {encoder}}}]")
     assert main(["serve-rewards", str(tmp_path / "a.yaml")]) == 2
-    assert "a.yaml: missing does not contain open_clip_config.json" in capsys.readouterr().err
+    assert "a.yaml: model 'missing' is not a folder" in capsys.readouterr().err
     (tmp_path / "b.yaml").write_text("operators: [clarity]")
     with ThreadingHTTPServer(("127.0.0.1", 0), Unreliable) as other:
         port = str(other.server_port)

@@ -64,6 +64,8 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.training.checkpoint import lock_folder, save_checkpoint
 from nextscale.infra.training.distributed import Ranks
 from nextscale.tokenize_offline.training import loop, train as training
+import logging
+logging.basicConfig(stream=sys.stdout, level=logging.INFO, format="%(message)s")
 
 def save_and_kill(folder, step, state, *others):
     save_checkpoint(folder, step, state, *others)

@@ -1,0 +1,77 @@
+"""Encoders give the features of transformers, for published SigLIP 2 and small random models."""
+
+import numpy as np
+import pyarrow as pa
+import pytest
+import torch
+import transformers
+from PIL import Image
+
+from nextscale.infra.errors import ConfigError
+from nextscale.infra.schema import ERROR_TYPE
+from nextscale.operators.image.probe import Probe
+from nextscale.operators.image.similarity import CaptionSimilarity
+from nextscale.operators.models.image_features import ImageFeatures, features_of
+from nextscale.operators.models.thresholds import default_threshold
+
+SIZES = {"hidden_size": 32, "intermediate_size": 32, "num_hidden_layers": 1}
+SIZES |= {"num_attention_heads": 2}
+TOWERS = {"vision_config": SIZES, "text_config": SIZES | {"vocab_size": 49_408}}
+
+
+def encode(encoder, paths):
+    """Return the batch with features of files, which are decoded as in a run."""
+    files = pa.array([path.read_bytes() for path in paths], pa.large_binary())
+    return encoder(Probe()(pa.table({"bytes": files, "error": pa.nulls(len(paths), ERROR_TYPE)})))
+
+
+@torch.inference_mode()
+def cosines(encoder, folder, paths):
+    """Return the cosines of our features to those of the whole model for the original files."""
+    model = transformers.AutoModel.from_pretrained(folder)
+    processor = transformers.AutoImageProcessor.from_pretrained(folder)
+    inputs = processor([Image.open(path).convert("RGB") for path in paths], return_tensors="pt")
+    expected = getattr(model, "get_image_features", model)(**inputs).pooler_output
+    ours = np.stack(features_of(encode(encoder, paths), encoder))
+    return torch.cosine_similarity(torch.from_numpy(ours), expected)
+
+
+@pytest.mark.parametrize(
+    ("name", "config", "processor"),
+    [
+        ("Siglip2", TOWERS, "Siglip2ImageProcessor"),  # NaFlex
+        ("CLIP", TOWERS | {"projection_dim": 24}, "CLIPImageProcessor"),
+        ("Dinov2", SIZES, "BitImageProcessor"),
+    ],
+)
+def test_architectures(name, config, processor, photos, tmp_path):
+    torch.manual_seed(0)
+    config = getattr(transformers, f"{name}Config")(**config)
+    getattr(transformers, f"{name}Model")(config).save_pretrained(tmp_path)
+    getattr(transformers, processor)().save_pretrained(tmp_path)
+    encoder = ImageFeatures(str(tmp_path), precision="fp32")
+    paths = [photos / "chelsea.png", photos / "astronaut.png"]
+    assert cosines(encoder, tmp_path, paths).min() > 0.99999
+    if name == "Dinov2":
+        with pytest.raises(ConfigError, match="needs a text encoder"):
+            CaptionSimilarity(encoder).prepare()
+    (tmp_path / "preprocessor_config.json").write_text("{")
+    with pytest.raises(ConfigError, match="copy or download it again"):
+        encoder.prepare()
+
+
+@pytest.mark.slow
+def test_siglip2(siglip2, photos):
+    encoder = ImageFeatures(siglip2, batch_rows=1, precision="fp32")
+    paths = [photos / name for name in ("chelsea.png", "china.jpg", "retina.jpg")]
+    assert cosines(encoder, encoder.checkpoint.download(), paths).min() >= 0.999
+
+    assert default_threshold(str(encoder.checkpoint.download()), "caption", "") == 0.08
+
+    caption = "A tabby cat with green eyes."
+    filler = "The picture was uploaded on a Tuesday, and it may be used for any purpose. " * 5
+    texts = [caption, caption.upper(), caption.title(), filler + caption, filler]
+    batch = encode(encoder, paths[:1]).take([0] * 5).append_column("caption", pa.array(texts))
+    scores = CaptionSimilarity(encoder)(batch)["caption_similarity"].to_pylist()
+    assert scores[0] == scores[1] == scores[2] > 0.1
+    assert scores[3] > 0.08 > scores[4]  # the subject comes after the first 64 tokens
