@@ -40,6 +40,9 @@ sys.dont_write_bytecode = False
 # Waiting for the disk after each of thousands of files would take minutes.
 os.fsync = lambda _: None
 
+# With their lower priority, Ray's workers would wait for all other tests.
+os.environ.setdefault("RAY_worker_niceness", "0")
+
 if "PYTEST_XDIST_WORKER" in os.environ:
     os.environ.setdefault("OMP_NUM_THREADS", "1")  # each process has one core
 
