@@ -84,6 +84,11 @@ def report(name, captions, cpu_s):
     print(f"{name:20} {cpu_s / len(captions):5.1f} s per caption, {num_usable} pass the checks")
 
 
+def cpu_time(server):
+    """Return the CPU seconds of a server, whose model runs in a child process."""
+    return sum(sum(p.cpu_times()[:2]) for p in (server, *server.children(recursive=True)))
+
+
 def captions(images):
     local = Caption(engine="transformers", model=SMOLVLM, **REQUEST)
     local(table(images[:1]))
@@ -102,11 +107,12 @@ def captions(images):
                 time.sleep(1)
             check_endpoint(url, SMOLVLM, timeout_s=120)
             remote = Caption(engine="openai", model=SMOLVLM, base_url=url, timeout_s=300, **REQUEST)
-            started_s = sum(server.cpu_times()[:2])
+            started_s = cpu_time(server)
             result = remote(table(images))
-            report("transformers serve", result, sum(server.cpu_times()[:2]) - started_s)
+            report("transformers serve", result, cpu_time(server) - started_s)
         finally:
-            server.kill()
+            for process in (*server.children(recursive=True), server):
+                process.kill()
 
 
 if __name__ == "__main__":
