@@ -51,10 +51,15 @@ def scan_without_media(storage: Storage, record: TableRecord, absolute: bool = T
     return scan_files(storage, paths, absolute)
 
 
-def scan_files(storage: Storage, paths: Iterable[str], absolute: bool = True) -> str:
-    """Return the SQL that reads files of the workspace; ``paths`` must not be empty."""
+def scan_files(
+    storage: Storage, paths: Iterable[str], absolute: bool = True, by_name: bool = False
+) -> str:
+    """Return the SQL that reads files of the workspace; ``paths`` must not be empty.
+
+    With ``by_name``, their columns may differ.
+    """
     files = ", ".join(literal(storage.path(p) if absolute else p) for p in paths)
-    return f"read_parquet([{files}])"
+    return f"read_parquet([{files}]{', union_by_name = true' if by_name else ''})"
 
 
 def quote(name: str) -> str:

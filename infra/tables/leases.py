@@ -1,7 +1,7 @@
 """Leases: locks in the workspace that end when their owner dies.
 
     use_workspace    any number of runs hold it from their start to their end
-    lock_workspace   one process holds it while it deletes files, and only if there are no runs
+    lock_workspace   one process holds it while it deletes files, and only if no run is active
     hold             one process updates a table, and others wait for the result
 
 A lease is a file that only one process can create. Its owner rewrites it every few seconds.

@@ -161,12 +161,13 @@ class Topics:
             features = features_of(batch, self.encoder)
             outputs = [None if row is None else self._zero_shot(row) for row in features]
         names, floor = self.names, self._min_score()
+        columns = self.writes.names[2:]  # one per topic, with an encoder
         rows: list[dict[str, Any]] = [{} for _ in outputs]
         for row, scores in zip(rows, outputs, strict=True):
             if scores is not None:
                 row["topic"] = names[scores.argmax()] if scores.max() >= floor else OTHER
                 row["topic_score"] = float(scores.max())
-                row |= dict(zip(self.writes.names[2:], scores.tolist(), strict=False))
+                row |= dict(zip(columns, scores.tolist(), strict=False))
         return append_rows(batch, self.writes, rows)
 
     def _min_score(self) -> float:

@@ -29,7 +29,7 @@ class Judge(RequestParameters):
 
     An endpoint's model gives its reasons before the scores, because they then depend on the
     reasons. With ``logprobs`` or the engine `transformers`, each line of the rubric is a question
-    of its own, and there are no reasons. A score is then the mean of the allowed values, weighted
+    of its own, and the reasons are null. A score is then the mean of the allowed values, weighted
     by their probabilities (Y. Liu et al., "G-Eval", arXiv:2303.16634), so that any model gives one.
 
     Row

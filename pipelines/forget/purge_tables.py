@@ -10,12 +10,13 @@ import pyarrow.parquet as pq
 
 from nextscale.infra.schema import WORKSPACE, digest
 from nextscale.infra.sql import catalog
+from nextscale.infra.sql.queries import scan_files
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
 from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.pipelines.duplicates.known_pairs import FOLDER as PAIRS
 from nextscale.pipelines.engine.row_inputs import READ, path_of, read_row_inputs, write_row_inputs
-from nextscale.pipelines.forget.removal import Removal, parquet_files, scan_all
+from nextscale.pipelines.forget.removal import Removal, parquet_files
 from nextscale.pipelines.sources.source import listing_path
 
 _IDS = ("sample_id", "sample_ids", "doc_id", "uri")
@@ -90,10 +91,11 @@ def purge_downloads(storage: Storage) -> None:
     sizes = {WORKSPACE + path: size_bytes for path, size_bytes, _ in storage.find("media")}
     files = parquet_files(storage, "samples", "downloads") if sizes else []
     if files:
+        samples = scan_files(storage, files, by_name=True)
         with catalog.connect(storage, views=False) as con:
             used = con.execute(f"""
                 SELECT uri, list(DISTINCT ["offset", length]) FROM (
-                    SELECT unnest(downloads, recursive := true) FROM {scan_all(storage, files)}
+                    SELECT unnest(downloads, recursive := true) FROM {samples}
                 ) WHERE uri IS NOT NULL GROUP BY uri
             """)
             for uri, images in iter(used.fetchone, None):

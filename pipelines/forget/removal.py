@@ -11,7 +11,7 @@ import pyarrow.compute as pc
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import SAMPLES, TASKS, doc_id, sample_id
 from nextscale.infra.sql import catalog
-from nextscale.infra.sql.queries import literal, quote
+from nextscale.infra.sql.queries import literal, quote, scan_files
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten
 from nextscale.infra.tables.forgotten import PENDING
@@ -95,16 +95,12 @@ def _find_orphans(con: duckdb.DuckDBPyConnection, storage: Storage) -> frozenset
 
     def ids_in(*folders: str) -> str:
         files = [path for folder in folders for path in parquet_files(storage, folder, "doc_id")]
-        return f"SELECT doc_id FROM {scan_all(storage, files)}" if files else "SELECT NULL::VARCHAR"
+        if not files:
+            return "SELECT NULL::VARCHAR"
+        return f"SELECT doc_id FROM {scan_files(storage, files, by_name=True)}"
 
     orphans = con.execute(f"{ids_in('tokens', 'packs')} EXCEPT {ids_in('documents')}").fetchall()
     return frozenset(id_ for (id_,) in orphans if id_ is not None)
-
-
-def scan_all(storage: Storage, files: Iterable[str]) -> str:
-    """Return SQL that reads Parquet files, whose columns may differ."""
-    listed = ", ".join(literal(storage.path(file)) for file in sorted(files))
-    return f"read_parquet([{listed}], union_by_name = true)"
 
 
 def _documents_of(storage: Storage, samples: Iterable[str]) -> frozenset[str]:
@@ -122,7 +118,7 @@ def _add_earlier_samples(con: duckdb.DuckDBPyConnection, storage: Storage) -> No
         files |= set().union(*paths.values()) - paths.get(f"{table}/_table.json", set())
     if files:
         columns = ", ".join(map(quote, SAMPLES.names))
-        earlier = f"SELECT {columns} FROM {scan_all(storage, files)}"
+        earlier = f"SELECT {columns} FROM {scan_files(storage, sorted(files), by_name=True)}"
         con.execute("ALTER VIEW samples RENAME TO current_samples")
         con.execute(
             "CREATE VIEW samples AS FROM current_samples UNION ALL BY NAME "
@@ -213,7 +209,8 @@ def _describe(con: duckdb.DuckDBPyConnection, storage: Storage, views: set[str])
     documents = _documents_of(storage, samples)
     if files := parquet_files(storage, "documents", "sample_ids"):  # those with several samples
         has_removed = "list_has_any(sample_ids, (SELECT list(sample_id) FROM removed))"
-        documents |= column(f"SELECT doc_id FROM {scan_all(storage, files)} WHERE {has_removed}")
+        versions = scan_files(storage, files, by_name=True)
+        documents |= column(f"SELECT doc_id FROM {versions} WHERE {has_removed}")
     return Removal(
         samples=samples,
         documents=documents,
