@@ -44,5 +44,6 @@ from .pipelines.recipes.web import WebRecipe as WebRecipe
 from .pipelines.reports.result import RunResult as RunResult
 from .pipelines.run import run as run
 from .pipelines.sources.source import Source as Source
+from .pipelines.train.trained_model import TrainedModel as TrainedModel
 
 __version__: str

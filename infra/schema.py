@@ -101,6 +101,22 @@ DECISIONS = make_schema(
     column("copies", pa.int32(), "count", "how often the sample is used; 0 unless kept"),
 )
 
+HELD_OUT = make_schema(
+    column("sample_id", pa.string(), "", "a sample that is not in the training packs"),
+    column("role", pa.string(), "", "validation, or duplicate: of a validation sample"),
+)
+
+EVALUATIONS = make_schema(
+    column("name", pa.string(), "", "measure, grouping and group; unique"),
+    column("measure", pa.string(), "", "such as loss, mmd, or the name of a score"),
+    column("grouping", pa.string(), "", "all, task, source, topic, scale or images"),
+    column("group", pa.string(), "", "for images: generated, reconstructed or real"),
+    column("value", pa.float64(), "", "the mean; losses are in nats"),
+    column("low", pa.float64(), "", "start of the 95% interval; null for one observation"),
+    column("high", pa.float64(), "", "end of the 95% interval"),
+    column("count", pa.int64(), "count", "number of documents, prompts or images"),
+)
+
 DUPLICATES = make_schema(
     column("sample_id", pa.string(), "", "the sample"),
     column("group", pa.string(), "", "sample_id of the group's representative"),

@@ -29,7 +29,7 @@ TEXT_DTYPE, SMALL_CODE_DTYPE, CODE_DTYPE = np.dtype("<i4"), np.dtype("<u2"), np.
 SMALL_CODES = 65_536  # maximum codebook size for which codes are stored as uint16
 
 MAX_VALUE = 2**31 - 1  # ids and codes are int32
-VERSION = 4  # increase it if equal documents give other packs, so that they are written again
+VERSION = 5  # increase it if equal documents give other packs, so that they are written again
 
 _TEXT_DTYPES = {TEXT_DTYPE.str.encode(): TEXT_DTYPE}
 _CODE_DTYPES = {dtype.str.encode(): dtype for dtype in (SMALL_CODE_DTYPE, CODE_DTYPE)}

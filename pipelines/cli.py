@@ -57,7 +57,8 @@ GROUPS = {
     },
     "use and evaluate models": {
         "export": ("train.export", "write a trained model as a folder of safetensors"),
-        "sample": ("train.sample", "generate images from a prompt with an exported model"),
+        "sample": ("train.sample", "generate images and texts with an exported model"),
+        "evaluate": ("evaluate.evaluate", "measure an exported model on held-out data"),
         "benchmark": ("edits.benchmark", "write held-out pairs as a benchmark for image editing"),
         "score-edits": ("edits.score", "rate the edits of a model on a benchmark"),
     },

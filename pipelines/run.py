@@ -29,6 +29,7 @@ from nextscale.pipelines.curate.flow import Pipeline
 from nextscale.pipelines.engine.pool import SPENT
 from nextscale.pipelines.engine.status import Comparison, compare_tables
 from nextscale.pipelines.engine.table import Run, Table, materialize
+from nextscale.pipelines.pack.held_out import held_out_table, validation_packs
 from nextscale.pipelines.pack.spec import PackComponent, count_text_ids
 from nextscale.pipelines.pack.write_packs import PackTable
 from nextscale.pipelines.recipes.load import load_recipe
@@ -174,13 +175,30 @@ def _update_tables(
         # Files may have changed while they were read.
         current = list_sources(recipe.sources)
         documents = documents if current == listings else curate(recipe, update, current)
+    update_held_out(recipe, documents, update)
     # If no document is left, those in existing packs are outdated.
     has_packs = load_record(recipe.storage, f"packs/{recipe.tokens_name}") is not None
     if "tokenize" in steps and (has_packs or documents.num_failed < documents.num_rows):
         tokens = [update(recipe.storage, phase) for phase in token_phases(recipe, documents)]
         if "pack" in steps:
-            update(recipe.storage, pack_table(recipe, *tokens))
+            update_packs(recipe, tokens, update)
     return tables
+
+
+def update_held_out(recipe: Recipe, documents: TableRecord, run: Run) -> None:
+    """Select the held-out samples. Call this whenever the documents have changed."""
+    if not recipe.hold_out:
+        hide_table(recipe.storage, f"held_out/{recipe.dataset}")  # mixtures would still apply it
+    elif documents.num_failed < documents.num_rows:
+        run(recipe.storage, held_out_table(recipe, documents))
+
+
+def update_packs(recipe: Recipe, tokens: Sequence[TableRecord], run: Run) -> None:
+    """Update the training packs, and those of the held-out samples."""
+    packs = pack_table(recipe, *tokens)
+    run(recipe.storage, packs)
+    if recipe.hold_out:
+        run(recipe.storage, validation_packs(recipe, packs))
 
 
 @contextmanager
@@ -281,6 +299,10 @@ def pack_table(recipe: Recipe, tokens: TableRecord, *noise_variants: TableRecord
     if pack.cost_model == TRAINED:
         settings = train_config(recipe)
         assert settings is not None  # the recipe was checked
+        if settings.initialise_from is not None:
+            from nextscale.trainer.pretrained import with_initial_shape  # imports torch
+
+            settings = with_initial_shape(settings)
         if settings.restrict_text_vocabulary:
             text_size = count_text_ids(recipe.storage, tokens)
         shape = settings.model.shape(Vocabulary(num_codes, text_size))
@@ -289,7 +311,11 @@ def pack_table(recipe: Recipe, tokens: TableRecord, *noise_variants: TableRecord
     records = (load_record(recipe.storage, f"{table}/{recipe.dataset}") for table in tables)
     decisions = tuple(record for record in records if record is not None)
     name = recipe.tokens_name
-    component = PackComponent(name, tokens, noise_variants, decisions, pack.copies)
+    held = load_record(recipe.storage, f"held_out/{recipe.dataset}")
+    held_out = (held,) if held is not None and recipe.hold_out else ()
+    component = PackComponent(
+        name, tokens, noise_variants, decisions, pack.copies, held_out=held_out
+    )
     tokenizer = recipe.tokenize.operator.checkpoint if recipe.tokenize else ""
     return PackTable(
         name,

@@ -52,6 +52,15 @@ def add_text(
             segments.append(text_segment(ids, has_loss, sample_id))
 
 
+def question(tokenizer: TextTokenizer, text: str) -> list[int]:
+    """Return the ids of a user's message and the header of the answer. Raises as `add_text`."""
+    segments: list[dict[str, Any]] = []
+    add_text(segments, tokenizer, text, "user", False, None)
+    add_text(segments, tokenizer, "", "assistant", True, None)
+    ids: list[int] = segments[0]["text_ids"]  # up to the first id with loss
+    return ids
+
+
 def add_end(segments: list[dict[str, Any]], tokenizer: TextTokenizer, is_chat: bool) -> None:
     """Append the end-of-text token to the last segment of a chat or with loss, else as a new one.
 

@@ -11,13 +11,21 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from nextscale.infra.image.pixels import DecodeError, Pixels
+from nextscale.infra.image.pixels import DecodeError, Pixels, resize_crop
 from nextscale.infra.image.pixels import decode as decode_image
 from nextscale.infra.networks.memory import max_batch_rows
-from nextscale.infra.sequence.schedules import NUM_SCALES, Schedule, nearest
+from nextscale.infra.sequence.schedules import NUM_SCALES, SCHEDULES, Schedule, nearest
 from nextscale.tokenize_offline.correction import Correction, Encoded, encode
 from nextscale.tokenize_offline.model.quantizer import exact_float32
 from nextscale.tokenize_offline.model.tokenizer import Tokenizer
+
+# Several schedules have the same size at the levels 64 and 128. The one with the nearest ratio
+# comes last, and so replaces the others.
+STORED_SIZES = {
+    schedule.image_size(level): (schedule, level)
+    for level in NUM_SCALES
+    for schedule in sorted(SCHEDULES, key=lambda s: s == nearest(*s.image_size(level)))
+}
 
 
 @torch.inference_mode()
@@ -106,6 +114,11 @@ def reduce_by_area(rgb: Pixels, factor: int) -> Pixels:
     return ((sums + factor * factor // 2) // (factor * factor)).astype(np.uint8)
 
 
+def schedule_at(schedule: Schedule, level: int) -> Schedule:
+    """Return the schedule that stands in for all those with the same size at a level."""
+    return STORED_SIZES[schedule.image_size(level)][0]
+
+
 def read_stored(data: bytes, level: int) -> tuple[Schedule, Pixels]:
     """Decode an image of a document and reduce it to ``level``; return it with its schedule.
 
@@ -114,17 +127,20 @@ def read_stored(data: bytes, level: int) -> tuple[Schedule, Pixels]:
     """
     rgb = decode_image(data).rgb
     height, width = rgb.shape[:2]
-    schedule = nearest(height, width)
-    size = schedule.image_size(level)
-    stored_level = {schedule.image_size(level): level for level in NUM_SCALES}.get((height, width))
-    if stored_level is None:
+    if (height, width) not in STORED_SIZES:
         raise DecodeError("wrong_size", f"{width}x{height} is not the size of a schedule")
+    schedule, stored_level = STORED_SIZES[height, width]
+    size = schedule.image_size(level)
+    schedule = schedule_at(schedule, level)
     if stored_level < level:
         raise DecodeError(
             "too_small_for_level",
             f"{width}x{height} of level {stored_level} is smaller than {size[1]}x{size[0]}",
         )
-    return schedule, reduce_by_area(rgb, height // size[0])
+    factor = height // size[0]
+    if (factor * size[0], factor * size[1]) != (height, width):  # small grids have rounded ratios
+        return schedule, resize_crop(rgb, *size)[0]
+    return schedule, reduce_by_area(rgb, factor)
 
 
 def per_scale(marks: NDArray[np.bool_], schedule: Schedule, num_scales: int) -> NDArray[np.int32]:

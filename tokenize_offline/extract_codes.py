@@ -39,7 +39,7 @@ class _PendingImage(NamedTuple):
 class ExtractCodes:
     """Replace the segments of documents by token segments, and count their tokens.
 
-    A stored image is reduced to ``level`` by exact area means. If it is smaller, the document fails
+    A stored image is reduced to ``level`` by area means. If it is smaller, the document fails
     with type ``too_small_for_level``. The images of one schedule are encoded together.
 
     Every document ends with ``<|endoftext|>`` (see `chats.add_end`). A text with a role is a chat
@@ -50,13 +50,13 @@ class ExtractCodes:
     writes: ClassVar[pa.Schema] = pa.schema(
         [TOKENS.field(name) for name in ("segments", "num_tokens", "num_loss", "num_pairs")]
     )
-    version: ClassVar[int] = 2
+    version: ClassVar[int] = 3
     not_in_output: ClassVar[tuple[str, ...]] = ("device",)
 
     level: int = 256
     checkpoint: str = ""  # path of a tokenizer; "": the bundled one
     vocabulary: str = ""  # folder or hub id of a text tokenizer; "": Qwen2.5's vocabulary
-    text_size: int = 152_064  # rows of the embedding table before <boi>
+    text_size: int | None = None  # rows of the embedding table before <boi>; null: `text.num_rows`
     rate: float = 0.6  # of self-correction in target images; see `Correction`
     condition_rate: float = 0.0  # the same in condition images, which have no noise at inference
     top_k: int = 8
@@ -103,7 +103,7 @@ class ExtractCodes:
     def metadata(self) -> dict[str, Any]:
         """Metadata that readers of the tokens need."""
         num_codes = checkpoint.read_settings(self.checkpoint).num_codes
-        vocabulary = layout.Vocabulary(num_codes, self.text_size)  # raises if ids exceed int32
+        vocabulary = layout.Vocabulary(num_codes, self._text_size)  # raises if ids exceed int32
         return {
             "tokenizer_id": self.tokenizer_id,
             "vocabulary_id": self.vocabulary_id,
@@ -111,6 +111,10 @@ class ExtractCodes:
             "text_vocab_size": vocabulary.text_size,
             "level": self.level,
         }
+
+    @property
+    def _text_size(self) -> int:
+        return text.num_rows(self.vocabulary) if self.text_size is None else self.text_size
 
     @cached_property
     def _tokenizer(self) -> "Tokenizer":
@@ -124,7 +128,7 @@ class ExtractCodes:
     @cached_property
     def _text(self) -> text.TextTokenizer:
         tokenizer = text.load(self.vocabulary)
-        if tokenizer.size > self.text_size:
+        if self.text_size is not None and tokenizer.size > self.text_size:
             raise ConfigError(
                 f"text_size is {self.text_size}: use {tokenizer.size} or more for this vocabulary"
             )

@@ -35,6 +35,7 @@ _PATTERN = (
     r"| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+"
 )
 _NUM_RANKS = 151_643
+_QWEN_ROWS = 152_064  # of the largest Qwen2.5
 _SPECIAL = """
     <|endoftext|> <|im_start|> <|im_end|> <|object_ref_start|> <|object_ref_end|> <|box_start|>
     <|box_end|> <|quad_start|> <|quad_end|> <|vision_start|> <|vision_end|> <|vision_pad|>
@@ -67,6 +68,22 @@ def load(source: str = "") -> TextTokenizer:
     Raises ConfigError if the source has no tokenizer or no end-of-text token.
     """
     return _load_transformers(source) if source else _load_bundled()
+
+
+def num_rows(source: str = "") -> int:
+    """Return the rows of a model's embedding table for this vocabulary. Raises ConfigError.
+
+    Models often have more rows than their tokenizer has ids, so their configuration is read too.
+    """
+    if not source:
+        return _QWEN_ROWS
+    from transformers import AutoConfig
+
+    size = load(source).size
+    try:
+        return max(size, int(AutoConfig.from_pretrained(source).get_text_config().vocab_size))
+    except (OSError, ValueError):  # a tokenizer without a model
+        return size
 
 
 def identity(source: str = "") -> str:

@@ -14,7 +14,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from nextscale.infra.sequence.layout import NO_TARGET, Sequence, Vocabulary
+from nextscale.infra.sequence.layout import NO_TARGET, Sequence
 from nextscale.infra.sequence.schedules import SCHEDULES
 from nextscale.trainer.config import ModelConfig
 from nextscale.trainer.loss import scale_weights
@@ -32,8 +32,9 @@ class PackTensors:
     text_index: Tensor  # [T_t] positions of text, <boi>, <eoi>
     text_ids: Tensor  # [T_t]
     vision_index: Tensor  # [T_v]
-    tap_codes: Tensor  # [T_v, 16] raw codes, see `vision_inputs`
-    tap_weights: Tensor  # [T_v, 16] fp32
+    tap_codes: Tensor  # [T_v, taps] raw codes, see `vision_inputs`
+    tap_weights: Tensor  # [T_v, taps] fp32
+    cell_centres: Tensor  # [T_v, 2] fp32: y and x as shares of the image's height and width
     scale: Tensor  # [T_v] scale of the position's grid, 1-based
     length_index: Tensor  # positions with a scale-length embedding: <boi> and vision
     length: Tensor  # K, their number of scales
@@ -55,21 +56,19 @@ class PackTensors:
         tensors: Any = {k: v.to(device) for k, v in vars(self).items() if isinstance(v, Tensor)}
         return replace(self, **tensors)
 
-    def renumber(self, kept_ids: Tensor) -> "PackTensors":
-        """Replace every vocabulary id by its position in ``kept_ids``, which is sorted."""
-        text_ids, targets = (
-            torch.searchsorted(kept_ids, ids) for ids in (self.text_ids, self.targets)
-        )
-        return replace(self, text_ids=text_ids, targets=targets)
-
 
 def pack_tensors(
-    sequence: Sequence, config: ModelConfig, scale_alpha: float, labels: abc.Iterable[Label] = ()
+    sequence: Sequence,
+    config: ModelConfig,
+    scale_alpha: float,
+    labels: abc.Iterable[Label] = (),
+    answer_weight: float = 1.0,
 ) -> PackTensors:
     """Return the tensors of a pack on the CPU. ``scale_alpha`` is the exponent of equation 2."""
-    tap_codes, tap_weights = sequence_taps(sequence)
+    tap_codes, tap_weights = sequence_taps(sequence, config.image_inputs == "accumulated")
     is_vision, has_length = sequence.scale > 0, sequence.num_scales > 0
     has_target, is_text = sequence.targets != NO_TARGET, ~is_vision
+    cells = sequence.cells.T[is_vision].astype(np.float32)  # row, column, height, width
 
     def integers(values: NDArray[np.integer]) -> Tensor:
         return torch.from_numpy(values.astype(np.int64, copy=False))
@@ -80,6 +79,7 @@ def pack_tensors(
         vision_index=integers(np.flatnonzero(is_vision)),
         tap_codes=torch.from_numpy(tap_codes),
         tap_weights=torch.from_numpy(tap_weights),
+        cell_centres=torch.from_numpy((cells[:, :2] + np.float32(0.5)) / cells[:, 2:]),
         scale=integers(sequence.scale[is_vision]),
         length_index=integers(np.flatnonzero(has_length)),
         length=integers(sequence.num_scales[has_length]),
@@ -88,27 +88,26 @@ def pack_tensors(
         key_end=integers(sequence.key_end),
         loss_index=integers(np.flatnonzero(has_target)),
         targets=integers(sequence.targets[has_target]),
-        weights=torch.from_numpy(loss_weights(sequence, scale_alpha)[has_target]),
+        weights=torch.from_numpy(loss_weights(sequence, scale_alpha, answer_weight)[has_target]),
         target_scale=integers(sequence.target_scale[has_target]),
         loss_document=integers(sequence.document[has_target]),
         labels=tuple(labels),
     )
 
 
-def kept_vocabulary(vocabulary: Vocabulary, text_ids: list[int]) -> Tensor:
-    """Return the ids of a restricted vocabulary: ``text_ids``, ``<boi>``, ``<eoi>`` and all codes.
+def loss_weights(
+    sequence: Sequence, scale_alpha: float, answer_weight: float = 1.0
+) -> NDArray[np.float32]:
+    """Return [T] weights of the cross-entropy: equation 2 for codes, and 1 for text.
 
-    The position of an id is its id in the restricted model.
+    Text after a condition image has ``answer_weight`` instead.
     """
-    others = torch.arange(vocabulary.text_size, vocabulary.size)
-    return torch.cat([torch.tensor(text_ids, dtype=torch.int64), others])
-
-
-def loss_weights(sequence: Sequence, scale_alpha: float) -> NDArray[np.float32]:
-    """Return [T] weights of the cross-entropy: equation 2 for codes, and 1 elsewhere."""
     weights = np.ones(sequence.num_tokens, np.float32)
     for image in sequence.images:
-        if image.loss:  # <boi> predicts the 1 x 1 code
+        if image.role == "condition":
+            end = np.searchsorted(sequence.document, image.document, side="right")
+            weights[image.stop - 1 : end] = answer_weight
+        elif image.loss:  # <boi> predicts the 1 x 1 code
             codes = _code_weights(image.schedule, image.num_scales, scale_alpha)
             weights[image.start : image.stop - 1] = codes
     return weights

@@ -97,7 +97,8 @@ def convert_partitions(checkpoint: Path, state: Mapping[str, Any], ranks: Ranks)
 def load_engine(checkpoint: Path, engine: Any) -> None:
     """Restore parameters and optimizer state. Raises ConfigError for damaged files."""
     groups = engine.optimizer.param_groups
-    settings = [{name: group[name] for name in ("weight_decay", "betas")} for group in groups]
+    names = {"weight_decay", "betas"}
+    settings = [{name: group[name] for name in names & group.keys()} for group in groups]
     universal = engine.load_universal_checkpoint()
     tag = _UNIVERSAL if universal else _TAG
     try:

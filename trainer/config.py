@@ -17,7 +17,7 @@ from nextscale.packing.cost import ModelShape
 class ModelConfig:
     """Shape of the decoder. The defaults are small.
 
-    Qwen2.5-7B has the values 3584, 18944, 28, 28, 4, 128, (16, 24, 24) and 1e6.
+    With `TrainConfig.initialise_from`, the fields up to ``qk_norm`` are those of the initial model.
     """
 
     hidden_size: int = 256
@@ -26,12 +26,18 @@ class ModelConfig:
     num_heads: int = 8
     num_kv_heads: int = 2
     head_dim: int = 32
-    # Number of frequencies for (t or scale, y, x), highest first: 2 : 3 : 3 as in Qwen2.5-VL.
-    mrope_sections: tuple[int, int, int] = (4, 6, 6)
-    # With Qwen's 1e6, the x axis rotates by at most 1e6 ** -0.625 = 0.0002 per unit. Small models
-    # that are trained from scratch cannot distinguish such angles.
     rope_theta: float = 1e3
+    rope_divisors: tuple[float, ...] = ()  # of each rotary frequency, as in Llama 3; empty: all 1
     rms_norm_eps: float = 1e-6
+    attention_bias: bool = True  # of queries, keys and values, as in Qwen2
+    qk_norm: bool = False  # RMSNorm of queries and keys, as in Qwen3
+    # Input of a scale: the codes of the previous one (paper, section 2.2), or the sum of all
+    # earlier ones, similar to VAR. Small models learn much faster from the sum.
+    image_inputs: Literal["previous_scale", "accumulated"] = "previous_scale"
+    # "shared": a row for each text id and code, in one softmax (paper, section 2.2). "codebook":
+    # the model predicts a vector, and the logits of codes are its products with the fixed codebook.
+    # Similar codes then get similar logits, which small models would have to learn first.
+    head: Literal["shared", "codebook"] = "shared"
     # C of equation 1, which the paper does not specify. With 64, neighbouring cells of the 64 x 64
     # grid (level 1024) differ by 1, like the patches of Qwen2.5-VL.
     spatial_range: float = 64.0
@@ -52,10 +58,11 @@ class ModelConfig:
             raise ValueError(
                 f"num_kv_heads is {self.num_kv_heads}: it must divide num_heads {self.num_heads}"
             )
-        if 2 * sum(self.mrope_sections) != self.head_dim or min(self.mrope_sections) < 1:
+        if self.head_dim % 2 or self.head_dim < 6:
+            raise ValueError(f"head_dim is {self.head_dim}: use an even number of at least 6")
+        if len(self.rope_divisors) not in (0, self.head_dim // 2):
             raise ValueError(
-                f"mrope_sections {self.mrope_sections} must be positive and add up to half of "
-                f"head_dim {self.head_dim}"
+                f"rope_divisors has {len(self.rope_divisors)} values: use {self.head_dim // 2}"
             )
         check_positive(self, "rope_theta", "spatial_range", "init_std", "rms_norm_eps")
 
@@ -82,6 +89,8 @@ class LoopConfig:
     learning_rate: float = 1e-4
     warmup_steps: int = 0
     decay: Literal["constant", "cosine"] = "constant"
+    # "muon": Muon for the matrices of the layers, with the update size of AdamW (arXiv 2502.16982)
+    optimizer: Literal["adamw", "muon"] = "adamw"
     betas: tuple[float, float] = (0.9, 0.95)
     weight_decay: float = 0.05
     trainable: Literal["all", "new"] = "all"  # new: see `engine.train_new_parts`
@@ -124,10 +133,14 @@ class TrainConfig(LoopConfig):
 
     packs: str  # folder with packs.json
     validation_packs: str | None = None  # the log contains their losses at every checkpoint
+    prompts: tuple[str, ...] = ()  # `nextscale train` draws them from every checkpoint
+    # Of the loss of texts after a condition image, such as captions. Their few tokens have little
+    # influence next to the codes of other documents.
+    answer_weight: float = 1.0
     # Codebook file for the visual embeddings; null: the file in `packs`, or random embeddings.
     codebook: str | None = None
-    initialise_from: str | None = None  # exported model, or Qwen2.5 (hub id or folder)
-    same_vocabulary: bool = False  # skip the check that this Qwen2.5 has the packs' text ids
+    initialise_from: str | None = None  # exported model; or Llama, Qwen2, Qwen3 (hub id or folder)
+    same_vocabulary: bool = False  # skip the check that this language model has the packs' text ids
     code_dim: int = 40  # width of the visual embeddings without a codebook
     model: ModelConfig = field(default_factory=ModelConfig)
     restrict_text_vocabulary: bool = False  # leave out text ids that do not occur in the packs
@@ -141,13 +154,14 @@ class TrainConfig(LoopConfig):
         super().__post_init__()
         check_range(self, ("epochs", "code_dim"), 1)
         check_range(self, ("reader_workers",), 0)
-        check_positive(self, "peak_tflops")
-        for name in ("initialise_from", "validation_packs"):
-            if self.restrict_text_vocabulary and getattr(self, name) is not None:
-                raise ValueError(
-                    "restrict_text_vocabulary is true: remove it, because the run would lose the "
-                    f"other text ids of {name}"
-                )
+        check_positive(self, "peak_tflops", "answer_weight")
+        if self.restrict_text_vocabulary and self.initialise_from is not None:
+            raise ValueError(
+                "restrict_text_vocabulary is true: remove it, because the run would lose the "
+                "other text ids of initialise_from"
+            )
+        if self.peak_tflops and self.model.head != "shared":
+            raise ValueError("peak_tflops is set: remove it, because MFU needs model.head `shared`")
         if self.compile and self.zero_stage == 3:
             raise ValueError("compile is true: use it with zero_stage 0 to 2, or remove it")
 
@@ -157,7 +171,7 @@ class ReinforceConfig(LoopConfig):
     """A run of reinforcement learning, from an exported model to an exported model."""
 
     model: str  # folder of the exported model to start from, which is also the reference
-    level: int = 256  # image size: 256, 512 or 1024; or a number of scales, for experiments
+    level: int = 256  # image size: 64 to 1024; or a number of scales, for experiments
     micro_batches: int = 4  # prompts per rank and step
     group_size: int = 8  # images per prompt
     trained_scales: int = 8  # the first scales; `model` samples the later ones without a change

@@ -1,6 +1,7 @@
 """DeepSpeed for the decoder: its process group and its engine. DeepSpeed is imported lazily."""
 
 import logging
+import math
 import os
 import warnings
 from collections.abc import Iterator, Sequence
@@ -12,12 +13,16 @@ from torch import Tensor, nn
 
 from nextscale.infra.training.distributed import Ranks, join_ranks
 from nextscale.trainer.config import LoopConfig
-from nextscale.trainer.model import Decoder
+from nextscale.trainer.model import NEW_PARTS, Decoder
 
 
 @contextmanager
-def process_group() -> Iterator[Ranks]:
-    """Join the launcher's processes, or form a group of one, and set up DeepSpeed for them."""
+def process_group(compile: bool = False) -> Iterator[Ranks]:
+    """Join the launcher's processes, or form a group of one, and set up DeepSpeed for them.
+
+    On a CPU, ``torch.compile`` only has an effect with ``compile``. DeepSpeed would otherwise
+    compile Muon, which needs a C++ compiler.
+    """
     if not torch.cuda.is_available():
         os.environ.setdefault("DS_ACCELERATOR", "cpu")  # or DeepSpeed warns that it guesses
     # In every step of ZeRO-3, DeepSpeed 0.19 calls functions that torch 2.14 has renamed.
@@ -31,7 +36,8 @@ def process_group() -> Iterator[Ranks]:
     # needs a compiler). Without compatible extensions, it uses gloo.
     deepspeed.ops.__compatible_ops__ = {}
     is_new = not torch.distributed.is_initialized()
-    with _local_rank(), join_ranks() as ranks:
+    stance: Any = "default" if compile or torch.cuda.is_available() else "force_eager"
+    with _local_rank(), join_ranks() as ranks, torch.compiler.set_stance(stance):
         backend = torch.distributed.get_backend()
         deepspeed.init_distributed(dist_backend=backend, verbose=False)
         try:
@@ -63,10 +69,10 @@ def build_engine(
     universal: bool = False,
     bf16: bool | None = None,
 ) -> Any:
-    """Return the DeepSpeed engine: ZeRO, AdamW and gradient clipping.
+    """Return the DeepSpeed engine: ZeRO, the optimizer and gradient clipping.
 
     It computes in bf16 with fp32 states on a GPU, and in fp32 on a CPU. Set ``universal`` to load a
-    checkpoint of another number of ranks. The learning rate is 0 until the loop sets it.
+    checkpoint of another number of ranks. The learning rate is 0 until `set_learning_rate`.
     """
     import deepspeed
 
@@ -74,10 +80,7 @@ def build_engine(
     if config.trainable == "new":
         train_new_parts(model)
         undecayed += extended_tables(model)
-    # torch's AdamW: DeepSpeed's own CPU Adam compiles for over a minute at its first start.
-    optimizer = torch.optim.AdamW(
-        _decayed(model, config.weight_decay, undecayed), lr=0.0, betas=config.betas, fused=True
-    )
+    optimizer = _optimizer(model, config, _decayed(model, config.weight_decay, undecayed))
     bf16 = device.type == "cuda" if bf16 is None else bf16
     engine, *_ = deepspeed.initialize(
         model=model.to(device),
@@ -87,8 +90,38 @@ def build_engine(
     if bf16 and not config.zero_stage:
         # DeepSpeed's wrapper has taken a step without gradients, to allocate the moments.
         for moments in optimizer.state.values():
-            moments["step"].zero_()
+            if "step" in moments:
+                moments["step"].zero_()
     return engine
+
+
+def _optimizer(model: Decoder, config: LoopConfig, groups: list[dict[str, Any]]) -> Any:
+    # torch's AdamW: DeepSpeed's own CPU Adam compiles for over a minute at its first start.
+    if config.optimizer == "adamw":
+        return torch.optim.AdamW(groups, lr=0.0, betas=config.betas, fused=True)
+    from deepspeed.runtime.zero.muon.muon_optimizer import MuonWithAuxAdam
+
+    for name, parameter in model.named_parameters():  # ZeRO reads this attribute
+        parameter.use_muon = name.startswith("layers.") and parameter.dim() == 2  # type: ignore[attr-defined]
+    matrices = [p for group in groups for p in group["params"] if p.use_muon]
+    for group in groups:
+        others = [p for p in group["params"] if not p.use_muon]
+        group.update(params=others, use_muon=False, betas=config.betas, eps=1e-8)
+    if matrices:
+        decay = config.weight_decay / _muon_factor(model)
+        groups.append({"params": matrices, "use_muon": True, "weight_decay": decay})
+    return MuonWithAuxAdam(groups, torch.optim.AdamW, {"fused": True})
+
+
+def _muon_factor(model: Decoder) -> float:
+    """Return the factor that gives Muon's updates the size of AdamW's (arXiv 2502.16982, 2.2)."""
+    return 0.2 * math.sqrt(model.config.hidden_size)
+
+
+def set_learning_rate(engine: Any, rate: float) -> None:
+    """Set the learning rate of the next step."""
+    for group in engine.optimizer.param_groups:
+        group["lr"] = rate * _muon_factor(engine.module) if group.get("use_muon") else rate
 
 
 def settings(config: LoopConfig, *, bf16: bool, universal: bool = False) -> dict[str, Any]:
@@ -102,6 +135,8 @@ def settings(config: LoopConfig, *, bf16: bool, universal: bool = False) -> dict
         "checkpoint": {"load_universal": universal},
         "steps_per_print": 10**9,  # the loop writes its own log
     }
+    if config.optimizer == "muon" and config.zero_stage == 3:
+        options["zero_optimization"]["reduce_scatter"] = False  # Muon needs whole matrices
     if config.zero_stage >= 2:
         # Otherwise, DeepSpeed accumulates in bf16 and loses small gradients. Stage 0 does not have
         # this setting, and stage 1 would switch to another optimizer with other files.
@@ -144,9 +179,9 @@ def train_new_parts(model: Decoder) -> None:
     """
     tables = extended_tables(model)
     for name, parameter in model.named_parameters():
-        is_new = name.startswith("vision.") or parameter is model.length_gain
+        is_new = name.startswith(NEW_PARTS)
         parameter.requires_grad_(is_new or any(parameter is table for table in tables))
-    num_text_rows = model.vocabulary.text_size
+    num_text_rows = model.rows.text_size
 
     def clear_text_rows(gradient: Tensor) -> Tensor:
         gradient[:num_text_rows] = 0

@@ -24,7 +24,6 @@ from nextscale.infra.config import build
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.sequence.layout import Vocabulary
 from nextscale.infra.training.checkpoint import damaged_checkpoint, read_state
-from nextscale.trainer.batch import kept_vocabulary
 from nextscale.trainer.config import ModelConfig
 from nextscale.trainer.model import Decoder
 
@@ -43,6 +42,8 @@ class ModelMetadata:
     tokenizer_id: str
     vocabulary_id: str
     step: int  # of the training run
+    level: int = 256  # of the images in training, and the default of sampling
+    text_ids: tuple[int, ...] | None = None  # of a restricted vocabulary; null: all
     trained_scales: int = 0  # of `reinforce`: the model in later_scales/ samples the others
     model_type: Literal["nextscale"] = "nextscale"
 
@@ -54,7 +55,6 @@ class ModelMetadata:
 def export(checkpoint: str | Path, folder: str | Path, dtype: torch.dtype = torch.bfloat16) -> None:
     """Write the model of a training checkpoint into ``folder``; the config comes last.
 
-    Text ids that a run with `TrainConfig.restrict_text_vocabulary` left out get rows of zeros.
     Raises ConfigError if the checkpoint is invalid, or the folder already contains a model.
     """
     checkpoint, folder = Path(checkpoint), Path(folder)
@@ -74,8 +74,6 @@ def export(checkpoint: str | Path, folder: str | Path, dtype: torch.dtype = torc
         weights = _weights(checkpoint / "engine", settings["zero_stage"])
         num_codes = weights["vision.codebook"].shape[0]
         vocabulary = Vocabulary(num_codes, settings["text_vocab_size"])
-        if state["text_ids"] is not None:
-            _restore_text_rows(weights, vocabulary, state["text_ids"])
     except (OSError, RuntimeError, ValueError, KeyError, TypeError) as error:
         raise damaged_checkpoint(checkpoint, error) from None
     metadata = ModelMetadata(
@@ -86,6 +84,8 @@ def export(checkpoint: str | Path, folder: str | Path, dtype: torch.dtype = torc
         settings["tokenizer"],
         settings["vocabulary"],
         state["step"],
+        state["level"],
+        state["text_ids"],
         settings.get("trained_scales", 0),
     )
     folder.mkdir(parents=True, exist_ok=True)
@@ -98,19 +98,6 @@ def export(checkpoint: str | Path, folder: str | Path, dtype: torch.dtype = torc
     temporary = folder / f".{CONFIG}.writing"
     temporary.write_text(json.dumps(asdict(metadata), indent=2) + "\n", encoding="utf-8")
     os.replace(temporary, folder / CONFIG)
-
-
-def _restore_text_rows(
-    weights: dict[str, Any], vocabulary: Vocabulary, text_ids: list[int]
-) -> None:
-    kept_ids = kept_vocabulary(vocabulary, text_ids)
-    for name, size in (
-        ("embed_tokens.weight", vocabulary.first_code),
-        ("lm_head.weight", vocabulary.size),
-    ):
-        rows = weights[name].contiguous()
-        weights[name] = rows.new_zeros(size, rows.shape[1])
-        weights[name][kept_ids[: len(rows)]] = rows
 
 
 def _save(weights: dict[str, Any], folder: Path, dtype: torch.dtype) -> None:
@@ -166,7 +153,7 @@ def load_model(folder: str | Path, device: str | torch.device = "cpu") -> Decode
     """
     metadata = read_model_metadata(folder)
     with torch.device("meta"):
-        model = Decoder(metadata.model, metadata.vocabulary, metadata.code_dim)
+        model = Decoder(metadata.model, metadata.vocabulary, metadata.code_dim, metadata.text_ids)
     weights = {name: read() for name, read in stored_tensors(folder).items()}
     try:
         model.load_state_dict(weights, assign=True)

@@ -1,6 +1,6 @@
 """The loss: weighted cross-entropy over text and codes, without storing all logits.
 
-The forward pass computes logits and gradients in chunks of at most ``_CHUNK_LOGITS`` logits. This
+The forward pass computes logits and gradients in chunks of about ``_CHUNK_LOGITS`` logits. This
 is possible because the weights (equation 2) are known before. All logits of T = 20,480 positions
 and V = 168,450 ids would need 13.8 GB in fp32.
 """
@@ -17,6 +17,8 @@ from torch.autograd.function import once_differentiable
 from nextscale.infra.sequence.schedules import Grid
 
 _CHUNK_LOGITS = 1 << 25  # 128 MiB in fp32: enough rows for a fast matrix product
+_CPU_CHUNK_LOGITS = 1 << 19  # 2 MiB, which stay in the cache of a core
+_MIN_ROWS = 128
 
 
 class TokenLoss(NamedTuple):
@@ -45,7 +47,8 @@ def fused_linear_cross_entropy(
     ``hidden`` [N, H], ``head`` [V, H], ``targets`` [N] ids, ``weights`` [N] fp32. The softmax and
     the sums are always computed in fp32.
     """
-    rows = chunk_rows or max(1, _CHUNK_LOGITS // len(head))
+    num_logits = _CPU_CHUNK_LOGITS if hidden.is_cpu else _CHUNK_LOGITS
+    rows = chunk_rows or max(_MIN_ROWS, num_logits // len(head))
     return TokenLoss(*_FusedLinearCrossEntropy.apply(hidden, head, targets, weights, rows))
 
 
@@ -59,7 +62,7 @@ class _FusedLinearCrossEntropy(torch.autograd.Function):
         correct = torch.empty(len(hidden), dtype=torch.bool, device=hidden.device)
         grad_hidden = torch.empty_like(hidden) if with_grad else None
         # fp32, because bf16 would lose the later of many chunks in rounding.
-        grad_head = torch.zeros_like(head, dtype=torch.float32) if with_grad else None
+        grad_head = torch.zeros_like(head, dtype=torch.float32) if ctx.needs_input_grad[1] else None
         for start in range(0, len(hidden), rows):
             chunk = slice(start, start + rows)
             target = targets[chunk, None]
@@ -71,11 +74,13 @@ class _FusedLinearCrossEntropy(torch.autograd.Function):
             # logits, softmax x weight minus the weight at the target.
             total = logits.sub_(largest).exp_().sum(dim=-1, keepdim=True)
             cross_entropy[chunk] = (total.log() + largest - chosen).squeeze(1)
-            if grad_hidden is None or grad_head is None:
+            if grad_hidden is None:
                 continue
             weight = weights[chunk, None]
             grad = logits.mul_(weight / total).scatter_add_(1, target, -weight).to(head.dtype)
             torch.mm(grad, head, out=grad_hidden[chunk])
+            if grad_head is None:
+                continue
             if grad.dtype == grad_head.dtype:
                 grad_head.addmm_(grad.T, hidden[chunk])
             else:
@@ -91,7 +96,7 @@ class _FusedLinearCrossEntropy(torch.autograd.Function):
         grad_hidden, grad_head = ctx.saved_tensors
         return (
             grad_hidden * grad_loss.to(grad_hidden.dtype),
-            (grad_head * grad_loss).to(ctx.head_dtype),
+            None if grad_head is None else (grad_head * grad_loss).to(ctx.head_dtype),
             None,
             None,
             None,

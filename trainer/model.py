@@ -1,8 +1,8 @@
-"""The decoder: blocks of Qwen2.5 over text and multi-scale visual codes, with a shared head.
+"""The decoder: the blocks of a language model over text and multi-scale visual codes.
 
-Paper section 2.2. Grouped-query attention with bias on q, k, v; SwiGLU; RMSNorm; multi-scale 3D
-RoPE. Parameters have the names of Qwen2.5, so that its text weights load by name. A pack is a
-single sequence without padding, so tensors are [T, hidden] without a batch axis.
+Paper section 2.2. Grouped-query attention, SwiGLU, RMSNorm and multi-scale 3D RoPE. Parameters have
+the names of Llama and Qwen, so that their text weights load by name. A pack is a single sequence
+without padding, so tensors are [T, hidden] without a batch axis.
 """
 
 from collections.abc import Callable, Sequence
@@ -19,7 +19,10 @@ from nextscale.trainer import attention
 from nextscale.trainer.batch import PackTensors
 from nextscale.trainer.config import ModelConfig
 from nextscale.trainer.loss import TokenLoss, fused_linear_cross_entropy
-from nextscale.trainer.rope import rotary, rotate, sinusoid
+from nextscale.trainer.rope import NUM_CELL_FEATURES, cell_features, rotary, rotate, sinusoid
+
+NEW_PARTS = ("vision.", "length_gain", "code_head.")
+"""Prefixes of the parameters that a language model does not have."""
 
 Rotation = tuple[Tensor, Tensor]
 Attend = Callable[[Tensor, Tensor, Tensor], Tensor]
@@ -31,10 +34,13 @@ class Attention(nn.Module):
         super().__init__()
         self.head_dim = config.head_dim
         queries, keys = (n * config.head_dim for n in (config.num_heads, config.num_kv_heads))
-        self.q_proj = nn.Linear(config.hidden_size, queries)
-        self.k_proj = nn.Linear(config.hidden_size, keys)
-        self.v_proj = nn.Linear(config.hidden_size, keys)
+        self.q_proj = nn.Linear(config.hidden_size, queries, config.attention_bias)
+        self.k_proj = nn.Linear(config.hidden_size, keys, config.attention_bias)
+        self.v_proj = nn.Linear(config.hidden_size, keys, config.attention_bias)
         self.o_proj = nn.Linear(queries, config.hidden_size, bias=False)
+        norm = nn.RMSNorm if config.qk_norm else nn.Identity
+        self.q_norm = norm(config.head_dim, config.rms_norm_eps)
+        self.k_norm = norm(config.head_dim, config.rms_norm_eps)
 
     def heads(self, x: Tensor, rotation: Rotation) -> tuple[Tensor, Tensor, Tensor]:
         """Return rotated queries, rotated keys and values [heads, T, head_dim] for [T, hidden]."""
@@ -42,7 +48,8 @@ class Attention(nn.Module):
         def split(projected: Tensor) -> Tensor:  # [T, n d] -> [n, T, d]
             return projected.view(len(x), -1, self.head_dim).transpose(0, 1)
 
-        query, key = (rotate(split(proj(x)), rotation) for proj in (self.q_proj, self.k_proj))
+        query = rotate(self.q_norm(split(self.q_proj(x))), rotation)
+        key = rotate(self.k_norm(split(self.k_proj(x))), rotation)
         return query, key, split(self.v_proj(x))
 
     def join(self, attended: Tensor) -> Tensor:
@@ -86,29 +93,32 @@ class Block(nn.Module):
 
 
 class VisionInputs(nn.Module):
-    """Visual embeddings, the connector to the decoder's width, and the scale embeddings."""
+    """Visual embeddings, the connector to the decoder's width, and embeddings of the cells."""
 
     def __init__(self, config: ModelConfig, num_codes: int, code_dim: int) -> None:
         super().__init__()
-        self.codebook = nn.Parameter(torch.empty(num_codes, code_dim))
+        codebook = torch.empty(num_codes, code_dim)
+        self.codebook = nn.Buffer(codebook) if config.head == "codebook" else nn.Parameter(codebook)
         self.connector = nn.Sequential(
             nn.Linear(code_dim, config.hidden_size),
             nn.GELU(),
             nn.Linear(config.hidden_size, config.hidden_size),
         )
         self.scale_embedding = nn.Embedding(MAX_SCALES, config.hidden_size)
+        self.position_embedding = nn.Linear(NUM_CELL_FEATURES, config.hidden_size, bias=False)
 
     def forward(self, pack: PackTensors) -> Tensor:
         """Return [T_v, hidden]: embeddings upsampled in fp32, then passed to the connector."""
         codes = F.embedding_bag(
             pack.tap_codes, self.codebook.float(), mode="sum", per_sample_weights=pack.tap_weights
         )
-        vision = self.connector(codes.to(self.codebook.dtype))
-        return vision + self.scale_embedding(pack.scale - 1)
+        vision = self.connector(codes.to(self.scale_embedding.weight.dtype))
+        position = self.position_embedding(cell_features(pack.cell_centres).to(vision.dtype))
+        return vision + position + self.scale_embedding(pack.scale - 1)
 
 
 class Head(nn.Linear):
-    """The head over text and codes. Its call returns the loss: ZeRO-3 gathers weights per call."""
+    """A row for each predicted id. Its call returns the loss: ZeRO-3 gathers weights per call."""
 
     def forward(  # type: ignore[override]
         self, hidden: Tensor, targets: Tensor, weights: Tensor, first_id: int = 0
@@ -118,20 +128,37 @@ class Head(nn.Linear):
 
 
 class Decoder(nn.Module):
-    """The whole model. Its call returns the loss of a pack."""
+    """The whole model. Its call returns the loss of a pack.
 
-    def __init__(self, config: ModelConfig, vocabulary: Vocabulary, code_dim: int) -> None:
+    With ``text_ids`` (sorted), its tables have rows for only these text ids, and one more that all
+    others share. Packs always contain the ids of ``vocabulary``.
+    """
+
+    def __init__(
+        self,
+        config: ModelConfig,
+        vocabulary: Vocabulary,
+        code_dim: int,
+        text_ids: Sequence[int] | None = None,
+    ) -> None:
         super().__init__()
         self.config = config
-        self.vocabulary = vocabulary
+        self.vocabulary, self.text_ids = vocabulary, text_ids
+        self.rows = vocabulary  # of the tables
+        if text_ids is not None:
+            self.rows = Vocabulary(vocabulary.num_codes, len(text_ids) + 1)
+        self.row_of_id = nn.Buffer(_rows_of_ids(vocabulary, text_ids), persistent=False)
         self.recompute = False  # activation checkpointing
         # The codebook embeds the codes, so this table ends with <boi> and <eoi>.
-        self.embed_tokens = nn.Embedding(vocabulary.first_code, config.hidden_size)
+        self.embed_tokens = nn.Embedding(self.rows.first_code, config.hidden_size)
         self.vision = VisionInputs(config, vocabulary.num_codes, code_dim)
         self.length_gain = nn.Parameter(torch.tensor([config.init_std]))
         self.layers = nn.ModuleList(Block(config) for _ in range(config.num_layers))
         self.norm = nn.RMSNorm(config.hidden_size, config.rms_norm_eps)
-        self.lm_head = Head(config.hidden_size, vocabulary.size, bias=False)
+        is_shared = config.head == "shared"
+        num_rows = self.rows.size if is_shared else self.rows.first_code
+        self.lm_head = Head(config.hidden_size, num_rows, bias=False)
+        self.code_head = None if is_shared else nn.Linear(config.hidden_size, code_dim, bias=False)
         self._initialise()
 
     def _initialise(self) -> None:
@@ -145,7 +172,6 @@ class Decoder(nn.Module):
             if name.endswith(("o_proj.weight", "down_proj.weight")):
                 nn.init.normal_(weight, std=std / (2 * self.config.num_layers) ** 0.5)
         nn.init.normal_(self.vision.codebook)
-        self.load_codebook(F.normalize(self.vision.codebook.detach(), dim=-1))
 
     def compile_layers(self) -> None:
         """Compile the layers without attention, which is always compiled on a GPU."""
@@ -155,12 +181,16 @@ class Decoder(nn.Module):
 
     @torch.no_grad()
     def load_codebook(self, codebook: Tensor) -> None:
-        """Initialise the visual embeddings with a codebook [num_codes, code_dim]."""
-        self.vision.codebook.copy_(codebook)
+        """Initialise the visual embeddings with a codebook [num_codes, code_dim].
+
+        It gets the mean 0 and the variance 1, so that tokenizers need no own learning rates.
+        """
+        centred = codebook - codebook.mean(dim=0)
+        self.vision.codebook.copy_(centred / centred.std())
 
     def embed(self, pack: PackTensors) -> Tensor:
         """Return the inputs [T, hidden] of the first block."""
-        text = self.embed_tokens(pack.text_ids)
+        text = self.embed_tokens(self.row_of_id[pack.text_ids])
         # Also for packs without images, because ZeRO needs the same gradients on all ranks.
         vision = self.vision(pack)
         x = text.new_zeros(pack.num_tokens, text.shape[1])
@@ -177,8 +207,7 @@ class Decoder(nn.Module):
 
     def run(self, x: Tensor, positions: Tensor, attends: Sequence[Attend]) -> Tensor:
         """Apply the layers to [T, hidden] at ``positions`` [T, 3], with an `Attend` for each."""
-        config = self.config
-        rotation = rotary(positions, config.mrope_sections, config.rope_theta, config.head_dim)
+        rotation = rotary(positions, self.config)
         for layer, attend in zip(self.layers, attends, strict=True):
             if self.recompute and torch.is_grad_enabled():
                 # Layers do not use random numbers, so preserving the random state is useless.
@@ -189,14 +218,53 @@ class Decoder(nn.Module):
                 x = layer(x, rotation, attend)
         return self.norm(x)
 
-    def logits(self, pack: PackTensors) -> Tensor:
-        """Return [T, vocabulary] logits, which training never stores."""
-        return F.linear(self.hidden(pack), self.lm_head.weight)
+    def text_logits(self, hidden: Tensor) -> Tensor:
+        """Return [..., rows.first_code] logits of the text rows, ``<boi>`` and ``<eoi>``."""
+        return F.linear(hidden, self.lm_head.weight[: self.rows.first_code])
 
-    def forward(self, pack: PackTensors, first_id: int = 0) -> TokenLoss:
+    def code_logits(self, hidden: Tensor) -> Tensor:
+        """Return [..., num_codes] logits of the codes."""
+        if self.code_head is None:
+            return F.linear(hidden, self.lm_head.weight[self.rows.first_code :])
+        return F.linear(self.code_head(hidden), self.vision.codebook.to(hidden.dtype))
+
+    def logits(self, pack: PackTensors) -> Tensor:
+        """Return [T, rows.size] logits, which training never stores."""
+        hidden = self.hidden(pack)
+        return torch.cat([self.text_logits(hidden), self.code_logits(hidden)], dim=-1)
+
+    def forward(self, pack: PackTensors, only_codes: bool = False) -> TokenLoss:
         """Return the weighted loss of a pack, with the cross-entropy of every target.
 
-        The probabilities are those among the ids from ``first_id`` on.
+        Set ``only_codes`` for probabilities among the codes, if all targets are codes.
         """
-        hidden = self.hidden(pack)[pack.loss_index]
-        return self.lm_head(hidden, pack.targets, pack.weights, first_id)
+        hidden, first_code = self.hidden(pack)[pack.loss_index], self.rows.first_code
+        targets, weights = self.row_of_id[pack.targets], pack.weights
+        if self.code_head is None:
+            return self.lm_head(hidden, targets, weights, first_code if only_codes else 0)
+        text, codes = (
+            torch.where(mask)[0] for mask in (targets < first_code, targets >= first_code)
+        )
+        of_text = self.lm_head(hidden[text], targets[text], weights[text])
+        of_codes = fused_linear_cross_entropy(
+            self.code_head(hidden[codes]),
+            self.vision.codebook.to(hidden.dtype),  # DeepSpeed does not cast buffers
+            targets[codes] - first_code,
+            weights[codes],
+        )
+        order = torch.cat([text, codes]).argsort()
+        return TokenLoss(
+            of_text.loss + of_codes.loss,
+            torch.cat([of_text.cross_entropy, of_codes.cross_entropy])[order],
+            torch.cat([of_text.correct, of_codes.correct])[order],
+        )
+
+
+def _rows_of_ids(vocabulary: Vocabulary, text_ids: Sequence[int] | None) -> Tensor:
+    """Return the row of each id [vocabulary.size]. It has values also for a model on `meta`."""
+    rows = torch.arange(vocabulary.size, device="cpu")
+    if text_ids is not None:
+        rows[: vocabulary.text_size] = len(text_ids)
+        rows[list(text_ids)] = torch.arange(len(text_ids), device="cpu")
+        rows[vocabulary.text_size :] -= vocabulary.text_size - len(text_ids) - 1
+    return rows

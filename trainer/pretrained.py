@@ -1,10 +1,11 @@
-"""Initialise the decoder with the text weights of Qwen2.5 or Qwen2.5-VL, or an exported model.
+"""Initialise the decoder with a language model of the Llama or Qwen families, or an exported model.
 
 Paper section 3.2.2: visual codes replace the vision encoder, and the vocabulary is extended by
 ``<boi>``, ``<eoi>`` and the codes. The new rows keep their random initialisation.
 """
 
 import json
+import math
 import re
 from contextlib import suppress
 from dataclasses import replace
@@ -14,15 +15,18 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from nextscale.infra.config import build
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import QWEN_VOCABULARY_ID, vocabulary_id
+from nextscale.infra.training.checkpoint import read_state
 from nextscale.packing.packs import PackMetadata
 from nextscale.trainer.config import ModelConfig, TrainConfig
 from nextscale.trainer.export import is_exported, load_model, read_model_metadata, stored_tensors
-from nextscale.trainer.model import Decoder
+from nextscale.trainer.model import NEW_PARTS, Decoder
 
 # Prefixes of the language model in checkpoints of Qwen2.5 and Qwen2.5-VL.
 _PREFIX = re.compile(r"^(?:model\.language_model\.|language_model\.model\.|model\.)")
+_FAMILIES = ("llama", "qwen2", "qwen2_vl", "qwen2_5_vl", "qwen3", "qwen3_vl")
 _FIELDS = {
     "hidden_size": "hidden_size",
     "intermediate_size": "intermediate_size",
@@ -33,7 +37,7 @@ _FIELDS = {
 }
 
 
-def folder_of(source: str) -> Path:
+def folder_of(source: str, with_weights: bool = True) -> Path:
     """Return the local folder of a model, and download a hub id if necessary.
 
     Raises ConfigError if neither a folder nor a hub id of this name exists.
@@ -44,7 +48,8 @@ def folder_of(source: str) -> Path:
     from huggingface_hub.errors import HfHubHTTPError, HFValidationError, LocalEntryNotFoundError
 
     try:
-        return Path(snapshot_download(source, allow_patterns=["config.json", "*.safetensors"]))
+        patterns = ["config.json", "*.safetensors"] if with_weights else ["config.json"]
+        return Path(snapshot_download(source, allow_patterns=patterns))
     except (HfHubHTTPError, HFValidationError, LocalEntryNotFoundError, OSError) as error:
         reason = " ".join(str(error).split())[:200]
         raise ConfigError(
@@ -52,19 +57,43 @@ def folder_of(source: str) -> Path:
         ) from None
 
 
-def initialise(model: Decoder, config: TrainConfig, packs: PackMetadata) -> None:
-    """Load ``initialise_from`` into ``model``: an exported model, or a Qwen2.5.
+def with_initial_shape(config: TrainConfig, checkpoint: Path | None = None) -> TrainConfig:
+    """Return the settings with the `ModelConfig` of ``initialise_from``, if there is one.
 
-    Raises ConfigError if its tokenizer or vocabulary differs from the packs, or its shape from
-    ``train.model``.
+    A run that resumes reads it from its ``checkpoint``. Raises ConfigError if the recipe sets a
+    field of the model to another value.
+    """
+    if config.initialise_from is None:
+        return config
+    if checkpoint is not None:
+        stored = read_state(checkpoint)["settings"]["model"]
+        theirs = build(ModelConfig, {k: v for k, v in stored.items() if k != "code_dim"})
+    elif is_exported(folder := folder_of(config.initialise_from, with_weights=False)):
+        theirs = replace(read_model_metadata(folder).model, init_std=config.model.init_std)
+    else:
+        theirs = model_config(folder, config.model)
+    for name, value in vars(config.model).items():
+        if value not in (getattr(theirs, name), getattr(ModelConfig(), name)):
+            raise ConfigError(
+                f"model.{name} is {value}, but {checkpoint or config.initialise_from} has "
+                f"{getattr(theirs, name)}: remove the setting"
+            )
+    try:
+        return replace(config, model=theirs)
+    except ValueError as error:
+        raise ConfigError(str(error)) from None
+
+
+def initialise(model: Decoder, config: TrainConfig, packs: PackMetadata) -> None:
+    """Load ``initialise_from`` into ``model``, which has the shape of `with_initial_shape`.
+
+    Raises ConfigError if its tokenizer or vocabulary differs from the packs.
     """
     source = str(config.initialise_from)
     folder = folder_of(source)
     if not is_exported(folder):
         if not config.same_vocabulary:
-            _check_vocabulary(source, packs.vocabulary_id)
-        # The shapes of the weights do not determine rotation angles, norms and heads.
-        _check_shape(source, model_config(folder, model.config), model.config)
+            _check_vocabulary(source, folder, packs.vocabulary_id)
         load_text_weights(model, folder)
         return
     metadata = read_model_metadata(folder)
@@ -74,18 +103,21 @@ def initialise(model: Decoder, config: TrainConfig, packs: PackMetadata) -> None
     ):
         if ours != theirs:
             raise ConfigError(f"model {source} has {name} {ours}, the packs have {theirs}")
-    _check_shape(source, replace(metadata.model, init_std=model.config.init_std), model.config)
     if metadata.code_dim != model.vision.codebook.shape[1]:
         raise ConfigError(
             f"model {source} has code_dim {metadata.code_dim}, this run has "
             f"{model.vision.codebook.shape[1]}: set train.code_dim, or use its codebook"
         )
-    model.load_state_dict(load_model(folder).state_dict())
+    initial = load_model(folder)
+    weights = initial.state_dict()
+    for name in ("embed_tokens.weight", "lm_head.weight"):  # it may have a restricted vocabulary
+        weights[name] = weights[name][initial.row_of_id[: len(model.get_parameter(name))]]
+    model.load_state_dict(weights)
 
 
-def _check_vocabulary(source: str, packs: str) -> None:
+def _check_vocabulary(source: str, folder: Path, packs: str) -> None:
     """Raise ConfigError unless the model is known to have the vocabulary of the packs."""
-    known = {QWEN_VOCABULARY_ID}
+    known = {QWEN_VOCABULARY_ID} if _read_config(folder)["model_type"] != "llama" else set()
     with suppress(ConfigError):  # a folder without a text tokenizer
         known.add(vocabulary_id(source))
     if packs not in known:
@@ -95,45 +127,67 @@ def _check_vocabulary(source: str, packs: str) -> None:
         )
 
 
-def _check_shape(source: str, theirs: ModelConfig, ours: ModelConfig) -> None:
-    differ = [name for name, value in vars(theirs).items() if value != getattr(ours, name)]
-    if differ:
-        values = ", ".join(f"{name}: {getattr(theirs, name)}" for name in differ)
-        raise ConfigError(f"model {source} has {values}: set train.model to these values")
-
-
-def model_config(folder: str | Path, choices: ModelConfig | None = None) -> ModelConfig:
-    """Return the decoder shape for a Qwen2.5, with all other settings from ``choices``.
-
-    Raises ConfigError for another architecture.
-    """
-    choices = choices or ModelConfig()
+def _read_config(folder: str | Path) -> dict[str, Any]:
+    """Return the settings of the language model. Raises ConfigError for another architecture."""
     path = Path(folder) / "config.json"
     try:
         whole = json.loads(path.read_text(encoding="utf-8"))
     except (OSError, json.JSONDecodeError, UnicodeDecodeError) as error:
         raise ConfigError(f"{path} is not readable: {error}") from None
-    text = whole.get("text_config") or whole
-    if not str(whole.get("model_type", "")).startswith("qwen2"):
-        raise ConfigError(f"{path} is a {whole.get('model_type')}: use a Qwen2.5 or Qwen2.5-VL")
+    if (family := whole.get("model_type")) not in _FAMILIES:
+        raise ConfigError(f"{path} is a {family}: use a model of type {', '.join(_FAMILIES)}")
+    return {**(whole.get("text_config") or whole), "model_type": family}
+
+
+def model_config(folder: str | Path, choices: ModelConfig | None = None) -> ModelConfig:
+    """Return the decoder shape for a language model, with all other settings from ``choices``.
+
+    Raises ConfigError for an architecture that the decoder cannot reproduce.
+    """
+    text = _read_config(folder)
+    text.setdefault("num_key_value_heads", text["num_attention_heads"])
     rope = text.get("rope_parameters") or text.get("rope_scaling") or {}
-    heads = text["num_attention_heads"]
-    head_dim = text.get("head_dim") or text["hidden_size"] // heads
-    # Text has the positions (t, t, t), where all sections give the same angles.
-    sections = rope.get("mrope_section") or choices.mrope_sections
-    if 2 * sum(sections) != head_dim:
-        first, second = head_dim // 8, 3 * head_dim // 16
-        sections = (first, second, head_dim // 2 - first - second)
-    theta = rope.get("rope_theta") or text.get("rope_theta") or 1e6
+    scaling = rope.get("rope_type") or rope.get("type") or "default"
+    is_qwen2 = text["model_type"].startswith("qwen2")
+    unsupported = {
+        f"the rope_type {scaling}": scaling not in ("default", "mrope", "llama3"),
+        f"the hidden_act {text.get('hidden_act')}": text.get("hidden_act", "silu") != "silu",
+        "use_sliding_window": text.get("use_sliding_window"),
+        "mlp_bias": text.get("mlp_bias"),
+        "attention_bias": text.get("attention_bias") and not is_qwen2,  # also of the output
+    }
+    if features := [feature for feature, is_used in unsupported.items() if is_used]:
+        raise ConfigError(f"{folder} has {features[0]}, which is not supported: use another model")
+    head_dim = text.get("head_dim") or text["hidden_size"] // text["num_attention_heads"]
+    theta = float(rope.get("rope_theta") or text.get("rope_theta") or 1e4)
     sizes: dict[str, Any] = {ours: text[theirs] for theirs, ours in _FIELDS.items()}
     return replace(
-        choices, **sizes, head_dim=head_dim, mrope_sections=tuple(sections), rope_theta=float(theta)
+        choices or ModelConfig(),
+        **sizes,
+        head_dim=head_dim,
+        rope_theta=theta,
+        rope_divisors=_llama3_divisors(rope, theta, head_dim) if scaling == "llama3" else (),
+        attention_bias=is_qwen2,
+        qk_norm=text["model_type"].startswith("qwen3"),
     )
+
+
+def _llama3_divisors(rope: dict[str, Any], theta: float, head_dim: int) -> tuple[float, ...]:
+    """Return how much Llama 3.1 slows each frequency (`apply_scaling` in meta-llama/llama-models).
+
+    Frequencies with few periods in the original context are divided by ``factor``, those with many
+    are unchanged, and the others are interpolated.
+    """
+    frequencies = theta ** -(torch.arange(0, head_dim, 2, dtype=torch.float64) / head_dim)
+    periods = rope["original_max_position_embeddings"] * frequencies / (2 * math.pi)
+    low, high = rope["low_freq_factor"], rope["high_freq_factor"]
+    unchanged = ((periods - low) / (high - low)).clamp(0, 1)
+    return tuple((1 / (unchanged + (1 - unchanged) / rope["factor"])).tolist())
 
 
 @torch.no_grad()
 def load_text_weights(model: Decoder, folder: str | Path) -> None:
-    """Copy the language model of a Qwen2.5 into ``model``, tensor by tensor.
+    """Copy the language model of a checkpoint into ``model``, tensor by tensor.
 
     A head that is tied to the embeddings is copied. Raises ConfigError if a parameter is missing or
     has another shape, or the checkpoint has more text rows than the vocabulary.
@@ -145,11 +199,11 @@ def load_text_weights(model: Decoder, folder: str | Path) -> None:
     stored.setdefault("lm_head.weight", stored.get("embed_tokens.weight"))
     text_rows = model.vocabulary.text_size
     for name, parameter in model.named_parameters():
-        if name.startswith("vision.") or name == "length_gain":
+        if name.startswith(NEW_PARTS):
             continue
         read = stored.get(name)
         if read is None:
-            raise ConfigError(f"{folder} has no {name}: use a Qwen2.5 or Qwen2.5-VL checkpoint")
+            raise ConfigError(f"{folder} has no {name}: download the model again")
         value = read()
         if name in ("embed_tokens.weight", "lm_head.weight"):
             _copy_rows(parameter, value, text_rows, f"{folder}: {name}")

@@ -27,7 +27,7 @@ from nextscale.infra.training.log import truncate_log
 from nextscale.trainer.batch import PackTensors, pack_tensors
 from nextscale.trainer.checkpoint import convert_partitions, finish_steps, load_engine
 from nextscale.trainer.config import ReinforceConfig
-from nextscale.trainer.engine import build_engine, finish_pass, process_group
+from nextscale.trainer.engine import build_engine, finish_pass, process_group, set_learning_rate
 from nextscale.trainer.export import export, load_for_sampling, load_model, read_model_metadata
 from nextscale.trainer.model import Decoder
 from nextscale.trainer.policy import CodeLoss, cross_entropy_weights, normalise_rewards
@@ -161,11 +161,12 @@ def _prepare(
         "schedule": schedule,
         **{
             name: getattr(config, name)
-            for name in ("level", "group_size", "trained_scales", "seed")
+            for name in ("level", "group_size", "trained_scales", "seed", "optimizer")
         },
     }
     newest = next(reversed(list_checkpoints(output / "checkpoints")), None)
-    state: dict[str, Any] = {"step": 0, "settings": settings, "text_ids": None}
+    state: dict[str, Any] = {"step": 0, "settings": settings}
+    state |= {"text_ids": metadata.text_ids, "level": metadata.level}
     if newest:
         state = read_state(newest, settings)
     state = {"is_trained": False} | state | {"lost_steps": 0}
@@ -197,8 +198,7 @@ def _take_step(run: _Run) -> ReinforceLog:
     totals = [sum(weight * of[name] for name, weight in run.weights.items()) for of in rewards]
     state["step"] += 1
     rate = config.learning_rate_at(state["step"], config.steps)
-    for parameters in run.engine.optimizer.param_groups:
-        parameters["lr"] = rate
+    set_learning_rate(run.engine, rate)
     norm, losses = _update(run, groups, [torch.from_numpy(total) for total in totals])
     values = {
         "reward": totals,
@@ -231,11 +231,10 @@ def _update(
         return 0.0, []
     # DeepSpeed averages over all groups of the step, which this factor reverts.
     factor = ranks.size * len(groups) / num_complete
-    first_code = engine.module.vocabulary.first_code
 
     @torch.no_grad()
     def log_probabilities(model: Any, pack: PackTensors) -> Tensor:
-        return -model(pack, first_code).cross_entropy.view(config.group_size, -1)
+        return -model(pack, only_codes=True).cross_entropy.view(config.group_size, -1)
 
     packs = [_trained_codes(run, group) for group in groups]
     reference = [log_probabilities(run.reference, pack) for pack in packs]
@@ -259,7 +258,7 @@ def _update(
             )
             losses.append(loss)
             weights = weights.flatten() * factor * is_complete[i]
-            engine.backward(engine(replace(pack, weights=weights), first_code).loss)
+            engine.backward(engine(replace(pack, weights=weights), only_codes=True).loss)
             norm = finish_pass(engine)
     return norm, losses
 
@@ -285,13 +284,16 @@ def _sample_group(run: _Run, model: Decoder, number: int) -> ImageGroup:
     sampling = sampling_of(config, (config.seed << 40) + number * config.group_size)
     scales = num_scales(config.level)
     segments, later = _segments(run, prompt), {config.trained_scales: run.later}
-    codes = sample_images(model, segments, run.schedule, scales, sampling, config.group_size, later)
+    codes = sample_images(
+        model, [segments] * config.group_size, run.schedule, scales, sampling, later
+    )
     return ImageGroup(prompt, codes)
 
 
 def sampling_of(config: ReinforceConfig, seed: int) -> Sampling:
     """Return the settings of the sampler. The loss needs probabilities without guidance."""
-    return Sampling(seed=seed, guidance=config.guidance, guided_from=config.trained_scales)
+    guidance = (1.0,) * config.trained_scales + (config.guidance,)
+    return Sampling(seed=seed, guidance=guidance, temperature=1.0)
 
 
 def _segments(run: _Run, prompt: int) -> list[Text]:
@@ -304,7 +306,7 @@ def _trained_codes(run: _Run, group: ImageGroup) -> PackTensors:
     config, model = run.config, run.engine.module
     end = SCHEDULES[run.schedule].code_ends[config.trained_scales - 1]
     sequence = image_documents(
-        _segments(run, group.prompt),
+        [_segments(run, group.prompt)] * len(group.codes),
         run.schedule,
         num_scales(config.level),
         group.codes[:, :end],

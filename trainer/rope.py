@@ -2,8 +2,11 @@
 
 Text-like tokens have the position (t, t, t). The cell (i, j) of an H x W grid at scale s has
 (s, C (i + 0.5) / sqrt(HW), C (j + 0.5) / sqrt(HW)). These axes replace (time, height, width) in the
-M-RoPE of Qwen2.5-VL: each axis rotates its own section of the frequencies of a head. Positions and
-angles are always fp32, because bf16 rounds position 257 to 256.
+interleaved M-RoPE of Qwen3-VL (arXiv 2511.21631): they take the frequencies of a head in turn, so
+that each has high and low ones. In the contiguous sections of Qwen2.5-VL, x only has frequencies
+that are too low to distinguish left from right. Text has the angles of a language model with both.
+
+Positions and angles are always fp32, because bf16 rounds position 257 to 256.
 """
 
 import math
@@ -19,6 +22,8 @@ from nextscale.infra.sequence.layout import Sequence, image_template
 from nextscale.infra.sequence.schedules import SCHEDULES
 from nextscale.infra.sequence.segments import Role
 from nextscale.trainer.config import ModelConfig
+
+NUM_CELL_FEATURES = 32
 
 
 def positions_3d(sequence: Sequence, config: ModelConfig) -> NDArray[np.float32]:
@@ -50,18 +55,19 @@ def _image_positions(schedule: int, num_scales: int, role: Role, spatial_range: 
     return np.stack([scale, (row + 0.5) * per_cell, (col + 0.5) * per_cell], axis=1)
 
 
-def rotary(
-    positions: Tensor, sections: tuple[int, ...], theta: float, head_dim: int
-) -> tuple[Tensor, Tensor]:
-    """Return cos and sin, each [T, head_dim] in fp32, for positions [T, 3].
+def frequency_axes(head_dim: int) -> list[int]:
+    """Return the axis of each frequency, highest first: 0 for t or the scale, 1 for y, 2 for x."""
+    turns, remainder = divmod(head_dim // 2, 3)
+    return [0, 1, 2] * turns + [0] * remainder
 
-    ``sections`` is the number of frequencies of each axis, highest first, with sum head_dim / 2.
-    """
-    device = positions.device
+
+def rotary(positions: Tensor, config: ModelConfig) -> tuple[Tensor, Tensor]:
+    """Return cos and sin, each [T, head_dim] in fp32, for positions [T, 3]."""
+    device, head_dim = positions.device, config.head_dim
     # Not a module buffer, because casting the model to bf16 would round the frequencies.
     exponent = torch.arange(0, head_dim, 2, dtype=torch.float32, device=device) / head_dim
-    axis = torch.repeat_interleave(torch.tensor(sections, device=device))
-    angle = positions.float()[:, axis] / theta**exponent
+    divisors = torch.tensor(config.rope_divisors or 1.0, device=device)
+    angle = positions.float()[:, frequency_axes(head_dim)] / config.rope_theta**exponent / divisors
     angle = torch.cat([angle, angle], dim=-1)
     return angle.cos(), angle.sin()
 
@@ -79,4 +85,15 @@ def sinusoid(values: Tensor, size: int) -> Tensor:
     half = size // 2
     steps: Any = torch.arange(half, dtype=torch.float32, device=values.device) / half
     angle = values.float()[:, None] / 10_000.0**steps
+    return torch.cat([angle.sin(), angle.cos()], dim=-1)
+
+
+def cell_features(centres: Tensor) -> Tensor:
+    """Return [n, NUM_CELL_FEATURES] Fourier features of cell centres [n, 2] between 0 and 1.
+
+    Rotations only show where a cell is relative to others. These features show where it is in the
+    image, in the same way for both axes and at every level.
+    """
+    half_periods = torch.arange(1, NUM_CELL_FEATURES // 4 + 1, device=centres.device)
+    angle = (math.pi * centres[:, :, None] * half_periods).flatten(1)
     return torch.cat([angle.sin(), angle.cos()], dim=-1)

@@ -1,11 +1,11 @@
-"""Next-scale generation: sample all codes of a scale in parallel, scale by scale, with a KV cache.
+"""Continue documents with images and texts, in batches and with a KV cache.
 
-Positions come from the same layout as in training, so that the logits equal those of a forward pass
-over the complete image.
+An image is sampled scale by scale, all codes of a scale in parallel. Positions come from the same
+layout as in training, so that the logits equal those of a forward pass over the whole document.
 """
 
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, replace
 from functools import partial
 
 import numpy as np
@@ -15,107 +15,158 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from nextscale.infra.config import check_range
-from nextscale.infra.sequence.layout import Image, Segment, Vocabulary, layout
+from nextscale.infra.errors import ConfigError
+from nextscale.infra.sequence.layout import Image, Segment, Text, Vocabulary, layout
 from nextscale.infra.sequence.layout import Sequence as Pack
 from nextscale.infra.sequence.schedules import SCHEDULES
 from nextscale.trainer.batch import pack_tensors
 from nextscale.trainer.model import Attend, Decoder
+
+Prompt = Sequence[Segment]
+"""The start of a document."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Sampling:
     """Settings of the sampler."""
 
-    temperature: float = 1.0  # 0: always the most likely code
-    top_k: int = 0  # 0: all codes
+    temperature: float = 0.6  # of codes; 0: always the most likely one
+    text_temperature: float = 0.0
+    top_k: int = 0  # 0: all codes or text ids
     top_p: float = 1.0
-    guidance: float = 1.0  # scale of classifier-free guidance; 1: none, at half the cost
-    guided_from: int = 0  # first scale with guidance (0-based)
-    seed: int = 0
+    # Classifier-free guidance of images; 1: none, at half the cost. Several values are those of the
+    # scales, and the last one also applies to all later scales.
+    guidance: float | tuple[float, ...] = 3.0
+    max_tokens: int = 256  # of one text
+    seed: int = 0  # of the first prompt; the following prompts have the following seeds
 
     def __post_init__(self) -> None:
-        check_range(self, ("temperature", "top_k", "guidance"), 0)
+        check_range(self, ("temperature", "text_temperature", "top_k"), 0)
+        check_range(self, ("max_tokens",), 1)
         if not 0 < self.top_p <= 1:
-            raise ValueError(f"top_p is {self.top_p}: use a share in (0, 1]")
+            raise ConfigError(f"top_p is {self.top_p}: use a share in (0, 1]")
+        values = np.atleast_1d(self.guidance)
+        if not (len(values) and np.isfinite(values).all() and values.min() >= 0):
+            raise ConfigError(f"guidance is {self.guidance}: use numbers of at least 0")
+
+    def guidance_at(self, scale: int) -> float:
+        """Return the guidance of a scale (0-based)."""
+        return float(np.atleast_1d(self.guidance).take(scale, mode="clip"))
+
+    def generators(self, num_prompts: int) -> list[torch.Generator]:
+        """Return a generator for each prompt, so that its result does not depend on the others."""
+        return [torch.Generator().manual_seed(self.seed + i) for i in range(num_prompts)]
 
 
 @torch.inference_mode()
 def sample_images(
     model: Decoder,
-    prompt: Sequence[Segment],
+    prompts: Sequence[Prompt],
     schedule: int,
     num_scales: int,
     sampling: Sampling,
-    num_images: int = 1,
     later: Mapping[int, Decoder] | None = None,
+    generators: Sequence[torch.Generator] | None = None,
 ) -> NDArray[np.int32]:
-    """Return the codes [B, N] of images that follow ``prompt``, with consecutive seeds.
+    """Return the codes [B, N] of an image after each of the B prompts.
 
-    Guidance compares the prompt with its images alone, as in training documents that have lost
-    their caption or instruction. It therefore follows the text.
+    Guidance compares a prompt with its images alone, as in training documents that have lost their
+    caption or instruction. It therefore follows the text.
 
     ``later`` contains decoders that replace the model from a scale on (0-based). They read the
     prompt and all codes again, so that their distributions do not depend on the model's weights.
     """
-    grids = SCHEDULES[schedule].grids[:num_scales]
-    ends = np.cumsum([height * width for height, width in grids])
-    codes = np.zeros((num_images, ends[-1]), np.int32)
-    generators = [torch.Generator().manual_seed(sampling.seed + i) for i in range(num_images)]
-    prompts: list[Sequence[Segment]] = [prompt]
-    without_text = [segment for segment in prompt if isinstance(segment, Image)]
-    if sampling.guidance != 1 and len(without_text) < len(prompt):
-        prompts.append(without_text)
+    ends = (0, *SCHEDULES[schedule].code_ends)
+    codes = np.zeros((len(prompts), ends[num_scales]), np.int32)
+    generators = generators or sampling.generators(len(prompts))
+    without_text = [[s for s in prompt if isinstance(s, Image)] for prompt in prompts]
+    has_text = any(isinstance(segment, Text) for prompt in prompts for segment in prompt)
     decoders = {0: model, **(later or {})}
-    for scale, ((height, width), end) in enumerate(zip(grids, ends, strict=True)):
-        if decoder := decoders.get(scale):
-            head = decoder.lm_head.weight[decoder.vocabulary.first_code :].T
-            steps = [_step_function(decoder, text, schedule, num_scales) for text in prompts]
-        hidden = [step(codes[:, :end]) for step in steps[: 1 + (scale >= sampling.guided_from)]]
-        for image, generator in enumerate(generators):  # the logits of one image are large enough
-            logits = [(states[image] @ head).float().cpu() for states in hidden]
-            mixed = logits[0]
-            if len(logits) == 2:
-                mixed = logits[1] + sampling.guidance * (logits[0] - logits[1])
-            drawn = draw(mixed, sampling, generator)
-            codes[image, end - height * width : end] = drawn.numpy()
+    for scale in range(num_scales):
+        if scale in decoders:
+            decoder = decoders[scale]
+            contexts = [(prompts, _Cache(decoder)), (without_text, _Cache(decoder))]
+        start, end, guidance = ends[scale], ends[scale + 1], sampling.guidance_at(scale)
+        states = []
+        for starts, cache in contexts[: 2 if has_text and guidance != 1 else 1]:
+            pack = image_documents(starts, schedule, num_scales, codes[:, :end], model.vocabulary)
+            states.append(cache.read(pack, without_last=True)[:, start - end :])  # without <eoi>
+        for row, generator in enumerate(generators):  # the logits of one image are large enough
+            logits, *unguided = (decoder.code_logits(of[row]).float().cpu() for of in states)
+            if unguided:
+                logits = unguided[0] + guidance * (logits - unguided[0])
+            codes[row, start:end] = draw(logits, sampling, generator).numpy()
     return codes
 
 
+@torch.inference_mode()
+def sample_texts(
+    model: Decoder,
+    prompts: Sequence[Prompt],
+    stop_ids: Collection[int],
+    sampling: Sampling,
+    banned_ids: Collection[int] = (),
+    generators: Sequence[torch.Generator] | None = None,
+) -> list[list[int]]:
+    """Return the text ids after each prompt, which must not be empty.
+
+    A text ends with one of ``stop_ids``, which may contain ``<boi>``, or has ``max_tokens`` ids.
+    """
+    vocabulary, cache = model.vocabulary, _Cache(model)
+    generators = generators or sampling.generators(len(prompts))
+    settings = replace(sampling, temperature=sampling.text_temperature)
+    known_ids = range(vocabulary.text_size) if model.text_ids is None else model.text_ids
+    ids = sorted({*known_ids, vocabulary.boi} - {*banned_ids})
+    rows = model.row_of_id[ids]
+    texts: list[list[int]] = [[] for _ in prompts]
+    unfinished = list(range(len(prompts)))
+    hidden = cache.read(layout(prompts, vocabulary))[:, -1]
+    for _ in range(sampling.max_tokens):
+        logits = model.text_logits(hidden)[:, rows].float().cpu()
+        for i in unfinished:
+            texts[i].append(ids[int(draw(logits[i : i + 1], settings, generators[i]))])
+        unfinished = [i for i in unfinished if texts[i][-1] not in stop_ids]
+        if not unfinished:
+            break
+        hidden = cache.read_text_ids([text[-1] for text in texts])
+    return texts
+
+
 def image_documents(
-    prompt: Sequence[Segment],
+    prompts: Sequence[Prompt],
     schedule: int,
     num_scales: int,
     codes: NDArray[np.int32],
     vocabulary: Vocabulary,
 ) -> Pack:
-    """Return a document for each row of ``codes`` [B, n]: the prompt, and the image's first scales.
+    """Return a document for each prompt: it is followed by the first scales ``codes`` [B, n].
 
     The positions are those of the image with all ``num_scales`` scales, as none depends on later
     scales.
     """
     first_scales = SCHEDULES[schedule].code_ends.index(codes.shape[1]) + 1
-    images = [Image(schedule, first_scales, row, row) for row in codes]
-    sequence = layout([[*prompt, image] for image in images], vocabulary)
-    per_document = len(sequence.images) // len(images)
-    for span in sequence.images[per_document - 1 :: per_document]:
+    images = (Image(schedule, first_scales, row, row) for row in codes)
+    documents = [[*prompt, image] for prompt, image in zip(prompts, images, strict=True)]
+    sequence = layout(documents, vocabulary)
+    last_images = {span.document: span for span in sequence.images}
+    for span in last_images.values():
         sequence.num_scales[span.start : span.stop - 1] = num_scales
     return sequence
 
 
 def draw(logits: Tensor, sampling: Sampling, generator: torch.Generator) -> Tensor:
-    """Sample codes [n] from logits [n, num_codes]."""
+    """Sample indices [n] from logits [n, choices]."""
     if sampling.temperature == 0:
         return logits.argmax(dim=-1)
+    order = None
+    if sampling.top_k or sampling.top_p < 1:
+        num_choices = logits.shape[1]
+        logits, order = logits.topk(min(sampling.top_k or num_choices, num_choices))
     # Relative to the maximum, and bounded, so that the values are finite at any temperature.
     relative = (logits - logits.amax(dim=-1, keepdim=True)) / max(sampling.temperature, 1e-30)
-    probabilities, order = relative.softmax(dim=-1), None
-    if sampling.top_k or sampling.top_p < 1:
-        probabilities, order = probabilities.sort(dim=-1, descending=True, stable=True)
-        if sampling.top_k:
-            probabilities[:, sampling.top_k :] = 0
-        # Keep the most likely codes until their sum reaches top_p.
-        before = probabilities.cumsum(dim=-1) - probabilities
-        probabilities[before >= sampling.top_p * probabilities.sum(dim=-1, keepdim=True)] = 0
+    probabilities = relative.softmax(dim=-1)
+    if sampling.top_p < 1:  # keep the most likely ones until their sum reaches top_p
+        probabilities[probabilities.cumsum(dim=-1) - probabilities >= sampling.top_p] = 0
     # The inverse of the distribution function takes a twentieth of the time of torch.multinomial.
     # Numbers in (0, 1] never select a code with probability 0.
     cumulative = probabilities.cumsum(dim=-1)
@@ -124,43 +175,52 @@ def draw(logits: Tensor, sampling: Sampling, generator: torch.Generator) -> Tens
     return (drawn if order is None else order.gather(1, drawn)).squeeze(1)
 
 
-def _step_function(
-    model: Decoder, prompt: Sequence[Segment], schedule: int, num_scales: int
-) -> Callable[[NDArray[np.int32]], Tensor]:
-    """Return a function from codes [B, n] to the hidden states [B, cells, hidden] of a scale.
+class _Cache:
+    """The keys and values of B documents, which are padded at their start to the same length."""
 
-    The states predict the last scale of the codes, and only depend on the scales before it. Each
-    call adds the positions that are not in the cache yet, so call the function in order.
-    """
-    device = model.lm_head.weight.device
-    cache: list[tuple[Tensor, Tensor] | None] = [None] * len(model.layers)  # [B, kv heads, T, d]
+    def __init__(self, model: Decoder) -> None:
+        self.model, self.length = model, 0
+        self.device = model.lm_head.weight.device
+        self.layers: dict[int, tuple[Tensor, Tensor]] = {}  # each [B, kv heads, length, head_dim]
 
-    def step(codes: NDArray[np.int32]) -> Tensor:
-        sequence = image_documents(prompt, schedule, num_scales, codes, model.vocabulary)
-        length = sequence.num_tokens // len(codes)
-        stop = length - 1  # without <eoi>
-        cells = int(sequence.cells[2:, stop - 1].prod())  # height x width
-        start = cache[0][0].shape[2] if cache[0] else 0
-        pack = pack_tensors(sequence, model.config, 0.0).to(device)
-        visible = torch.arange(stop, device=device) < pack.key_end[start:stop, None]
+    def read(self, documents: Pack, without_last: bool = False) -> Tensor:
+        """Return the states [B, n, hidden] of the positions that are not in the cache yet.
+
+        All documents must have grown by the same number of positions since the last call.
+        """
+        pack = pack_tensors(documents, self.model.config, 0.0).to(self.device)
+        lengths = torch.from_numpy(np.bincount(documents.document)).to(self.device)[:, None]
+        width, starts = int(lengths.max()), lengths.cumsum(0) - lengths
+        self.padding = width - lengths
+        columns = torch.arange(self.length, width - without_last, device=self.device)
+        index = starts + (columns - self.padding).clamp_min(0)  # padding repeats the first position
+        key_end = pack.key_end[index] - starts + self.padding
+        return self._run(self.model.embed(pack)[index], pack.positions[index], key_end)
+
+    def read_text_ids(self, ids: Sequence[int]) -> Tensor:
+        """Append a text id to each document, after a text or ``<eoi>``. Returns [B, hidden]."""
+        embedded = self.model.embed_tokens(self.model.row_of_id[list(ids)])
+        key_end = torch.full_like(self.padding, self.length + 1)
+        return self._run(embedded[:, None], self.last_position + 1, key_end)[:, 0]
+
+    def _run(self, x: Tensor, positions: Tensor, key_end: Tensor) -> Tensor:
+        """Apply the model to ``x`` [B, n, hidden] at ``positions`` [B, n, 3]."""
+        self.length, self.last_position = self.length + x.shape[1], positions[:, -1:]
+        keys = torch.arange(self.length, device=self.device)
+        visible = (keys >= self.padding[..., None]) & (keys < key_end[..., None])
 
         def attend(layer: int, *heads: Tensor) -> Tensor:
-            query, key, value = (  # [heads, B cells, d] -> [B, heads, cells, d]
-                x.view(len(x), len(codes), -1, x.shape[-1]).transpose(0, 1) for x in heads
+            # [heads, B n, head_dim] -> [B, heads, n, head_dim]
+            query, key, value = (
+                torch.unflatten(of, 1, x.shape[:2]).transpose(0, 1) for of in heads
             )
-            before = cache[layer]
-            if before is not None:
+            if before := self.layers.get(layer):
                 key, value = torch.cat([before[0], key], 2), torch.cat([before[1], value], 2)
-            cache[layer] = key, value
+            self.layers[layer] = key, value
             attended = F.scaled_dot_product_attention(
-                query, key, value, attn_mask=visible, enable_gqa=True
+                query, key, value, attn_mask=visible[:, None], enable_gqa=True
             )
             return attended.transpose(0, 1).flatten(1, 2)
 
-        attends: list[Attend] = [partial(attend, layer) for layer in range(len(model.layers))]
-        new = torch.arange(sequence.num_tokens, device=device).view(len(codes), length)
-        new = new[:, start:stop].flatten()
-        hidden = model.run(model.embed(pack)[new], pack.positions[new], attends)
-        return hidden.view(len(codes), stop - start, -1)[:, -max(cells, 1) :]  # <boi> has no cells
-
-    return step
+        attends: list[Attend] = [partial(attend, i) for i in range(len(self.model.layers))]
+        return self.model.run(x.flatten(0, 1), positions.flatten(0, 1), attends).view(x.shape)

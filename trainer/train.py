@@ -28,17 +28,19 @@ from nextscale.packing.cost import cost, flop_coefficients
 from nextscale.packing.packs import Pack, PackMetadata, Packs, open_packs, read_pack
 from nextscale.packing.reader import PackStream
 from nextscale.trainer import codebook
-from nextscale.trainer.batch import PackTensors, kept_vocabulary, pack_tensors
+from nextscale.trainer.batch import PackTensors, pack_tensors
 from nextscale.trainer.checkpoint import convert_partitions, finish_steps, load_engine
 from nextscale.trainer.config import TrainConfig
-from nextscale.trainer.engine import build_engine, finish_pass, process_group
+from nextscale.trainer.engine import build_engine, finish_pass, process_group, set_learning_rate
 from nextscale.trainer.intact import check_packs, check_shards, find_text_ids
 from nextscale.trainer.log import StepLog, StepTotals
 from nextscale.trainer.model import Decoder
-from nextscale.trainer.pretrained import initialise
+from nextscale.trainer.pretrained import initialise, with_initial_shape
 
 OnStep = Callable[[StepLog, int], None]
 """Called on the first rank after every step, with the number of steps of the whole run."""
+OnCheckpoint = Callable[[Path], None]
+"""Called on the first rank with the folder of each new checkpoint."""
 PrintLine = Callable[[str], None]
 
 
@@ -54,7 +56,7 @@ class Run:
     to_tensors: Callable[[Any], PackTensors]  # of a Pack
     steps: int  # of the whole run
     # As in a checkpoint: step, packs_consumed, packs_per_step, epoch, epoch_start, settings,
-    # text_ids, shards.
+    # text_ids, shards, level.
     state: dict[str, Any]
 
 
@@ -70,7 +72,10 @@ class TrainResult(NamedTuple):
 
 
 def train(
-    config: TrainConfig, on_step: OnStep | None = None, print_line: PrintLine | None = None
+    config: TrainConfig,
+    on_step: OnStep | None = None,
+    print_line: PrintLine | None = None,
+    on_checkpoint: OnCheckpoint | None = None,
 ) -> TrainResult:
     """Start or resume a run. All checks come before the first step.
 
@@ -82,13 +87,15 @@ def train(
     vectors = None
     if path := config.codebook or codebook.of_packs(packs):
         vectors = codebook.read(path, packs.metadata.num_codes, packs.metadata.tokenizer_id)
+    elif config.model.head == "codebook":
+        raise ConfigError(f"model.head is `codebook`, but {config.packs} has none: set `codebook`")
     if config.num_threads:
         torch.set_num_threads(config.num_threads)
     output = Path(config.output)
-    with process_group() as ranks, lock_folder(output, ranks):
+    with process_group(config.compile) as ranks, lock_folder(output, ranks):
         run = prepare_run(config, packs, vectors, ranks, print_line)
         resumed_from = run.state["step"]
-        last = _run_steps(run, on_step)
+        last = _run_steps(run, on_step, on_checkpoint)
         run.engine.destroy()
     return TrainResult(
         steps=run.state["step"],
@@ -100,7 +107,9 @@ def train(
     )
 
 
-def _run_steps(run: Run, on_step: OnStep | None) -> StepLog | None:
+def _run_steps(
+    run: Run, on_step: OnStep | None, on_checkpoint: OnCheckpoint | None
+) -> StepLog | None:
     """Take the remaining steps, with logs and checkpoints, and return the last log entry."""
     config, state, batches, entry = run.config, run.state, _batches(run), None
     with finish_steps(config, run.steps, run.engine, state, run.ranks, on_step) as finish_step:
@@ -129,14 +138,15 @@ def _run_steps(run: Run, on_step: OnStep | None) -> StepLog | None:
                     "from the last checkpoint with a lower learning_rate"
                 )
             finish_step(entry)
+            if is_saved and on_checkpoint and run.ranks.is_first:
+                on_checkpoint(list_checkpoints(Path(config.output) / "checkpoints")[-1])
     return entry
 
 
 def _step(run: Run, batch: Sequence[PackTensors], rate: float) -> tuple[StepTotals, float]:
     """Take an optimizer step on the packs of this rank; return its totals and gradient norm."""
     engine, ranks = run.engine, run.ranks
-    for group in engine.optimizer.param_groups:
-        group["lr"] = rate
+    set_learning_rate(engine, rate)
     batch = [pack.to(ranks.device) for pack in batch]
     # Every position has the same influence, so divide by the weight of the whole step. DeepSpeed
     # averages over ranks and micro-batches, which this factor reverts.
@@ -206,7 +216,7 @@ def _mfu(run: Run, duration_s: float) -> float | None:
     first = run.state["packs_consumed"] - run.state["epoch_start"] - per_step
     step = packs.index.slice(first, per_step)
     tokens, loss, pairs = (step[f"num_{name}"].to_numpy() for name in ("tokens", "loss", "pairs"))
-    shape = config.model.shape(run.engine.module.vocabulary)
+    shape = config.model.shape(run.engine.module.rows)
     # The cost of packs includes the scores that the backward pass of attention computes again.
     per_pair = 3.0 * shape.num_layers * shape.layer_flops_per_pair
     flops = cost(tokens, loss, pairs, replace(flop_coefficients(shape), per_pair=per_pair))
@@ -228,6 +238,7 @@ def prepare_run(
     metadata, output = packs.metadata, Path(config.output)
     validation_packs = _open_validation_packs(config, metadata)
     newest = next(reversed(list_checkpoints(output / "checkpoints")), None)
+    config = with_initial_shape(config, newest)
     code_dim = config.code_dim if codebook is None else codebook.shape[1]
     state = _load_state(config, packs, ranks, newest, code_dim)
     steps, per_step = _num_steps(config, packs, ranks, state), ranks.size * config.micro_batches
@@ -238,12 +249,8 @@ def prepare_run(
             print_line("no codebook and no initial model: visual embeddings start at random")
     state["packs_per_step"] = per_step
 
-    vocabulary, kept_ids = metadata.vocabulary, None
-    if state["text_ids"] is not None:
-        kept_ids = kept_vocabulary(vocabulary, state["text_ids"])
-        vocabulary = Vocabulary(metadata.num_codes, len(state["text_ids"]))
     torch.manual_seed(config.seed)
-    model = Decoder(config.model, vocabulary, code_dim)
+    model = Decoder(config.model, metadata.vocabulary, code_dim, state["text_ids"])
     model.recompute = config.recompute
     if codebook is not None:
         model.load_codebook(codebook)
@@ -263,7 +270,7 @@ def prepare_run(
         load_engine(newest, engine)
     if ranks.is_first:
         truncate_log(output / "log.jsonl", lambda entry: entry["step"] <= state["step"])
-    to_tensors = partial(_to_tensors, metadata.vocabulary, config, kept_ids)
+    to_tensors = partial(_to_tensors, metadata.vocabulary, config)
     run = Run(config, packs, validation_packs, ranks, engine, to_tensors, steps, state)
     if state["step"] < steps:
         _check_memory(run)
@@ -282,7 +289,7 @@ def _load_state(
         text_ids = find_text_ids(packs, ranks) if config.restrict_text_vocabulary else None
         counts = "step", "packs_consumed", "packs_per_step", "epoch", "epoch_start"
         others = {"settings": settings, "text_ids": text_ids, "shards": shards}
-        return dict.fromkeys(counts, 0) | others
+        return dict.fromkeys(counts, 0) | others | {"level": packs.metadata.level}
     state = read_state(newest, settings)
     if any(shards.get(name) not in (old, "") for name, old in state["shards"].items()):
         raise ConfigError(
@@ -310,15 +317,12 @@ def _open_validation_packs(config: TrainConfig, expected: PackMetadata) -> Packs
     return packs
 
 
-def _to_tensors(
-    vocabulary: Vocabulary, config: TrainConfig, kept_ids: Tensor | None, pack: Pack
-) -> PackTensors:
+def _to_tensors(vocabulary: Vocabulary, config: TrainConfig, pack: Pack) -> PackTensors:
     labels = ((record.task, record.source) for record in pack.records)
     # `nextscale forget` may have removed all documents, but models need a position.
     placeholder = (Text(np.zeros(1, np.int32), loss=False),)
     sequence = layout(pack.segments or [placeholder], vocabulary)
-    tensors = pack_tensors(sequence, config.model, config.scale_alpha, labels)
-    return tensors if kept_ids is None else tensors.renumber(kept_ids)
+    return pack_tensors(sequence, config.model, config.scale_alpha, labels, config.answer_weight)
 
 
 def _settings(config: TrainConfig, packs: Packs, code_dim: int) -> dict[str, Any]:
@@ -331,6 +335,7 @@ def _settings(config: TrainConfig, packs: Packs, code_dim: int) -> dict[str, Any
         "restrict_text_vocabulary": config.restrict_text_vocabulary,
         "zero_stage": config.zero_stage,
         "trainable": config.trainable,
+        "optimizer": config.optimizer,
     }
 
 

@@ -4,6 +4,8 @@ The input of scale s is the bicubic upsampling of the code embeddings of scale s
 features are not accumulated (paper section 2.2, Self Correction with Residual Features). Bicubic
 upsampling is a weighted sum of 4 x 4 cells (taps), so a pack needs a single gather of 16 codes per
 position. The result equals ``F.interpolate(mode="bicubic", align_corners=False)``.
+
+Accumulated inputs are the sum of all earlier scales, each of which is upsampled in this way.
 """
 
 from functools import lru_cache
@@ -20,18 +22,30 @@ NUM_TAPS = 16
 _A = -0.75  # the cubic convolution coefficient of PyTorch and OpenCV
 
 
-def sequence_taps(sequence: Sequence) -> tuple[NDArray[np.int64], NDArray[np.float32]]:
-    """Return codes and weights, both [num_vision, 16], for the vision positions of a pack.
+def sequence_taps(
+    sequence: Sequence, accumulated: bool = False
+) -> tuple[NDArray[np.int64], NDArray[np.float32]]:
+    """Return codes and weights, both [num_vision, taps], for the vision positions of a pack.
 
     The input of position n is the sum of ``weights[n, k] * embedding[codes[n, k]]``. Positions of
-    condition images read their own grid, so they have their own code with weight 1.
+    condition images read their own grid, so they have their own code with weight 1. There are 16
+    taps, or 16 per scale if inputs are ``accumulated``.
     """
+    if not accumulated:
+        return _sequence_taps(sequence, 0)
+    num_scales = max((image.num_scales for image in sequence.images), default=1)
+    codes, weights = zip(*(_sequence_taps(sequence, lag) for lag in range(num_scales)), strict=True)
+    return np.concatenate(codes, axis=1), np.concatenate(weights, axis=1)
+
+
+def _sequence_taps(sequence: Sequence, lag: int) -> tuple[NDArray[np.int64], NDArray[np.float32]]:
+    """Return the 16 taps in the scale that is ``lag`` before the last one that a position reads."""
     num_vision = np.count_nonzero(sequence.scale)
     codes = np.empty((num_vision, 4, 4), np.int64)
     weights = np.empty((num_vision, NUM_TAPS), np.float32)
     start, input_codes = 0, sequence.input_codes.astype(np.int64)
     for image in sequence.images:
-        columns, rows, weight = _image_taps(image.schedule, image.num_scales, image.role)
+        columns, rows, weight = _image_taps(image.schedule, image.num_scales, image.role, lag)
         stop = start + len(rows)
         # Other modes than "clip" write to a temporary array first. All indices are valid.
         neighbours = input_codes[image.first_code :].take(columns, mode="clip")
@@ -41,8 +55,8 @@ def sequence_taps(sequence: Sequence) -> tuple[NDArray[np.int64], NDArray[np.flo
     return codes.reshape(-1, NUM_TAPS), weights
 
 
-@lru_cache(maxsize=256)
-def _image_taps(schedule: int, num_scales: int, role: Role) -> tuple[NDArray[Any], ...]:
+@lru_cache(maxsize=1024)
+def _image_taps(schedule: int, num_scales: int, role: Role, lag: int) -> tuple[NDArray[Any], ...]:
     """Return the source codes and weights of all cells of an image.
 
     The 16 codes of each cell are ``columns[rows]``, so that they are gathered in blocks of 4.
@@ -51,17 +65,19 @@ def _image_taps(schedule: int, num_scales: int, role: Role) -> tuple[NDArray[Any
     grids = SCHEDULES[schedule].grids[:num_scales]
     columns, rows = [np.zeros((0, 4), np.int64)], [np.zeros((0, 4), np.int64)]
     weights = [np.zeros((0, NUM_TAPS), np.float32)]
-    first_code = first_row = 0
-    for source, target in zip(grids, grids[1:] if role == "target" else grids, strict=False):
+    first_row, code_starts = 0, (0, *SCHEDULES[schedule].code_ends)
+    for last_read, target in enumerate(grids[1:] if role == "target" else grids):
+        source_scale = max(last_read - lag, 0)
+        source, first_code = grids[source_scale], code_starts[source_scale]
         row_index, row_weight = _taps_1d(source[0], target[0])
         col_index, col_weight = _taps_1d(source[1], target[1])
         first_codes = first_code + np.arange(source[0]) * source[1]
         columns.append((first_codes[:, None, None] + col_index).reshape(-1, 4))
         first_rows = first_row + np.arange(target[1])
         rows.append((row_index[:, None] * target[1] + first_rows[:, None]).reshape(-1, 4))
-        weight = row_weight[:, None, :, None] * col_weight[None, :, None, :]
+        weight = row_weight[:, None, :, None] * col_weight[None, :, None, :] * (lag <= last_read)
         weights.append(weight.reshape(-1, NUM_TAPS).astype(np.float32))
-        first_code, first_row = first_code + source[0] * source[1], first_row + len(columns[-1])
+        first_row += len(columns[-1])
     return np.concatenate(columns), np.concatenate(rows), np.concatenate(weights)
 
 

@@ -2,6 +2,7 @@
 
 Level 256 uses the first 12 of the 18 scales of a schedule, level 512 the first 16, and level 1024
 all. The resolutions and some ratios in the table contradict its grids, so only the grids are used.
+The levels 64 and 128, with 4 and 8 scales, are for cheap experiments and not in the paper.
 """
 
 import csv
@@ -18,8 +19,9 @@ Grid = tuple[int, int]
 
 PIXELS_PER_CELL = 16
 MAX_SCALES = 18
-NUM_SCALES: Mapping[int, int] = MappingProxyType({256: 12, 512: 16, 1024: 18})
+NUM_SCALES: Mapping[int, int] = MappingProxyType({64: 4, 128: 8, 256: 12, 512: 16, 1024: 18})
 """The number of scales of each level (appendix A.1)."""
+PAPER_LEVELS = (256, 512, 1024)
 
 
 @dataclass(frozen=True)

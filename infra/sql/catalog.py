@@ -33,9 +33,11 @@ _NAME_COLUMNS = {
     "frames": "dataset",
     "captions": "dataset",
     "caption_decisions": "dataset",
+    "held_out": "dataset",
     "documents": "dataset",
     "tokens": "dataset",
     "packs": "pack_set",
+    "evaluations": "model",
 }
 _BY_GROUP = ("scores", "duplicates")  # <kind>/<name>/<group>: each group has a view
 # The kinds of tables that the other views read.

@@ -44,6 +44,7 @@ class ImageText:
     seed: int = 0  # of the choice among `prompts`
     # Share of an image that may be cropped away. Images between 1:4 and 4:1 lose at most 7.4%, and
     # longer ones more: 0.5 excludes those beyond 1:8, whose text would describe missing parts.
+    # The small grids of the levels 64 and 128 crop more.
     max_cropped: float = 0.5
 
     def __post_init__(self) -> None:

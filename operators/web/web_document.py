@@ -42,7 +42,7 @@ class WebDocument:
     writes: ClassVar[pa.Schema] = DOCUMENT
     version: ClassVar[int] = 2
 
-    level: int = 256  # of the images: 256, 512 or 1024
+    level: int = 256  # of the images: 64, 128, 256, 512 or 1024
     jpeg_quality: int = 95  # JPEG quality of the images, 1 to 100
 
     def __post_init__(self) -> None:

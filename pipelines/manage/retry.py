@@ -29,8 +29,9 @@ from nextscale.pipelines.run import (
     exit_status,
     log_losses,
     open_run,
-    pack_table,
     require_pools,
+    update_held_out,
+    update_packs,
 )
 from nextscale.pipelines.tokenize.phases import token_phases
 
@@ -90,10 +91,11 @@ def retry(recipe: Recipe, choice: Retry) -> list[Outcome]:
         return record
 
     documents = curate(recipe, run)
+    update_held_out(recipe, documents, run)
     if _stored(recipe, "tokens") is not None:
         tokens = [run(recipe.storage, phase) for phase in token_phases(recipe, documents)]
         if _stored(recipe, "packs") is not None and recipe.pack is not None:
-            run(recipe.storage, pack_table(recipe, *tokens))
+            update_packs(recipe, tokens, run)
     return outcomes
 
 

@@ -12,7 +12,8 @@ from nextscale.infra.tables.leases import BEAT_S, RUN, Lease, list_leases
 from nextscale.pipelines.arguments import add_recipe
 from nextscale.pipelines.engine.progress import clock
 from nextscale.pipelines.engine.status import Comparison, State, state_of
-from nextscale.pipelines.engine.table import stored
+from nextscale.pipelines.engine.table import load_existing, stored
+from nextscale.pipelines.pack.held_out import held_out_table
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.run import compare_recipe, pack_table
@@ -85,6 +86,12 @@ def status(recipe: Recipe) -> list[State]:
     tokens = tables[-recipe.tokenize.noise_variants :]
     if outdated := [table.table.table for table in tokens if table.is_outdated]:
         return [*states, State(f"packs/{recipe.tokens_name}", "waiting", f"for {outdated[0]}")]
+    if recipe.hold_out:
+        held_out = held_out_table(recipe, load_existing(storage, f"documents/{recipe.dataset}"))
+        states.append(state_of(storage, Comparison(held_out, stored(storage, held_out))))
+        if states[-1].state != "done":
+            waiting = State(f"packs/{recipe.tokens_name}", "waiting", f"for {held_out.table}")
+            return [*states, waiting]
     table = pack_table(recipe, *(table.record for table in tokens if table.record is not None))
     packs = stored(storage, table)
     state = state_of(storage, Comparison(table, packs))

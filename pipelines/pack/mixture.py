@@ -71,7 +71,10 @@ def mixture_table(mixture: Mixture) -> PackTable:
             "replace: choose another name"
         )
     _check_overlap(mixture.components)
-    components = tuple(_load_component(storage, component) for component in mixture.components)
+    # Datasets may share samples, so that all components leave out those of all datasets.
+    names = sorted({f"held_out/{_dataset(component)}" for component in mixture.components})
+    held_out = tuple(record for name in names if (record := load_record(storage, name)))
+    components = tuple(_load_component(storage, c, held_out) for c in mixture.components)
     tables = [component.tokens for component in components]
     leading = 0
     if any(table.metadata != tables[0].metadata for table in tables):
@@ -122,7 +125,9 @@ def _dataset(component: MixtureComponent) -> str:
     return name.rpartition("-")[0]  # without the level
 
 
-def _load_component(storage: Storage, component: MixtureComponent) -> PackComponent:
+def _load_component(
+    storage: Storage, component: MixtureComponent, held_out: tuple[TableRecord, ...]
+) -> PackComponent:
     variants = range(component.noise_variants)
     tables = [load_existing(storage, noise_variant_table(component.tokens, n)) for n in variants]
     decisions = (
@@ -137,4 +142,5 @@ def _load_component(storage: Storage, component: MixtureComponent) -> PackCompon
         tasks=component.tasks,
         share=component.share,
         max_epochs=component.max_epochs,
+        held_out=held_out,
     )

@@ -12,7 +12,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from nextscale.infra.sql import catalog
-from nextscale.infra.sql.queries import scan_files
+from nextscale.infra.sql.queries import scan, scan_files
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.engine.row_inputs import row_versions
@@ -32,8 +32,13 @@ def write_versions(storage: Storage, folder: str, plan: Sequence[str], tokens: T
             storage.write_part(path, pa.Table.from_batches([batch]), SCHEMA, "doc_id")
 
 
-def find_outdated(storage: Storage, folders: Sequence[str], tokens: TableRecord) -> frozenset[str]:
-    """Return the documents of packs that the tokens lack, or contain in another version."""
+def find_outdated(
+    storage: Storage, folders: Sequence[str], tokens: TableRecord, held_out: Sequence[TableRecord]
+) -> frozenset[str]:
+    """Return the documents of packs that the tokens lack, or contain in another version.
+
+    A document is also outdated if a new duplicate of one of its samples is ``held_out``.
+    """
     files = [
         f"{folder}/{VERSIONS}/{name}"
         for folder in folders
@@ -42,6 +47,10 @@ def find_outdated(storage: Storage, folders: Sequence[str], tokens: TableRecord)
     if not files:
         return frozenset()
     with _connect(storage, tokens) as con:
+        for record in held_out if tokens.parts else ():
+            samples = f"SELECT doc_id, unnest(sample_ids) AS sample_id FROM {scan(storage, tokens)}"
+            documents = f"({samples}) SEMI JOIN {scan(storage, record)} USING (sample_id)"
+            con.execute(f"DELETE FROM tokens WHERE doc_id IN (SELECT doc_id FROM {documents})")
         outdated = f"{scan_files(storage, files)} ANTI JOIN tokens USING (doc_id, version)"
         return frozenset(id_ for (id_,) in con.sql(f"SELECT doc_id FROM {outdated}").fetchall())
 

@@ -46,14 +46,20 @@ def count_copies(
     """
     columns = "(part INTEGER, token_row INTEGER, copies BIGINT)"
     con.execute(f"CREATE TABLE copies_{number} {columns}")
-    if not component.decisions or not component.tokens.parts:
+    if not (component.decisions or component.held_out) or not component.tokens.parts:
         return
     num_rows = sum(record.num_rows for record in (component.tokens, *component.decisions))
     num_buckets = max(1, num_rows // GROUPED_ROWS)
     samples = scan_documents(storage, component, "unnest(sample_ids) AS sample_id")
-    decisions = " UNION ALL ".join(
-        f"SELECT sample_id, copies FROM {scan(storage, record)}" for record in component.decisions
-    )
+    factors = [f"SELECT sample_id, copies FROM {scan(storage, r)}" for r in component.decisions]
+    for record in component.held_out:
+        left_out = scan(storage, record)
+        if component.is_validation:
+            left_out = (
+                f"samples ANTI JOIN (FROM {left_out} WHERE role = 'validation') USING (sample_id)"
+            )
+        factors.append(f"SELECT sample_id, 0 AS copies FROM {left_out}")
+    decisions = " UNION ALL ".join(factors)
     for name, query in (("samples", samples), ("decisions", decisions)):
         con.execute(f"""
             CREATE TABLE {name} AS

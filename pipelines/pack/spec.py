@@ -29,6 +29,8 @@ class PackComponent:
     tasks: tuple[str, ...] = ()  # tasks to include; empty: all
     share: float = 1.0  # of all tokens, relative to the shares of the other components
     max_epochs: int = 1  # maximum number of passes over the documents to reach the share
+    held_out: tuple[TableRecord, ...] = ()  # samples to leave out, see `pipelines.pack.held_out`
+    is_validation: bool = False  # whether to pack only the validation samples of `held_out`
 
     @property
     def tables(self) -> tuple[TableRecord, ...]:
@@ -44,6 +46,8 @@ class PackComponent:
     @property
     def spec(self) -> dict[str, Any]:
         return {
+            "held_out": {record.table: record.row_spec for record in self.held_out},
+            "is_validation": self.is_validation,
             "name": self.name,
             "tables": [record.table for record in self.tables],
             "decisions": [record.table for record in self.decisions],
@@ -91,7 +95,7 @@ class PackPhase:
         return tuple(
             record
             for component in self.components
-            for record in (*component.tables, *component.decisions)
+            for record in (*component.tables, *component.decisions, *component.held_out)
         )
 
     @cached_property

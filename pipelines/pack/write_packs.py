@@ -84,7 +84,8 @@ class PackTable(PackPhase):
         if old is None or not self._continues(old):
             return fresh, 0
         folders = [old.path(number).rpartition("/")[0] for number in range(len(old.parts))]
-        documents = find_outdated(storage, folders, self.components[0].tokens)
+        component = self.components[0]
+        documents = find_outdated(storage, folders, component.tokens, component.held_out)
         if not documents:
             return replace(fresh, earlier=old), 0
         problem = f"{len(documents):,} packed documents were since rejected, deleted or changed"
@@ -173,16 +174,15 @@ def _add_up(earlier: dict[str, Any], new: dict[str, Any]) -> dict[str, Any]:
 def write_codebook(path: str, tokenizer: str) -> None:
     """Write the codebook of a tokenizer, from which a trainer initialises its embeddings.
 
-    The vector of a code consists of its semantic and its pixel half, each of unit length (paper
-    section 2.2). ``tokenizer`` is the path of a checkpoint; "" is the built-in tokenizer.
+    A code has two representations, which are concatenated: the vectors that the tokenizer adds up,
+    and the normalised ones with which it searches the nearest code. Inputs are linear in the
+    former, and logits in the latter. ``tokenizer`` is a path; "" is the built-in tokenizer.
     """
     import torch
-    from torch.nn import functional
 
     from nextscale.tokenize_offline import checkpoint
     from nextscale.trainer import codebook
 
     quantizer = checkpoint.load(tokenizer).quantizer
-    halves = (quantizer.semantic, quantizer.pixel)
-    vectors = torch.cat([functional.normalize(half, dim=1) for half in halves], dim=1)
+    vectors = torch.cat([quantizer.semantic, quantizer.pixel, quantizer.search_keys().T], dim=1)
     codebook.write(path, vectors, checkpoint.identity(tokenizer))

@@ -163,6 +163,23 @@ class Generate:
 
 
 @dataclass(frozen=True, kw_only=True)
+class Evaluate:
+    """What ``nextscale evaluate`` measures besides the held-out loss."""
+
+    # Operators that rate an image with its prompt as `caption`, such as `similarity` and `judge`.
+    # Default: `similarity` if the recipe has an encoder.
+    operators: tuple[NamedOperator, ...] | None = None
+    function: str = ""  # "module:name" of f(images, prompts) -> {name: a number for each image}
+    encoder: ImageFeatures | None = None  # for distances; default: the recipe's, or a bundled one
+    num_documents: int = 2_000  # maximum for the losses
+    num_images: int = 200  # maximum number of held-out images, and of samples for their prompts
+    num_training_images: int = 10_000  # maximum among which the nearest image is searched
+
+    def __post_init__(self) -> None:
+        check_range(self, ("num_documents", "num_images", "num_training_images"), 4)
+
+
+@dataclass(frozen=True, kw_only=True)
 class Recipe:
     """All phases of one dataset, from its sources to trained steps."""
 
@@ -179,12 +196,16 @@ class Recipe:
     scores: tuple[ScoreGroup, ...] = ()
     duplicates: Duplicates | None = None
     decide: Decide = field(default_factory=Decide)
+    # Share of the kept samples that form validation packs. Neither they nor their duplicates are in
+    # the training packs, also not in those of mixtures.
+    hold_out: float = 0.0
     tokenize: Tokenize | None = None
     pack: Pack | None = None
     cluster: Cluster = field(default_factory=Cluster)
     prices: Prices = field(default_factory=Prices)
     keep_versions_days: float = KEEP_DAYS  # how long replaced versions of tables are kept
     train: dict[str, Any] | None = None  # the fields of trainer.config.TrainConfig without `packs`
+    evaluate: Evaluate = field(default_factory=Evaluate)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "workspace", os.fspath(self.workspace))  # it may be a Path
@@ -206,6 +227,12 @@ class Recipe:
             self.score_operators(group)  # raises ConfigError if an operator does not suit the media
         if self.pack and self.pack.cost_model == "trained" and self.train is None:
             raise ConfigError("pack.cost_model is `trained`: add a `train` section")
+        check_range(self, ("hold_out",), 0, 0.5)
+        if self.hold_out and not (self.duplicates and self.duplicates.kinds):
+            raise ConfigError(
+                f"hold_out is {self.hold_out}, but copies of held-out samples would not be found: "
+                "add `duplicates: {exact: true}`"
+            )
         self._check_noise_variants()
         self._check_level()
 
@@ -344,6 +371,11 @@ class Recipe:
         """Name of the token table and the packs: the dataset and its level."""
         level = self.tokenize.operator.level if self.tokenize else self.level
         return f"{self.dataset}-{level or 256}"
+
+    @property
+    def validation_name(self) -> str:
+        """Name of the packs of the held-out samples."""
+        return f"{self.tokens_name}-validation"
 
     def pools(self, curate_only: bool = False) -> dict[str, Pool]:
         """The workers of every phase, by the place in the recipe."""

@@ -16,7 +16,6 @@ from numpy.typing import NDArray
 
 from nextscale.infra.config import load
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.image.pixels import Pixels, encode_jpeg, resize_crop
 from nextscale.infra.sequence.schedules import SCHEDULES, num_scales
 from nextscale.infra.sequence.segments import Text
 from nextscale.infra.store.storage import Storage
@@ -28,10 +27,11 @@ from nextscale.pipelines.engine.progress import Progress
 from nextscale.pipelines.pages import html
 from nextscale.pipelines.pages.charts import LineChart, line_chart
 from nextscale.pipelines.pages.templates import TEMPLATES
+from nextscale.pipelines.pages.thumbnails import thumbnail
 from nextscale.pipelines.recipes.built_in import recipe_path
 from nextscale.pipelines.recipes.reinforce import ReinforceRecipe
 from nextscale.pipelines.reinforce.rewards import check_rewards, rate_images
-from nextscale.pipelines.train.sample import check_identities, nearest_schedule
+from nextscale.pipelines.train.trained_model import check_identities, nearest_schedule
 from nextscale.tokenize_offline import checkpoint, text
 from nextscale.tokenize_offline.codes import decode
 from nextscale.tokenize_offline.model.tokenizer import Tokenizer
@@ -120,7 +120,6 @@ def _prompts_of(documents: pa.Table) -> list[str]:
 
 
 PROMPTS, IMAGES = 4, 8  # shown on the page
-SIDE = 160  # pixels
 
 
 def write_rewards_page(
@@ -181,14 +180,7 @@ def _sample(
     for ids in prompts:
         prompt = [Text(ids)] if len(ids) else []
         sampling = sampling_of(config, config.seed)
-        codes = sample_images(model, prompt, schedule, scales, sampling, IMAGES, later)
+        codes = sample_images(model, [prompt] * IMAGES, schedule, scales, sampling, later)
         images = decode(tokenizer, codes, SCHEDULES[schedule], scales)
-        groups.append([_thumbnail(image) for image in images])
+        groups.append([thumbnail(image) for image in images])
     return groups
-
-
-def _thumbnail(image: Pixels) -> str:
-    """Return a data URI of the image, reduced to at most twice `SIDE` pixels."""
-    factor = max(1, max(image.shape) // SIDE)
-    small, _ = resize_crop(image, image.shape[0] // factor, image.shape[1] // factor)
-    return html.jpeg_uri(encode_jpeg(small, 85))

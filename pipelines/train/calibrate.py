@@ -105,10 +105,11 @@ def calibrate(packs: Packs, config: TrainConfig, num_pieces: int, repeats: int) 
     import torch
 
     from nextscale.trainer.batch import pack_tensors
-    from nextscale.trainer.engine import build_engine, process_group
+    from nextscale.trainer.engine import build_engine, process_group, set_learning_rate
     from nextscale.trainer.model import Decoder
+    from nextscale.trainer.pretrained import with_initial_shape
 
-    vocabulary = packs.metadata.vocabulary
+    config, vocabulary = with_initial_shape(config), packs.metadata.vocabulary
     try:
         sequences = [layout(piece, vocabulary) for piece in cut_pieces(packs, num_pieces)]
     except PackError as error:
@@ -120,8 +121,7 @@ def calibrate(packs: Packs, config: TrainConfig, num_pieces: int, repeats: int) 
         model = Decoder(config.model, vocabulary, config.code_dim)
         model.recompute = config.recompute
         engine = build_engine(model, replace(config, micro_batches=1), device)
-        for group in engine.optimizer.param_groups:
-            group["lr"] = 0.0  # the same weights in every step
+        set_learning_rate(engine, 0.0)  # the same weights in every step
         passes_s, update_s = _measure(engine, tensors, repeats, device)
         engine.destroy()
     tokens, loss, pairs = np.array([sequence.counts for sequence in sequences]).T

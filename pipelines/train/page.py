@@ -1,6 +1,8 @@
 """Charts of a training run from its log, for the report and for a page next to the log."""
 
+import json
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any, NamedTuple
 
 from nextscale.infra.training.log import read_log
@@ -9,6 +11,8 @@ from nextscale.pipelines.pages.charts import LineChart, line_chart
 from nextscale.pipelines.pages.templates import TEMPLATES
 
 MAX_LINES = 12  # of a chart by task or source: those with the most targets
+MAX_CHECKPOINTS = 12  # whose images the page shows
+SAMPLES = "samples"  # folder next to the log, see `checkpoint_samples`
 
 Step = dict[str, Any]
 Value = Callable[[Step], float | None]
@@ -59,7 +63,10 @@ def write_train_page(log: str, path: str) -> str | None:
     charts = training_charts(log)
     if charts is None:
         return None
-    return html.write_page(path, html.render(TEMPLATES, "train.html", of=charts))
+    files = sorted(Path(log).parent.glob(f"{SAMPLES}/step-*.json"))
+    shown = files[:: -(-len(files) // MAX_CHECKPOINTS) or 1][:-1] + files[-1:]
+    samples = [json.loads(file.read_text(encoding="utf-8")) for file in shown]
+    return html.write_page(path, html.render(TEMPLATES, "train.html", of=charts, samples=samples))
 
 
 def _get(key: str) -> Value:

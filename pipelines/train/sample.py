@@ -1,140 +1,139 @@
-"""``nextscale sample MODEL PROMPT``: generate or edit images with an exported model."""
+"""``nextscale sample MODEL PROMPT``: generate images and texts with an exported model."""
 
 import argparse
 import re
-from dataclasses import replace
+from dataclasses import fields
 from pathlib import Path
+from typing import Any, get_args
 
-import numpy as np
 from PIL import Image as Png
 from PIL.PngImagePlugin import PngInfo
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.image.pixels import DecodeError, Pixels
+from nextscale.infra.image.pixels import Pixels
 from nextscale.infra.schema import digest
-from nextscale.infra.sequence.schedules import NUM_SCALES, Schedule, nearest
-from nextscale.infra.sequence.segments import Image, Segment, Text
-from nextscale.infra.training.distributed import check_device
-from nextscale.operators.image.level_image import LevelImage
-from nextscale.tokenize_offline import checkpoint, text
-from nextscale.tokenize_offline.codes import decode, extract, read_stored
-from nextscale.tokenize_offline.correction import Correction
-from nextscale.tokenize_offline.diffusion.decoder import load as load_decoder
-from nextscale.tokenize_offline.model.tokenizer import Tokenizer
-from nextscale.trainer.export import load_for_sampling, read_model_metadata
-from nextscale.trainer.sampling import Sampling, sample_images
+from nextscale.infra.sequence.schedules import NUM_SCALES
+from nextscale.pipelines.train.trained_model import Generation, Mode, Part, TrainedModel
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("model", help="the folder of an exported model")
-    parser.add_argument("prompt", help='the text; "" for an unconditional image')
+    parser.add_argument("prompt", nargs="?", help='the text; "" for an unconditional image')
+    parser.add_argument("--prompts", metavar="FILE", help="a text file with a prompt per line")
     parser.add_argument(
         "--image",
         action="append",
         default=[],
         metavar="FILE",
-        help="an image to edit, with the instruction as prompt; repeat it for several images",
+        help="an image before the prompt, to edit or to write about; repeat it for several images",
     )
-    parser.add_argument("--images", type=int, default=1, help="to generate (default: %(default)s)")
-    parser.add_argument("--level", type=int, default=256, choices=NUM_SCALES, help="resolution")
     parser.add_argument(
-        "--aspect", default="", metavar="W:H", help="default: that of the last --image, or 1:1"
+        "--mode",
+        choices=get_args(Mode),
+        help="what follows: an image, a text, a text and then an image (reason), or both until the "
+        "model ends the document. Default: text after an --image without a prompt, else image",
     )
-    parser.add_argument("--temperature", type=float, default=1.0, help="0: the most likely codes")
-    parser.add_argument("--top-k", type=int, default=0, help="sample from k codes (default: all)")
-    parser.add_argument("--top-p", type=float, default=1.0, help="probability mass to sample from")
-    parser.add_argument("--guidance", type=float, default=1.0, help="towards the prompt; 1: none")
-    parser.add_argument("--seed", type=int, default=0, help="of the first image")
-    parser.add_argument("--tokenizer", default="", help="visual tokenizer (default: built-in)")
-    parser.add_argument(
-        "--decoder", default="", help="folder of a diffusion decoder (default: none)"
-    )
-    parser.add_argument("--vocabulary", default="", help="text vocabulary (default: Qwen2.5's)")
-    parser.add_argument("--device", default="", help="cpu or cuda (default: cuda if available)")
+    parser.add_argument("--images", type=int, default=1, help="results per prompt (default: 1)")
+    parser.add_argument("--chat", action="store_true", help="the prompt is a message in ChatML")
+    parser.add_argument("--text-temperature", type=float, help="default: 0, the most likely words")
+    parser.add_argument("--max-tokens", type=int, help=f"of a text ({Generation.max_tokens})")
+    parser.add_argument("--max-images", type=int, help=f"of a document ({Generation.max_images})")
+    add_sampling(parser)
     parser.add_argument("--output", default="samples", help="a folder (default: %(default)s)")
 
 
+def add_sampling(parser: argparse.ArgumentParser) -> None:
+    """Add the options for the model and its images."""
+    parser.add_argument("--level", type=int, choices=NUM_SCALES, help="default: as in training")
+    parser.add_argument("--aspect", metavar="W:H", help="default: that of the last image, or 1:1")
+    parser.add_argument(
+        "--temperature", type=float, help=f"of codes (default: {Generation.temperature})"
+    )
+    parser.add_argument("--top-k", type=int, help="sample from k codes or words (default: all)")
+    parser.add_argument("--top-p", type=float, help="probability mass to sample from (default: 1)")
+    parser.add_argument(
+        "--guidance",
+        type=numbers,
+        help=f"towards the prompt; 1: none. 1,1,3: by scale (default: {Generation.guidance})",
+    )
+    parser.add_argument("--seed", type=int, help="of the first result (default: 0)")
+    parser.add_argument("--batch-size", type=int, help=f"default: {Generation.batch_size}")
+    parser.add_argument("--tokenizer", default="", help="visual tokenizer (default: built-in)")
+    parser.add_argument("--vocabulary", default="", help="text vocabulary (default: Qwen2.5's)")
+    parser.add_argument("--decoder", default="", help="folder of a diffusion decoder")
+    parser.add_argument("--device", default="", help="cpu or cuda (default: cuda if available)")
+
+
+def numbers(text: str) -> float | tuple[float, ...]:
+    """Return a number, or several that commas separate. Raises ValueError."""
+    return tuple(map(float, text.split(","))) if "," in text else float(text)
+
+
+def read_settings(args: argparse.Namespace) -> Generation:
+    """Return the settings that the options contain. Raises ConfigError."""
+    given = {field.name: getattr(args, field.name, None) for field in fields(Generation)}
+    return Generation(**{name: value for name, value in given.items() if value is not None})
+
+
 def run_command(args: argparse.Namespace) -> None:
-    """Write the images as PNG files, with the prompt, seed and settings as text, and print them."""
-    try:
-        sampling = Sampling(
-            temperature=args.temperature,
-            top_k=args.top_k,
-            top_p=args.top_p,
-            guidance=args.guidance,
-            seed=args.seed,
-        )
-    except ValueError as error:
-        raise ConfigError(str(error)) from None
+    """Print the texts, and the paths of PNG files that contain the prompt and the settings."""
     if args.images < 1:
         raise ConfigError(f"--images is {args.images}: use at least 1")
-    check_identities(args.model, args.tokenizer, args.vocabulary)
-    inputs = [read_input(path, args.level) for path in args.image]
-    schedule, num_scales = nearest_schedule(args.aspect or "1:1"), NUM_SCALES[args.level]
-    if inputs and not args.aspect:
-        schedule = inputs[-1][0]
-    device = check_device(args.device)
+    if args.prompts and args.prompt is not None:
+        raise ConfigError("both a prompt and --prompts are given: remove one")
+    if args.prompt is None and not args.prompts:
+        if not args.image:
+            raise ConfigError("the prompt is missing: add a text, --prompts FILE or --image FILE")
+        args.mode = args.mode or "text"
+    settings = read_settings(args)
+    lines = read_lines(args.prompts) if args.prompts else [args.prompt or ""]
+    texts = [line for line in lines for _ in range(args.images)]
+    model = TrainedModel(args.model, args.tokenizer, args.vocabulary, args.decoder, args.device)
+    level, files = settings.level or model.metadata.level, [Path(path) for path in args.image]
+    for file in files:
+        model.encode_image(file, level)  # raises ConfigError before the folder is created
+    if settings.mode != "text":
+        make_folder(args.output)
+    prompts: list[list[Part]] = [[*files, text] for text in texts]
+    results = zip(texts, model.stream(prompts, settings), strict=True)
+    for seed, (text, parts) in enumerate(results, settings.seed):
+        metadata = vars(settings) | {"prompt": text, "level": level, "seed": seed}
+        for number, part in enumerate(parts or [""]):
+            if isinstance(part, str):
+                print(part, flush=True)
+                continue
+            suffix = f"-{number}" if settings.mode == "interleaved" else ""
+            path = Path(args.output) / f"{_file_name(text)}-{level}-{seed}{suffix}.png"
+            write_png(path, part, metadata)
+            print(path, flush=True)
+
+
+def read_lines(path: str) -> list[str]:
+    """Return the prompts of a text file. Raises ConfigError if there are none."""
     try:
-        Path(args.output).mkdir(parents=True, exist_ok=True)
+        lines = Path(path).read_text(encoding="utf-8-sig").splitlines()
+    except (OSError, UnicodeDecodeError) as error:
+        raise ConfigError(f"prompts {path} are not readable ({error}): use a text file") from None
+    prompts = [line.strip() for line in lines if line.strip()]
+    if not prompts:
+        raise ConfigError(f"prompts {path} is empty: write a prompt per line")
+    return prompts
+
+
+def make_folder(path: str) -> None:
+    """Create the folder of the results. Raises ConfigError."""
+    try:
+        Path(path).mkdir(parents=True, exist_ok=True)
     except OSError as error:
-        raise ConfigError(f"output {args.output} is not writable: {error}") from None
-    model, later = load_for_sampling(args.model, device)
-    tokenizer = checkpoint.load(args.tokenizer, device)
-    decoder = load_decoder(args.decoder, args.tokenizer, device) if args.decoder else None
-    ids = np.array(text.load(args.vocabulary).encode(args.prompt), np.int32)
-    segments: list[Segment] = [to_condition(tokenizer, *image, num_scales) for image in inputs]
-    segments += [Text(ids)] if len(ids) else []
-    for seed in range(args.seed, args.seed + args.images):
-        settings = replace(sampling, seed=seed)
-        codes = sample_images(model, segments, schedule.index, num_scales, settings, later=later)[0]
-        if decoder is None:
-            [pixels] = decode(tokenizer, codes[None], schedule, num_scales)
-        else:
-            pixels = decoder.draw(codes, schedule, num_scales, args.prompt, seed=seed)
-        path = Path(args.output) / f"{_file_name(args.prompt)}-{args.level}-{seed}.png"
-        metadata = PngInfo()
-        for key, value in {"prompt": args.prompt, "level": args.level, **vars(settings)}.items():
-            metadata.add_itxt(key, str(value))
-        Png.fromarray(pixels).save(path, pnginfo=metadata)
-        print(path, flush=True)
+        raise ConfigError(f"output {path} is not writable: {error}") from None
 
 
-def read_input(path: str, level: int) -> tuple[Schedule, Pixels]:
-    """Return an image at the size of ``level``, as in training documents. Raises ConfigError."""
-    try:
-        data = LevelImage(level, jpeg_quality=95, max_cropped=0.5).of_file(Path(path).read_bytes())
-    except (OSError, DecodeError) as error:
-        raise ConfigError(f"--image {path}: {error}") from None
-    return read_stored(data["image"], level)
-
-
-def to_condition(tokenizer: Tokenizer, schedule: Schedule, rgb: Pixels, num_scales: int) -> Image:
-    """Return an input image as the segment that the model reads before the instruction."""
-    no_noise = Correction(rate=0.0)
-    [codes] = extract(tokenizer, [rgb], [""], schedule, num_scales, no_noise).target_codes
-    return Image(schedule.index, num_scales, codes, codes, "condition", loss=False)
-
-
-def nearest_schedule(aspect: str) -> Schedule:
-    """Return the schedule nearest to ``width:height``. Raises ConfigError if it is not a ratio."""
-    sides = re.fullmatch(r"0*([1-9]\d{0,5})[:x]0*([1-9]\d{0,5})", aspect)
-    if sides is None:
-        raise ConfigError(f"aspect is {aspect!r}: write width:height, for example 4:3")
-    width, height = map(int, sides.groups())
-    return nearest(height, width)
-
-
-def check_identities(model: str, tokenizer: str, vocabulary: str) -> None:
-    """Raise ConfigError unless the model was trained with these codes and text ids."""
-    metadata = read_model_metadata(model)
-    for name, option, given, expected in (
-        ("visual tokenizer", "--tokenizer", checkpoint.identity(tokenizer), metadata.tokenizer_id),
-        ("text vocabulary", "--vocabulary", text.identity(vocabulary), metadata.vocabulary_id),
-    ):
-        if given != expected:
-            raise ConfigError(
-                f"{model} was trained with the {name} {expected}, not with {given}: set {option}"
-            )
+def write_png(path: Path, pixels: Pixels, metadata: dict[str, Any]) -> None:
+    """Write an image with text chunks."""
+    chunks = PngInfo()
+    for key, value in metadata.items():
+        chunks.add_itxt(key, str(value))
+    Png.fromarray(pixels).save(path, pnginfo=chunks)
 
 
 def _file_name(prompt: str) -> str:

@@ -76,6 +76,8 @@ def train_config(recipe: "Recipe", packs: TableRecord | None = None) -> "TrainCo
     # The table instead of its first folder, because later folders contain appended packs.
     table = recipe.storage.path(f"packs/{recipe.tokens_name}")
     tree |= {"output": f"{output}/{version}", "packs": table}
+    if recipe.hold_out:
+        tree.setdefault("validation_packs", recipe.storage.path(f"packs/{recipe.validation_name}"))
     return build(TrainConfig, tree, "train")
 
 
@@ -96,10 +98,11 @@ def train_packs(recipe: "Recipe", packs: TableRecord) -> None:
             )
     name, own = leases.trainers_of(packs.table), uuid.uuid4().hex
     with leases.hold(recipe.storage, name, own, lambda _: None, latest_line):
-        _train(config, name)
+        operator = recipe.tokenize.operator
+        _train(config, name, operator.checkpoint, operator.vocabulary)
 
 
-def _train(config: "TrainConfig", name: str) -> None:
+def _train(config: "TrainConfig", name: str, tokenizer: str = "", vocabulary: str = "") -> None:
     from nextscale.pipelines.train.page import write_train_page
     from nextscale.trainer.log import StepLog
     from nextscale.trainer.train import train
@@ -111,7 +114,12 @@ def _train(config: "TrainConfig", name: str) -> None:
         progress.add(entry.step - progress.done)
 
     try:
-        result = train(config, show, logger.info)
+        draw = None
+        if config.prompts:  # only then are the packages of the tokenizers needed
+            from nextscale.pipelines.train.checkpoint_samples import prepare_samples
+
+            draw = prepare_samples(config, tokenizer, vocabulary)
+        result = train(config, show, logger.info, draw)
     except (PackError, FloatingPointError) as error:
         raise ConfigError(str(error)) from None
     if os.environ.get("RANK", "0") != "0":  # only the first rank of a launcher prints and writes

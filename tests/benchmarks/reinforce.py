@@ -52,7 +52,9 @@ def main(steps: int = 200, kl_weight: float = 1.0, folder: str = "") -> None:
     if not (root / "model").exists():
         pretrain(root, tokenizer)
     start = load_model(root / "model").float()
-    images = sample_images(start, [], SCHEDULE.index, SCALES, Sampling(seed=1), 32)
+    images = sample_images(
+        start, [[]] * 32, SCHEDULE.index, SCALES, Sampling(seed=1, temperature=1)
+    )
     save_images(root / "before.png", decode(tokenizer, images[:16], SCHEDULE, SCALES))
 
     def red_share(groups):
@@ -73,7 +75,9 @@ def main(steps: int = 200, kl_weight: float = 1.0, folder: str = "") -> None:
         exported = reinforce(config, PROMPTS, SCHEDULE.index, {"red": 1.0}, red_share)
         cpu_s = time.process_time() - began
         model, later = load_for_sampling(exported, torch.device("cpu"))
-        after = sample_images(model, [], SCHEDULE.index, SCALES, Sampling(seed=1), 16, later)
+        after = sample_images(
+            model, [[]] * 16, SCHEDULE.index, SCALES, Sampling(seed=1, temperature=1), later
+        )
         save_images(root / f"after-{trained}.png", decode(tokenizer, after, SCHEDULE, SCALES))
         log = read_log(f"{config.output}/log.jsonl")
         rewards = np.array([entry["reward"] for entry in log])
@@ -124,7 +128,7 @@ def pretrain(root: Path, tokenizer) -> None:
 @torch.inference_mode()
 def drift(model, start, images) -> np.ndarray:
     """Return the KL divergence [N] in nats at each position, as a mean over the images."""
-    sequence = image_documents([], SCHEDULE.index, SCALES, images, model.vocabulary)
+    sequence = image_documents([[]] * len(images), SCHEDULE.index, SCALES, images, model.vocabulary)
     pack = pack_tensors(sequence, model.config, 0.0)
     first_code = model.vocabulary.first_code
     ours, theirs = (

@@ -21,7 +21,9 @@ from nextscale.infra.schema import (
     DECISIONS,
     DOCUMENTS,
     DUPLICATES,
+    EVALUATIONS,
     FRAMES,
+    HELD_OUT,
     SAMPLES,
     TOKENS,
     column,
@@ -128,6 +130,13 @@ TABLES: tuple[tuple[str, str, str, Iterable[pa.Field]], ...] = (
         "Results of the rules for captions. One row per captioned sample.",
         DECISIONS,
     ),
+    (
+        "held_out",
+        "held_out/<dataset>/",
+        "The samples that `hold_out` keeps from training.",
+        HELD_OUT,
+    ),
+    ("evaluations", "evaluations/<model>/", "One row per result of `evaluate`.", EVALUATIONS),
     ("documents", "documents/<dataset>/", "One row per document.", DOCUMENTS),
     (
         "tokens",

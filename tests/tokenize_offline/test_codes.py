@@ -3,7 +3,14 @@ import pytest
 
 from nextscale.infra.image.pixels import DecodeError, Pixels, encode_jpeg
 from nextscale.infra.sequence.schedules import NUM_SCALES, SCHEDULES, Schedule, nearest
-from nextscale.tokenize_offline.codes import decode, extract, per_scale, read_stored, reduce_by_area
+from nextscale.tokenize_offline.codes import (
+    decode,
+    extract,
+    per_scale,
+    read_stored,
+    reduce_by_area,
+    schedule_at,
+)
 from nextscale.tokenize_offline.correction import Correction
 from nextscale.tokenize_offline.model.tokenizer import Tokenizer
 from nextscale.tokenize_offline.training.evaluation import mse
@@ -81,7 +88,8 @@ def test_stored_images_are_read_at_every_level_below(schedule: Schedule) -> None
     data = encode_jpeg(np.full((*schedule.image_size(1024), 3), 90, np.uint8))
     for level in NUM_SCALES:
         found, rgb = read_stored(data, level)
-        assert (found, rgb.shape[:2]) == (schedule, schedule.image_size(level))
+        assert (found, rgb.shape[:2]) == (schedule_at(schedule, level), schedule.image_size(level))
+        assert found == schedule or level < 256
         assert np.abs(rgb.astype(int) - 90).max() <= 1
 
 
@@ -137,3 +145,14 @@ def test_area_reduction_is_an_exact_mean() -> None:
     white = np.full((64, 32, 3), 255, np.uint8)
     assert np.array_equal(reduce_by_area(white, 4), white[:16, :8])
     assert reduce_by_area(rgb, 1) is rgb
+
+
+@pytest.mark.parametrize("stored_level", [64, 128, 256])
+def test_small_levels_can_be_read_from_every_stored_size(stored_level: int) -> None:
+    for schedule in SCHEDULES:
+        size = schedule.image_size(stored_level)
+        data = encode_jpeg(np.full((*size, 3), 90, np.uint8))
+        found, rgb = read_stored(data, 64)
+        assert rgb.shape[:2] == found.image_size(64)
+        if size[0] == size[1]:
+            assert found == SQUARE  # the default of sampling

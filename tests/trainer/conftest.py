@@ -27,7 +27,7 @@ from nextscale.trainer.model import Decoder
 from tests.processes import run_code
 
 TINY = ModelConfig(hidden_size=48, intermediate_size=64, num_layers=2, num_heads=4,
-                   num_kv_heads=2, head_dim=16, mrope_sections=(2, 3, 3))  # fmt: skip
+                   num_kv_heads=2, head_dim=16)  # fmt: skip
 SCALES, NUM_CODES, TEXT_SIZE = 4, 40, 30
 
 

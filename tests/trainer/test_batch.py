@@ -57,3 +57,13 @@ def test_segments_without_loss_have_no_targets():
     tensors = _tensors(Text(np.array([1, 2]), loss=False), _image(loss=False), Text(np.array([3])))
     assert tensors.targets.tolist() == [3]
     assert _tensors(_image("condition"), Text(np.array([3]))).targets.tolist() == [3]
+
+
+def test_only_text_after_a_condition_image_has_the_weight_of_answers():
+    codes, words = np.zeros(5, np.int32), Text(np.arange(3))
+    documents = [
+        [Image(20, 2, codes, codes, "condition"), words],
+        [words, Image(20, 2, codes, codes)],
+    ]
+    pack = pack_tensors(layout(documents, Vocabulary(9, 9)), ModelConfig(), 0.0, answer_weight=7)
+    assert pack.weights.tolist() == [7] * 3 + [1] * 8

@@ -35,7 +35,7 @@ def test_a_recipe_section_becomes_a_config():
         ({"compile": True, "zero_stage": 3}, "compile is true: use it with zero_stage 0 to 2"),
         ({"peak_tflops": 0}, "peak_tflops is 0"),
         ({"model": {"num_heads": 5}}, "`model`: num_kv_heads is 2: it must divide num_heads 5"),
-        ({"model": {"head_dim": 64}}, r"`model`: mrope_sections \(4, 6, 6\) must"),
+        ({"model": {"head_dim": 63}}, "`model`: head_dim is 63: use an even"),
         ({"model": {"hidden_size": 7}}, "`model`: hidden_size is 7: use an even"),
         ({"model": {"num_layers": 0}}, "`model`: num_layers is 0"),
         ({"model": {"rope_theta": 0.0}}, "`model`: rope_theta is 0.0"),

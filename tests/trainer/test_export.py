@@ -125,8 +125,7 @@ def test_errors_of_an_export_are_reported(config, exported, tmp_path):
     assert not (tmp_path / "model").exists()
 
 
-def test_a_restricted_text_vocabulary_equals_other_logits_of_minus_infinity(config, tmp_path):
-    """Also after a resume, and exported with all rows."""
+def test_a_restricted_text_vocabulary_is_exported_and_resumed(config, tmp_path):
     lines = []
     restricted = replace(
         config, restrict_text_vocabulary=True, steps=1, learning_rate=1e-12, zero_stage=3
@@ -135,7 +134,8 @@ def test_a_restricted_text_vocabulary_equals_other_logits_of_minus_infinity(conf
     assert lines[0].startswith("restrict_text_vocabulary: the model has only the 10 of 30 text ids")
     export(result.checkpoint, tmp_path / "model", torch.float32)
     model = load_model(tmp_path / "model")
-    assert model.lm_head.weight.shape == (30 + 2 + 40, 48)
+    assert model.lm_head.weight.shape == (10 + 1 + 2 + 40, 48)
+    assert model.row_of_id[8:33].tolist() == [8, 9, *[10] * 20, 11, 12, 13]
     packs = open_packs(config.packs)
     totals = torch.zeros(2)
     for number in (0, 1):
@@ -143,10 +143,12 @@ def test_a_restricted_text_vocabulary_equals_other_logits_of_minus_infinity(conf
         pack = pack_tensors(sequence, model.config, config.scale_alpha)
         with torch.inference_mode():
             logits = model.logits(pack)[pack.loss_index]
-            logits[:, 10:30] = float("-inf")  # `write_packs` uses the text ids 0 to 9
-            losses = F.cross_entropy(logits, pack.targets, reduction="none")
+            losses = F.cross_entropy(logits, model.row_of_id[pack.targets], reduction="none")
         totals += torch.stack([(losses * pack.weights).sum(), pack.weights.sum()])
     assert result.last.loss == pytest.approx(float(totals[0] / totals[1]), rel=1e-5)
+
+    full = replace(config, steps=1, initialise_from=str(tmp_path / "model"))
+    assert train(replace(full, output=str(tmp_path / "full"))).last.loss > result.last.loss
 
     resumed = train(replace(restricted, steps=2))
     whole = train(replace(restricted, steps=2, output=str(tmp_path / "whole")))
@@ -172,7 +174,7 @@ def test_the_next_stage_starts_where_the_exported_one_ended(config, exported, tm
     assert train(last).last.loss == pytest.approx(loss / weight, rel=1e-5)
 
     other = replace(start, output=str(tmp_path / "other"))
-    with pytest.raises(ConfigError, match=r"has num_layers: 2: set train\.model to these values"):
+    with pytest.raises(ConfigError, match=r"num_layers is 3, but .* has 2: remove the setting"):
         train(replace(other, model=replace(config.model, num_layers=3)))
     with pytest.raises(ConfigError, match="has code_dim 40, this run has 6"):
         train(replace(other, code_dim=6))

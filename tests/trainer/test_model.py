@@ -1,6 +1,7 @@
 """The decoder: nothing leaks between documents or backwards in scale, packed equals unpacked."""
 
 import copy
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -74,7 +75,7 @@ def test_the_model_of_transformers_in_the_documentation_returns_the_same_hidden_
     [code] = [part.split("```")[0] for part in page.split("```python\n") if "def convert" in part]
     names = {}
     exec(code, names)  # our own documentation
-    model = Decoder(ModelConfig(), VOCABULARY, code_dim=6)
+    model = Decoder(ModelConfig(attention_bias=False, qk_norm=True), VOCABULARY, code_dim=6)
     tensors = _tensors(model, _documents())
     with torch.inference_mode():
         found = names["hidden_states"](names["convert"](model).eval(), model, tensors)
@@ -197,3 +198,20 @@ def test_recomputed_layers_run_twice_and_change_no_gradient(model):
     assert len(runs) == 2 * len(model.layers)
     assert all(map(torch.equal, stored, [parameter.grad for parameter in model.parameters()]))
     model.zero_grad()
+
+
+def test_the_codebook_head_has_a_softmax_for_text_and_one_for_codes(model):
+    of = Decoder(replace(model.config, head="codebook"), VOCABULARY, 6, text_ids=range(1, 9))
+    pack = _tensors(of, _documents())
+    result, first_code = of(pack), of.rows.first_code
+    rows, targets = of.logits(pack)[pack.loss_index], of.row_of_id[pack.targets]
+    is_other_kind = (torch.arange(of.rows.size) < first_code) != (targets < first_code)[:, None]
+    expected = torch.nn.functional.cross_entropy(
+        rows.masked_fill(is_other_kind, -torch.inf), targets, reduction="none"
+    )
+    torch.testing.assert_close(result.cross_entropy, expected, atol=1e-4, rtol=1e-4)
+    weights = [of.code_head.weight, of.lm_head.weight, of.embed_tokens.weight]
+    found, plain = (
+        torch.autograd.grad(loss, weights) for loss in (result.loss, expected @ pack.weights)
+    )
+    torch.testing.assert_close(found, plain, atol=1e-2, rtol=1e-3)

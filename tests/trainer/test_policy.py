@@ -51,7 +51,9 @@ def objective_by_loops(model, images, rewards, old, reference):
 
 def test_the_gradient_is_that_of_the_whole_objective(model):
     torch.manual_seed(1)
-    images = sample_images(model, PROMPT, SCHEDULE, SCALES, Sampling(seed=5), 4)
+    images = sample_images(
+        model, [PROMPT] * 4, SCHEDULE, SCALES, Sampling(seed=5, guidance=1, temperature=1)
+    )
     rewards = [0.3, -1.0, 2.0, 0.4]
     with torch.no_grad():
         whole = torch.stack([whole_log_probabilities(model, codes) for codes in images])
@@ -63,7 +65,7 @@ def test_the_gradient_is_that_of_the_whole_objective(model):
     gradients = torch.autograd.grad(expected, parameters)
 
     vocabulary = model.vocabulary
-    sequence = image_documents(PROMPT, SCHEDULE, SCALES, images[:, :end], vocabulary)
+    sequence = image_documents([PROMPT] * 4, SCHEDULE, SCALES, images[:, :end], vocabulary)
     pack = pack_tensors(sequence, model.config, 0.9)
     is_code = pack.target_scale > 0
     of_codes = {n: getattr(pack, n)[is_code] for n in ("loss_index", "targets", "weights")}

@@ -1,6 +1,7 @@
 """Tiny checkpoints that transformers saves load by name and give its hidden states and logits."""
 
 from dataclasses import replace
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -11,9 +12,16 @@ from nextscale.infra.sequence.layout import Text, Vocabulary, layout
 from nextscale.packing.packs import PackMetadata, open_packs
 from nextscale.tokenize_offline import text
 from nextscale.trainer.batch import pack_tensors
-from nextscale.trainer.config import TrainConfig
+from nextscale.trainer.config import ModelConfig, TrainConfig
 from nextscale.trainer.model import Decoder
-from nextscale.trainer.pretrained import folder_of, initialise, load_text_weights, model_config
+from nextscale.trainer.pretrained import (
+    folder_of,
+    initialise,
+    load_text_weights,
+    model_config,
+    with_initial_shape,
+)
+from nextscale.trainer.sampling import Sampling, sample_texts
 from nextscale.trainer.train import train
 
 transformers = pytest.importorskip("transformers")
@@ -44,10 +52,25 @@ def _text(tied: bool):
     return transformers.Qwen2ForCausalLM(config)
 
 
-@pytest.mark.parametrize("kind", ["vl", "text", "tied"])
+def _llama3():
+    rope = {"rope_type": "llama3", "rope_theta": 50.0, "factor": 8.0, "low_freq_factor": 1.0,
+            "high_freq_factor": 4.0, "original_max_position_embeddings": 32}  # fmt: skip
+    return transformers.LlamaForCausalLM(transformers.LlamaConfig(**SIZES, rope_parameters=rope))
+
+
+PEERS = {
+    "vl": _vl,
+    "text": lambda: _text(tied=False),
+    "tied": lambda: _text(tied=True),
+    "llama3": _llama3,
+    "qwen3": lambda: transformers.Qwen3ForCausalLM(transformers.Qwen3Config(**SIZES, head_dim=16)),
+}
+
+
+@pytest.mark.parametrize("kind", PEERS)
 def test_hidden_states_and_logits_equal_those_of_transformers(tmp_path, kind):
     torch.manual_seed(3)
-    peer = (_vl() if kind == "vl" else _text(kind == "tied")).eval()
+    peer = PEERS[kind]().eval()
     for name, parameter in peer.named_parameters():
         if "visual" not in name:
             torch.nn.init.normal_(parameter, std=0.2)
@@ -88,23 +111,49 @@ def test_other_shapes_are_rejected(tmp_path, changes, text_size, message):
         load_text_weights(model, tmp_path)
 
 
-@pytest.mark.parametrize(
-    ("changes", "message"),
-    [
-        ({"rope_theta": 1e3}, "has rope_theta: 50000.0: set train.model to these values"),
-        ({"rms_norm_eps": 1e-6}, "has rms_norm_eps: 1e-05"),
-        ({"num_heads": 2, "num_kv_heads": 1, "head_dim": 24, "mrope_sections": (4, 4, 4)},
-         "has num_heads: 4, num_kv_heads: 2, head_dim: 12, mrope_sections"),
-    ],
-)  # fmt: skip
-def test_settings_that_no_weight_shape_shows_are_compared(tmp_path, changes, message):
+def test_the_shape_is_that_of_the_model_and_other_values_are_rejected(tmp_path):
     _vl().save_pretrained(tmp_path)
-    shape = model_config(tmp_path)
     start = TrainConfig(packs="packs", output="run", steps=1, initialise_from=str(tmp_path))
-    initialise(Decoder(shape, FACTS.vocabulary, 6), start, FACTS)
-    wrong = Decoder(replace(shape, **changes), FACTS.vocabulary, 6)
-    with pytest.raises(ConfigError, match=message):
-        initialise(wrong, start, FACTS)
+    shape = with_initial_shape(replace(start, model=ModelConfig(spatial_range=9))).model
+    assert (shape.hidden_size, shape.rope_theta, shape.spatial_range) == (48, 5e4, 9)
+    with pytest.raises(ConfigError, match=r"model.num_layers is 3, but .* has 2: remove"):
+        with_initial_shape(replace(start, model=ModelConfig(num_layers=3)))
+
+
+@pytest.mark.slow
+def test_smollm2_has_its_own_logits_and_alignment_trains_only_the_new_parts(
+    config, log_of, weights_of
+):
+    name = "HuggingFaceTB/SmolLM2-135M-Instruct"
+    try:
+        folder = folder_of(name)
+    except ConfigError as error:
+        pytest.skip(str(error))
+    assert text.num_rows(name) == 49_152
+    path = Path(config.packs) / "packs.json"
+    metadata = replace(
+        open_packs(config.packs).metadata, text_vocab_size=49_152, vocabulary_id=text.identity(name)
+    )
+    path.write_bytes(metadata.to_json())
+    ours = Decoder(model_config(folder), metadata.vocabulary, 6).eval()
+    load_text_weights(ours, folder)
+    ids = text.load(name).encode("The capital of France is")
+    peer = transformers.AutoModelForCausalLM.from_pretrained(name, dtype=torch.float32)
+    with torch.inference_mode():
+        logits = ours.logits(
+            pack_tensors(layout([[Text(np.array(ids))]], ours.vocabulary), ours.config, 0)
+        )
+        expected = peer(torch.tensor([ids])).logits[0]
+    torch.testing.assert_close(logits[:, :49_152], expected, atol=1e-3, rtol=1e-4)
+    [answer] = sample_texts(ours, [[Text(np.array(ids))]], (), Sampling(max_tokens=1))
+    assert text.load(name).decode(answer) == " Paris"
+
+    changes = {"steps": 4, "checkpoint_every": 4, "micro_batches": 1, "zero_stage": 0}
+    config = replace(config, model=ModelConfig(), initialise_from=name, trainable="new", **changes)
+    trained = weights_of(train(config).checkpoint)
+    first, *_, last = (entry["vision_loss"] for entry in log_of(config))
+    assert last < first - 1
+    assert torch.equal(trained["embed_tokens.weight"][:49_152], ours.embed_tokens.weight[:49_152])
 
 
 def test_packs_whose_text_ids_are_not_the_checkpoints_are_rejected(tmp_path):
@@ -137,8 +186,8 @@ def test_a_run_starts_from_a_qwen_folder(tmp_path, config):
 
 
 def test_another_architecture_is_rejected_by_name(tmp_path):
-    (tmp_path / "config.json").write_text('{"model_type": "llama"}')
-    with pytest.raises(ConfigError, match="is a llama: use a Qwen2"):
+    (tmp_path / "config.json").write_text('{"model_type": "gpt2"}')
+    with pytest.raises(ConfigError, match="is a gpt2: use a model of type llama, qwen2"):
         model_config(tmp_path)
 
 

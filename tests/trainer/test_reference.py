@@ -76,6 +76,14 @@ class Positions:
                 row, column = divmod(cell, grids[scale][1])
                 position = scale + 1, unit * (row + 0.5), unit * (column + 0.5)
                 vector = vector + w["vision.scale_embedding.weight"][scale] + length
+                centre = (row + 0.5) / grids[scale][0], (column + 0.5) / grids[scale][1]
+                waves = [
+                    f(math.pi * k * u)
+                    for f in (math.sin, math.cos)
+                    for u in centre
+                    for k in range(1, 9)
+                ]
+                vector = vector + w["vision.position_embedding.weight"] @ torch.tensor(waves)
                 self.add(vector, position, end, **target(scale, cell))
         self.add_text(EOI, False)
 
@@ -83,7 +91,7 @@ class Positions:
         """Return cross-entropy, weight and scale of every target."""
         w, x, d = self.weights, torch.stack(self.inputs), shape.head_dim
         hidden = torch.arange(len(x)) >= torch.tensor(self.key_ends)[:, None]
-        axes = np.repeat([0, 1, 2], shape.mrope_sections)
+        axes = [0, 1, 2, 0, 1, 2, 0, 0]
         frequencies = shape.rope_theta ** -(torch.arange(0, d, 2) / d)
         angles = torch.tensor(self.positions, dtype=torch.float32)[:, axes] * frequencies
         rotation = torch.polar(torch.ones_like(angles), angles)[:, None]

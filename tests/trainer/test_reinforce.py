@@ -93,7 +93,7 @@ def test_later_scales_keep_their_distributions(config, model, tmp_path, cached_l
         trained, later = load_for_sampling(folder, torch.device("cpu"))
         cached_logits.clear()
         codes = sample_images(
-            trained, PROMPT, SCHEDULE, LEVEL, Sampling(guidance=2.0), later=later
+            trained, [PROMPT], SCHEDULE, LEVEL, Sampling(guidance=2.0), later=later
         )[0]
         found = torch.cat(cached_logits)
         expected, without = (

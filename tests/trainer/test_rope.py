@@ -61,11 +61,11 @@ def test_text_after_an_image_starts_past_its_largest_coordinate():
     assert (after[before, 1:].max(axis=0) < first_eoi[1:]).all()
 
 
-def test_each_axis_rotates_its_own_section_of_the_frequencies():
-    for axis, frequencies in enumerate([range(4), range(4, 10), range(10, 16)]):
+def test_the_axes_take_the_frequencies_in_turn():
+    for axis, frequencies in enumerate([range(0, 16, 3), range(1, 16, 3), range(2, 16, 3)]):
         position = torch.zeros(1, 3)
         position[0, axis] = 1.0
-        cos, sin = rotary(position, (4, 6, 6), 1e4, 32)
+        cos, sin = rotary(position, ModelConfig())
         moved = {i % 16 for i in torch.nonzero(sin[0]).flatten().tolist()}
         assert moved == set(frequencies)
         assert torch.equal(cos[:, :16], cos[:, 16:])
@@ -76,7 +76,7 @@ def test_scores_depend_on_distance_alone():
 
     def score(at_query: float, at_key: float) -> float:
         places = torch.tensor([[at_query] * 3, [at_key] * 3])
-        cos, sin = rotary(places, (4, 6, 6), 1e4, 32)
+        cos, sin = rotary(places, ModelConfig())
         turned = [rotate(x, (cos[i], sin[i])) for i, x in enumerate((query, key))]
         return float((turned[0] * turned[1]).sum())
 
@@ -84,7 +84,7 @@ def test_scores_depend_on_distance_alone():
 
 
 def test_bf16_keeps_exact_angles():
-    rotation = rotary(torch.full((1, 3), 4097.0), (4, 6, 6), 1e4, 32)
+    rotation = rotary(torch.full((1, 3), 4097.0), ModelConfig())
     assert rotation[0].dtype == torch.float32
     assert rotate(torch.ones(1, 32, dtype=torch.bfloat16), rotation).dtype == torch.bfloat16
 

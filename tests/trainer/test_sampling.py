@@ -10,10 +10,10 @@ from nextscale.infra.sequence.layout import Image, Text, layout
 from nextscale.infra.sequence.schedules import SCHEDULES
 from nextscale.trainer.batch import pack_tensors
 from nextscale.trainer.model import Decoder
-from nextscale.trainer.sampling import Sampling, draw, sample_images
+from nextscale.trainer.sampling import Sampling, draw, sample_images, sample_texts
 
 PROMPT = [Text(np.array([3, 1, 4, 1, 5]))]
-GREEDY = Sampling(temperature=0)
+GREEDY = Sampling(temperature=0, guidance=1)
 
 
 def _image(schedule, num_scales, role, seed):
@@ -45,20 +45,24 @@ def whole_logits(model, prompt, schedule, codes, num_scales):
         (0, {}, 1.0),
         (20, {"image_positions": "follow_text"}, 3.0),
         (40, {"text_after_image": "after"}, 3.0),
+        (7, {"image_inputs": "accumulated", "head": "codebook", "qk_norm": True}, 3.0),
     ],
 )
 def test_cached_logits_are_those_of_a_whole_forward_pass(
     model, cached_logits, schedule, choices, guidance
 ):
     """Codes are sampled, so that later scales also read codes that are not the likeliest."""
+    torch.manual_seed(0)
     of = Decoder(replace(model.config, **choices), model.vocabulary, code_dim=6).eval()
-    of.load_state_dict(model.state_dict())
-    sampled = sample_images(of, STORY, schedule, 6, Sampling(guidance=guidance, seed=3), 2)
+    prompts = [STORY, PROMPT]  # of different lengths
+    sampled = sample_images(
+        of, prompts, schedule, 6, Sampling(temperature=1, guidance=guidance, seed=3)
+    )
     assert sampled.shape == (2, SCHEDULES[schedule].num_codes(6))
-    for number, codes in enumerate(sampled):
-        expected = whole_logits(of, STORY, schedule, codes, 6)
+    for number, (prompt, codes) in enumerate(zip(prompts, sampled, strict=True)):
+        expected = whole_logits(of, prompt, schedule, codes, 6)
         if guidance != 1:
-            images = [segment for segment in STORY if isinstance(segment, Image)]
+            images = [segment for segment in prompt if isinstance(segment, Image)]
             without = whole_logits(of, images, schedule, codes, 6)
             expected = without + guidance * (expected - without)
         found = torch.cat(cached_logits[number::2])
@@ -66,39 +70,62 @@ def test_cached_logits_are_those_of_a_whole_forward_pass(
         of_codes = [
             logits.log_softmax(-1)[range(len(codes)), codes] for logits in (found, expected)
         ]
-        torch.testing.assert_close(*of_codes, atol=1e-4, rtol=1e-5)
+        torch.testing.assert_close(*of_codes, atol=3e-4, rtol=1e-5)
         assert expected.std() > 1  # equal because they agree, not because nothing matters
         assert codes.tolist() != expected.argmax(dim=1).tolist()
     assert (sampled[0] != sampled[1]).any()
 
 
+@pytest.mark.parametrize("after_image", ["next", "after"])
+def test_texts_between_images_have_the_logits_of_a_whole_forward_pass(
+    model, cached_logits, after_image
+):
+    of = Decoder(replace(model.config, text_after_image=after_image), model.vocabulary, 6).eval()
+    prompts, boi = [STORY, STORY[:2], PROMPT], model.vocabulary.boi
+    texts = sample_texts(of, prompts, (), Sampling(text_temperature=1, max_tokens=5), [boi])
+    for number, (prompt, ids) in enumerate(zip(prompts, texts, strict=True)):
+        sequence = layout([[*prompt, Text(np.array(ids))]], of.vocabulary)
+        with torch.inference_mode():
+            expected = of.logits(pack_tensors(sequence, of.config, 0.9))[-6:-1, :boi]
+        found = torch.cat(cached_logits[number::3])
+        torch.testing.assert_close(found, expected, atol=2e-4, rtol=1e-4)
+
+
+def test_a_restricted_model_only_writes_its_own_ids_and_stops(model):
+    of = Decoder(model.config, model.vocabulary, 6, text_ids=[2, 5, 11]).eval()
+    settings = Sampling(text_temperature=100)
+    texts = sample_texts(of, [PROMPT] * 20, [11], settings, [model.vocabulary.boi])
+    assert {id_ for text in texts for id_ in text[:-1]} == {2, 5}
+    assert {text[-1] for text in texts} == {11}
+
+
 def test_greedy_codes_are_the_likeliest_of_a_whole_forward_pass(model):
-    codes = sample_images(model, STORY, 20, 6, GREEDY)[0]
+    codes = sample_images(model, [STORY], 20, 6, GREEDY)[0]
     assert len(set(codes.tolist())) > 3
     assert codes.tolist() == whole_logits(model, STORY, 20, codes, 6).argmax(dim=1).tolist()
 
 
 def test_guidance_moves_the_codes_and_needs_a_prompt(model, cached_logits):
-    guided = Sampling(temperature=0, guidance=3.0, guided_from=2)
-    codes = sample_images(model, PROMPT, 20, 4, guided)[0]
-    plain = sample_images(model, PROMPT, 20, 4, GREEDY)[0]
+    guided = Sampling(temperature=0, guidance=(1, 1, 3.0))
+    codes = sample_images(model, [PROMPT], 20, 4, guided)[0]
+    plain = sample_images(model, [PROMPT], 20, 4, GREEDY)[0]
     assert codes.tolist() != plain.tolist()
     assert all(torch.equal(cached_logits[i], cached_logits[4 + i]) for i in (0, 1))
     expected, without = (whole_logits(model, text, 20, codes, 4) for text in (PROMPT, []))
     found, start = torch.cat(cached_logits[2:4]), SCHEDULES[20].code_ends[1]
     expected = (without + 3 * (expected - without))[start:]
     torch.testing.assert_close(found, expected, atol=2e-4, rtol=1e-4)
-    alone = sample_images(model, [], 20, 4, GREEDY)[0]
+    alone = sample_images(model, [[]], 20, 4, GREEDY)[0]
     assert alone.tolist() == without_guidance(model).tolist()
 
 
 def without_guidance(model):
-    return sample_images(model, [], 20, 4, Sampling(temperature=0, guidance=3.0))[0]
+    return sample_images(model, [[]], 20, 4, Sampling(temperature=0, guidance=3.0))[0]
 
 
 def test_a_seed_gives_one_image_and_another_seed_another(model):
     first, again, other = (
-        sample_images(model, PROMPT, 7, 5, Sampling(seed=seed))[0].tolist() for seed in (1, 1, 2)
+        sample_images(model, [PROMPT], 7, 5, Sampling(seed=seed))[0].tolist() for seed in (1, 1, 2)
     )
     assert first == again != other
 
@@ -115,7 +142,7 @@ def test_draws_follow_the_chances():
 def test_top_k_and_top_p_leave_what_a_search_leaves(top_k, top_p):
     torch.manual_seed(2)
     logits = 2 * torch.randn(3, 7)
-    of = Sampling(top_k=top_k, top_p=top_p)
+    of = Sampling(temperature=1, top_k=top_k, top_p=top_p)
     drawn = draw(logits.repeat(4_000, 1), of, torch.Generator().manual_seed(0))
     for row in range(3):
         ranked = sorted(range(7), key=lambda code: -logits[row, code])

@@ -221,16 +221,44 @@ def test_compiled_layers_give_the_same_losses_from_two_graphs(
     assert not counters["graph_break"]
 
 
+def standardised(vectors):
+    centred = vectors - vectors.mean(dim=0)
+    return centred / centred.std()
+
+
+@pytest.mark.parametrize("zero_stage", [0, 2, 3])
+def test_muon_and_the_codebook_head_learn_and_resume(
+    config, tmp_path, weights_of, log_of, zero_stage, monkeypatch
+):
+    model = replace(config.model, head="codebook", image_inputs="accumulated")
+    config = replace(config, model=model, optimizer="muon", zero_stage=zero_stage)
+    with pytest.raises(ConfigError, match="head is `codebook`, but"):
+        train(config)
+    vectors = standardised(torch.randn(NUM_CODES, 6))
+    codebook.write(Path(config.packs) / CODEBOOK, vectors, "tokenizer-a")
+    train(replace(config, steps=2))
+    resumed = weights_of(train(config).checkpoint)
+    whole = weights_of(train(replace(config, output=str(tmp_path / "whole"))).checkpoint)
+    torch.testing.assert_close(resumed, whole)
+    torch.testing.assert_close(whole["vision.codebook"], vectors)
+    losses = [entry["loss"] for entry in log_of(config)]
+    assert losses[3] < losses[0]  # of the same packs
+    monkeypatch.setattr("nextscale.trainer.train.build_engine", partial(build_engine, bf16=True))
+    half = weights_of(train(replace(config, output=str(tmp_path / "bf16"))).checkpoint)
+    name = "layers.0.mlp.up_proj.weight"
+    assert (half[name] - whole[name]).norm() < 0.1 * whole[name].norm()
+
+
 def test_starts_from_the_tokenizers_codebook(config, tmp_path, weights_of):
     path = tmp_path / "codebook.safetensors"
-    vectors = torch.randn(NUM_CODES, 6)
-    codebook.write(path, vectors, "tokenizer-a")
+    vectors = standardised(torch.randn(NUM_CODES, 6))
+    codebook.write(path, 3 * vectors + 1, "tokenizer-a")
     result = train(replace(config, steps=1, learning_rate=1e-12, codebook=str(path)))
     torch.testing.assert_close(weights_of(result.checkpoint)["vision.codebook"], vectors)
 
 
 def test_the_codebook_next_to_the_packs_is_the_default(config, tmp_path, weights_of):
-    default, other = torch.randn(2, NUM_CODES, 6)
+    default, other = map(standardised, torch.randn(2, NUM_CODES, 6))
     codebook.write(Path(config.packs) / CODEBOOK, default, "tokenizer-a")
     still = replace(config, steps=1, learning_rate=1e-12)
     stored = weights_of(train(still).checkpoint)["vision.codebook"]

@@ -59,3 +59,16 @@ def test_pack_inputs_are_the_previous_scales_upsampled_and_condition_images_thei
 def test_a_pack_without_images_has_no_taps():
     codes, weights = sequence_taps(layout([[Text(np.arange(5))]], Vocabulary(50, 10)))
     assert codes.shape == weights.shape == (0, 16)
+
+
+def test_accumulated_inputs_are_the_sum_of_all_scales_that_a_position_may_read():
+    images = [_image(3, 6, "target"), _image(20, 4, "condition")]
+    codes, weights = sequence_taps(layout([images], Vocabulary(50, 10)), accumulated=True)
+    table, expected = torch.randn(50, 4), []
+    for image in images:
+        grids = SCHEDULES[image.schedule].grids[: image.num_scales]
+        scales = table[image.input_codes.tolist()].split([h * w for h, w in grids])
+        for last, grid in enumerate(grids[image.role == "target" :]):
+            expected.append(sum(_interpolate(scales[s], grids[s], grid) for s in range(last + 1)))
+    inputs = (table[torch.from_numpy(codes)] * torch.from_numpy(weights)[..., None]).sum(1)
+    torch.testing.assert_close(inputs, torch.cat(expected), atol=1e-4, rtol=0)

@@ -9,7 +9,7 @@ from typing import Any
 from nextscale.infra import config
 from nextscale.infra.config import check_range
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.sequence.schedules import NUM_SCALES
+from nextscale.infra.sequence.schedules import PAPER_LEVELS
 from nextscale.infra.training.distributed import check_device, num_processes
 from nextscale.tokenize_offline.model.settings import TokenizerSettings
 from nextscale.tokenize_offline.training.images import ImageDataset
@@ -206,7 +206,7 @@ class TrainTokenizer:
         passes = settings.gradient_accumulation * num_processes()
         learning["images_per_step"] = {
             f"level_{level}": passes * settings.images_at(level)
-            for level, num_batches in zip(NUM_SCALES, settings.fit_batches, strict=True)
+            for level, num_batches in zip(PAPER_LEVELS, settings.fit_batches, strict=True)
             if num_batches or settings.share_of(level)
         }
         tree["images"] = f"{len(images)} ({images.identity[:12]})"

@@ -22,7 +22,7 @@ from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import (
     apply_activation_checkpointing,
 )
 
-from nextscale.infra.sequence.schedules import MAX_SCALES, NUM_SCALES
+from nextscale.infra.sequence.schedules import MAX_SCALES, PAPER_LEVELS
 from nextscale.infra.training.distributed import Ranks
 from nextscale.tokenize_offline.model.quantizer import exact_float32
 from nextscale.tokenize_offline.model.tokenizer import Tokenizer, double_decoder
@@ -260,7 +260,7 @@ def measure_teacher(stages: Stages, images: ImageDataset, num_threads: int) -> N
 def _fit(stages: Stages, images: ImageDataset, log: Log, num_threads: int) -> None:
     """Fit the codebooks to crops of all levels, so that every scale has a unit of length."""
     learning, latents = stages.learning, list[codebook_fit.Latents]()
-    for level, count in zip(NUM_SCALES, learning.fit_batches, strict=True):
+    for level, count in zip(PAPER_LEVELS, learning.fit_batches, strict=True):
         for passes in _batches(stages, "joint", images, level, count, num_threads):
             features, grids = zip(*map(stages.latents, passes), strict=True)
             latents.append((torch.cat(features), grids[0]))

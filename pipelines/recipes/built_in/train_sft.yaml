@@ -17,8 +17,6 @@ learning_rate: 1e-5
 warmup_steps: 500
 scale_alpha: 0.9
 micro_batches: 1
-model: {hidden_size: 3584, intermediate_size: 18944, num_layers: 28, num_heads: 28, num_kv_heads: 4,
-  head_dim: 128, mrope_sections: [16, 24, 24], rope_theta: 1e6}
 zero_stage: 2
 recompute: true
 checkpoint_every: 1000

@@ -10,7 +10,7 @@ from PIL import Image
 from skimage import data
 
 from nextscale.infra.schema import DOCUMENTS, ERROR_TYPE, uniform
-from nextscale.infra.sequence.schedules import NUM_SCALES, SCHEDULES, nearest
+from nextscale.infra.sequence.schedules import PAPER_LEVELS, SCHEDULES, nearest
 from nextscale.operators.image.image_document import ImageText
 
 SCHEMA = pa.schema(
@@ -122,7 +122,7 @@ def test_text_in_the_image_is_joined_in_where_there_is_any(task):
 @pytest.mark.parametrize(
     ("values", "message"),
     [
-        ({"level": 300}, "level is 300: choose 256, 512, 1024"),
+        ({"level": 300}, "level is 300: choose 64, 128, 256, 512, 1024"),
         ({"jpeg_quality": 0}, "jpeg_quality is 0"),
         ({"max_cropped": 1.5}, "max_cropped is 1.5"),
         ({"prompts": ("a", "")}, "an empty prompt"),
@@ -204,7 +204,7 @@ def test_between_the_grids_at_most_7_percent_is_cropped_away():
     # Ratios in steps of 0.02%, from the tallest schedule to the widest.
     ratios = np.geomspace(0.25, 4, 13_863)
     schedules = [nearest(round(ratio * 10**6), 10**6) for ratio in ratios]
-    for level in NUM_SCALES:
+    for level in PAPER_LEVELS:
         sizes = [schedule.image_size(level) for schedule in schedules]
         covered = np.array([height / width for height, width in sizes])
         cropped = 1 - np.minimum(ratios / covered, covered / ratios)

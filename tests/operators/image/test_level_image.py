@@ -47,7 +47,7 @@ def test_too_elongated_tells_the_full_size() -> None:
 
 def test_settings_that_cannot_be() -> None:
     for settings, message in (
-        ((300, 95, 0.5), "level is 300: choose 256, 512, 1024"),
+        ((300, 95, 0.5), "level is 300: choose 64, 128, 256, 512, 1024"),
         ((256, 101, 0.5), "jpeg_quality is 101: use 1 to 100"),
         ((256, 95, -0.1), r"max_cropped is -0\.1: use 0 to 1"),
     ):

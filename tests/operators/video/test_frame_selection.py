@@ -381,7 +381,7 @@ def test_all_that_decides_is_in_the_description() -> None:
 @pytest.mark.parametrize(
     ("settings", "message"),
     [
-        ({"level": 300}, "level is 300: choose 256, 512, 1024"),
+        ({"level": 300}, "level is 300: choose 64, 128, 256, 512, 1024"),
         ({"min_frames": 0}, "min_frames is 0: choose 1 to 5"),
         ({"min_frames": 4, "level": 1024}, "min_frames is 4: choose 1 to 3"),
         ({"max_frames": 0}, "max_frames is 0"),

@@ -156,7 +156,7 @@ def test_from_published_files_to_an_edited_image(
         "output": str(tmp_path / "run"),
         "steps": 1,
         "restrict_text_vocabulary": True,
-        "model": model | {"num_kv_heads": 1, "head_dim": 16, "mrope_sections": [2, 3, 3]},
+        "model": model | {"num_kv_heads": 1, "head_dim": 16},
     }
     (tmp_path / "train.yaml").write_text(yaml.safe_dump(train))
     assert main(["train", str(tmp_path / "train.yaml")]) == 0

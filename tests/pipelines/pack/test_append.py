@@ -159,7 +159,7 @@ def test_a_recipe_trains_on_all_packs_and_keeps_them(storage, pack, monkeypatch)
     )
     seen = []
 
-    def train(config, name):
+    def train(config, *_):
         packs = open_packs(config.packs)
         assert packs.num_packs == record.num_rows
         pack(0, 90, append=False)

@@ -184,15 +184,14 @@ def test_the_codebook_is_stored_if_the_tokenizer_matches(
     assert not storage.exists(missing.table)
 
 
-def test_the_codebook_consists_of_halves_of_unit_length(tmp_path: Path) -> None:
+def test_the_codebook_contains_the_vectors_and_the_search_keys(tmp_path: Path) -> None:
     write_codebook(str(tmp_path / CODEBOOK), "")
     num_codes = checkpoint.read_settings().num_codes
     vectors = codebook.read(tmp_path / CODEBOOK, num_codes, checkpoint.identity())
     quantizer = checkpoint.load().quantizer
-    semantic, pixel = vectors.split([quantizer.semantic.shape[1], quantizer.pixel.shape[1]], dim=1)
-    for half, codes in ((semantic, quantizer.semantic), (pixel, quantizer.pixel)):
-        torch.testing.assert_close(half.norm(dim=1), torch.ones(len(half)))
-        torch.testing.assert_close(half * codes.norm(dim=1, keepdim=True), codes)
+    own, keys = vectors.tensor_split([sum(quantizer.dims)], dim=1)
+    assert torch.equal(own, torch.cat([quantizer.semantic, quantizer.pixel], dim=1))
+    assert torch.equal(keys, quantizer.search_keys().T)
 
 
 def test_impossible_packs_are_reported_before_any_work(

@@ -56,7 +56,7 @@ def test_the_stages_of_table_2_continue_each_other():
         assert run.initialise_from == previous
         assert run.trainable == ("new" if stage == "alignment" else "all")
         assert run.scale_alpha == (0.0 if stage in ("alignment", "pretrain_256") else 0.9)
-        assert run.model == ModelConfig(3584, 18944, 28, 28, 4, 128, (16, 24, 24), 1e6)
+        assert run.model == ModelConfig()  # the initial model determines it
         previous = f"model/{stage}"
 
 

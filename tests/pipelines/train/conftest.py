@@ -24,7 +24,6 @@ MODEL = {
     "num_heads": 2,
     "num_kv_heads": 1,
     "head_dim": 16,
-    "mrope_sections": [2, 3, 3],
 }
 
 

@@ -27,6 +27,7 @@ from nextscale.trainer.train import train
 
 SCALES = 8  # images of about 100 pixels, which are faster to learn
 STEPS = 100
+GREEDY = Sampling(temperature=0, guidance=1)
 MODEL = ModelConfig(hidden_size=128, intermediate_size=256, num_layers=2, num_heads=4,
                     num_kv_heads=2, head_dim=32, init_std=0.08)  # fmt: skip
 
@@ -89,7 +90,7 @@ def test_greedy_sampling_gives_the_codes_of_memorised_photos(
     export(train(config).checkpoint, tmp_path / "model", torch.float32)
     model = load_model(tmp_path / "model")
     equal = [
-        codes == sample_images(model, [prompt], schedule.index, SCALES, Sampling(temperature=0))[0]
+        codes == sample_images(model, [[prompt]], schedule.index, SCALES, GREEDY)[0]
         for prompt, (schedule, codes) in zip(prompts, coded, strict=True)
     ]
     assert np.concatenate(equal).mean() >= 0.99

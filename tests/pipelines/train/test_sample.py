@@ -8,7 +8,7 @@ import pytest
 from PIL import Image
 
 from nextscale.pipelines.cli import main
-from nextscale.pipelines.train.sample import nearest_schedule
+from nextscale.pipelines.train.trained_model import nearest_schedule
 from nextscale.tokenize_offline import checkpoint
 from nextscale.tokenize_offline.diffusion.decoder import DecoderSettings, DiffusionDecoder, save
 
@@ -61,7 +61,7 @@ def test_prompts_without_latin_letters_have_different_names(
         (["--aspect", "0:3"], "aspect is '0:3'"),
         (["--images", "0"], "--images is 0: use at least 1"),
         (["--top-p", "2"], "top_p is 2.0: use a share"),
-        (["--image", "gone.png"], "--image gone.png: [Errno 2] No such file"),
+        (["--image", "gone.png"], "image gone.png: [Errno 2] No such file"),
     ],
 )
 def test_invalid_options_are_reported(

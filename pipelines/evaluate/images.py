@@ -1,0 +1,111 @@
+"""Rate generated images, and compare them with held-out and training images."""
+
+from collections.abc import Iterator, Sequence
+from itertools import islice
+from typing import NamedTuple
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+from numpy.typing import ArrayLike, NDArray
+
+from nextscale.infra.errors import ConfigError
+from nextscale.infra.image.pixels import Pixels, encode_jpeg, to_struct
+from nextscale.infra.plugins import load, wrap_error
+from nextscale.infra.schema import ERROR_TYPE
+from nextscale.infra.sql import catalog
+from nextscale.infra.sql.queries import scan, scan_files
+from nextscale.infra.tables.records import TableRecord
+from nextscale.operators.image.image_embedding import ImageEmbedding
+from nextscale.operators.image.similarity import CaptionSimilarity
+from nextscale.operators.operator import apply, prepare_operators, use_encoder, with_encoders
+from nextscale.pipelines.engine.table import load_existing
+from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.reinforce.reward_server import RewardOperators
+from nextscale.tokenize_offline.codes import read_stored
+
+Features = NDArray[np.float32]
+_BATCH_ROWS = 64
+
+
+class Example(NamedTuple):
+    """An image of the dataset, with the text before it."""
+
+    prompt: str
+    image: Pixels
+
+
+class ImageMeasures:
+    """The models of a recipe's section ``evaluate``. Raises ConfigError if one cannot be used."""
+
+    def __init__(self, recipe: Recipe) -> None:
+        section = recipe.evaluate
+        default = (CaptionSimilarity(),) if recipe.encoder else ()
+        chosen = default if section.operators is None else section.operators
+        operators = tuple(use_encoder(operator, recipe.encoder) for operator in chosen)
+        self._raters = RewardOperators(operators=operators) if operators else None
+        self._embedding = ImageEmbedding(encoder=section.encoder or recipe.encoder)
+        self.encoder_name = self._embedding.encoder.model if self._embedding.encoder else "bundled"
+        prepare_operators((*operators, self._embedding))
+        try:
+            self._function = load(section.function) if section.function else None
+        except ValueError as error:
+            raise ConfigError(f"evaluate.function: {error}") from None
+
+    def rate(self, images: Sequence[Pixels], prompts: Sequence[str]) -> dict[str, ArrayLike]:
+        """Return the scores of the images by name. Raises PluginError if the function fails."""
+        scores: dict[str, ArrayLike] = {}
+        if self._raters is not None:
+            rated = self._raters.rate([encode_jpeg(image) for image in images], list(prompts))
+            scores |= {name: np.array(values, np.float64) for name, values in rated.items()}
+        if self._function is not None:
+            try:
+                for name, values in self._function(list(images), list(prompts)).items():
+                    scores[name] = np.array(values, np.float64).reshape(len(images))
+            except Exception as error:
+                raise wrap_error("evaluate.function", error) from error
+        return scores
+
+    def features(self, images: Sequence[Pixels]) -> Features:
+        """Return unit vectors [n, d]."""
+        batch = pa.table({"image": to_struct(images), "error": pa.nulls(len(images), ERROR_TYPE)})
+        for operator in with_encoders([self._embedding]):
+            batch = apply(operator, batch)
+        vectors = np.array(batch["embedding"].to_pylist(), np.float32)
+        unit: Features = vectors / np.linalg.norm(vectors, axis=1, keepdims=True)
+        return unit
+
+    def nearest(
+        self, queries: Features, examples: Iterator[Example]
+    ) -> tuple[Features, list[Pixels]]:
+        """Return for each query the largest cosine with an example, and this example's image."""
+        cosines, images = np.full(len(queries), -np.inf, np.float32), {}
+        while batch := [example.image for example in islice(examples, _BATCH_ROWS)]:
+            products = queries @ self.features(batch).T
+            for row in np.flatnonzero(products.max(axis=1) > cosines):
+                cosines[row], images[row] = products[row].max(), batch[products[row].argmax()]
+        return cosines, [images[row] for row in sorted(images)]
+
+
+def read_examples(
+    recipe: Recipe, packs: TableRecord, limit: int, needs_prompt: bool = False
+) -> Iterator[Example]:
+    """Yield the last image of at most ``limit`` documents of packs, which are chosen by id."""
+    storage, level = recipe.storage, packs.metadata["level"]
+    documents = load_existing(storage, f"documents/{recipe.dataset}")
+    plan = scan_files(storage, packs.metadata["plan"])
+    condition = "task = 't2i'" if needs_prompt else "task <> 'text'"
+    with catalog.connect(storage, views=False) as con:
+        ids = con.sql(f"""
+            SELECT doc_id FROM {scan(storage, documents)} AS documents
+            SEMI JOIN {plan} AS plan USING (doc_id)
+            WHERE {condition} ORDER BY doc_id LIMIT {limit}
+        """).to_arrow_table()
+    for part in range(len(documents.parts)):
+        stored = storage.read_table(documents.path(part), ["doc_id"])["doc_id"]
+        rows = pc.indices_nonzero(pc.is_in(stored, ids["doc_id"].combine_chunks())).to_pylist()
+        if not rows:
+            continue
+        for segments in storage.read_rows(documents.path(part), rows)["segments"].to_pylist():
+            if files := [segment["image"] for segment in segments or () if segment["image"]]:
+                yield Example(segments[0]["text"] or "", read_stored(files[-1], level)[1])

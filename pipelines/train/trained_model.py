@@ -1,0 +1,234 @@
+"""An exported model with its tokenizers, which continues prompts of texts and images."""
+
+import logging
+import os
+import re
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from itertools import islice
+from pathlib import Path
+from typing import Any, Literal, get_args
+
+import numpy as np
+import torch
+
+from nextscale.infra.errors import ConfigError
+from nextscale.infra.image.pixels import DecodeError, Pixels, encode_jpeg
+from nextscale.infra.image.pixels import decode as decode_file
+from nextscale.infra.sequence.schedules import NUM_SCALES, SCHEDULES, Schedule, nearest
+from nextscale.infra.sequence.segments import Image, Segment, Text
+from nextscale.infra.training.distributed import check_device
+from nextscale.operators.image.level_image import LevelImage
+from nextscale.tokenize_offline import chats, checkpoint, text
+from nextscale.tokenize_offline.codes import STORED_SIZES, decode, extract, read_stored, schedule_at
+from nextscale.tokenize_offline.correction import Correction
+from nextscale.tokenize_offline.diffusion.decoder import load as load_decoder
+from nextscale.trainer.export import load_for_sampling, read_model_metadata
+from nextscale.trainer.sampling import Sampling, sample_images, sample_texts
+
+logger = logging.getLogger(__name__)
+
+Part = str | Pixels | Path
+"""A text, an image [height, width, 3] of bytes, or the file of an image."""
+Mode = Literal["image", "text", "reason", "interleaved"]
+
+
+@dataclass(frozen=True, kw_only=True)
+class Generation(Sampling):
+    """What follows a prompt, and how it is sampled."""
+
+    # "image": one image. "text": a caption, an answer or a continuation. "reason": a text, and then
+    # an image. "interleaved": texts and images, until the model ends the document.
+    mode: Mode = "image"
+    chat: bool = False  # whether the texts of a prompt are messages of the user in ChatML
+    level: int | None = None  # null: that of the model's training
+    aspect: str = ""  # width:height; "": that of the last image of the prompt, or 1:1
+    max_images: int = 8  # of an interleaved document
+    batch_size: int = 16  # prompts that are sampled together
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        for name, choices in ("mode", get_args(Mode)), ("level", (None, *NUM_SCALES)):
+            if (value := getattr(self, name)) not in choices:
+                listed = ", ".join(str(choice) for choice in choices if choice)
+                raise ConfigError(f"{name} is {value}: choose {listed}")
+        if min(self.max_images, self.batch_size) < 1:
+            raise ConfigError("max_images or batch_size is 0: use at least 1")
+        nearest_schedule(self.aspect or "1:1")
+
+
+@dataclass(eq=False)
+class _Document:
+    """A prompt and what the model has added so far."""
+
+    segments: list[Segment]
+    schedule: int  # of new images
+    generator: torch.Generator
+    parts: list[str | Pixels] = field(default_factory=list)
+
+
+class TrainedModel:
+    """A folder of ``nextscale export``, ready for sampling.
+
+    Args:
+        folder: the exported model.
+        tokenizer: path of its visual tokenizer; "": the bundled one.
+        vocabulary: folder or hub id of its text tokenizer; "": Qwen2.5's.
+        decoder: folder of a diffusion decoder; "": the decoder of the tokenizer.
+        device: cpu or cuda; "": a GPU if one is available.
+
+    Raises:
+        ConfigError: if a file is missing, or the model was trained with other tokenizers.
+    """
+
+    def __init__(
+        self,
+        folder: str | os.PathLike[str],
+        tokenizer: str = "",
+        vocabulary: str = "",
+        decoder: str = "",
+        device: str = "",
+    ) -> None:
+        folder, chosen = os.fspath(folder), check_device(device)
+        check_identities(folder, tokenizer, vocabulary)
+        self.metadata = read_model_metadata(folder)
+        self.network, self._later = load_for_sampling(folder, chosen)
+        self.tokenizer, self.text = checkpoint.load(tokenizer, chosen), text.load(vocabulary)
+        self._diffusion = load_decoder(decoder, tokenizer, chosen) if decoder else None
+
+    def generate(
+        self, prompts: Sequence[Part | Sequence[Part]], **settings: Any
+    ) -> list[list[str | Pixels]]:
+        """Return the texts and images [height, width, 3] that follow each prompt.
+
+        A prompt is a text, an image, or a list of them. ``settings`` are the fields of
+        `Generation`, such as ``mode="text"`` and ``guidance=3``. Prompt i has the seed
+        ``seed + i``. Raises ConfigError for invalid settings and unreadable images.
+        """
+        if isinstance(prompts, str):
+            raise ConfigError(f"prompts is the text {prompts!r}: pass a list of prompts")
+        return list(self.stream(prompts, Generation(**settings)))
+
+    def draw(self, prompts: Sequence[Part | Sequence[Part]], **settings: Any) -> list[Pixels]:
+        """Return an image for each prompt: the result of `generate` without the texts."""
+        results = self.generate(prompts, **settings)
+        return [part for parts in results for part in parts if not isinstance(part, str)]
+
+    def stream(
+        self, prompts: Sequence[Part | Sequence[Part]], settings: Generation
+    ) -> Iterator[list[str | Pixels]]:
+        """Yield the results of `generate`, batch by batch."""
+        settings = replace(settings, level=settings.level or self.metadata.level)
+        documents = (self._start(prompt, settings, i) for i, prompt in enumerate(prompts))
+        while batch := list(islice(documents, settings.batch_size)):
+            self._continue(batch, settings)
+            yield from (document.parts for document in batch)
+
+    def _start(self, prompt: Part | Sequence[Part], settings: Generation, number: int) -> _Document:
+        segments: list[Segment] = []
+        level = settings.level or self.metadata.level
+        schedule = schedule_at(nearest_schedule(settings.aspect or "1:1"), level).index
+        for part in [prompt] if isinstance(prompt, str | np.ndarray | Path) else prompt:
+            if not isinstance(part, str):
+                segments.append(image := self.encode_image(part, level))
+                schedule = schedule if settings.aspect else image.schedule
+            elif part:
+                segments.append(self._encode_text(part, settings.chat))
+        if not segments and settings.mode != "image":
+            raise ConfigError(
+                f"prompt {number + 1} is empty: a text needs a word or an image first"
+            )
+        generator = torch.Generator().manual_seed(settings.seed + number)
+        return _Document(segments, schedule, generator)
+
+    def _encode_text(self, content: str, is_chat: bool) -> Text:
+        try:
+            ids = chats.question(self.text, content) if is_chat else self.text.encode(content)
+        except DecodeError as error:
+            raise ConfigError(f"{error}: sample without `chat`") from None
+        if unknown := {*ids} - {*(self.metadata.text_ids or ids)}:
+            words = ", ".join(repr(self.text.decode([id_])) for id_ in sorted(unknown))
+            logger.warning(f"note: the model's restricted vocabulary does not contain {words}")
+        return Text(np.array(ids, np.int32), loss=False)
+
+    def encode_image(self, image: Pixels | Path, level: int | None = None) -> Image:
+        """Return an image as a condition, cropped as in training documents. Raises ConfigError."""
+        level = level or self.metadata.level
+        try:
+            data = image.read_bytes() if isinstance(image, Path) else encode_jpeg(image, 100)
+            # The ratio of a cropped image may be nearer to that of another schedule.
+            if decode_file(data).rgb.shape[:2] not in STORED_SIZES:
+                data = LevelImage(level, jpeg_quality=95, max_cropped=0.5).of_file(data)["image"]
+            schedule, rgb = read_stored(data, level)
+        except (OSError, DecodeError) as error:
+            name = image if isinstance(image, Path) else "of a prompt"
+            raise ConfigError(f"image {name}: {error}") from None
+        num_scales, no_noise = NUM_SCALES[level], Correction(rate=0.0)
+        [codes] = extract(self.tokenizer, [rgb], [""], schedule, num_scales, no_noise).target_codes
+        return Image(schedule.index, num_scales, codes, codes, "condition", loss=False)
+
+    def decode_image(self, image: Image, caption: str = "", seed: int = 0) -> Pixels:
+        """Return the pixels of an image's codes. Only a diffusion decoder uses the caption."""
+        codes, schedule = image.input_codes, SCHEDULES[image.schedule]
+        if self._diffusion is not None:
+            return self._diffusion.draw(codes, schedule, image.num_scales, caption, seed=seed)
+        pixels: Pixels = decode(self.tokenizer, codes[None], schedule, image.num_scales)[0]
+        return pixels
+
+    def _continue(self, documents: list[_Document], settings: Generation) -> None:
+        for _ in range(settings.max_images if settings.mode == "interleaved" else 1):
+            if documents and settings.mode != "image":
+                documents = self._write(documents, settings)
+            for schedule in {document.schedule for document in documents}:
+                self._draw([d for d in documents if d.schedule == schedule], settings)
+
+    def _write(self, documents: list[_Document], settings: Generation) -> list[_Document]:
+        """Add a text to each document, and return those in which an image follows."""
+        boi, ends = self.network.vocabulary.boi, {self.text.end_of_text}
+        if settings.chat and self.text.marks is not None:
+            ends.add(self.text.marks.end)
+        banned = {"text": {boi}, "reason": ends}.get(settings.mode, set())
+        banned = banned | {*range(self.text.size, boi)}  # rows without a token
+        prompts, generators = [d.segments for d in documents], [d.generator for d in documents]
+        texts = sample_texts(self.network, prompts, {boi, *ends}, settings, banned, generators)
+        with_image = []
+        for document, ids in zip(documents, texts, strict=True):
+            if words := [id_ for id_ in ids if id_ != boi and id_ not in ends]:
+                document.segments.append(Text(np.array(words, np.int32)))
+                document.parts.append(self.text.decode(words))
+            if ids[-1] == boi or settings.mode == "reason":
+                with_image.append(document)
+        return with_image
+
+    def _draw(self, documents: list[_Document], settings: Generation) -> None:
+        """Add an image to each document. All have the same schedule."""
+        shape = documents[0].schedule, NUM_SCALES[settings.level or self.metadata.level]
+        prompts, generators = [d.segments for d in documents], [d.generator for d in documents]
+        images = sample_images(self.network, prompts, *shape, settings, self._later, generators)
+        for document, codes in zip(documents, images, strict=True):
+            ids = [i for s in document.segments if isinstance(s, Text) for i in s.ids.tolist()]
+            document.segments.append(image := Image(*shape, codes, codes))
+            seed = document.generator.initial_seed()
+            document.parts.append(self.decode_image(image, self.text.decode(ids), seed))
+
+
+def nearest_schedule(aspect: str) -> Schedule:
+    """Return the schedule nearest to ``width:height``. Raises ConfigError if it is not a ratio."""
+    sides = re.fullmatch(r"0*([1-9]\d{0,5})[:x]0*([1-9]\d{0,5})", aspect)
+    if sides is None:
+        raise ConfigError(f"aspect is {aspect!r}: write width:height, for example 4:3")
+    width, height = map(int, sides.groups())
+    return nearest(height, width)
+
+
+def check_identities(model: str, tokenizer: str, vocabulary: str) -> None:
+    """Raise ConfigError unless the model was trained with these codes and text ids."""
+    metadata = read_model_metadata(model)
+    for name, option, given, expected in (
+        ("visual tokenizer", "--tokenizer", checkpoint.identity(tokenizer), metadata.tokenizer_id),
+        ("text vocabulary", "--vocabulary", text.identity(vocabulary), metadata.vocabulary_id),
+    ):
+        if given != expected:
+            raise ConfigError(
+                f"{model} was trained with the {name} {expected}, not with {given}: set {option}"
+            )
