@@ -115,7 +115,7 @@ def reduce_by_area(rgb: Pixels, factor: int) -> Pixels:
 
 
 def schedule_at(schedule: Schedule, level: int) -> Schedule:
-    """Return the schedule that stands in for all those with the same size at a level."""
+    """Return the schedule that replaces all schedules with the same size at a level."""
     return STORED_SIZES[schedule.image_size(level)][0]
 
 
