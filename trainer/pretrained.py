@@ -27,6 +27,7 @@ from nextscale.trainer.model import NEW_PARTS, Decoder
 # Prefixes of the language model in checkpoints of Qwen2.5 and Qwen2.5-VL.
 _PREFIX = re.compile(r"^(?:model\.language_model\.|language_model\.model\.|model\.)")
 _FAMILIES = ("llama", "qwen2", "qwen2_vl", "qwen2_5_vl", "qwen3", "qwen3_vl")
+_QWEN_ROWS = (151_936, 152_064)  # of the embedding tables of Qwen's small and large models
 _FIELDS = {
     "hidden_size": "hidden_size",
     "intermediate_size": "intermediate_size",
@@ -117,7 +118,10 @@ def initialise(model: Decoder, config: TrainConfig, packs: PackMetadata) -> None
 
 def _check_vocabulary(source: str, folder: Path, packs: str) -> None:
     """Raise ConfigError unless the model is known to have the vocabulary of the packs."""
-    known = {QWEN_VOCABULARY_ID} if _read_config(folder)["model_type"] != "llama" else set()
+    config = _read_config(folder)
+    # Other publishers use the architecture of Qwen with their own vocabularies.
+    is_qwen = config["model_type"] != "llama" and config.get("vocab_size") in _QWEN_ROWS
+    known = {QWEN_VOCABULARY_ID} if is_qwen else set()
     with suppress(ConfigError):  # a folder without a text tokenizer
         known.add(vocabulary_id(source))
     if packs not in known:

@@ -160,7 +160,11 @@ def test_packs_whose_text_ids_are_not_the_checkpoints_are_rejected(tmp_path):
     _text(tied=True).save_pretrained(tmp_path)
     start = TrainConfig(packs="packs", output="run", steps=1, initialise_from=str(tmp_path))
     model = Decoder(model_config(tmp_path), FACTS.vocabulary, 6)
-    initialise(model, start, replace(FACTS, vocabulary_id=text.identity()))  # all Qwen2.5's
+    with pytest.raises(ConfigError, match="another or an unknown one"):  # only Qwen's architecture
+        initialise(model, start, FACTS)
+    config = tmp_path / "config.json"
+    config.write_text(config.read_text().replace('"vocab_size": 50', '"vocab_size": 151936'))
+    initialise(model, start, FACTS)
     other = replace(FACTS, vocabulary_id="other")
     with pytest.raises(
         ConfigError, match=r"have text vocabulary other, .* set same_vocabulary: true"
