@@ -13,7 +13,7 @@ from nextscale.pipelines.arguments import add_recipe
 from nextscale.pipelines.engine.progress import clock
 from nextscale.pipelines.engine.status import Comparison, State, state_of
 from nextscale.pipelines.engine.table import load_existing, stored
-from nextscale.pipelines.pack.held_out import held_out_table
+from nextscale.pipelines.pack.held_out import held_out_table, validation_packs
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.run import compare_recipe, pack_table
@@ -98,6 +98,9 @@ def status(recipe: Recipe) -> list[State]:
     if packs is not None and state.state == "done" and not table.is_current(packs):
         state = State(table.table, "stale", "`pack.mode` or `pack.outdated` has changed")
     states.append(state)
+    if recipe.hold_out:
+        validation = validation_packs(recipe, table)
+        states.append(state_of(storage, Comparison(validation, stored(storage, validation))))
     if recipe.train is not None and packs is not None:
         states.append(train_state(recipe, packs))
     return states

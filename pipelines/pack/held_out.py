@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import HELD_OUT, uniform_sql
 from nextscale.infra.sql import catalog
-from nextscale.infra.sql.queries import scan
+from nextscale.infra.sql.queries import scan, scan_without_media
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
 from nextscale.infra.tables.records import TableRecord
@@ -72,8 +72,8 @@ class HeldOutTable:
         return f"""
             WITH validation AS (
                 SELECT DISTINCT unnest(sample_ids) AS sample_id
-                FROM {scan(storage, self.documents)}
-                WHERE error IS NULL AND {uniform_sql("sample_ids[1]", _SEED)} < {self.share}
+                FROM {scan_without_media(storage, self.documents)}
+                WHERE error IS NULL AND {is_held_out_sql("sample_ids[1]", self.share)}
             ),
             members AS ({groups}),
             affected AS (FROM members SEMI JOIN validation USING (sample_id))
@@ -82,6 +82,11 @@ class HeldOutTable:
             SELECT sample_id, 'duplicate' FROM members
             SEMI JOIN affected USING (kind, "group") ANTI JOIN validation USING (sample_id)
         """
+
+
+def is_held_out_sql(id_column: str, share: float) -> str:
+    """Return the SQL condition that a sample is held out if it becomes a document."""
+    return f"{uniform_sql(id_column, _SEED)} < {share}"
 
 
 def held_out_table(recipe: Recipe, documents: TableRecord) -> HeldOutTable:

@@ -12,6 +12,7 @@ from typing import Any, Literal, get_args
 import numpy as np
 import torch
 
+from nextscale.infra.config import check_range
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import DecodeError, Pixels, encode_jpeg
 from nextscale.infra.image.pixels import decode as decode_file
@@ -52,8 +53,7 @@ class Generation(Sampling):
             if (value := getattr(self, name)) not in choices:
                 listed = ", ".join(str(choice) for choice in choices if choice)
                 raise ConfigError(f"{name} is {value}: choose {listed}")
-        if min(self.max_images, self.batch_size) < 1:
-            raise ConfigError("max_images or batch_size is 0: use at least 1")
+        check_range(self, ("max_images", "batch_size"), 1)
         nearest_schedule(self.aspect or "1:1")
 
 
