@@ -22,6 +22,8 @@ if TYPE_CHECKING:
     from nextscale.tokenize_offline.model.tokenizer import Tokenizer
 
 STAGE = "codes"
+KNOWN_IMAGES = "known_images"
+"""Optional column: the token segments of a document's images, which are then not encoded."""
 _MAX_WAITING = 64  # decoded images that wait for others of their schedule, unless batches are large
 
 
@@ -146,9 +148,14 @@ class ExtractCodes:
                 continue
             try:
                 stored = batch["segments"][row].as_py()
-                documents[row], pending = self._convert(stored, doc_id, row)
+                segments, pending = self._convert(stored, doc_id, row)
+                documents[row] = segments
             except DecodeError as error:
                 errors[row] = {"stage": STAGE, "type": error.type, "message": str(error)}
+                continue
+            if KNOWN_IMAGES in batch.column_names and (known := batch[KNOWN_IMAGES][row].as_py()):
+                for (_, image), segment in zip(pending, known, strict=True):
+                    segments[image.segment] = segment
                 continue
             for schedule, image in pending:
                 images[schedule].append(image)

@@ -7,12 +7,13 @@ if the rules change.
 
 from dataclasses import dataclass, field
 from functools import cached_property
+from typing import Any
 
 import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
-from nextscale.infra.schema import CAPTIONS, DOCUMENTS, SAMPLES, doc_id, uniform
+from nextscale.infra.schema import CAPTIONS, DOCUMENTS, SAMPLES, TOKENS, doc_id, uniform
 from nextscale.infra.sql.queries import connect_in_memory
 from nextscale.infra.store.part_files import without_media
 from nextscale.infra.store.storage import Storage
@@ -24,6 +25,7 @@ from nextscale.pipelines.engine.row_inputs import VERSION, row_versions
 from nextscale.pipelines.sources.parts import DatasetPart
 from nextscale.pipelines.sources.read import load_order, media_columns, read_media
 from nextscale.pipelines.sources.source import Source
+from nextscale.tokenize_offline.extract_codes import KNOWN_IMAGES
 
 
 @dataclass(frozen=True)
@@ -228,3 +230,36 @@ class DocumentInput:
             numbers = rows.filter(pc.equal(rows["_part"], part))["_row"].to_pylist()
             tables.append(storage.read_rows(self.documents.path(part), numbers))
         return pa.concat_tables(tables)
+
+
+@dataclass(frozen=True)
+class KnownCodesInput(DocumentInput):
+    """Documents with the codes of their images, if other documents have the same images."""
+
+    known: tuple[tuple[TableRecord, TableRecord], ...]  # documents of the same sources, and tokens
+
+    def load(self, storage: Storage, rows: pa.Table) -> pa.Table:
+        loaded = super().load(storage, rows)
+        if not (self.known and len(rows)):
+            return loaded
+        part, samples = rows["_part"][0].as_py(), {*map(tuple, loaded["sample_ids"].to_pylist())}
+        codes: dict[tuple[Any, ...], list[dict[str, Any]]] = {}
+        for documents, tokens in self.known:
+            ids = storage.read_table(without_media(documents.path(part)), ["sample_ids"])
+            numbers = [n for n, row in enumerate(ids[0].to_pylist()) if tuple(row) in samples]
+            # Both tables are sorted by the id of the document.
+            stored, coded = (
+                storage.read_rows(record.path(part), numbers)["segments"].to_pylist()
+                for record in (documents, tokens)
+            )
+            codes |= {_key(s): _images(c) for s, c in zip(stored, coded, strict=True) if c}
+        known = [codes.get(_key(segments)) for segments in loaded["segments"].to_pylist()]
+        return loaded.append_column(KNOWN_IMAGES, pa.array(known, TOKENS.field("segments").type))
+
+
+def _images(segments: list[dict[str, Any]] | None) -> list[dict[str, Any]]:
+    return [segment for segment in segments or () if segment["kind"] == "image"]
+
+
+def _key(segments: list[dict[str, Any]] | None) -> tuple[Any, ...]:
+    return tuple(tuple(image.values()) for image in _images(segments))
