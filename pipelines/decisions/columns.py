@@ -28,11 +28,12 @@ class ScoredPart:
     groups: tuple[TableRecord, ...]  # score groups, which have the parts of the source
     duplicates: tuple[TableRecord, ...] = ()  # have the parts of the dataset
     captions: TableRecord | None = None  # if given, only captioned samples are included
+    kept: TableRecord | None = None  # if given, only samples that these decisions keep
 
     @property
     def tables(self) -> tuple[TableRecord, ...]:
-        captions = () if self.captions is None else (self.captions,)
-        return (self.place.samples, *self.groups, *self.duplicates, *captions)
+        optional = filter(None, (self.captions, self.kept))
+        return (self.place.samples, *self.groups, *self.duplicates, *optional)
 
 
 def score_schema(operators: Sequence[Operator], stored: Sequence[pa.Schema] = ()) -> pa.Schema:
@@ -93,6 +94,9 @@ def _select(storage: Storage, parts: list[ScoredPart]) -> str:
         tables += f" JOIN {_scan(storage, first.captions, in_dataset)} AS c USING (sample_id)"
         columns.append("c.* EXCLUDE (sample_id, error)")
         errors.append("c.error")
+    if first.kept is not None:
+        kept = f"FROM {_scan(storage, first.kept, in_dataset)} WHERE status = 'kept'"
+        tables += f" SEMI JOIN ({kept}) AS k USING (sample_id)"
     return f"SELECT {', '.join(columns)}, coalesce({', '.join(errors)}) AS error FROM {tables}"
 
 

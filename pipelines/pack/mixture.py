@@ -74,7 +74,7 @@ def mixture_table(mixture: Mixture) -> PackTable:
     # Datasets may share samples, so that all components leave out those of all datasets.
     names = sorted({f"held_out/{_dataset(component)}" for component in mixture.components})
     held_out = tuple(record for name in names if (record := load_record(storage, name)))
-    components = tuple(_load_component(storage, c, held_out) for c in mixture.components)
+    components = tuple(load_component(storage, c, held_out) for c in mixture.components)
     tables = [component.tokens for component in components]
     leading = 0
     if any(table.metadata != tables[0].metadata for table in tables):
@@ -125,9 +125,10 @@ def _dataset(component: MixtureComponent) -> str:
     return name.rpartition("-")[0]  # without the level
 
 
-def _load_component(
+def load_component(
     storage: Storage, component: MixtureComponent, held_out: tuple[TableRecord, ...]
 ) -> PackComponent:
+    """Return a component with its stored tables. Raises ConfigError if its tokens are missing."""
     variants = range(component.noise_variants)
     tables = [load_existing(storage, noise_variant_table(component.tokens, n)) for n in variants]
     decisions = (

@@ -13,6 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.schema import uniform_sql
 from nextscale.infra.sql.queries import scan, scan_files
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
@@ -46,7 +47,9 @@ def count_copies(
     """
     columns = "(part INTEGER, token_row INTEGER, copies BIGINT)"
     con.execute(f"CREATE TABLE copies_{number} {columns}")
-    if not (component.decisions or component.held_out) or not component.tokens.parts:
+    if not (component.decisions or component.held_out or component.subset):
+        return
+    if not component.tokens.parts:
         return
     num_rows = sum(record.num_rows for record in (component.tokens, *component.decisions))
     num_buckets = max(1, num_rows // GROUPED_ROWS)
@@ -59,6 +62,10 @@ def count_copies(
                 f"samples ANTI JOIN (FROM {left_out} WHERE role = 'validation') USING (sample_id)"
             )
         factors.append(f"SELECT sample_id, 0 AS copies FROM {left_out}")
+    if subset := component.subset:
+        first = scan_documents(storage, component, "sample_ids[1] AS sample_id")
+        is_outside = f"{uniform_sql('sample_id', subset.seed)} >= '{subset.limit!r}'::DOUBLE"
+        factors.append(f"SELECT sample_id, 0 AS copies FROM ({first}) WHERE {is_outside}")
     decisions = " UNION ALL ".join(factors)
     for name, query in (("samples", samples), ("decisions", decisions)):
         con.execute(f"""

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -15,6 +15,13 @@ from nextscale.packing import members
 from nextscale.packing.cost import Coefficients
 from nextscale.packing.slices import Slicing
 from nextscale.packing.strategies import Packing
+
+
+class Subset(NamedTuple):
+    """The documents whose first sample has ``uniform(sample_id, seed) < limit``."""
+
+    seed: int
+    limit: float
 
 
 @dataclass(frozen=True)
@@ -31,6 +38,7 @@ class PackComponent:
     max_epochs: int = 1  # maximum number of passes over the documents to reach the share
     held_out: tuple[TableRecord, ...] = ()  # samples to leave out, see `pipelines.pack.held_out`
     is_validation: bool = False  # whether to pack only the validation samples of `held_out`
+    subset: Subset | None = None  # null: all documents
 
     @property
     def tables(self) -> tuple[TableRecord, ...]:
@@ -55,6 +63,7 @@ class PackComponent:
             "tasks": self.tasks,
             "share": self.share,
             "max_epochs": self.max_epochs,
+            **({"subset": self.subset} if self.subset else {}),
         }
 
 
