@@ -45,7 +45,7 @@ _EXPONENT = re.compile(r"^[-+]?(\d+\.?\d*|\.\d+)[eE][-+]?\d+$")
 _Loader.add_implicit_resolver("tag:yaml.org,2002:float", _EXPONENT, list("-+.0123456789"))
 
 
-def load(cls: type[T], path: str | Path, overrides: Sequence[str] = ()) -> T:
+def load(cls: type[T], path: str | Path, overrides: Overrides = ()) -> T:
     """Return an object of ``cls`` from a YAML file and dotted ``key=value`` pairs.
 
     Raises ConfigError.

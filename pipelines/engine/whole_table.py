@@ -4,15 +4,17 @@ Every new version computes all rows. A part whose content is unchanged keeps its
 version, so that later tables stay up to date.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from typing import Any
 
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from nextscale.infra.schema import digest
 from nextscale.infra.store.part_files import encode_part
 from nextscale.infra.store.storage import Storage, content_digest
-from nextscale.infra.tables.records import Part, load_record
+from nextscale.infra.tables.records import Part, TableRecord, finish, load_record, row_spec
 
 
 class WholeTable:
@@ -49,3 +51,21 @@ class WholeTable:
         if "status" in rows.column_names:
             num_failed = pc.sum(pc.equal(rows["status"], "failed")).as_py() or 0
         return Part(file, len(rows), num_failed, origin, self.fingerprint, version)
+
+
+def write_results(
+    storage: Storage,
+    table: str,
+    schema: pa.Schema,
+    rows: Sequence[Sequence[Any]],
+    spec: Mapping[str, Any],
+    inputs: Sequence[TableRecord],
+    started_unix_s: float,
+    work: Mapping[str, Any] | None = None,
+) -> None:
+    """Write a small table whose first column is unique. For the record, see `records.finish`."""
+    key, version = schema.names[0], digest(repr(rows))
+    values = pa.Table.from_pylist([dict(zip(schema.names, r, strict=True)) for r in rows], schema)
+    parts = (WholeTable(storage, table, version, schema, key).write("all", lambda: values),)
+    record = TableRecord(table, version, row_spec(spec), key, parts)
+    finish(storage, record, spec, inputs, started_unix_s, work)

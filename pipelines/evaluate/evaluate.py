@@ -9,27 +9,24 @@ import re
 import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
-from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
-import pyarrow as pa
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import Pixels
-from nextscale.infra.schema import EVALUATIONS, digest
+from nextscale.infra.schema import EVALUATIONS
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import scan
-from nextscale.infra.tables import leases, records
+from nextscale.infra.tables import leases
 from nextscale.infra.tables.records import TableRecord
-from nextscale.packing.packs import open_packs
 from nextscale.pipelines.engine.table import load_existing
-from nextscale.pipelines.engine.whole_table import WholeTable
+from nextscale.pipelines.engine.whole_table import write_results
 from nextscale.pipelines.evaluate.benchmarks import PROMPT_FILES, read_benchmark, write_benchmark
 from nextscale.pipelines.evaluate.images import ImageMeasures, read_examples
 from nextscale.pipelines.evaluate.intervals import Estimate, estimate_mean, estimate_mmd
-from nextscale.pipelines.evaluate.losses import Key, held_out_losses
+from nextscale.pipelines.evaluate.losses import Key, held_out_losses, read_packed
 from nextscale.pipelines.pages import html
 from nextscale.pipelines.pages.templates import TEMPLATES
 from nextscale.pipelines.pages.thumbnails import thumbnail
@@ -135,7 +132,10 @@ def evaluate(
             model, recipe, measures, (training, validation), settings, prompts
         )
         results |= of_images
-        _write_table(recipe, f"evaluations/{name}", results, validation, settings, started)
+        rows = [("/".join(key), *key, *estimate) for key, estimate in results.items()]
+        table, spec = f"evaluations/{name}", {"sampling": settings}
+        write_results(storage, table, EVALUATIONS, rows, spec, (validation,), started)
+        catalog.write_catalog(storage)
         page = html.render(
             TEMPLATES,
             "evaluation.html",
@@ -153,9 +153,7 @@ def _measure_losses(
     model: TrainedModel, recipe: Recipe, validation: TableRecord
 ) -> dict[Key, Estimate]:
     storage = recipe.storage
-    packs = open_packs(storage.path(validation.table))
-    stream = (document for number in range(len(packs)) for document in packs[number].documents)
-    documents = list(islice(stream, recipe.evaluate.num_documents))
+    documents = read_packed(storage.path(validation.table), recipe.evaluate.num_documents)
     stored, decisions = (
         scan(storage, load_existing(storage, f"{kind}/{recipe.dataset}"))
         for kind in ("documents", "decisions")
@@ -218,23 +216,3 @@ def _measure_images(
     most_similar = sorted(shown[MAX_SHOWN // 2 :], key=lambda sample: -sample.cosine)
     ordered = {key: result for key in sorted(results) if (result := results[key])}
     return ordered, (shown[: MAX_SHOWN // 2] + most_similar)[:MAX_SHOWN]
-
-
-def _write_table(
-    recipe: Recipe,
-    table: str,
-    results: dict[Key, Estimate],
-    validation: TableRecord,
-    settings: Generation,
-    started: float,
-) -> None:
-    rows = [("/".join(key), *key, *estimate) for key, estimate in results.items()]
-    columns = pa.Table.from_pylist(
-        [dict(zip(EVALUATIONS.names, row, strict=True)) for row in rows], EVALUATIONS
-    )
-    spec, version = {"sampling": settings}, digest(repr(rows))
-    writer = WholeTable(recipe.storage, table, version, EVALUATIONS, "name")
-    parts = (writer.write("all", lambda: columns),)
-    record = TableRecord(table, version, records.row_spec(spec), "name", parts)
-    records.finish(recipe.storage, record, spec, (validation,), started)
-    catalog.write_catalog(recipe.storage)

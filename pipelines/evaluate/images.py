@@ -2,19 +2,20 @@
 
 from collections.abc import Iterator, Sequence
 from itertools import islice
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 from numpy.typing import ArrayLike, NDArray
 
-from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import Pixels, encode_jpeg, to_struct
 from nextscale.infra.plugins import load, wrap_error
 from nextscale.infra.schema import ERROR_TYPE
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import scan, scan_files
+from nextscale.infra.store.part_files import without_media
+from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.image.image_embedding import ImageEmbedding
 from nextscale.operators.image.similarity import CaptionSimilarity
@@ -47,10 +48,7 @@ class ImageMeasures:
         self._embedding = ImageEmbedding(encoder=section.encoder or recipe.encoder)
         self.encoder_name = self._embedding.encoder.model if self._embedding.encoder else "bundled"
         prepare_operators((*operators, self._embedding))
-        try:
-            self._function = load(section.function) if section.function else None
-        except ValueError as error:
-            raise ConfigError(f"evaluate.function: {error}") from None
+        self._function = load(section.function) if section.function else None
 
     def rate(self, images: Sequence[Pixels], prompts: Sequence[str]) -> dict[str, ArrayLike]:
         """Return the scores of the images by name. Raises PluginError if the function fails."""
@@ -101,11 +99,17 @@ def read_examples(
             SEMI JOIN {plan} AS plan USING (doc_id)
             WHERE {condition} ORDER BY doc_id LIMIT {limit}
         """).to_arrow_table()
+    for _, segments in read_documents(storage, documents, ids["doc_id"].to_pylist()):
+        if files := [segment["image"] for segment in segments if segment["image"]]:
+            yield Example(segments[0]["text"] or "", read_stored(files[-1], level)[1])
+
+
+def read_documents(
+    storage: Storage, documents: TableRecord, ids: Sequence[str]
+) -> Iterator[tuple[str, list[dict[str, Any]]]]:
+    """Yield the id and the segments of these documents, in stored order."""
     for part in range(len(documents.parts)):
-        stored = storage.read_table(documents.path(part), ["doc_id"])["doc_id"]
-        rows = pc.indices_nonzero(pc.is_in(stored, ids["doc_id"].combine_chunks())).to_pylist()
-        if not rows:
-            continue
-        for segments in storage.read_rows(documents.path(part), rows)["segments"].to_pylist():
-            if files := [segment["image"] for segment in segments or () if segment["image"]]:
-                yield Example(segments[0]["text"] or "", read_stored(files[-1], level)[1])
+        stored = storage.read_table(without_media(documents.path(part)), ["doc_id"])["doc_id"]
+        if rows := pc.indices_nonzero(pc.is_in(stored, pa.array(ids, pa.string()))).to_pylist():
+            for row in storage.read_rows(documents.path(part), rows).to_pylist():
+                yield row["doc_id"], row["segments"] or []

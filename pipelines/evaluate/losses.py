@@ -2,6 +2,7 @@
 
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
+from itertools import islice
 
 import numpy as np
 import torch
@@ -9,11 +10,19 @@ from numpy.typing import NDArray
 
 from nextscale.infra.sequence.layout import Segment, Text, layout
 from nextscale.packing.members import Document
+from nextscale.packing.packs import open_packs
 from nextscale.trainer.batch import pack_tensors
 from nextscale.trainer.model import Decoder
 
 Key = tuple[str, str, str]
 """Measure, grouping and group of a result."""
+
+
+def read_packed(path: str, limit: int) -> list[Document]:
+    """Return the first ``limit`` documents of packs."""
+    packs = open_packs(path)
+    documents = (document for number in range(len(packs)) for document in packs[number].documents)
+    return list(islice(documents, limit))
 
 
 def held_out_losses(
@@ -36,6 +45,8 @@ def held_out_losses(
         for scale in np.unique(scales):
             name = f"{scale:02}" if scale else "text"
             values["loss", "scale", name].append(float(losses[scales == scale].mean()))
+        if scales.any():
+            values["loss", "scale", "images"].append(float(losses[scales > 0].mean()))
         if wrong is not None and scales.any():
             others, other_scales = _cross_entropy(model, (wrong, *document.segments[1:]))
             rise = others[other_scales > 0].mean() - losses[scales > 0].mean()

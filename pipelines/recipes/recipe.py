@@ -177,6 +177,8 @@ class Evaluate:
 
     def __post_init__(self) -> None:
         check_range(self, ("num_documents", "num_images", "num_training_images"), 4)
+        if self.function:
+            load(self.function)  # raises ValueError
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -349,13 +351,16 @@ class Recipe:
     @property
     def secrets(self) -> tuple[str, ...]:
         """Names of the environment variables that workers need: the keys of endpoints."""
-        return tuple(point.api_key_env for point in self.endpoints if point.api_key_env)
+        judges = [op for op in self.evaluate.operators or () if isinstance(op, Endpoint)]
+        return tuple(point.api_key_env for point in (*self.endpoints, *judges) if point.api_key_env)
 
     @property
     def modules(self) -> tuple[ModuleType, ...]:
         """The modules of custom operators and sources, which a cluster's workers need."""
         operators = [operator for group in self.scores for operator in group.operators]
+        operators += self.evaluate.operators or ()
         names = [op.function for op in operators if isinstance(op, FunctionOperator)]
+        names += filter(None, [self.evaluate.function])
         names += [source.kind for source in self.sources if source.is_custom]
         objects = [*map(type, operators), *map(load, names)]
         modules = {top_module(item): None for item in objects if not is_built_in(item)}
