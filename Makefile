@@ -7,7 +7,7 @@ PACKAGE ?=
 TEST_OPTIONS ?= -n 3 --dist loadgroup --no-loadscope-reorder
 PACKAGES := __init__.py __init__.pyi docs infra operators tokenize_offline packing trainer pipelines
 
-.PHONY: help setup lint check test test-fast demo demo-model bench peers clean
+.PHONY: help setup lint check test test-fast demo demo-model demo-compare bench peers clean
 
 help:  ## list the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 14
@@ -42,6 +42,9 @@ demo: setup  ## curate, tokenize, pack and train on real photographs and clips
 demo-model: setup  ## train a model that draws coloured shapes and describes them, and evaluate it
 	$(BIN)/python -m nextscale.pipelines.demo.model
 
+demo-compare: setup  ## train models with and without a rule for captions, and compare them
+	$(BIN)/python -m nextscale.pipelines.demo.compare
+
 bench: setup  ## the measurements of BENCHMARKS.md that need no folder of yours
 	$(BIN)/python -c "from nextscale.pipelines.demo.images import write_demo_source; write_demo_source('workspace/demo-photos')"
 	$(BIN)/python tests/benchmarks/scoring.py workspace/demo-photos 5
@@ -67,5 +70,5 @@ peers: setup  ## compare the speed with other tools, which are installed first: 
 	$(BIN)/python -m tests.benchmarks.peers $(ROWS)
 
 clean:  ## remove the demo's workspace and all caches, keep .venv
-	rm -rf workspace/demo workspace/demo-photos workspace/demo-clips workspace/demo-photos-clips workspace/shapes workspace/shapes-images .mypy_cache .ruff_cache .pytest_cache .hypothesis build
+	rm -rf workspace/demo workspace/demo-photos workspace/demo-clips workspace/demo-photos-clips workspace/shapes workspace/shapes-images workspace/shuffled workspace/shuffled-images .mypy_cache .ruff_cache .pytest_cache .hypothesis build
 	find . -name __pycache__ -not -path './.venv/*' -prune -exec rm -rf {} +

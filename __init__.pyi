@@ -20,6 +20,7 @@ from .packing.strategies import Packing as Packing
 from .pipelines.api import connect as connect
 from .pipelines.api import score_images as score_images
 from .pipelines.api import score_texts as score_texts
+from .pipelines.compare.compare import compare as compare
 from .pipelines.decisions.balance import Balance as Balance
 from .pipelines.decisions.decide import Decide as Decide
 from .pipelines.decisions.rules import Rule as Rule

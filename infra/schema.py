@@ -117,6 +117,33 @@ EVALUATIONS = make_schema(
     column("count", pa.int64(), "count", "number of documents, prompts or images"),
 )
 
+TRAININGS = make_schema(
+    column("name", pa.string(), "", "variant and seed; unique"),
+    column("variant", pa.string(), "", "its name, or `random-<documents>` for a random subset"),
+    column("seed", pa.int32(), "", "from 0"),
+    column("changes", pa.string(), "JSON", "the variant's changes of the recipe"),
+    column("num_documents", pa.int64(), "count", "different documents, without those of `mix`"),
+    column("num_tokens", pa.int64(), "positions", "in its packs"),
+    column("epochs", pa.float64(), "", "how often the packs repeat these documents"),
+    column("model", pa.string(), "", "folder of the exported model; null if it diverged"),
+    column("divergence", pa.string(), "", "what went wrong; null for a complete training"),
+    column("measures", pa.map_(pa.string(), pa.float64()), "", "means over the held-out set"),
+)
+
+COMPARISONS = make_schema(
+    column("name", pa.string(), "", "variant, reference and measure; unique"),
+    column("variant", pa.string(), "", "its name"),
+    column("reference", pa.string(), "", "the baseline, or a random subset of the same size"),
+    column("measure", pa.string(), "", "such as image_loss, mmd, or the name of a score"),
+    column("is_primary", pa.bool_(), "", "whether this is the experiment's `measure`"),
+    column("verdict", pa.string(), "", "better, worse, undecided, or diverged: with any seed"),
+    column("value", pa.float64(), "", "the variant's mean over the seeds"),
+    column("difference", pa.float64(), "", "value minus the mean of the reference"),
+    column("low", pa.float64(), "", "start of the interval; all of a measure together have 95%"),
+    column("high", pa.float64(), "", "end of the interval"),
+    column("seeds_needed", pa.int32(), "count", "if undecided; null for more than 1,000"),
+)
+
 DUPLICATES = make_schema(
     column("sample_id", pa.string(), "", "the sample"),
     column("group", pa.string(), "", "sample_id of the group's representative"),

@@ -59,6 +59,10 @@ GROUPS = {
         "export": ("train.export", "write a trained model as a folder of safetensors"),
         "sample": ("train.sample", "generate images and texts with an exported model"),
         "evaluate": ("evaluate.evaluate", "measure an exported model on held-out data"),
+        "compare": (
+            "compare.compare",
+            "compare variants of a recipe by the models that they train",
+        ),
         "benchmark": ("edits.benchmark", "write held-out pairs as a benchmark for image editing"),
         "score-edits": ("edits.score", "rate the edits of a model on a benchmark"),
     },

@@ -24,6 +24,7 @@ from nextscale.packing.members import Document
 from nextscale.packing.packs import PackMetadata
 from nextscale.packing.shards import PACK_INDEX, shard_name, write_shard
 from nextscale.pipelines.pack.mixture import Mixture
+from nextscale.pipelines.recipes.experiment import Experiment
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.recipes.reinforce import ReinforceRecipe
 from nextscale.pipelines.run import pipeline_of
@@ -37,6 +38,7 @@ ROOT = Path(__file__).parents[1]
 PAGES = [path.relative_to(ROOT) for path in (*ROOT.glob("*.md"), *ROOT.glob("[a-z]*/README.md"))]
 OTHER_RECIPES = {
     "components": Mixture,
+    "variants": Experiment,
     "packs": TrainConfig,
     "teacher": TrainTokenizer,
     "rewards": ReinforceRecipe,

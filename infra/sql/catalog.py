@@ -38,6 +38,8 @@ _NAME_COLUMNS = {
     "tokens": "dataset",
     "packs": "pack_set",
     "evaluations": "model",
+    "trainings": "experiment",
+    "comparisons": "experiment",
 }
 _BY_GROUP = ("scores", "duplicates")  # <kind>/<name>/<group>: each group has a view
 # The kinds of tables that the other views read.

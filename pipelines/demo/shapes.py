@@ -43,6 +43,8 @@ class Scene(NamedTuple):
 
 SCENES = [Scene(*words) for words in itertools.product(COLOURS, SHAPES, POSITIONS)]
 SEEN = [scene for scene in SCENES if scene[:2] not in UNSEEN]
+# The bundled tokenizer loses the other colours at level 64.
+PLAIN = [scene for scene in SEEN if scene.colour in ("red", "blue", "white", "black")]
 
 
 def draw(scene: Scene, rng: random.Random) -> Pixels:
@@ -68,14 +70,20 @@ def _coverage(shape: str, x: float, y: float, radius: float) -> NDArray[np.float
     return np.asarray(mask.reduce(factor)) / 255
 
 
-def write_shapes(folder: str | Path, images_per_scene: int) -> None:
-    """Write images of the scenes in `SEEN` with their captions, unless they exist."""
+def write_shapes(
+    folder: str | Path, images_per_scene: int, scenes: Sequence[Scene] = SEEN, shuffled: float = 0.0
+) -> None:
+    """Write images with their captions, unless they exist.
+
+    The share ``shuffled`` of the images has the caption of a random scene.
+    """
     Path(folder).mkdir(parents=True, exist_ok=True)
-    for number, scene in enumerate(SEEN * images_per_scene):
-        caption = Path(folder) / f"{number:05}.txt"
+    for number, scene in enumerate([*scenes] * images_per_scene):
+        caption, rng = Path(folder) / f"{number:05}.txt", random.Random(number)
         if not caption.exists():
-            Image.fromarray(draw(scene, random.Random(number))).save(caption.with_suffix(".png"))
-            caption.write_text(scene.caption, encoding="utf-8")
+            Image.fromarray(draw(scene, rng)).save(caption.with_suffix(".png"))
+            described = rng.choice(scenes) if rng.random() < shuffled else scene
+            caption.write_text(described.caption, encoding="utf-8")
 
 
 def recognise(image: Pixels) -> Scene:
@@ -107,4 +115,6 @@ def check(images: Sequence[Pixels], prompts: Sequence[str]) -> dict[str, list[bo
     """Return whether each image has the colour, the shape and the position of its prompt."""
     pairs = [(recognise(image), text.split()) for image, text in zip(images, prompts, strict=True)]
     right = {name: [getattr(s, name) in words for s, words in pairs] for name in Scene._fields}
-    return right | {"all_right": list(map(all, zip(*right.values(), strict=True)))}
+    both = list(map(all, zip(right["colour"], right["position"], strict=True)))
+    every = list(map(all, zip(*right.values(), strict=True)))
+    return right | {"colour_and_position": both, "all_right": every}

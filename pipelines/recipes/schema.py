@@ -10,6 +10,7 @@ import json
 from typing import Any
 
 from nextscale.infra.config_schema import schema_of
+from nextscale.pipelines.recipes.experiment import Experiment
 from nextscale.pipelines.recipes.load import RECIPES
 from nextscale.pipelines.recipes.mixture import Mixture
 from nextscale.pipelines.recipes.reinforce import ReinforceRecipe
@@ -39,6 +40,7 @@ def recipe_schema() -> dict[str, Any]:
     # Each of the other kinds has a section that no recipe of a dataset has.
     for key, class_ in (
         ("components", Mixture),
+        ("variants", Experiment),
         ("packs", TrainConfig),
         ("rewards", ReinforceRecipe),
         ("teacher", TrainTokenizer),

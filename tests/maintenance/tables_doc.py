@@ -18,6 +18,7 @@ import pyarrow as pa
 from nextscale.infra.schema import (
     CANDIDATE,
     CAPTIONS,
+    COMPARISONS,
     DECISIONS,
     DOCUMENTS,
     DUPLICATES,
@@ -26,6 +27,7 @@ from nextscale.infra.schema import (
     HELD_OUT,
     SAMPLES,
     TOKENS,
+    TRAININGS,
     column,
     unit_and_meaning,
 )
@@ -137,6 +139,8 @@ TABLES: tuple[tuple[str, str, str, Iterable[pa.Field]], ...] = (
         HELD_OUT,
     ),
     ("evaluations", "evaluations/<model>/", "One row per result of `evaluate`.", EVALUATIONS),
+    ("trainings", "trainings/<experiment>/", "One row per training of `compare`.", TRAININGS),
+    ("comparisons", "comparisons/<experiment>/", "One row per verdict of `compare`.", COMPARISONS),
     ("documents", "documents/<dataset>/", "One row per document.", DOCUMENTS),
     (
         "tokens",

@@ -22,8 +22,7 @@ from nextscale.pipelines.recipes.mixture import Mixture, MixtureComponent
 
 pytestmark = pytest.mark.slow
 
-# The bundled tokenizer loses the shapes and the other colours at this level.
-SCENES = [scene for scene in shapes.SEEN if scene.colour in ("red", "blue", "white", "black")]
+SCENES = shapes.PLAIN
 
 
 @pytest.fixture(scope="module")

@@ -108,8 +108,8 @@ def test_queries_answer(con: duckdb.DuckDBPyConnection) -> None:
 def test_views_have_the_columns_that_the_document_names(con: duckdb.DuckDBPyConnection) -> None:
     labels = {"dataset", "pack_set"}
     for name, _, _, schema in TABLES:
-        if name in ("held_out", "evaluations"):  # tested with a model in test_shapes_model.py
-            continue
+        if name in ("held_out", "evaluations", "trainings", "comparisons"):
+            continue  # they need models, and are tested with `evaluate` and `compare`
         view = name.replace("<kind>", "exact")
         assert (
             set(con.sql(f"SELECT * FROM {view}").columns) - labels

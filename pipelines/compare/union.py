@@ -1,0 +1,182 @@
+"""Curate and tokenize the union of the variants' samples once.
+
+Each variant has its own decisions, ``decisions/<experiment>-<variant>``. Variants with equal
+captions and documents share the dataset ``<experiment>-union``, which keeps what any of them keeps.
+"""
+
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+
+import pyarrow as pa
+
+from nextscale.infra.schema import DECISIONS
+from nextscale.infra.sql import catalog
+from nextscale.infra.sql.queries import scan_files
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables import records
+from nextscale.infra.tables.records import TableRecord
+from nextscale.pipelines.compare.variants import Variant
+from nextscale.pipelines.curate.inputs import KnownCodesInput
+from nextscale.pipelines.decisions.decide import Decide, Decision
+from nextscale.pipelines.duplicates.find import DuplicatesPhase
+from nextscale.pipelines.engine.pool import Retry, RunCosts
+from nextscale.pipelines.engine.table import Table, materialize
+from nextscale.pipelines.engine.whole_table import WholeTable
+from nextscale.pipelines.pack.held_out import held_out_table, is_held_out_sql
+from nextscale.pipelines.pack.spec import PackComponent
+from nextscale.pipelines.recipes.load import build_recipe
+from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.run import curate
+from nextscale.pipelines.tokenize.phases import token_phases
+
+
+@dataclass(frozen=True)
+class Union:
+    """Variants that share their documents, and the recipe of these documents."""
+
+    recipe: Recipe
+    variants: tuple[Variant, ...]
+
+
+@dataclass(frozen=True)
+class Selection:
+    """The documents of a variant, without the held-out ones."""
+
+    variant: Variant
+    documents: TableRecord  # of its union
+    component: PackComponent
+
+
+@dataclass(frozen=True)
+class UnionDecision:
+    """Decisions that keep the samples of any variant, and those that are held out."""
+
+    table: str
+    inputs: tuple[TableRecord, ...]  # the decisions of the variants
+    hold_out: float
+
+    @property
+    def row_spec(self) -> str:
+        return records.row_spec({"hold_out": self.hold_out})
+
+    @property
+    def fingerprint(self) -> str:
+        return records.fingerprint(self.row_spec, self.inputs)
+
+    def materialize(
+        self, storage: Storage, retry: Retry | None = None, costs: RunCosts | None = None
+    ) -> TableRecord:
+        old, started = records.load_record(storage, self.table), time.time()
+        if old is not None and old.fingerprint == self.fingerprint:
+            return old
+        writer = WholeTable(storage, self.table, self.fingerprint, DECISIONS, "sample_id")
+        parts = tuple(
+            writer.write(part.origin, partial(self._decide, storage, number))
+            for number, part in enumerate(self.inputs[0].parts)
+        )
+        record = TableRecord(self.table, self.fingerprint, self.row_spec, "sample_id", parts)
+        return records.finish(storage, record, {"decide": Decide()}, self.inputs, started)
+
+    def _decide(self, storage: Storage, part: int) -> pa.Table:
+        decisions = scan_files(storage, [record.path(part) for record in self.inputs])
+        is_held_out = is_held_out_sql("sample_id", self.hold_out)
+        with catalog.connect(storage, views=False) as con:
+            return con.sql(f"""
+                SELECT sample_id, if(is_kept, 'kept', status) AS status,
+                    if(is_kept, NULL, reason) AS reason, []::VARCHAR[] AS failed_rules, topic,
+                    is_kept::INTEGER AS copies
+                FROM (
+                    SELECT sample_id, min(status) AS status, min(reason) AS reason,
+                        min(topic) AS topic,
+                        bool_or(status = 'kept' OR status = 'rejected' AND {is_held_out}) AS is_kept
+                    FROM {decisions} GROUP BY sample_id
+                )
+            """).to_arrow_table()
+
+
+def find_unions(name: str, variants: Sequence[Variant]) -> list[Union]:
+    """Group the variants by the settings of their documents, the baseline's first."""
+    unions: list[Union] = []
+    for variant in variants:
+        equal = tuple(other for other in variants if other.unfiltered == variant.unfiltered)
+        if equal[0] is variant:
+            dataset = f"{name}-union-{variant.name}" if unions else f"{name}-union"
+            unions.append(Union(build_recipe(variant.unfiltered | {"dataset": dataset}), equal))
+    return unions
+
+
+def select_documents(name: str, unions: Sequence[Union]) -> dict[str, Selection]:
+    """Update all tables up to the tokens, and return the selection of each variant by its name."""
+    first, storage = unions[0].recipe, unions[0].recipe.storage
+    curated = [_curate_union(name, union, first) for union in unions]
+    held_out = materialize(storage, held_out_table(first, curated[0][0]))
+    tokenized: list[tuple[TableRecord, TableRecord]] = []  # documents and their tokens
+    selections = {}
+    for union, (documents, decisions) in zip(unions, curated, strict=True):
+        for variant in union.variants:
+            owner = next(v for v in union.variants if v.recipe.tokenize == variant.recipe.tokenize)
+            suffix = "" if owner is union.variants[0] else f"-{owner.name}"
+            recipe = replace(owner.recipe, dataset=union.recipe.dataset + suffix)
+            tokens, *noise_variants = _tokenize(recipe, documents, tokenized)
+            same_rules = next(v for v in union.variants if v.rules == variant.rules)
+            component = PackComponent(
+                name,
+                tokens,
+                tuple(noise_variants),
+                decisions[same_rules.name],
+                held_out=(held_out,),
+            )
+            selections[variant.name] = Selection(variant, documents, component)
+    return selections
+
+
+def _curate_union(
+    name: str, union: Union, first: Recipe
+) -> tuple[TableRecord, dict[str, tuple[TableRecord, ...]]]:
+    """Return the documents of a union, and the decisions of each of its variants."""
+    storage, tables = first.storage, dict[str, TableRecord]()
+    decisions: dict[str, tuple[Decision, TableRecord]] = {}
+
+    def update(storage: Storage, table: Table) -> TableRecord:
+        if isinstance(table, DuplicatesPhase):
+            table = replace(table, dataset=first.dataset)
+        if isinstance(table, Decision):
+            for variant in union.variants:
+                own = replace(table, dataset=f"{name}-{variant.name}", config=variant.recipe.decide)
+                decisions[variant.name] = own, materialize(storage, own)
+            hold_out = first.hold_out if union.recipe is first else 0.0
+            table = UnionDecision(table.table, tuple(r for _, r in decisions.values()), hold_out)
+        tables[table.table] = materialize(storage, table)
+        return tables[table.table]
+
+    documents = curate(union.recipe, update)
+    of_variants: dict[str, tuple[TableRecord, ...]] = {}
+    for variant in union.variants:
+        decision, record = decisions[variant.name]
+        of_variants[variant.name] = (record,)
+        if rules := variant.recipe.caption_rules:
+            captions = tables[f"captions/{union.recipe.dataset}"]
+            parts = tuple(replace(part, captions=captions, kept=record) for part in decision.parts)
+            second = Decision(decision.dataset, parts, Decide(rules=rules), "caption_decisions")
+            of_variants[variant.name] = record, materialize(storage, second)
+        else:
+            records.hide_table(storage, f"caption_decisions/{decision.dataset}")
+    return documents, of_variants
+
+
+def _tokenize(
+    recipe: Recipe, documents: TableRecord, tokenized: list[tuple[TableRecord, TableRecord]]
+) -> list[TableRecord]:
+    """Return the tokens and their noise variants, and add them to ``tokenized``."""
+    tables = []
+    for phase in token_phases(recipe, documents):
+        equal = tuple(pair for pair in tokenized if pair[1].row_spec == phase.row_spec)
+        tokens = next((tokens for _, tokens in equal if tokens.table == phase.table), None)
+        if tokens is None:
+            reusing = replace(phase, input=KnownCodesInput(documents, equal))
+            tokens = materialize(recipe.storage, reusing)
+            tokenized.append((documents, tokens))
+        tables.append(tokens)
+    return tables

@@ -1,0 +1,40 @@
+# Coloured shapes, half of which have the caption of another image: the data of `make demo-compare`.
+
+dataset: captions
+workspace: workspace/shuffled
+sources: [{name: shuffled, kind: folder, path: workspace/shuffled-images}]
+
+scores:
+  - name: models
+    operators: [{use: similarity, encoder: {model: google/siglip2-base-patch16-224}}]
+    pool: {workers: 2, unit_rows: 64}
+duplicates: {perceptual: null}     # only equal files, because all images of a scene look the same
+hold_out: 0.1
+
+captions: {operator: {engine: given}}
+documents: {level: 64}
+tokenize: {operator: {level: 64, batch_rows: 8}, pool: {workers: 2}}
+pack: {packing: {tokens_per_pack: 500, token_slack: 1.1}}      # 8 images
+
+train:
+  steps: 400                       # `compare` sets them
+  optimizer: muon
+  learning_rate: 8e-3
+  weight_decay: 0.3
+  warmup_steps: 30
+  decay: cosine
+  scale_alpha: 0
+  zero_stage: 0
+  restrict_text_vocabulary: true
+  model:
+    hidden_size: 64
+    intermediate_size: 128
+    num_layers: 2
+    num_heads: 2
+    num_kv_heads: 2
+    qk_norm: true
+    image_inputs: accumulated
+    head: codebook
+    init_std: 0.06
+
+evaluate: {function: "nextscale.pipelines.demo.shapes:check"}

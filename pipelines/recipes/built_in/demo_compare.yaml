@@ -1,0 +1,11 @@
+# Does a rule over SigLIP 2's `caption_similarity` help if half of the captions are wrong?
+#   make demo-compare
+
+recipe: demo_captions
+variants:
+  baseline: {}
+  matching: {decide.rules: [{name: caption, top: 0.5, by: caption_similarity}]}
+  random_half: {decide.rules: [{name: coin, keep: "sample_id < '8'"}]}     # ids are hashes
+tokens: 200_000
+seeds: 5
+measure: colour_and_position       # the share of images that have both as in their prompt
