@@ -1,5 +1,6 @@
 """Read an experiment, and build the recipe of each of its variants."""
 
+import yaml
 import copy
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
@@ -42,7 +43,9 @@ class Variant:
 
     @property
     def label(self) -> str:
-        return ", ".join(f"{key}: {value}" for key, value in self.changes.items())
+        """Its changes as in YAML."""
+        text = yaml.safe_dump(self.changes, default_flow_style=True, sort_keys=False, width=1e9)
+        return text.strip()[1:-1]
 
 
 def load_experiment(

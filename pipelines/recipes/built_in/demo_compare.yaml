@@ -8,4 +8,5 @@ variants:
   random_half: {decide.rules: [{name: coin, keep: "sample_id < '8'"}]}     # ids are hashes
 tokens: 200_000
 seeds: 5
+sampling: {guidance: 1}            # guidance would hide much of what wrong captions do
 measure: colour_and_position       # the share of images that have both as in their prompt
