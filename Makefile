@@ -7,7 +7,7 @@ PACKAGE ?=
 TEST_OPTIONS ?= -n 3 --dist loadgroup --no-loadscope-reorder
 PACKAGES := __init__.py __init__.pyi docs infra operators tokenize_offline packing trainer pipelines
 
-.PHONY: help setup lint check test test-fast demo demo-model demo-compare bench peers clean
+.PHONY: help setup lint check test test-fast test-gpu demo demo-model demo-compare bench peers clean
 
 help:  ## list the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 14
@@ -35,6 +35,11 @@ test: setup  ## all tests, or those of one package: make test PACKAGE=packing
 
 test-fast: setup  ## the tests that take seconds
 	$(BIN)/pytest $(TEST_OPTIONS) -m 'not slow' tests/$(PACKAGE)
+
+test-gpu: setup  ## compare all GPU code with the CPU on your GPU, and measure how busy it is
+	$(BIN)/python -c "import sys, torch; torch.cuda.is_available() or sys.exit('make: PyTorch finds no GPU: make test uses a simulated one')"
+	$(BIN)/pytest -vs tests/test_gpu.py
+	$(BIN)/python -m tests.benchmarks.gpu_stages real
 
 demo: setup  ## curate, tokenize, pack and train on real photographs and clips
 	$(BIN)/python -m nextscale.pipelines.demo

@@ -35,11 +35,11 @@ ALLOCATOR = {
     "MALLOC_TRIM_THRESHOLD_": str(256 * 2**20),
     "MALLOC_MMAP_THRESHOLD_": str(32 * 2**20),
 }
-ENVIRONMENT = ALLOCATOR | {S3_ATTEMPTS: "12"}  # of all processes of a session
+# Of all processes of a session. Workers that have not reserved a GPU must not see one.
+ENVIRONMENT = ALLOCATOR | {S3_ATTEMPTS: "12", "RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO": "1"}
 START_S = 300  # Ray starts in seconds, but a busy machine may need minutes
 RAY_SETTINGS = {
     "RAY_USAGE_STATS_ENABLED": "0",
-    "RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO": "0",
     # By default, Ray retries a task without end if it runs out of memory. The engine continues
     # with smaller batches.
     "RAY_task_oom_retries": "3",
@@ -128,7 +128,8 @@ def _start(num_cpus: int | None) -> None:
             address="local",  # otherwise, Ray joins a cluster that runs on this machine
             num_cpus=num_cpus,
             include_dashboard=False,
-            object_store_memory=512 * 2**20,  # stages are fused, so they exchange little data
+            # Without GPUs, stages are fused and exchange little data.
+            object_store_memory=None if shutil.which("nvidia-smi") else 512 * 2**20,
         )
     except Exception as error:  # Ray raises this base class after a timeout
         raise ConfigError(
@@ -222,15 +223,20 @@ def _init(**options: Any) -> None:
 
 
 def wait_for_workers(
-    what: str, workers: int, num_cpus: float, num_gpus: float, min_workers: int = 1
+    what: str,
+    workers: int | None,
+    num_cpus: float,
+    num_gpus: float,
+    min_workers: int = 1,
+    memory_bytes: int = 0,
 ) -> int:
     """Return how many of these workers fit into the session, and wait for at least ``min_workers``.
 
-    ``num_cpus`` and ``num_gpus`` are those of each worker, which runs on one node. In a cluster,
+    None are as many as fit. The resources are those of each worker, on one node. In a cluster,
     the autoscaler is asked for the missing nodes. Raises ConfigError if they do not join in time.
     """
     started_s, is_waiting = time.monotonic(), False
-    while (num_fitting := _count_fitting(num_cpus, num_gpus)) < min_workers:
+    while (num_fitting := _count_fitting(num_cpus, num_gpus, memory_bytes)) < min_workers:
         needed = f"{min_workers} worker{'s' * (min_workers > 1)} with {num_cpus:g} CPUs"
         needed += f" and {num_gpus:g} GPUs" * (num_gpus > 0)
         problem = f"{what} needs {needed}, but only {num_fitting} fit into {describe_session()}"
@@ -241,12 +247,23 @@ def wait_for_workers(
         if not is_waiting:
             logger.warning(f"  {problem}: waiting for nodes")
             bundle = {"CPU": num_cpus, "GPU": num_gpus}
-            request_resources(bundles=[{k: v for k, v in bundle.items() if v}] * workers)
+            request_resources(bundles=[{k: v for k, v in bundle.items() if v}] * (workers or 1))
             is_waiting = True
         time.sleep(1)
     if is_waiting:
         request_resources(bundles=[])  # tasks keep the nodes from now on
-    return min(workers, num_fitting)
+    return min(workers or num_fitting, num_fitting)
+
+
+def default_gpus() -> float:
+    """Return the GPUs of a worker that can use one: 1 if the session has any, or else 0."""
+    return min(1.0, float(ray.cluster_resources().get("GPU", 0.0)))
+
+
+def largest_memory() -> int:
+    """Return the bytes that workers may reserve on the largest node with CPUs."""
+    nodes = [node["Resources"] for node in ray.nodes() if node["Alive"]]  # type: ignore[no-untyped-call]
+    return int(max((node.get("memory", 0) for node in nodes if node.get("CPU")), default=0))
 
 
 def run_on_other_nodes(work: Callable[[], None]) -> None:
@@ -272,12 +289,12 @@ def run_on_other_nodes(work: Callable[[], None]) -> None:
             pass  # the node has left
 
 
-def _count_fitting(num_cpus: float, num_gpus: float) -> int:
+def _count_fitting(num_cpus: float, num_gpus: float, memory_bytes: int) -> int:
     """Return how many workers fit on all nodes together."""
     count = 0
     for node in ray.nodes():  # type: ignore[no-untyped-call]
         if node["Alive"]:
-            needs = (("CPU", num_cpus), ("GPU", num_gpus))
+            needs = (("CPU", num_cpus), ("GPU", num_gpus), ("memory", memory_bytes))
             fitting = [int(node["Resources"].get(kind, 0.0) / n) for kind, n in needs if n]
             count += min(fitting, default=1 << 20)
     return count

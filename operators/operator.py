@@ -50,6 +50,19 @@ class OptionalAttributes(Operator, Protocol):
     asks_model: bool
     # Packages of optional extras that it imports later, checked before a run. Default: none.
     packages: tuple[str, ...]
+    # True: it gets a GPU if the session has one. False: it never runs in a worker with a GPU.
+    # Default: it runs there if its pool sets `num_gpus`.
+    needs_device: bool
+    # Whether it calls a server, so that its pool has one worker by default. Default: False.
+    sends_requests: bool
+    # Of its weights in a worker without a GPU, which limits the number of workers. Default: 0.
+    memory_gb: float
+
+    def preprocess(self, batch: pa.Table) -> Iterable[Any]:
+        """Return the model's input for each row, such as bytes at its size. Runs on CPU workers."""
+
+    def infer(self, batch: pa.Table, inputs: Iterable[Any]) -> pa.Table:
+        """Do the rest of ``__call__``. The batch has no media, and failed rows no input (None)."""
 
     def prepare(self) -> None:
         """Download and check its models. Runs on each node before a run that needs the operator."""
@@ -92,6 +105,15 @@ def encoder_of(operator: Operator) -> ImageFeatures | None:
 
 def asks_model(operator: Operator) -> bool:
     return getattr(operator, "asks_model", False)
+
+
+def is_custom(operator: Operator) -> bool:
+    return not is_built_in(type(operator)) or isinstance(operator, FunctionOperator)
+
+
+def needs_device(operator: Operator) -> bool | None:
+    """Return whether an operator can use a GPU; None if a custom one does not declare it."""
+    return getattr(operator, "needs_device", None if is_custom(operator) else False)
 
 
 def with_encoders(operators: Iterable[Operator]) -> tuple[Operator, ...]:
@@ -177,21 +199,27 @@ def check_declaration(operator: Operator) -> None:
             )
 
 
-def apply(operator: Operator, batch: pa.Table) -> pa.Table:
+def apply(operator: Operator, batch: pa.Table, inputs: Iterable[Any] | None = None) -> pa.Table:
     """Run an operator on a batch and check its result. NaN and infinities become null.
+
+    With ``inputs``, which are the results of its ``preprocess``, only its ``infer`` runs.
 
     Raises PluginError, with the name of the operator, if code from outside the project fails or
     returns a table that contradicts its declaration. Errors of built-in operators are our bugs and
     are raised unchanged.
     """
-    if is_built_in(type(operator)) and not isinstance(operator, FunctionOperator):
-        return _remove_nan(operator(batch), operator.writes)
+
+    def call(rows: pa.Table) -> pa.Table:
+        return operator(rows) if inputs is None else operator.infer(rows, inputs)  # type: ignore[attr-defined]
+
+    if not is_custom(operator):
+        return _remove_nan(call(batch), operator.writes)
     # The operator would not run again if a column changed that it does not declare.
     declared = {"sample_id", "error", *operator.reads}
     given = batch.select([name for name in batch.column_names if name in declared])
     name = name_of(operator)
     try:
-        result = operator(given)
+        result = call(given)
     except Exception as error:
         advice = ": add the column to `reads`" if "exist in schema" in str(error) else ""
         if "NoneType" in str(error) and "error" in given.column_names:

@@ -285,7 +285,7 @@ def require_pools(
     from nextscale.infra.cluster import wait_for_workers  # imports Ray
 
     for place, pool in recipe.pools(curate_only).items():
-        wait_for_workers(f"{place}.pool", pool.workers, pool.num_cpus, pool.num_gpus)
+        wait_for_workers(f"{place}.pool", pool.workers, pool.num_cpus, pool.num_gpus or 0)
     wait_for_engines(recipe, outdated)
     prepare_models(outdated)
 

@@ -131,13 +131,16 @@ def ray_session(s3_server: str) -> Iterator[None]:
 
     It starts after the S3 server, because its workers keep the variables of that moment.
     """
-    from nextscale.infra.cluster import session
+    from nextscale.infra import cluster
     from nextscale.infra.store.storage import S3_ATTEMPTS
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("RAY_OVERRIDE_RESOURCES", '{"GPU": 2}')
         patch.setenv("RAY_health_check_period_ms", "300")  # a killed node is lost after 5 checks
-        with session(num_cpus=4):
+        # Only pools with `num_gpus` use them, because each actor needs seconds to start.
+        patch.setattr(cluster, "default_gpus", lambda: 0.0)
+        with cluster.session(num_cpus=4):
+            patch.delenv("RAY_OVERRIDE_RESOURCES")
             patch.delenv(S3_ATTEMPTS)  # for tests of stores that do not answer
             yield
 

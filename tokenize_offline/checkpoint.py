@@ -69,13 +69,13 @@ def load(path: str | Path = "", device: "str | torch.device" = "cpu") -> "Tokeni
     with torch.device("meta"):  # allocates no memory for the initial weights
         tokenizer = Tokenizer(read_settings(path))
     try:
-        weights = load_file(path, str(device))
+        weights = load_file(path)
         tokenizer.load_state_dict({k: v.float() for k, v in weights.items()}, assign=True)
     except (SafetensorError, RuntimeError) as error:
         reason = " ".join(str(error).split())[:500]
         raise ConfigError(f"tokenizer {path} cannot be loaded: {reason}") from None
     # Convolutions are fastest with channels last.
-    tokenizer = tokenizer.to(memory_format=torch.channels_last)
+    tokenizer = tokenizer.to(device, memory_format=torch.channels_last)  # type: ignore[call-overload]
     return tokenizer.eval().requires_grad_(False)
 
 

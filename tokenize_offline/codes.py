@@ -13,7 +13,7 @@ from torch import Tensor
 
 from nextscale.infra.image.pixels import DecodeError, Pixels, resize_crop
 from nextscale.infra.image.pixels import decode as decode_image
-from nextscale.infra.networks.memory import max_batch_rows
+from nextscale.infra.networks.memory import max_batch_rows, to_device
 from nextscale.infra.sequence.schedules import NUM_SCALES, SCHEDULES, Schedule, nearest
 from nextscale.tokenize_offline.correction import Correction, Encoded, encode
 from nextscale.tokenize_offline.model.quantizer import exact_float32
@@ -59,7 +59,7 @@ def extract(
     parts, batches = [], []
     for start in range(0, len(pixels), batch_rows):
         with exact_float32(tokenizer.device):
-            batch = to_unit(pixels[start : start + batch_rows]).to(tokenizer.device)
+            batch = to_unit(pixels[start : start + batch_rows], tokenizer.device)
             parts.append(tokenizer.features(batch))
     features = torch.cat(parts)
     # On a CPU, codes do not depend on the group, and several images take half of the time.
@@ -149,9 +149,9 @@ def per_scale(marks: NDArray[np.bool_], schedule: Schedule, num_scales: int) -> 
     return np.add.reduceat(marks, starts, axis=1, dtype=np.int32)
 
 
-def to_unit(images: Sequence[Pixels]) -> Tensor:
+def to_unit(images: Sequence[Pixels], device: str | torch.device = "cpu") -> Tensor:
     """Convert images [H, W, 3] of one size to a tensor [B, 3, H, W] in [-1, 1]."""
-    stacked = torch.from_numpy(np.stack(images)).permute(0, 3, 1, 2)
+    stacked = to_device(torch.from_numpy(np.stack(images)), device).permute(0, 3, 1, 2)
     return stacked.float() / 127.5 - 1  # channels last in memory, which convolutions prefer
 
 

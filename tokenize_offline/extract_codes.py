@@ -2,7 +2,7 @@
 
 import re
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, fields, replace
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 import numpy as np
 import pyarrow as pa
 
+from nextscale.infra.config import check_range
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import DecodeError, Pixels
 from nextscale.infra.schema import TOKENS, digest
@@ -30,11 +31,17 @@ _MAX_WAITING = 64  # decoded images that wait for others of their schedule, unle
 class _PendingImage(NamedTuple):
     """An image of the batch, and the token segment that gets its codes."""
 
-    row: int
-    segment: int
+    segment: dict[str, Any]
     rgb: Pixels
     sample_id: str  # seeds the noise
     role: str
+
+
+class _Converted(NamedTuple):
+    """The token segments of a document, and the images that need codes, with their schedules."""
+
+    segments: list[dict[str, Any]]
+    images: list[tuple[int, _PendingImage]]
 
 
 @dataclass(frozen=True)
@@ -52,7 +59,8 @@ class ExtractCodes:
     writes: ClassVar[pa.Schema] = pa.schema(
         [TOKENS.field(name) for name in ("segments", "num_tokens", "num_loss", "num_pairs")]
     )
-    version: ClassVar[int] = 3
+    version: ClassVar[int] = 4
+    needs_device: ClassVar[bool] = True
     not_in_output: ClassVar[tuple[str, ...]] = ("device",)
 
     level: int = 256
@@ -65,14 +73,13 @@ class ExtractCodes:
     temperature: float = 0.1
     seed: int = 0
     noise_variant: int = 0
-    batch_rows: int = 1  # images per batch; 1 is fastest on a CPU, a GPU needs more
+    batch_rows: int | None = None  # images per batch; null: 1 on a CPU, 16 on a GPU
     device: str = ""  # cpu, cuda or cuda:N; "": a GPU if one is available
 
     def __post_init__(self) -> None:
         if self.level not in NUM_SCALES:
             raise ConfigError(f"level is {self.level}: choose {', '.join(map(str, NUM_SCALES))}")
-        if self.batch_rows < 1:
-            raise ConfigError(f"batch_rows is {self.batch_rows}: use 1 or more")
+        check_range(self, ("batch_rows",), 1)
         if self.device and not re.fullmatch(r"cpu|cuda(:\d+)?", self.device):
             raise ConfigError(f"device is {self.device!r}: use cpu, cuda, or '' for any")
         for rate in self._rates.values():
@@ -127,6 +134,10 @@ class ExtractCodes:
             raise ConfigError(f"device is {self.device}, but no GPU is visible: set pool.num_gpus")
         return checkpoint.load(self.checkpoint, self.device or ("cuda" if has_gpu else "cpu"))
 
+    @property
+    def _batch_rows(self) -> int:
+        return self.batch_rows or (1 if self._tokenizer.device.type == "cpu" else 16)
+
     @cached_property
     def _text(self) -> text.TextTokenizer:
         tokenizer = text.load(self.vocabulary)
@@ -140,30 +151,43 @@ class ExtractCodes:
         return {field.name: getattr(self, field.name) for field in fields(self)}
 
     def __call__(self, batch: pa.Table) -> pa.Table:
+        return self.infer(batch, self.preprocess(batch))
+
+    def preprocess(self, batch: pa.Table) -> Iterator[_Converted | dict[str, str] | None]:
+        """Yield each document with its text ids and decoded images, or its new error."""
+        for row, doc_id in enumerate(batch["doc_id"].to_pylist()):
+            if batch["error"][row].is_valid:
+                yield None
+                continue
+            try:
+                segments, pending = self._convert(batch["segments"][row].as_py(), doc_id)
+            except DecodeError as error:
+                yield {"stage": STAGE, "type": error.type, "message": str(error)}
+                continue
+            if KNOWN_IMAGES in batch.column_names and (known := batch[KNOWN_IMAGES][row].as_py()):
+                for (_, image), coded in zip(pending, known, strict=True):
+                    image.segment.update(coded)
+                pending = []
+            yield _Converted(segments, pending)
+
+    def infer(
+        self, batch: pa.Table, inputs: Iterable[_Converted | dict[str, str] | None]
+    ) -> pa.Table:
         errors = batch["error"].to_pylist()
         documents: list[list[dict[str, Any]] | None] = [None] * len(batch)
         images: dict[int, list[_PendingImage]] = defaultdict(list)  # by schedule
-        for row, doc_id in enumerate(batch["doc_id"].to_pylist()):
-            if errors[row] is not None:
+        for row, converted in enumerate(inputs):
+            if not isinstance(converted, _Converted):
+                errors[row] = errors[row] or converted
                 continue
-            try:
-                stored = batch["segments"][row].as_py()
-                segments, pending = self._convert(stored, doc_id, row)
-                documents[row] = segments
-            except DecodeError as error:
-                errors[row] = {"stage": STAGE, "type": error.type, "message": str(error)}
-                continue
-            if KNOWN_IMAGES in batch.column_names and (known := batch[KNOWN_IMAGES][row].as_py()):
-                for (_, image), segment in zip(pending, known, strict=True):
-                    segments[image.segment] = segment
-                continue
-            for schedule, image in pending:
+            documents[row] = converted.segments
+            for schedule, image in converted.images:
                 images[schedule].append(image)
-                if sum(map(len, images.values())) == max(_MAX_WAITING, 8 * self.batch_rows):
+                if sum(map(len, images.values())) == max(_MAX_WAITING, 8 * self._batch_rows):
                     most = max(images, key=lambda schedule: len(images[schedule]))
-                    self._encode(most, images.pop(most), documents)
+                    self._encode(most, images.pop(most))
         for schedule in sorted(images):
-            self._encode(schedule, images[schedule], documents)
+            self._encode(schedule, images[schedule])
         counts = [None if d is None else layout.count(map(_as_layout, d)) for d in documents]
         columns: dict[str, list[Any]] = {"segments": documents, "error": errors}
         for name in layout.Counts._fields:
@@ -174,13 +198,8 @@ class ExtractCodes:
             batch = batch.append_column(field, pa.array(values, field.type))
         return batch
 
-    def _convert(
-        self, stored: Sequence[dict[str, Any]] | None, doc_id: str, row: int
-    ) -> tuple[list[dict[str, Any]], list[tuple[int, _PendingImage]]]:
-        """Convert the segments of a document; return them and the images that need codes.
-
-        Each image is returned with the index of its schedule. Raises DecodeError.
-        """
+    def _convert(self, stored: Sequence[dict[str, Any]] | None, doc_id: str) -> _Converted:
+        """Convert the segments of a document. Raises DecodeError."""
         from nextscale.tokenize_offline.codes import read_stored
 
         if not stored:
@@ -205,7 +224,6 @@ class ExtractCodes:
             name = segment["sample_id"] or doc_id
             if any(image.sample_id == name and image.role == role for _, image in pending):
                 name = f"{name}/{index}"  # the frames of a clip have different noise
-            pending.append((schedule.index, _PendingImage(row, len(segments), rgb, name, role)))
             segments.append(
                 {
                     "kind": "image",
@@ -216,16 +234,12 @@ class ExtractCodes:
                     "sample_id": segment["sample_id"],
                 }
             )
+            pending.append((schedule.index, _PendingImage(segments[-1], rgb, name, role)))
         is_chat = stored[-1]["kind"] == "text" and stored[-1]["role"] is not None
         chats.add_end(segments, self._text, is_chat)
-        return segments, pending
+        return _Converted(segments, pending)
 
-    def _encode(
-        self,
-        index: int,
-        images: Sequence[_PendingImage],
-        documents: list[list[dict[str, Any]] | None],
-    ) -> None:
+    def _encode(self, index: int, images: Sequence[_PendingImage]) -> None:
         """Add the codes of all images of one schedule to their segments."""
         from nextscale.tokenize_offline.codes import extract, per_scale
 
@@ -239,7 +253,7 @@ class ExtractCodes:
             schedule,
             num_scales,
             self.correction,
-            self.batch_rows,
+            self._batch_rows,
             [self._rates[image.role] for image in images],
         )
         flips = encoded.input_codes != encoded.target_codes
@@ -250,9 +264,7 @@ class ExtractCodes:
             "flipped": per_scale(flips, schedule, num_scales),
         }
         for position, image in enumerate(images):
-            document = documents[image.row]
-            assert document is not None
-            document[image.segment] |= {name: codes[position] for name, codes in columns.items()}
+            image.segment.update({name: codes[position] for name, codes in columns.items()})
 
 
 def _as_layout(segment: dict[str, Any]) -> layout.Segment:

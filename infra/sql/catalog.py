@@ -59,8 +59,8 @@ _RUN_COLUMNS = {
     "retry",
     "BIGINT": "rows_in rows_out rows_failed num_cpus units rows_computed rows_retried "
     "rows_recovered",
-    "DOUBLE": "started_unix_s duration_s load_s operators_s write_s cpu_s reserved_cpu_s gpu_s "
-    "cost images tokens vlm_tokens generated_images smaller_batches",
+    "DOUBLE": "started_unix_s duration_s load_s operators_s write_s device_s waited_s cpu_s "
+    "reserved_cpu_s gpu_s cost images tokens vlm_tokens generated_images smaller_batches",
     "VARCHAR[]": "inputs",
     "JSON": "config versions pool session",
 }
@@ -115,6 +115,16 @@ def connect(
         for view in make_views(storage, absolute=True, query=query, at_s=at_s):
             con.execute(view.statement)
     return con
+
+
+def machine_limits() -> tuple[str, int]:
+    """Return the ``memory_limit`` and ``threads`` of `connect` for a step that has this machine."""
+    with duckdb.connect() as con:  # its defaults respect the limits of a container
+        [(memory, threads)] = con.execute(
+            "SELECT current_setting('memory_limit'), current_setting('threads')"
+        ).fetchall()
+    size, unit = memory.split()
+    return f"{float(size) / 4} {unit}", int(threads)  # Ray's workers keep their models
 
 
 def records(

@@ -8,15 +8,18 @@ from typing import TYPE_CHECKING, ClassVar
 
 import numpy as np
 import pyarrow as pa
-from numpy.typing import NDArray
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import Pixels, images_of, to_struct
 from nextscale.infra.lazy_modules import cv2
 from nextscale.infra.schema import ERROR_TYPE, column, make_schema
-from nextscale.operators.models.fixed_batches import Network, choose_device, run_fixed
+from nextscale.operators.models.fixed_batches import (
+    Inputs,
+    Network,
+    prepare_rows,
+    run_fixed,
+)
 from nextscale.operators.models.image_features import (
-    Features,
     ImageFeatures,
     features_of,
     require_encoder,
@@ -46,13 +49,14 @@ class Aesthetics:
     writes: ClassVar[pa.Schema] = make_schema(
         column("aesthetic", pa.float32(), "1..10", "mean aesthetic rating the model expects")
     )
-    version: ClassVar[int] = 1
+    version: ClassVar[int] = 2
+    needs_device: ClassVar[bool] = True
     packages: ClassVar[tuple[str, ...]] = ("torch",)
 
     encoder: ImageFeatures | None = None  # default with a `head`: that of the recipe
     head: str = ""  # path of the head's weights, for an encoder
     batch_rows: int = 16  # images per forward pass, without an encoder
-    device: str = "cpu"  # without an encoder
+    device: str = "auto"  # without an encoder: cpu, cuda or cuda:N; auto: a GPU if there is one
 
     def __post_init__(self) -> None:
         if self.encoder is not None and not self.head:
@@ -83,34 +87,39 @@ class Aesthetics:
             self(encoder(pa.table({"image": grey, "error": pa.nulls(1, ERROR_TYPE)})))
 
     def __call__(self, batch: pa.Table) -> pa.Table:
+        return self.infer(batch, self.preprocess(batch))
+
+    def preprocess(self, batch: pa.Table) -> Inputs:
         if self.encoder is None:
-            images = images_of(batch)
-            ratings = run_fixed(images, self._load_nima, self.batch_rows, self.device)
+            return prepare_rows(_prepare_nima, images_of(batch))
+        return features_of(batch, self.encoder)
+
+    def infer(self, batch: pa.Table, inputs: Inputs) -> pa.Table:
+        if self.encoder is None:
+            ratings = run_fixed(inputs, _load_nima, self.batch_rows, self.device)
         else:
-            features = features_of(batch, self.encoder)
             rows, device = self.encoder.batch_rows, self.encoder.device
-            ratings = run_fixed(features, self._load_head, rows, device)
+            ratings = run_fixed(inputs, self._load_head, rows, device)
         scores = [None if rating is None else float(rating) for rating in ratings]
         return batch.append_column(self.writes.field("aesthetic"), pa.array(scores, pa.float32()))
 
-    def _load_nima(self) -> Network[Pixels]:
-        import torch
-
-        from nextscale.operators.models.mobilenets import load_nima
-
-        network = load_nima(self.device)
-        ratings = torch.arange(1.0, 11.0, device=self.device)
-        return Network(_prepare_nima, lambda images: network(images) @ ratings)
-
-    def _load_head(self) -> Network[Features]:
-        assert self.encoder is not None
-        head = load_head(self.head, choose_device(self.encoder.device))
+    def _load_head(self, device: str) -> Network:
+        head = load_head(self.head, device)
 
         def rate(features: "Tensor") -> "Tensor":
             _check_size(head, self.head, features.shape[1])
             return head(features)[:, 0]
 
-        return Network(np.asarray, rate)
+        return rate
+
+
+def _load_nima(device: str) -> Network:
+    import torch
+
+    from nextscale.operators.models.mobilenets import load_nima
+
+    network, ratings = load_nima(device), torch.arange(1.0, 11.0, device=device)
+    return lambda images: network(images) @ ratings
 
 
 @lru_cache(maxsize=4)
@@ -149,7 +158,6 @@ def _check_size(head: "nn.Sequential", path: str, num_features: int) -> None:
         )
 
 
-def _prepare_nima(rgb: Pixels) -> NDArray[np.float32]:
+def _prepare_nima(rgb: Pixels) -> Pixels:
     # As in the network's training (the image loader of Keras): nearest pixel, squeezed to a square.
-    square = cv2.resize(rgb, (224, 224), interpolation=cv2.INTER_NEAREST_EXACT)
-    return np.asarray(square, np.float32).transpose(2, 0, 1) / np.float32(127.5) - np.float32(1)
+    return np.asarray(cv2.resize(rgb, (224, 224), interpolation=cv2.INTER_NEAREST_EXACT))

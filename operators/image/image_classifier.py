@@ -8,9 +8,15 @@ from typing import TYPE_CHECKING, Any, ClassVar
 import pyarrow as pa
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.image.pixels import Pixels, images_of
+from nextscale.infra.image.pixels import images_of
 from nextscale.infra.schema import column
-from nextscale.operators.models.fixed_batches import Network, choose_device, run_fixed
+from nextscale.operators.models.fixed_batches import (
+    Inputs,
+    Network,
+    choose_dtype,
+    prepare_rows,
+    run_fixed,
+)
 from nextscale.operators.models.hub import Checkpoint, find_checkpoint
 
 if TYPE_CHECKING:
@@ -31,6 +37,7 @@ class ImageClassifier:
 
     reads: ClassVar[tuple[str, ...]] = ("image", "error")
     version: ClassVar[int] = 2
+    needs_device: ClassVar[bool] = True
     packages: ClassVar[tuple[str, ...]] = ("torch", "transformers")
     not_in_output: ClassVar[tuple[str, ...]] = ("model", "revision")  # their hash is the identity
 
@@ -73,13 +80,17 @@ class ImageClassifier:
         """The commit, or the hashes of the folder's files."""
         return self.checkpoint.identity
 
+    @property
+    def memory_gb(self) -> float:
+        return self.checkpoint.size_gb
+
     def prepare(self) -> None:
         """Download the model. Raises ConfigError unless it has a trained head with the classes."""
         self.checkpoint.check()
         folder = self.checkpoint.download()
         if not any(folder.glob("model*.safetensors")):
             raise ConfigError(f"model {self.model!r} has no safetensors weights: choose another")
-        network, _ = load_classifier.__wrapped__(folder, "cpu")
+        network = load_classifier.__wrapped__(folder, "cpu")
         known = network.config.id2label.values()
         if unknown := [c for some in self._classes.values() for c in some if c not in known]:
             raise ConfigError(
@@ -88,7 +99,15 @@ class ImageClassifier:
             )
 
     def __call__(self, batch: pa.Table) -> pa.Table:
-        rows = run_fixed(images_of(batch), self._load, self.batch_rows, self.device)
+        return self.infer(batch, self.preprocess(batch))
+
+    def preprocess(self, batch: pa.Table) -> Inputs:
+        # Floats instead of bytes, because processors may do more than to normalise them.
+        processor = _load_processor(self.checkpoint.download())
+        return prepare_rows(lambda rgb: processor(rgb)["pixel_values"][0], images_of(batch))
+
+    def infer(self, batch: pa.Table, inputs: Inputs) -> pa.Table:
+        rows = run_fixed(inputs, self._load, self.batch_rows, self.device)
         for i, field in enumerate(self.writes):
             scores = [None if row is None else float(row[i]) for row in rows]
             batch = batch.append_column(field, pa.array(scores, field.type))
@@ -101,11 +120,10 @@ class ImageClassifier:
             for name, classes in self.columns.items()
         }
 
-    def _load(self) -> Network[Pixels]:
+    def _load(self, device: str) -> Network:
         import torch
-        from PIL import Image
 
-        network, processor = load_classifier(self.checkpoint.download(), choose_device(self.device))
+        network = load_classifier(self.checkpoint.download(), device)
         config = network.config
         # As the pipeline of transformers decides it.
         is_multi_label = (
@@ -116,30 +134,33 @@ class ImageClassifier:
             for classes in self._classes.values()
         ]
 
-        def prepare(rgb: Pixels) -> "Tensor":
-            return processor(Image.fromarray(rgb), return_tensors="pt")["pixel_values"][0]
-
         def classify(images: "Tensor") -> "Tensor":
-            logits = network(images).logits
+            logits = network(images.to(network.dtype)).logits.float()
             if is_multi_label:
                 scores = [logits.sigmoid()[:, column].amax(1) for column in columns]
             else:
                 scores = [logits.softmax(-1)[:, column].sum(1) for column in columns]
             return torch.stack(scores, 1).clamp(max=1)  # a sum may be rounded up
 
-        return Network(prepare, classify)
+        return classify
 
 
 @lru_cache(maxsize=4)
-def load_classifier(folder: Path, device: str) -> tuple[Any, Any]:
-    """Load the model in ``folder`` in fp32, and its image processor, once per process.
+def load_classifier(folder: Path, device: str) -> Any:
+    """Load the model in ``folder`` once per process: in fp32, or in bf16 on a GPU that has it.
 
     Raises ConfigError if weights are missing, for which transformers would use random values.
     """
-    import torch
-    from transformers import AutoImageProcessor, AutoModelForImageClassification
+    from transformers import AutoModelForImageClassification
 
     from nextscale.operators.models.transformers_encoder import load_weights
 
-    network = load_weights(AutoModelForImageClassification, folder, torch.float32)
-    return network.to(device), AutoImageProcessor.from_pretrained(folder)
+    dtype = choose_dtype("fp32" if device == "cpu" else "auto", device)
+    return load_weights(AutoModelForImageClassification, folder, dtype).to(device)
+
+
+@lru_cache(maxsize=4)
+def _load_processor(folder: Path) -> Any:
+    from nextscale.operators.models.transformers_encoder import load_processor
+
+    return load_processor(folder)

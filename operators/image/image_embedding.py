@@ -3,15 +3,13 @@
 from dataclasses import dataclass
 from typing import ClassVar
 
-import numpy as np
 import pyarrow as pa
-from numpy.typing import NDArray
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.arrays import resize
-from nextscale.infra.image.pixels import Pixels, images_of
+from nextscale.infra.image.pixels import images_of
 from nextscale.infra.schema import column, make_schema
-from nextscale.operators.models.fixed_batches import Network, run_fixed
+from nextscale.operators.models.fixed_batches import Inputs, Network, prepare_rows, run_fixed
 from nextscale.operators.models.image_features import ImageFeatures, features_of, to_lists
 from nextscale.operators.models.model_files import EFFICIENTNET, hash_file
 
@@ -32,16 +30,20 @@ class ImageEmbedding:
     writes: ClassVar[pa.Schema] = make_schema(
         column("embedding", pa.list_(pa.float16()), "", "L2-normalised; compare by cosine")
     )
-    version: ClassVar[int] = 1
+    version: ClassVar[int] = 2
     packages: ClassVar[tuple[str, ...]] = ("torch",)
 
     encoder: ImageFeatures | None = None  # default: that of the recipe, if it has one
     batch_rows: int = 16  # images per forward pass, without an encoder
-    device: str = "cpu"  # without an encoder
+    device: str = "auto"  # without an encoder: cpu, cuda or cuda:N; auto: a GPU if there is one
 
     def __post_init__(self) -> None:
         if self.batch_rows < 1:
             raise ConfigError(f"batch_rows is {self.batch_rows}: choose at least 1")
+
+    @property
+    def needs_device(self) -> bool:
+        return self.encoder is None
 
     @property
     def reads(self) -> tuple[str, ...]:
@@ -53,22 +55,23 @@ class ImageEmbedding:
         return "" if self.encoder else hash_file(EFFICIENTNET)
 
     def __call__(self, batch: pa.Table) -> pa.Table:
+        return self.infer(batch, self.preprocess(batch))
+
+    def preprocess(self, batch: pa.Table) -> Inputs:
         if self.encoder:
-            rows = features_of(batch, self.encoder)
-        else:
-            rows = run_fixed(images_of(batch), self._load, self.batch_rows, self.device)
+            return features_of(batch, self.encoder)
+        # Squeezed instead of cropped, because copies are often cropped themselves.
+        return prepare_rows(lambda rgb: resize(rgb, _SIDE, _SIDE), images_of(batch))
+
+    def infer(self, batch: pa.Table, inputs: Inputs) -> pa.Table:
+        rows = [*inputs] if self.encoder else run_fixed(inputs, _load, self.batch_rows, self.device)
         return batch.append_column(self.writes.field(0), to_lists(rows, pa.float16()))
 
-    def _load(self) -> Network[Pixels]:
-        from torch.nn.functional import normalize
 
-        from nextscale.operators.models.mobilenets import load_efficientnet
+def _load(device: str) -> Network:
+    from torch.nn.functional import normalize
 
-        network = load_efficientnet(self.device)
-        return Network(_prepare, lambda images: normalize(network.features(images).sqrt(), dim=-1))
+    from nextscale.operators.models.mobilenets import load_efficientnet
 
-
-def _prepare(rgb: Pixels) -> NDArray[np.float32]:
-    # Squeezed instead of cropped, because copies are often cropped themselves.
-    square = resize(rgb, _SIDE, _SIDE).astype(np.float32)
-    return (square.transpose(2, 0, 1) - np.float32(127)) / np.float32(128)
+    network = load_efficientnet(device)
+    return lambda images: normalize(network.features(images).sqrt(), dim=-1)

@@ -22,6 +22,7 @@ class CaptionSimilarity:
     """
 
     version: ClassVar[int] = 2
+    needs_device: ClassVar[bool] = True
 
     encoder: ImageFeatures | None = None  # default: that of the recipe
     of: Literal["caption", "text"] = "caption"  # the given caption, or the generated one

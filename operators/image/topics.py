@@ -14,10 +14,10 @@ from safetensors import safe_open
 
 from nextscale.infra.config import check_range
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.image.pixels import Pixels, images_of, resize_crop
+from nextscale.infra.image.pixels import images_of, resize_crop
 from nextscale.infra.schema import column, make_schema
 from nextscale.operators.columns import append_rows
-from nextscale.operators.models.fixed_batches import Network, run_fixed
+from nextscale.operators.models.fixed_batches import Inputs, Network, prepare_rows, run_fixed
 from nextscale.operators.models.image_features import Features, ImageFeatures, features_of
 from nextscale.operators.models.model_files import EFFICIENTNET, TOPIC_EMBEDDINGS, hash_file
 from nextscale.operators.models.thresholds import default_threshold
@@ -84,7 +84,7 @@ class Topics:
     Raises ConfigError for unknown topics and for prompts or templates that cannot be used.
     """
 
-    version: ClassVar[int] = 2
+    version: ClassVar[int] = 3
     packages: ClassVar[tuple[str, ...]] = ("torch",)
 
     encoder: ImageFeatures | None = None  # default: that of the recipe, if it has one
@@ -98,7 +98,7 @@ class Topics:
     # With an encoder: a prompt's feature is the mean over these templates.
     templates: tuple[str, ...] = ("a photo of {}.", "an image showing {}.")
     batch_rows: int = 16  # images per forward pass, without an encoder
-    device: str = "cpu"  # without an encoder
+    device: str = "auto"  # without an encoder: cpu, cuda or cuda:N; auto: a GPU if there is one
 
     def __post_init__(self) -> None:
         check_range(self, ("batch_rows",), 1)
@@ -125,6 +125,10 @@ class Topics:
                 for name in (self.names if self.encoder else ())
             ),
         )
+
+    @property
+    def needs_device(self) -> bool:
+        return self.encoder is None
 
     @property
     def reads(self) -> tuple[str, ...]:
@@ -155,11 +159,18 @@ class Topics:
             _ = self._prompt_features
 
     def __call__(self, batch: pa.Table) -> pa.Table:
+        return self.infer(batch, self.preprocess(batch))
+
+    def preprocess(self, batch: pa.Table) -> Inputs:
         if self.encoder is None:
-            outputs = run_fixed(images_of(batch), self._load_conse, self.batch_rows, self.device)
+            return prepare_rows(lambda rgb: resize_crop(rgb, 224, 224)[0], images_of(batch))
+        return features_of(batch, self.encoder)
+
+    def infer(self, batch: pa.Table, inputs: Inputs) -> pa.Table:
+        if self.encoder is None:
+            outputs = run_fixed(inputs, self._load_conse, self.batch_rows, self.device)
         else:
-            features = features_of(batch, self.encoder)
-            outputs = [None if row is None else self._zero_shot(row) for row in features]
+            outputs = [None if row is None else self._zero_shot(row) for row in inputs]
         names, floor = self.names, self._min_score()
         columns = self.writes.names[2:]  # one per topic, with an encoder
         rows: list[dict[str, Any]] = [{} for _ in outputs]
@@ -195,17 +206,17 @@ class Topics:
                 "For others, set `encoder`, or use tests/maintenance/make_embeddings.py"
             )
 
-    def _load_conse(self) -> Network[Pixels]:
+    def _load_conse(self, device: str) -> Network:
         import torch
         from torch.nn.functional import normalize
 
         from nextscale.operators.models.mobilenets import load_efficientnet
 
-        network = load_efficientnet(self.device)
+        network = load_efficientnet(device)
         known = list(_read_prompts(self._embeddings_file))
         with safe_open(self._embeddings_file, "np") as file:
             labels, topics = (
-                torch.from_numpy(file.get_tensor(name)).float().to(self.device)
+                torch.from_numpy(file.get_tensor(name)).float().to(device)
                 for name in ("labels", "topics")
             )
         topics = topics[[known.index(name) for name in self.names]]
@@ -215,7 +226,7 @@ class Topics:
             combination = (shares[..., None] * labels[best]).sum(1)
             return normalize(combination, dim=-1) @ topics.T * shares.sum(1, keepdim=True)
 
-        return Network(_prepare, score)
+        return score
 
     @cached_property
     def _prompt_features(self) -> list[Features]:
@@ -246,8 +257,3 @@ def _read_prompts(file: Path) -> dict[str, list[str]]:
     with safe_open(file, "np") as opened:
         prompts: dict[str, list[str]] = json.loads(opened.metadata()["topics"])
     return prompts
-
-
-def _prepare(rgb: Pixels) -> NDArray[np.float32]:
-    square, _ = resize_crop(rgb, 224, 224)
-    return (square.astype(np.float32).transpose(2, 0, 1) - np.float32(127)) / np.float32(128)

@@ -5,15 +5,13 @@ on the number of rows beside it. Here every batch has ``batch_rows`` rows; the l
 with zeros.
 """
 
-from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from nextscale.infra.networks.memory import max_batch_rows
+from nextscale.infra.networks.memory import max_batch_rows, to_device
 
 if TYPE_CHECKING:  # torch takes seconds to import, and recipes import all operators
     import torch
@@ -22,15 +20,15 @@ if TYPE_CHECKING:  # torch takes seconds to import, and recipes import all opera
 Row = TypeVar("Row")
 
 
-class Network(NamedTuple, Generic[Row]):
-    """A loaded network.
+Network = Callable[["Tensor"], "Tensor"]
+"""Maps a batch of inputs to outputs [batch_rows, ...]."""
+Inputs = Iterable[NDArray[Any] | None]
+"""The input of a network for each row, all with one shape; None for rows without one."""
 
-    ``prepare`` converts a row to the network's input on the CPU, with one shape for all rows.
-    ``forward`` maps a batch of inputs to outputs [batch_rows, ...].
-    """
 
-    prepare: Callable[[Row], ArrayLike]
-    forward: "Callable[[Tensor], Tensor]"
+def prepare_rows(prepare: Callable[[Row], ArrayLike], rows: Iterable[Row | None]) -> Inputs:
+    """Yield the input of each row. Images should stay bytes, which are normalised on the device."""
+    return (None if row is None else np.asarray(prepare(row)) for row in rows)
 
 
 def choose_device(device: str) -> str:
@@ -55,51 +53,31 @@ def choose_dtype(precision: str, device: str) -> "torch.dtype":
 
 
 def run_fixed(
-    rows: Sequence[Row | None],
-    load: Callable[[], Network[Row]],
-    batch_rows: int,
-    device: str = "cpu",
+    inputs: Inputs, load: Callable[[str], Network], batch_rows: int, device: str = "cpu"
 ) -> list[NDArray[np.float32] | None]:
-    """Return one output per row; None where the row is None.
+    """Return one output per row; None where the input is None.
 
-    ``load`` is called only if there are rows to compute. Computes on ``device`` in fp32 without
-    TF32, with deterministic algorithms. For an accelerator, threads prepare rows in advance, as
-    many as torch may use.
+    ``load`` receives the device, and is called only if there are rows to compute. The network runs
+    without TF32, with deterministic algorithms.
     """
-    outputs: list[NDArray[np.float32] | None] = [None] * len(rows)
-    present = [i for i, row in enumerate(rows) if row is not None]
+    rows = list(inputs)
+    present = [row for row in rows if row is not None]
     if not present:
-        return outputs
+        return [None] * len(rows)
     import torch
 
     device = choose_device(device)
-    network, batch_rows = load(), min(batch_rows, max_batch_rows())
+    network, batch_rows = load(device), min(batch_rows, max_batch_rows())
     exact = torch.backends.cudnn.flags(
         enabled=True, benchmark=False, deterministic=True, allow_tf32=False
     )
-    num_threads = 0 if device == "cpu" else torch.get_num_threads()
-    inputs = [row for row in rows if row is not None]
-    with torch.inference_mode(), exact, _prepared(inputs, network, num_threads) as prepared:
+    results = []
+    with torch.inference_mode(), exact:
         for start in range(0, len(present), batch_rows):
             part = present[start : start + batch_rows]
-            arrays = [next(prepared) for _ in part]
-            batch = np.zeros((batch_rows, *arrays[0].shape), arrays[0].dtype)
-            np.stack(arrays, out=batch[: len(part)])
-            scored = network.forward(torch.from_numpy(batch).to(device)).float().cpu().numpy()
-            for i, output in zip(part, scored, strict=False):
-                outputs[i] = output
-    return outputs
-
-
-@contextmanager
-def _prepared(
-    rows: Sequence[Row], network: Network[Row], num_threads: int
-) -> Iterator[Iterator[NDArray[Any]]]:
-    def prepare(row: Row) -> NDArray[Any]:
-        return np.asarray(network.prepare(row))
-
-    if num_threads == 0:
-        yield map(prepare, rows)
-        return
-    with ThreadPoolExecutor(num_threads) as pool:
-        yield pool.map(prepare, rows)
+            batch = np.zeros((batch_rows, *part[0].shape), part[0].dtype)
+            np.stack(part, out=batch[: len(part)])
+            results.append(network(to_device(torch.from_numpy(batch), device))[: len(part)])
+        # Only this waits for a GPU, so each batch is sent while the one before it is computed.
+        outputs = iter(torch.cat(results).float().cpu().numpy())
+    return [None if row is None else next(outputs) for row in rows]

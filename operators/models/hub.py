@@ -38,6 +38,12 @@ class Checkpoint:
             return f"{self.model}@{self.commit}"
         return hash_folder(Path(self.model), *SETTINGS, *WEIGHTS)
 
+    @property
+    def size_gb(self) -> float:
+        """The size of the weights, which are downloaded if necessary."""
+        files = {file for pattern in WEIGHTS for file in self.download().glob(pattern)}
+        return sum(file.stat().st_size for file in files) / 1e9
+
     def download(self) -> Path:
         """Return the folder, after a download if the cache lacks it. Raises ConfigError."""
         return Path(self.model) if self.commit is None else _download(self.model, self.commit)

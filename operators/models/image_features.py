@@ -7,10 +7,11 @@ The encoder is therefore an operator of its own, and they read its column, which
 import io
 import os
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property, lru_cache, partial
+from pathlib import Path
 from typing import Any, ClassVar, Literal
 
 import numpy as np
@@ -21,7 +22,13 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import images_of
 from nextscale.infra.schema import column, digest
 from nextscale.infra.store.storage import Storage
-from nextscale.operators.models.fixed_batches import Network, choose_device, choose_dtype, run_fixed
+from nextscale.operators.models.fixed_batches import (
+    Inputs,
+    Network,
+    choose_dtype,
+    prepare_rows,
+    run_fixed,
+)
 from nextscale.operators.models.hub import Checkpoint, explain_damage, find_checkpoint
 from nextscale.operators.models.thresholds import SIGLIP2
 
@@ -37,6 +44,7 @@ class ImageFeatures:
 
     reads: ClassVar[tuple[str, ...]] = ("image", "error")
     version: ClassVar[int] = 2
+    needs_device: ClassVar[bool] = True
     packages: ClassVar[tuple[str, ...]] = ("torch", "transformers", "open_clip")
     not_in_output: ClassVar[tuple[str, ...]] = ("model", "revision")  # they are in the identity
 
@@ -84,6 +92,10 @@ class ImageFeatures:
 
         return open_clip_model.identity(self.model, self.pretrained)
 
+    @property
+    def memory_gb(self) -> float:
+        return 2.0 if self.checkpoint is None else self.checkpoint.size_gb
+
     def prepare(self) -> None:
         """Download the model, and check that it can be loaded."""
         if self.checkpoint is not None:
@@ -91,18 +103,23 @@ class ImageFeatures:
         self._load_checked(False)
 
     def __call__(self, batch: pa.Table) -> pa.Table:
-        features = run_fixed(
-            images_of(batch), partial(self._network, False), self.batch_rows, self.device
-        )
+        return self.infer(batch, self.preprocess(batch))
+
+    def preprocess(self, batch: pa.Table) -> Inputs:
+        return self._inputs(False, images_of(batch))
+
+    def infer(self, batch: pa.Table, inputs: Inputs) -> pa.Table:
+        features = run_fixed(inputs, partial(self._network, False), self.batch_rows, self.device)
         return batch.append_column(self.writes.field(0), to_lists(features, pa.float32()))
 
     def encode_texts(self, texts: Sequence[str | None]) -> list[Features | None]:
         """Return the L2-normalised features [d] of texts, which are cut at the model's context."""
-        return run_fixed(texts, partial(self._network, True), self.batch_rows, self.device)
+        ids = self._inputs(True, texts)
+        return run_fixed(ids, partial(self._network, True), self.batch_rows, self.device)
 
     def split_text(self, text: str) -> list[str]:
         """Return pieces of a text that fit into the model's context, cut between sentences."""
-        tokenize = self._network(True).prepare
+        tokenize = _load_input(self, True, self.identity)
         # Only a text that is cut has the same tokens with another word at its end.
         if len(text) < 2 or not np.array_equal(tokenize(text), tokenize(f"{text} end")):
             return [text]
@@ -126,43 +143,72 @@ class ImageFeatures:
         cache, file = Storage(f"{constants.HF_ASSETS_CACHE}/nextscale"), f"prompts-{name}.npy"
         with suppress(OSError):
             return np.load(io.BytesIO(cache.read(file)))
-        load = partial(self._load_checked, True)
-        features = np.stack([row for row in run_fixed(prompts, load, 4) if row is not None])
+        network = self._load_checked(True)
+        rows = run_fixed(self._inputs(True, prompts), lambda _: network, 4)
+        features = np.stack([row for row in rows if row is not None])
         content = io.BytesIO()
         np.save(content, features)
         with suppress(OSError):  # the cache may be read-only
             cache.write(file, content.getvalue())
         return features
 
-    def _network(self, is_text: bool) -> Network[Any]:
-        return _load_once(self, is_text, self.identity)
+    def _inputs(self, is_text: bool, rows: Sequence[Any]) -> Inputs:
+        if all(row is None for row in rows):
+            return [None] * len(rows)
+        return prepare_rows(_load_input(self, is_text, self.identity), rows)
 
-    def _load_checked(self, is_text: bool) -> Network[Any]:
+    def _network(self, is_text: bool, device: str) -> Network:
+        return _load_once(self, is_text, device, self.identity)
+
+    def _load_checked(self, is_text: bool) -> Network:
         """Load an encoder that gives the same values on every machine. Raises ConfigError."""
         with explain_damage(self.model):
-            return self._load(is_text, "cpu", "fp32")
+            network = self._load(is_text, "cpu", "fp32")
+            _load_input.__wrapped__(self, is_text, "")
+        return network
 
-    def _load(self, is_text: bool, device: str, precision: str) -> Network[Any]:
+    def _load(self, is_text: bool, device: str, precision: str) -> Network:
         from nextscale.operators.models import open_clip_model, transformers_encoder
 
-        device = choose_device(device)
-        dtype = choose_dtype(precision, device)
-        folder = None if self.checkpoint is None else self.checkpoint.download()
-        if folder is None or transformers_encoder.model_type(folder) is None:
-            name = self.model if folder is None else f"local-dir:{folder}"
+        dtype, source = choose_dtype(precision, device), self._source()
+        if isinstance(source, str):
             both = open_clip_model.load_open_clip(
-                name, self.pretrained, device, dtype, self.identity
+                source, self.pretrained, device, dtype, self.identity
             )
             return both.texts if is_text else both.images
         if is_text:
-            return transformers_encoder.load_text_encoder(folder, device, dtype)
-        return transformers_encoder.load_image_encoder(folder, device, dtype)
+            return transformers_encoder.load_text_encoder(source, device, dtype)
+        return transformers_encoder.load_image_encoder(source, device, dtype)
+
+    def _source(self) -> Path | str:
+        """Return the folder of a model in the format of transformers, or else open_clip's name."""
+        from nextscale.operators.models.transformers_encoder import model_type
+
+        if self.checkpoint is None:
+            return self.model
+        folder = self.checkpoint.download()
+        return folder if model_type(folder) else f"local-dir:{folder}"
 
 
 @lru_cache(maxsize=4)
-def _load_once(encoder: ImageFeatures, is_text: bool, _identity: str) -> Network[Any]:
+def _load_once(encoder: ImageFeatures, is_text: bool, device: str, _identity: str) -> Network:
     """Load an encoder once per process, and again if its files have changed."""
-    return encoder._load(is_text, encoder.device, encoder.precision)
+    return encoder._load(is_text, device, encoder.precision)
+
+
+@lru_cache(maxsize=4)
+def _load_input(encoder: ImageFeatures, is_text: bool, _identity: str) -> Callable[[Any], Any]:
+    """Load the tokenizer or the image processor, which do not need the weights."""
+    from nextscale.operators.models import open_clip_model, transformers_encoder
+
+    source = encoder._source()
+    if isinstance(source, str) and is_text:
+        return open_clip_model.load_text_input(source)
+    if isinstance(source, str):
+        return open_clip_model.load_image_input(source, encoder.pretrained)
+    if is_text:
+        return transformers_encoder.load_text_input(source)
+    return transformers_encoder.load_image_input(source)
 
 
 def require_encoder(encoder: ImageFeatures | None) -> ImageFeatures:

@@ -25,7 +25,7 @@ class MobileNetNima(nn.Module):
     """MobileNet v1 with ten outputs, the probabilities of the ratings 1 to 10.
 
     A. Howard et al., "MobileNets" (arXiv:1704.04861); H. Talebi and P. Milanfar, "NIMA: Neural
-    Image Assessment" (arXiv:1709.05424). Input [n, 3, 224, 224] in -1..1, output [n, 10].
+    Image Assessment" (arXiv:1709.05424). Input [n, 224, 224, 3] uint8, output [n, 10].
     """
 
     def __init__(self) -> None:
@@ -43,7 +43,7 @@ class MobileNetNima(nn.Module):
         self.ratings = nn.Linear(1024, 10)
 
     def forward(self, images: Tensor) -> Tensor:
-        x = F.relu6(self.stem(images.contiguous(memory_format=torch.channels_last)))
+        x = F.relu6(self.stem(images.permute(0, 3, 1, 2).float() / 127.5 - 1))
         for depthwise, pointwise in zip(self.depthwise, self.pointwise, strict=True):
             x = F.relu6(pointwise(F.relu6(depthwise(x))))
         ratings: Tensor = self.ratings(x.mean((2, 3)))
@@ -54,7 +54,7 @@ class EfficientNetLite0(nn.Module):
     """EfficientNet-Lite0, a classifier of the 1,000 ImageNet classes.
 
     M. Tan and Q. Le, "EfficientNet" (arXiv:1905.11946), without squeeze-and-excitation. Input
-    [n, 3, 224, 224] as (x - 127) / 128, output logits [n, 1000].
+    [n, 224, 224, 3] uint8, output logits [n, 1000].
     """
 
     def __init__(self) -> None:
@@ -66,7 +66,7 @@ class EfficientNetLite0(nn.Module):
 
     def features(self, images: Tensor) -> Tensor:
         """Return the pooled features [n, 1280] that the classification layer reads."""
-        x = F.relu6(self.stem(images.contiguous(memory_format=torch.channels_last)))
+        x = F.relu6(self.stem((images.permute(0, 3, 1, 2).float() - 127) / 128))
         return F.relu6(self.head(self.blocks(x))).mean((2, 3))
 
     def forward(self, images: Tensor) -> Tensor:

@@ -4,14 +4,17 @@ A model is an architecture (``ViT-L-14-quickgelu``) with ``pretrained`` set to a
 (``openai``) or the path of a weights file. Or it is a folder with ``open_clip_config.json``.
 """
 
+from collections.abc import Callable
 from functools import lru_cache
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
 import torch
+from numpy.typing import ArrayLike
 from PIL import Image
 from torch.nn.functional import normalize
+from torchvision.transforms import Compose
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import Pixels
@@ -24,8 +27,8 @@ PREPROCESSING = ("mean", "std", "interpolation", "resize_mode")
 class OpenClip(NamedTuple):
     """The encoders of a model, whose features are L2-normalised and in fp32."""
 
-    images: Network[Pixels]
-    texts: Network[str]
+    images: Network
+    texts: Network
 
 
 @lru_cache(maxsize=2)
@@ -33,26 +36,40 @@ def load_open_clip(
     model: str, pretrained: str, device: str, dtype: torch.dtype, _identity: str
 ) -> OpenClip:
     """Load an architecture or ``local-dir:FOLDER``, and again if its identity has changed."""
+    precision = "bf16" if dtype == torch.bfloat16 else "fp32"
+    network, _, transform = _create(model, pretrained, precision=precision, device=device)
+    network.eval().requires_grad_(False)
+    standardise = transform.transforms[-1]
+
+    def encode_images(pixels: torch.Tensor) -> torch.Tensor:
+        values = standardise(pixels.permute(0, 3, 1, 2).contiguous().float() / 255)
+        return normalize(network.encode_image(values.to(dtype)).float(), dim=-1)
+
+    return OpenClip(encode_images, lambda ids: normalize(network.encode_text(ids).float(), dim=-1))
+
+
+def load_image_input(model: str, pretrained: str) -> Callable[[Pixels], ArrayLike]:
+    """Return a function from an image to bytes [h, w, 3] at the model's size, without weights."""
+    with torch.device("meta"):
+        *_, transform = _create(model, pretrained, device="meta", load_weights=False)
+    resize = Compose(transform.transforms[:-2])  # the others convert to floats, and normalise
+    return lambda rgb: resize(Image.fromarray(np.asarray(rgb)))
+
+
+def load_text_input(model: str) -> Callable[[str], ArrayLike]:
+    """Return a function from a text to its ids."""
     import open_clip
 
-    network, preprocess = open_clip.create_model_from_pretrained(
-        model,
-        pretrained or None,
-        precision="bf16" if dtype == torch.bfloat16 else "fp32",
-        device=device,
-        **{f"image_{name}": value for name, value in preprocessing(model, pretrained).items()},
-    )
-    network.eval().requires_grad_(False)
     tokenize = open_clip.get_tokenizer(model)
-    images = Network[Pixels](
-        lambda rgb: preprocess(Image.fromarray(np.asarray(rgb))),
-        lambda batch: normalize(network.encode_image(batch.to(dtype)).float(), dim=-1),
-    )
-    texts = Network[str](
-        lambda text: tokenize([text])[0],
-        lambda ids: normalize(network.encode_text(ids).float(), dim=-1),
-    )
-    return OpenClip(images, texts)
+    return lambda text: tokenize([text])[0]
+
+
+def _create(model: str, pretrained: str, **options: Any) -> Any:
+    import open_clip
+
+    options |= {f"image_{name}": value for name, value in preprocessing(model, pretrained).items()}
+    options["require_pretrained"] = options.get("load_weights", True)  # instead of random weights
+    return open_clip.create_model_and_transforms(model, pretrained or None, **options)
 
 
 def preprocessing(model: str, pretrained: str) -> dict[str, Any]:

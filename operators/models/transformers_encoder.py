@@ -4,7 +4,7 @@ Each is loaded on its own, because SigLIP 2's text encoder has three quarters of
 """
 
 import json
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 import torch
 import transformers
-from numpy.typing import NDArray
+from numpy.typing import ArrayLike, NDArray
 from PIL import Image
 from torch import Tensor
 from torch.nn.functional import normalize
@@ -36,48 +36,75 @@ def model_type(folder: Path) -> str | None:
     return json.loads(path.read_text(encoding="utf-8")).get("model_type") if path.exists() else None
 
 
-def load_image_encoder(folder: Path, device: str, dtype: torch.dtype) -> Network[Pixels]:
-    """Return a network from images to L2-normalised features [n, d]. Raises ConfigError."""
-    model = _load(folder, 0, device, dtype)
-    with quiet_transformers():
-        processor = transformers.AutoImageProcessor.from_pretrained(folder)
-    is_naflex = model_type(folder) == "siglip2"
+def load_processor(folder: Path) -> Callable[..., Any]:
+    """Return a function that converts an image [h, w, 3] to the tensors of a model's input."""
+    processor = _read_processor(folder)
+    return lambda rgb, **options: processor(Image.fromarray(rgb), return_tensors="pt", **options)
 
-    def prepare(rgb: Pixels) -> NDArray[np.float32]:
-        inputs = processor(Image.fromarray(np.asarray(rgb)), return_tensors="pt")
-        values = inputs["pixel_values"][0].numpy()
-        if is_naflex:  # patches [n, size], and one more row for the shape of their grid
-            values = np.pad(values, ((0, 1), (0, 0)))
-            values[-1, :2] = inputs["spatial_shapes"][0]
+
+def _read_processor(folder: Path) -> Any:
+    with quiet_transformers():
+        return transformers.AutoImageProcessor.from_pretrained(folder)
+
+
+def load_image_input(folder: Path) -> Callable[[Pixels], ArrayLike]:
+    """Return a function from an image to the input of `load_image_encoder`."""
+    process = load_processor(folder)
+    if model_type(folder) != "siglip2":
+        return lambda rgb: process(rgb, do_rescale=False, do_normalize=False)["pixel_values"][0]
+
+    def patches(rgb: Pixels) -> NDArray[np.float32]:
+        """Return the patches [n, size] of NaFlex, and one more row for the shape of their grid."""
+        inputs = process(rgb)
+        values = np.pad(inputs["pixel_values"][0].numpy(), ((0, 1), (0, 0)))
+        values[-1, :2] = inputs["spatial_shapes"][0]
         return values
 
-    def encode(values: Tensor) -> Tensor:
-        if not is_naflex:
-            return _features(model(values.to(dtype)))
+    return patches
+
+
+def load_image_encoder(folder: Path, device: str, dtype: torch.dtype) -> Network:
+    """Return a network from inputs to L2-normalised features [n, d]. Raises ConfigError."""
+    model = _load(folder, 0, device, dtype)
+    processor = _read_processor(folder)
+    scale = 1 / processor.rescale_factor if processor.do_rescale else 1.0
+    moments = (processor.image_mean, processor.image_std) if processor.do_normalize else ([0], [1])
+    mean, std = (scale * torch.tensor(values, device=device)[:, None, None] for values in moments)
+
+    def encode_patches(values: Tensor) -> Tensor:
         shapes = values[:, -1, :2].long().clamp(min=1)  # rows that only fill the batch are 0
         mask = torch.arange(values.shape[1] - 1, device=device) < shapes.prod(1, keepdim=True)
         return _features(model(values[:, :-1].to(dtype), mask.int(), shapes))
 
-    return Network(prepare, encode)
+    if model_type(folder) == "siglip2":
+        return encode_patches
+    return lambda pixels: _features(model(((pixels.float() - mean) / std).to(dtype)))
 
 
-def load_text_encoder(folder: Path, device: str, dtype: torch.dtype) -> Network[str]:
-    """Return a network from texts, which are cut at its context, to L2-normalised features."""
-    model = _load(folder, 1, device, dtype)
+def load_text_input(folder: Path) -> Callable[[str], ArrayLike]:
+    """Return a function from a text to its ids, which are cut at the model's context."""
     with quiet_transformers():
+        context = _config(folder, 1).max_position_embeddings
         tokenizer = transformers.AutoTokenizer.from_pretrained(folder)
-    context = model.config.max_position_embeddings
+    # SigLIP was trained on lower case, padded to the context and without a mask. transformers 5.27
+    # does not convert the case for SigLIP 2. CLIP ignores both.
+    options = {"padding": "max_length", "truncation": True, "max_length": context}
+    return lambda text: np.array(tokenizer(text.lower(), **options)["input_ids"])
 
-    def prepare(text: str) -> NDArray[np.int64]:
-        # SigLIP was trained on lower case, padded to the context and without a mask. transformers
-        # 5.27 does not convert the case for SigLIP 2. CLIP ignores both.
-        options = {"padding": "max_length", "truncation": True, "max_length": context}
-        return np.array(tokenizer(text.lower(), **options)["input_ids"])
 
-    return Network(prepare, lambda ids: _features(model(ids)))
+def load_text_encoder(folder: Path, device: str, dtype: torch.dtype) -> Network:
+    """Return a network from ids to L2-normalised features. Raises ConfigError."""
+    model = _load(folder, 1, device, dtype)
+    return lambda ids: _features(model(ids))
 
 
 def _load(folder: Path, tower: int, device: str, dtype: torch.dtype) -> Any:
+    config = _config(folder, tower)
+    class_ = getattr(transformers, CLASSES[str(model_type(folder))][tower])
+    return load_weights(class_, folder, dtype, config=config).to(device)
+
+
+def _config(folder: Path, tower: int) -> Any:
     kind = model_type(folder)
     if kind not in CLASSES or not CLASSES[kind][tower]:
         known = [name for name, classes in CLASSES.items() if classes[tower]]
@@ -91,9 +118,7 @@ def _load(folder: Path, tower: int, device: str, dtype: torch.dtype) -> Any:
         own = getattr(config, ("vision_config", "text_config")[tower], config)
         if kind == "clip":  # the configuration of each encoder has the default instead
             own.projection_dim = config.projection_dim
-    return load_weights(getattr(transformers, CLASSES[kind][tower]), folder, dtype, config=own).to(
-        device
-    )
+    return own
 
 
 def load_weights(class_: Any, folder: Path, dtype: torch.dtype, **options: Any) -> Any:

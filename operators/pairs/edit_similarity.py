@@ -26,6 +26,7 @@ class EditSimilarity:
         column("edit_direction", pa.float32(), "-1..1", "cosine of the change and its text"),
     )
     version: ClassVar[int] = 1
+    needs_device: ClassVar[bool] = True
 
     encoder: ImageFeatures | None = None  # default: that of the recipe
 

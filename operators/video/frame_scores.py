@@ -13,7 +13,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import ERROR_TYPE, IMAGE_TYPE, column, unit_and_meaning
 from nextscale.operators.columns import append_rows, given_numbers
 from nextscale.operators.models.image_features import ImageFeatures
-from nextscale.operators.operator import Operator, apply, encoder_of, name_of
+from nextscale.operators.operator import Operator, apply, encoder_of, name_of, needs_device
 
 _SKIPPED = {
     "stage": "frames",
@@ -31,8 +31,13 @@ class FrameEncoder:
 
     reads: ClassVar[tuple[str, ...]] = ("frames", "error")
     version: ClassVar[int] = 1
+    needs_device: ClassVar[bool] = True
 
     encoder: ImageFeatures
+
+    @property
+    def memory_gb(self) -> float:
+        return self.encoder.memory_gb
 
     @property
     def column(self) -> str:
@@ -91,6 +96,10 @@ class FrameScores:
         """The image encoder that the operator needs, to run before this operator."""
         encoder = encoder_of(self.operator)
         return None if encoder is None else FrameEncoder(encoder)
+
+    @property
+    def needs_device(self) -> bool | None:
+        return needs_device(self.operator)
 
     @property
     def reads(self) -> tuple[str, ...]:

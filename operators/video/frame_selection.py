@@ -15,6 +15,7 @@ from nextscale.infra.schema import FRAMES
 from nextscale.infra.video.frames import Frame, frames_of
 from nextscale.operators.columns import append_rows, compute_rows
 from nextscale.operators.image.level_image import LevelImage, Size
+from nextscale.operators.models.fixed_batches import choose_device
 from nextscale.operators.video.flow.motion_classes import MotionRule, Verdict, may_be_noise
 from nextscale.operators.video.flow.motion_statistics import Pair
 from nextscale.operators.video.flow.optical_flow import Flow, FlowField
@@ -70,6 +71,10 @@ class FrameSelection:
             raise ConfigError(
                 f"min_frames is {self.min_frames}: choose 1 to {self.frame_limit}, the maximum"
             )
+
+    @property
+    def needs_device(self) -> bool:
+        return self.flow.is_raft
 
     @property
     def frame_limit(self) -> int:
@@ -128,7 +133,7 @@ class FrameSelection:
     def _measure(self, candidates: Sequence["_Candidate"]) -> list["_Motion"]:
         """Classify candidates by the flow of their pairs."""
         pairs = [pair for c in candidates for pair in (c.short, c.across)]
-        if not (self.dis_first and self.flow.is_raft and self.flow.device == "cpu"):
+        if not (self.dis_first and self.flow.is_raft and choose_device(self.flow.device) == "cpu"):
             flows = iter(_flows(self.flow, pairs))
             return [_classify(self.rule, c, next(flows), next(flows)) for c in candidates]
         flows = iter(_flows(replace(self.flow, method="dis", weights=""), pairs))

@@ -47,6 +47,10 @@ class Motion:
             raise ConfigError("`given` is empty: set a key of the metadata, or remove it")
 
     @property
+    def needs_device(self) -> bool:
+        return self.flow.is_raft
+
+    @property
     def reads(self) -> tuple[str, ...]:
         return ("frames", "error", *(("metadata",) if self.given else ()))
 

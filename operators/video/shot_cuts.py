@@ -76,7 +76,11 @@ def _ticks(code: object) -> int:
 
 
 def transnet_cuts(
-    portions: Iterable[tuple[Times, Frames]], weights: str, threshold: float, min_shot_s: float
+    portions: Iterable[tuple[Times, Frames]],
+    weights: str,
+    threshold: float,
+    min_shot_s: float,
+    device: str = "cpu",
 ) -> Detected:
     """Detect cuts with TransNetV2; ``portions`` are as in `scene_cuts`, with 48 x 27 pixels.
 
@@ -84,7 +88,7 @@ def transnet_cuts(
     """
     from nextscale.operators.video.transnet import TransitionDetector
 
-    transitions = TransitionDetector(weights)
+    transitions = TransitionDetector(weights, device)
     times: list[float] = []
     probabilities = []
     for portion_times, frames in portions:

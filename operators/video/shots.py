@@ -7,10 +7,11 @@ around it, so that fast motion is not a cut. They miss slow dissolves and fades,
 """
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
-from itertools import pairwise
-from typing import Any, ClassVar, Literal
+from itertools import islice, pairwise
+from typing import Any, ClassVar, Literal, NamedTuple
 
 import pyarrow as pa
 
@@ -22,6 +23,7 @@ from nextscale.infra.video.decode import small_frames
 from nextscale.infra.video.file import VideoFile
 from nextscale.infra.video.process import worker_process
 from nextscale.operators.columns import append_rows, compute_rows
+from nextscale.operators.models.fixed_batches import choose_device
 from nextscale.operators.models.model_files import hash_file
 from nextscale.operators.video.shot_cuts import (
     Cut,
@@ -35,6 +37,7 @@ from nextscale.operators.video.shot_cuts import (
 _THRESHOLDS = {"content": 27.0, "adaptive": 3.0, "transnetv2": 0.5}
 _SIZES = {"content": (128, 72), "adaptive": (128, 72), "transnetv2": (48, 27)}
 _PORTION_S = 20.0  # seconds decoded at a time; 600 frames of 28 kB are 17 MB
+_PORTIONS_AHEAD = 15  # that CPU workers decode for a GPU, which is 35 MB for TransNetV2
 
 SPAN = pa.struct([("start_s", pa.float64()), ("end_s", pa.float64())])
 
@@ -67,6 +70,7 @@ class Shots:
     trim_s: float = 0.0  # seconds removed on both sides of a cut
     weights: str = ""  # path, for transnetv2: see operators/weights/README.md
     limit_s: float = 120.0  # seconds that decoding 20 s of a video may take
+    device: str = "auto"  # of transnetv2: cpu, cuda or cuda:N; auto: a GPU if the worker has one
 
     def __post_init__(self) -> None:
         check_positive(self, "threshold", "limit_s")
@@ -95,20 +99,59 @@ class Shots:
         transnet.load_transnet(self.weights)
         return hash_file(self.weights)
 
-    def __call__(self, batch: pa.Table) -> pa.Table:
-        errors = batch.column("error").to_pylist()
-        rows = compute_rows(errors, "shots", batch.column("file").to_pylist(), self._split)
-        return append_rows(batch, self.writes, rows, errors)
+    @property
+    def needs_device(self) -> bool:
+        return self.detector == "transnetv2"
 
-    def _split(self, location: dict[str, Any] | None) -> dict[str, Any]:
-        if location is None:
-            raise DecodeError("missing_file", "the row has no video")
-        start_s, end_s = location["start_s"], location["end_s"]
-        names = ("root", "uri", "offset", "length", "stream")
-        file = VideoFile(**{name: location[name] for name in names})
-        detected = self._detect(
-            _portions(file, start_s, end_s, _SIZES[self.detector], self.limit_s)
+    def __call__(self, batch: pa.Table) -> pa.Table:
+        return self.infer(batch, (_Video(file, []) for file in batch["file"].to_pylist()))
+
+    def preprocess(self, batch: pa.Table) -> Iterator["_Video"]:
+        """Decode the first minutes of each video. The rest would need too much memory."""
+        for file, error in zip(batch["file"].to_pylist(), batch["error"], strict=True):
+            video = _Video(file, [])
+            with suppress(DecodeError):  # `infer` meets it again
+                ahead = islice(self._portions(video), 0 if error.is_valid else _PORTIONS_AHEAD)
+                video = _Video(file, list(ahead))
+            yield video
+
+    def infer(self, batch: pa.Table, inputs: Iterable["_Video | None"]) -> pa.Table:
+        errors = batch.column("error").to_pylist()
+        return append_rows(
+            batch, self.writes, compute_rows(errors, "shots", inputs, self._split), errors
         )
+
+    def _portions(self, video: "_Video") -> Iterator[tuple[Times, Frames]]:
+        """Yield all frames of a video at a small size. Raises DecodeError."""
+        if video.location is None:
+            raise DecodeError("missing_file", "the row has no video")
+        yield from video.portions
+        if 0 < len(video.portions) < _PORTIONS_AHEAD:
+            return
+        names, process = ("root", "uri", "offset", "length", "stream"), worker_process()
+        file = VideoFile(**{name: video.location[name] for name in names})
+        last_s = float(video.portions[-1][0][-1]) if video.portions else -math.inf
+        while True:
+            span = (
+                video.location["start_s"] if last_s == -math.inf else last_s,
+                video.location["end_s"],
+            )
+            times, frames = process.call(
+                small_frames, file, *span, *_SIZES[self.detector], _PORTION_S, limit_s=self.limit_s
+            )
+            new = times > last_s
+            if not new.any():
+                break
+            last_s = float(times[-1])
+            yield times[new], frames[new]
+        if last_s == -math.inf:
+            raise DecodeError("no_frames", "there are no frames in the span")
+
+    def _split(self, video: "_Video | None") -> dict[str, Any]:
+        assert video is not None  # the row has not failed
+        detected = self._detect(self._portions(video))
+        assert video.location is not None
+        start_s, end_s = video.location["start_s"], video.location["end_s"]
         times = detected.times
         first_s = float(times[0]) if start_s is None else start_s
         # The last frame has the same duration as the one before it.
@@ -129,7 +172,8 @@ class Shots:
     def _detect(self, portions: Iterator[tuple[Times, Frames]]) -> Detected:
         threshold = self.threshold or _THRESHOLDS[self.detector]
         if self.detector == "transnetv2":
-            return transnet_cuts(portions, self.weights, threshold, self.min_shot_s)
+            device = choose_device(self.device)
+            return transnet_cuts(portions, self.weights, threshold, self.min_shot_s, device)
         return scene_cuts(portions, self.detector, threshold, self.min_shot_s)
 
 
@@ -156,24 +200,8 @@ def clips_of(
     return clips
 
 
-def _portions(
-    file: VideoFile,
-    start_s: float | None,
-    end_s: float | None,
-    size: tuple[int, int],
-    limit_s: float,
-) -> Iterator[tuple[Times, Frames]]:
-    """Decode all frames of a span at a small size, in portions. Raises DecodeError."""
-    process = worker_process()
-    from_s, last_s = start_s, -math.inf
-    while True:
-        times, frames = process.call(
-            small_frames, file, from_s, end_s, *size, _PORTION_S, limit_s=limit_s
-        )
-        new = times > last_s
-        if not new.any():
-            break
-        from_s = last_s = float(times[-1])
-        yield times[new], frames[new]
-    if last_s == -math.inf:
-        raise DecodeError("no_frames", "there are no frames in the span")
+class _Video(NamedTuple):
+    """A value of the column ``file``, and the frames that were decoded in advance."""
+
+    location: dict[str, Any] | None
+    portions: list[tuple[Times, Frames]]

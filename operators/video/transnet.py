@@ -37,8 +37,8 @@ class TransitionDetector:
     ``finish`` returns the rest. Together, they return one float32 in 0..1 per frame.
     """
 
-    def __init__(self, weights: str) -> None:
-        self._weights = load_transnet(weights)
+    def __init__(self, weights: str, device: str = "cpu") -> None:
+        self._weights = load_transnet(weights, device)
         self._frames = np.zeros((0, HEIGHT, WIDTH, 3), np.uint8)
         self._last: NDArray[np.uint8] | None = None
         self._pending = 0  # frames without a probability so far
@@ -74,7 +74,7 @@ class TransitionDetector:
 def probabilities(weights: Weights, frames: NDArray[np.uint8]) -> NDArray[np.float32]:
     """Run the network on one window: [n, 27, 48, 3] uint8 RGB to probabilities [n] float32."""
     with torch.inference_mode():
-        pixels = torch.from_numpy(np.ascontiguousarray(frames))
+        pixels = torch.from_numpy(np.array(frames)).to(weights["fc1.weight"].device)
         x = pixels.permute(0, 3, 1, 2).float() / 255  # [n, channels, height, width]
         blocks = []
         for number in range(_CELLS):
@@ -85,13 +85,13 @@ def probabilities(weights: Weights, frames: NDArray[np.uint8]) -> NDArray[np.flo
         joined = torch.cat([*alike, features], dim=2)
         hidden = functional.relu(_linear(weights, "fc1", joined))
         logits = _linear(weights, "cls_layer1", hidden)[0, :, 0]
-        return np.asarray(torch.sigmoid(logits).numpy(), np.float32)
+        return np.asarray(torch.sigmoid(logits).cpu().numpy(), np.float32)
 
 
 @lru_cache(maxsize=1)
-def load_transnet(path: str) -> Weights:
+def load_transnet(path: str, device: str = "cpu") -> Weights:
     """Load the weights in fp32. Raises ValueError if the file does not contain TransNetV2."""
-    weights = {name: value.float() for name, value in read_weights(path).items()}
+    weights = {name: value.float().to(device) for name, value in read_weights(path).items()}
     shape = tuple(weights.get("fc1.weight", torch.zeros(0)).shape)
     if shape != (1024, 4864):
         raise ValueError(f"weights: {path!r} is not TransNetV2: fc1.weight has shape {shape}")
@@ -141,7 +141,9 @@ def _colour_similarity(weights: Weights, pixels: Tensor) -> Tensor:
     """Compare colour histograms of 8 x 8 x 8 bins by cosine; returns [1, n, 128]."""
     cells = pixels.flatten(1, 2).long() >> 5
     index = (cells[..., 0] << 6) + (cells[..., 1] << 3) + cells[..., 2]
-    counts = torch.zeros(len(pixels), 512).scatter_add_(1, index, torch.ones(index.shape))
+    counts = (
+        index.new_zeros(len(pixels), 512).scatter_add_(1, index, torch.ones_like(index)).float()
+    )
     alike = _neighbours(functional.normalize(counts, dim=1)[None])
     return functional.relu(_linear(weights, "color_hist_layer.fc", alike))
 
@@ -151,7 +153,7 @@ def _neighbours(vectors: Tensor) -> Tensor:
     n = vectors.shape[1]
     products = functional.pad(vectors @ vectors.transpose(1, 2), (_NEIGHBOURS, _NEIGHBOURS))
     indices = torch.arange(n)[:, None] + torch.arange(2 * _NEIGHBOURS + 1)[None]
-    return products[0].gather(1, indices)[None]
+    return products[0].gather(1, indices.to(vectors.device))[None]
 
 
 def _linear(weights: Weights, name: str, x: Tensor) -> Tensor:

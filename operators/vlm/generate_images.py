@@ -35,6 +35,7 @@ class GenerateImages(Endpoint):
     reads: ClassVar[tuple[str, ...]] = (*LOCATION, "caption", "error")
     writes: ClassVar[pa.Schema] = DownloadImages.writes
     version: ClassVar[int] = 1
+    sends_requests: ClassVar[bool] = True
     not_in_output: ClassVar[tuple[str, ...]] = (*Endpoint.not_in_output, "workspace")
 
     # Address without `/images/generations`, for example `http://localhost:8000/v1`.

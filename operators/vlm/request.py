@@ -99,6 +99,15 @@ class RequestParameters(Endpoint):
         return self.ask and self.engine == "transformers"
 
     @property
+    def needs_device(self) -> bool:
+        return self.runs_model
+
+    @property
+    def memory_gb(self) -> float:
+        """Published weights have 16 bits, and most CPUs need 32."""
+        return 2 * self.checkpoint.size_gb if self.runs_model else 0.0
+
+    @property
     def packages(self) -> tuple[str, ...]:
         return ("torch", "transformers") if self.engine == "transformers" else ()
 

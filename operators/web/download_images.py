@@ -56,6 +56,7 @@ class DownloadImages(HttpOptions):
         [column("downloads", pa.list_(DOWNLOAD), "", "what happened to each URL of the sample")]
     )
     version: ClassVar[int] = 1
+    sends_requests: ClassVar[bool] = True
     # The other options decide which images may be used. Rows that fail for these can be retried.
     not_in_output: ClassVar[tuple[str, ...]] = (
         "connections",

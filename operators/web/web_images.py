@@ -154,6 +154,10 @@ class WebImages:
             images.append(image)
         return parts, images
 
+    @property
+    def needs_device(self) -> bool:
+        return self.aesthetics is not None or self.nsfw is not None
+
     def _judge(self, images: Sequence[_Image]) -> None:
         """Complete the verdicts of all images in a batch."""
         originals: dict[tuple[int, str], _Image] = {}

@@ -17,7 +17,7 @@ from typing import Any
 
 import ray
 
-from nextscale.infra.cluster import session, wait_for_workers
+from nextscale.infra.cluster import default_gpus, session, wait_for_workers
 from nextscale.infra.config import Overrides
 from nextscale.infra.errors import ConfigError, ConfirmationError, NextscaleError
 from nextscale.infra.tables.accounting import USES
@@ -167,8 +167,7 @@ def _train_all(
     if not new:
         logger.info(f"  all {len(trainings)} trainings are up to date")
         return {}
-    num_gpus = experiment.num_gpus
-    num_gpus = min(1.0, ray.cluster_resources().get("GPU", 0.0)) if num_gpus is None else num_gpus
+    num_gpus = default_gpus() if experiment.num_gpus is None else experiment.num_gpus
     count = wait_for_workers("a training", len(new), experiment.num_cpus, num_gpus)
     workers = _Workers(experiment.num_cpus, num_gpus, count)
     pending = workers.submit(read_reference, held_out)

@@ -9,6 +9,7 @@ import json
 import logging
 import math
 import time
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from fractions import Fraction
 from functools import cached_property
@@ -21,16 +22,26 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import DECISIONS, digest
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
-from nextscale.infra.tables.records import TableRecord, fingerprint, finish, load_record, row_spec
+from nextscale.infra.tables.records import (
+    Part,
+    TableRecord,
+    fingerprint,
+    finish,
+    load_record,
+    row_spec,
+)
 from nextscale.pipelines.decisions.balance import Balance, absent_topics, copies_sql, prepare_quota
 from nextscale.pipelines.decisions.columns import ScoredPart, scores_and_topic_sql, scores_sql
 from nextscale.pipelines.decisions.rules import Rule, check_expression, check_rule, failure_sql
 from nextscale.pipelines.decisions.values import VERSION, value_sql
 from nextscale.pipelines.engine.pool import Retry, RunCosts
 from nextscale.pipelines.engine.progress import Progress
+from nextscale.pipelines.engine.tasks import each
 from nextscale.pipelines.engine.whole_table import WholeTable
 
 logger = logging.getLogger(__name__)
+
+MIN_PARTS_FOR_TASKS = 32  # fewer are decided faster than workers start
 
 Stage = Literal["decisions", "caption_decisions"]
 
@@ -118,7 +129,7 @@ def decide(storage: Storage, decision: Decision) -> TableRecord:
         logger.info(f"  {table:<28} up to date ({old.num_rows:,} rows)")
         return old
     started = time.time()
-    con = catalog.connect(storage, views=False)
+    con = catalog.connect(storage, *catalog.machine_limits(), views=False)
     failures = prepare_cuts(con, storage, parts, config)
     cuts = read_cuts(con, config)
     if config.hold_cuts and held is not None:
@@ -133,11 +144,20 @@ def decide(storage: Storage, decision: Decision) -> TableRecord:
     progress = Progress(table, sum(p.place.samples.parts[p.place.part].num_rows for p in parts))
     version = digest(decision.fingerprint, json.dumps(cuts))  # held cut-offs give other rows
     writer = WholeTable(storage, table, version, DECISIONS, "sample_id")
+    queries = ((p.place.origin, decisions_sql(storage, (p,), config, failures)) for p in parts)
+    if len(parts) < MIN_PARTS_FOR_TASKS:
+        results: Iterator[Part] = (
+            writer.write(origin, con.sql(sql).to_arrow_table) for origin, sql in queries
+        )
+    else:
+        names = [name for (name,) in con.execute("SHOW TABLES").fetchall()]
+        tables = {name: con.table(name).to_arrow_table() for name in names}
+        tasks = ((writer.for_part(origin), origin, sql, tables) for origin, sql in queries)
+        results = each(_decide_part, tasks)
     written = []
-    for part in parts:
-        rows = con.sql(decisions_sql(storage, (part,), config, failures))
-        written.append(writer.write(part.place.origin, rows.to_arrow_table))
-        progress.add(written[-1].num_rows)
+    for result in results:
+        written.append(result)
+        progress.add(result.num_rows)
     con.close()
     metadata = {"cuts": cuts}
     record = TableRecord(
@@ -145,6 +165,14 @@ def decide(storage: Storage, decision: Decision) -> TableRecord:
     )
     progress.close()
     return finish(storage, record, {"decide": config}, decision.inputs, started)
+
+
+def _decide_part(writer: WholeTable, origin: str, query: str, cuts: dict[str, pa.Table]) -> Part:
+    """Write a part in a task. ``cuts`` are the small tables of `prepare_cuts`."""
+    with catalog.connect(writer.storage, threads=1, views=False) as con:
+        for name, rows in cuts.items():
+            con.register(name, rows)
+        return writer.write(origin, con.sql(query).to_arrow_table)
 
 
 def prepare_cuts(

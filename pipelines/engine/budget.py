@@ -50,7 +50,9 @@ class Allowance:
     def __init__(self, storage: Storage, phase: PhaseSpec, costs: RunCosts) -> None:
         self.storage, self.costs, self.prices = storage, costs, current_account().prices
         pool = phase.pool
-        is_paid = self.prices.cpu_hour * pool.num_cpus + self.prices.gpu_hour * pool.num_gpus > 0
+        is_paid = bool(
+            self.prices.cpu_hour * pool.num_cpus or (self.prices.gpu_hour and pool.num_gpus)
+        )
         is_paid |= any(isinstance(op, Endpoint) and op.base_url for op in phase.operators)
         self.is_limited = is_paid and self.prices.budget is not None
         self.left, self.num_units, self.max_cost = math.inf, 0, 0.0

@@ -4,7 +4,8 @@ Part k of the input becomes part k of the table. Parts that are up to date keep 
 others are cut into units, and one streaming Ray dataset runs over those that are not committed yet.
 Each row of it is a unit:
 
-    from_items(units) -> map_batches(load, operators, write)
+    without GPUs:  from_items(units) -> tasks: load, operators, write
+    with GPUs:     from_items(units) -> tasks: load, prepare -> GPU actors: infer -> actors: write
 
 Only summaries return to the driver. A part with one unit is written by its worker. When all units
 of a larger part are committed, the part is compacted into its file. The completion record is
@@ -13,31 +14,36 @@ workers, blocks or unit size.
 """
 
 import logging
+import math
 import pickle
 import time
 import warnings
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import lru_cache
 from typing import Any
 
+import pyarrow as pa
 import ray
 
-from nextscale.infra.cluster import describe_session, wait_for_workers
+from nextscale.infra.cluster import describe_session
 from nextscale.infra.errors import PluginError, WorkerError
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
 from nextscale.infra.tables.accounting import Prices, current_account, take_used
 from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.pipelines.engine import workers
+from nextscale.pipelines.engine.bottleneck import advise, busy_shares
 from nextscale.pipelines.engine.budget import Allowance
 from nextscale.pipelines.engine.metrics import PhaseMetrics
 from nextscale.pipelines.engine.phase_spec import PhaseSpec, check_columns
-from nextscale.pipelines.engine.pool import SPENT, FailureLimit, Pool, Retry, RunCosts
+from nextscale.pipelines.engine.pool import SPENT, FailureLimit, Retry, RunCosts
 from nextscale.pipelines.engine.progress import Progress
 from nextscale.pipelines.engine.reuse import Job, is_finished, make_job
+from nextscale.pipelines.engine.sizing import SizedPool, size_pool
 from nextscale.pipelines.engine.table import stored
 from nextscale.pipelines.engine.workers import FinishedPart
 
@@ -46,6 +52,8 @@ logger = logging.getLogger(__name__)
 Units = list[dict[str, Any]]
 # A worker runs its units in about this many tasks, because each costs the driver some milliseconds.
 TASKS_PER_WORKER = 64
+# Units per GPU worker in one Ray dataset, for each of which the driver keeps a block.
+MAX_STAGED_UNITS = 4096
 # Nodes may leave at any time, but repeated crashes mean that one of the unit's rows causes them.
 MAX_CRASHES = 4
 ADVICE = "continuing with smaller batches. Lower `batch_rows` or `workers` of its pool"
@@ -54,6 +62,7 @@ SIDE_TASKS = 4
 # Smaller sessions have no actors, because threads of this process save the start of another one.
 CPUS_PER_SIDE_WORKER = 32
 CRASHES = (
+    ray.exceptions.ObjectLostError,
     ray.exceptions.OutOfMemoryError,
     ray.exceptions.RayActorError,
     ray.exceptions.WorkerCrashedError,
@@ -80,10 +89,8 @@ def run_phase(
         logger.info(f"  {phase.table:<28} up to date ({old.num_rows:,} rows)")
         records.save_record(storage, old)  # a recipe with other settings may have run since
         return old
-    pool = phase.pool
-    num_workers = wait_for_workers(
-        f"phase {phase.table}", pool.workers, pool.num_cpus, pool.num_gpus
-    )
+    sized = size_pool(f"phase {phase.table}", phase.pool, phase.operators)
+    phase = replace(phase, pool=sized.pool)
     started, costs = time.time(), costs or RunCosts()
     units, name = f"{phase.table}/_units", f"costs-{phase.row_spec[:12]}-"
     file, account = f"{started:.3f}.json", current_account()
@@ -96,7 +103,7 @@ def run_phase(
             costs.add_amounts(take_used())
             phase = replace(phase, prepare=None)  # workers do not need it
         job = make_job(storage, phase, retry)
-        parts = tuple(_update_parts(job, num_workers, costs))
+        parts = tuple(_update_parts(job, sized, costs))
     except BaseException:  # also a user's Ctrl-C
         costs.add_amounts(take_used())  # of an unfinished `prepare`
         costs.save()
@@ -109,14 +116,14 @@ def run_phase(
             costs.add_amounts(storage.read_json(path))
     record = TableRecord(phase.table, fingerprint, phase.row_spec, phase.key, parts, phase.metadata)
     spec = {"operators": phase.operators, **phase.spec}
-    work = {"pool": pool.resources, "session": describe_session(), **costs.to_dict(retry)}
+    work = {"pool": sized.resources, "session": describe_session(), **costs.to_dict(retry)}
     record = records.finish(storage, record, spec, phase.inputs, started, work)
     for path in saved:
         storage.remove(path)
     return record
 
 
-def _update_parts(job: Job, num_workers: int, costs: RunCosts) -> list[Part]:
+def _update_parts(job: Job, sized: SizedPool, costs: RunCosts) -> list[Part]:
     """Compute the outdated parts, and return all parts of the table in order."""
     existing = set(job.storage.names(job.phase.table))
     reference = ray.put(job)
@@ -130,7 +137,7 @@ def _update_parts(job: Job, num_workers: int, costs: RunCosts) -> list[Part]:
     row_counts = dict(zip(missing, run_on_side(reference, workers.count, missing), strict=True))
     parts |= {number: job.keep(number) for number, count in row_counts.items() if count is None}
     to_compute = {number: count for number, count in row_counts.items() if count is not None}
-    finished = _compute_parts(job, reference, to_compute, num_workers, costs)
+    finished = _compute_parts(job, reference, to_compute, sized, costs)
     written = [number for number in outdated if number not in row_counts]  # by an interrupted run
     finished |= dict(zip(written, run_on_side(reference, workers.describe, written), strict=True))
     for number, (part, num_retried, num_recovered) in finished.items():
@@ -148,7 +155,7 @@ def _compute_parts(
     job: Job,
     reference: ray.ObjectRef,
     row_counts: dict[int, int],
-    num_workers: int,
+    sized: SizedPool,
     costs: RunCosts,
 ) -> dict[int, FinishedPart]:
     """Compute parts, given the number of rows that each of them needs."""
@@ -195,11 +202,13 @@ def _compute_parts(
         num_failed, limit = 0, FailureLimit(job.phase.table, job.phase.pool.max_failed)
         allowance = Allowance(job.storage, job.phase, costs)
         with PhaseMetrics(progress) as metrics:
-            for summary in _summaries(job, reference, units, num_workers, allowance):
+            for summary in _summaries(job, reference, units, sized, allowance):
                 amounts = costs.add(job.phase.pool, summary)
                 allowance.add(amounts)
                 metrics.add(amounts, summary["errors"])
                 progress.total += summary["num_rows"] - units[summary["number"]]["num_rows"]
+                if sized.cpu_workers:
+                    progress.note = f"  {busy_shares(costs.amounts, sized.resources)}"
                 progress.add(summary["num_rows"])
                 num_failed += summary["num_failed"]
                 limit.add(summary)
@@ -209,28 +218,37 @@ def _compute_parts(
                     finished[part] = pickle.loads(summary["finished"])
                 elif not num_open[part]:
                     compact_soon(part)
-        progress.close(f"{num_failed:,} failed" if num_failed else "")
+        notes = (
+            f"{num_failed:,} failed" if num_failed else "",
+            advise(costs.amounts, sized.resources),
+        )
+        progress.close(", ".join(filter(None, notes)))
     finished |= {part: result.result() for part, result in compactions}
     return finished
 
 
 def _summaries(
-    job: Job, reference: ray.ObjectRef, units: Units, num_workers: int, allowance: Allowance
+    job: Job, reference: ray.ObjectRef, units: Units, sized: SizedPool, allowance: Allowance
 ) -> Iterator[dict[str, Any]]:
     """Run the units and yield the summary of each.
 
     If workers die repeatedly, the other units continue with smaller batches, until the row that
     ends them is found and fails. Raises ConfigError if units remain when the budget is used.
     """
-    table, pool = job.phase.table, job.phase.pool
+    table, pool, num_workers = job.phase.table, job.phase.pool, sized.workers
     batch_rows, is_reported, is_done = pool.batch_rows, False, bytearray(len(units))
     while not all(is_done):
         for number, unit in enumerate(units):
             unit |= {"number": number, "batch_rows": batch_rows}
         remaining = [unit for unit in units if not is_done[unit["number"]]]
         remaining = remaining[: allowance.start_round(num_workers)]
+        # After crashes, one process does all the work of a row, so that the row can be found.
+        is_staged = sized.cpu_workers and batch_rows == pool.batch_rows
+        if is_staged:
+            remaining = remaining[: MAX_STAGED_UNITS * num_workers]
+        make_dataset = _staged_dataset if is_staged else _dataset
         try:
-            for summary in _dataset(pool, reference, remaining, num_workers).iter_rows():
+            for summary in make_dataset(sized, reference, remaining).iter_rows():
                 is_done[summary["number"]] = True
                 if summary["used"]["smaller_batches"] and not is_reported:
                     logger.warning(f"  {table:<28} memory ran out: {ADVICE}")
@@ -257,49 +275,124 @@ def _summaries(
             raise error from None  # without the frames of Ray Data
 
 
-def _dataset(
-    pool: Pool, reference: ray.ObjectRef, units: Units, num_workers: int
-) -> ray.data.Dataset:
-    job = [reference]  # in a list, because Ray would replace the reference by the job
-    num_tasks = min(len(units), TASKS_PER_WORKER * pool.workers)
+def _dataset(sized: SizedPool, reference: ray.ObjectRef, units: Units) -> ray.data.Dataset:
+    """Return the summaries of units that each run in one process."""
+    pool, job = sized.pool, [reference]  # in a list, because Ray would replace the reference
+    num_tasks = min(len(units), TASKS_PER_WORKER * (pool.workers or sized.workers))
     max_crashes = MAX_CRASHES if units[0]["batch_rows"] else 10 * MAX_CRASHES  # of several rows
-    dataset: ray.data.Dataset = ray.data.from_items(units, override_num_blocks=num_tasks)
-    options: dict[str, Any] = {"batch_format": "pyarrow", "num_cpus": pool.num_cpus}
-    max_workers = min(pool.workers, num_tasks)
-    with warnings.catch_warnings():
-        # Ray 2.60 deprecates these arguments, but does not have a replacement yet.
-        warnings.filterwarnings("ignore", "`ray_remote_args` is deprecated")
-        if pool.num_gpus:
-            # Ray ends the process of a GPU task after each call, which would reload weights.
-            return dataset.map_batches(
-                GpuWorker,
-                fn_constructor_args=(job,),
-                # Nodes that join later run more workers.
-                concurrency=(1, max_workers, min(num_workers, max_workers)),
-                num_gpus=pool.num_gpus,
-                max_restarts=max_crashes,
-                batch_size=len(units) // num_tasks,  # Ray requires a number for GPUs
-                **options,
-            )
-        # Tasks of all phases run in the same processes, which import torch only once.
+    dataset = ray.data.from_items(units, override_num_blocks=num_tasks)
+    if not pool.num_gpus:
+        return _map_tasks(dataset, _run_units, job, sized, pool.workers, max_crashes)
+    options = {"num_cpus": pool.num_cpus, "num_gpus": pool.num_gpus}
+    options["batch_size"] = len(units) // num_tasks  # Ray requires a number for GPUs
+    counts = _count_actors(sized, pool.workers, num_tasks)
+    return _map_actors(dataset, _run_units, job, counts, max_crashes, **options)
+
+
+def _staged_dataset(sized: SizedPool, reference: ray.ObjectRef, units: Units) -> ray.data.Dataset:
+    """Return the summaries of units that pass from CPU tasks to GPU actors, and back.
+
+    A block is one unit, so that Ray Data's backpressure limits how many are prepared in advance.
+    """
+    job, limit = [reference], sized.pool.cpu_workers
+    dataset: ray.data.Dataset = ray.data.from_items(units, override_num_blocks=len(units))
+    dataset = _map_tasks(dataset, _prepare_units, job, sized, limit, MAX_CRASHES)
+    # Small parts have small units, of which several are needed for full batches.
+    together = sized.pool.batch_rows * len(units) / max(1, sum(unit["num_rows"] for unit in units))
+    options = {"num_cpus": 0, "num_gpus": sized.pool.num_gpus, "batch_size": math.ceil(together)}
+    counts = _count_actors(sized, sized.pool.workers, len(units))
+    dataset = _map_actors(dataset, _infer_units, job, counts, MAX_CRASHES, **options)
+    # Not tasks, for which Ray Data would keep a share of the CPUs idle.
+    counts = _count_actors(sized, max(sized.workers, sized.cpu_workers // 4), len(units))
+    return _map_actors(dataset, _finish_units, job, counts, MAX_CRASHES, num_cpus=0, batch_size=1)
+
+
+def _count_actors(sized: SizedPool, limit: int | None, num_tasks: int) -> tuple[int, int, int]:
+    """Return the minimum, maximum and first number of actors. Nodes may join later."""
+    maximum = min(limit or num_tasks, num_tasks)
+    return 1, maximum, min(sized.workers, maximum)
+
+
+def _map_tasks(
+    dataset: ray.data.Dataset,
+    work: Callable[..., pa.Table],
+    job: list[ray.ObjectRef],
+    sized: SizedPool,
+    max_workers: int | None,
+    max_crashes: int,
+) -> ray.data.Dataset:
+    """Tasks of all phases run in the same processes, which import torch only once."""
+    with _without_deprecation():
         return dataset.map_batches(
-            _run_units,  # type: ignore[arg-type]
+            work,
             fn_args=(job,),
             concurrency=max_workers,
+            num_cpus=sized.pool.num_cpus,
+            memory=sized.memory_bytes or None,
             max_retries=max_crashes,
+            batch_format="pyarrow",
             batch_size=None,  # all units of a task, because each batch costs some milliseconds
+        )
+
+
+def _map_actors(
+    dataset: ray.data.Dataset,
+    work: Callable[..., pa.Table],
+    job: list[ray.ObjectRef],
+    counts: tuple[int, int, int],
+    max_crashes: int,
+    **options: Any,
+) -> ray.data.Dataset:
+    """Ray ends the process of a GPU task after each call, which would reload the weights."""
+    with _without_deprecation():
+        return dataset.map_batches(
+            Actor,
+            fn_constructor_args=(work, job),
+            concurrency=counts,
+            max_restarts=max_crashes,
+            batch_format="pyarrow",
             **options,
         )
 
 
-class GpuWorker:
-    """An actor that runs the units of a `Job`."""
+@contextmanager
+def _without_deprecation() -> Iterator[None]:
+    with warnings.catch_warnings():
+        # Ray 2.60 deprecates the limits for crashes, but does not have a replacement yet.
+        warnings.filterwarnings("ignore", "`ray_remote_args` is deprecated")
+        yield
 
-    def __init__(self, job: list[ray.ObjectRef]) -> None:
-        self.worker = workers.UnitWorker(fetch_job(job[0]))
 
-    def __call__(self, units: Any) -> Any:
-        return self.worker.run_units(units)
+class Actor:
+    """An actor that does one kind of work for the units of a `Job`."""
+
+    def __init__(self, work: Callable[..., pa.Table], job: list[ray.ObjectRef]) -> None:
+        self.work, self.job = work, job
+
+    def __call__(self, units: pa.Table) -> pa.Table:
+        return self.work(units, self.job)
+
+
+def _prepare_units(units: pa.Table, job: list[ray.ObjectRef]) -> pa.Table:
+    return _pickle(map(_unit_worker(job[0]).prepare, units.to_pylist()))
+
+
+def _infer_units(block: pa.Table, job: list[ray.ObjectRef]) -> pa.Table:
+    works = _unpickle(block)
+    _unit_worker(job[0]).infer(works)
+    return _pickle(works)
+
+
+def _finish_units(block: pa.Table, job: list[ray.ObjectRef]) -> pa.Table:
+    return pa.concat_tables(map(_unit_worker(job[0]).finish, _unpickle(block)))
+
+
+def _pickle(works: Iterable[workers.Work]) -> pa.Table:
+    return pa.table({"work": pa.array(map(pickle.dumps, works), pa.large_binary())})
+
+
+def _unpickle(block: pa.Table) -> list[workers.Work]:
+    return [pickle.loads(value.as_buffer()) for value in block["work"]]
 
 
 def _run_units(units: Any, job: list[ray.ObjectRef]) -> Any:

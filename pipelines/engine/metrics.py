@@ -21,6 +21,11 @@ COUNTERS = {
         ("smaller_batches", "smaller_batches", "How often workers have run out of memory"),
         ("reserved_cpu_s", "cpu_seconds", "Seconds of reserved CPUs"),
         ("gpu_s", "gpu_seconds", "Seconds of reserved GPUs"),
+        ("load_s", "load_seconds", "Seconds that workers have read their input"),
+        ("operators_s", "operators_seconds", "Seconds of operators before the GPU stage"),
+        ("device_s", "device_seconds", "Seconds that the GPU stage was busy"),
+        ("waited_s", "device_wait_seconds", "Seconds that the GPU stage has waited for input"),
+        ("write_s", "write_seconds", "Seconds that workers have finished and written rows"),
         ("cost", "cost", "Cost by the recipe's prices"),
     )
 }

@@ -25,21 +25,21 @@ SPENT = "spent"  # folder with the costs of unfinished runs (see `budget`)
 class Pool:
     """The workers of a phase. Each worker is a process with its own copy of the models."""
 
-    workers: int = 1
-    num_cpus: float = 1.0  # per worker
-    num_gpus: float = 0.0  # per worker
+    workers: int | None = None  # null: as many as fit; 1 for operators that send requests
+    cpu_workers: int | None = None  # that decode for the workers with GPUs; null: as many as fit
+    num_cpus: float = 1.0  # per worker without a GPU
+    num_gpus: float | None = (
+        None  # per worker; null: 1 if operators and the session have use for it
+    )
+    memory_gb: float | None = None  # per worker, to count how many fit; null: an estimate
     batch_rows: int = 64  # rows that an operator receives at once
     unit_rows: int = 256  # rows that are committed together; an interrupted run repeats them
     max_failed: float = 1.0  # share of failed rows that stops the run, after the first 100 rows
 
     def __post_init__(self) -> None:
-        check_range(self, ("workers", "batch_rows", "unit_rows"), 1)
-        check_range(self, ("num_cpus", "num_gpus"), 0)
+        check_range(self, ("workers", "cpu_workers", "batch_rows", "unit_rows"), 1)
+        check_range(self, ("num_cpus", "num_gpus", "memory_gb"), 0)
         check_range(self, ("max_failed",), 0, 1)
-
-    @property
-    def resources(self) -> dict[str, float]:
-        return {name: getattr(self, name) for name in ("workers", "num_cpus", "num_gpus")}
 
 
 @dataclass(frozen=True)
@@ -92,7 +92,7 @@ class FailureLimit:
 
 AMOUNTS = (
     *("units", "rows_computed", "rows_retried", "rows_recovered"),
-    *("load_s", "operators_s", "write_s", *USES),
+    *("load_s", "operators_s", "write_s", "device_s", "waited_s", *USES),
 )
 
 
@@ -110,14 +110,16 @@ class RunCosts:
         load_s = sum(seconds for _, seconds, _ in unit["batches"])
         operators_s = sum(seconds for _, _, seconds in unit["batches"])
         busy_s = load_s + operators_s + unit["write_s"]
+        # A GPU is also reserved while it waits.
+        gpu_s = unit["device_s"] + unit["waited_s"] if unit["device_s"] else busy_s
         amounts = unit["used"] | {
             "units": 1,
             "rows_computed": sum(int(rows) for rows, _, _ in unit["batches"]),
             "load_s": load_s,
             "operators_s": operators_s,
-            "write_s": unit["write_s"],
+            **{name: unit[name] for name in ("write_s", "device_s", "waited_s")},
             "reserved_cpu_s": busy_s * pool.num_cpus,
-            "gpu_s": busy_s * pool.num_gpus,
+            "gpu_s": gpu_s * (pool.num_gpus or 0),
         }
         self.add_amounts(amounts)
         if time.monotonic() - self._saved_s > SAVE_EVERY_S:

@@ -4,6 +4,7 @@ Every new version computes all rows. A part whose content is unchanged keeps its
 version, so that later tables stay up to date.
 """
 
+import copy
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
@@ -34,6 +35,13 @@ class WholeTable:
 
     def is_written(self, origin: str) -> bool:
         return self._file(origin) in self._existing
+
+    def for_part(self, origin: str) -> "WholeTable":
+        """Return a writer that only knows one part, and so is small enough to send to a task."""
+        writer = copy.copy(self)
+        writer._old = {origin: self._old[origin]} if origin in self._old else {}
+        writer._existing = {self._file(origin)} if self.is_written(origin) else set()
+        return writer
 
     def write(self, origin: str, compute: Callable[[], pa.Table]) -> Part:
         """Write the rows that ``compute`` returns, unless the part exists. Returns its record."""

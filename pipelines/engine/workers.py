@@ -7,9 +7,12 @@ import os
 import pickle
 import sys
 import time
-import uuid
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from functools import partial
 from itertools import pairwise
 from typing import Any, NamedTuple
 
@@ -19,9 +22,9 @@ import pyarrow.compute as pc
 from nextscale.infra.networks.memory import is_out_of_memory, limit_batch_rows, max_batch_rows
 from nextscale.infra.schema import ERROR_TYPE, digest
 from nextscale.infra.store.part_files import encode_part
-from nextscale.infra.tables.accounting import USED, take_used
+from nextscale.infra.tables.accounting import USED, USES, take_used
 from nextscale.infra.tables.records import Part
-from nextscale.operators.operator import apply, asks_model
+from nextscale.operators.operator import Operator, apply, asks_model
 from nextscale.operators.vlm.stored_answers import (
     ESTIMATE,
     StoredAnswers,
@@ -40,10 +43,12 @@ from nextscale.pipelines.engine.row_inputs import (
     read_row_inputs,
     write_row_inputs,
 )
+from nextscale.pipelines.engine.stages import split_stages
 
 MAX_TASK_S = 300.0  # a lost node repeats its tasks, and progress is reported when they end
 MAX_BATCH_BYTES = 256 << 20  # of image files that are in memory at the same time
 MAX_ROW_CRASHES = 3  # of processes that compute the row, which may have another reason
+_SUMMARY = ("num_rows", "is_first", "device_s", "waited_s")  # fields of `Work`
 
 
 class FinishedPart(NamedTuple):
@@ -54,15 +59,34 @@ class FinishedPart(NamedTuple):
     num_recovered: int = 0
 
 
+@dataclass
+class Work:
+    """A unit on its way through the stages, with what it has cost so far."""
+
+    unit: dict[str, Any]
+    num_rows: int = 0  # of the input
+    reused: list[pa.Table] = field(default_factory=list)  # rows of the table
+    computed: list[pa.Table] = field(default_factory=list)  # batches after the last stage so far
+    batches: list[list[float]] = field(default_factory=list)  # rows, seconds to load and to compute
+    is_first: bool = False  # whether its worker had to load the models
+    device_s: float = 0.0
+    waited_s: float = 0.0  # of the GPU worker, since its previous unit
+    used: Counter[str] = field(default_factory=Counter)
+
+
 class UnitWorker:
-    """Runs units through the operators of a phase, whose weights it loads once."""
+    """Runs units through the operators of a phase, whose weights it loads once.
+
+    `run_units` runs all stages. With GPUs, three workers call `prepare`, `infer` and `finish`.
+    """
 
     def __init__(self, job: Job) -> None:
         self.job, self.pool = job, job.phase.pool
         self.split: tuple[int, Split] | None = None  # of the last part
-        self.answers: StoredAnswers | None = None  # about its samples
-        self.name, self.num_batches = uuid.uuid4().hex[:8], 0
-        self.batch_rows = self.pool.batch_rows
+        self.answers: tuple[int, StoredAnswers] | None = None  # about the samples of a part
+        self.stages, self.num_batches = split_stages(job.phase.operators), 0
+        self.schema = pa.schema([*(f.remove_metadata() for f in job.phase.schema), *ROW_INPUTS])
+        self._idle_since_s: float | None = None
         limit_batch_rows(sys.maxsize)  # of an earlier phase
         _limit_threads(max(1, int(self.pool.num_cpus)))
 
@@ -79,92 +103,149 @@ class UnitWorker:
         return pa.concat_tables(summaries)
 
     def run_unit(self, unit: pa.Table) -> pa.Table:
-        """Compute a unit (``part`` and ``start``), write its rows, and return what it cost.
+        """Compute a unit (``part`` and ``start``), write its rows, and return its summary.
 
         ``batch_rows`` is smaller than that of the pool after crashes (0: see `_load_singly`).
         If it ``is_only`` unit of its part, write the part, and also return its `FinishedPart`.
         """
-        [row] = unit.to_pylist()
-        part, start, self.batch_rows = row["part"], row["start"], row["batch_rows"]
-        started_cpu_s = _cpu_time()
-        try:
-            rows, batches = self.compute(part, start)
-        except Exception as error:
-            table = self.job.phase.table
-            error.add_note(f"Reproduce it with: nextscale debug {table} {part}:{start} RECIPE")
-            raise
-        assert self.split is not None
-        num_rows = len(self.split[1].rows.slice(start, self.job.phase.pool.unit_rows))
-        before_s = time.perf_counter()
-        finished = self._write(row, rows)
-        USED["cpu_s"] += _cpu_time() - started_cpu_s
+        return self.finish(self.compute(unit.to_pylist()[0]), is_complete=True)
+
+    def compute(self, unit: dict[str, Any]) -> Work:
+        """Return a unit with the rows of the table, which are not written yet."""
+        return self._start(
+            unit, lambda batch: self._complete(_run_first(self.stages.operators, batch))
+        )
+
+    def prepare(self, unit: dict[str, Any]) -> Work:
+        """The first stage: load a unit, and convert it to the inputs of the device."""
+
+        def run(batch: pa.Table) -> pa.Table:
+            return self.stages.preprocess(_run_first(self.stages.before, batch), self.schema.names)
+
+        return self._start(unit, run)
+
+    def infer(self, works: list[Work]) -> None:
+        """The second stage: run the operators of the device, in batches that span the units."""
+        started_s = time.perf_counter()
+        # Answers of models are stored by part.
+        by_unit = any(map(asks_model, self.stages.device))
+        for group in [[work] for work in works] if by_unit else [works]:
+            if not (tables := [table for work in group for table in work.computed]):
+                continue
+            with self._charge(group[0]):
+                self._use_part(group[0].unit["part"])
+                batches = split_batches(pa.concat_tables(tables), self.pool.batch_rows)
+                rows = pa.concat_tables([self._fit(self.stages.infer, b) for b in batches])
+            for work in group:
+                count = sum(map(len, work.computed))
+                # A copy, because a slice would be pickled with the rows of all units.
+                work.computed = [rows.take(pa.array(range(count), pa.int64()))] if count else []
+                rows = rows.slice(count)
+        ended_s = time.perf_counter()
+        for work in works:
+            work.device_s = (ended_s - started_s) / len(works)
+        works[0].waited_s = started_s - (self._idle_since_s or started_s)
+        self._idle_since_s = ended_s
+
+    def finish(self, work: Work, is_complete: bool = False) -> pa.Table:
+        """The last stage: run the remaining operators, write the rows, and return the summary."""
+        started_s, unit = time.perf_counter(), work.unit
+        with self._charge(work):
+            self._use_part(unit["part"])
+            tables = work.computed
+            if not is_complete:
+                batches = (b for rows in tables for b in split_batches(rows, self.pool.batch_rows))
+                run = partial(_run, self.stages.after)
+                tables = [self._complete(self._fit(run, batch)) for batch in batches]
+            rows = pa.concat_tables([self.schema.empty_table(), *work.reused, *tables])
+            finished = self._write(unit, rows)
         costs = {
-            "num_rows": [num_rows],
+            **{name: [getattr(work, name)] for name in _SUMMARY},
             "num_failed": [_num_failed(rows)],
-            "worker": [self.name],
-            "is_first": [self.num_batches == 0],
-            "batches": pa.array([batches], pa.list_(pa.list_(pa.float64()))),
-            "write_s": [time.perf_counter() - before_s],
+            "batches": pa.array([work.batches], pa.list_(pa.list_(pa.float64()))),
+            "write_s": [time.perf_counter() - started_s],
             "finished": pa.array([finished], pa.binary()),
             "errors": pa.array([_errors(rows)], pa.list_(ERROR_TYPE)),
-            "used": [take_used()],
+            "used": [{name: float(work.used[name]) for name in USES}],
         }
-        self.num_batches += len(batches)
-        return pa.table({**unit.to_pydict(), **costs})
+        return pa.table({name: [value] for name, value in unit.items()} | costs)
+
+    @contextmanager
+    def _charge(self, work: Work) -> Iterator[None]:
+        """Add what the block uses to a unit, and name the unit in its errors."""
+        started_cpu_s = _cpu_time()
+        try:
+            yield
+        except Exception as error:
+            table, unit = self.job.phase.table, f"{work.unit['part']}:{work.unit['start']}"
+            error.add_note(f"Reproduce it with: nextscale debug {table} {unit} RECIPE")
+            raise
+        USED["cpu_s"] += _cpu_time() - started_cpu_s
+        work.used.update(take_used())
+
+    def _use_part(self, part: int) -> None:
+        if self.answers is None or self.answers[0] != part:
+            self.answers = part, self.job.answers(part)
+
+    def _split(self, part: int) -> Split:
+        if self.split is None or self.split[0] != part:
+            self.split = part, self.job.split(part)
+        return self.split[1]
 
     def _write(self, unit: dict[str, Any], rows: pa.Table) -> bytes | None:
         """Write the rows of a unit, and return the `FinishedPart` if it is the only one."""
         job, part = self.job, unit["part"]
         if unit["is_only"]:
-            assert self.split is not None
-            return pickle.dumps(_write_part(job, part, self.split[1], [rows]))
+            return pickle.dumps(_write_part(job, part, self._split(part), [rows]))
         data = encode_part(rows, pa.schema([*job.phase.schema, *ROW_INPUTS]), job.phase.key)
         job.storage.write(job.unit_path(part, unit["start"]), data)
         return None
 
-    def compute(self, part: int, start: int) -> tuple[pa.Table, list[list[float]]]:
-        """Return the rows of a unit, and for each batch: rows, seconds to load and to compute."""
-        results, batches = [], []
-        before_s = time.perf_counter()
-        for rows, loaded in self._load(part, start):
-            loaded_s = time.perf_counter()
-            result, num_computed = self.compute_batch(rows, loaded)
-            results.append(result)
-            computed_s = time.perf_counter()
-            batches.append([num_computed, loaded_s - before_s, computed_s - loaded_s])
-            before_s = computed_s
-        if not results:
-            assert self.split is not None
-            results = [self.job.read_old(self.split[1].old.slice(0, 0))]
-        return pa.concat_tables(results), batches
+    def _start(self, unit: dict[str, Any], run: Callable[[pa.Table], pa.Table]) -> Work:
+        """Load the batches of a unit, and pass the rows that cannot be reused to ``run``."""
+        work, before_s = Work(unit, is_first=not self.num_batches), time.perf_counter()
+        with self._charge(work):
+            self._use_part(unit["part"])
+            split = self._split(unit["part"])
+            listed = split.rows.slice(unit["start"], self.pool.unit_rows)
+            for rows, loaded in self._load(unit, listed):
+                loaded_s = time.perf_counter()
+                reused, changed = self._find_changed(split, rows, loaded)
+                work.reused += reused
+                if len(changed):
+                    work.computed.append(self._fit(run, changed))
+                computed_s = time.perf_counter()
+                work.batches.append([len(changed), loaded_s - before_s, computed_s - loaded_s])
+                before_s = computed_s
+        work.num_rows, self.num_batches = len(listed), self.num_batches + len(work.batches)
+        return work
 
-    def compute_batch(self, rows: pa.Table, loaded: pa.Table) -> tuple[pa.Table, int]:
-        """Return the rows of the table for a batch of the input, and how many were computed."""
+    def _find_changed(
+        self, split: Split, rows: pa.Table, loaded: pa.Table
+    ) -> tuple[list[pa.Table], pa.Table]:
+        """Return the stored rows of a batch that are still valid, and the rest of the batch."""
         if self.job.phase.key not in rows.column_names:  # files that became any number of rows
-            return self._apply(loaded.append_column(READ, loaded[VERSION])), len(loaded)
+            return [], loaded.append_column(READ, loaded[VERSION])
         read = read_digests(loaded, self.job.read_columns(loaded))
         loaded = _set_column(_set_column(loaded, LISTED, rows[LISTED]), READ, read)
-        assert self.split is not None
-        old = self.split[1].old.take(rows[OLD])
+        old = split.old.take(rows[OLD])
         is_equal = pc.fill_null(pc.equal(old[READ], read), False)
-        changed = loaded.filter(pc.invert(is_equal))
-        if len(changed) == len(rows):
-            return self._apply(loaded), len(loaded)
+        if not pc.any(is_equal).as_py():
+            return [], loaded
         # The file is newer, but its content is the same.
         same = _set_column(old, LISTED, rows[LISTED]).filter(is_equal)
-        tables = [self.job.read_old(same)]
-        if len(changed):
-            tables.append(self._apply(changed))
-        return pa.concat_tables(tables), len(changed)
+        return [self.job.read_old(same)], loaded.filter(pc.invert(is_equal))
 
-    def _apply(self, batch: pa.Table) -> pa.Table:
-        """Return the rows of the table for a batch, in smaller batches if memory runs out."""
+    def _fit(self, run: Callable[[pa.Table], pa.Table], batch: pa.Table) -> pa.Table:
+        """Return ``run(batch)``, in smaller batches if memory runs out."""
+        assert self.answers is not None
         tables: list[pa.Table] = []
         num_done = 0
-        while not tables or num_done < len(batch):
+        while num_done < len(batch):
             rows = batch.slice(num_done, max_batch_rows())
             try:
-                tables.append(self._run_operators(rows))
+                with use_answers(self.answers[1]):
+                    tables.append(run(rows))
                 num_done += len(rows)
                 continue
             except (MemoryError, RuntimeError) as error:
@@ -175,29 +256,21 @@ class UnitWorker:
             USED["smaller_batches"] += 1
         return pa.concat_tables(tables)
 
-    def _run_operators(self, batch: pa.Table) -> pa.Table:
-        assert self.answers is not None
-        with use_answers(self.answers):
-            for operator in self.job.phase.operators:
-                batch = apply(operator, batch)
-        USED["images"] += _count_images(batch)
+    def _complete(self, batch: pa.Table) -> pa.Table:
+        """Return the rows of the table from a batch that has passed all operators."""
         if self.job.phase.key == "doc_id" and "num_tokens" in batch.column_names:
             USED["tokens"] += pc.sum(batch["num_tokens"]).as_py() or 0
-        schema = pa.schema([field.remove_metadata() for field in self.job.phase.schema])
-        schema = pa.schema([*schema, *ROW_INPUTS])
-        return batch.select(schema.names).cast(schema)
+        return batch.select(self.schema.names).cast(self.schema)
 
-    def _load(self, part: int, start: int) -> Iterator[tuple[pa.Table, pa.Table]]:
+    def _load(self, unit: dict[str, Any], listed: pa.Table) -> Iterator[tuple[pa.Table, pa.Table]]:
         """Yield the batches of a unit, without and with their media."""
-        if self.split is None or self.split[0] != part:
-            self.split, self.answers = (part, self.job.split(part)), self.job.answers(part)
         phase, storage = self.job.phase, self.job.storage
-        unit = self.split[1].rows.slice(start, phase.pool.unit_rows)
-        if not len(unit):
+        if not len(listed):
             return
-        slices = split_batches(unit, self.batch_rows or 1)
-        if not self.batch_rows:
-            yield from self._load_singly(f"{self.job.unit_path(part, start)}.crashes", slices)
+        slices = split_batches(listed, unit["batch_rows"] or 1)
+        if not unit["batch_rows"]:
+            path = self.job.unit_path(unit["part"], unit["start"])
+            yield from self._load_singly(f"{path}.crashes", slices)
             return
         if storage.is_local and not phase.input.is_remote:
             # Reading local files ahead in a thread costs more than it saves: passing the
@@ -232,6 +305,19 @@ class UnitWorker:
             loaded = phase.input.load(storage, row)
             yield row, _set_column(loaded, "error", pa.array([error] * len(loaded), ERROR_TYPE))
         storage.remove(path)
+
+
+def _run(operators: Sequence[Operator], batch: pa.Table) -> pa.Table:
+    for operator in operators:
+        batch = apply(operator, batch)
+    return batch
+
+
+def _run_first(operators: Sequence[Operator], batch: pa.Table) -> pa.Table:
+    """Run the operators of the first stage, whose result still has the images to count."""
+    batch = _run(operators, batch)
+    USED["images"] += _count_images(batch)
+    return batch
 
 
 def _set_column(table: pa.Table, name: str, values: pa.Array) -> pa.Table:
@@ -315,7 +401,10 @@ def compact(job: Job, part: int, starts: list[int]) -> FinishedPart:
     if job.storage.exists(path_of(job.part_path(part))):  # a worker died while it removed the units
         finished = describe(job, part)
     else:
-        units = [job.storage.read_table(job.unit_path(part, start)) for start in starts]
+        with ThreadPoolExecutor(1 if job.storage.is_local else 16) as threads:
+            units = list(
+                threads.map(job.storage.read_table, map(partial(job.unit_path, part), starts))
+            )
         finished = _write_part(job, part, job.split(part), units)
     job.storage.remove(job.units(part))
     return finished

@@ -9,6 +9,7 @@ times are then scaled to the whole sources, with a bootstrap range.
 import argparse
 import io
 import logging
+import math
 import uuid
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
@@ -31,6 +32,7 @@ from nextscale.pipelines.curate.vllm_engine import engine_gpus
 from nextscale.pipelines.engine.execution import run_phase
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
 from nextscale.pipelines.engine.pool import RunCosts
+from nextscale.pipelines.engine.sizing import size_pool
 from nextscale.pipelines.engine.table import Table
 from nextscale.pipelines.estimate.sample import (
     MIN_GROUPS,
@@ -135,6 +137,12 @@ def estimate(recipe: Recipe, rows: int, seed: int = 0) -> tuple[list[PhaseEstima
         "cover the sampling error 9 times out of 10, not how much machines vary",
         "times apply to machines like these, without indexing, rules, duplicates and packing",
     ]
+    notes += [
+        f"{phase.table} needs about {math.ceil(phase.cpu_s[0] / phase.gpu_s[0]):,} CPU cores per "
+        "GPU, or the GPUs wait"
+        for phase in phases
+        if phase.gpu_s[0]
+    ]
     if sample.share < 1 and (recipe.duplicates or any(rule.top for rule in recipe.decide.rules)):
         notes.append("quantiles and duplicates were computed within the sample")
     if is_repeated:
@@ -163,9 +171,11 @@ def _run_sample(recipe: Recipe, sample: Sample) -> list[PhaseEstimate]:
             phases.append(PhaseEstimate(phase.table, packs, packs, ZERO, size))
         elif isinstance(phase, PhaseSpec):
             # Small units, so that the start of a worker can be separated from its work.
-            pool = phase.pool
+            sized = size_pool(f"phase {phase.table}", phase.pool, phase.operators)
+            pool, num_workers = sized.pool, sized.pool.workers or sized.workers
+            phase = replace(phase, pool=replace(pool, workers=num_workers))
             batch_rows = max(1, min(pool.batch_rows, len(sample.ids) // BATCHES))
-            workers = max(1, min(pool.workers, len(sample.ids) // batch_rows // 4))
+            workers = max(1, min(num_workers, len(sample.ids) // batch_rows // 4))
             pool = replace(pool, batch_rows=batch_rows, unit_rows=batch_rows, workers=workers)
             units: list[dict[str, Any]] = []
             resized = replace(phase, pool=pool)
@@ -257,8 +267,12 @@ def _add_times(
     counts = bootstrap_counts(int(later.sum()))
     row_s = (counts @ seconds[later]) / (counts @ rows[later])
     start_s = max(0.0, float(np.mean(seconds[first] - row_s[0] * rows[first])))
-    busy_s = estimate.rows * row_s + start_s * pool.workers
-    cpu_s, gpu_s = busy_s * pool.num_cpus, busy_s * pool.num_gpus
+    busy_s = estimate.rows * row_s + start_s * (pool.workers or 1)
+    cpu_s, gpu_s = busy_s * pool.num_cpus, busy_s * (pool.num_gpus or 0)
+    device_s = np.array([unit["device_s"] for unit in units])
+    if device_s.any():  # the median, because the first units include the loading of the model
+        per_row = float(np.median(device_s / np.maximum(rows, 1)))
+        gpu_s = estimate.rows * per_row * (pool.num_gpus or 0)
     if (
         isinstance(recipe, ImageRecipe)
         and recipe.captions.operator.engine == "vllm"

@@ -52,8 +52,11 @@ def run_unit(storage: Storage, phase: PhaseSpec, part: int, start: int) -> int:
             f"{phase.table} does not have to compute a unit {part}:{start}: copy the unit from the "
             "error message, and use the same recipe"
         )
-    rows, _ = UnitWorker(job).compute(part, start)
-    return len(rows) - rows["error"].null_count if "error" in rows.column_names else 0
+    work = UnitWorker(job).compute(
+        {"part": part, "start": start, "batch_rows": phase.pool.batch_rows}
+    )
+    tables = [rows for rows in (*work.reused, *work.computed) if "error" in rows.column_names]
+    return sum(len(rows) - rows["error"].null_count for rows in tables)
 
 
 def find_phase(recipe: Recipe, table: str) -> PhaseSpec:

@@ -10,6 +10,7 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten
 from nextscale.infra.tables.leases import BEAT_S, RUN, Lease, list_leases
 from nextscale.pipelines.arguments import add_recipe
+from nextscale.pipelines.engine.bottleneck import advise, busy_shares
 from nextscale.pipelines.engine.progress import clock
 from nextscale.pipelines.engine.status import Comparison, State, state_of
 from nextscale.pipelines.engine.table import load_existing, stored
@@ -70,6 +71,10 @@ def print_runs(storage: Storage, dataset: str) -> None:
             by = f"{run['user']}@{run['host']}"
             numbers = (started, clock(run["duration_s"]), rows, *_format_costs(run))
             print(RUN_LINE(*numbers, run["table"], by))
+            if notes := [
+                *filter(None, (f(run, run.get("pool", {})) for f in (busy_shares, advise)))
+            ]:
+                print(RUN_LINE(*[""] * 6, ". ".join(notes), "").rstrip())
     print(RUN_LINE("total", "", "", *_format_costs(total), "", "").rstrip())
 
 

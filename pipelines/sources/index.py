@@ -44,6 +44,7 @@ MIN_PART_BYTES = {"webdataset": 256 << 20, "parquet": 16 << 20, "jsonl": 16 << 2
 # With videos, they always form a new part, because its tables contain large frames.
 MIN_PART_ROWS = 256
 MAX_UNIT_BYTES = 16 << 20  # of small tars or tables that are indexed together
+MIN_REMOTE_UNITS = 256
 
 
 class Format(Protocol):
@@ -231,6 +232,8 @@ def index_phase(
         parts = _assign_parts(storage, source, entries, record)
         listings = listing_paths(table, parts)
     unit_rows = 4096 if source.kind == "folder" else files_per_unit(entries)
+    if source.is_remote and source.kind != "folder":  # each file waits for several requests
+        unit_rows = min(unit_rows, math.ceil(len(entries) / MIN_REMOTE_UNITS) or 1)
     return Phase(
         table=table,
         key="sample_id",

@@ -27,7 +27,7 @@ def token_phases(recipe: Recipe, documents: TableRecord) -> list[Phase]:
             input=DocumentInput(documents),
             num_parts=len(documents.parts),
             operators=(operator,),
-            pool=section.pool,
+            pool=section.pool if recipe.level else replace(section.pool, num_gpus=0),  # for texts
             inputs=(documents,),
             metadata=operator.metadata,
         )

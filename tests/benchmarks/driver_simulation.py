@@ -36,6 +36,7 @@ from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import InputPart
 from nextscale.pipelines.engine.pool import Pool
 from nextscale.pipelines.engine.reuse import Job, Split
+from nextscale.pipelines.engine.sizing import SizedPool
 from nextscale.pipelines.sources.index import index_phase
 from nextscale.pipelines.sources.source import Entry, Source
 
@@ -75,9 +76,10 @@ def skip_rows() -> None:
     split = Split(pa.table({"row": range(PART_ROWS)}), NO_ROWS, pa.array([]), pa.array([]))
     counts = dict.fromkeys(("num_failed", "num_retried", "num_recovered"), "0")
 
-    def compute(worker: workers.UnitWorker, part: int, start: int) -> tuple[pa.Table, list[Any]]:
-        worker.split = part, split
-        return NO_ROWS, [[min(worker.job.phase.pool.unit_rows, PART_ROWS - start), 0.0, 0.0]]
+    def compute(worker: workers.UnitWorker, unit: dict[str, Any]) -> workers.Work:
+        worker.split, worker.answers = (unit["part"], split), (unit["part"], None)
+        num_rows = min(worker.pool.unit_rows, PART_ROWS - unit["start"])
+        return workers.Work(unit, num_rows, batches=[[num_rows, 0.0, 0.0]])
 
     def compact(job: Job, part: int, starts: list[int]) -> workers.FinishedPart:
         return workers._describe(job, part, PART_ROWS, {"version": f"{part:032}"} | counts)
@@ -121,7 +123,7 @@ def skip_ray() -> None:
     execution.max_side_tasks = lambda: 4
     execution.submit_on_side = run_now
     execution.run_on_side = lambda job, work, parts: (work(job, part) for part in parts)
-    execution.wait_for_workers = lambda *_: WORKERS
+    execution.size_pool = lambda _, pool, __: SizedPool(pool, WORKERS)
     execution.describe_session = lambda: "simulated"
 
 

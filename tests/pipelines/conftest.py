@@ -1,7 +1,9 @@
 """A small curated dataset with everything in it, made by the real operators without Ray."""
 
 import io
+import itertools
 import json
+import pickle
 import shutil
 import subprocess
 import sys
@@ -36,6 +38,7 @@ from nextscale.pipelines.engine import workers
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.pool import Retry, RunCosts
 from nextscale.pipelines.engine.reuse import make_job
+from nextscale.pipelines.engine.sizing import SizedPool
 from nextscale.pipelines.engine.table import Table, materialize, stored
 from nextscale.pipelines.engine.workers import UnitWorker
 from nextscale.pipelines.recipes.images import ImageRecipe, default_scores
@@ -88,16 +91,25 @@ def run_here(storage: Storage, table: Table, retry: Retry | None = None) -> Tabl
 
 @pytest.fixture
 def without_ray(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Lets `run_phase` compute all units and parts in this process, in order."""
+    """Lets `run_phase` compute all units and parts in this process, in order.
+
+    Every second unit passes through separate stages, as with GPUs.
+    """
+
+    counter = itertools.count()
 
     class Units:
         def __init__(self, pool: Any, job: Any, units: list[Any], *_: Any) -> None:
             self.job, self.units = job, units
 
         def iter_rows(self) -> Iterator[dict[str, Any]]:
-            worker = UnitWorker(self.job)
+            first, second, third = (UnitWorker(self.job) for _ in range(3))
             for unit in self.units:
-                yield from worker.run_units(pa.Table.from_pylist([unit])).to_pylist()
+                if next(counter) % 2:
+                    yield from first.run_units(pa.Table.from_pylist([unit])).to_pylist()
+                else:
+                    second.infer([work := pickle.loads(pickle.dumps(first.prepare(unit)))])
+                    yield from third.finish(pickle.loads(pickle.dumps(work))).to_pylist()
 
     def submit(job: Any, work: Callable[..., Any], *arguments: Any) -> Future[Any]:
         future = Future[Any]()
@@ -110,7 +122,7 @@ def without_ray(monkeypatch: pytest.MonkeyPatch) -> None:
     from nextscale.pipelines.engine import execution  # imports Ray
 
     monkeypatch.setattr(execution.ray, "put", lambda job: job)
-    monkeypatch.setattr(execution, "wait_for_workers", lambda *_: 1)
+    monkeypatch.setattr(execution, "size_pool", lambda _, pool, __: SizedPool(pool, 1))
     monkeypatch.setattr(execution, "describe_session", dict)
     monkeypatch.setattr(execution, "max_side_tasks", lambda: 1)
     monkeypatch.setattr(execution, "submit_on_side", submit)

@@ -19,7 +19,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.arrays import resize
 from nextscale.infra.image.pixels import Pixels
 from nextscale.infra.lazy_modules import cv2
-from nextscale.operators.models.fixed_batches import Network, run_fixed
+from nextscale.operators.models.fixed_batches import Network, choose_device, run_fixed
 from nextscale.operators.models.model_files import RAFT_SMALL, hash_file
 
 if TYPE_CHECKING:
@@ -45,7 +45,7 @@ class Flow:
     weights that do not exist or belong to another network.
     """
 
-    version: ClassVar[int] = 1
+    version: ClassVar[int] = 2
     not_in_output: ClassVar[tuple[str, ...]] = ("weights",)  # their hash is the identity
 
     method: Literal["raft_small", "raft_large", "dis", "farneback"] = "raft_small"
@@ -56,8 +56,8 @@ class Flow:
     # Refinements of RAFT. On frames 1/8 s apart, the error to raft_large is 1.02 pixels after 4,
     # 0.78 after 6, 0.68 after 8, 0.63 after 12 and 0.61 after 20; the time grows linearly.
     updates: int = 8
-    batch_pairs: int = 1  # pairs per forward pass of RAFT: 1 for a CPU core, 16 or more for a GPU
-    device: str = "cpu"  # of RAFT
+    batch_pairs: int | None = None  # per forward pass of RAFT; null: 1 on a CPU, 16 on a GPU
+    device: str = "auto"  # of RAFT: cpu, cuda or cuda:N; auto: a GPU if the worker has one
     precision: Literal["fp32", "bf16", "fp16"] = "fp32"  # of RAFT on a GPU
 
     def __post_init__(self) -> None:
@@ -121,22 +121,23 @@ class Flow:
             return [None if pair is None else compute(*map(_grey, pair)) for pair in ready]
         flows: list[FlowField | None] = [None] * len(pairs)
         for shape in dict.fromkeys(pair[0].shape for pair in ready if pair):
-            here = [pair if pair and pair[0].shape == shape else None for pair in ready]
-            found = run_fixed(here, self._load_raft, self.batch_pairs, self.device)
+            here = [np.stack(pair) if pair and pair[0].shape == shape else None for pair in ready]
+            batch_pairs = self.batch_pairs or (1 if choose_device(self.device) == "cpu" else 16)
+            found = run_fixed(here, self._load_raft, batch_pairs, self.device)
             for i, field in enumerate(found):
                 flows[i] = flows[i] if field is None else field
         return flows
 
-    def _load_raft(self) -> Network[Pair]:
+    def _load_raft(self, device: str) -> Network:
         import torch
 
         from nextscale.operators.video.flow import raft
 
-        network = raft.load_raft(self.method, self.weights, self.device)
+        network = raft.load_raft(self.method, self.weights, device)
         precision: AbstractContextManager[Any] = nullcontext()
-        if self.precision != "fp32":
+        if self.precision != "fp32" and device != "cpu":
             dtype = getattr(torch, _DTYPES[self.precision])
-            precision = torch.autocast(torch.device(self.device).type, dtype)
+            precision = torch.autocast(torch.device(device).type, dtype)
 
         def estimate(frames: "Tensor") -> "Tensor":
             """[n, 2, h, w, 3] uint8 -> [n, h, w, 2]."""
@@ -145,7 +146,7 @@ class Flow:
                 fields: list[Tensor] = network(first, second, num_flow_updates=self.updates)
             return fields[-1].permute(0, 2, 3, 1).contiguous()
 
-        return Network(np.stack, estimate)
+        return estimate
 
 
 def _grey(rgb: Pixels) -> Pixels:

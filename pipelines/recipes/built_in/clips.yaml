@@ -25,7 +25,6 @@ encoder: {model: google/siglip2-base-patch16-224}
 scores:
   - name: heuristics
     operators: [clarity, motion]
-    pool: {workers: 2}
   - name: models
     gate: duration_s <= 20
     operators:
@@ -43,7 +42,6 @@ scores:
           food: [food, cooking]
           vehicle: [a car, a train, an aircraft, a boat]
           animation: [a cartoon, a video game, computer graphics]
-    pool: {workers: 1, num_gpus: 1}
 
 decide:
   rules:                     # applied in order; the first that fails is the reason
@@ -58,7 +56,6 @@ decide:
 
 frames:                      # at most 5 frames up to level 512, 3 above
   every_s: 2                 # 0.5 frames per second
-  pool: {workers: 2}
 
 transitions:                 # what happens between two frames: written by a VLM, or `none`
   operator:
@@ -71,7 +68,6 @@ documents:
 
 tokenize:
   operator: {level: 512}
-  pool: {workers: 2}
 
 pack:
   packing: {tokens_per_pack: 20480}

@@ -14,11 +14,11 @@ encoder: {model: google/siglip2-base-patch16-224}
 scores:
   - name: heuristics         # no models: runs on every image
     operators: [perceptual_hash, clarity, borders, colour]
-    pool: {workers: 2, unit_rows: 32}
+    pool: {unit_rows: 32}
   - name: models             # runs only on images that pass the gate
     gate: least(width, height) >= 200
     operators: [aesthetics, topics, similarity, image_embedding]
-    pool: {workers: 2, unit_rows: 32}
+    pool: {unit_rows: 32}
 
 duplicates:                  # equal files and images that look the same; the best one is kept
   gate: least(width, height) >= 256 AND aspect BETWEEN 0.25 AND 4 AND clarity > 0.3
@@ -40,11 +40,11 @@ captions:
 
 documents:
   level: 256
-  pool: {workers: 2, unit_rows: 32}
+  pool: {unit_rows: 32}
 
 tokenize:
   operator: {level: 256}     # self-correction: 60% of the tokens, as in the paper (3.2.1)
-  pool: {workers: 2, unit_rows: 16, batch_rows: 16}
+  pool: {unit_rows: 16, batch_rows: 16}
 
 pack:
   packing: {tokens_per_pack: 2816, token_slack: 1.1}

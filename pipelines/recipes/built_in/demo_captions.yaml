@@ -7,13 +7,13 @@ sources: [{name: shuffled, kind: folder, path: workspace/shuffled-images}]
 scores:
   - name: models
     operators: [{use: similarity, encoder: {model: google/siglip2-base-patch16-224}}]
-    pool: {workers: 2, unit_rows: 64}
+    pool: {unit_rows: 64}
 duplicates: {perceptual: null}     # only equal files, because all images of a scene look the same
 hold_out: 0.1
 
 captions: {operator: {engine: given}}
 documents: {level: 64}
-tokenize: {operator: {level: 64, batch_rows: 8}, pool: {workers: 2}}
+tokenize: {operator: {level: 64, batch_rows: 8}}
 pack: {packing: {tokens_per_pack: 500, token_slack: 1.1}}      # 8 images
 
 train:

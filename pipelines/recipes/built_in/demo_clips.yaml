@@ -13,10 +13,10 @@ sources:
 scores:
   - name: heuristics
     operators: [clarity, motion]
-    pool: {workers: 2, unit_rows: 4, batch_rows: 4}
+    pool: {unit_rows: 4, batch_rows: 4}
   - name: models
     operators: [aesthetics]
-    pool: {workers: 2, unit_rows: 4}
+    pool: {unit_rows: 4}
 
 decide:
   rules:                     # applied in order; the first that fails is the reason
@@ -25,14 +25,14 @@ decide:
     - {name: still, keep: "motion > 4"}             # pixels per second at a short side of 256
 
 frames:                      # a candidate every 2 s; its motion decides
-  pool: {workers: 2, unit_rows: 4, batch_rows: 4}
+  pool: {unit_rows: 4, batch_rows: 4}
 
 documents:
   level: 256
 
 tokenize:
   operator: {level: 256}
-  pool: {workers: 2, unit_rows: 4, batch_rows: 4}
+  pool: {unit_rows: 4, batch_rows: 4}
 
 pack:
   packing: {tokens_per_pack: 8192}

@@ -6,13 +6,13 @@ workspace: workspace/shapes
 sources: [{name: shapes, kind: folder, path: workspace/shapes-images}]
 
 # No rules: those for photographs would reject most of these images.
-scores: [{name: files, operators: [perceptual_hash], pool: {workers: 2}}]
+scores: [{name: files, operators: [perceptual_hash]}]
 duplicates: {perceptual: null}     # only equal files, because all images of a scene look the same
 hold_out: 0.06
 
 captions: {operator: {engine: given}}
-documents: {level: 128, inversion: 0.25, pool: {workers: 2}}   # the model also learns to caption
-tokenize: {operator: {level: 128, batch_rows: 8}, pool: {workers: 2}}
+documents: {level: 128, inversion: 0.25}   # the model also learns to caption
+tokenize: {operator: {level: 128, batch_rows: 8}}
 
 pack:
   packing: {tokens_per_pack: 1750, token_slack: 1.1}          # 8 images

@@ -22,7 +22,7 @@ downloads: {}                  # the images of RealEdit
 scores:
   - name: heuristics           # no models
     operators: [perceptual_hash, pair_changes, edit_types]
-    pool: {workers: 2, unit_rows: 128, batch_rows: 16}
+    pool: {unit_rows: 128, batch_rows: 16}
   - name: judge                # a VLM rates each pair that passes the cheap rules below
     gate: aspect_change < 1.02 AND shift < 1.5 AND changed_share >= 0.002
     operators:
@@ -31,7 +31,7 @@ scores:
         images: [input_image, image]
         base_url: http://localhost:8000/v1
         model: Qwen/Qwen3-VL-8B-Instruct
-    pool: {workers: 2, unit_rows: 128}
+    pool: {unit_rows: 128}
 
 decide:
   rules:                       # applied in order; the first that fails is the reason
@@ -50,7 +50,7 @@ documents: {level: 1024, task: edit}
 
 tokenize:
   operator: {level: 1024}
-  pool: {workers: 1, num_gpus: 1, batch_rows: 16}
+  pool: {batch_rows: 16}
 
 pack:
   packing: {tokens_per_pack: 20480}

@@ -22,7 +22,7 @@ scores:
         images: [input_bytes, image]                         # all inputs, and the output
         base_url: http://localhost:8000/v1
         model: Qwen/Qwen3-VL-8B-Instruct
-    pool: {workers: 2, unit_rows: 128}
+    pool: {unit_rows: 128}
 
 decide:
   rules:

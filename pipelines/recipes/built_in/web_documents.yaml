@@ -25,7 +25,7 @@ scores:
         aesthetics: {}       # a model's score, for images that pass the limits above
         min_aesthetic: 4.0
         max_images: 30       # per page; later images are ignored
-    pool: {workers: 2, unit_rows: 64, batch_rows: 16}
+    pool: {unit_rows: 64, batch_rows: 16}
 
 duplicates:                  # pages with equal texts and images, or with similar texts
   near_text: {threshold: 0.8}
@@ -43,11 +43,10 @@ decide:
 
 documents:
   level: 256                 # an image that is too small for it is removed, the page stays
-  pool: {workers: 2, unit_rows: 64, batch_rows: 16}
+  pool: {unit_rows: 64, batch_rows: 16}
 
 tokenize:
   operator: {level: 256}
-  pool: {workers: 2}
 
 pack:
   packing: {tokens_per_pack: 20480}

@@ -16,7 +16,6 @@ encoder:                           # a hub id or a folder
 scores:                            # one table per group; adding a group recomputes no other
   - name: heuristics               # no models: runs on every image
     operators: [perceptual_hash, clarity, borders, colour]
-    pool: {workers: 2}             # processes
   - name: models
     gate: least(width, height) >= 256          # SQL over earlier groups
     operators:                     # add your own: {use: my_module:MyOperator}
@@ -24,7 +23,7 @@ scores:                            # one table per group; adding a group recompu
       - topics                     # this and the next share one pass of the encoder
       - similarity                 # of the image and its caption
       - image_embedding            # for `duplicates: {semantic: {}}`
-    pool: {workers: 2, unit_rows: 64}          # with GPUs, add num_gpus: 1
+    pool: {unit_rows: 64}          # uses all GPUs, or else all cores
 
 duplicates: {}                     # exact and perceptual; the largest image is kept
 

@@ -14,7 +14,7 @@ sources:
 scores:
   - name: heuristics               # no models
     operators: [perceptual_hash, clarity, pair_changes, edit_types]
-    pool: {workers: 2, unit_rows: 128, batch_rows: 16}
+    pool: {unit_rows: 128, batch_rows: 16}
 
 decide:
   rules:                           # applied in order

@@ -19,11 +19,11 @@ encoder:                           # a hub id or a folder
 scores:
   - name: heuristics
     operators: [clarity, motion]   # image operators run on frames of each clip
-    pool: {workers: 2, unit_rows: 32, batch_rows: 8}
+    pool: {unit_rows: 32, batch_rows: 8}
   - name: models
     gate: duration_s BETWEEN 2 AND 20 AND motion > 4
     operators: [topics]
-    pool: {workers: 2, unit_rows: 16, batch_rows: 8}
+    pool: {unit_rows: 16, batch_rows: 8}
 
 decide:
   rules:                           # applied in order

@@ -15,7 +15,7 @@ scores:
     operators:
       - web_text
       - {use: web_images, min_side: 150, max_ratio: 2.0, min_clarity: 0.3}   # selects images
-    pool: {workers: 2, unit_rows: 64, batch_rows: 16}
+    pool: {unit_rows: 64, batch_rows: 16}
 
 decide:
   rules:                           # applied in order

@@ -1,11 +1,10 @@
 """Rows in, rows out, in the same order, in batches of one shape."""
 
 import numpy as np
-import pytest
 import torch
 from torch import Tensor
 
-from nextscale.operators.models.fixed_batches import Network, run_fixed
+from nextscale.operators.models.fixed_batches import Network, prepare_rows, run_fixed
 
 
 def test_rows_keep_their_place_and_batches_their_shape() -> None:
@@ -17,9 +16,8 @@ def test_rows_keep_their_place_and_batches_their_shape() -> None:
         return batch * 2
 
     rows = [1.0, None, 2.0, 3.0, None, 4.0, 5.0]
-    outputs = run_fixed(
-        rows, lambda: Network(lambda row: torch.full((3,), row), forward), batch_rows=2
-    )
+    inputs = prepare_rows(lambda row: torch.full((3,), row), rows)
+    outputs = run_fixed(inputs, lambda _: forward, batch_rows=2)
     assert shapes == [(2, 3)] * 3
     assert [None if o is None else o.tolist() for o in outputs] == [
         None if row is None else [2 * row] * 3 for row in rows
@@ -27,7 +25,7 @@ def test_rows_keep_their_place_and_batches_their_shape() -> None:
 
 
 def test_no_rows_no_work() -> None:
-    def load() -> Network[float]:
+    def load(device: str) -> Network:
         raise AssertionError("there are no rows")
 
     assert run_fixed([], load, 4) == []
@@ -39,32 +37,10 @@ def test_outputs_do_not_depend_on_neighbours() -> None:
     network = torch.nn.Sequential(
         torch.nn.Conv2d(3, 16, 3), torch.nn.Flatten(), torch.nn.Linear(16 * 30 * 30, 5)
     )
-    images = [torch.randn(3, 32, 32) for _ in range(11)]
-    together = run_fixed(images, lambda: Network(np.asarray, network), 4)
+    images = [torch.randn(3, 32, 32).numpy() for _ in range(11)]
+    together = run_fixed(images, lambda _: network, 4)
     for image, output in zip(images, together, strict=True):
-        (alone,) = run_fixed([image], lambda: Network(np.asarray, network), 4)
+        (alone,) = run_fixed([image], lambda _: network, 4)
         assert alone is not None
         assert output is not None
         np.testing.assert_array_equal(alone, output)
-
-
-def test_rows_prepared_ahead_are_the_same() -> None:
-    rows = [float(i) for i in range(7)]
-
-    def run(device: str) -> list[list[float]]:
-        outputs = run_fixed(
-            rows, lambda: Network(lambda row: torch.full((2,), row), lambda x: x + 1), 3, device
-        )
-        return [output.tolist() for output in outputs if output is not None]
-
-    # "cpu:0" is the CPU under a name that is treated as an accelerator's
-    assert run("cpu:0") == run("cpu") == [[row + 1] * 2 for row in rows]
-
-
-def test_what_prepare_raises_is_raised() -> None:
-    def prepare(row: float) -> Tensor:
-        raise ValueError("a bug")
-
-    for device in ("cpu", "cpu:0"):
-        with pytest.raises(ValueError, match="a bug"):
-            run_fixed([1.0], lambda: Network(prepare, lambda x: x), 2, device)

@@ -168,7 +168,8 @@ def test_duplicate_images_have_their_own_answers(recipe: ImageRecipe, run_alone:
     def captions(batch_rows: int) -> list[dict[str, Any]]:
         pool = replace(phase.pool, batch_rows=batch_rows)
         worker = UnitWorker(make_job(recipe.storage, replace(phase, pool=pool)))
-        tables = [worker.compute(part, 0)[0] for part in range(phase.num_parts)]
+        units = ({"part": n, "start": 0, "batch_rows": batch_rows} for n in range(phase.num_parts))
+        tables = [table for unit in units for table in worker.compute(unit).computed]
         return pa.concat_tables(tables).select(["sample_id", "text", "error"]).to_pylist()
 
     alone = captions(1)

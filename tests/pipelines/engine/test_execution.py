@@ -112,7 +112,7 @@ class Negate:
 
 
 def make_phase(operator: Square, **changes: Any) -> Phase:
-    pool = {"batch_rows": 4, "unit_rows": 4}
+    pool = {"workers": 1, "batch_rows": 4, "unit_rows": 4}
     pool |= {field.name: changes.pop(field.name) for field in fields(Pool) if field.name in changes}
     values: dict[str, Any] = {
         "table": "scores/numbers/square",
@@ -185,7 +185,7 @@ def test_all_rows_are_stored_in_order_of_their_ids(tmp_path: Path, log: Path) ->
     assert costs["reserved_cpu_s"] == pytest.approx(seconds)
     assert 0 < seconds < costs["duration_s"]
     assert costs["gpu_s"] == 0
-    assert costs["pool"] == {"workers": 1, "num_cpus": 1, "num_gpus": 0}
+    assert costs["pool"] == {"workers": 1, "cpu_workers": 0, "num_cpus": 1, "num_gpus": 0}
     assert costs["session"].startswith("1 node with 4 CPUs")
 
 

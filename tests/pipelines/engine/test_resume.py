@@ -80,7 +80,7 @@ def make_phase(
         input=Ids(),
         num_parts=3,
         operators=(Hash(str(log), pause_s, poison),),
-        pool=Pool(batch_rows=1, unit_rows=unit_rows, **pool),
+        pool=Pool(batch_rows=1, unit_rows=unit_rows, **{"workers": 1} | pool),
         inputs=(),
     )
 

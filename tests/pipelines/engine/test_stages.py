@@ -1,0 +1,195 @@
+"""Phases with GPUs: three stages give the bytes of one, also if their processes are killed."""
+
+import os
+import signal
+import sys
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import pyarrow as pa
+import pytest
+import ray
+
+from nextscale.infra import cluster
+from nextscale.infra.schema import ERROR_TYPE
+from nextscale.infra.tables.records import run_of
+from nextscale.operators.image.aesthetics import Aesthetics
+from nextscale.operators.image.clarity import Clarity
+from nextscale.operators.image.probe import Probe
+from nextscale.operators.image.topics import Topics
+from nextscale.operators.models.image_features import ImageFeatures
+from nextscale.operators.operator import FunctionOperator, with_encoders
+from nextscale.operators.vlm.caption import Caption
+from nextscale.pipelines.curate import flow
+from nextscale.pipelines.engine.bottleneck import advise, busy_shares
+from nextscale.pipelines.engine.pool import Pool
+from nextscale.pipelines.engine.sizing import size_pool
+from nextscale.pipelines.engine.stages import split_stages
+from nextscale.pipelines.engine.table import materialize
+from nextscale.pipelines.manage.status import print_runs
+from nextscale.pipelines.recipes.recipe import ScoreGroup
+from nextscale.tokenize_offline.extract_codes import ExtractCodes
+from tests.pipelines.conftest import run_here
+
+# Workers cannot import a test module: its classes travel by value.
+ray.cloudpickle.register_pickle_by_value(sys.modules[__name__])
+
+
+@dataclass(frozen=True)
+class Width:
+    """A model whose input is the width. It kills its process once in each step of ``kills``."""
+
+    reads = ("image", "error")
+    writes = pa.schema([("half", pa.int64())])
+    version, needs_device, not_in_output = 1, True, ("folder", "kills", "victim")
+
+    folder: str = ""
+    kills: tuple[str, ...] = ()
+    victim: int = 0  # another process to kill
+
+    def note(self, step, batch):
+        if not self.folder:
+            return
+        gpus = len(ray.get_gpu_ids())
+        with Path(self.folder, step).open("a") as file:
+            file.write(f"{gpus} {len(batch)} {'image' in batch.column_names}\n")
+        is_due = len(Path(self.folder, step).read_text().splitlines()) >= 2
+        if step in self.kills and is_due and not Path(self.folder, f"killed-{step}").exists():
+            Path(self.folder, f"killed-{step}").touch()
+            os.kill(self.victim or os.getpid(), signal.SIGKILL)
+
+    def __call__(self, batch):
+        return self.infer(batch, self.preprocess(batch))
+
+    def preprocess(self, batch):
+        self.note("preprocess", batch)
+        return [image["width"].as_py() if image.is_valid else None for image in batch["image"]]
+
+    def infer(self, batch, inputs):
+        self.note("infer", batch)
+        return batch.append_column("half", pa.array([x and x // 2 for x in inputs], pa.int64()))
+
+
+@dataclass(frozen=True)
+class Double:
+    reads = ("half",)
+    writes = pa.schema([("double", pa.int64())])
+    version, needs_device, not_in_output = 1, False, ("model",)
+
+    model: Width
+
+    def __call__(self, batch):
+        self.model.note("finish", batch)
+        values = [x and 4 * x for x in batch["half"].to_pylist()]
+        return batch.append_column("double", pa.array(values, pa.int64()))
+
+
+def names(operators):
+    return [type(operator).__name__ for operator in operators]
+
+
+def test_only_operators_with_a_model_are_in_the_stage_of_the_device():
+    topics = Topics(ImageFeatures("a/b"))
+    stages = split_stages((Probe(), *with_encoders([Clarity(), Aesthetics(), topics])))
+    assert names(stages.before) == ["Probe", "Clarity"]
+    assert names(stages.device) == ["ImageFeatures", "Aesthetics"]
+    assert (stages.after, stages.preprocessed) == ((topics,), (0, 1))
+
+
+def test_a_custom_operator_gets_decoded_images_and_is_not_overtaken():
+    custom = FunctionOperator("math:sin", {"a": "int8"})
+    stages = split_stages((Probe(), custom, Clarity(), Aesthetics()))
+    assert (names(stages.before), stages.preprocessed, stages.after) == (["Probe"], (), ())
+    assert stages.device == (custom, Clarity(), Aesthetics())
+
+
+def test_only_the_bytes_at_the_size_of_a_model_travel_to_it(photos):
+    file = (photos / "rocket.jpg").read_bytes()
+    errors = pa.nulls(2, ERROR_TYPE)
+    batch = Probe()(pa.table({"bytes": pa.array([file, b""], pa.large_binary()), "error": errors}))
+    stages = split_stages((Probe(), Aesthetics(batch_rows=1)))
+    small = stages.preprocess(batch, ["width"])
+    assert 224 * 224 * 3 < small.nbytes < 224 * 224 * 3 + 1_000
+    assert stages.infer(small)["aesthetic"] == stages.device[0](batch)["aesthetic"]
+
+
+def score(recipe, workspace, run, operators, **pool):
+    group = ScoreGroup(name="model", operators=operators, pool=Pool(**pool))
+    recipe = replace(recipe, workspace=str(workspace), scores=(group,))
+    [samples] = flow.index_sources(recipe, run_here, None)
+    [record] = flow.score(recipe, recipe.sources[0], samples, run)
+    parts = [recipe.storage.read(record.path(number)) for number in range(len(record.parts))]
+    return recipe, record, parts
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("ray_session")
+def test_a_process_of_each_stage_is_killed(recipe, tmp_path, capsys):
+    def operators(model):
+        return Clarity(), model, Double(model)
+
+    *_, fused = score(recipe, tmp_path / "fused", run_here, operators(Width()))
+    model = Width(str(tmp_path), ("preprocess", "infer", "finish"))
+    pool = {"num_gpus": 1, "unit_rows": 3, "batch_rows": 6}
+    recipe, record, staged = score(recipe, tmp_path / "ws", materialize, operators(model), **pool)
+    assert staged == fused
+    assert record.num_failed
+    assert len(list(tmp_path.glob("killed-*"))) == 3
+    calls = {
+        step: {tuple(line.split()) for line in (tmp_path / step).read_text().splitlines()}
+        for step in model.kills
+    }
+    assert {(gpus, has_image) for gpus, _, has_image in calls["infer"]} == {("1", "False")}
+    assert {gpus for gpus, *_ in calls["preprocess"] | calls["finish"]} == {"0"}
+    assert max(int(rows) for _, rows, _ in calls["infer"]) == 6  # of several units
+    run = run_of(recipe.storage, record)
+    assert run["gpu_s"] == pytest.approx(run["device_s"] + run["waited_s"])
+    print_runs(recipe.storage, run["dataset"])
+    assert "busy: prepare " in capsys.readouterr().out
+
+
+@pytest.mark.slow
+def test_a_node_without_a_gpu_is_killed_while_it_has_prepared_units(recipe, tmp_path, second_node):
+    *_, fused = score(recipe, tmp_path / "fused", run_here, (Width(),))
+    model = Width(str(tmp_path), ("infer",), second_node.pid)
+    pool = {"num_gpus": 1, "workers": 1, "unit_rows": 1, "batch_rows": 1}
+    *_, staged = score(recipe, tmp_path / "ws", materialize, (model,), **pool)
+    assert second_node.wait(1) == -signal.SIGKILL
+    assert staged == fused
+
+
+@pytest.mark.usefixtures("ray_session")
+def test_pools_use_the_session_unless_they_have_numbers(monkeypatch):
+    def workers(operator, **pool):
+        sized = size_pool("phase", Pool(**pool), (operator,))
+        return sized.workers, sized.pool.num_gpus, sized.cpu_workers
+
+    monkeypatch.setattr(cluster, "default_gpus", lambda: 1.0)  # the session has 4 CPUs and 2 GPUs
+    small, memory_gb = {"memory_gb": 0.01}, cluster.largest_memory() / 1e9
+    assert workers(Clarity(), **small) == (4, 0, 0)
+    assert workers(Clarity(), memory_gb=0.4 * memory_gb) == (2, 0, 0)
+    assert workers(Clarity(), memory_gb=2 * memory_gb) == (1, 0, 0)
+    assert workers(Clarity(), workers=3, memory_gb=memory_gb) == (3, 0, 0)
+    assert workers(ExtractCodes(), **small) == (2, 1, 4)
+    assert workers(Aesthetics(), num_gpus=0.5, cpu_workers=1) == (4, 0.5, 1)
+    assert workers(Aesthetics(), num_gpus=0, **small) == (4, 0, 0)
+    assert workers(FunctionOperator("math:sin", {"a": "int8"}), **small) == (4, 0, 0)
+    assert workers(Caption(engine="openai", base_url="http://localhost:1/v1", model="a")) == (
+        1,
+        0,
+        0,
+    )
+
+
+def test_the_advice_counts_the_missing_cores():
+    # An image needs 80 ms of a core and 5 ms of a GPU, so that each of the 2 GPUs needs 16 cores.
+    pool = {"workers": 2, "cpu_workers": 8, "num_cpus": 1}
+    seconds = {"load_s": 8, "operators_s": 64, "write_s": 8, "device_s": 5, "waited_s": 15}
+    assert busy_shares(seconds, pool) == "busy: prepare 90%, GPU 25%, write 10%"
+    assert advise(seconds, pool) == "GPUs waited 75% of the time: add about 24 CPU cores"
+    assert "only more GPUs" in advise(seconds | {"waited_s": 0}, pool)
+    fused = seconds | {"device_s": 0}
+    assert (busy_shares(fused, pool), advise(fused, pool)) == (
+        "load 10%, operators 80%, write 10%",
+        "",
+    )

@@ -1,0 +1,109 @@
+"""A GPU for machines without one: it computes on the CPU, and enforces the rules of devices.
+
+PyTorch's fake and meta tensors have no values, so that they end at the first `item` or `numpy`.
+Here, tensors are real, and their storage is marked as being on the GPU.
+"""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import pytest
+import torch
+from torch import Tensor
+from torch.nn import functional as F
+from torch.nn.attention import flex_attention
+from torch.overrides import TorchFunctionMode
+from torch.utils._pytree import tree_leaves
+
+from nextscale.trainer import attention
+
+CUDA = torch.device("cuda", 0)
+PROPERTIES = {"device": CUDA, "is_cuda": True, "is_cpu": False}
+# They accept tensors of both devices, and their result is on that of the first.
+MIXED = {"copy_", "_has_compatible_shallow_copy_type", "__set__", "expand_as", "view_as"}
+
+
+def is_on_gpu(value) -> bool:
+    with torch._C.DisableTorchFunction():
+        return isinstance(value, Tensor) and hasattr(value.untyped_storage(), "is_on_gpu")
+
+
+def mark(result):
+    for value in tree_leaves(result):
+        if isinstance(value, Tensor):
+            value.untyped_storage().is_on_gpu = True
+    return result
+
+
+def move(tensor: Tensor, to_gpu: bool) -> Tensor:
+    if is_on_gpu(tensor) == to_gpu:
+        return tensor
+    return mark(tensor.clone()) if to_gpu else tensor.clone()
+
+
+class Rules(TorchFunctionMode):
+    def __torch_function__(self, function, types, args=(), kwargs=None):
+        name, kwargs = getattr(function, "__name__", ""), kwargs or {}
+        if name == "_parse_to":
+            return function(*args, **kwargs)
+        if name == "__get__" and function.__self__.__name__ in PROPERTIES and is_on_gpu(args[0]):
+            return PROPERTIES[function.__self__.__name__]
+        if name in ("cuda", "cpu"):
+            return move(args[0], name == "cuda")
+        if name == "pin_memory":
+            return args[0]
+        if name in ("to", "type_as"):
+            return self.convert(*args, **kwargs)
+        tensors = [value for value in tree_leaves((args, kwargs)) if isinstance(value, Tensor)]
+        on_gpu = any(map(is_on_gpu, tensors))
+        if on_gpu and name in ("numpy", "__array__"):
+            raise TypeError("can't convert a tensor on the GPU to numpy")
+        if kwargs.get("device") is not None:
+            target = torch.device(kwargs["device"]).type
+            result = function(*args, **kwargs | {"device": "cpu" if target == "cuda" else target})
+            return result if target == "meta" else move(result, target == "cuda")
+        if name in MIXED:
+            return function(*args, **kwargs)
+        checked = tensors
+        if name in ("__getitem__", "__setitem__") and is_on_gpu(args[0]):  # indices may be anywhere
+            checked = [value for value in args[2:] if isinstance(value, Tensor)]
+        if on_gpu and any(tensor.dim() and not is_on_gpu(tensor) for tensor in checked):
+            raise RuntimeError(f"{name} has tensors on the GPU and on the CPU")
+        result = function(*args, **kwargs)
+        return mark(result) if on_gpu else result
+
+    def convert(self, tensor, *args, copy=False, **kwargs):
+        if args and isinstance(args[0], Tensor):
+            args = (CUDA if is_on_gpu(args[0]) else args[0].device, args[0].dtype)
+        device, dtype, _, layout = torch._C._nn._parse_to(*args, **kwargs)
+        to_gpu = is_on_gpu(tensor) if device is None else device.type == "cuda"
+        converted = tensor.to(dtype, copy=copy, memory_format=layout or torch.preserve_format)
+        if is_on_gpu(tensor):
+            mark(converted)
+        return move(converted, to_gpu)
+
+
+def dense_mask(rule, _batches, _heads, num_queries, num_keys, device, **_):
+    queries, keys = (torch.arange(count, device=device) for count in (num_queries, num_keys))
+    return rule(None, None, queries[:, None], keys[None])
+
+
+def dense_attention(query, key, value, block_mask, enable_gqa):
+    return F.scaled_dot_product_attention(query, key, value, block_mask, enable_gqa=enable_gqa)
+
+
+@contextmanager
+def simulate_gpu() -> Iterator[None]:
+    """Run the block as on a machine with one GPU. FlexAttention is replaced by a dense mask."""
+    answers = {
+        "is_available": True,
+        "is_bf16_supported": True,
+        "device_count": 1,
+        "is_current_stream_capturing": False,
+    }
+    with pytest.MonkeyPatch.context() as patch, Rules():
+        for name, answer in answers.items():
+            patch.setattr(torch.cuda, name, lambda *_, answer=answer, **__: answer)
+        patch.setattr(flex_attention, "create_block_mask", dense_mask)
+        patch.setattr(attention, "_flex_attention", lambda: dense_attention)
+        yield

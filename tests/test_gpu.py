@@ -1,0 +1,219 @@
+"""Everything that uses a GPU gives the results of the CPU.
+
+Without a GPU, the tests use `tests.simulated_gpu`. `make test-gpu` runs them on a real one.
+"""
+
+import copy
+import time
+from contextlib import nullcontext
+from dataclasses import replace
+
+import numpy as np
+import pyarrow as pa
+import pytest
+import torch
+import transformers
+
+from nextscale.infra.image.pixels import encode_jpeg, images_of, resize_crop
+from nextscale.infra.schema import DOCUMENTS, ERROR_TYPE
+from nextscale.infra.sequence.layout import Image, Text, Vocabulary, layout
+from nextscale.infra.sequence.schedules import nearest
+from nextscale.infra.training.distributed import Ranks
+from nextscale.operators.image.aesthetics import Aesthetics
+from nextscale.operators.image.image_classifier import ImageClassifier
+from nextscale.operators.image.image_embedding import ImageEmbedding
+from nextscale.operators.image.probe import Probe
+from nextscale.operators.image.similarity import CaptionSimilarity
+from nextscale.operators.image.topics import Topics
+from nextscale.operators.models.image_features import ImageFeatures
+from nextscale.operators.video import transnet
+from nextscale.operators.video.flow.optical_flow import Flow
+from nextscale.operators.vlm.caption import Caption
+from nextscale.tokenize_offline import checkpoint, codes
+from nextscale.tokenize_offline.extract_codes import ExtractCodes
+from nextscale.trainer.batch import pack_tensors
+from nextscale.trainer.config import ModelConfig
+from nextscale.trainer.log import StepTotals
+from nextscale.trainer.model import Decoder
+from nextscale.trainer.sampling import Sampling, sample_images, sample_texts
+from tests.operators.conftest import save_clip, save_tiny_qwen  # noqa: F401
+from tests.simulated_gpu import is_on_gpu, simulate_gpu
+
+IS_REAL = torch.cuda.is_available()
+SQUARE = nearest(1, 1)
+
+
+def on_both(compute):
+    """Return ``compute(device)`` for the CPU and the GPU. With a real one, print its speed."""
+    results, seconds = [], []
+    for device in ("cpu", "cuda"):
+        with nullcontext() if IS_REAL or device == "cpu" else simulate_gpu():
+            results.append(compute(device))
+        if IS_REAL:
+            started_s = time.perf_counter()
+            compute(device)
+            seconds.append(time.perf_counter() - started_s)
+    if IS_REAL:
+        print(
+            f" {seconds[1] * 1000:.0f} ms, {seconds[0] / seconds[1]:.1f} times as fast as the CPU"
+        )
+    return results
+
+
+@pytest.fixture(scope="module")
+def batch(photos):
+    files = [(photos / name).read_bytes() for name in ("rocket.jpg", "coffee.png")]
+    columns = {"bytes": pa.array([*files, b""], pa.large_binary()), "caption": ["a rocket"] * 3}
+    columns |= {"sample_id": ["a", "b", "c"], "error": pa.nulls(3, ERROR_TYPE)}
+    return Probe(short_side=224)(pa.table(columns))
+
+
+@pytest.mark.skipif(IS_REAL, reason="there is a real GPU")
+def test_the_simulation_finds_tensors_on_the_wrong_device():
+    with simulate_gpu():
+        layer, values = torch.nn.Linear(2, 2).to("cuda"), torch.ones(2)
+        assert is_on_gpu(layer(values.to("cuda"))[:1] * 2)
+        with pytest.raises(RuntimeError, match="on the GPU and on the CPU"):
+            layer(values)
+        with pytest.raises(RuntimeError, match="on the GPU and on the CPU"):
+            values[torch.zeros(1, dtype=torch.long, device="cuda")]
+        with pytest.raises(RuntimeError, match="dtype"):
+            layer.bfloat16()(values.cuda())
+        with pytest.raises(TypeError, match="numpy"):
+            values.cuda().numpy()
+
+
+@pytest.mark.parametrize(
+    ("operator", "column"),
+    [(Aesthetics, "aesthetic"), (Topics, "topic_score"), (ImageEmbedding, "embedding")],
+)
+def test_bundled_networks(batch, operator, column):
+    cpu, gpu = on_both(lambda d: operator(device=d, batch_rows=2)(batch)[column].to_pylist())
+    assert gpu[2] is None
+    np.testing.assert_allclose(gpu[:2], cpu[:2], atol=0.01)
+
+
+def test_open_clip(batch, save_clip, tmp_path):  # noqa: F811
+    name = save_clip(tmp_path / "clip")
+
+    def similarity(device):
+        encoder = ImageFeatures(name, device=device, batch_rows=2)
+        return CaptionSimilarity(encoder)(encoder(batch))["caption_similarity"].to_pylist()[:2]
+
+    np.testing.assert_allclose(*on_both(similarity), atol=0.03)
+
+
+@pytest.mark.parametrize("family", ["Siglip", "Siglip2", "CLIP"])
+def test_encoders_of_transformers(batch, family, tmp_path):
+    sizes = {"hidden_size": 32, "intermediate_size": 32, "num_attention_heads": 2}
+    towers = dict.fromkeys(("vision_config", "text_config"), sizes | {"num_hidden_layers": 1})
+    config = getattr(transformers, f"{family}Config")(**towers)
+    getattr(transformers, f"{family}Model")(config).save_pretrained(tmp_path)
+    getattr(transformers, f"{family}ImageProcessor")().save_pretrained(tmp_path)
+
+    def encode(device):
+        encoder = ImageFeatures(str(tmp_path), device=device, batch_rows=4)
+        return encoder(batch)[encoder.column].to_pylist()[:2]
+
+    np.testing.assert_allclose(*on_both(encode), atol=0.03)
+
+
+def test_a_classifier(batch, tmp_path):
+    sizes = {"hidden_size": 32, "intermediate_size": 32, "num_attention_heads": 2}
+    config = transformers.ViTConfig(num_hidden_layers=1, **sizes)
+    transformers.ViTForImageClassification(config).save_pretrained(tmp_path)
+    transformers.ViTImageProcessor().save_pretrained(tmp_path)
+    operator = ImageClassifier(str(tmp_path), {"one": "LABEL_1"}, batch_rows=2)
+    results = on_both(lambda device: replace(operator, device=device)(batch)["one"].to_pylist()[:2])
+    np.testing.assert_allclose(*results, atol=0.02)
+
+
+def test_raft(batch):
+    image = images_of(batch)[0]
+    flow = Flow(short_side=128, updates=2, batch_pairs=2)
+    pair = image[:200, :200], image[:200, 4:204]
+    results = on_both(lambda device: replace(flow, device=device).flow([pair])[0])
+    np.testing.assert_allclose(*results, atol=0.05)
+
+
+@pytest.mark.slow
+def test_transnet(assets):
+    frames = np.random.default_rng(0).integers(0, 256, (8, 27, 48, 3), np.uint8)
+    file = assets / "weights/transnetv2_fp16.safetensors"
+    results = on_both(
+        lambda d: transnet.probabilities(transnet.load_transnet(str(file), d), frames)
+    )
+    np.testing.assert_allclose(*results, atol=0.01)
+
+
+@pytest.mark.slow
+def test_a_local_captioner(batch, tmp_path):
+    save_tiny_qwen(tmp_path)
+
+    def caption(device):
+        operator = Caption(engine="transformers", model=str(tmp_path), max_tokens=3, device=device)
+        return operator(batch.slice(0, 2))["num_prompt_tokens"].to_pylist()
+
+    cpu, gpu = on_both(caption)
+    assert gpu == cpu != [None, None]
+
+
+def test_the_tokenizer(batch):
+    file = encode_jpeg(resize_crop(images_of(batch)[0], 128, 128)[0])
+    segments = [{"kind": "image", "image": file, "role": "target"}]
+    documents = pa.Table.from_pylist([{"doc_id": "a", "segments": segments}], DOCUMENTS)
+
+    def reconstruct(device):
+        coded = ExtractCodes(level=128, device=device, batch_rows=2)(documents)
+        values = np.array([coded["segments"][0].as_py()[0]["input_codes"]])
+        return codes.decode(checkpoint.load("", device), values, SQUARE, 8).astype(float)
+
+    cpu, gpu = on_both(reconstruct)
+    assert np.abs(cpu - gpu).mean() < 8  # a code that differs changes those of later scales
+
+
+@pytest.fixture(params=[("shared", "previous_scale"), ("codebook", "accumulated")])
+def model(request):
+    torch.manual_seed(0)
+    config = ModelConfig(64, 64, 1, 2, 1, head=request.param[0], image_inputs=request.param[1])
+    return Decoder(config, Vocabulary(16, 20), 8, text_ids=range(10))
+
+
+def move(model, device):
+    """Return a copy in the type that is used on the device."""
+    return copy.deepcopy(model).to(device, torch.bfloat16 if device == "cuda" else torch.float32)
+
+
+def test_a_training_step(model):
+    image = np.arange(SQUARE.num_codes(4)) % 16
+    documents = [(Text(np.arange(5)), Image(SQUARE.index, 4, image, image)), (Text(np.arange(7)),)]
+    pack = pack_tensors(layout(documents, model.vocabulary), model.config, 0.9, [("t2i", "a")] * 2)
+
+    def step(device):
+        network, totals = move(model, device), StepTotals(torch.device(device))
+        result = network(on_device := pack.to(torch.device(device)))
+        result.loss.backward()
+        totals.add(on_device, result)
+        gradient = network.layers[0].mlp.up_proj.weight.grad.float().cpu()
+        return totals.reduce(Ranks(0, 1, torch.device(device))).losses()["loss"], gradient
+
+    (loss, gradient), (gpu_loss, gpu_gradient) = on_both(step)
+    assert gpu_loss == pytest.approx(loss, rel=0.01)
+    assert (gpu_gradient - gradient).norm() < 0.05 * gradient.norm()
+
+
+def test_the_sampler(model):
+    prompts, settings = [[Text(np.arange(n))] for n in (3, 5)], Sampling(top_k=4, top_p=0.9)
+
+    def sample(device):
+        network = move(model, device).eval()
+        images = sample_images(network, prompts, SQUARE.index, 4, settings)
+        texts = sample_texts(
+            network, prompts, {19}, replace(settings, max_tokens=3, text_temperature=1)
+        )
+        return np.array(images), texts
+
+    (images, _), (gpu_images, gpu_texts) = on_both(sample)
+    assert gpu_images.shape == images.shape
+    assert (gpu_images == images).mean() > 0.5  # chance: 1 of 4
+    assert all(gpu_texts)
