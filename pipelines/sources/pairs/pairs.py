@@ -19,7 +19,7 @@ from nextscale.pipelines.sources.formats.metadata import check_text, to_json
 from nextscale.pipelines.sources.formats.parquet_rows import UNREADABLE
 from nextscale.pipelines.sources.formats.tar_members import DAMAGED
 from nextscale.pipelines.sources.pair_columns import EditTurn
-from nextscale.pipelines.sources.pairs.archives import index_images, list_archives
+from nextscale.pipelines.sources.archives import index_images, list_archives
 from nextscale.pipelines.sources.pairs.pair_records import PairImage, Record, read_records
 from nextscale.pipelines.sources.source import Entry, File, Source, failure, sample_row
 
