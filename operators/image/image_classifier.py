@@ -103,8 +103,11 @@ class ImageClassifier:
 
     def preprocess(self, batch: pa.Table) -> Inputs:
         # Floats instead of bytes, because processors may do more than to normalise them.
-        processor = _load_processor(self.checkpoint.download())
-        return prepare_rows(lambda rgb: processor(rgb)["pixel_values"][0], images_of(batch))
+        return prepare_rows(lambda rgb: self._processor(rgb)["pixel_values"][0], images_of(batch))
+
+    @property
+    def _processor(self) -> Any:
+        return _load_processor(self.checkpoint.download())
 
     def infer(self, batch: pa.Table, inputs: Inputs) -> pa.Table:
         rows = run_fixed(inputs, self._load, self.batch_rows, self.device)

@@ -281,7 +281,8 @@ def test_status_follows_a_dataset_from_missing_to_stale(capsys, recipe, curate_h
     assert {state for state, _ in states(path)} == {"done"}
     assert main(["status", path, "--runs"]) == 0
     _, *runs, total = capsys.readouterr().out.splitlines()
-    assert len(runs) == 5
+    assert len([line for line in runs if not line.startswith(" ")]) == 5
+    assert re.search(r"load \d+%, operators \d+%, write \d+%", "".join(runs))
     records = [json.loads(file.read_text()) for file in (tmp_path / "workspace/runs").iterdir()]
     assert {(run["recipe"], run["user"], run["host"]) for run in records} == {
         (path, getpass.getuser(), socket.gethostname())

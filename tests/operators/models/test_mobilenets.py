@@ -42,7 +42,7 @@ def test_the_classifier_names_what_is_in_photographs(photos: Path) -> None:
     labels = {"chelsea.png": {281, 282, 285}, "coffee.png": {967}, "china.jpg": {698, 442, 663}}
     for name, expected in labels.items():  # tabby, tiger cat, Egyptian cat; espresso; palace, ...
         rgb = resize_crop(decode((photos / name).read_bytes(), 512).rgb, 224, 224)[0]
-        image = (torch.from_numpy(rgb).permute(2, 0, 1)[None].float() - 127) / 128
+        image = torch.from_numpy(rgb)[None]
         with torch.inference_mode():
             assert int(network(image).argmax()) in expected, name
 
@@ -74,5 +74,5 @@ def test_folding_and_rounding_change_the_ratings_little(assets: Path) -> None:
         rgb = resize_crop(decode((assets / "images" / name).read_bytes(), 512).rgb, 224, 224)[0]
         image = torch.from_numpy(rgb).permute(2, 0, 1)[None].float() / 127.5 - 1
         with torch.inference_mode():
-            difference = (folded(image) - reference(image)) @ ratings
+            difference = (folded(torch.from_numpy(rgb)[None]) - reference(image)) @ ratings
         assert abs(float(difference)) < 0.01, name

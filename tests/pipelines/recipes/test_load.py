@@ -101,7 +101,7 @@ def test_overrides_address_list_items_by_name(tmp_path):
     groups = [{"name": name, "operators": ["clarity"]} for name in ("a", "b")]
     path.write_text(yaml.safe_dump(SMALLEST | {"scores": groups}))
     recipe = load_recipe(str(path), ["scores.b.pool.workers=7"])
-    assert [group.pool.workers for group in recipe.scores] == [1, 7]
+    assert [group.pool.workers for group in recipe.scores] == [None, 7]
     with pytest.raises(ConfigError, match="choose one of a, b, not `c`"):
         load_recipe(str(path), ["scores.c.pool.workers=7"])
 

@@ -155,7 +155,7 @@ def test_pickles_without_its_weights() -> None:
         ({"short_side": 64}, "short_side is 64"),
         ({"updates": 0}, "updates is 0"),
         ({"batch_pairs": 0}, "batch_pairs is 0"),
-        ({"precision": "bf16"}, "precision bf16 needs an accelerator"),
+        ({"precision": "bf16", "device": "cpu"}, "precision bf16 needs an accelerator"),
         ({"method": "dis", "weights": "w"}, "method dis does not use `weights`"),
         ({"method": "raft_large"}, "method raft_large needs `weights`"),
     ],
