@@ -113,7 +113,8 @@ def is_custom(operator: Operator) -> bool:
 
 def needs_device(operator: Operator) -> bool | None:
     """Return whether an operator can use a GPU; None if a custom one does not declare it."""
-    return getattr(operator, "needs_device", None if is_custom(operator) else False)
+    needs = getattr(operator, "needs_device", None if is_custom(operator) else False)
+    return None if needs and getattr(operator, "device", "") == "cpu" else needs
 
 
 def with_encoders(operators: Iterable[Operator]) -> tuple[Operator, ...]:
@@ -214,10 +215,7 @@ def apply(operator: Operator, batch: pa.Table, inputs: Iterable[Any] | None = No
 
     if not is_custom(operator):
         return _remove_nan(call(batch), operator.writes)
-    # The operator would not run again if a column changed that it does not declare.
-    declared = {"sample_id", "error", *operator.reads}
-    given = batch.select([name for name in batch.column_names if name in declared])
-    name = name_of(operator)
+    given, name = _declared(operator, batch), name_of(operator)
     try:
         result = call(given)
     except Exception as error:
@@ -231,6 +229,27 @@ def apply(operator: Operator, batch: pa.Table, inputs: Iterable[Any] | None = No
     columns = dict(zip(batch.column_names, batch.columns, strict=True))
     columns |= dict(zip(result.column_names, result.columns, strict=True))
     return _remove_nan(pa.table(columns), operator.writes)
+
+
+def has_two_steps(operator: Operator) -> bool:
+    """Return whether an operator divides its work into ``preprocess`` and ``infer``."""
+    return hasattr(operator, "preprocess") and hasattr(operator, "infer")
+
+
+def preprocess(operator: Any, batch: pa.Table) -> list[Any]:
+    """Return the input of an operator's ``infer`` for each row. Raises as `apply` does."""
+    if not is_custom(operator):
+        return list(operator.preprocess(batch))
+    try:
+        return list(operator.preprocess(_declared(operator, batch)))
+    except Exception as error:
+        raise wrap_error(f"operator {name_of(operator)}", error) from error
+
+
+def _declared(operator: Operator, batch: pa.Table) -> pa.Table:
+    """Return the columns that an operator reads. It would not run again if another one changed."""
+    declared = {"sample_id", "error", *operator.reads}
+    return batch.select([name for name in batch.column_names if name in declared])
 
 
 def _remove_nan(table: pa.Table, written: pa.Schema) -> pa.Table:

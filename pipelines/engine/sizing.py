@@ -38,7 +38,11 @@ def size_pool(what: str, pool: Pool, operators: Sequence[Operator]) -> SizedPool
     pool = replace(pool, num_gpus=num_gpus, workers=pool.workers or (1 if is_client else None))
     stages = split_stages(operators)
     if num_gpus and stages.device:
-        pool = replace(pool, cpu_workers=pool.cpu_workers or (1 if is_client else None))
+        if is_client:  # `workers` counts the senders of requests, which wait longer than a GPU
+            pool = replace(pool, workers=1, cpu_workers=pool.cpu_workers or pool.workers)
+        if any("file" in operator.reads for operator in operators):
+            # A unit travels between the stages as a whole, and decoded videos are large.
+            pool = replace(pool, unit_rows=min(pool.unit_rows, pool.batch_rows))
         memory = 0 if pool.cpu_workers else _memory_bytes(pool, stages.before)
         # They reserve no CPU, because they mostly wait for their device.
         workers = cluster.wait_for_workers(what, pool.workers, 0, num_gpus)

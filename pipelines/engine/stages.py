@@ -10,7 +10,14 @@ from dataclasses import dataclass
 
 import pyarrow as pa
 
-from nextscale.operators.operator import Operator, apply, is_custom, needs_device
+from nextscale.operators.operator import (
+    Operator,
+    apply,
+    has_two_steps,
+    is_custom,
+    needs_device,
+    preprocess,
+)
 from nextscale.pipelines.engine.phase_spec import TRANSIENT
 
 
@@ -34,7 +41,7 @@ class Stages:
             if number not in self.preprocessed:
                 needed.update(operator.reads)
                 continue
-            values = [pickle.dumps(value) for value in operator.preprocess(batch)]  # type: ignore[attr-defined]
+            values = [pickle.dumps(value) for value in preprocess(operator, batch)]
             batch = batch.append_column(_inputs(number), pa.array(values, pa.large_binary()))
             needed.update({*operator.reads} - {*TRANSIENT}, [_inputs(number)])
         return batch.select([name for name in batch.column_names if name in needed])
@@ -69,7 +76,7 @@ def split_stages(operators: Sequence[Operator]) -> Stages:
         if needs_device(operator) is False and is_ready and not (later and is_custom(operator)):
             before.append(operator)
             continue
-        if needs_device(operator) is not False and is_ready and hasattr(operator, "preprocess"):
+        if needs_device(operator) is not False and is_ready and has_two_steps(operator):
             preprocessed.append(len(later))
         later.append(operator)
     end = max((n + 1 for n, op in enumerate(later) if needs_device(op) is not False), default=0)

@@ -19,7 +19,9 @@ from nextscale.operators.image.probe import Probe
 from nextscale.operators.image.topics import Topics
 from nextscale.operators.models.image_features import ImageFeatures
 from nextscale.operators.operator import FunctionOperator, with_encoders
+from nextscale.operators.video.clip_probe import ClipProbe
 from nextscale.operators.vlm.caption import Caption
+from nextscale.operators.web.web_images import WebImages
 from nextscale.pipelines.curate import flow
 from nextscale.pipelines.engine.bottleneck import advise, busy_shares
 from nextscale.pipelines.engine.pool import Pool
@@ -173,12 +175,13 @@ def test_pools_use_the_session_unless_they_have_numbers(monkeypatch):
     assert workers(ExtractCodes(), **small) == (2, 1, 4)
     assert workers(Aesthetics(), num_gpus=0.5, cpu_workers=1) == (4, 0.5, 1)
     assert workers(Aesthetics(), num_gpus=0, **small) == (4, 0, 0)
+    assert workers(Aesthetics(device="cpu"), **small) == (4, 0, 0)
+    assert workers(WebImages(aesthetics=Aesthetics()), **small) == (4, 0, 0)
+    client = Caption(engine="openai", base_url="http://localhost:1/v1", model="a")
+    assert size_pool("phase", Pool(workers=3), (client, Aesthetics())).cpu_workers == 3
+    assert size_pool("phase", Pool(batch_rows=4), (ClipProbe(), Aesthetics())).pool.unit_rows == 4
     assert workers(FunctionOperator("math:sin", {"a": "int8"}), **small) == (4, 0, 0)
-    assert workers(Caption(engine="openai", base_url="http://localhost:1/v1", model="a")) == (
-        1,
-        0,
-        0,
-    )
+    assert workers(client) == (1, 0, 0)
 
 
 def test_the_advice_counts_the_missing_cores():
