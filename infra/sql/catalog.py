@@ -279,7 +279,9 @@ def _joined_scores(groups: list[str]) -> str:
     joins = "\n".join(
         f"LEFT JOIN {quote('scores_' + g)} AS {quote(g)} USING (sample_id)" for g in groups
     )
-    return f"SELECT s.sample_id, s.source, s.key, s.caption, {columns}\nFROM samples AS s\n{joins}"
+    # No name of a group starts with an underscore.
+    samples = "_s.sample_id, _s.source, _s.key, _s.caption"
+    return f"SELECT {samples}, {columns}\nFROM samples AS _s\n{joins}"
 
 
 # One row per candidate frame, without its image. All fields of the struct become columns.
