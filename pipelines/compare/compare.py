@@ -209,9 +209,13 @@ def _estimate_seconds(trainings: Sequence[Training], workers: _Workers) -> float
 
 
 def _check_measure(experiment: Experiment, known: Sequence[str]) -> None:
-    if known and experiment.measure not in known:
-        names = ", ".join(sorted(set(known)))
-        raise ConfigError(f"measure is {experiment.measure}: choose one of {names}")
+    named = [
+        ("measure is", experiment.measure),
+        *(("minimise has", m) for m in experiment.minimise),
+    ]
+    for place, name in named:
+        if known and name not in known:
+            raise ConfigError(f"{place} {name}: choose one of {', '.join(sorted(set(known)))}")
 
 
 def _wait(tasks: list[Any]) -> None:

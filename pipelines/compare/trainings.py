@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from nextscale.infra.cluster import default_gpus
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.plugins import load, source_of
 from nextscale.infra.schema import digest
@@ -38,6 +39,7 @@ from nextscale.trainer.export import export, is_exported
 from nextscale.trainer.train import train
 
 NUM_SHOWN = 8  # prompts on the page
+_MAX_UNUSED = 0.02  # share of the packs that do not fill a step
 _NUM_CHECKPOINTS = 5  # of a training: the points of its learning curve
 _NUM_TIMED_STEPS = 8
 _LOSS_KEYS = {
@@ -107,10 +109,18 @@ def plan_training(
             f"tokens is {experiment.tokens:,}, which are {steps} steps of variant `{arm.name}`, "
             f"and train.warmup_steps is {config.warmup_steps}: raise `tokens`"
         )
+    if (num_unused := packs.num_rows % config.micro_batches) > _MAX_UNUSED * packs.num_rows:
+        raise ConfigError(
+            f"variant `{arm.name}` would not train on {num_unused} of its {packs.num_rows} packs, "
+            f"because train.micro_batches is {config.micro_batches}: lower it, or raise `tokens`"
+        )
     config = replace(config, steps=steps, epochs=1, seed=config.seed + seed, prompts=())
     config = replace(config, checkpoint_every=math.ceil(steps / _NUM_CHECKPOINTS))
     config = replace(config, keep_checkpoints=1, packs="", validation_packs=None, num_threads=None)
-    key = digest(canonical(config), _content(storage, packs), _content(storage, held_out.packs))
+    data = _content(storage, packs), _content(storage, held_out.packs)
+    # GPUs compute with another precision, which must not become a difference between variants.
+    has_gpus = bool(default_gpus() if experiment.num_gpus is None else experiment.num_gpus)
+    key = digest(canonical([config, has_gpus]), *data, *_initial_files(config.initialise_from))
     losses = comparable_losses(baseline.selection.variant, variant)
     config = replace(
         config,
@@ -126,6 +136,12 @@ def plan_training(
     folder = f"train/{experiment.name}/{key[:12]}"
     result = f"{folder}/result-{measures[:12]}.json"
     return Training(arm, seed, packs, config, losses, sampling, folder, result)
+
+
+def _initial_files(model: str | None) -> list[str]:
+    """Return the versions of a local model's files, which a new export changes."""
+    is_folder = model and Path(model).is_dir()
+    return [str(file) for file in Storage(model).find()] if model and is_folder else []
 
 
 def _content(storage: Storage, packs: TableRecord) -> str:

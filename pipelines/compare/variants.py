@@ -1,11 +1,13 @@
 """Read an experiment, and build the recipe of each of its variants."""
 
-import yaml
 import copy
+import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
+
+import yaml
 
 from nextscale.infra import config
 from nextscale.infra.errors import ConfigError
@@ -22,6 +24,7 @@ _SHARED = (
     *("dataset", "workspace", "media", "sources", "downloads", "generate", "encoder", "probe"),
     *("scores", "duplicates", "hold_out", "evaluate"),
 )
+_SECTIONS = ("train", "tokenize", "pack", "documents", "captions")
 _SET_BY_TOKENS = ("train.steps", "train.epochs", "pack.copies")
 
 
@@ -78,10 +81,19 @@ def _expand(experiment: Experiment, folder: Path, name: str) -> Iterator[Variant
         keys = [key for key, value in changes.items() if isinstance(value, list) and value]
         swept = next((key for key in keys if f"{changes[key]!r}" in str(error)), None)
         if swept is None:
-            raise
+            raise _explain_list(error) from None
         for number, value in enumerate(changes[swept], start=1):
             single = changes | {swept: value}
-            yield _build_variant(experiment, folder, f"{name}-{number}", single, name)
+            try:
+                yield _build_variant(experiment, folder, f"{name}-{number}", single, name)
+            except ConfigError as other:
+                raise _explain_list(other) from None
+
+
+def _explain_list(error: ConfigError) -> ConfigError:
+    if not re.search(r"` is \[.*\]: expected", str(error)):
+        return error
+    return ConfigError(f"{error}. A variant sweeps one key, and not `mix`: add more variants")
 
 
 def _build_variant(
@@ -92,6 +104,10 @@ def _build_variant(
             raise ConfigError(f"`{key}` must be equal in all variants: move it to `changes`")
         if key in _SET_BY_TOKENS:
             raise ConfigError(f"`{key}` follows from `tokens`, which all variants share: remove it")
+        if key in _SECTIONS and isinstance(value := changes[key], dict) and value:
+            raise ConfigError(
+                f"`{key}` would replace the recipe's whole section: write `{key}.{min(value)}`"
+            )
     own = {key: value for key, value in changes.items() if key != "mix"}
     tree = config.read(_find(experiment.recipe, folder), {**experiment.changes, **own})
     if not isinstance(tree.get("train"), dict):
@@ -99,6 +115,8 @@ def _build_variant(
     tree["train"] |= {"steps": 1 << 40, "output": "later"}  # so that the section can be checked
     for key, default in ("hold_out", HOLD_OUT), ("duplicates", {}), ("tokenize", {}), ("pack", {}):
         tree[key] = tree.get(key) or default
+    # Documents are repeated until `tokens` is reached, and use the noise variants in turn.
+    tree["pack"] = tree["pack"] | {"copies": tree["tokenize"].get("noise_variants", 1)}
     recipe = build_recipe(tree)
     train_config(recipe)
     shares = config.convert(changes.get("mix", {}), dict[str, float], "mix")

@@ -32,11 +32,13 @@ def judge_difference(
     """Return the verdict of a paired t-test with Bonferroni's correction, for 2 or more seeds."""
     alpha, differences = ALPHA / num_comparisons, np.subtract(values, reference)
     mean, error = float(differences.mean()), float(stats.sem(differences))
+    if mean and np.allclose(differences, mean, atol=0):  # by chance, if a measure counts successes
+        error = float(np.hypot(stats.sem(values), stats.sem(reference)))
     margin = float(stats.t.isf(alpha / 2, len(differences) - 1)) * error
     numbers = float(np.mean(values)), mean, mean - margin, mean + margin
     if abs(mean) > margin:
         return Verdict("better" if (mean < 0) == is_lower_better else "worse", *numbers)
-    effect = abs(mean) / float(differences.std(ddof=1)) if error else 0.0
+    effect = abs(mean) / (error * len(differences) ** 0.5) if error else 0.0
     return Verdict("undecided", *numbers, _seeds_needed(effect, alpha, len(differences)))
 
 

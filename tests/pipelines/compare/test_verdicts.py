@@ -52,3 +52,11 @@ def test_the_estimated_seeds_decide_four_of_five_experiments():
     results = (simulate(rng, 1, num_seeds, effect=0.5**0.5) for _ in range(300))
     decided = [judge_difference(v, baseline, 1).verdict == "better" for baseline, v in results]
     assert 0.72 < np.mean(decided) < 0.88
+
+
+def test_differences_that_are_equal_by_chance_do_not_decide():
+    """Shares of 16 images have few values."""
+    verdict = judge_difference([0.5, 0.75, 0.625], [0.625, 0.875, 0.75], 1)
+    assert verdict.verdict == "undecided"
+    assert verdict.low < 0 < verdict.high
+    assert judge_difference([1.0] * 3, [0.0] * 3, 1).verdict == "better"
