@@ -41,6 +41,7 @@ from .pipelines.recipes.recipe import ScoreGroup as ScoreGroup
 from .pipelines.recipes.recipe import Tokenize as Tokenize
 from .pipelines.recipes.texts import TextRecipe as TextRecipe
 from .pipelines.recipes.videos import VideoRecipe as VideoRecipe
+from .pipelines.recipes.web import ConversationRecipe as ConversationRecipe
 from .pipelines.recipes.web import WebRecipe as WebRecipe
 from .pipelines.reports.result import RunResult as RunResult
 from .pipelines.run import run as run

@@ -86,7 +86,7 @@ SAMPLES = make_schema(
     column("files", pa.list_(PAIR_FILE), "", "images of a pair: the inputs, then the output"),
     column("group", pa.string(), "", "equal for pairs that are turns of one conversation"),
     column("turn", pa.int32(), "", "order of the pairs of a group"),
-    column("media", pa.string(), "", "image, video, text, web or pair"),
+    column("media", pa.string(), "", "image, video, text, web, conversation or pair"),
     column("caption", pa.string(), "", "the given caption or instruction, if any"),
     column("metadata", pa.string(), "JSON", "all other metadata of the sample"),
     ERROR,
@@ -148,6 +148,8 @@ DUPLICATES = make_schema(
     column("sample_id", pa.string(), "", "the sample"),
     column("group", pa.string(), "", "sample_id of the group's representative"),
     column("representative", pa.bool_(), "", "whether to keep this sample of its group"),
+    column("group_size", pa.int64(), "count", "samples of the group, with its representative"),
+    column("group_captions", pa.int64(), "count", "their different captions; none counts as one"),
 )
 
 # Documented in `operators.video.flow.motion_classes`.
@@ -239,7 +241,7 @@ DOCUMENT_SEGMENT = pa.struct(
 
 DOCUMENTS = make_schema(
     column("doc_id", pa.string(), "", "blake2b-128 of (dataset, task, sample ids); unique"),
-    column("task", pa.string(), "", "t2i, i2t, edit, subject, interleaved or text"),
+    column("task", pa.string(), "", "t2i, i2t, edit, subject, interleaved, conversation or text"),
     column("source", pa.string(), "", "source of the document's first sample"),
     column("sample_ids", pa.list_(pa.string()), "", "samples of the document"),
     ERROR,  # before the images, so that one request reads all other columns
@@ -310,7 +312,7 @@ def sample_id(source: str, key: str) -> str:
     return digest(source, key)
 
 
-TASKS = ("t2i", "i2t", "edit", "subject", "interleaved", "text")
+TASKS = ("t2i", "i2t", "edit", "subject", "interleaved", "conversation", "text")
 """The tasks of documents."""
 
 

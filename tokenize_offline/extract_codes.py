@@ -52,7 +52,8 @@ class ExtractCodes:
     with type ``too_small_for_level``. The images of one schedule are encoded together.
 
     Every document ends with ``<|endoftext|>`` (see `chats.add_end`). A text with a role is a chat
-    message. Its loss covers the content and the end mark, but not the header.
+    message. Its loss covers the content and the end mark, but not the header. The images of a
+    conversation are in its messages (see `chats.Transcript`).
     """
 
     reads: ClassVar[tuple[str, ...]] = ("doc_id", "task", "source", "segments", "error")
@@ -160,7 +161,8 @@ class ExtractCodes:
                 yield None
                 continue
             try:
-                segments, pending = self._convert(batch["segments"][row].as_py(), doc_id)
+                stored, task = batch["segments"][row].as_py(), batch["task"][row].as_py()
+                segments, pending = self._convert(stored, doc_id, task)
             except DecodeError as error:
                 yield {"stage": STAGE, "type": error.type, "message": str(error)}
                 continue
@@ -198,21 +200,22 @@ class ExtractCodes:
             batch = batch.append_column(field, pa.array(values, field.type))
         return batch
 
-    def _convert(self, stored: Sequence[dict[str, Any]] | None, doc_id: str) -> _Converted:
+    def _convert(
+        self, stored: Sequence[dict[str, Any]] | None, doc_id: str, task: str
+    ) -> _Converted:
         """Convert the segments of a document. Raises DecodeError."""
         from nextscale.tokenize_offline.codes import read_stored
 
         if not stored:
             raise DecodeError("empty", "the document has no segments")
-        segments: list[dict[str, Any]] = []
+        transcript = chats.Transcript(self._text)
         pending: list[tuple[int, _PendingImage]] = []
         for index, segment in enumerate(stored):
             loss, role = segment["loss"] is not False, segment["role"]
             if segment["kind"] == "text":
                 if role not in chats.ROLES:
                     raise DecodeError("bad_segment", f"text {index} has the role {role!r}")
-                content, sample_id = segment["text"] or "", segment["sample_id"]
-                chats.add_text(segments, self._text, content, role, loss, sample_id)
+                transcript.add_text(segment["text"] or "", role, loss, segment["sample_id"])
                 continue
             if segment["kind"] != "image":
                 raise DecodeError(
@@ -224,20 +227,19 @@ class ExtractCodes:
             name = segment["sample_id"] or doc_id
             if any(image.sample_id == name and image.role == role for _, image in pending):
                 name = f"{name}/{index}"  # the frames of a clip have different noise
-            segments.append(
-                {
-                    "kind": "image",
-                    "role": role,
-                    "loss": loss,
-                    "schedule": schedule.index,
-                    "num_scales": NUM_SCALES[self.level],
-                    "sample_id": segment["sample_id"],
-                }
-            )
-            pending.append((schedule.index, _PendingImage(segments[-1], rgb, name, role)))
-        is_chat = stored[-1]["kind"] == "text" and stored[-1]["role"] is not None
-        chats.add_end(segments, self._text, is_chat)
-        return _Converted(segments, pending)
+            coded = {
+                "kind": "image",
+                "role": role,
+                "loss": loss,
+                "schedule": schedule.index,
+                "num_scales": NUM_SCALES[self.level],
+                "sample_id": segment["sample_id"],
+            }
+            transcript.add_image(coded, chats.SPEAKERS[role] if task == "conversation" else None)
+            pending.append((schedule.index, _PendingImage(coded, rgb, name, role)))
+        is_chat = transcript.end_message()
+        chats.add_end(transcript.segments, self._text, is_chat)
+        return _Converted(transcript.segments, pending)
 
     def _encode(self, index: int, images: Sequence[_PendingImage]) -> None:
         """Add the codes of all images of one schedule to their segments."""

@@ -40,13 +40,21 @@ S3_FAULTS = (
     "400 500 503 ExpiredToken InternalError InvalidAccessKeyId InvalidToken RequestTimeTooSkewed "
     "ServiceUnavailable SignatureDoesNotMatch SlowDown TokenRefreshRequired"
 ).split()
+CLIENTS = {  # the packages of fsspec's schemes
+    "s3": "'nextscale[s3]'",
+    "hf": "huggingface_hub",
+    **dict.fromkeys(("gs", "gcs"), "gcsfs"),
+    **dict.fromkeys(("az", "abfs", "abfss"), "adlfs"),
+}
+# What the clients of S3, Google, Azure, Hugging Face and others know about a file's version.
+_VERSIONS = ("ETag", "etag", "blob_id", "mtime", "last_modified", "created")
 
 
 @dataclass(frozen=True)
 class Storage:
     """A folder or bucket. The paths of its files are relative to ``root``."""
 
-    root: str  # a local path, or s3://bucket/prefix
+    root: str  # a local path, or a URL of fsspec such as s3://bucket/prefix
 
     def __post_init__(self) -> None:
         # Workers may have another current folder.
@@ -62,14 +70,16 @@ class Storage:
         try:
             # Not cached, because other workers write at the same time.
             options = {"use_listings_cache": False} if scheme == "s3" else {}
+            if scheme != "s3" and not self.is_local:  # such as the host of sftp://host/folder
+                options = fsspec.get_filesystem_class(scheme)._get_kwargs_from_urls(self.root)
             client = fsspec.filesystem(scheme, **options)
             if scheme == "s3":
                 _handle_faults(client)
             return client
-        except ImportError:
-            raise ConfigError(
-                f"`{self.root}` needs the {scheme} client: pip install 'nextscale[{scheme}]'"
-            ) from None
+        except ImportError as error:
+            package = CLIENTS.get(scheme)
+            advice = f"pip install {package}" if package else " ".join(str(error).split())
+            raise ConfigError(f"`{self.root}` needs the {scheme} client: {advice}") from None
         except ValueError as error:
             raise ConfigError(f"`{self.root}`: {error}") from None
 
@@ -119,7 +129,9 @@ class Storage:
 
         In an object store, each request reads ``ahead_bytes`` more than needed, for later reads.
         """
-        options = {} if self.is_local else {"block_size": ahead_bytes, "cache_type": "readahead"}
+        # Other clients than that of S3 cannot seek with a block size of 0.
+        block_size = ahead_bytes if self.root.startswith("s3://") else max(ahead_bytes, 1 << 10)
+        options = {} if self.is_local else {"block_size": block_size, "cache_type": "readahead"}
         return self.fs.open(self.path(relative), "rb", **options)
 
     def read(
@@ -220,34 +232,35 @@ class Storage:
         names = {entry.rstrip("/").rsplit("/", 1)[-1] for entry in entries}
         return sorted(name for name in names if ".tmp-" not in name)
 
-    def find(self, relative: str = "") -> list[tuple[str, int, str]]:
+    def find(self, relative: str = "", is_deep: bool = True) -> list[tuple[str, int, str]]:
         """Return all files below ``relative``, sorted: (path relative to the root, size, version).
 
         The version is the entity tag or the modification time, and changes with the content. A
         local name that is not UTF-8 has ``\\x`` escapes, which `path` replaces. Links to folders
-        are followed, except to a folder that contains the link.
+        are followed, except to a folder that contains the link. Without ``is_deep``, subfolders are
+        not searched.
         """
-        return sorted((path, size, version) for path, size, version, _ in self._scan(relative))
+        found = self._scan(relative, is_deep)
+        return sorted((path, size, version) for path, size, version, _ in found)
 
     def ages(self, relative: str = "") -> list[tuple[str, int, float]]:
         """Return all files below ``relative``: (path relative to the root, size, Unix time)."""
         return sorted((path, size, _unix_s(time)) for path, size, _, time in self._scan(relative))
 
-    def _scan(self, relative: str) -> Iterator[tuple[str, int, str, Any]]:
+    def _scan(self, relative: str, is_deep: bool = True) -> Iterator[tuple[str, int, str, Any]]:
         """Yield path, size, version and modification time of all files below ``relative``."""
         if self.is_local:
             base = len(self.root.rstrip("/")) + 1
-            for path, size, modified in _scan_folder(self.path(relative)):
+            for path, size, modified in _scan_folder(self.path(relative), is_deep):
                 name = os.fsencode(path[base:]).decode(errors="backslashreplace")
                 yield name, size, str(modified), modified
             return
         root, folder = (
             self.fs._strip_protocol(self.path(path)).rstrip("/") + "/" for path in ("", relative)
         )
-        for path, info in self.fs.find(folder, detail=True).items():
+        for path, info in self.fs.find(folder, None if is_deep else 1, detail=True).items():
             modified = info.get("mtime") or info.get("LastModified")
-            version = str(info.get("ETag") or info.get("mtime") or "").strip('"')
-            yield path[len(root) :], int(info.get("size") or 0), version, modified
+            yield path[len(root) :], int(info.get("size") or 0), version_of(info), modified
 
     def remove(self, relative: str) -> None:
         """Remove a file or a folder with its contents, if it exists."""
@@ -304,6 +317,11 @@ class Storage:
         return content_digest(data)
 
 
+def version_of(info: dict[str, Any]) -> str:
+    """Return a text that changes with a file, given what its client knows about it."""
+    return str(next(filter(None, map(info.get, _VERSIONS)), "")).strip('"')
+
+
 def content_digest(data: bytes) -> str:
     """Return the digest of a file's content, as 32 hex characters."""
     return hashlib.blake2b(data, digest_size=16).hexdigest()
@@ -344,7 +362,7 @@ def client_errors(root: str) -> tuple[type[Exception], ...]:
     return (OSError, BotoCoreError, ClientError, TimeoutError)
 
 
-def _scan_folder(root: str) -> Iterator[tuple[str, int, float]]:
+def _scan_folder(root: str, is_deep: bool) -> Iterator[tuple[str, int, float]]:
     """Yield path, size and modification time of all files below a local folder."""
     folders: list[tuple[str, tuple[tuple[int, int], ...]]] = [(root, ())]  # and their parents
     while folders:
@@ -364,7 +382,7 @@ def _scan_folder(root: str) -> Iterator[tuple[str, int, float]]:
             if entry.is_dir(follow_symlinks=False) or (
                 entry.is_symlink() and os.path.isdir(entry.path)
             ):
-                folders.append((entry.path, (*parents, identity)))
+                folders += [(entry.path, (*parents, identity))] if is_deep else []
                 continue
             try:
                 status = entry.stat()

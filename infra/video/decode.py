@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     import av
 
 _TOLERANCE_S = 0.5  # the last frame is returned up to this time after its end, as headers round
+_MAX_CUT_ERROR_S = 3.0  # cuts without encoding start at a key frame
 _ROUNDING_S = 0.002  # tables and some containers round times to milliseconds
 _MAX_WITHOUT_FRAME = 2  # consecutive packets without a frame of their own; more are damaged
 
@@ -41,6 +42,20 @@ def probe(file: VideoFile) -> VideoFacts:
     """
     with decode_errors(file), open_stream(file) as stream:
         return read_facts(stream, file.num_bytes())
+
+
+def span_in_file(
+    duration_s: float, start_s: float | None, end_s: float | None
+) -> tuple[float | None, float | None]:
+    """Return the span of a table's row, or (None, None) if the file is this span already.
+
+    Scripts often cut the spans while they download. Such a file ends before the span does, and is
+    about as long as the span.
+    """
+    if not start_s or not end_s or (excess_s := end_s - duration_s) <= _TOLERANCE_S:
+        return start_s, end_s
+    is_cut = abs(end_s - start_s - duration_s) < min(excess_s, _MAX_CUT_ERROR_S)
+    return (None, None) if is_cut else (start_s, end_s)
 
 
 def read_frames(
@@ -120,8 +135,10 @@ def small_frames(
     """Return the frames from ``start_s`` to before ``end_s``: times [n] and RGB [n, h, w, 3].
 
     The times are rounded as in `read_frames`. Only the first ``max_s`` seconds from the first frame
-    are returned. Frames are upright and scaled to ``width`` x ``height``. Damaged frames are left
-    out. Raises DecodeError if the file cannot be read.
+    are returned, but at least one later frame, because a frame may be shown for longer. Frames are
+    upright and scaled to ``width`` x ``height``. Damaged frames are left out.
+
+    Raises DecodeError if the file cannot be read.
     """
     with decode_errors(file), open_stream(file) as stream:
         start, end = _span(stream, start_s, end_s)
@@ -130,7 +147,8 @@ def small_frames(
         # The frames next to the span are needed to round its start and end.
         for frame in stream.decode_all(start - stream.frame_ticks, end + stream.frame_ticks):
             pts = frame.pts or 0
-            if times and pts >= max(start, times[0]) + max_s / stream.tick_s:
+            has_later = len(times) > 1 and times[-1] > start + stream.frame_ticks
+            if has_later and pts >= max(start, times[0]) + max_s / stream.tick_s:
                 break
             times.append(pts)
             images.append(to_rgb(frame, geometry(stream, frame), width, height))

@@ -6,6 +6,7 @@ product image, a night sky or a blank page may have one colour too, but it ends 
 gradient.
 """
 
+import re
 from dataclasses import dataclass
 from typing import ClassVar, NamedTuple
 
@@ -97,6 +98,63 @@ def border_scores(rgb: Pixels, small: Pixels | None = None) -> BorderScores:
     # Opening removes texture that happens to have the background colour.
     plain = cv2.morphologyEx(_like(small, colour), cv2.MORPH_OPEN, np.ones((3, 3), np.uint8))
     return BorderScores(share, cv2.countNonZero(plain) / plain.size, float(colour @ _LUMA))
+
+
+class Bars(NamedTuple):
+    """The shares of the height and of the width that each of two opposite bars covers."""
+
+    rows: float = 0.0
+    columns: float = 0.0
+
+    def side_for(self, short_side: int, height: int, width: int) -> int:
+        """Return the short side to which to reduce an image, so that its content has this one."""
+        return -(-short_side * min(height, width) // min(self.box(height, width)[2:]))
+
+    def box(self, height: int, width: int) -> tuple[int, int, int, int]:
+        """Return top, left, height and width of the content of an image of this size."""
+        top, left = round(self.rows * height), round(self.columns * width)
+        return top, left, max(height - 2 * top, 1), max(width - 2 * left, 1)
+
+    def crop(self, rgb: Pixels) -> Pixels:
+        top, left, height, width = self.box(*rgb.shape[:2])
+        return np.ascontiguousarray(rgb[top : top + height, left : left + width])
+
+    def geometry(self, height: int, width: int) -> str | None:
+        """Return the content as ImageMagick writes it, WIDTHxHEIGHT+LEFT+TOP; None without bars."""
+        top, left, height, width = self.box(height, width)
+        return f"{width}x{height}+{left}+{top}" if top or left else None
+
+    @classmethod
+    def parse(cls, geometry: str | None) -> "Bars":
+        width, height, left, top = map(int, re.split("[x+]", geometry or "1x1+0+0"))
+        return cls(top / (height + 2 * top), left / (width + 2 * left))
+
+
+def find_bars(rgb: Pixels) -> Bars | None:
+    """Return the padding of an image [h, w, 3] uint8, or None for an image of one colour.
+
+    Padding consists of two opposite bars of equal width in black, white or grey. Frames, single
+    bars and the stripes of a flag may belong to the image.
+    """
+    exact = thumbnail(rgb, _MAX_SIDE)
+    h, w = exact.shape[:2]
+    top, bottom, left, right = _bars(exact, -(-_BLOCK * h // rgb.shape[0]))
+    if top == h:
+        return None
+    one, other, length = (top, bottom, h) if top else (left, right, w)
+    is_pair = one and other and abs(one - other) <= 1 + length // 100
+    if not is_pair or min(top + bottom, left + right) or length - one - other < _MIN_SIDE:
+        return Bars()
+    sides = _sides(exact)
+    bar_sides, other_sides = (sides[:2], sides[2:]) if top else (sides[2:], sides[:2])
+    if all(_flat_rows(side[:1]) for side in other_sides):  # a margin or background all around
+        return Bars()
+    colours = np.array([_median(side[0]) for side in bar_sides])
+    share = (max(one, other) + 1) / length  # reducing the image blends one row with the bar
+    bars = Bars(rows=share) if top else Bars(columns=share)
+    content = bars.crop(exact)
+    is_plain = _like(content, _median(content[len(content) // 2])).mean() > 255 / 2
+    return Bars() if is_plain or np.ptp(colours) > 2 * _SAME else bars
 
 
 def _inside(small: Pixels, block: int) -> _Rect:

@@ -12,6 +12,7 @@ from nextscale.infra.image.pixels import DecodeError
 from nextscale.infra.schema import uniform
 from nextscale.operators.columns import DOCUMENT, append_documents, compute_rows
 from nextscale.operators.image.level_image import LevelImage
+from nextscale.operators.metadata_fields import parse_metadata, text_at
 
 TASKS = ("t2i", "i2t")
 
@@ -20,7 +21,8 @@ TASKS = ("t2i", "i2t")
 class ImageText:
     """Write one document per sample, for the ``task`` in its row.
 
-    - ``t2i``: the text, then the image as target, both with loss.
+    - ``t2i``: the text, then the image as target, both with loss. With ``reasoning``, it is between
+      them, and the text has no loss (paper, 3.2.4).
     - ``i2t``: the image as condition, one of ``prompts`` (if there are any), then the text. Only
       the text has loss.
 
@@ -38,14 +40,16 @@ class ImageText:
     level: int = 256
     jpeg_quality: int = 95
     prompts: tuple[str, ...] = ()  # for i2t; one is sampled per document
-    # Templates, which are concatenated. `{column}` inserts a column of the row, `{{` is a brace. A
-    # template is left out if one of its columns is null or empty.
+    # Templates, which are concatenated. `{column}` inserts a column of the row, `{metadata.name}` a
+    # field of its metadata, and `{{` a brace. A template is left out if a value is null or empty.
     text: tuple[str, ...] = ("{text}",)
     seed: int = 0  # of the choice among `prompts`
     # Share of an image that may be cropped away. Images between 1:4 and 4:1 lose at most 7.4%, and
     # longer ones more: 0.5 excludes those beyond 1:8, whose text would describe missing parts.
     # The small grids of the levels 64 and 128 crop more.
     max_cropped: float = 0.5
+    reasoning: tuple[str, ...] = ()  # templates as in `text`
+    crop_bars: bool = False  # whether to use the column `crop` of `Probe`
 
     def __post_init__(self) -> None:
         self._at_level()
@@ -56,16 +60,27 @@ class ImageText:
 
     @property
     def text_columns(self) -> tuple[str, ...]:
-        """The columns in the text's templates. Raises ValueError."""
-        return tuple(dict.fromkeys(name for part in self.text for name in template_fields(part)))
+        """The columns in the templates. Raises ValueError."""
+        return tuple(dict.fromkeys(name.partition(".")[0] for name in self.text_fields))
+
+    @property
+    def text_fields(self) -> tuple[str, ...]:
+        """The names in the braces of the templates. Raises ValueError."""
+        return tuple(
+            name for part in (*self.text, *self.reasoning) for name in template_fields(part)
+        )
 
     @property
     def reads(self) -> tuple[str, ...]:
-        return ("doc_id", "sample_id", "source", "task", *self.text_columns, "bytes", "error")
+        return ("doc_id", "sample_id", "source", "task", *self._columns, "bytes", "error")
+
+    @property
+    def _columns(self) -> tuple[str, ...]:
+        return (*self.text_columns, "crop") if self.crop_bars else self.text_columns
 
     def __call__(self, batch: pa.Table) -> pa.Table:
         errors = batch["error"].to_pylist()
-        names = dict.fromkeys(("sample_id", "task", *self.text_columns))
+        names = dict.fromkeys(("sample_id", "task", *self._columns))
         rows = zip(batch.select(list(names)).to_pylist(), batch["bytes"], strict=True)
         documents = compute_rows(errors, "documents", rows, lambda row: self._document(*row))
         return append_documents(batch, documents, errors)
@@ -75,9 +90,14 @@ class ImageText:
             raise AssertionError(f"task {row['task']!r} is not one of {', '.join(TASKS)}")
         sample = {"sample_id": row["sample_id"]}
         text = {"kind": "text", "text": self._text(row), "loss": True} | sample
-        image = {"kind": "image", **self._at_level().of_file(data.as_py())} | sample
+        image = {
+            "kind": "image",
+            **self._at_level().of_file(data.as_py(), row.get("crop")),
+        } | sample
         if row["task"] == "t2i":
-            return [text, image | {"role": "target", "loss": True}]
+            thoughts = _fill(self.reasoning, row)
+            texts = [text | {"loss": False}, text | {"text": thoughts}] if thoughts else [text]
+            return [*texts, image | {"role": "target", "loss": True}]
         questions = []
         if self.prompts:
             # The bare id may already have decided the task.
@@ -87,15 +107,27 @@ class ImageText:
         return [image | {"role": "condition", "loss": False}, *questions, text]
 
     def _text(self, row: Mapping[str, str | None]) -> str:
-        parts = [
-            part.format_map(row) for part in self.text if all(map(row.get, template_fields(part)))
-        ]
-        if not any(parts):
+        if not (text := _fill(self.text, row)):
             raise DecodeError("no_text", f"{', '.join(self.text_columns)}: no text")
-        return "".join(parts)
+        return text
 
     def _at_level(self) -> LevelImage:
         return LevelImage(self.level, self.jpeg_quality, self.max_cropped)
+
+
+def _fill(templates: tuple[str, ...], row: Mapping[str, str | None]) -> str:
+    """Return the concatenation of those templates for which the row has all values."""
+
+    def value_of(name: str) -> str | None:
+        column, *path = name.split(".")
+        return text_at(parse_metadata(row[column]), path) if path else row[column]
+
+    parts = []
+    for template in templates:
+        if all(map(value_of, template_fields(template))):
+            for text, name, _, _ in string.Formatter().parse(template):
+                parts += [text, value_of(name) or ""] if name else [text]
+    return "".join(parts)
 
 
 def template_fields(template: str) -> list[str]:
@@ -108,7 +140,7 @@ def template_fields(template: str) -> list[str]:
     for _, name, format_spec, conversion in parsed:
         if name is None:
             continue
-        if not name.isidentifier() or format_spec or conversion:
+        if not (name.isidentifier() or name.startswith("metadata.")) or format_spec or conversion:
             raise ValueError(f"text {template!r}: {{{name}}} is not a column: use `{{column}}`")
         columns.append(name)
     return columns

@@ -11,6 +11,7 @@ from nextscale.infra.config import check_range
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import DecodeError, Pixels, decode, encode_jpeg, resize_crop
 from nextscale.infra.sequence.schedules import NUM_SCALES, nearest
+from nextscale.operators.image.borders import Bars
 
 Size = tuple[int, int]
 """Height and width, in pixels."""
@@ -63,14 +64,14 @@ class LevelImage:
         data = encode_jpeg(crop, self.jpeg_quality)
         return {"image": data, "width": width, "height": height, "cropped": cropped}
 
-    def of_file(self, data: bytes) -> dict[str, Any]:
-        """Decode and `cut` an encoded file; raises DecodeError."""
+    def of_file(self, data: bytes, crop: str | None = None) -> dict[str, Any]:
+        """Decode and `cut` a file, or its part ``crop`` (see `Probe`); raises DecodeError."""
         # 1.5 times the target's short side is enough for an accurate reduction, and JPEGs can still
         # be decoded at a reduced scale.
-        decoded = decode(data, self.level * 3 // 2)
-        full = decoded.height, decoded.width
+        decoded, bars = decode(data, self.level * 3 // 2), Bars.parse(crop)
+        full = bars.box(decoded.height, decoded.width)[2:]
         target = self.target(*full)
-        rgb = decoded.rgb
+        rgb = bars.crop(decoded.rgb)
         if rgb.shape[0] < target[0] or rgb.shape[1] < target[1]:
-            rgb = decode(data).rgb  # extreme ratios: the reduced image is too small
+            rgb = bars.crop(decode(data).rgb)  # extreme ratios: the reduced image is too small
         return self.cut(rgb, target, full)

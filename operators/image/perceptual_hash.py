@@ -3,8 +3,12 @@
 The DCT hash of C. Zauner, "Implementation and Benchmarking of Perceptual Image Hash Functions"
 (2010), as in the pHash library: 32 x 32 grey, two-dimensional DCT-II, the 8 x 8 lowest frequencies
 without the constant row and column, each compared with their median.
+
+Memes, dialogs and colours of a product often have equal hashes. A miniature of the image tells them
+apart. Its limits were chosen on 60 photographs and their copies, and on such templates.
 """
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import ClassVar
@@ -14,11 +18,13 @@ import pyarrow as pa
 from numpy.typing import NDArray
 
 from nextscale.infra.image.arrays import thumbnail
-from nextscale.infra.image.pixels import Pixels, thumbnails_of
+from nextscale.infra.image.pixels import Pixels, images_of, thumbnails_of
 from nextscale.infra.lazy_modules import cv2
 from nextscale.infra.schema import column, make_schema
 
 _SIDE = 32
+_MAX_GAIN = 1.4  # of the contrast
+_EDGE_SHARE = 0.05  # of the range of a cell's neighbours, by which it may differ in addition
 _FREQUENCIES = np.arange(1, 9)
 _BASIS = np.cos(np.pi / _SIDE * np.outer(_FREQUENCIES, np.arange(_SIDE) + 0.5))
 
@@ -33,14 +39,44 @@ class PerceptualHash:
 
     reads: ClassVar[tuple[str, ...]] = ("image", "error")
     writes: ClassVar[pa.Schema] = make_schema(
-        column("phash", pa.uint64(), "bits", "DCT hash; near-duplicates differ in few bits")
+        column("phash", pa.uint64(), "bits", "DCT hash; near-duplicates differ in few bits"),
+        column("miniature", pa.binary(), "", "32 x 32 luma and 8 x 8 chroma; confirms duplicates"),
     )
-    version: ClassVar[int] = 3
-    enough_pixels: ClassVar[int] = 2 * _SIDE  # of the short side, see `ImageRecipe.score_operators`
+    version: ClassVar[int] = 4
+    enough_pixels: ClassVar[int] = 8 * _SIDE  # of the short side, see `ImageRecipe.score_operators`
 
     def __call__(self, batch: pa.Table) -> pa.Table:
         hashes = [None if p is None else perceptual_hash(p) for p in thumbnails_of(batch)]
-        return batch.append_column(self.writes.field("phash"), pa.array(hashes, pa.uint64()))
+        miniatures = [None if p is None else miniature(p) for p in images_of(batch)]
+        batch = batch.append_column(self.writes.field("phash"), pa.array(hashes, pa.uint64()))
+        return batch.append_column(
+            self.writes.field("miniature"), pa.array(miniatures, pa.binary())
+        )
+
+
+def miniature(rgb: Pixels) -> bytes:
+    """Return the luma [32, 32] and then the chroma [8, 8, 2] of an image [h, w, 3], as uint8."""
+    small = cv2.resize(rgb, (_SIDE, _SIDE), interpolation=cv2.INTER_AREA)
+    planes = cv2.cvtColor(small, cv2.COLOR_RGB2YCrCb)
+    chroma = cv2.resize(planes[..., 1:], (_SIDE // 4, _SIDE // 4), interpolation=cv2.INTER_AREA)
+    return bytes(planes[..., 0].tobytes() + chroma.tobytes())
+
+
+def local_differences(one: bytes, others: Sequence[bytes]) -> NDArray[np.float32]:
+    """Return the largest difference of a cell between a miniature and each other one, in levels.
+
+    Brightness and moderate changes of contrast do not count. Re-encoded and resized copies have
+    less than 10, and another line of text or colour gives more than 20.
+    """
+    cells = np.frombuffer(b"".join((one, *others)), np.uint8).reshape(len(others) + 1, -1)
+    luma, chroma = np.split(cells.astype(np.float32), [_SIDE**2], axis=1)
+    # Resizing moves edges by a part of a cell.
+    edges = cv2.morphologyEx(luma[0].reshape(_SIDE, _SIDE), cv2.MORPH_GRADIENT, np.ones((3, 3)))
+    luma -= luma.mean(axis=1, keepdims=True)
+    contrast = luma.std(axis=1, keepdims=True) + 1e-3
+    gain = np.clip(contrast[0] / contrast[1:], 1 / _MAX_GAIN, _MAX_GAIN)
+    in_luma = np.abs(luma[0] - gain * luma[1:]) - _EDGE_SHARE * edges.ravel()
+    return np.maximum(in_luma.max(axis=1), np.abs(chroma[0] - chroma[1:]).max(axis=1))
 
 
 def perceptual_hash(rgb: Pixels) -> int:

@@ -13,12 +13,14 @@ from nextscale.infra.image.arrays import thumbnail
 from nextscale.infra.image.pixels import MAX_PIXELS, DecodeError, Pixels, decode, to_struct
 from nextscale.infra.schema import IMAGE_TYPE, column, make_schema
 from nextscale.operators.columns import append_rows, compute_rows
+from nextscale.operators.image.borders import Bars, find_bars
 
 _METADATA = make_schema(
     column("format", pa.string(), "", "JPEG, PNG, WEBP, GIF, BMP, TIFF, JPEG2000, HEIF or AVIF"),
     column("width", pa.int32(), "pixels", "width of the full image, upright, square pixels"),
     column("height", pa.int32(), "pixels", "height of the full image, upright, square pixels"),
     column("aspect", pa.float32(), "height/width", "ratio, as in the schedules"),
+    column("crop", pa.string(), "pixels", "WIDTHxHEIGHT+LEFT+TOP if `crop_bars` has removed bars"),
     column("file_bytes", pa.int64(), "bytes", "size of the encoded file"),
     column("bytes_per_pixel", pa.float32(), "bytes", "file_bytes / pixels; JPEG photos 0.05..1"),
     column("mode", pa.string(), "", "Pillow mode of the stored pixels: L, RGB, CMYK, I;16"),
@@ -50,10 +52,13 @@ class Probe:
         column("image", IMAGE_TYPE, "", "decoded image; dropped before storage"),
         column("thumbnail", IMAGE_TYPE, "", "the image at up to 224 pixels; not stored either"),
     )
-    version: ClassVar[int] = 4
+    version: ClassVar[int] = 5
 
     short_side: int = 512  # pixels; larger images are reduced to it, smaller ones stay as they are
     max_pixels: int = MAX_PIXELS  # larger images are errors
+    # Remove the bars of letterboxed and padded images. Sizes, scores and documents are then those
+    # of the content.
+    crop_bars: bool = False
 
     def __post_init__(self) -> None:
         check_range(self, ("short_side", "max_pixels"), 1)
@@ -74,11 +79,17 @@ class Probe:
         if data is None:
             raise DecodeError("missing_bytes", "the row has no bytes to decode")
         decoded = decode(data, self.short_side, self.max_pixels)
+        bars = (self.crop_bars and find_bars(decoded.rgb)) or Bars()
+        rgb, (_, _, height, width) = decoded.rgb, bars.box(decoded.height, decoded.width)
+        if any(bars):
+            side = bars.side_for(self.short_side, decoded.height, decoded.width)
+            rgb = bars.crop(decode(data, side, self.max_pixels).rgb)
         values = {
             "format": decoded.format,
-            "width": decoded.width,
-            "height": decoded.height,
-            "aspect": decoded.height / decoded.width,
+            "width": width,
+            "height": height,
+            "aspect": height / width,
+            "crop": bars.geometry(decoded.height, decoded.width),
             "file_bytes": len(data),
             "bytes_per_pixel": len(data) / (decoded.width * decoded.height),
             "mode": decoded.mode,
@@ -87,7 +98,7 @@ class Probe:
             "repaired": decoded.repaired,
             "sha256": hashlib.sha256(data).hexdigest(),
         }
-        return values, decoded.rgb, thumbnail(decoded.rgb)
+        return values, rgb, thumbnail(rgb)
 
 
 def _contents(column: pa.ChunkedArray) -> Iterator[bytes | None]:

@@ -3,8 +3,11 @@
 Source: J. Rae et al., "Scaling Language Models: Methods, Analysis & Insights from Training Gopher"
 (arXiv:2112.11446), table A1. Its limits are in brackets. White space does not count, and a
 character in overlapping repetitions counts once.
+
+Formulas and code repeat their delimiters and terms by nature, so `without_notation` removes them.
 """
 
+import re
 from collections.abc import Sequence
 
 import numpy as np
@@ -14,6 +17,20 @@ Int64 = NDArray[np.int64]
 
 TOP = (2, 3, 4)
 REPEATED = (5, 10)
+
+_NOTATION = re.compile(
+    r"^ *```.*\n(?:(?! *```).*\n)* *```"  # code in Markdown
+    r"|\$\$[^$]{1,2000}\$\$|\\\[(?:(?!\\[][])[\s\S]){1,2000}\\\]"  # displayed formulas
+    r"|\\begin\{([\w*]+)\}(?:(?!\\begin\{\1\})[\s\S]){1,2000}?\\end\{\1\}"
+    r"|\$[^\s$](?:[^$\n]{0,200}[^\s$])?\$(?!\d)"  # formulas in a line, but not prices
+    r"|^[ \t]*(?:[][(){};,]+|end|\}? ?else ?[:{]?|(?:break|continue|pass|return);?)[ \t]*$",
+    re.MULTILINE,
+)
+
+
+def without_notation(text: str) -> str:
+    """Return a text without formulas, blocks of code, and lines that only structure code."""
+    return _NOTATION.sub("", text)
 
 
 def line_shares(lines: Sequence[str]) -> tuple[float, float]:

@@ -41,7 +41,8 @@ class TextDocument:
                 "kind": "text",
                 "text": turn.text,
                 "role": turn.role,
-                "loss": self.loss_on == "all" or turn.role in (None, "assistant"),
+                "loss": turn.has_loss
+                and (self.loss_on == "all" or turn.role in (None, "assistant")),
                 "sample_id": sample,
             }
             for turn in turns

@@ -1,8 +1,8 @@
 """Read texts and chats, and measure their quality.
 
 Every source provides a text as a JSON object: ``{"text": "..."}`` or ``{"messages": [{"role":
-"system" | "user" | "assistant", "content": "..."}, ...]}``. A chat is measured as the text of its
-messages, joined by newlines.
+"system" | "user" | "assistant", "content": "..."}, ...]}``. A message with ``"loss": false`` is
+never predicted. A chat is measured as the text of its messages, joined by newlines.
 
 The measures are those of Gopher (J. Rae et al., arXiv:2112.11446, section A.1.1; `repetition` has
 the other ones) and C4 (C. Raffel et al., arXiv:1910.10683, section 2.2). Words are separated by
@@ -21,7 +21,7 @@ import pyarrow as pa
 from nextscale.infra.image.pixels import DecodeError
 from nextscale.infra.schema import column, make_schema
 from nextscale.operators.columns import append_rows, compute_rows
-from nextscale.operators.text.repetition import line_shares, ngram_shares
+from nextscale.operators.text.repetition import line_shares, ngram_shares, without_notation
 
 ROLES = ("system", "user", "assistant")
 STOP_WORDS = frozenset("the be to of and that have with".split())
@@ -46,6 +46,7 @@ class Turn(NamedTuple):
 
     role: str | None
     text: str
+    has_loss: bool = True
 
 
 @dataclass(frozen=True)
@@ -80,7 +81,7 @@ class TextProbe:
         column("repeated_5gram_share", pa.float32(), "0..1", "in equal 5-grams; Gopher: <= 0.15"),
         column("repeated_10gram_share", pa.float32(), "0..1", "in equal 10-grams; Gopher: <= 0.1"),
     )
-    version: ClassVar[int] = 1
+    version: ClassVar[int] = 2
 
     def __call__(self, batch: pa.Table) -> pa.Table:
         texts, errors = read_texts(batch, "probe")
@@ -95,7 +96,6 @@ def measure(turns: list[Turn]) -> dict[str, Any]:
     lines = [line for line in map(str.strip, text.splitlines()) if line]
     is_chat = turns[0].role is not None
     ellipses = sum(map(text.count, _ELLIPSES))
-    repeated_lines, repeated_line_chars = line_shares(lines)
     normalized = [(turn.role, normalize(turn.text)) for turn in turns]
     return {
         "kind": "chat" if is_chat else "text",
@@ -112,9 +112,20 @@ def measure(turns: list[Turn]) -> dict[str, Any]:
         "ended_line_share": sum(line.endswith(_SENTENCE_ENDS) for line in lines) / len(lines),
         "bullet_line_share": sum(line.startswith(_BULLETS) for line in lines) / len(lines),
         "ellipsis_line_share": sum(line.endswith(_ELLIPSES) for line in lines) / len(lines),
-        "repeated_line_share": repeated_lines,
-        "repeated_line_char_share": repeated_line_chars,
-        **ngram_shares(words),
+        **_repetition(text, lines, words),
+    }
+
+
+def _repetition(text: str, lines: list[str], words: list[str]) -> dict[str, float]:
+    """Return the shares of a whole text that are repetitions of its prose."""
+    prose = without_notation(text)
+    prose_lines, prose_words = [*filter(None, map(str.strip, prose.splitlines()))], prose.split()
+    repeated_lines, repeated_line_chars = line_shares(prose_lines)
+    shares = {"repeated_line_char_share": repeated_line_chars, **ngram_shares(prose_words)}
+    prose_share = sum(map(len, prose_words)) / sum(map(len, words))
+    return {
+        "repeated_line_share": repeated_lines * len(prose_lines) / len(lines),
+        **{name: share * prose_share for name, share in shares.items()},
     }
 
 
@@ -162,14 +173,19 @@ def _parse_messages(messages: object) -> list[Turn]:
     turns = []
     for number, message in enumerate(messages):
         role = message.get("role") if isinstance(message, dict) else None
-        if role not in ROLES:
-            roles = ", ".join(ROLES)
-            raise TextError("bad_messages", f"message {number} does not have a role of {roles}")
+        check_role(role, f"message {number}")
         text = _check_text(
             message.get("content"), "bad_messages", f"the content of message {number}"
         )
-        turns.append(Turn(role, text))
+        turns.append(Turn(role, text, message.get("loss") is not False))
     return turns
+
+
+def check_role(role: object, place: str) -> None:
+    """Raise TextError unless this is one of `ROLES`."""
+    if role not in ROLES:
+        message = f"{place} does not have a role of {', '.join(ROLES)}, but {role!r:.100}"
+        raise TextError("bad_messages", message)
 
 
 def _check_text(value: object, type_: str, name: str) -> str:

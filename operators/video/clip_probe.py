@@ -7,7 +7,8 @@ hangs or crashes the decoder fails only its own row.
 
 import hashlib
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, ClassVar
 
 import numpy as np
@@ -16,11 +17,12 @@ import pyarrow as pa
 from nextscale.infra.config import check_positive, check_range
 from nextscale.infra.image.pixels import DecodeError
 from nextscale.infra.schema import FRAME_TYPE, column, make_schema
-from nextscale.infra.video.decode import probe, read_frames
+from nextscale.infra.video.decode import probe, read_frames, span_in_file
 from nextscale.infra.video.file import VideoFile
 from nextscale.infra.video.frames import Frame, to_frames
 from nextscale.infra.video.process import worker_process
 from nextscale.operators.columns import append_rows, compute_rows
+from nextscale.operators.image.borders import Bars, find_bars
 
 MAX_HASHED_BYTES = 256 << 20
 
@@ -30,6 +32,7 @@ _METADATA = make_schema(
     column("width", pa.int32(), "pixels", "width of a frame, upright, with square pixels"),
     column("height", pa.int32(), "pixels", "height of a frame, upright, with square pixels"),
     column("aspect", pa.float32(), "height/width", "ratio, as in the schedules"),
+    column("crop", pa.string(), "pixels", "WIDTHxHEIGHT+LEFT+TOP if `crop_bars` has removed bars"),
     column("fps", pa.float32(), "1/s", "mean frame rate at the start of the file"),
     column("duration_s", pa.float64(), "s", "length of the clip, as decoded"),
     column("variable_frame_rate", pa.bool_(), "", "whether the time between frames varies"),
@@ -63,7 +66,7 @@ class ClipProbe:
         *_METADATA,
         column("frames", pa.list_(FRAME_TYPE), "", "decoded frames; dropped before storage"),
     )
-    version: ClassVar[int] = 2
+    version: ClassVar[int] = 3
     not_in_output: ClassVar[tuple[str, ...]] = ("limit_s",)
 
     short_side: int = 512  # pixels; larger frames are reduced to it
@@ -73,6 +76,7 @@ class ClipProbe:
     partner_short_side: int = 256  # pixels
     limit_s: float = 60.0  # seconds that decoding a clip may take
     max_candidates: int = 64  # frames per clip; if there are more, evenly spaced ones are chosen
+    crop_bars: bool = False  # remove bars that all frames have, as `Probe` does
 
     def __post_init__(self) -> None:
         check_range(self, ("short_side", "num_frames", "partner_short_side", "max_candidates"), 1)
@@ -110,6 +114,8 @@ def open_clip(settings: ClipProbe, place: dict[str, Any]) -> tuple[dict[str, Any
     names = ("root", "uri", "offset", "length", "stream")
     file = VideoFile(**{name: place[name] for name in names})
     video = probe(file)
+    span = span_in_file(video.duration_s, place["start_s"], place["end_s"])
+    place = place | dict(zip(("start_s", "end_s"), span, strict=True))
     start_s = place["start_s"] or 0.0
     end_s = video.duration_s if place["end_s"] is None else min(place["end_s"], video.duration_s)
     if not 0 <= start_s < end_s:
@@ -118,24 +124,42 @@ def open_clip(settings: ClipProbe, place: dict[str, Any]) -> tuple[dict[str, Any
             f"the span from {start_s:g} to {place['end_s']} s is not in a video of "
             f"{video.duration_s:.3f} s",
         )
-    frames = read_frames(
-        file,
-        settings.times(start_s, end_s),
-        settings.short_side,
-        settings.partner_gap_s,
-        settings.partner_short_side,
-        end_s=end_s,
-        start_s=place["start_s"],
+    read = partial(
+        read_frames, file, settings.times(start_s, end_s), end_s=end_s, start_s=place["start_s"]
     )
+    frames = read(settings.short_side, settings.partner_gap_s, settings.partner_short_side)
+    bars = _common_bars(frames) if settings.crop_bars else Bars()
+    if any(bars):
+        side, partner_side = (
+            bars.side_for(short_side, video.height, video.width)
+            for short_side in (settings.short_side, settings.partner_short_side)
+        )
+        frames = [_crop(frame, bars) for frame in read(side, settings.partner_gap_s, partner_side)]
+    _, _, height, width = bars.box(video.height, video.width)
     is_whole_file = place["start_s"] is None and place["end_s"] is None and not file.stream
     is_hashed = is_whole_file and video.file_bytes <= MAX_HASHED_BYTES
     values = {name: getattr(video, name) for name in _METADATA.names if hasattr(video, name)}
     values |= {
-        "aspect": video.height / video.width,
+        "width": width,
+        "height": height,
+        "aspect": height / width,
+        "crop": bars.geometry(video.height, video.width),
         "duration_s": end_s - start_s,
         "sha256": _sha256(file) if is_hashed else None,
     }
     return values, frames
+
+
+def _common_bars(frames: list[Frame]) -> Bars:
+    """Return the median of the frames' bars, because a dark scene hides or widens them."""
+    found = (find_bars(frame.rgb) for frame in frames if frame.rgb is not None)
+    ordered = sorted(bars for bars in found if bars is not None)
+    return ordered[(len(ordered) - 1) // 2] if ordered else Bars()
+
+
+def _crop(frame: Frame, bars: Bars) -> Frame:
+    rgb, partner = (None if p is None else bars.crop(p) for p in (frame.rgb, frame.partner))
+    return replace(frame, rgb=rgb, partner=partner)
 
 
 def _sha256(file: VideoFile) -> str:

@@ -19,7 +19,7 @@ from nextscale.infra.config import check_positive, check_range
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import DecodeError
 from nextscale.infra.schema import column, make_schema
-from nextscale.infra.video.decode import small_frames
+from nextscale.infra.video.decode import probe, small_frames, span_in_file
 from nextscale.infra.video.file import VideoFile
 from nextscale.infra.video.process import worker_process
 from nextscale.operators.columns import append_rows, compute_rows
@@ -57,7 +57,7 @@ class Shots:
         column("num_too_short", pa.int32(), "count", "shots that are too short for a clip"),
         column("duration_s", pa.float64(), "s", "decoded length"),
     )
-    version: ClassVar[int] = 2
+    version: ClassVar[int] = 3
     not_in_output: ClassVar[tuple[str, ...]] = ("weights", "limit_s")  # the identity has their hash
 
     detector: Literal["content", "adaptive", "transnetv2"] = "content"
@@ -104,15 +104,15 @@ class Shots:
         return self.detector == "transnetv2"
 
     def __call__(self, batch: pa.Table) -> pa.Table:
-        return self.infer(batch, (_Video(file, []) for file in batch["file"].to_pylist()))
+        return self.infer(batch, map(self._start, batch["file"].to_pylist()))
 
     def preprocess(self, batch: pa.Table) -> Iterator["_Video"]:
         """Decode the first minutes of each video. The rest would need too much memory."""
         for file, error in zip(batch["file"].to_pylist(), batch["error"], strict=True):
-            video = _Video(file, [])
+            video = self._start(file)
             with suppress(DecodeError):  # `infer` meets it again
                 ahead = islice(self._portions(video), 0 if error.is_valid else _PORTIONS_AHEAD)
-                video = _Video(file, list(ahead))
+                video = _Video(video.location, list(ahead))
             yield video
 
     def infer(self, batch: pa.Table, inputs: Iterable["_Video | None"]) -> pa.Table:
@@ -121,6 +121,15 @@ class Shots:
             batch, self.writes, compute_rows(errors, "shots", inputs, self._split), errors
         )
 
+    def _start(self, location: dict[str, Any] | None) -> "_Video":
+        """Return a video without frames, and without its span if the file is cut already."""
+        if location and location["start_s"] and location["end_s"]:
+            with suppress(DecodeError):  # decoding meets it again
+                facts = worker_process().call(probe, _file(location), limit_s=self.limit_s)
+                span = span_in_file(facts.duration_s, location["start_s"], location["end_s"])
+                location = location | dict(zip(("start_s", "end_s"), span, strict=True))
+        return _Video(location, [])
+
     def _portions(self, video: "_Video") -> Iterator[tuple[Times, Frames]]:
         """Yield all frames of a video at a small size. Raises DecodeError."""
         if video.location is None:
@@ -128,8 +137,7 @@ class Shots:
         yield from video.portions
         if 0 < len(video.portions) < _PORTIONS_AHEAD:
             return
-        names, process = ("root", "uri", "offset", "length", "stream"), worker_process()
-        file = VideoFile(**{name: video.location[name] for name in names})
+        file, process = _file(video.location), worker_process()
         last_s = float(video.portions[-1][0][-1]) if video.portions else -math.inf
         while True:
             span = (
@@ -205,3 +213,8 @@ class _Video(NamedTuple):
 
     location: dict[str, Any] | None
     portions: list[tuple[Times, Frames]]
+
+
+def _file(location: dict[str, Any]) -> VideoFile:
+    names = "root", "uri", "offset", "length", "stream"
+    return VideoFile(**{name: location[name] for name in names})

@@ -58,7 +58,7 @@ class Caption(RequestParameters):
     writes: ClassVar[pa.Schema] = pa.schema(
         [CAPTIONS.field(n) for n in CAPTIONS.names if n not in ("sample_id", "error")]
     )
-    version: ClassVar[int] = 4
+    version: ClassVar[int] = 5
     not_in_output: ClassVar[tuple[str, ...]] = (*RequestParameters.not_in_output, "engine_kwargs")
 
     # `given`: the caption that came with the sample. `openai`: an OpenAI-compatible endpoint.

@@ -9,6 +9,8 @@ repeated    fewer than half of the word triples are distinct (from 12 words on),
             character is repeated 20 times, or the engine has stopped a loop
 markup      HTML tags, Markdown fences or headings, or control characters
 file_name   is a URL, or ends like the name of an image file
+encoded     is encoded like a URL: `Our+cat+at+the+caf%C3%A9`
+camera      is the default text or file name of a camera, such as `OLYMPUS DIGITAL CAMERA`
 echo        repeats eight consecutive words of the prompt
 paraphrase  takes at least 85% of its content words, and at least three, from the prompt
 language    py3langid is at least 80% sure that it is not in the expected language
@@ -43,6 +45,13 @@ _REFUSAL = re.compile(
 )
 _RUN = re.compile(r"(\S)\1{19}")
 _FILE_NAME = re.compile(r"https?://\S+|.*\.(jpe?g|png|gif|webp|tiff?|heic)", re.IGNORECASE)
+_ENCODED = re.compile(r"(?=[!-~]+$)(?!https?://).*([A-Za-z]{2}\+\w|%[0-9A-F]{2})")
+_CAMERA = re.compile(
+    r"(?-i:([A-Z]+ ){1,2}DIGITAL (STILL )?CAMERA)|sony dsc|samsung csc|<[\w /,-]*digimax.*>"
+    r"|(exif_)?jpeg_(picture|420)|dcim\W*\d+\w*(\W.*)?|(created with|processed with) (gimp|vsco).*"
+    r"|(_?dsc[nf]?|_?img|_mg|imgp|cimg|pict|gopr|dji|pxl|p)[_ -]?\d{3,}[\d_ -]*(\(\w+\)|\w+)?",
+    re.IGNORECASE,
+)
 _MARKUP = re.compile(
     r"</?[a-z][a-z0-9]*(\s[^<>]*)?/?>|```|^#{1,6} |[\x00-\x08\x0b\x0c\x0e-\x1f\x7f]",
     re.IGNORECASE | re.MULTILINE,
@@ -74,6 +83,8 @@ def failed_checks(
         "repeated": finish_reason == "loop" or _is_repeated(text),
         "markup": _MARKUP.search(text) is not None,
         "file_name": _FILE_NAME.fullmatch(text) is not None,
+        "encoded": _ENCODED.match(text) is not None,
+        "camera": _CAMERA.fullmatch(text) is not None,
         "echo": not _word_runs(prompt).isdisjoint(_word_runs(text)) if prompt else False,
         "paraphrase": _is_paraphrase(text, prompt),
         "language": language is not None and _is_other_language(text, language),

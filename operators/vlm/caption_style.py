@@ -12,11 +12,11 @@ from typing import Any, NamedTuple
 from nextscale.infra.config import check_positive, check_range
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import uniform
+from nextscale.operators.metadata_fields import parse_metadata
 from nextscale.operators.vlm.caption_checks import MAX_CHARACTERS, MIN_CHARACTERS, failed_checks
 from nextscale.operators.vlm.prompt import (
     columns_of,
     fill,
-    parse_metadata,
     read_prompt,
     without_variables,
 )

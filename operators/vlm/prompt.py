@@ -9,20 +9,19 @@ Values are inserted once and never searched for variables. Other braces, as in `
 stay as they are.
 """
 
-import json
 import re
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from nextscale.infra.errors import ConfigError
+from nextscale.operators.metadata_fields import text_at
 
 PROMPTS = Path(__file__).parent / "prompts"
 COLUMNS = ("caption", "key", "source", "metadata", "topic", "ocr_text")
 """Columns that a variable can name."""
 
 _VARIABLE = re.compile(r"\{(\w+)((?:\.[^{}|.\n]+)*)(?:\|([^{}\n]*))?\}")
-_CONTROL = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f]")
 
 
 class FilledPrompt(NamedTuple):
@@ -81,7 +80,7 @@ def fill(prompt: str, values: Mapping[str, Any], max_characters: int) -> FilledP
     def value_of(variable: re.Match[str]) -> str:
         nonlocal is_cut
         column, path, default = variable.groups()
-        text = _to_text(_look_up(values.get(column), path.split(".")[1:]))
+        text = text_at(values.get(column), path.split(".")[1:])
         if not text and default is None:
             missing.append(variable[0])
         is_cut |= len(text) > max_characters
@@ -89,32 +88,3 @@ def fill(prompt: str, values: Mapping[str, Any], max_characters: int) -> FilledP
 
     text = _VARIABLE.sub(value_of, prompt)
     return FilledPrompt(text, tuple(missing), is_cut)
-
-
-def parse_metadata(text: str | None) -> Any:
-    """Return the decoded metadata of a sample, or None if it is empty or not JSON."""
-    try:
-        return json.loads(text or "null")
-    except (ValueError, RecursionError):
-        return None
-
-
-def _look_up(value: Any, path: list[str]) -> Any:
-    for name in path:
-        if isinstance(value, dict):
-            value = value.get(name)
-        elif isinstance(value, list) and name.isdecimal() and int(name) < len(value):
-            value = value[int(name)]
-        else:
-            return None
-    return value
-
-
-def _to_text(value: Any) -> str:
-    if value is None or value in ({}, []):
-        return ""
-    if not isinstance(value, str):
-        value = json.dumps(value, ensure_ascii=False)
-    # JSON can contain halves of surrogate pairs, which a request cannot.
-    value = value.encode("utf-8", "replace").decode("utf-8")
-    return _CONTROL.sub(" ", value).strip()

@@ -54,7 +54,7 @@ class Transitions(RequestParameters):
         *(CAPTIONS.field(n) for n in CAPTIONS.names if n not in ("sample_id", "error")),
         TRANSITIONS,
     )
-    version: ClassVar[int] = 2
+    version: ClassVar[int] = 3
 
     # `none`: no transitions. `given`: no transitions, and clips without a given caption fail.
     # `openai` and `transformers`: as for `Caption`, with a model that accepts two images.
@@ -137,10 +137,11 @@ class Transitions(RequestParameters):
             except (DecodeError, MissingValueError) as error:
                 errors[row] = failure(error.type, str(error))
                 continue
+            # The times of a file that was cut during its download start at 0.
+            is_cut = batch["candidates"][row][0]["timestamp_s"].as_py() == 0
+            start_s = 0.0 if is_cut else starts[row] or 0.0
             questions = [
-                self.question(
-                    self.style, filled.text, pair, _labels(first, second, starts[row] or 0.0)
-                )
+                self.question(self.style, filled.text, pair, _labels(first, second, start_s))
                 for pair, (first, second) in zip(pairwise(images), pairwise(frames), strict=True)
             ]
             plans[row] = filled, questions

@@ -40,6 +40,7 @@ class WebDocument:
         "error",
     )
     writes: ClassVar[pa.Schema] = DOCUMENT
+    task: ClassVar[str] = TASK
     version: ClassVar[int] = 2
 
     level: int = 256  # of the images: 64, 128, 256, 512 or 1024
@@ -71,7 +72,7 @@ class WebDocument:
                     segments.append({"kind": "text", "texts": [], "loss": True})
                 segments[-1]["texts"].append(part.text)
             if part.place in kept:
-                image = self._cropper.of_file(_read_file(files[part.place], kept[part.place]))
+                image = self._cropper.of_file(read_file(files[part.place], kept[part.place]))
                 segments.append({"kind": "image", "role": "target", "loss": True} | image)
         if not segments:
             raise TextError("empty", "the document contains neither texts nor kept images")
@@ -81,7 +82,7 @@ class WebDocument:
         return [segment | {"sample_id": sample.as_py()} for segment in segments]
 
 
-def _read_file(file: pa.Scalar, verdict: Mapping[str, Any]) -> bytes:
+def read_file(file: pa.Scalar, verdict: Mapping[str, Any]) -> bytes:
     """Return the bytes of a kept image. Raises DecodeError if it is missing or has changed."""
     error = file["error"].as_py()
     if error is not None:

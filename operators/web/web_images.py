@@ -97,6 +97,7 @@ class WebImages:
     min_aesthetic: float | None = None  # minimum aesthetic score
     max_nsfw: float | None = None  # maximum NSFW score
     max_images: int = 100  # number of images of a document to read
+    keep_repeated: bool = False  # whether to keep later copies of an image, as conversations do
     level: int | None = None  # level of the documents, for the limits on size and shape
     max_cropped: float = 0.5  # maximum share of pixels that cropping to the level removes, 0 to 1
 
@@ -139,7 +140,8 @@ class WebImages:
             if part.image is None:
                 continue
             verdict = dict.fromkeys(IMAGE_VERDICT.names) | {"kept": True, "place": part.place}
-            image = _Image(row, verdict | {"name": part.image[:_NAME_CHARS]})
+            name = "data:" if part.image.startswith("data:") else part.image[:_NAME_CHARS]
+            image = _Image(row, verdict | {"name": name})
             if len(images) >= self.max_images:
                 image.reject("too_many_images")
             elif part.image in originals:
@@ -155,8 +157,9 @@ class WebImages:
         return parts, images
 
     @property
-    def needs_device(self) -> bool:
-        return self.aesthetics is not None or self.nsfw is not None
+    def needs_device(self) -> bool | None:
+        """It only gets a GPU if its pool asks for one, because decoding takes most of its time."""
+        return False if self.aesthetics is None and self.nsfw is None else None
 
     def _judge(self, images: Sequence[_Image]) -> None:
         """Complete the verdicts of all images in a batch."""
@@ -169,7 +172,8 @@ class WebImages:
                 verdict = image.original.verdict
                 own = {name: image.verdict[name] for name in ("place", "name")}
                 image.verdict = verdict | own
-                image.reject(verdict["reason"] or "repeated")
+                if not self.keep_repeated:
+                    image.reject(verdict["reason"] or "repeated")
 
     def _score(self, images: Sequence[_Image], originals: dict[tuple[int, str], _Image]) -> None:
         """Decode and score images. ``originals`` maps (document, SHA-256) to the first image."""

@@ -3,7 +3,8 @@
 A sample is a JSON object {"texts": [...], "images": [...]}, as in OmniCorpus (Q. Li et al.,
 arXiv:2406.08418) and OBELICS (H. Laurençon et al., arXiv:2306.16527). The lists have equal lengths,
 and each place contains a text or an image name. If a place contains both, the text comes first.
-Blank places are skipped.
+Blank places are skipped. A conversation has two more lists, ``roles`` and ``losses``, with the
+role of each place's message, and whether it may be predicted.
 """
 
 import hashlib
@@ -14,7 +15,7 @@ from typing import NamedTuple
 import pyarrow as pa
 
 from nextscale.infra.schema import ERROR_TYPE
-from nextscale.operators.text.text_probe import TextError, normalize
+from nextscale.operators.text.text_probe import TextError, check_role, normalize
 
 PAGE_IMAGE_TYPE = pa.struct(
     [("place", pa.int32()), ("data", pa.large_binary()), ("error", ERROR_TYPE)]
@@ -28,6 +29,8 @@ class PagePart(NamedTuple):
     place: int
     text: str | None
     image: str | None
+    role: str | None = None  # in a conversation
+    has_loss: bool = True
 
 
 def parse(data: bytes | None) -> list[PagePart]:
@@ -47,6 +50,11 @@ def parse(data: bytes | None) -> list[PagePart]:
         PagePart(place, text if text.strip() else None, name if name.strip() else None)
         for place, (text, name) in enumerate(zip(texts, images, strict=True))
     ]
+    if "roles" in tree:
+        messages = zip(parts, tree["roles"], tree["losses"], strict=True)
+        parts = [part._replace(role=role, has_loss=loss) for part, role, loss in messages]
+        for part in parts:
+            check_role(part.role, "a message")
     parts = [part for part in parts if part.text or part.image]
     if not parts:
         raise TextError("empty", "the document contains neither texts nor images")
@@ -89,4 +97,5 @@ def content_hash(parts: Sequence[PagePart], image_hashes: Mapping[int, str | Non
     content = [
         (normalize(part.text or ""), image_hashes.get(part.place) or part.image) for part in parts
     ]
-    return hashlib.sha256(json.dumps(content).encode()).hexdigest()
+    roles = [part.role for part in parts if part.role]
+    return hashlib.sha256(json.dumps([*content, *roles]).encode()).hexdigest()

@@ -1,6 +1,8 @@
 """Measure the texts of a web document as one text."""
 
+import hashlib
 import json
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any, ClassVar
 
@@ -9,9 +11,9 @@ import pyarrow as pa
 from nextscale.infra.schema import ERROR_TYPE, column
 from nextscale.operators.columns import append_results, compute_rows
 from nextscale.operators.text.language import Language
-from nextscale.operators.text.minhash import Minhash
+from nextscale.operators.text.minhash import Minhash, combine
 from nextscale.operators.text.text_probe import TextProbe
-from nextscale.operators.web.web_page import parse
+from nextscale.operators.web.web_page import PagePart, parse
 
 BETWEEN = "\n\n"
 """Separator of the texts, which are paragraphs."""
@@ -29,7 +31,7 @@ class WebText:
     """
 
     reads: ClassVar[tuple[str, ...]] = ("bytes", "error")
-    version: ClassVar[int] = 2
+    version: ClassVar[int] = 3
 
     # Language identification. Null: not computed.
     language: Language | None = field(default_factory=Language)
@@ -45,9 +47,9 @@ class WebText:
 
     def __call__(self, batch: pa.Table) -> pa.Table:
         errors = batch["error"].to_pylist()
-        pages = compute_rows(errors, "web", batch["bytes"], _read_paragraphs)
-        counts = [None if page is None else len(page) for page in pages]
-        texts = [json.dumps({"text": BETWEEN.join(page or ())}).encode() for page in pages]
+        pages = compute_rows(errors, "web", batch["bytes"], lambda page: parse(page.as_py()))
+        counts = [sum(bool(part.text) for part in page) if page else None for page in pages]
+        texts = [_as_text(page or ()) for page in pages]
         skipped = [e or (None if n else _NO_TEXT) for e, n in zip(errors, counts, strict=True)]
         measured = pa.table(
             {"bytes": pa.array(texts, pa.large_binary()), "error": pa.array(skipped, ERROR_TYPE)}
@@ -58,10 +60,25 @@ class WebText:
         columns: dict[str, list[Any]] = {
             name: measured[name].to_pylist() for name in self.writes.names if name != "num_texts"
         }
+        columns["minhash"] = list(map(_with_images, columns["minhash"], pages))
         for name in _COUNTS:
             columns[name] = [0 if n == 0 else v for v, n in zip(columns[name], counts, strict=True)]
         return append_results(batch, self.writes, columns | {"num_texts": counts}, errors)
 
 
-def _read_paragraphs(page: pa.Scalar) -> list[str]:
-    return [part.text for part in parse(page.as_py()) if part.text]
+def _as_text(page: Sequence[PagePart]) -> bytes:
+    """Return the texts of a document as a sample of `text_probe`."""
+    parts = [part for part in page if part.text]
+    if parts and parts[0].role:
+        return json.dumps(
+            {"messages": [{"role": p.role, "content": p.text} for p in parts]}
+        ).encode()
+    return json.dumps({"text": BETWEEN.join(str(part.text) for part in parts)}).encode()
+
+
+def _with_images(signature: bytes | None, page: Sequence[PagePart] | None) -> bytes | None:
+    """Return a signature by which equal conversations about different images are not similar."""
+    names = [part.image for part in page or () if part.role and part.image]
+    if signature is None or not names:
+        return signature
+    return combine([signature, hashlib.shake_128("\n".join(names).encode()).digest(len(signature))])

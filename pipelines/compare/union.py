@@ -138,13 +138,17 @@ def _curate_union(
     """Return the documents of a union, and the decisions of each of its variants."""
     storage, tables = first.storage, dict[str, TableRecord]()
     decisions: dict[str, tuple[Decision, TableRecord]] = {}
+    searches: list[DuplicatesPhase] = []
 
     def update(storage: Storage, table: Table) -> TableRecord:
         if isinstance(table, DuplicatesPhase):
-            table = replace(table, dataset=first.dataset)
+            searches.append(table)
+            # Without a gate, because rejected samples are held out, too, and must have no copies.
+            table = replace(table, dataset=first.dataset, config=replace(table.config, gate=None))
         if isinstance(table, Decision):
             for variant in union.variants:
                 own = replace(table, dataset=f"{name}-{variant.name}", config=variant.recipe.decide)
+                own = _with_own_duplicates(storage, own, searches)
                 decisions[variant.name] = own, materialize(storage, own)
             hold_out = first.hold_out if union.recipe is first else 0.0
             table = UnionDecision(table.table, tuple(r for _, r in decisions.values()), hold_out)
@@ -164,6 +168,18 @@ def _curate_union(
         else:
             records.hide_table(storage, f"caption_decisions/{decision.dataset}")
     return documents, of_variants
+
+
+def _with_own_duplicates(
+    storage: Storage, decision: Decision, searches: Sequence[DuplicatesPhase]
+) -> Decision:
+    """Return a variant's decision with the representatives that its rules prefer."""
+    rules = decision.config.rules
+    if not any(search.config.is_used_by(rule) for search in searches for rule in rules):
+        return decision
+    own = (replace(search, dataset=decision.dataset, rules=rules) for search in searches)
+    duplicates = tuple(materialize(storage, search) for search in own)
+    return replace(decision, parts=tuple(replace(p, duplicates=duplicates) for p in decision.parts))
 
 
 def _tokenize(

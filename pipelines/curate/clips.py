@@ -70,6 +70,7 @@ def frame_operators(recipe: VideoRecipe) -> tuple[Operator, ...]:
     section, documents = recipe.frames, recipe.documents
     try:
         probe = ClipProbe(
+            crop_bars=recipe.clips.probe.crop_bars,
             # At 1.5 times the level's size, the reduction to its exact size is a true area mean.
             short_side=documents.level * 3 // 2,
             every_s=section.every_s,

@@ -22,11 +22,11 @@ from nextscale.operators.web.web_page import parse
 from nextscale.pipelines.curate.inputs import SampleInput, read_samples
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.sources.archives import split_archives
 from nextscale.pipelines.sources.first_samples import first_samples
 from nextscale.pipelines.sources.index import Listings
-from nextscale.pipelines.sources.pairs.pairs import split_archives
 from nextscale.pipelines.sources.read import read_media
-from nextscale.pipelines.sources.source import Entry, Source
+from nextscale.pipelines.sources.source import INTERLEAVED, Entry, Source
 
 CHECKED_ROWS = 20  # of each source
 
@@ -40,7 +40,7 @@ class LinkInput(SampleInput):
         return read_samples(storage, self.samples, part).sort_by("sample_id")
 
     def load(self, storage: Storage, rows: pa.Table) -> pa.Table:
-        if self.source.media == "web":
+        if self.source.media in INTERLEAVED:
             return read_media(self.source, rows)
         return rows.append_column("bytes", pa.nulls(len(rows), pa.large_binary()))
 
@@ -88,7 +88,7 @@ def find_url(source: Source, entries: list[Entry]) -> str | None:
     names = rows["uri"].to_pylist()
     if source.media == "pair":
         names = [file["uri"] for files in rows["files"].to_pylist() for file in files or ()]
-    elif source.media == "web":
+    elif source.media in INTERLEAVED:
         names = []
         for page in read_media(source, rows)["bytes"].to_pylist():
             with suppress(TextError):

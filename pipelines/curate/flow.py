@@ -28,9 +28,9 @@ from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import check_reads, check_weights
 from nextscale.pipelines.engine.table import Run, materialize
 from nextscale.pipelines.recipes.recipe import Recipe, score_schemas
+from nextscale.pipelines.sources.archives import split_archives
 from nextscale.pipelines.sources.first_samples import check_samples
 from nextscale.pipelines.sources.index import Listings, index_phase, list_sources
-from nextscale.pipelines.sources.pairs.pairs import split_archives
 from nextscale.pipelines.sources.parts import dataset_parts
 from nextscale.pipelines.sources.source import Source
 
@@ -110,7 +110,9 @@ def judge(
         duplicates = tuple(
             run(
                 recipe.storage,
-                DuplicatesPhase(recipe.dataset, kind, parts, recipe.duplicates, embeddings),
+                DuplicatesPhase(
+                    recipe.dataset, kind, parts, recipe.duplicates, embeddings, recipe.decide.rules
+                ),
             )
             for kind in recipe.duplicates.kinds
         )

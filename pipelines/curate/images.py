@@ -3,6 +3,7 @@
 nextscale curate RECIPE [key=value ...]     # a recipe with `media: image`
 """
 
+import json
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
@@ -22,6 +23,7 @@ from nextscale.pipelines.engine.phase_spec import PhaseSpec, is_transient
 from nextscale.pipelines.engine.pool import Retry
 from nextscale.pipelines.engine.table import Run, materialize
 from nextscale.pipelines.recipes.images import ImageRecipe, Vllm
+from nextscale.pipelines.sources.first_samples import samples_to_check
 from nextscale.pipelines.sources.index import Listings
 from nextscale.pipelines.sources.parts import SAMPLES_PER_MEDIA_PART, dataset_parts
 
@@ -39,7 +41,17 @@ def curate(
 
 def check_inputs(recipe: ImageRecipe) -> Listings:
     """Check weights, workspace and sources, and return their files. Raises ConfigError."""
-    return flow.check_workspace(recipe, caption_scorers(recipe), reads_given_captions(recipe))
+    listings = flow.check_workspace(recipe, caption_scorers(recipe), reads_given_captions(recipe))
+    fields = (name.split(".") for name in recipe.documents.operator.text_fields)
+    if names := {path[1] for path in fields if len(path) > 1}:
+        samples = (samples_to_check(source, listings[source.name]) for source in recipe.sources)
+        known = {k for some in samples for s in some for k in json.loads(s.get("metadata") or "{}")}
+        for name in sorted(names - known):
+            raise ConfigError(
+                f"documents: the first samples have no `metadata.{name}`: choose one of "
+                f"{', '.join(sorted(known)) or '(they have no metadata)'}"
+            )
+    return listings
 
 
 def reads_given_captions(recipe: ImageRecipe) -> bool:
@@ -64,7 +76,8 @@ def check_rules(recipe: ImageRecipe) -> None:
             if name not in columns.names:
                 raise ConfigError(
                     f"{place} names `{name}`, which no operator of `scores` writes: add its "
-                    f"operator, or choose one of {', '.join((*SAMPLE_COLUMNS, 'text'))}"
+                    f"operator, write {{metadata.{name}}} for a column of the source, or "
+                    f"choose one of {', '.join((*SAMPLE_COLUMNS, 'text'))}"
                 )
 
 
@@ -80,7 +93,8 @@ def document_phase(
     """Documents of the kept samples and their captions, with images cropped to their schedules."""
     section = recipe.documents
     parts = dataset_parts(recipe.sources, curated.samples, SAMPLES_PER_MEDIA_PART)
-    scores = flow.score_columns(recipe, curated, text_scores(recipe))
+    crop_bars = recipe.probe.crop_bars and bool(recipe.scores)
+    scores = flow.score_columns(recipe, curated, text_scores(recipe) + ("crop",) * crop_bars)
     return Phase(
         table=f"documents/{recipe.dataset}",
         key="doc_id",
@@ -96,7 +110,7 @@ def document_phase(
             has_other_text={*section.operator.text_columns} != {"text"},
         ),
         num_parts=len(parts),
-        operators=(section.operator,),
+        operators=(replace(section.operator, crop_bars=crop_bars),),
         pool=section.pool,
         inputs=(*curated.samples, captions, *scores.groups, decisions),
         spec={"dataset": recipe.dataset},

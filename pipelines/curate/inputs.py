@@ -27,6 +27,8 @@ from nextscale.pipelines.sources.read import load_order, media_columns, read_med
 from nextscale.pipelines.sources.source import Source
 from nextscale.tokenize_offline.extract_codes import KNOWN_IMAGES
 
+_LARGE = (EMBEDDING, "miniature")  # scores that gates do not need
+
 
 @dataclass(frozen=True)
 class SampleInput:
@@ -69,7 +71,7 @@ class SampleInput:
         for i, record in enumerate(self.earlier):
             groups.append(f"g{i}")
             with storage.open(record.path(part)) as file:
-                names = [name for name in pq.read_schema(file).names if name != EMBEDDING]
+                names = [name for name in pq.read_schema(file).names if name not in _LARGE]
             con.register(groups[-1], storage.read_table(record.path(part), names))
         joins = " ".join(f"LEFT JOIN {name} USING (sample_id)" for name in groups)
         no_errors = " AND ".join(f"{name}.error IS NULL" for name in ("s", *groups))
@@ -115,9 +117,8 @@ class KeptInput:
     # task, so that another share only changes the documents that it converts.
     inversion: float = 0.0
     inversion_seed: int = 0
-    # With scores or other text, a missing caption is not an error.
     scores: ScoreColumns = field(default_factory=ScoreColumns)
-    has_other_text: bool = False
+    has_other_text: bool = False  # so that a missing caption is not an error
 
     @property
     def columns(self) -> tuple[str, ...]:
@@ -170,7 +171,7 @@ class KeptInput:
         captions = captions.take(indices)
         rows = rows.append_column(CAPTIONS.field("text").remove_metadata(), captions["text"])
         errors = captions["error"]
-        if self.scores.names or self.has_other_text:
+        if self.has_other_text:
             without = pc.equal(pc.struct_field(errors, "type"), "no_caption")
             errors = pc.if_else(pc.fill_null(without, False), pa.scalar(None, errors.type), errors)
         return rows.set_column(rows.column_names.index("error"), "error", errors)

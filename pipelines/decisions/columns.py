@@ -17,6 +17,7 @@ from nextscale.pipelines.sources.parts import DatasetPart
 SAMPLE_COLUMNS = ("sample_id", "source", "key", "caption", "metadata")
 EMBEDDING = "embedding"  # large, and of a type that DuckDB cannot read from Arrow
 NOT_FOR_RULES = ("sample_id", "error", EMBEDDING)
+GROUP_COUNTS = ("group_size", "group_captions")
 SAMPLE_ID = column("sample_id", pa.string(), "", "the sample")
 
 
@@ -58,7 +59,8 @@ def is_for_rules(columns: Iterable[str]) -> bool:
 def duplicate_columns(kinds: Sequence[str]) -> list[pa.Field]:
     """Return the columns that rules may use for these kinds of duplicates."""
     groups = [pa.field(f"{kind}_group", pa.string()) for kind in kinds]
-    return groups + [pa.field(f"{kind}_duplicate", pa.bool_()) for kind in kinds]
+    counts = [pa.field(f"{kind}_{name}", pa.int64()) for kind in kinds for name in GROUP_COUNTS]
+    return groups + [pa.field(f"{kind}_duplicate", pa.bool_()) for kind in kinds] + counts
 
 
 def scores_sql(storage: Storage, parts: tuple[ScoredPart, ...]) -> str:
@@ -90,6 +92,7 @@ def _select(storage: Storage, parts: list[ScoredPart]) -> str:
         tables += f" LEFT JOIN {_scan(storage, record, in_dataset)} AS {name} USING (sample_id)"
         columns.append(f'{name}."group" AS {quote(kind + "_group")}')
         columns.append(f"NOT {name}.representative AS {quote(kind + '_duplicate')}")
+        columns += [f"{name}.{count} AS {quote(f'{kind}_{count}')}" for count in GROUP_COUNTS]
     if first.captions is not None:
         tables += f" JOIN {_scan(storage, first.captions, in_dataset)} AS c USING (sample_id)"
         columns.append("c.* EXCLUDE (sample_id, error)")

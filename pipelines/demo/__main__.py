@@ -32,7 +32,7 @@ def main(overrides: Sequence[str]) -> int:
     show_messages()
     try:
         recipe = choose_models(overrides)
-        write_demo_source(recipe.sources[0].path)
+        write_demo_source(recipe.sources[0].storage.root)
         run(recipe)
         page = write_report(recipe)
         clips = run_clips(recipe)
@@ -58,7 +58,7 @@ def choose_models(overrides: Sequence[str]) -> Recipe:
 
 def run_clips(images: Recipe) -> Recipe:
     """Run the demo's clips up to packs, in a workspace next to that of the images."""
-    path = f"{images.sources[0].path}-clips"
+    path = f"{images.sources[0].storage.root}-clips"
     write_demo_clips(path)
     overrides = [f"workspace={images.workspace}-clips", f"sources.clips.path={path}"]
     recipe = load_recipe("demo_clips", overrides)

@@ -14,7 +14,7 @@ IMAGES_PER_SCENE = 16
 
 
 def main(overrides: Sequence[str]) -> int:
-    folder = load_recipe("demo_captions").sources[0].path
+    folder = load_recipe("demo_captions").sources[0].storage.root
     shapes.write_shapes(folder, IMAGES_PER_SCENE, shapes.PLAIN, shuffled=0.5)
     return cli.main(["compare", "demo_compare", *overrides])
 

@@ -35,7 +35,7 @@ def main(overrides: Sequence[str]) -> int:
     show_messages()
     try:
         recipe = load_recipe(RECIPE, overrides)
-        shapes.write_shapes(recipe.sources[0].path, IMAGES_PER_SCENE)
+        shapes.write_shapes(recipe.sources[0].storage.root, IMAGES_PER_SCENE)
         run(recipe, until="pack")
         # Two processes are faster than two threads, because the matrices are small.
         launcher = [sys.executable, "-m", "torch.distributed.run", "--standalone"]
@@ -52,7 +52,9 @@ def main(overrides: Sequence[str]) -> int:
     measure_scenes(model, sheet)
     print(f"\ncontact sheet  {sheet}\ntry")
     print(f'  .venv/bin/nextscale sample {folder} "a red triangle on the left"')
-    print(f"  .venv/bin/nextscale sample {folder} --image {recipe.sources[0].path}/00007.png")
+    print(
+        f"  .venv/bin/nextscale sample {folder} --image {recipe.sources[0].storage.root}/00007.png"
+    )
     return 0
 
 

@@ -3,6 +3,7 @@
 Each kind is a phase that writes the table ``duplicates/<dataset>/<kind>``: the group of each row,
 and one row per group as its representative. Rules can reject the other rows by the columns
 ``exact_duplicate``, ``near_text_duplicate``, ``perceptual_duplicate`` and ``semantic_duplicate``.
+``exact_group_size``, ``exact_group_captions`` and so on count the rows and captions of the group.
 """
 
 import logging
@@ -23,7 +24,7 @@ from nextscale.infra.sql.queries import literal, scan
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
 from nextscale.infra.tables.records import Part, TableRecord
-from nextscale.pipelines.decisions.columns import ScoredPart, scores_sql
+from nextscale.pipelines.decisions.columns import ScoredPart, duplicate_columns, scores_sql
 from nextscale.pipelines.decisions.rules import Rule, check_rule
 from nextscale.pipelines.duplicates import embeddings, groups, hashes, known_pairs, signatures
 from nextscale.pipelines.duplicates.embeddings import Semantic
@@ -45,33 +46,36 @@ KEYS: dict[Kind, str] = {
     "perceptual": "phash",
     "semantic": "sample_id",
 }
-VERSION = 2  # changes when the algorithm changes, so that tables are recomputed
+VERSION = 3  # changes when the algorithm changes, so that tables are recomputed
 
 
 @dataclass(frozen=True, kw_only=True)
 class Perceptual:
     """Images that look the same, found by their perceptual hashes."""
 
-    # How many of the 64 bits may differ. 4 finds images that were re-encoded, resized or
-    # recoloured, and 8 also finds small crops and thin borders. Mirrored, rotated and strongly
-    # cropped images are never found. Blank images are duplicates of each other.
+    # How many of the 64 bits may differ. 4 finds images that were re-encoded or resized. Mirrored,
+    # rotated and strongly cropped images are never found.
     radius: int = 4
+    # Levels by which any part of two images may differ, so that another text or colour makes
+    # another image. With null, the hashes decide alone, and also find copies with watermarks or
+    # other colours, and with `radius: 8` those with small crops and thin borders.
+    max_difference: float | None = 14.0
 
     def __post_init__(self) -> None:
         if not 0 <= self.radius <= 8:
             raise ConfigError(f"radius is {self.radius}: use 0 to 8")
+        check_range(self, ("max_difference",), 0)
 
 
 @dataclass(frozen=True, kw_only=True)
 class Duplicates:
     """Which kinds of duplicates to find, and which row of each group to keep."""
 
-    # SQL condition over scores that selects the rows to compare. Repeat the conditions of your
-    # rules here. Otherwise, a row can be a duplicate of a row that the rules reject.
-    gate: str | None = None
-    # SQL expressions over scores. The row with the highest value is kept. Ties are decided by the
-    # next expression. Of equal rows, the one that was kept before stays, or else the one with the
-    # lowest sample_id. The default ignores missing scores.
+    gate: str | None = None  # SQL condition over scores that selects the rows to compare
+    # SQL expressions over scores. Of the rows that pass the other rules, the one with the highest
+    # value is kept. Ties are decided by the next expression. Of equal rows, the one that was kept
+    # before stays, or else the one with the lowest sample_id. The default ignores missing scores,
+    # and starts with the `by` of rules with `top`.
     prefer: tuple[str, ...] = PREFER
     exact: bool = True
     near_text: NearText | None = None
@@ -101,6 +105,20 @@ class Duplicates:
                     f"operator, or set `{name}: {'false' if name == 'exact' else 'null'}`"
                 )
 
+    def is_used_by(self, rule: Rule) -> bool:
+        """Return whether a rule names a column of the duplicates."""
+        names = {column.name for column in duplicate_columns(self.kinds)}
+        return not names.isdisjoint(re.findall(r"\w+", rule.expression.lower()))
+
+    def rule_preferences(self, rules: Sequence[Rule]) -> tuple[str, ...]:
+        """Return what comes before ``prefer``, so that rules keep a representative if they can."""
+        if not any(map(self.is_used_by, rules)):
+            return ()
+        others = [rule for rule in rules if not self.is_used_by(rule)]
+        conditions = " AND ".join(f"({rule.keep}\n)" for rule in others if rule.keep)
+        passes = [f"coalesce({conditions}, false)"] if conditions else []
+        return (*passes, *(rule.by for rule in others if rule.by and self.prefer == PREFER))
+
     def preferences(self, columns: pa.Schema) -> tuple[str, ...]:
         """Return ``prefer``, without the default expressions whose columns do not exist."""
         if self.prefer != PREFER:
@@ -124,6 +142,7 @@ class DuplicatesPhase:
     parts: tuple[ScoredPart, ...]  # with all score groups that can fail a row or that SQL names
     config: Duplicates
     embeddings: tuple[TableRecord, ...] = ()  # one table per source, for the semantic kind
+    rules: tuple[Rule, ...] = ()  # of the decisions
 
     @property
     def table(self) -> str:
@@ -140,7 +159,7 @@ class DuplicatesPhase:
         return {
             "duplicates": self.kind,
             "gate": self.config.gate,
-            "prefer": self.config.prefer,
+            "prefer": (*self.config.rule_preferences(self.rules), *self.config.prefer),
             "near": getattr(self.config, self.kind),
             "version": VERSION,
         }
@@ -213,12 +232,15 @@ class DuplicatesPhase:
             scores = f"SELECT * EXCLUDE (error) FROM ({scores_sql(storage, self.parts[:1])})"
             columns = con.sql(f"{scores} LIMIT 0").to_arrow_table().schema
             self.config.check(columns)
-            preferences = self.config.preferences(columns)
+            preferences = (
+                *self.config.rule_preferences(self.rules),
+                *self.config.preferences(columns),
+            )
             selects = [self._members_sql(storage, part, preferences) for part in self.parts]
             if not all(writer.is_written(part.place.origin) for part in self.parts):
                 groups.create_members(con, selects, len(preferences), kept)
-                self._link_pairs(con, storage, units, known, memory_bytes)
-                groups.create_copies(con)
+                self._find_pairs(con, storage, units, known, memory_bytes)
+                self._form_groups(con, storage, "miniature" in columns.names)
             progress = Progress(self.table, len(self.parts), "parts")
             parts = []
             for number, part in enumerate(self.parts):
@@ -229,6 +251,24 @@ class DuplicatesPhase:
             con.close()
         return tuple(parts)
 
+    def _form_groups(
+        self, con: duckdb.DuckDBPyConnection, storage: Storage, has_miniatures: bool
+    ) -> None:
+        """Form groups from the pairs, confirm those of perceptual hashes, and count their rows."""
+        perceptual = self.config.perceptual if self.kind == "perceptual" else None
+        limit = perceptual.max_difference if perceptual and has_miniatures else None
+        columns = f"sample_id, caption, {'NULL AS ' if limit is None else ''}miniature"
+        selects = [f"SELECT {columns} FROM ({scores_sql(storage, (p,))})" for p in self.parts]
+        if limit is not None:
+            groups.link_candidates(con)
+        elif self.kind != "exact":
+            groups.link(con)
+        groups.create_copies(con)
+        groups.create_details(con, selects)
+        if limit is not None:
+            groups.confirm(con, limit)
+        groups.create_sizes(con)
+
     def _members_sql(self, storage: Storage, part: ScoredPart, preferences: tuple[str, ...]) -> str:
         rows = f"SELECT * FROM ({scores_sql(storage, (part,))})"
         if self.kind == "semantic":
@@ -238,7 +278,7 @@ class DuplicatesPhase:
             return groups.members_sql(rows, "vector", self.config.gate, preferences)
         return groups.members_sql(rows, KEYS[self.kind], self.config.gate, preferences)
 
-    def _link_pairs(
+    def _find_pairs(
         self,
         con: duckdb.DuckDBPyConnection,
         storage: Storage,
@@ -246,7 +286,7 @@ class DuplicatesPhase:
         known: Sequence[str],
         memory_bytes: int,
     ) -> None:
-        """Find similar rows and link them. Rows with equal keys need no links."""
+        """Find and store the pairs of similar rows. Rows with equal keys need no pairs."""
         if self.kind == "exact":
             return
         num_new, num_rows = known_pairs.mark_known_rows(con, storage, known)
@@ -266,7 +306,6 @@ class DuplicatesPhase:
         known_pairs.collect_pairs(con, storage, paths, column)
         stem = f"{self._pairs}-{folder.rpartition('/')[2]}"
         known_pairs.write_pairs(con, storage, stem, num_new)
-        groups.link(con)
 
     def _embedding_path(self, part: ScoredPart) -> str:
         table = f"scores/{part.place.source.name}/"

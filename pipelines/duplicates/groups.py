@@ -9,10 +9,13 @@ representatives are similar. DuckDB stores these tables on disk:
     nodes     key, rank, num_rows, is_new: the preferred row of each key (see `known_pairs`)
     links     rank, best: keys whose preferred row is a duplicate, and its representative
     copies    sample_id, part, group: the duplicates
+    details   sample_id, part, rank, group, caption, miniature: all rows of groups with duplicates
+    sizes     part, sample_id, group_size, group_captions: of these rows
 """
 
 import os
 from collections.abc import Sequence
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -24,9 +27,13 @@ from numpy.typing import NDArray
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import literal
 from nextscale.infra.store.storage import Storage
+from nextscale.operators.image.perceptual_hash import local_differences
 from nextscale.pipelines.decisions.values import value_sql
 
 BATCH_PAIRS = 1 << 17
+BATCH_IMAGES = 1 << 14
+MAX_CHAIN = 4  # pairs of similar hashes between images that are compared
+MAX_COMPARED = 256  # different images with similar hashes, with which another one is compared
 BYTES_PER_THREAD = 1 << 28
 MAX_LARGEST = 20  # groups that the table's metadata lists
 
@@ -95,6 +102,20 @@ def link(con: duckdb.DuckDBPyConnection) -> None:
         output.execute("COMMIT")
 
 
+def link_candidates(con: duckdb.DuckDBPyConnection) -> None:
+    """Fill ``links`` with short chains of ``pairs``, which `confirm` divides into groups.
+
+    With `link`, a copy could join another image of the same template, and miss its original.
+    """
+    con.execute("CREATE TEMP VIEW edges AS SELECT a, b FROM pairs UNION ALL SELECT b, a FROM pairs")
+    con.execute("INSERT INTO links SELECT a, least(a, min(b)) FROM edges GROUP BY a")
+    for _ in range(MAX_CHAIN - 1):
+        con.execute(
+            "UPDATE links SET best = lowest FROM (SELECT a, min(best) AS lowest FROM edges "
+            "JOIN links ON rank = b GROUP BY a) WHERE rank = a AND lowest < best"
+        )
+
+
 def _find_duplicates(
     is_kept: bytearray, better: Integers, worse: Integers
 ) -> tuple[Integers, Integers]:
@@ -127,12 +148,76 @@ def create_copies(con: duckdb.DuckDBPyConnection) -> None:
     )
 
 
+def create_details(con: duckdb.DuckDBPyConnection, parts: Sequence[str]) -> None:
+    """Create ``details`` from ``copies`` and selects of sample_id, caption and miniature."""
+    con.execute(
+        'CREATE TEMP TABLE grouped AS SELECT sample_id, m.part, rank, coalesce("group", sample_id) '
+        'AS "group" FROM members AS m LEFT JOIN copies USING (sample_id) '
+        'WHERE "group" IS NOT NULL OR sample_id IN (SELECT "group" FROM copies) ORDER BY m.part'
+    )
+    for number, sql in enumerate(parts):
+        verb = "INSERT INTO details" if number else "CREATE TABLE details AS"
+        con.execute(
+            f"{verb} SELECT g.*, hash(caption) AS caption, miniature::BLOB AS miniature "
+            f"FROM (FROM grouped WHERE part = {number}) AS g JOIN ({sql}) USING (sample_id)"
+        )
+
+
+def confirm(con: duckdb.DuckDBPyConnection, max_difference: float) -> None:
+    """Divide the groups by the miniatures of their images, and update ``details`` and ``copies``.
+
+    A row is compared with the latest `MAX_COMPARED` representatives, so that costs stay linear.
+    """
+    con.execute('CREATE TABLE moved (sample_id VARCHAR, "group" VARCHAR)')
+    rows = con.sql('SELECT "group", sample_id, miniature FROM details ORDER BY "group", rank')
+    current, kept = None, dict[bytes, str]()  # the representatives of a group, by their miniature
+    with con.cursor() as output:  # the first connection is busy while it returns the rows
+        for batch in rows.to_arrow_reader(BATCH_IMAGES):
+            moved = []
+            for group, id_, image in zip(*batch.to_pydict().values(), strict=True):
+                if group != current:
+                    current, kept = group, {}
+                if image and (best := _representative(kept, id_, image, max_difference)) != group:
+                    moved.append({"sample_id": id_, "group": best})
+            if moved:
+                output.from_arrow(pa.Table.from_pylist(moved)).insert_into("moved")
+    con.execute(
+        'UPDATE details SET "group" = moved."group" FROM moved '
+        "WHERE details.sample_id = moved.sample_id"
+    )
+    con.execute(
+        'CREATE OR REPLACE TABLE copies AS SELECT sample_id, part, "group" FROM details '
+        'WHERE sample_id <> "group" ORDER BY part'
+    )
+
+
+def _representative(kept: dict[bytes, str], id_: str, image: bytes, max_difference: float) -> str:
+    """Return the first representative that looks like an image. Without one, add the image."""
+    if kept and image not in kept:
+        latest = list(islice(reversed(kept), MAX_COMPARED))[::-1]
+        similar = np.flatnonzero(local_differences(image, latest) <= max_difference)
+        if len(similar):
+            return kept[latest[similar[0]]]
+    return kept.setdefault(image, id_)
+
+
+def create_sizes(con: duckdb.DuckDBPyConnection) -> None:
+    """Create ``sizes`` from ``details``."""
+    con.execute(
+        "CREATE TABLE sizes AS SELECT part, sample_id, group_size, group_captions FROM details "
+        'JOIN (SELECT "group", count(*) AS group_size, count(DISTINCT caption) AS group_captions '
+        'FROM details GROUP BY "group") USING ("group") ORDER BY part'
+    )
+
+
 def group_part(con: duckdb.DuckDBPyConnection, number: int, sql: str) -> pa.Table:
     """Return the rows of a part, selected by ``sql``, with the columns of DUPLICATES."""
     return con.sql(
         'SELECT sample_id, coalesce(c."group", sample_id) AS "group", '
-        'c."group" IS NULL AS representative '
-        f"FROM ({sql}) LEFT JOIN (FROM copies WHERE part = {number}) AS c USING (sample_id)"
+        'c."group" IS NULL AS representative, coalesce(group_size, 1) AS group_size, '
+        "coalesce(group_captions, 1) AS group_captions "
+        f"FROM ({sql}) LEFT JOIN (FROM copies WHERE part = {number}) AS c USING (sample_id) "
+        f"LEFT JOIN (FROM sizes WHERE part = {number}) USING (sample_id)"
     ).to_arrow_table()
 
 

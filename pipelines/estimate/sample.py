@@ -15,8 +15,8 @@ from numpy.typing import NDArray
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import SAMPLES, uniform
 from nextscale.infra.store.storage import Storage
+from nextscale.pipelines.sources.archives import split_archives
 from nextscale.pipelines.sources.index import IndexInput, files_table, list_source
-from nextscale.pipelines.sources.pairs.pairs import split_archives
 from nextscale.pipelines.sources.source import Entry, Source
 
 Floats = NDArray[np.float64]

@@ -1,9 +1,10 @@
 """``nextscale init KIND PATH``: write a commented recipe for a folder of your data."""
 
 import argparse
+import json
 import re
 import shlex
-from functools import partial
+from contextlib import suppress
 from pathlib import Path
 
 import yaml
@@ -12,16 +13,23 @@ from nextscale.infra.config import build
 from nextscale.infra.errors import ConfigError
 from nextscale.operators.models.hub import HubOfflineError, find_checkpoint
 from nextscale.pipelines.curate.downloads import find_url
+from nextscale.pipelines.manage.layouts import detect_layout
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.run import check
+from nextscale.pipelines.sources.archives import split_archives
 from nextscale.pipelines.sources.first_samples import samples_to_check
-from nextscale.pipelines.sources.formats.file_types import describe_files, find_files, find_fix
-from nextscale.pipelines.sources.index import FORMATS, files_table, index_files, list_source
+from nextscale.pipelines.sources.index import files_table, index_files, list_source
 from nextscale.pipelines.sources.pair_columns import PRESETS, PairColumns
-from nextscale.pipelines.sources.pairs.pairs import split_archives
-from nextscale.pipelines.sources.source import MEDIA, Source
+from nextscale.pipelines.sources.source import Source
 
-STARTERS = {"images": "image", "videos": "video", "texts": "text", "web": "web", "pairs": "pair"}
+STARTERS = {
+    "images": "image",
+    "videos": "video",
+    "texts": "text",
+    "web": "web",
+    "conversations": "conversation",
+    "pairs": "pair",
+}
 # What a recipe contains for pairs without a published layout, by the pattern of their files.
 OTHER_PAIRS = {
     "": "columns: {images: [before, after], instruction: text}",
@@ -37,13 +45,15 @@ CAPTIONER = """\
   rules:
     - {name: bad_caption, keep: "len(checks) = 0"}             # no loops, refusals or markup
     - {name: wrong_caption, keep: "text_similarity > $caption_threshold"}
-  pool: {workers: 2, unit_rows: 16}
+  pool: {unit_rows: 16}
 """
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("media", choices=STARTERS, help="what your data consists of")
-    parser.add_argument("path", help="the folder or s3:// prefix that contains it")
+    parser.add_argument(
+        "path", help="a folder, a file or a pattern; local, or a URL such as s3://…"
+    )
     parser.add_argument("--output", help="the recipe to write (default: images.yaml, for example)")
     parser.add_argument(
         "--offline", action="store_true", help="use the small bundled models instead of SigLIP 2"
@@ -59,11 +69,17 @@ def run_command(args: argparse.Namespace) -> None:
         raise ConfigError(f"{output} exists: choose another name with --output")
     if args.captions and (args.offline or args.media != "images"):
         raise ConfigError("--captions is for `init images` without --offline: remove an option")
-    detect = detect_format if args.media == "pairs" else partial(detect_kind, media=args.media)
-    kind = detect(args.path)
-    text = (Path(__file__).parents[1] / f"recipes/starters/{args.media}.yaml").read_text(
-        encoding="utf-8"
-    )
+    if args.media == "pairs":
+        starter, kind, columns = "pairs", detect_format(args.path), dict[str, str]()
+    else:
+        media, kind, columns = detect_layout(args.path, STARTERS[args.media])
+        [starter] = [name for name in STARTERS if STARTERS[name] == media]
+    if starter != args.media:
+        print(f"{args.path} has tables of texts with images: using `init {starter}`")
+    file = Path(__file__).parents[1] / f"recipes/starters/{starter}.yaml"
+    text = file.read_text(encoding="utf-8")
+    lines = "".join(f"\n    {option}: {column}" for option, column in columns.items())
+    text = re.sub(r"path: PATH.*", lambda line: line[0] + lines, text)
     # Recipes with one name would replace each other's tables.
     name = re.sub(r"[^a-zA-Z0-9]+", "-", output.stem).strip("-") or args.media
     path = yaml.safe_dump(args.path, allow_unicode=True, width=1e9).partition("\n")[0]
@@ -75,12 +91,13 @@ def run_command(args: argparse.Namespace) -> None:
         "DATASET": name,
     }
     text = re.sub("|".join(values), lambda word: values[word[0]], text)
-    if args.media == "images":
+    if starter == "images":
         is_captioned = kind in ("parquet", "csv") or has_texts(args.path, kind)
+        note_other_captions(args.path, kind)
         text = adapt_images(text, is_captioned, args.captions, args.offline)
     text = re.sub(r"encoder:.*\n.*\n\n", "", text) if args.offline else pin_models(text)
-    is_table = args.media in ("images", "web") and kind in ("parquet", "jsonl", "csv")
-    if is_table and has_urls(args.path, kind, STARTERS[args.media]):
+    is_table = starter in ("images", "web", "conversations") and kind in ("parquet", "jsonl", "csv")
+    if is_table and has_urls(args.path, kind, STARTERS[starter]):
         section = "downloads: {}                      # downloads the images, which are URLs"
         text = text.replace("\nscores:", f"\n{section}\n\nscores:", 1)
     output.write_text(text, encoding="utf-8")
@@ -133,6 +150,16 @@ def has_texts(path: str, kind: str) -> bool:
     return any(sample.get("caption") or sample.get("metadata") for sample in first)
 
 
+def note_other_captions(path: str, kind: str) -> None:
+    """Name the columns that may have better captions than the one that is used."""
+    source = Source(name="mine", kind=kind, path=path)
+    with suppress(ConfigError):  # `check` prints it
+        first = next(samples_to_check(source, list_source(source)), {})
+        names = [name for name in json.loads(first.get("metadata") or "{}") if "caption" in name]
+        if names and first.get("caption"):
+            print(f"other captions: {', '.join(names)}. To use one, set `caption_column` to it")
+
+
 def has_urls(path: str, kind: str, media: str) -> bool:
     """Return whether the images of a table have to be downloaded."""
     source = build(Source, {"name": "mine", "kind": kind, "path": path, "media": media})
@@ -165,31 +192,3 @@ def detect_format(path: str) -> str:
             continue
         return line
     raise ConfigError(f"{path} does not contain any tables or tars of pairs: check the path")
-
-
-def detect_kind(path: str, media: str) -> str:
-    """Return the kind of source that finds the most files under ``path``. Raises ConfigError."""
-    media = STARTERS[media]
-    storage = Source(name="mine", kind="folder", path=path).storage
-    storage.check()
-    if not storage.exists():
-        raise ConfigError(f"{path} does not exist: check the path")
-    if storage.is_file():
-        raise ConfigError(f"{path} is a file: use the folder that contains it")
-    files = find_files(storage)
-    counts: dict[str, float] = {}
-    for kind, format_ in FORMATS.items():
-        if media in MEDIA[kind]:
-            try:
-                source = build(Source, {"name": "mine", "kind": kind, "path": path, "media": media})
-                counts[kind] = len(format_.list_entries(source, files))
-            except ValueError:  # the columns have other names, which the recipe has to state
-                counts[kind] = 0.5
-    best = max(counts, key=counts.__getitem__)
-    if not counts[best]:
-        kinds = ", ".join(kind for kind in FORMATS if media in MEDIA[kind])
-        raise ConfigError(
-            f"{path} does not contain any {media} files of the kinds {kinds} ({len(files)} other "
-            f"files{describe_files(files)}): {find_fix(files)}"
-        )
-    return best

@@ -63,7 +63,8 @@ class ImageDocuments(LevelDocuments):
     inversion: float = 0.0  # share of t2i documents that become i2t; the paper uses 0.1 (6.7)
     inversion_seed: int = 0
     prompts: tuple[str, ...] = ()  # questions of i2t documents
-    text: tuple[str, ...] = ("{text}",)  # templates over columns
+    text: tuple[str, ...] = ("{text}",)  # templates over columns, or `{metadata.name}`
+    reasoning: tuple[str, ...] = ()  # templates of a text between the prompt and the image
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -75,7 +76,12 @@ class ImageDocuments(LevelDocuments):
     @property
     def operator(self) -> ImageText:
         return ImageText(
-            self.level, self.jpeg_quality, self.prompts, self.text, max_cropped=self.max_cropped
+            self.level,
+            self.jpeg_quality,
+            self.prompts,
+            self.text,
+            max_cropped=self.max_cropped,
+            reasoning=self.reasoning,
         )
 
     @property
@@ -135,4 +141,5 @@ def image_operators(probe: Probe, operators: Sequence[Operator]) -> tuple[Operat
     # Pixels are not stored, so every group decodes them, but not larger than it needs them.
     side = probe.short_side
     needed = max(getattr(operator, "enough_pixels", side) for operator in operators)
+    needed = side if probe.crop_bars else needed  # all groups must find the same bars
     return (replace(probe, short_side=min(side, needed)), *with_encoders(operators))

@@ -11,10 +11,11 @@ from nextscale.pipelines.recipes.pairs import PairRecipe
 from nextscale.pipelines.recipes.recipe import Recipe, with_media
 from nextscale.pipelines.recipes.texts import TextRecipe
 from nextscale.pipelines.recipes.videos import VideoRecipe
-from nextscale.pipelines.recipes.web import WebRecipe
+from nextscale.pipelines.recipes.web import ConversationRecipe, WebRecipe
 
 RECIPES: dict[str, type[Recipe]] = {
-    recipe.media: recipe for recipe in (ImageRecipe, VideoRecipe, TextRecipe, WebRecipe, PairRecipe)
+    recipe.media: recipe
+    for recipe in (ImageRecipe, VideoRecipe, TextRecipe, WebRecipe, ConversationRecipe, PairRecipe)
 }
 
 

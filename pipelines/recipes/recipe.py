@@ -191,7 +191,7 @@ class Recipe:
     dataset: str  # its name, which is part of the names of its tables
     workspace: str  # a folder or an s3:// prefix
     sources: tuple[Source, ...]
-    downloads: Downloads | None = None  # for images, pairs and web documents with URLs
+    downloads: Downloads | None = None  # for samples whose images are URLs
     generate: Generate | None = None  # for tables of captions without images
     # For all operators that take an encoder and have none. Without it, they use bundled models.
     encoder: ImageFeatures | None = None
@@ -260,7 +260,7 @@ class Recipe:
                     "`generate` needs sources of kind `parquet` with captions, which become images"
                 )
             changes["image_column"] = ""
-        elif self.downloads is not None and self.media not in ("image", "web", "pair"):
+        elif self.downloads is not None and self.media in ("text", "video"):
             raise ConfigError(f"`downloads` is not available for media `{self.media}`")
         sources = tuple(replace(source, **changes) for source in self.sources)
         object.__setattr__(self, "sources", sources)

@@ -1,10 +1,12 @@
-"""Recipes of web documents: pages of texts and images in their order."""
+"""Recipes of texts and images in their order: web documents and conversations."""
 
 from dataclasses import dataclass, field, replace
 from typing import ClassVar
 
 from nextscale.infra.errors import ConfigError
 from nextscale.operators.operator import Operator
+from nextscale.operators.web.conversation_document import ConversationDocument
+from nextscale.operators.web.web_document import WebDocument
 from nextscale.operators.web.web_images import WebImages
 from nextscale.operators.web.web_text import WebText
 from nextscale.pipelines.duplicates.find import TextDuplicates
@@ -23,6 +25,7 @@ class WebRecipe(Recipe):
 
     media: ClassVar[str] = "web"
     media_columns: ClassVar[tuple[str, ...]] = ("bytes", "page_images")
+    document_class: ClassVar[type[WebDocument]] = WebDocument
 
     scores: tuple[ScoreGroup, ...] = field(default_factory=default_scores)
     duplicates: TextDuplicates | None = None
@@ -54,4 +57,29 @@ class WebRecipe(Recipe):
             if isinstance(operator, WebImages)
             else operator
             for operator in group.operators
+        )
+
+
+@dataclass(frozen=True, kw_only=True)
+class ConversationRecipe(WebRecipe):
+    """A recipe whose sources contain conversations with images."""
+
+    media: ClassVar[str] = "conversation"
+    document_class: ClassVar[type[WebDocument]] = ConversationDocument
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.pack and self.pack.split_at_images:
+            raise ConfigError(
+                "pack.split_at_images would separate answers from their images: set it to false"
+            )
+
+    @property
+    def noise_rates(self) -> tuple[str, ...]:
+        return ("rate", "condition_rate")
+
+    def score_operators(self, group: ScoreGroup) -> tuple[Operator, ...]:
+        return tuple(
+            replace(operator, keep_repeated=True) if isinstance(operator, WebImages) else operator
+            for operator in super().score_operators(group)
         )

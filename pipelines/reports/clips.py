@@ -12,7 +12,7 @@ from nextscale.infra.image.pixels import DecodeError, Pixels
 from nextscale.infra.schema import uniform
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
-from nextscale.infra.video.decode import probe, read_frames
+from nextscale.infra.video.decode import probe, read_frames, span_in_file
 from nextscale.infra.video.file import VideoFile
 from nextscale.infra.video.frames import Frame
 from nextscale.infra.video.process import VideoProcess
@@ -107,6 +107,7 @@ def middle_frame(process: VideoProcess, file: Mapping[str, Any]) -> Pixels:
 
 def _middle_frame(file: VideoFile, start_s: float | None, end_s: float | None) -> Frame:
     duration_s = probe(file).duration_s or 0.0
+    start_s, end_s = span_in_file(duration_s, start_s, end_s)
     middle = ((start_s or 0.0) + min(end_s or duration_s, duration_s)) / 2
     return read_frames(file, [middle], SHORT_SIDE)[0]
 

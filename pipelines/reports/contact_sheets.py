@@ -16,6 +16,7 @@ from nextscale.operators.web import web_page
 from nextscale.pipelines.pages.html import jpeg_uri
 from nextscale.pipelines.reports.clips import middle_frame
 from nextscale.pipelines.sources.look_up import look_up
+from nextscale.pipelines.sources.page_images import read_page_images, wanted_names
 from nextscale.pipelines.sources.read import read_media
 from nextscale.pipelines.sources.source import Source
 
@@ -81,7 +82,11 @@ def read_samples(
     for source in sources:
         rows = samples.filter(pc.equal(samples["source"], source.name))
         for start in range(0, len(rows), LOAD_ROWS):
-            yield from read_media(source, rows.slice(start, LOAD_ROWS)).to_pylist()
+            some = read_media(source, rows.slice(start, LOAD_ROWS))
+            if source.media == "conversation":
+                wanted = [wanted_names(data, MAX_INPUTS) for data in some["bytes"].to_pylist()]
+                some = some.append_column("page_images", read_page_images(source, some, wanted))
+            yield from some.to_pylist()
 
 
 def _preview(process: VideoProcess, row: dict[str, Any]) -> Preview:
@@ -93,6 +98,8 @@ def _preview(process: VideoProcess, row: dict[str, Any]) -> Preview:
             return replace(preview, excerpt=excerpt(row["bytes"]))
         if row["media"] == "web":
             return replace(preview, excerpt=web_excerpt(row["bytes"]))
+        if row["media"] == "conversation":
+            return _conversation(preview, row)
         if row["media"] == "pair":
             files = (*row["input_bytes"][:MAX_INPUTS], row["bytes"])
             images = [shrink(decode(data, THUMBNAIL).rgb, THUMBNAIL) for data in files]
@@ -104,6 +111,17 @@ def _preview(process: VideoProcess, row: dict[str, Any]) -> Preview:
         return replace(preview, uri=image_uri(shrink(rgb, THUMBNAIL)))
     except (DecodeError, TextError) as error:
         return replace(preview, problem=error.type)
+
+
+def _conversation(preview: Preview, row: dict[str, Any]) -> Preview:
+    """Return the first images of a conversation with its start. Raises DecodeError."""
+    text = _start([f"{p.role}: {p.text}" for p in web_page.parse(row["bytes"]) if p.text])
+    files = [file["data"] for file in row["page_images"] if file["data"]]
+    if not files:
+        return replace(preview, excerpt=text)
+    images = [shrink(decode(data, THUMBNAIL).rgb, THUMBNAIL) for data in files]
+    uri = image_uri(place_side_by_side(images))
+    return replace(preview, uri=uri, caption=text, is_pair=len(images) > 1)
 
 
 def excerpt(data: bytes) -> str:

@@ -9,17 +9,21 @@ from nextscale.infra.tables.records import load_record
 from nextscale.pipelines.decisions import snapshot
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.reports.funnel import funnel, tokens_of
+from nextscale.pipelines.sources.source import INTERLEAVED
 
 NOTHING_KEPT = 3
 """Exit status of a command that keeps no sample, unless the user passes --allow-empty."""
 MAX_MESSAGE = 300  # characters
 _LOSS = re.compile(r"(failed|rejected) (?:later |tokens/\S+ )?(.+)", re.DOTALL)
+_PHOTOGRAPHIC = re.compile(r"\b(aesthetic|clarity)\b")
 _DOWNLOAD = "these files are damaged or not what their names say: download them again"
 _FIXES = dict.fromkeys(("corrupt", "truncated", "unknown_format"), _DOWNLOAD) | {
     "bad_json": "correct this line of the file",
     "bad_sidecar": "save captions as UTF-8, as plain text or as JSON with a `caption`",
     "bad_uri": "use names relative to `path` of the source, or `downloads` for URLs",
-    "missing": "check `path` of the source and its mount, and run `nextscale retry`",
+    "missing": "check `path` or `image_folder` of the source and its mount, and run "
+    "`nextscale retry`",
+    "rejected_image": "add the rule `num_images_kept = num_images`",
     "busy_host": "run `nextscale retry` later",
     "balance": "change decide.balance",
     "certificate": "install the package ca-certificates, and run `nextscale retry`",
@@ -52,7 +56,7 @@ def loss_lines(recipe: Recipe) -> list[str]:
     num_seen, num_kept, num_documents = steps[0][1], dict(steps)["kept"], count_kept(recipe)
     in_words = f"{num_kept:,} of {num_seen:,} samples kept, documents: {num_documents:,}"
     lines = [f"{dataset}: {in_words}" if num_documents else f"no sample of {dataset} was kept"]
-    lines += _image_losses(recipe) if recipe.media == "web" and num_documents else []
+    lines += _image_losses(recipe) if recipe.media in INTERLEAVED else []
     decided = steps.index(("kept", num_kept))
     losses = [
         (count, (num_seen, "samples") if number < decided else (num_kept, "kept samples"), match)
@@ -67,6 +71,25 @@ def loss_lines(recipe: Recipe) -> list[str]:
         lines.append(f"{count:,} of {total:,} {samples} of {dataset} {status}: {reason}")
         lines.append(f"  example: {key}" + (f" ({message[:MAX_MESSAGE]})" if message else ""))
         lines.append(f"  fix: {_fix(recipe, status, reason, key)}")
+    return lines + _rule_lines(recipe, dict(steps), num_seen)
+
+
+def _rule_lines(recipe: Recipe, steps: dict[str, int], num_seen: int) -> list[str]:
+    """Return which rules reject most samples together, and whether they are for photographs."""
+    counts = {rule: steps.get(f"rejected {rule.name}", 0) for rule in recipe.decide.rules}
+    rules = sorted(filter(counts.__getitem__, counts), key=lambda rule: -counts[rule])
+    if (num_rejected := sum(counts.values())) <= num_seen / 2:
+        return []
+    listed = ", ".join(f"{rule.name} {counts[rule] / num_seen:.0%}" for rule in rules)
+    lines = [f"rules reject {num_rejected / num_seen:.0%} of {recipe.dataset}: {listed}"]
+    lines = lines if len(rules) > 1 else []  # a single rule is named already
+    for_photographs = [rule for rule in rules if _PHOTOGRAPHIC.search(rule.expression)]
+    if sum(counts[rule] for rule in for_photographs) > num_rejected / 2:
+        names = " and ".join(f"`{rule.name}`" for rule in for_photographs)
+        lines.append(
+            f"  the scores of {names} are made for photographs: for drawings, diagrams or "
+            "screenshots, lower their limits or remove these rules"
+        )
     return lines
 
 

@@ -39,6 +39,7 @@ HEADINGS = {
     "video": "Clips",
     "text": "Texts",
     "web": "Documents",
+    "conversation": "Conversations",
     "pair": "Pairs",
 }
 SHEET_PREVIEWS = 24

@@ -10,6 +10,8 @@ import pyarrow as pa
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
 from nextscale.operators.web.download_images import is_url
+from nextscale.pipelines.sources.archives import split_archives
+from nextscale.pipelines.sources.formats.messages import CONTEXT
 from nextscale.pipelines.sources.index import (
     BARE_SAMPLES,
     files_table,
@@ -17,12 +19,20 @@ from nextscale.pipelines.sources.index import (
     index_spec,
     stored_index,
 )
-from nextscale.pipelines.sources.pairs.pairs import split_archives
 from nextscale.pipelines.sources.read import read_media
+from nextscale.pipelines.sources.selection import warn_once
 from nextscale.pipelines.sources.source import Entry, Source
 
 CHECKED_SAMPLES = 1_000
 READ_SAMPLES = 8  # that are read at once, until one is readable
+NOTED_SAMPLES = 64  # in which unknown fields are searched
+_EXPLAINED = (
+    "no_text",
+    "has_images",
+    "unsupported",
+    "chat_template",
+    "bad_archive",
+)  # by their messages
 
 
 def first_media(source: Source, entries: Iterable[Entry]) -> bytes | None:
@@ -38,6 +48,7 @@ def first_media(source: Source, entries: Iterable[Entry]) -> bytes | None:
 
 def samples_to_check(source: Source, entries: list[Entry]) -> Iterator[dict[str, Any]]:
     """Yield the first `CHECKED_SAMPLES` samples."""
+    entries, _ = split_archives(source, entries)
     samples = index_files(source, files_table(entries[:CHECKED_SAMPLES]))
     return itertools.islice(samples, CHECKED_SAMPLES)
 
@@ -52,8 +63,7 @@ def check_samples(
     record = stored_index(storage, source, f"samples/{source.name}")
     if record is not None and record.row_spec == index_spec(source):
         return
-    tables, _ = split_archives(source, entries)
-    checked = [*samples_to_check(source, tables)]
+    checked = [*samples_to_check(source, entries)]
     errors = _find_errors(source, checked)
     error = next(errors, None)
     # Only a few files of a large table may have been downloaded.
@@ -63,8 +73,10 @@ def check_samples(
         fix = "save captions as UTF-8" if is_text else "check `path` and the names of the columns"
         raise ConfigError(
             f"source `{source.name}`: none of the first {len(checked):,} samples can be read: "
-            f"{error['message'][:300]}: {fix}"
+            f"{error['message'][:300]}{'' if error['type'] in _EXPLAINED else f': {fix}'}"
         )
+    if source.media in ("text", "conversation"):
+        _note_unknown_fields(source, checked[:NOTED_SAMPLES])
     first = [sample for sample in checked if not sample.get("error")]
     if not first or not needs_captions or any((s.get("caption") or "").strip() for s in first):
         return
@@ -80,6 +92,28 @@ def check_samples(
         f"{advice}, or change `{section}.operator.engine`"
         f"{other if source.media == 'image' else ''}"
     )
+
+
+def _note_unknown_fields(source: Source, samples: list[dict[str, Any]]) -> None:
+    """Name the fields of chats that do not reach the documents."""
+    rows = read_media(source, pa.Table.from_pylist(samples, BARE_SAMPLES))
+    columns: set[str] = set()
+    in_messages: set[str] = set()
+    for row in rows.select(["bytes", "metadata"]).to_pylist():
+        if "text" not in (content := json.loads(row["bytes"] or '{"text": ""}')):
+            columns |= json.loads(row["metadata"] or "{}").keys()
+            in_messages |= {*content.get("ignored", ())}
+    columns -= {source.input_column, *CONTEXT}
+    notes = [
+        f"{what} {', '.join(sorted(names))[:300]} {how}"
+        for what, names, how in (
+            ("the columns", columns, "are only in `metadata`"),
+            ("the fields", in_messages, "of messages are not used"),
+        )
+        if names
+    ]
+    if notes:
+        warn_once(f"  source `{source.name}`: {', and '.join(notes)}")
 
 
 def _find_errors(source: Source, samples: list[dict[str, Any]]) -> Iterator[dict[str, str] | None]:

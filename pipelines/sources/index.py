@@ -12,7 +12,7 @@ import logging
 import math
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
-from functools import cache, partial
+from functools import partial
 from typing import Any, Protocol
 
 import pyarrow as pa
@@ -27,12 +27,19 @@ from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import InputPart, PhaseSpec
 from nextscale.pipelines.engine.pool import Pool, Retry
 from nextscale.pipelines.engine.row_inputs import LISTED, VERSION, text_digests
+from nextscale.pipelines.sources.archives import contains_images, index_images, list_archives
 from nextscale.pipelines.sources.formats import csv, custom, folder, jsonl, parquet, webdataset
-from nextscale.pipelines.sources.formats.file_types import describe_files, find_files, find_fix
+from nextscale.pipelines.sources.formats.file_types import (
+    describe_files,
+    find_fix,
+    find_tables,
+    table_suffix,
+)
 from nextscale.pipelines.sources.formats.video_rows import clip_key
-from nextscale.pipelines.sources.media import video_versions
+from nextscale.pipelines.sources.media import video_versions, zip_problem
 from nextscale.pipelines.sources.pairs import pairs
 from nextscale.pipelines.sources.pairs.pair_images import locate_images
+from nextscale.pipelines.sources.selection import reads_zips, select_files, warn_once
 from nextscale.pipelines.sources.source import Entry, File, Source, listing_paths, sample_row
 
 logger = logging.getLogger(__name__)
@@ -83,7 +90,6 @@ _MEDIA_VERSION = "_media_version"
 _UNKNOWN = 0  # version of a file to which a table only refers
 INDEX_ROWS = 8_192  # rows of `samples` that are Python objects at the same time
 MANY_PARTS = 64  # from which `compact` is recommended
-_warn_once = cache(logger.warning)  # each line once, because a run lists its sources several times
 
 
 @dataclass(frozen=True)
@@ -186,8 +192,18 @@ def index_spec(source: Source) -> str:
 def index_files(source: Source, entries: pa.Table) -> Iterator[dict[str, Any]]:
     """Yield the samples of these files as rows of `samples`."""
     if source.is_custom:
-        return custom.index(source, entries)
-    return iter(FORMATS[source.kind].index(source, source.storage, entries))
+        yield from custom.index(source, entries)
+    elif source.kind == "folder":  # its sidecars are read together
+        yield from folder.index(source, source.storage, entries)
+    else:
+        for number, uri in enumerate(entries["uri"].to_pylist()):
+            if contains_images(source, uri):
+                yield from index_images(source, (uri, *entries["sidecars"][number].as_py()))
+            elif table_suffix(uri) == "zip":  # it was refused
+                yield sample_row(source, f"{uri}#broken", uri, error=zip_problem(source, uri))
+            else:
+                file = entries.slice(number, 1)
+                yield from FORMATS[source.kind].index(source, source.storage, file)
 
 
 def _table(samples: list[tuple[dict[str, Any], int]], files: pa.Table) -> pa.Table:
@@ -245,7 +261,7 @@ def index_phase(
         inputs=(archives,) if archives else (),
         spec={"source": source.identity},
         metadata={
-            "path": source.path,
+            "path": source.storage.root,
             "kind": source.kind,
             "files": listings,
             "num_files": len(entries),
@@ -315,34 +331,43 @@ def list_source(source: Source) -> list[Entry]:
             raise ConfigError(f"source `{source.name}`: {source.kind} did not list any file")
         return sorted(entries)
     place = f"source `{source.name}`: {source.storage.root}"
-    source.storage.check()
-    if not source.storage.exists():
-        raise ConfigError(f"{place} does not exist: check `path`")
-    if source.storage.is_file():
-        raise ConfigError(f"{place} is a file: set `path` to the folder that contains it")
-    workspace = Storage(source.workspace or "/").root.removeprefix(f"{source.storage.root}/")
-    if workspace == source.storage.root:
-        raise ConfigError(f"{place} is also the workspace: set `workspace` to another folder")
-    files = [f for f in find_files(source.storage) if not f.uri.startswith(f"{workspace}/")]
+    files, beside = select_files(source)
     try:
-        entries = FORMATS[source.kind].list_entries(source, files)
+        entries = FORMATS[source.kind].list_entries(source, sorted(files + beside))
     except ValueError as error:
         raise ConfigError(f"{place}: {error}") from None
+    selected = {file.uri for file in files}
+    entries = [entry for entry in entries if entry.uri in selected]
+    if source.names_images and entries:
+        archives = list_archives(files + beside)
+        entries += [archive for archive in archives if contains_images(source, archive.uri)]
+    elif source.kind in ("jsonl", "parquet", "csv") and reads_zips(source):
+        entries += find_tables(source, [f for f in files if f.uri.endswith(".zip")], "zip")
     if not entries:
         content = source.media if source.kind == "folder" else source.kind
         raise ConfigError(
             f"{place} does not contain any {content} files ({len(files)} other files"
-            f"{describe_files(files)}): {find_fix(files)}"
+            f"{describe_files(files)}): {find_fix(str(source.media), files)}"
         )
+    _note_ignored(source, place, files, entries)
+    return sorted(entries)
+
+
+def _note_ignored(source: Source, place: str, files: list[File], entries: list[Entry]) -> None:
+    """Name the files that are not read, and how to read them if they are most of the data."""
     used = {uri for entry in entries for uri in (entry.uri, *(entry.sidecars or ()))}
     ignored = [file for file in files if file.uri not in used]
     if source.kind not in ("folder", "webdataset"):  # tables may refer to media
         media = folder.IMAGES | folder.VIDEOS
         ignored = [f for f in ignored if f.uri.rpartition(".")[2].lower() not in media]
-    if ignored:
-        number = f"{len(ignored):,} files without media are ignored"
-        _warn_once(f"  {place}: {number}{describe_files(ignored)}")
-    return sorted(entries)
+    if not ignored:
+        return
+    note = f"  {place}: {len(ignored):,} files are ignored{describe_files(ignored)}"
+    share = sum(file.size_bytes for file in ignored) / max(sum(f.size_bytes for f in files), 1)
+    if share > 0.5:
+        fix = find_fix(str(source.media), ignored)
+        note += f". They are {share:.0%} of the bytes. To read them in another source, {fix}"
+    warn_once(note)
 
 
 def parts_of(source: Source, entries: list[Entry]) -> list[list[Entry]]:
@@ -357,7 +382,14 @@ def parts_of(source: Source, entries: list[Entry]) -> list[list[Entry]]:
         is_full = bool(parts) and len(parts[-1]) >= source.files_per_part and size >= min_bytes
         size += entry.size_bytes
         is_piece = entry.start > 0 and source.kind != "jsonl"  # of a table with millions of URLs
-        if not parts or is_full or size > max_bytes or is_piece:
+        if (
+            not parts
+            or is_full
+            or size > max_bytes
+            or is_piece
+            or entry.is_large
+            or parts[-1][-1].is_large
+        ):
             parts.append([])
             size = entry.size_bytes
         parts[-1].append(entry)

@@ -6,6 +6,7 @@ phase again is the remedy.
 
 import hashlib
 import os
+import posixpath
 import re
 from typing import Any
 
@@ -14,10 +15,11 @@ import pyarrow as pa
 from nextscale.infra.schema import WORKSPACE
 from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.engine.row_inputs import text_digests
+from nextscale.pipelines.sources.compressed import ArchiveError
 from nextscale.pipelines.sources.source import Source, failure
 
 # Errors that mean bad data. All others are errors of the storage and stop the run.
-MISSING = (FileNotFoundError, IsADirectoryError, NotADirectoryError, PermissionError)
+MISSING = (FileNotFoundError, IsADirectoryError, NotADirectoryError, PermissionError, ArchiveError)
 
 Errors = list[dict[str, str] | None]
 
@@ -117,22 +119,26 @@ def locate(source: Source, rows: pa.Table, errors: Errors) -> list[dict[str, Any
         paths.setdefault(path, []).append(i)
     first = storage.read_ranges(list(paths), [0] * len(paths), [1] * len(paths))
     for (path, rows_of_file), content in zip(paths.items(), first, strict=True):
-        suffix = _find_suffix(storage, path) if isinstance(content, FileNotFoundError) else None
+        found = find_video(storage, path) if isinstance(content, FileNotFoundError) else None
         for i in rows_of_file:
             file = files[i]
-            if file is not None and suffix:
-                file["uri"] += suffix
+            if file is not None and found and (found.startswith(path) or file["end_s"]):
+                file["uri"] = posixpath.join(posixpath.dirname(file["uri"]), found.split("/")[-1])
             elif isinstance(content, BaseException):
                 files[i], errors[i] = None, explain_missing(rows["uri"][i].as_py(), content)
     return files
 
 
-def _find_suffix(storage: Storage, path: str) -> str | None:
-    """Return the extension of a video of which a table only has the id, or None."""
+def find_video(storage: Storage, path: str) -> str | None:
+    """Return the path of a video of which a table only has the id, or None.
+
+    The id ``a_3`` of a clip, as in Koala-36M, also finds the whole video ``a``.
+    """
     if "." in path.rpartition("/")[2]:
         return None
-    suffixes = (".mp4", ".webm", ".mkv")  # of yt-dlp
-    return next((suffix for suffix in suffixes if storage.fs.exists(path + suffix)), None)
+    stems = dict.fromkeys((path, re.sub(r"_\d+$", "", path)))
+    paths = (stem + suffix for stem in stems for suffix in (".mp4", ".webm", ".mkv"))  # of yt-dlp
+    return next(filter(storage.fs.exists, paths), None)
 
 
 def video_versions(storage: Storage, rows: pa.Table) -> pa.Array:
@@ -164,12 +170,6 @@ def _digest(block: bytes | BaseException) -> str:
     return hashlib.blake2b(block, digest_size=16).hexdigest()
 
 
-def file_version(storage: Storage, uri: str) -> str:
-    """Return a text that changes with the file, so that no outdated content is used."""
-    info = storage.fs.info(storage.path(uri))
-    return f"{info['size']}|{info.get('ETag') or info.get('mtime')}"
-
-
 def path_of(storage: Storage, uri: str) -> str | None:
     """Return the path of a file for the client of the storage, or None for an impossible URI."""
     scheme = "" if storage.is_local else storage.root.partition("://")[0] + "://"
@@ -193,9 +193,20 @@ def _too_large(uri: str, size: str) -> dict[str, str]:
     return failure("load", "too_large", message)
 
 
+def zip_problem(source: Source, uri: str) -> dict[str, str] | None:
+    """Return why a ZIP archive cannot be read, or None."""
+    try:
+        source.storage.members(uri)
+    except MISSING as error:
+        return explain_missing(uri, error, "index")
+    return None
+
+
 def explain_missing(uri: str, error: BaseException, stage: str = "load") -> dict[str, str]:
     """Return the error of a missing file's rows. Raises errors of the storage again."""
     if not isinstance(error, MISSING):
         raise error
+    if isinstance(error, ArchiveError):
+        return failure(stage, "bad_archive", f"{uri}: {error}")
     type_ = "forbidden" if isinstance(error, PermissionError) else "missing"
     return failure(stage, type_, f"{uri}: {type_}")

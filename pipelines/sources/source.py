@@ -2,25 +2,30 @@
 
 import os
 import re
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import Any, ClassVar, Literal, NamedTuple
 
+from nextscale.infra.config import check_range
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import digest, sample_id
 from nextscale.infra.store.storage import Storage
+from nextscale.pipelines.sources.compressed import MAX_EXPANSION, SourceStorage
 from nextscale.pipelines.sources.pair_columns import PRESETS, PairColumns
+from nextscale.pipelines.sources.paths import Place, split_paths
 
 # The media that each kind may contain; the first is the default.
 MEDIA = {
     "folder": ("image", "video"),
     "webdataset": ("image", "video"),
-    "parquet": ("image", "text", "video", "web"),
-    "jsonl": ("text", "video", "web"),
+    "parquet": ("image", "text", "video", "web", "conversation"),
+    "jsonl": ("text", "video", "web", "conversation"),
     "csv": ("video", "image"),
     "pairs": ("pair",),
 }
 CUSTOM_MEDIA = ("image", "text")  # of classes
+INTERLEAVED = ("web", "conversation")  # media whose samples are lists of texts and images
 
 
 class Entry(NamedTuple):
@@ -31,6 +36,7 @@ class Entry(NamedTuple):
     size_bytes: int  # of the file
     version: str  # changes if the content of the file or of a sidecar does
     start: int = 0  # first byte of the piece
+    is_large: bool = False  # whether it forms a part of its own
 
 
 class File(NamedTuple):
@@ -48,17 +54,22 @@ class Source:
     A text is a chat in ``messages_column`` (a list of {role, content} or {from, value}), else
     ``prompt_column`` with ``response_column``, else ``text_column``. A table of videos names a file
     in each row, and optionally a span of it in seconds or H:MM:SS.mmm. A web document consists of
-    two lists of equal length, each position with a text or the name of an image. All other columns
-    are metadata.
+    two lists of equal length, each position with a text or the name of an image. A
+    conversation is a chat with images (see `formats.messages`). All other columns are metadata.
     """
 
-    version: ClassVar[int] = 5  # of the results of the built-in readers
+    version: ClassVar[int] = 6  # of the results of the built-in readers
 
     name: str  # part of every sample's id
     kind: str  # folder, webdataset, parquet, jsonl, csv, pairs, or the import path of a class
-    path: str = ""  # a folder or an s3:// prefix; not part of any id
+    # A folder, a file, a pattern such as data/*.tar, or a list; local or a URL such as s3://bucket.
+    # Ids depend on the names of the files below the folder that contains all of them.
+    path: str | tuple[str, ...] = ""
+    exclude: tuple[str, ...] = ()  # patterns of files and folders that are not read
+    split: Literal["train", "all"] = "train"  # all: also read files for validation and tests
+    max_expansion: float = MAX_EXPANSION  # compressed files that expand more often are refused
     # Default: text for jsonl, video for csv, else image. Recipes set it for all of their sources.
-    media: Literal["image", "text", "video", "web", "pair"] | None = None
+    media: Literal["image", "text", "video", "web", "conversation", "pair"] | None = None
     options: dict[str, Any] = field(default_factory=dict, hash=False)  # parameters of a class
     image_column: str = "image"  # Parquet: a file or its URI; tars: NAME in 1.NAME.jpg; "": none
     caption_column: str = "caption"  # tars: NAME in 1.NAME.txt; optional, unless renamed
@@ -72,7 +83,9 @@ class Source:
     end_column: str = "end"
     video_stream: int = 0  # index in the file; 0: its default or largest video stream
     texts_column: str = "texts"  # web documents
-    images_column: str = "images"
+    images_column: str = "images"  # web documents and conversations
+    # To which their images are relative. Default: the source's folder, or that of each table.
+    image_folder: str = ""
     format: str | None = None  # pairs: a published dataset, see `pair_columns.PRESETS`
     columns: PairColumns | None = None  # pairs: the columns of any other dataset
     workspace: str = ""  # contains downloaded images, and is not searched; recipes set it
@@ -81,7 +94,8 @@ class Source:
     part_files: int | None = None
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "path", os.fspath(self.path))  # it may be a Path
+        self._set_paths(os.fspath)  # they may be of the type Path
+        check_range(self, ("max_expansion",), 1)
         check_name("source name", self.name)
         if self.video_stream < 0:
             raise ConfigError(f"video_stream is {self.video_stream}: the first stream is 0")
@@ -91,13 +105,18 @@ class Source:
             object.__setattr__(self, "media", MEDIA.get(self.kind, ("image",))[0])
         if not self.is_custom:
             self._check_kind()
-            if self.storage.is_local:  # workers may have another current folder
-                object.__setattr__(self, "path", self.storage.root)
+            # Workers may have another current folder.
+            self._set_paths(lambda path: Storage(path).root)
         elif self.media not in CUSTOM_MEDIA:
             raise ConfigError(
                 f"source `{self.name}`: a class provides images or texts, not media "
                 f"`{self.media}`: use one of the kinds {', '.join(MEDIA)}"
             )
+
+    def _set_paths(self, convert: Callable[[Any], str]) -> None:
+        is_list = isinstance(self.path, list | tuple)
+        path = tuple(map(convert, self.path)) if is_list else convert(self.path)
+        object.__setattr__(self, "path", path)
 
     def _check_kind(self) -> None:
         if self.kind not in MEDIA:
@@ -152,15 +171,31 @@ class Source:
             return {name: getattr(self, name) for name in ("name", "kind", "media", "options")}
         if self.media == "video":
             names.append("video_stream")
-        if self.media == "text":
+        if self.media in ("text", "conversation"):
             names.append("input_column")
+        if self.max_expansion != MAX_EXPANSION:
+            names.append("max_expansion")
         if self.media == "pair":
             return {n: getattr(self, n) for n in ("name", "kind", "pair_columns", "version")}
         return {name: getattr(self, name) for name in names} | {"columns": self.media_columns}
 
     @property
-    def storage(self) -> Storage:
-        return Storage(self.path)
+    def storage(self) -> SourceStorage:
+        """The folder that contains all paths."""
+        return SourceStorage(self._root_and_places[0], self.max_expansion)
+
+    @property
+    def places(self) -> tuple[Place, ...]:
+        return self._root_and_places[1]
+
+    @cached_property
+    def _root_and_places(self) -> tuple[str, tuple[Place, ...]]:
+        return split_paths([self.path] if isinstance(self.path, str) else self.path)
+
+    @property
+    def names_images(self) -> bool:
+        """Whether samples have several images, which may be in archives next to the tables."""
+        return self.media in ("pair", *INTERLEAVED)
 
     @property
     def text_columns(self) -> tuple[str, ...]:
@@ -178,6 +213,8 @@ class Source:
             return self.pair_columns.names
         if self.media == "text":
             return self.text_columns
+        if self.media == "conversation":
+            return (*self.text_columns, self.images_column)
         return (self.image_column,) if self.image_column else ()
 
     @property

@@ -41,7 +41,7 @@ class Generation(Sampling):
     # "image": one image. "text": a caption, an answer or a continuation. "reason": a text, and then
     # an image. "interleaved": texts and images, until the model ends the document.
     mode: Mode = "image"
-    chat: bool = False  # whether the texts of a prompt are messages of the user in ChatML
+    chat: bool = False  # whether a prompt, with its images, is a message of the user in ChatML
     level: int | None = None  # null: that of the model's training
     aspect: str = ""  # width:height; "": that of the last image of the prompt, or 1:1
     max_images: int = 8  # of an interleaved document
@@ -125,15 +125,16 @@ class TrainedModel:
             yield from (document.parts for document in batch)
 
     def _start(self, prompt: Part | Sequence[Part], settings: Generation, number: int) -> _Document:
-        segments: list[Segment] = []
         level = settings.level or self.metadata.level
+        parts = [prompt] if isinstance(prompt, str | np.ndarray | Path) else prompt
+        contents = [p if isinstance(p, str) else self.encode_image(p, level) for p in parts]
+        images = [content for content in contents if isinstance(content, Image)]
         schedule = schedule_at(nearest_schedule(settings.aspect or "1:1"), level).index
-        for part in [prompt] if isinstance(prompt, str | np.ndarray | Path) else prompt:
-            if not isinstance(part, str):
-                segments.append(image := self.encode_image(part, level))
-                schedule = schedule if settings.aspect else image.schedule
-            elif part:
-                segments.append(self._encode_text(part, settings.chat))
+        schedule = images[-1].schedule if images and not settings.aspect else schedule
+        try:
+            segments = self._encode([c for c in contents if c != ""], settings.chat)
+        except DecodeError as error:
+            raise ConfigError(f"{error}: sample without `chat`") from None
         if not segments and settings.mode != "image":
             raise ConfigError(
                 f"prompt {number + 1} is empty: a text needs a word or an image first"
@@ -141,11 +142,20 @@ class TrainedModel:
         generator = torch.Generator().manual_seed(settings.seed + number)
         return _Document(segments, schedule, generator)
 
-    def _encode_text(self, content: str, is_chat: bool) -> Text:
-        try:
-            ids = chats.question(self.text, content) if is_chat else self.text.encode(content)
-        except DecodeError as error:
-            raise ConfigError(f"{error}: sample without `chat`") from None
+    def _encode(self, contents: Sequence[str | Image], is_chat: bool) -> list[Segment]:
+        """Return the segments of a prompt, in the format of the packs. Raises DecodeError."""
+        transcript, role = chats.Transcript(self.text), "user" if is_chat else None
+        for content in contents:
+            if isinstance(content, str):
+                transcript.add_text(content, role, False, None)
+            else:
+                image = {"kind": "image", "loss": False, "sample_id": None, "image": content}
+                transcript.add_image(image, role)
+        if is_chat and contents:
+            transcript.start_answer()
+        return [s.get("image") or self._to_text(s["text_ids"]) for s in transcript.segments]
+
+    def _to_text(self, ids: list[int]) -> Text:
         if unknown := {*ids} - {*(self.metadata.text_ids or ids)}:
             words = ", ".join(repr(self.text.decode([id_])) for id_ in sorted(unknown))
             logger.warning(f"note: the model's restricted vocabulary does not contain {words}")

@@ -29,10 +29,14 @@ from nextscale.infra.image.pixels import Pixels, decode
 from nextscale.infra.schema import ERROR, ERROR_TYPE, SAMPLES, sample_id
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import Part, TableRecord
-from nextscale.operators.image.perceptual_hash import PerceptualHash, perceptual_hash
+from nextscale.operators.image.perceptual_hash import (
+    PerceptualHash,
+    local_differences,
+    perceptual_hash,
+)
 from nextscale.operators.image.probe import Probe
 from nextscale.pipelines.decisions.columns import ScoredPart
-from nextscale.pipelines.duplicates.find import Duplicates, DuplicatesPhase
+from nextscale.pipelines.duplicates.find import Duplicates, DuplicatesPhase, Perceptual
 from nextscale.pipelines.duplicates.hashes import (
     Hashes,
     choose_bands,
@@ -128,6 +132,12 @@ class AlteredImages:
 
     variants: dict[str, Hashes]  # perceptual
     files: dict[str, list[str]]  # SHA-256
+    miniatures: dict[str, list[bytes]]
+
+    def confirmed(self, variant: str) -> NDArray[np.bool_]:
+        pairs = zip(self.miniatures[ORIGINAL], self.miniatures[variant], strict=True)
+        differences = np.array([local_differences(b, [a])[0] for a, b in pairs])
+        return (self.distances(variant) <= 4) & (differences <= Perceptual().max_difference)
 
     def distances(self, variant: str) -> NDArray[np.uint8]:
         return np.bitwise_count(self.variants[ORIGINAL] ^ self.variants[variant])
@@ -149,7 +159,7 @@ class AlteredImages:
 
 def hash_variants(images: list[Pixels]) -> AlteredImages:
     """Alter the images and hash them with the operators of the pipeline."""
-    hashes, files = {}, {}
+    hashes, files, miniatures = {}, {}, {}
     for name, make in VARIANTS.items():
         encoded = []
         for image in images:
@@ -164,7 +174,8 @@ def hash_variants(images: list[Pixels]) -> AlteredImages:
         )
         batch = PerceptualHash()(Probe()(batch))
         hashes[name], files[name] = batch["phash"].to_numpy(), batch["sha256"].to_pylist()
-    return AlteredImages(hashes, files)
+        miniatures[name] = batch["miniature"].to_pylist()
+    return AlteredImages(hashes, files, miniatures)
 
 
 def read_images(folder: str, short_side: int) -> list[Pixels]:
@@ -180,10 +191,15 @@ def read_images(folder: str, short_side: int) -> list[Pixels]:
 def recall(folder: str) -> None:
     variants = hash_variants(read_images(folder, SHORT_SIDE))
     print(f"{len(variants.files[ORIGINAL])} images, hash version {PerceptualHash.version}")
-    print("| variant | exact | radius 4 | radius 8 | median distance |\n|---|---|---|---|---|")
+    print(
+        "| variant | exact | confirmed | radius 4 | radius 8 | median distance |\n"
+        + "|---" * 6
+        + "|"
+    )
     for name in VARIANTS:
         bits = variants.distances(name)
         shares = " | ".join(f"{(bits <= radius).mean():.2f}" for radius in (4, 8))
+        shares = f"{variants.confirmed(name).mean():.3f} | {shares}"
         print(f"| {name} | {variants.equal_files(name):.2f} | {shares} | {np.median(bits):.0f} |")
     for radius in (4, 8):
         near, total = variants.false_pairs(radius)

@@ -140,9 +140,7 @@ def measure_memory(folder: Path) -> None:
             size = sum(child.memory_full_info().pss for child in children if child.is_running())
             used = shutil.disk_usage("/dev/shm").used
             spilled = len([*Path("/tmp/ray/session_latest").glob("ray_spilled_objects*/*")])
-            print(
-                f"processes {size / 1e6:,.0f} MB, store {used / 1e6:.0f} MB, spilled {spilled}"
-            )
+            print(f"processes {size / 1e6:,.0f} MB, store {used / 1e6:.0f} MB, spilled {spilled}")
 
 
 def measure_real(folder: Path) -> None:

@@ -28,7 +28,6 @@ from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.packing.plan import PLAN
 from nextscale.packing.shards import PACK_INDEX
 from nextscale.pipelines.curate.flow import score
-from nextscale.pipelines.curate.images import curate
 from nextscale.pipelines.decisions.balance import Balance
 from nextscale.pipelines.decisions.decide import Decide
 from nextscale.pipelines.decisions.rules import Rule
@@ -43,6 +42,7 @@ from nextscale.pipelines.engine.table import Table, materialize, stored
 from nextscale.pipelines.engine.workers import UnitWorker
 from nextscale.pipelines.recipes.images import ImageRecipe, default_scores
 from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.run import curate
 from nextscale.pipelines.sources.source import Source
 from tests.chat_server import chat_server, completion
 

@@ -13,6 +13,8 @@ sources:
 encoder:                           # a hub id or a folder
   model: google/siglip2-base-patch16-224       # 1.5 GB, downloaded once
 
+probe: {crop_bars: true}           # remove the bars of letterboxed and padded images
+
 scores:                            # one table per group; adding a group recomputes no other
   - name: heuristics               # no models: runs on every image
     operators: [perceptual_hash, clarity, borders, colour]
@@ -25,13 +27,17 @@ scores:                            # one table per group; adding a group recompu
       - image_embedding            # for `duplicates: {semantic: {}}`
     pool: {unit_rows: 64}          # uses all GPUs, or else all cores
 
-duplicates: {}                     # exact and perceptual; the largest image is kept
+duplicates: {}                     # exact and perceptual; the largest that passes the rules stays
 
 decide:
   rules:                           # applied in order; a new threshold needs seconds, not a GPU
-    - {name: small, keep: "least(width, height) >= 256"}
+    - name: small                  # also before img2dataset has enlarged the image
+      keep: >-
+        least(width, height, (metadata ->> 'original_width')::INT,
+        (metadata ->> 'original_height')::INT) >= 256
     - {name: blurred, keep: "clarity > 0.3"}
     - {name: copy, keep: "NOT (exact_duplicate OR perceptual_duplicate)"}
+    # - {name: placeholder, keep: "perceptual_group_captions < 20"}     # such as "image removed"
     - {name: aesthetic, keep: "aesthetic > 4.3"}
     - {name: wrong_caption, keep: "caption IS NULL OR caption_similarity > $caption_threshold"}
   # balance: {cap: 10000}          # at most this many images per topic

@@ -12,6 +12,7 @@ sources:
 
 clips:
   shots: {}                        # cut videos where the scene changes; null keeps them whole
+  probe: {crop_bars: true}         # remove black bars from all frames
 
 encoder:                           # a hub id or a folder
   model: google/siglip2-base-patch16-224       # 1.5 GB, downloaded once

@@ -8,13 +8,15 @@ import csv
 import io
 import itertools
 import re
+import sys
 from collections.abc import Iterator
 from typing import Any, BinaryIO
 
 import pyarrow as pa
 
 from nextscale.infra.store.storage import Storage
-from nextscale.pipelines.sources.formats.file_types import find_tables
+from nextscale.pipelines.sources.compressed import Unpacked, compression_of
+from nextscale.pipelines.sources.formats.file_types import find_tables, piece_bytes, table_suffix
 from nextscale.pipelines.sources.formats.metadata import UTF16_MARKS, caption_column
 from nextscale.pipelines.sources.formats.parquet import index_row
 from nextscale.pipelines.sources.formats.parquet_schema import (
@@ -29,7 +31,6 @@ from nextscale.pipelines.sources.source import Entry, File, Source
 MAX_CELL_CHARS = 16 << 20  # rows of Panda-70M have the captions of a whole video
 AHEAD_BYTES = 4 << 20  # of a table in an object store
 PIECE_BYTES = 128 << 20  # what a worker indexes at a time
-MAX_PIECES = 16  # of a file, because finding the rows of a piece requires all rows before them
 
 _NUMBER = re.compile(r"-?(?:0|[1-9]\d{0,15})(\.\d+)?(?:[eE][-+]?\d{1,2})?")
 
@@ -39,18 +40,23 @@ def list_entries(source: Source, files: list[File]) -> list[Entry]:
     tables = find_tables(source, files, "csv", "tsv")
     if tables:
         uri = min([table for table in tables if table.size_bytes] or tables).uri
-        with source.storage.open(uri, AHEAD_BYTES) as file:
+        with _open(source.storage, uri) as file:
             header = next(read_cells(file, uri), [])
         _find_columns(source, uri, header)
     return [
         table._replace(start=start)
         for table in tables
-        for start in range(0, table.size_bytes or 1, _piece_bytes(table.size_bytes))
+        for start in range(0, table.size_bytes or 1, _piece_bytes(table.uri, table.size_bytes))
     ]
 
 
-def _piece_bytes(size_bytes: int) -> int:
-    return max(PIECE_BYTES, -(-size_bytes // MAX_PIECES))
+def _piece_bytes(uri: str, size_bytes: int) -> int:
+    return sys.maxsize if compression_of(uri) else piece_bytes(size_bytes, PIECE_BYTES)
+
+
+def _open(storage: Storage, uri: str) -> BinaryIO:
+    file = storage.open(uri, AHEAD_BYTES)
+    return io.BufferedReader(file) if isinstance(file, Unpacked) else file
 
 
 def index(source: Source, storage: Storage, entries: pa.Table) -> Iterator[dict[str, Any]]:
@@ -58,8 +64,8 @@ def index(source: Source, storage: Storage, entries: pa.Table) -> Iterator[dict[
     for entry in entries.select(["uri", "start", "size_bytes"]).to_pylist():
         uri, start = entry["uri"], entry["start"]
         try:
-            with storage.open(uri, AHEAD_BYTES) as file:
-                stop = start + _piece_bytes(entry["size_bytes"])
+            with _open(storage, uri) as file:
+                stop = start + _piece_bytes(uri, entry["size_bytes"])
                 yield from _index_piece(source, uri, file, start, stop)
         except MISSING as error:
             type_ = explain_missing(uri, error)["type"]
@@ -104,7 +110,7 @@ def read_cells(file: BinaryIO, uri: str) -> Iterator[list[str]]:
         lines = io.StringIO(file.read().decode("utf-16", "replace"), newline="")
     header = next(lines, "").removeprefix("\ufeff")
     # Excel writes semicolons in many countries.
-    delimiter = "\t" if uri.lower().endswith(".tsv") else max(",;\t|", key=header.count)
+    delimiter = "\t" if table_suffix(uri) == "tsv" else max(",;\t|", key=header.count)
     lines = itertools.chain([header], lines)
     rows = csv.reader(lines, delimiter=delimiter, skipinitialspace=True)
     if delimiter == "\t" and "://" in header:  # Conceptual Captions: no header, and no quotes

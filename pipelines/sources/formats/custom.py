@@ -14,8 +14,8 @@ from nextscale.infra import config
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.plugins import Plugin, wrap_error
 from nextscale.operators.text.text_probe import TextError
-from nextscale.pipelines.sources.formats.jsonl import sample_bytes
 from nextscale.pipelines.sources.formats.metadata import check_text, to_json
+from nextscale.pipelines.sources.formats.row_content import sample_bytes
 from nextscale.pipelines.sources.source import Entry, Source, failure, sample_row
 
 

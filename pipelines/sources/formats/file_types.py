@@ -3,24 +3,29 @@
 import re
 from collections.abc import Iterable
 
-from nextscale.infra.store.storage import Storage
-from nextscale.pipelines.sources.source import Entry, File, Source
+from nextscale.pipelines.sources.compressed import compression_of, is_packed
+from nextscale.pipelines.sources.source import MEDIA, Entry, File, Source
 
 # Names with a dot (but not ``./a.jpg``), and what macOS, Synology, Windows, Spark and Delta add.
 _HIDDEN = re.compile(
     r"(^|/)(\.(?!\.?/)|(__MACOSX|@eaDir|#recycle|\$RECYCLE\.BIN|_temporary|_delta_log)/)"
 )
-# gzip, Zstandard, bzip2, xz, ZIP
-_COMPRESSED = re.compile(rb"\x1f\x8b\x08|\x28\xb5\x2f\xfd|BZh[1-9]1AY|\xfd7zXZ|PK\x03\x04")
+_COMPRESSED = re.compile(
+    rb"(?P<gz>\x1f\x8b\x08)|(?P<zst>\x28\xb5\x2f\xfd)|(?P<bz2>BZh[1-9]1AY)|(?P<xz>\xfd7zXZ)"
+    rb"|(?P<zip>PK\x03\x04)"
+)
+TABLES = {  # the extensions of the files of each kind, without those of their compression
+    "webdataset": ("tar",),
+    "parquet": ("parquet", "pq", "arrow"),
+    "jsonl": ("jsonl", "ndjson", "json"),
+    "csv": ("csv", "tsv"),
+}
+MAX_PIECES = 16  # of a file in which finding the rows of a piece requires all rows before them
+LARGE_BYTES = 16 << 20  # of a compressed file that forms a part of its own
 # What to do if a source only contains files with these extensions.
 _FIXES = {
-    "tar": "set `kind: webdataset`",
-    "parquet": "set `kind: parquet`",
-    "csv": "set `kind: csv`",
-    "tsv": "set `kind: csv`",
-    "arrow": "convert them with `datasets.load_from_disk(FOLDER).to_parquet(FILE)`",
     "tfrecord": "write tars instead (`output_format=webdataset` of img2dataset)",
-} | dict.fromkeys("gz tgz zst bz2 xz txz lz4 zip 7z rar".split(), "unpack the compressed files")
+} | dict.fromkeys("txz lz4 zip 7z rar".split(), "unpack the compressed files")
 
 
 def split_name(uri: str) -> tuple[str, str]:
@@ -38,25 +43,32 @@ def is_hidden(uri: str) -> bool:
     return _HIDDEN.search(uri) is not None
 
 
-def find_files(storage: Storage) -> list[File]:
-    """Return all files that are not hidden, sorted by uri."""
-    return [File(*file) for file in storage.find() if not is_hidden(file[0])]
+def table_suffix(uri: str) -> str:
+    """Return the extension of a file's content: ``jsonl`` for ``a.jsonl.gz``."""
+    stem, suffix = split_name(uri)
+    return "tar" if suffix == "tgz" else split_name(stem)[1] if compression_of(uri) else suffix
 
 
 def find_tables(source: Source, files: list[File], *suffixes: str) -> list[Entry]:
-    """Return the files with these extensions. Raises ValueError if they are compressed."""
-    found = (file for file in files if split_name(file.uri)[1] in suffixes)
-    tables = [Entry(uri, (), size, f"{size}|{version}") for uri, size, version in found]
-    pattern = rf"\.({'|'.join(suffixes)})\.(gz|zst|bz2|xz|lz4|zip)$"
-    packed = [uri for uri, *_ in files if re.search(pattern, uri, re.IGNORECASE)]
-    if not packed and tables and tables[0].size_bytes:
-        start = source.storage.read(tables[0].uri, 0, 7)
-        packed = [tables[0].uri] * bool(_COMPRESSED.match(start))
-    if packed:
-        raise ValueError(
-            f"{packed[0]} is compressed and cannot be read by range: unpack to .{suffixes[0]}"
-        )
+    """Return the files with these extensions, also compressed ones.
+
+    Raises ValueError if the name of the first one does not state its compression.
+    """
+    tables = [
+        Entry(uri, (), size, f"{size}|{version}", is_large=is_packed(uri) and size > LARGE_BYTES)
+        for uri, size, version in files
+        if table_suffix(uri) in suffixes
+    ]
+    for uri, _, size, *_ in tables[:1]:
+        is_plain = size and not is_packed(uri) and table_suffix(uri) != "zip"
+        if is_plain and (match := _COMPRESSED.match(source.storage.read(uri, 0, 7))):
+            raise ValueError(f"{uri} is compressed: rename it to {uri}.{match.lastgroup}")
     return tables
+
+
+def piece_bytes(size_bytes: int, min_bytes: int) -> int:
+    """Return the size of the pieces of a file that can only be read from its start."""
+    return max(min_bytes, -(-size_bytes // MAX_PIECES))
 
 
 def describe_files(files: Iterable[File]) -> str:
@@ -73,9 +85,15 @@ def describe_files(files: Iterable[File]) -> str:
     return ": " * bool(texts) + ", ".join(texts + more)
 
 
-def find_fix(files: Iterable[File]) -> str:
-    """Return what to do with a source that only contains these files."""
-    suffixes = {split_name(file.uri)[1] for file in files}
-    return next(
-        (_FIXES[s] for s in _FIXES if s in suffixes), "check `path` and `kind`, or convert them"
-    )
+def find_fix(media: str, files: Iterable[File]) -> str:
+    """Return how a source of these media can read the largest of these files."""
+    for file in sorted(files, key=lambda file: -file.size_bytes):
+        suffix = table_suffix(file.uri)
+        for kind, suffixes in TABLES.items():
+            if suffix in suffixes and media in MEDIA[kind]:
+                return f"set `kind: {kind}`"
+        if suffix == "zip" and media == "image":
+            return "set `kind: folder`"
+        if fix := _FIXES.get(split_name(file.uri)[1]):
+            return fix
+    return "check `path` and `kind`, or convert them"

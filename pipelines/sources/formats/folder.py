@@ -20,7 +20,7 @@ from nextscale.pipelines.sources.formats.metadata import (
     read_sidecar,
 )
 from nextscale.pipelines.sources.formats.video_rows import clip_key
-from nextscale.pipelines.sources.media import MAX_FILE_BYTES
+from nextscale.pipelines.sources.media import MAX_FILE_BYTES, zip_problem
 from nextscale.pipelines.sources.source import Entry, File, Source, failure, sample_row
 
 IMAGES = frozenset(
@@ -59,7 +59,7 @@ def list_entries(source: Source, files: list[File]) -> list[Entry]:
         stem, suffix = split_name(file.uri)
         if stem.endswith(_MASKS):
             continue
-        if suffix in suffixes:
+        if suffix in suffixes or (suffix == "zip" and source.media == "image"):  # a refused one
             media.append(file)
         elif not file.size_bytes:
             continue  # pipes would block
@@ -120,7 +120,9 @@ def index(source: Source, storage: Storage, entries: pa.Table) -> Iterator[dict[
             for name in entry["sidecars"] or ()
         ]
         values = {"offset": 0, "length": entry["size_bytes"]} | combine(notes)
-        if source.media == "image" and entry["size_bytes"] > MAX_FILE_BYTES:
+        if split_name(uri)[1] == "zip":
+            values["error"] = zip_problem(source, uri)
+        elif source.media == "image" and entry["size_bytes"] > MAX_FILE_BYTES:
             message = f"{uri} has {entry['size_bytes']:,} bytes"
             values["error"] = failure("index", "too_large", message)
         yield sample_row(source, clip_key(uri, source.video_stream), uri, **values)

@@ -20,7 +20,7 @@ from nextscale.pipelines.sources.formats.jsonl import parse_object
 from nextscale.pipelines.sources.formats.metadata import Note, caption_column, read_sidecar
 from nextscale.pipelines.sources.formats.parquet import explain
 from nextscale.pipelines.sources.formats.parquet_rows import UNREADABLE, iterate_rows
-from nextscale.pipelines.sources.media import MISSING, file_version
+from nextscale.pipelines.sources.media import MISSING
 from nextscale.pipelines.sources.source import File, Source
 
 NAMES = ("metadata.csv", "metadata.jsonl", "metadata.parquet")
@@ -39,7 +39,7 @@ def nearest(tables: Mapping[str, File], uri: str) -> list[File]:
 def note_of(source: Source, storage: Storage, table: str, uri: str) -> Note:
     """Return the caption and the metadata of the file ``uri``."""
     try:
-        rows = _read_rows(source, storage, table, file_version(storage, table))
+        rows = _read_rows(source, storage, table, source.storage.version(table))
     except MISSING as error:
         return Note(problem=f"{table}: {error}")
     row = rows.get(_normalize(posixpath.relpath(uri, posixpath.dirname(table) or ".")))

@@ -1,62 +1,120 @@
-"""JSON Lines: a text, an instruction, a chat, a web document or a video's span per line.
+"""JSON Lines and JSON arrays: a text, a chat, a document or a video's span per line or item.
 
-Files may have any size. They are listed in pieces of `PIECE_BYTES`, so that many workers index a
-large file. A line belongs to the piece that contains its first byte. A sample's key is
-``<file>#<byte>``, the offset of its line. Blank lines, a byte order mark and CRLF are ignored.
+Files may have any size. They are listed in pieces, so that many workers index a large file. A line
+belongs to the piece that contains its first byte. A sample's key is ``<file>#<byte>``, the offset
+of its line, after decompression. Blank lines, a byte order mark and CRLF are ignored.
 """
 
-import json
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from typing import Any
 
 import pyarrow as pa
 
 from nextscale.infra.store.storage import Storage
 from nextscale.operators.text.text_probe import TextError
-from nextscale.pipelines.sources.formats.file_types import find_tables
+from nextscale.pipelines.sources.compressed import AHEAD_BYTES, is_packed
+from nextscale.pipelines.sources.formats.file_types import (
+    LARGE_BYTES,
+    find_tables,
+    piece_bytes,
+    table_suffix,
+)
+from nextscale.pipelines.sources.formats.json_records import (
+    ARRAY,
+    START_BYTES,
+    BrokenArrayError,
+    iterate_records,
+)
 from nextscale.pipelines.sources.formats.metadata import parse_json, to_json
+from nextscale.pipelines.sources.formats.row_content import content_columns, sample_bytes
 from nextscale.pipelines.sources.formats.video_rows import failed_row, video_rows
 from nextscale.pipelines.sources.media import MISSING, explain_missing
 from nextscale.pipelines.sources.source import Entry, File, Source, failure, sample_row
 
 PIECE_BYTES = 8 << 20  # what a worker indexes at a time
 MAX_LINE_BYTES = 8 << 20  # several books; a file with longer lines is damaged
+LARGE_PIECE_BYTES = 32 << 20  # the minimum for arrays and compressed files
 
 _MARK = b"\xef\xbb\xbf"
-_NOT_LINES = re.compile(rb"(\xef\xbb\xbf)?\s*(\[|\{\s*\n)")  # an array or a long object
-_SHAREGPT = {"human": "user", "gpt": "assistant"}
+_LONG_OBJECT = re.compile(rb"(\xef\xbb\xbf)?\s*\{\s*\n")  # such as the description of a dataset
 
 
 def list_entries(source: Source, files: list[File]) -> list[Entry]:
-    """Return the pieces of all JSONL files. Raises ValueError for arrays and compressed files."""
+    """Return the pieces of all files. Raises ValueError if they are neither lines nor arrays."""
     tables = find_tables(source, files, "jsonl", "ndjson")
-    tables = tables or find_tables(source, files, "json")  # often written by `Dataset.to_json`
-    for uri, _, size, *_ in tables[:1]:
-        if size and _NOT_LINES.match(source.storage.read(uri, 0, 100)):
-            command = f"jq -c '.[]' {uri} > lines.jsonl"
-            raise ValueError(f"{uri} is not JSON Lines: convert an array with `{command}`")
-    return [
-        table._replace(version=f"{table.version}|{start}", start=start)
-        for table in tables
-        for start in range(0, max(table.size_bytes, 1), PIECE_BYTES)
+    for table, start in zip(tables, _read_starts(source, tables[:1]), strict=False):
+        if ARRAY.match(start) or _LONG_OBJECT.match(start):
+            raise _not_lines(table.uri, start)
+    if tables:
+        return [piece for table in tables for piece in _pieces(table, is_packed(table.uri))]
+    tables = find_tables(source, files, "json")  # lines if `Dataset.to_json` has written them
+    starts = _read_starts(source, tables)
+    pieces = [
+        piece
+        for table, start in zip(tables, starts, strict=True)
+        if not _LONG_OBJECT.match(start)
+        for piece in _pieces(table, is_packed(table.uri) or bool(ARRAY.match(start)))
     ]
+    if tables and not pieces:
+        raise _not_lines(tables[0].uri, starts[0])
+    return pieces
+
+
+def _read_starts(source: Source, tables: list[Entry]) -> list[bytes]:
+    paths = [source.storage.path(table.uri) for table in tables]
+    starts = source.storage.read_ranges(paths, [0] * len(paths), [START_BYTES] * len(paths))
+    return [start if isinstance(start, bytes) else b"" for start in starts]
+
+
+def _not_lines(uri: str, start: bytes) -> ValueError:
+    if ARRAY.match(start):
+        return ValueError(f"{uri} is a JSON array: rename it to .json")
+    command = f"jq -c '.NAME[]' {uri} > rows.jsonl"
+    return ValueError(f"{uri} is one JSON object: if NAME is its list of rows, use `{command}`")
+
+
+def _pieces(table: Entry, is_sequential: bool) -> Iterator[Entry]:
+    step = piece_bytes(table.size_bytes, LARGE_PIECE_BYTES) if is_sequential else PIECE_BYTES
+    is_large = is_sequential and table.size_bytes > LARGE_BYTES
+    for start in range(0, max(table.size_bytes, 1), step):
+        yield table._replace(version=f"{table.version}|{start}", start=start, is_large=is_large)
 
 
 def index(source: Source, storage: Storage, entries: pa.Table) -> Iterator[dict[str, Any]]:
-    """Yield the rows of `samples` for all lines of these pieces."""
+    """Yield the rows of `samples` for all lines or items of these pieces."""
     for entry in entries.to_pylist():
         uri, start = entry["uri"], entry["start"]
         try:
-            for offset, line in lines_of(storage, uri, start, entry["size_bytes"]):
+            for offset, line in _records(storage, uri, start, entry["size_bytes"]):
                 if line is None:
                     message = f"the line is longer than {MAX_LINE_BYTES:,} bytes"
                     yield _row(source, uri, offset, error=failure("index", "too_long", message))
                 elif line.removeprefix(_MARK).strip():
                     yield from _index_line(source, uri, offset, line)
+        except BrokenArrayError as error:
+            problem = failure("index", "bad_json", f"{uri}: {error}: the rest is not read")
+            yield sample_row(source, f"{uri}#broken", uri, offset=start, error=problem)
         except MISSING as error:
             problem = explain_missing(uri, error, "index")
             yield sample_row(source, f"{uri}#missing-{start}", uri, offset=start, error=problem)
+
+
+def _records(
+    storage: Storage, uri: str, start: int, size_bytes: int
+) -> Iterator[tuple[int, bytes | None]]:
+    is_json = table_suffix(uri) == "json" and size_bytes > 0
+    if not is_json and not is_packed(uri):
+        yield from lines_of(storage, uri, start, size_bytes)
+        return
+    with storage.open(uri, AHEAD_BYTES) as file:
+        is_array = is_json and bool(ARRAY.match(file.read(START_BYTES)))
+        if is_array or is_packed(uri):
+            file.seek(0)
+            stop = start + piece_bytes(size_bytes, LARGE_PIECE_BYTES)
+            yield from iterate_records(file, is_array, start, stop, MAX_LINE_BYTES)
+        else:
+            yield from lines_of(storage, uri, start, size_bytes)
 
 
 def lines_of(
@@ -112,7 +170,8 @@ def _index_line(source: Source, uri: str, offset: int, line: bytes) -> Iterator[
     try:
         values = parse_object(line)
         sample_bytes(source, values)
-        others = {k: v for k, v in values.items() if k not in source.media_columns}
+        content = content_columns(source, values)
+        others = {name: value for name, value in values.items() if name not in content}
         row["metadata"] = to_json(others)
     except TextError as error:
         row["error"] = failure("index", error.type, f"byte {offset:,}: {error}")
@@ -134,116 +193,6 @@ def parse_object(line: bytes) -> dict[str, Any]:
     if not isinstance(values, dict):
         raise TextError("bad_json", f"the line is {type(values).__name__}, expected an object")
     return values
-
-
-def sample_bytes(source: Source, values: Mapping[str, Any]) -> bytes:
-    """Return the text of a row as one JSON object, as `operators.text.text_probe` expects it.
-
-    For a web document, the object is {"texts": [...], "images": [...]}. Both lists have the same
-    length, and each item is a text or null. Raises TextError for a row without text. Operators
-    check the roles, contents and images.
-    """
-    if source.media == "web":
-        return _document_bytes(source, values)
-    messages, prompt, response, text = (values.get(name) for name in source.text_columns)
-    sample: dict[str, Any]
-    if messages is not None:
-        sample = {"messages": _messages(messages)}
-    elif prompt is not None and response is not None:
-        task_input = values.get(source.input_column)
-        has_input = source.input_column != source.prompt_column and isinstance(task_input, str)
-        if has_input and task_input and isinstance(prompt, str):
-            prompt = f"{prompt}\n{task_input}"
-        question = [{"role": "user", "content": prompt}] if isinstance(prompt, str) else prompt
-        answer = {"role": "assistant", "content": response}
-        answers = response if isinstance(response, list) else [answer]  # TRL writes lists
-        sample = {"messages": _messages(question) + _messages(answers)}
-    elif text is not None:
-        sample = {"text": text}
-    else:
-        names = ", ".join(source.text_columns)
-        raise TextError(
-            "no_text",
-            f"the row has no messages, no prompt with response, and no text: {names}. Set "
-            f"`text_column` or the others to some of {', '.join(values)[:100]}",
-        )
-    return _to_json(sample)
-
-
-def _to_json(sample: Mapping[str, Any]) -> bytes:
-    try:
-        return json.dumps(sample, ensure_ascii=False).encode("utf-8")
-    except UnicodeEncodeError:
-        raise TextError("bad_text", "the text contains half a surrogate pair") from None
-
-
-def _document_bytes(source: Source, values: Mapping[str, Any]) -> bytes:
-    if source.texts_column not in values and "text_list" in values and "image_info" in values:
-        values = _parse_mmc4(source, values["text_list"], values["image_info"])
-    lists = []
-    for name in (source.texts_column, source.images_column):
-        value = values.get(name)
-        if value is None:
-            names = ", ".join(values)[:100]
-            raise TextError("no_document", f"the row has no `{name}`, but {names}")
-        if not isinstance(value, list) or any(not isinstance(v, str | None) for v in value):
-            raise TextError("bad_document", f"`{name}` is not a list of texts and nulls")
-        lists.append(value)
-    texts, images = lists
-    if len(texts) != len(images):
-        counts = f"{len(texts)} texts and {len(images)} images"
-        raise TextError("bad_document", f"the lists have different lengths: {counts}")
-    return _to_json({"texts": texts, "images": images})
-
-
-def _parse_mmc4(source: Source, texts: Any, images: Any) -> dict[str, list[str | None]]:
-    """Return both lists of a document of MMC4 (W. Zhu et al., arXiv:2304.06939).
-
-    Each image is placed before the sentence that it was matched to. Raises TextError.
-    """
-    try:
-        places = sorted((image["matched_text_index"], image["raw_url"]) for image in images)
-        parts: list[tuple[str | None, str | None]] = []
-        for number, text in enumerate(texts):
-            parts += [(None, url) for place, url in places if place == number]
-            parts.append((text, None))
-    except (KeyError, TypeError):
-        message = "`image_info` is not a list with `matched_text_index` and `raw_url`"
-        raise TextError("bad_document", message) from None
-    return {
-        source.texts_column: [text for text, _ in parts],
-        source.images_column: [url for _, url in parts],
-    }
-
-
-def _messages(value: Any) -> list[dict[str, Any]]:
-    """Return messages as a list of {role, content}, also from {from, value} (ShareGPT) or JSON."""
-    if isinstance(value, str):
-        try:
-            value = parse_json(value)
-        except ValueError as error:
-            raise TextError("bad_messages", f"the messages are not JSON: {error}") from None
-    if not isinstance(value, list):
-        raise TextError("bad_messages", f"the messages are {type(value).__name__}, not a list")
-    messages = []
-    for number, message in enumerate(value):
-        if isinstance(message, str) and message.startswith("{"):  # from a column of type JSON
-            message = parse_object(message.encode())
-        if not isinstance(message, dict):
-            raise TextError("bad_messages", f"message {number} is {type(message).__name__}")
-        if message.get("tool_calls"):
-            raise TextError("bad_messages", f"message {number} calls tools: not supported")
-        role = message.get("role", message.get("from"))
-        if isinstance(role, str):
-            role = _SHAREGPT.get(role.lower(), role.lower())
-        content = message.get("content", message.get("value"))
-        if isinstance(content, list):  # parts, such as {"type": "text", "text": "Hi"}
-            texts = [part.get("text") if isinstance(part, dict) else None for part in content]
-            content = "<image>" if None in texts else "".join(map(str, texts))
-        if isinstance(content, str) and "<image>" in content and "</image>" not in content:
-            raise TextError("bad_messages", f"message {number} contains an image: not supported")
-        messages.append({"role": role, "content": content})
-    return messages
 
 
 def read_rows(

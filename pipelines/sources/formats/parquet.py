@@ -1,31 +1,41 @@
-"""Parquet files: images and their URIs, texts and chats, web documents, tables of videos.
+"""Parquet and Arrow files: images and their URIs, texts and chats, web documents, tables of videos.
 
 An image is a file's bytes, also as base64 or in a struct with ``bytes``, or the URI of a file.
 """
 
 import binascii
+import json
 import re
 import sys
 from collections.abc import Iterator, Mapping
-from functools import lru_cache
-from typing import Any
+from functools import lru_cache, partial
+from typing import Any, BinaryIO
 
 import pyarrow as pa
 import pyarrow.parquet as pq
 
 from nextscale.infra.store.storage import Storage
 from nextscale.operators.text.text_probe import TextError
-from nextscale.pipelines.sources.formats.file_types import find_tables
-from nextscale.pipelines.sources.formats.jsonl import sample_bytes
+from nextscale.pipelines.sources.compressed import compression_of
+from nextscale.pipelines.sources.formats.file_types import TABLES, find_tables, table_suffix
 from nextscale.pipelines.sources.formats.metadata import split_caption, to_json
-from nextscale.pipelines.sources.formats.parquet_rows import UNREADABLE, GroupReader, iterate_rows
+from nextscale.pipelines.sources.formats.parquet_rows import (
+    UNREADABLE,
+    GroupReader,
+    arrow_batches,
+    arrow_rows,
+    iterate_batches,
+    iterate_rows,
+    open_arrow,
+)
 from nextscale.pipelines.sources.formats.parquet_schema import (
     Columns,
     WrongSchemaError,
     find_columns,
 )
+from nextscale.pipelines.sources.formats.row_content import sample_bytes
 from nextscale.pipelines.sources.formats.video_rows import failed_row, video_rows
-from nextscale.pipelines.sources.media import MISSING, explain_missing, file_version, read_ranges
+from nextscale.pipelines.sources.media import MISSING, explain_missing, read_ranges
 from nextscale.pipelines.sources.source import Entry, File, Source, failure, sample_row
 
 PIECE_BYTES = 32 << 20
@@ -38,22 +48,52 @@ _BASE64 = re.compile(
 )
 _URL_SAFE = str.maketrans("-_", "+/")  # TensorFlow writes this variant
 
+_CACHE = re.compile(r"(^|/)cache-\w+\.arrow$")  # copies that `Dataset.map` leaves behind
 _BUFFER_BYTES = 32 << 20  # per request; larger pages are read at once
 _MAX_DAMAGED = 100  # files, before a source is rejected
 
 
 def list_entries(source: Source, files: list[File]) -> list[Entry]:
-    """Return the Parquet files. Raises ValueError for a wrong schema."""
-    tables = find_tables(source, files, "parquet", "pq")
+    """Return the Parquet and Arrow files. Raises ValueError for a wrong schema."""
+    tables = find_tables(source, files, *TABLES["parquet"])
+    tables = [table for table in tables if not _CACHE.search(table.uri)]
+    for table in tables:
+        if compression_of(table.uri) and not _is_arrow(table.uri):
+            raise ValueError(f"{table.uri} is compressed and cannot be read by range: unpack it")
     if not tables:
         return []
-    uri, schema = _first_schema(source, sorted(tables))
-    step = PIECE_BYTES if find_columns(source, uri, schema).has_uris else sys.maxsize
+    try:
+        has_uris = find_columns(source, *_first_schema(source, sorted(tables))).has_uris
+    except WrongSchemaError as error:
+        raise WrongSchemaError(_advise_folders(source, tables) or str(error)) from None
     return [
         table._replace(start=start)
         for table in tables
+        for step in [PIECE_BYTES if has_uris and not _is_arrow(table.uri) else sys.maxsize]
         for start in range(0, max(table.size_bytes, 1), step)
     ]
+
+
+def _is_arrow(uri: str) -> bool:
+    return table_suffix(uri) == "arrow"
+
+
+def _advise_folders(source: Source, tables: list[Entry]) -> str | None:
+    """Return which subfolders to exclude, if only some of them have the right columns."""
+    firsts = {table.uri.partition("/")[0]: table for table in sorted(tables, reverse=True)}
+    wrong = []
+    for name in sorted(firsts) if len(firsts) <= _MAX_DAMAGED else ():
+        try:
+            find_columns(source, *_first_schema(source, [firsts[name]]))
+        except ValueError:
+            wrong.append(name)
+    if not 0 < len(wrong) < len(firsts):
+        return None
+    right = min(firsts.keys() - {*wrong})
+    return (
+        f"{', '.join(wrong)} does not have the columns of {source.media}s, but {right} has them: "
+        f"add `exclude: {json.dumps(wrong, ensure_ascii=False)}` to the source"
+    )
 
 
 def _first_schema(source: Source, tables: list[Entry]) -> tuple[str, pa.Schema]:
@@ -62,10 +102,12 @@ def _first_schema(source: Source, tables: list[Entry]) -> tuple[str, pa.Schema]:
     for table in tables[:_MAX_DAMAGED]:
         try:
             with source.storage.open(table.uri) as file:
-                return table.uri, pq.read_schema(file)
+                schema = open_arrow(file).schema if _is_arrow(table.uri) else pq.read_schema(file)
+                return table.uri, schema
         except UNREADABLE as error:
             message = explain(error, "index", table.uri)["message"]
-            problem = problem or f"{table.uri} is not a Parquet file ({message})"
+            kind = "an Arrow" if _is_arrow(table.uri) else "a Parquet"
+            problem = problem or f"{table.uri} is not {kind} file ({message})"
     raise ValueError(problem)
 
 
@@ -75,10 +117,23 @@ def index(source: Source, storage: Storage, entries: pa.Table) -> Iterator[dict[
         uri = entry["uri"]
         try:
             with storage.open(uri) as file:
-                yield from _index_file(source, entry, pq.ParquetFile(file))
+                if _is_arrow(uri):
+                    yield from _index_arrow(source, uri, file)
+                else:
+                    yield from _index_file(source, entry, pq.ParquetFile(file))
         except (WrongSchemaError, *UNREADABLE) as error:
             key = f"{uri}#broken{entry['start'] or ''}"
             yield sample_row(source, key, uri, error=explain(error, "index", uri))
+
+
+def _index_arrow(source: Source, uri: str, file: BinaryIO) -> Iterator[dict[str, Any]]:
+    columns = find_columns(source, uri, open_arrow(file).schema)
+    for number, values in enumerate(arrow_rows(file, _indexed(source, columns))):
+        yield from index_row(source, columns, uri, number, values)
+
+
+def _indexed(source: Source, columns: Columns) -> list[str]:
+    return columns.metadata + (columns.media if columns.has_uris or source.media == "video" else [])
 
 
 def _index_file(
@@ -86,10 +141,9 @@ def _index_file(
 ) -> Iterator[dict[str, Any]]:
     uri, size, start = entry["uri"], max(entry["size_bytes"], 1), entry["start"]
     columns = find_columns(source, uri, file.schema_arrow)
-    has_text = columns.has_uris
-    read = columns.metadata + (columns.media if has_text or source.media == "video" else [])
+    read = _indexed(source, columns)
     first, stop = 0, file.metadata.num_rows
-    if has_text:  # the piece's share of the rows
+    if columns.has_uris:  # the piece's share of the rows
         first, stop = (stop * min(byte, size) // size for byte in (start, start + PIECE_BYTES))
     for number, values in enumerate(iterate_rows(file, read, first, stop), first):
         yield from index_row(source, columns, uri, number, values)
@@ -144,7 +198,7 @@ def read_rows(
         by_file.setdefault(uri, {})[number] = i
     for uri, row_of in by_file.items():
         try:
-            version = file_version(storage, uri)
+            version = source.storage.version(uri)
             first = 0
             for group, count in enumerate(_group_rows(storage, uri, version)):
                 in_group = {n - first: i for n, i in row_of.items() if first <= n < first + count}
@@ -224,6 +278,8 @@ def image_of(value: Any) -> bytes | str:
 
 @lru_cache(maxsize=4)
 def _group_rows(storage: Storage, uri: str, version: str) -> list[int]:
+    if _is_arrow(uri):
+        return [sys.maxsize]
     with storage.open(uri) as file:
         metadata = pq.ParquetFile(file).metadata
         return [metadata.row_group(group).num_rows for group in range(metadata.num_row_groups)]
@@ -231,9 +287,14 @@ def _group_rows(storage: Storage, uri: str, version: str) -> list[int]:
 
 @lru_cache(maxsize=1)
 def _reader(source: Source, storage: Storage, uri: str, version: str, group: int) -> GroupReader:
+    if _is_arrow(uri):
+        stream = storage.open(uri, _BUFFER_BYTES)
+        columns = find_columns(source, uri, open_arrow(stream).schema).media
+        return GroupReader(partial(arrow_batches, stream, columns))
     # By default, pyarrow reads all columns of a row group completely, and ignores `buffer_size`.
     file = pq.ParquetFile(storage.open(uri), buffer_size=_BUFFER_BYTES, pre_buffer=False)
-    return GroupReader(file, group, find_columns(source, uri, file.schema_arrow).media)
+    columns = find_columns(source, uri, file.schema_arrow).media
+    return GroupReader(partial(iterate_batches, file, group, columns))
 
 
 def explain(

@@ -1,13 +1,13 @@
-"""Rows of Parquet files, read in chunks of limited size.
+"""Rows of Parquet and Arrow files, read in chunks of limited size.
 
 pandas and pyarrow write up to a million rows into a row group, which can exceed the memory. pyarrow
 cannot read a group with more than 2 GiB of nested bytes at once (apache/arrow#32723).
 """
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
-from typing import Any
+from typing import Any, BinaryIO
 
 import pyarrow as pa
 import pyarrow.parquet as pq
@@ -28,7 +28,7 @@ def iterate_rows(
         if number + (num_rows := file.metadata.row_group(group).num_rows) <= first:
             number += num_rows
             continue
-        for batch in _iterate_batches(file, group, columns):
+        for batch in iterate_batches(file, group, columns):
             if number >= stop:
                 return
             yield from _to_rows(batch[max(first - number, 0) : stop - number])
@@ -51,14 +51,38 @@ def _to_rows(batch: pa.RecordBatch) -> list[dict[str, Any] | None]:
         return [row]
 
 
+def open_arrow(file: BinaryIO) -> pa.RecordBatchReader:
+    """Open an Arrow file: a stream, as Hugging Face's `datasets` writes it, or a Feather file."""
+    is_feather, _ = file.read(6) == b"ARROW1", file.seek(0)
+    if not is_feather:
+        return pa.ipc.open_stream(file)
+    reader = pa.ipc.open_file(file)
+    batches = map(reader.get_batch, range(reader.num_record_batches))
+    return pa.RecordBatchReader.from_batches(reader.schema, batches)
+
+
+def arrow_batches(file: BinaryIO, columns: list[str]) -> Iterator[pa.RecordBatch]:
+    """Yield the batches of an Arrow file from its start."""
+    file.seek(0)
+    names = list(dict.fromkeys(column.removesuffix(".path") for column in columns))
+    for batch in open_arrow(file):
+        batch.validate(full=True)  # unlike Parquet, the format is not checked while it is read
+        yield batch.select(names)
+
+
+def arrow_rows(file: BinaryIO, columns: list[str]) -> Iterator[dict[str, Any] | None]:
+    """Yield the values of all rows of an Arrow file."""
+    return (row for batch in arrow_batches(file, columns) for row in _to_rows(batch))
+
+
 class GroupReader:
-    """Reads the rows of a row group in order. Only the last chunk remains in memory."""
+    """Reads a row group or an Arrow file in order. Only the last chunk remains in memory."""
 
     chunk: pa.RecordBatch  # the rows from `first`
     first: int
 
-    def __init__(self, file: "pq.ParquetFile", group: int, columns: list[str]) -> None:
-        self.file, self.group, self.columns = file, group, columns
+    def __init__(self, read_chunks: Callable[[], Iterator[pa.RecordBatch]]) -> None:
+        self.read_chunks = read_chunks
         self._restart()
 
     def find(self, row: int) -> tuple[pa.RecordBatch, int]:
@@ -81,12 +105,13 @@ class GroupReader:
     def _restart(self) -> None:
         self.first = 0
         self.chunk = _NO_ROWS
-        self.chunks = _iterate_batches(self.file, self.group, self.columns)
+        self.chunks = self.read_chunks()
 
 
-def _iterate_batches(
+def iterate_batches(
     file: "pq.ParquetFile", group: int, columns: list[str]
 ) -> Iterator[pa.RecordBatch]:
+    """Yield the rows of a row group in chunks."""
     metadata = file.metadata.row_group(group)
     chunks = (metadata.column(i) for i in range(metadata.num_columns))
     sizes = [c.total_uncompressed_size for c in chunks if c.path_in_schema.split(".")[0] in columns]

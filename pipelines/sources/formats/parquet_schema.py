@@ -6,7 +6,9 @@ from typing import NamedTuple
 
 import pyarrow as pa
 
+from nextscale.pipelines.sources.formats.messages import chat_columns
 from nextscale.pipelines.sources.formats.metadata import caption_column
+from nextscale.pipelines.sources.formats.row_content import content_columns, context_columns
 from nextscale.pipelines.sources.source import Source
 
 # What datasets call the column of images or their URLs, in order of preference.
@@ -36,6 +38,7 @@ def find_columns(source: Source, uri: str, schema: pa.Schema) -> Columns:
         "image": _image_columns,
         "video": _video_columns,
         "text": _text_columns,
+        "conversation": _text_columns,
         "web": _document_columns,
     }
     source = _find_images(source, schema.names)
@@ -52,7 +55,11 @@ def find_columns(source: Source, uri: str, schema: pa.Schema) -> Columns:
                 f"{uri}: column `{source.caption_column}` is {type_}, expected text: set "
                 f"`caption_column` to one of {', '.join(texts) or '(no column contains texts)'}"
             )
-    others = [field for field in schema if field.name not in source.media_columns]
+    content: Sequence[str] = source.media_columns
+    if source.media not in ("image", "video"):
+        content = content_columns(source, schema.names)
+        media = list(dict.fromkeys([*media, *context_columns(source, schema.names)]))
+    others = [field for field in schema if field.name not in content]
     metadata = [field.name for field in others if _is_metadata(field.type)]
     has_uris = source.media == "image" and bool(media) and is_text(schema.field(media[0]).type)
     return Columns(media, caption, metadata, has_uris)
@@ -91,22 +98,21 @@ def _image_columns(source: Source, uri: str, schema: pa.Schema) -> list[str]:
 
 
 def _text_columns(source: Source, uri: str, schema: pa.Schema) -> list[str]:
-    names = [name for name in source.text_columns if name in schema.names]
-    pair = {source.prompt_column, source.response_column}
-    if not ({source.messages_column, source.text_column} & {*names} or pair <= {*names}):
+    chat = chat_columns(source, schema.names)
+    if not chat and source.text_column not in schema.names:
+        text = "`text_column`, " if source.media == "text" else ""
         raise WrongSchemaError(
-            f"{uri} has none of the columns {', '.join(source.text_columns)}: set `text_column`, "
+            f"{uri} has none of the columns {', '.join(source.text_columns)}: set {text}"
             "`messages_column`, or `prompt_column` and `response_column`, to some of "
             + ", ".join(schema.names)
         )
-    for name in names:
+    for name in (name for name in (*source.text_columns, *chat) if name in schema.names):
         type_ = schema.field(name).type
         may_be_chat = name != source.text_column
         if not (is_text(type_) or (may_be_chat and _is_messages(type_))):
             expected = "text or a list of {role, content}" if may_be_chat else "text"
             raise WrongSchemaError(f"{uri}: column `{name}` is {type_}, expected {expected}")
-    has_input = pair <= {*names} and source.input_column in schema.names
-    return [*names, source.input_column] if has_input else names
+    return content_columns(source, schema.names)
 
 
 def _document_columns(source: Source, uri: str, schema: pa.Schema) -> list[str]:
@@ -115,7 +121,9 @@ def _document_columns(source: Source, uri: str, schema: pa.Schema) -> list[str]:
     for name in columns.values():
         type_ = schema.field(name).type
         item = _item(type_)
-        if item is None or not is_text(item):
+        is_json = is_bytes(type_) or is_text(type_)
+        is_times = item is not None and name == source.images_column and pa.types.is_floating(item)
+        if not (is_json or is_times or (item is not None and is_text(item))):
             raise WrongSchemaError(f"{uri}: column `{name}` is {type_}, expected a list of texts")
     return list(columns.values())
 
@@ -180,7 +188,8 @@ def _is_messages(type_: pa.DataType) -> bool:
     if message is None or not pa.types.is_struct(message):  # `datasets` writes tool calls as JSON
         return message is not None and isinstance(_plain(type_).value_type, pa.JsonType)
     names = {field.name for field in message if is_text(field.type) or _item(field.type)}
-    return {"role", "content"} <= names or {"from", "value"} <= names
+    layouts = ("role", "content"), ("from", "value"), ("user", "assistant"), ("human", "assistant")
+    return any(names.issuperset(layout) for layout in layouts)
 
 
 def _is_caption(type_: pa.DataType) -> bool:

@@ -14,6 +14,7 @@ from contextlib import suppress
 from typing import Any, BinaryIO, cast
 
 from nextscale.infra.store.storage import Storage
+from nextscale.pipelines.sources.compressed import Unpacked
 from nextscale.pipelines.sources.media import MAX_FILE_BYTES, MISSING, explain_missing
 from nextscale.pipelines.sources.source import failure
 
@@ -59,7 +60,8 @@ class HeaderFile:
 
 def header_file(storage: Storage, file: BinaryIO) -> BinaryIO:
     """Return a file for `iterate_members` that reads little from an object store."""
-    return file if storage.is_local else cast(BinaryIO, HeaderFile(file))
+    is_direct = storage.is_local or isinstance(file, Unpacked)
+    return file if is_direct else cast(BinaryIO, HeaderFile(file))
 
 
 class _LimitedReader:

@@ -7,6 +7,7 @@ A sample may have several images with names, such as ``0001.input.jpg`` and ``00
 recipe's ``image_column`` selects one of them.
 """
 
+import os
 import posixpath
 import tarfile
 from collections.abc import Iterator
@@ -16,6 +17,7 @@ from typing import Any
 import pyarrow as pa
 
 from nextscale.infra.store.storage import Storage
+from nextscale.pipelines.sources.compressed import RefusedError, check_member, compression_of
 from nextscale.pipelines.sources.formats.file_types import find_tables, is_hidden
 from nextscale.pipelines.sources.formats.folder import suffixes_of
 from nextscale.pipelines.sources.formats.metadata import (
@@ -42,8 +44,12 @@ class _Field:
 
 
 def list_entries(source: Source, files: list[File]) -> list[Entry]:
-    """Return the tars. Raises ValueError for compressed tars."""
-    return find_tables(source, files, "tar")
+    """Return the tars. Raises ValueError for compressed tars of videos."""
+    tars = find_tables(source, files, "tar")
+    for tar in tars if source.media == "video" else ():
+        if compression_of(tar.uri):
+            raise ValueError(f"{tar.uri} is compressed, and decoders must seek: unpack it to .tar")
+    return tars
 
 
 def index(source: Source, storage: Storage, entries: pa.Table) -> Iterator[dict[str, Any]]:
@@ -59,7 +65,11 @@ def _index_tar(
     broken = None
     try:
         with storage.open(uri) as file:
+            if compression_of(uri):
+                size_bytes = file.seek(0, os.SEEK_END)
             for start, tar, member in iterate_members(header_file(storage, file)):
+                if compression_of(uri):
+                    check_member(member.name)
                 path = posixpath.normpath(member.name)  # `tar` may write a.jpg and ./a.txt
                 if is_hidden(path):
                     continue
@@ -72,6 +82,8 @@ def _index_tar(
                 elif suffix in SIDECARS:
                     note = _read_note(source, tar, member)
                     fields.setdefault(name, _Field()).notes[path] = note
+    except RefusedError as error:
+        samples, broken = {}, ("#refused", "bad_archive", str(error))
     except DAMAGED as error:
         broken = "#broken", "broken_tar", f"{error}: found {len(samples):,} samples"
     except MISSING as error:

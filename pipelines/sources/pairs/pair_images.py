@@ -3,16 +3,15 @@
 import io
 import posixpath
 from collections.abc import Sequence
-from functools import lru_cache
 from typing import Any
 
 import pyarrow as pa
-import pyarrow.compute as pc
 
 from nextscale.infra.image.pixels import DecodeError, decode
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.text.text_probe import TextError
+from nextscale.pipelines.sources.archives import find_members
 from nextscale.pipelines.sources.formats import parquet
 from nextscale.pipelines.sources.media import Errors, read_files
 from nextscale.pipelines.sources.source import Source, failure
@@ -39,7 +38,7 @@ def locate_images(
         [posixpath.normpath(posixpath.join(root, file["uri"])) for root in roots]
         for file, _, roots in named
     ]
-    members = _find_members(storage, archives, {p for paths in options for p in paths})
+    members = find_members(storage, archives, {p for paths in options for p in paths})
     numbers: dict[str, int] = {}  # by table: the root of its first file, as of all others
     for (file, table, _), paths in zip(named, options, strict=True):
         member = next((members[path] for path in paths if path in members), None)
@@ -50,24 +49,6 @@ def locate_images(
             exists = (i for i, path in enumerate(paths) if source.storage.exists(path))
             numbers[table] = next(exists, 0)
         file["uri"] = paths[numbers[table]]
-
-
-def _find_members(
-    storage: Storage, archives: TableRecord | None, paths: set[str]
-) -> dict[str, Place]:
-    """Return the places of those images that are in tars, by their path after unpacking."""
-    if archives is None or not archives.parts:
-        return {}
-    members = _read_members(storage, tuple(map(archives.path, range(len(archives.parts)))))
-    is_wanted = pc.is_in(members["key"], pa.array(sorted(paths), pa.string()))
-    return {row.pop("key"): row for row in members.filter(is_wanted).to_pylist()}
-
-
-@lru_cache(maxsize=1)
-def _read_members(storage: Storage, files: tuple[str, ...]) -> pa.Table:
-    """Return the images in tars. The next rows of the same source use them again."""
-    columns = ["key", "uri", "offset", "length"]
-    return pa.concat_tables(storage.read_table(file, columns) for file in files)
 
 
 def read_pairs(source: Source, rows: pa.Table, errors: Errors) -> list[list[bytes] | None]:

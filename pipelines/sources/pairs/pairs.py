@@ -19,7 +19,6 @@ from nextscale.pipelines.sources.formats.metadata import check_text, to_json
 from nextscale.pipelines.sources.formats.parquet_rows import UNREADABLE
 from nextscale.pipelines.sources.formats.tar_members import DAMAGED
 from nextscale.pipelines.sources.pair_columns import EditTurn
-from nextscale.pipelines.sources.archives import index_images, list_archives
 from nextscale.pipelines.sources.pairs.pair_records import PairImage, Record, read_records
 from nextscale.pipelines.sources.source import Entry, File, Source, failure, sample_row
 
@@ -28,7 +27,7 @@ ROOTS = "data.txt"
 
 
 def list_entries(source: Source, files: list[File]) -> list[Entry]:
-    """Return the tables, and the tars with their images. Raises ValueError for missing columns."""
+    """Return the tables. Raises ValueError for missing columns."""
     columns, roots = source.pair_columns, _read_roots(source.storage, files)
     entries = []
     for uri, size, version in files:
@@ -40,17 +39,7 @@ def list_entries(source: Source, files: list[File]) -> list[Entry]:
             Entry(uri, (ROOTS,) if roots else (), size, version, start)
             for start in range(0, max(size, 1), step)
         ]
-    archives = [e for e in list_archives(files) if not columns.is_table(e.uri)] if entries else []
-    return [*entries, *archives]
-
-
-def split_archives(source: Source, entries: Sequence[Entry]) -> tuple[list[Entry], list[Entry]]:
-    """Return the files with samples, and the tars with images to which they refer."""
-    if source.kind != "pairs":
-        return list(entries), []
-    is_table = source.pair_columns.is_table
-    tables = [entry for entry in entries if is_table(entry.uri)]
-    return tables, [entry for entry in entries if not is_table(entry.uri)]
+    return entries
 
 
 def _read_roots(storage: Storage, files: Sequence[File]) -> dict[str, str]:
@@ -68,9 +57,6 @@ def index(source: Source, storage: Storage, entries: pa.Table) -> Iterator[dict[
     """Yield the rows of `samples` for all records of these files."""
     for entry in entries.to_pylist():
         uri = entry["uri"]
-        if not source.pair_columns.is_table(uri):
-            yield from index_images(source, storage, (uri, *entry["sidecars"]))
-            continue
         root = _read_roots(storage, [File(ROOTS, 0, "")])[uri] if entry["sidecars"] else ""
         try:
             for place, record in read_records(source, storage, entry):

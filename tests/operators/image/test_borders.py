@@ -14,7 +14,7 @@ from PIL import Image
 
 from nextscale.infra.image.pixels import Pixels, decode, to_struct
 from nextscale.infra.schema import ERROR
-from nextscale.operators.image.borders import Borders, border_scores
+from nextscale.operators.image.borders import Bars, Borders, border_scores, find_bars
 
 NAMES = ["astronaut.png", "chelsea.png", "coffee.png", "rocket.jpg", "china.jpg", "flower.jpg"]
 COLOURS = [(0, 0, 0), (255, 255, 255), (200, 60, 30)]
@@ -223,3 +223,27 @@ def test_columns(images: dict[str, Pixels]) -> None:
     assert Borders()(table.slice(0, 1)).slice(0, 1).to_pylist() == batch.slice(0, 1).to_pylist()
     assert Borders()(table.slice(0, 0)).num_rows == 0
     assert pickle.loads(pickle.dumps(Borders())) == Borders()
+
+
+@pytest.mark.parametrize("sides", [(0.3, 0.3, 0, 0), (0, 0, 0.1, 0.1)])
+@pytest.mark.parametrize("colour", COLOURS[:2])
+def test_padding_is_cropped(images: dict[str, Pixels], sides, colour) -> None:
+    for name, rgb in images.items():
+        image = as_jpeg(padded(rgb, sides, colour)[0], 75)
+        bars = find_bars(image)
+        height, width, _ = bars.crop(image).shape
+        assert height / width == pytest.approx(rgb.shape[0] / rgb.shape[1], rel=0.03), name
+        assert Bars.parse(bars.geometry(*image.shape[:2])).box(*image.shape[:2]) == bars.box(
+            *image.shape[:2]
+        )
+
+
+def test_what_may_belong_to_an_image_is_not_cropped(images: dict[str, Pixels]) -> None:
+    rgb, red = images[NAMES[0]], np.full((100, 450, 3), COLOURS[2], np.uint8)
+    for image in (
+        padded(rgb, (0.2, 0, 0, 0), COLOURS[0])[0],  # the text of a meme may follow
+        padded(rgb, (0.2, 0.2, 0.2, 0.2), COLOURS[1])[0],  # a book on a white background
+        padded(rgb, (0.2, 0.2, 0, 0), COLOURS[2])[0],
+        padded(red, (1, 1, 0, 0), COLOURS[1])[0],  # a flag
+    ):
+        assert find_bars(image) == Bars()

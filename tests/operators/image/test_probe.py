@@ -40,6 +40,7 @@ def test_facts_of_real_images(photos: Path) -> None:
         "format": "JPEG",
         "width": 1411,
         "height": 1411,
+        "crop": None,
         "aspect": 1.0,
         "file_bytes": len(data),
         "bytes_per_pixel": pytest.approx(len(data) / 1411**2),
@@ -63,7 +64,7 @@ def test_bad_rows_get_their_error_and_nothing_else(photos: Path) -> None:
     expected = [None, "truncated", "empty", "unknown_format", "missing_bytes", None, "timeout"]
     assert types == expected
     assert [error["stage"] for error in found if error] == ["probe"] * 4 + ["fetch"]
-    for name in Probe.writes.names:
+    for name in {*Probe.writes.names} - {"crop"}:
         assert batch[name].is_valid().to_pylist() == [error is None for error in found]
     assert batch["sample_id"].to_pylist() == [f"{i:02d}" for i in range(7)]
 

@@ -71,3 +71,22 @@ def test_rows_without_words_and_failed_rows() -> None:
     ]
     empty = Minhash()(batch([]))
     assert (len(empty), empty.schema.field("error").type) == (0, ERROR_TYPE)
+
+
+def test_chats_are_compared_by_what_distinguishes_them() -> None:
+    def chat_similarity(*chats: tuple[str, str]) -> float:
+        samples = [
+            {"messages": [{"role": "user", "content": q}, {"role": "assistant", "content": a}]}
+            for q, a in chats
+        ]
+        rows = Minhash()(batch(samples))["minhash"].to_pylist()
+        return float(np.equal(*(np.frombuffer(row, np.uint16) for row in rows)).mean())
+
+    long = " ".join(f"rule{number}" for number in range(400))
+    good, bad = "The film was a delight.", "I left after ten minutes."
+    assert chat_similarity((f"{long} {good}", "Done."), (f"{long} {bad}", "Done.")) < 0.4
+    assert chat_similarity((f"{good} {long}", "Done."), (f"{bad} {long}", "Done.")) < 0.4
+    assert chat_similarity((long, good), (long, bad)) < 0.1
+    assert chat_similarity((good, long), (bad, long)) < 0.1
+    edited = long.replace("rule200", "other")
+    assert chat_similarity((long, long), (edited.upper(), edited)) > 0.85

@@ -162,3 +162,17 @@ def test_a_text_of_a_megabyte() -> None:
     long, single = probe({"text": "word " * 200_000}, {"text": "x" * 1_000_000})
     assert long["num_words"] == 200_000
     assert single["mean_word_chars"] == 1_000_000
+
+
+def test_formulas_and_code_are_no_repetition() -> None:
+    steps = [
+        f"Step {name} gives\n$$\nf(x) = \\frac{{x + {n}}}{{x - 1}}\n$$"
+        for n, name in enumerate("abcdef")
+    ]
+    brackets = [step.replace("$$\nf", "\\[\nf").replace("$$", "\\]") for step in steps]
+    functions = [f"int f{n}(int x{n})\n{{\n    return x{n};\n}}" for n in range(9)]
+    fenced = ["Run these lines.\n```", *["x = step(x)"] * 9, "```"]
+    for row in probe(*({"text": "\n".join(t)} for t in (steps, brackets, functions, fenced))):
+        assert row["repeated_line_share"] == row["repeated_5gram_share"] == 0
+    [spam] = probe({"text": "Buy it for $5 or $6 now!\n" * 9})
+    assert spam["repeated_line_share"] > 0.8

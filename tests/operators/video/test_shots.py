@@ -194,3 +194,20 @@ def test_identity_is_that_of_the_weights(assets: Path, tmp_path: Path) -> None:
     assert len(identities) == 1
     with pytest.raises(ValueError, match="cannot be loaded"):
         Shots(detector="transnetv2", weights=str(tmp_path / "none")).identity  # noqa: B018
+
+
+def test_a_long_pause_between_frames_is_not_the_end(photos: Path, tmp_path: Path) -> None:
+    """A screen recording has no frames while a slide stays."""
+    with av.open(str(tmp_path / "slides.mkv"), "w") as container:
+        stream = container.add_stream("h264", rate=FPS, width=128, height=72)
+        stream.codec_context.time_base = Fraction(1, FPS)
+        for number, name in enumerate(("china.jpg", "coffee.png", "rocket.jpg", "flower.jpg")):
+            rgb = decode((photos / name).read_bytes(), 72).rgb
+            for i in range(3 * FPS):
+                frame = av.VideoFrame.from_ndarray(np.ascontiguousarray(rgb), format="rgb24")
+                frame.pts = 95 * FPS * number + i
+                container.mux(stream.encode(frame))
+        container.mux(stream.encode(None))
+    made = Shots()(videos({"root": str(tmp_path), "uri": "slides.mkv"}))
+    assert made["duration_s"][0].as_py() == pytest.approx(288)
+    assert made["num_shots"][0].as_py() == 4

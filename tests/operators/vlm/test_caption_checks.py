@@ -52,6 +52,12 @@ def test_captions_pass(text: str) -> None:
         ("IMG_20240817_113052.JPG", ["file_name"]),
         ("Screenshot 2024-08-17 at 11.30.png", ["file_name"]),
         ("https://example.org/cat", ["file_name"]),
+        ("Our+cat+at+the+caf%C3%A9", ["encoded"]),
+        ("DSC_0042+%28edited%29", ["encoded"]),
+        ("OLYMPUS DIGITAL CAMERA", ["camera"]),
+        ("DSC_0042 (edited)", ["camera"]),
+        ("A black digital camera", []),
+        ("Salt+pepper on a table, 50%OFF", []),
     ],
 )
 def test_defects_are_named(text: str, expected: list[str]) -> None:

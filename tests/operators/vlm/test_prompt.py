@@ -9,11 +9,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from nextscale.infra.errors import ConfigError
+from nextscale.operators.metadata_fields import parse_metadata
 from nextscale.operators.vlm.prompt import (
     PROMPTS,
     columns_of,
     fill,
-    parse_metadata,
     read_prompt,
     without_variables,
 )

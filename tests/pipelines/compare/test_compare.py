@@ -20,6 +20,7 @@ LEFT = [{"name": "side", "keep": "contains(caption, 'left')"}]
 CHANGES = {
     "scores": [{"name": "files", "operators": ["perceptual_hash"]}],
     "hold_out": 0.15,
+    "duplicates.gate": "contains(caption, 'left')",  # must not hide copies of held-out images
     "tokenize.pool.workers": 1,
     "decide.rules": [{"name": "side", "keep": "NOT contains(caption, 'top')"}],
     "train.warmup_steps": 2,
@@ -192,6 +193,8 @@ def test_only_new_variants_are_trained_although_the_union_grows(comparison, fold
             "variant `other`: rule `side`: unknown column",
         ),
         ({"train.seed": 9}, {"measure": "fid"}, "measure is fid: choose one of all_right, colour"),
+        ({"train.seed": 9}, {"minimise": ["colur"]}, "minimise has colur: choose one of"),
+        ({"train.micro_batches": 5}, {"tokens": 9_000}, "train.micro_batches is 5: lower it"),
         ({"train.warmup_steps": 99}, {}, "train.warmup_steps is 99: raise `tokens`"),
     ],
 )
@@ -216,6 +219,8 @@ def test_mistakes_in_data_stop_before_any_training(
         ({"documents.level": 128, "tokenize.operator.level": 128}, {}, "set `measure: mmd`"),
         ({}, {"measure": "text_loss"}, "restrict_text_vocabulary"),
         ({"mix": {"demo": 1.0}}, {}, "whose sum is less than 1"),
+        ({"train": {"learning_rate": 1}}, {}, "write `train.learning_rate`"),
+        ({"mix": {"demo": [0.1, 0.2]}}, {}, "add more variants"),
         ({}, {"seeds": 1}, "seeds is 1"),
         ({}, {"token": 1}, "did you mean `tokens`"),
     ],

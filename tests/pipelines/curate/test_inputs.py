@@ -303,6 +303,7 @@ def test_scores_may_replace_a_missing_caption(tmp_path: Path, storage: Storage) 
         media=False,
         document=("d", "t2i"),
         scores=ScoreColumns(("ocr_text",), (ocr,)),
+        has_other_text=True,
     )
 
     def failed(kept: KeptInput) -> dict[str, str | None]:
@@ -311,7 +312,7 @@ def test_scores_may_replace_a_missing_caption(tmp_path: Path, storage: Storage) 
 
     names = [row["key"] for row in rows]
     assert failed(kept) == dict(zip(names, (None, None, "timeout", None), strict=True))
-    assert failed(replace(kept, scores=ScoreColumns())) == dict(
+    assert failed(replace(kept, has_other_text=False)) == dict(
         zip(names, (*types.values(), None), strict=True)
     )
     image = io.BytesIO()

@@ -250,6 +250,7 @@ def test_only_what_depends_on_a_change_runs_again(
     assert again(dataclasses.replace(recipe, documents=everything)) == ["documents/words"]
     decide = build(type(recipe.decide), {"rules": RULES[1:]})
     assert again(dataclasses.replace(recipe, decide=decide)) == [
+        "duplicates/words/exact",  # its representatives depend on the rules
         "decisions/words",
         "documents/words",
     ]

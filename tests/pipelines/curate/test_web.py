@@ -223,6 +223,7 @@ def test_only_what_depends_on_a_change_runs_again(
     assert again(recipe) == []
     decide = build(type(recipe.decide), {"rules": RULES[1:]})
     assert again(dataclasses.replace(recipe, decide=decide)) == [
+        "duplicates/pages/exact",  # its representatives depend on the rules
         "decisions/pages",
         "documents/pages",
     ]

@@ -115,7 +115,7 @@ def _duplicates(storage: Storage, made: Decided, kind: str) -> TableRecord:
     for number, part in enumerate(made.parts):
         ids = storage.read_table(part.place.samples.path(part.place.part))["sample_id"].to_pylist()
         copies = set(ids[3::3])
-        rows = [(id_, ids[0] if id_ in copies else id_, id_ not in copies) for id_ in ids]
+        rows = [(id_, ids[0] if id_ in copies else id_, id_ not in copies, 1, 1) for id_ in ids]
         columns = [list(column) for column in zip(*rows, strict=True)]
         file = f"part-{number:05d}.parquet"
         table = pa.Table.from_arrays([pa.array(c) for c in columns], schema=schema)

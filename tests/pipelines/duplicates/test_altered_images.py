@@ -11,7 +11,7 @@ from nextscale.infra.tables.records import load_record
 from nextscale.pipelines.decisions.columns import ScoredPart
 from nextscale.pipelines.decisions.decide import Decide, Decision
 from nextscale.pipelines.decisions.rules import Rule
-from nextscale.pipelines.duplicates.find import Duplicates, DuplicatesPhase
+from nextscale.pipelines.duplicates.find import Duplicates, DuplicatesPhase, Perceptual
 from nextscale.pipelines.sources.parts import dataset_parts
 
 UNUSUAL_NAME = 'evil <b>&amp;" \u202e name \U0001f469\u200d\U0001f680.png'
@@ -30,7 +30,9 @@ def test_one_image_of_each_group_is_kept(curated):
     samples = load_record(storage, "samples/some")
     scores = load_record(storage, "scores/some/heuristics")
     keys = read_column(storage, samples, "key")
-    config = Duplicates(prefer=("width * height", "clarity"))
+    config = Duplicates(
+        prefer=("width * height", "clarity"), perceptual=Perceptual(max_difference=None)
+    )
     parts = tuple(
         ScoredPart(part, (scores,)) for part in dataset_parts(curated.sources, (samples,))
     )
@@ -112,6 +114,8 @@ def test_recall_of_each_alteration(benchmark, photos):
         bits = variants.distances(name)
         assert (bits <= 4).mean() >= at_4, name
         assert (bits <= 8).mean() >= at_8, name
+        if name.startswith(("JPEG", "WebP", "size")):
+            assert variants.confirmed(name).mean() >= at_4, name
     for name in NEVER_FOUND:
         assert (variants.distances(name) <= 4).mean() == 0, name
     assert variants.equal_files("the same file") == 1

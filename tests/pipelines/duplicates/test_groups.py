@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 import duckdb
+import numpy as np
 import pyarrow as pa
 import pytest
 from hypothesis import given, settings
@@ -13,13 +14,18 @@ from hypothesis import strategies as st
 
 from nextscale.infra.schema import DUPLICATES
 from nextscale.infra.store.storage import Storage
+from nextscale.operators.image.perceptual_hash import miniature
 from nextscale.pipelines.duplicates import groups as groups_module
 from nextscale.pipelines.duplicates.groups import (
+    confirm,
     create_copies,
+    create_details,
     create_members,
+    create_sizes,
     group_metadata,
     group_part,
     link,
+    link_candidates,
     open_database,
 )
 
@@ -56,7 +62,15 @@ def grouped(parts: list[list[Row]], near: set[tuple[int, int]]) -> list[pa.Table
         if ranks.keys() >= {*pair}:
             con.execute("INSERT INTO pairs VALUES (?, ?)", sorted(ranks[key] for key in pair))
     link(con)
+    return finish(con, selects)
+
+
+def finish(con: duckdb.DuckDBPyConnection, selects: list[str]) -> list[pa.Table]:
     create_copies(con)
+    create_details(
+        con, [f"SELECT *, key AS caption, NULL AS miniature FROM ({s})" for s in selects]
+    )
+    create_sizes(con)
     return [group_part(con, number, sql) for number, sql in enumerate(selects)]
 
 
@@ -112,11 +126,12 @@ def test_long_chains_and_large_groups_are_linear() -> None:
         "FROM nodes AS a JOIN nodes AS b ON b.key = a.key + 1 WHERE a.key >= 0"
     )
     link(con)
-    create_copies(con)
-    first, second = (group_part(con, number, sql) for number, sql in enumerate((chain, equal)))
+    first, second = finish(con, [chain, equal])
     assert time.process_time() - started < 120
     assert sum(first["representative"].to_pylist()) == count // 2
     assert set(second["group"].to_pylist()) == {f"e{count - 1}"}
+    assert {*first["group_size"].to_pylist()} == {*first["group_captions"].to_pylist()} == {2}
+    assert {*second["group_size"].to_pylist(), *second["group_captions"].to_pylist()} == {count, 1}
 
 
 def test_the_database_is_on_disk_and_reads_only_the_workspace(tmp_path: Path) -> None:
@@ -150,6 +165,8 @@ def test_metadata(tmp_path: Path) -> None:
             "sample_id": list("abcdef"),
             "group": groups,
             "representative": [i == g for i, g in zip("abcdef", groups, strict=True)],
+            "group_size": [*map(groups.count, groups)],
+            "group_captions": [1] * 6,
         }
     )
     for number in range(2):
@@ -157,3 +174,17 @@ def test_metadata(tmp_path: Path) -> None:
         storage.write_part(f"t/part-{number}.parquet", part, DUPLICATES, "sample_id")
     metadata = group_metadata(storage, ["t/part-0.parquet", "t/part-1.parquet"])
     assert metadata == {"groups": 2, "copies": 3, "largest": [["a", 3], ["d", 2]]}
+
+
+def test_a_copy_finds_its_original_although_its_hash_is_also_near_another_image() -> None:
+    con, rng = duckdb.connect(), np.random.default_rng(0)
+    first, second = (miniature(rng.integers(0, 256, (32, 32, 3), np.uint8)) for _ in range(2))
+    rows = {"sample_id": ["a", "b", "b2"], "key": [1, 2, 3], "miniature": [first, second, second]}
+    con.register("images", pa.table(rows | {"caption": ["", "", ""], "p0": [3, 2, 1]}))
+    create_members(con, ["FROM images"], 1)
+    con.execute("CREATE TABLE pairs AS FROM (VALUES (1, 3), (2, 3)) AS t(a, b)")
+    link_candidates(con)
+    create_copies(con)
+    create_details(con, ["FROM images"])
+    confirm(con, 14)
+    assert con.sql('SELECT sample_id, "group" FROM copies').fetchall() == [("b2", "b")]

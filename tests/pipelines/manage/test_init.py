@@ -96,7 +96,7 @@ def test_other_columns_are_reported(tmp_path, monkeypatch, capsys, photos):
             tar.add(photos / "chelsea.png", name)
     cases = {
         "images urls": "set `image_column` to one of links, TEXT",
-        "texts texts": "Set `text_column` or the others to some of content",
+        "texts texts": "`response_column`, to some of content",
         "pairs edits": "The record has the columns todo, old, new",
         "pairs tars": "The record has the columns source, target",
     }
@@ -111,7 +111,7 @@ def test_other_columns_are_reported(tmp_path, monkeypatch, capsys, photos):
     ("arguments", "message"),
     [
         (["images", "nowhere"], "nowhere does not exist"),
-        (["videos", "used.yaml"], "used.yaml is a file: use the folder"),
+        (["videos", "used.yaml"], "used.yaml does not contain any video files"),
         (["videos", "."], "(1 other files: 1 .yaml (such as used.yaml)): check `path`"),
         (["images", ".", "--output", "used.yaml"], "used.yaml exists"),
         (["pairs", "."], "does not contain any tables or tars of pairs"),

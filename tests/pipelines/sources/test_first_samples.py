@@ -2,6 +2,7 @@
 
 import io
 import tarfile
+from dataclasses import replace
 
 import pyarrow as pa
 import pyarrow.parquet as pq
@@ -68,10 +69,12 @@ def test_tables_with_several_images_per_row(put, workspace, jpegs):
 
 
 def test_texts_in_other_columns(put, workspace):
-    row = b'{"instruction": "Name a colour.", "output": "Blue."}\n'
+    row = b'{"task": "Name a colour.", "solution": "Blue."}\n'
     source = Source(name="s", kind="jsonl", path=put({"a.jsonl": row * 2}))
-    with pytest.raises(ConfigError, match=r"no text.* to some of instruction, output"):
+    with pytest.raises(ConfigError, match=r"`response_column`, to some of task, solution$"):
         check_samples(Storage(str(workspace)), source, list_source(source), False)
+    advised = replace(source, prompt_column="task", response_column="solution")
+    check_samples(Storage(str(workspace)), advised, list_source(advised), False)
     put({"a.jsonl": row + b'{"text": "Blue."}'})
     check_samples(Storage(str(workspace)), source, list_source(source), False)
 

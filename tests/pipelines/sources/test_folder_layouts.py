@@ -33,7 +33,7 @@ def test_names_of_images(put, workspace, jpegs, index, fetched, capfd):
     source = Source(name="s", kind="folder", path=put(dict.fromkeys(images, jpegs[0]) | others))
     assert fetched(source, index(workspace, source)) == dict.fromkeys(images, jpegs[0])
     report = capfd.readouterr().err
-    assert "3 files without media are ignored: 2 .pdf (such as b.pdf), 1 without exten" in report
+    assert "3 files are ignored: 2 .pdf (such as b.pdf), 1 without exten" in report
 
 
 def test_several_sidecars(put, workspace, jpegs, index):

@@ -12,9 +12,9 @@ from PIL import Image
 
 from nextscale.infra.image.pixels import decode
 from nextscale.infra.store.storage import Storage
+from nextscale.pipelines.sources.archives import split_archives
 from nextscale.pipelines.sources.index import index_phase, list_source
 from nextscale.pipelines.sources.pair_columns import PRESETS, PairColumns
-from nextscale.pipelines.sources.pairs.pairs import split_archives
 from nextscale.pipelines.sources.read import read_media
 from nextscale.pipelines.sources.source import Source
 

@@ -149,7 +149,7 @@ def test_chats_with_parts_and_images(tmp_path, index, samples_of, kind):
     source = Source(name="s", kind=kind, path=str(tmp_path), media="text")
     first, *others = samples_of(source, index(tmp_path / "ws", source)).values()
     assert [message["content"] for message in first["messages"]] == ["Name a colour.", "Blue."]
-    assert {error.partition(":")[2] for error in others} == {"bad_messages"}
+    assert {error.partition(":")[2] for error in others} == {"has_images"}
 
 
 def test_chats_with_tools(put, workspace, index, samples_of):
@@ -163,7 +163,7 @@ def test_chats_with_tools(put, workspace, index, samples_of):
     files = {"a.parquet": buffer.getvalue()}
     source = Source(name="s", kind="parquet", path=put(files), media="text")
     found = samples_of(source, index(workspace, source))
-    assert list(found.values()) == [{"messages": chat}, "load:bad_messages"]
+    assert list(found.values()) == [{"messages": chat}, "load:unsupported"]
 
 
 def test_conceptual_captions(put, workspace, index, fetched, jpegs):

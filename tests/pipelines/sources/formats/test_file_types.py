@@ -28,14 +28,14 @@ def tar_of(*names):
 @pytest.mark.parametrize(
     ("kind", "files", "message"),
     [
-        ("parquet", {"d/data-0.arrow": b"", "d/state.json": b"{}"}, r"load_from_disk\(FOLDER\)"),
-        ("folder", {"train.zip": b""}, "unpack the compressed files"),
+        ("parquet", {"d/data-0.arrow": b"", "d/state.json": b"{}"}, "is not an Arrow file"),
+        ("folder", {"train.7z": b""}, "unpack the compressed files"),
         ("folder", {"a.tar": b""}, "set `kind: webdataset`"),
         ("webdataset", {"a.tar": gzip.compress(tar_of("a.jpg"))}, "a.tar is compressed"),
         ("webdataset", {"a.tar": tar_of("0.ppm", "0.txt")}, "none of .* 1 .* read: .*0 has no im"),
-        ("jsonl", {"a.JSON.gz": b""}, "a.JSON.gz is compressed"),
+        ("jsonl", {"a.JSON.gz": ROW}, "a.JSON.gz: it is damaged"),
         ("jsonl", {"a.jsonl": gzip.compress(ROW)}, "a.jsonl is compressed"),
-        ("jsonl", {"a.json": json.dumps([{"text": "A."}], indent=1).encode()}, r"jq -c '\.\[\]'"),
+        ("jsonl", {"a.json": json.dumps({"rows": []}, indent=1).encode()}, r"jq -c '\.NAME\[\]'"),
         ("csv", {"a.csv": b"video\ra.mp4\r"}, "a.csv is not a valid CSV file"),
         ("csv", {"a.csv": b"video,caption\na.mp4,A\n"}, "read: a.mp4: missing: check `path`"),
     ],

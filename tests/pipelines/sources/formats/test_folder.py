@@ -56,7 +56,7 @@ def test_folder(put, tmp_path, jpegs, capfd, index, fetched, kinds):
     assert rows["deep/er/b.JPEG"]["caption"] == "a dahlia"
     assert json.loads(rows["deep/er/b.JPEG"]["metadata"]) == {"n": 1, "l": "é"}
     assert all(row["uri"] == key and row["media"] == "image" for key, row in rows.items())
-    assert "2 files without media are ignored" in capfd.readouterr().err
+    assert "2 files are ignored" in capfd.readouterr().err
     assert fetched(source, samples) == {
         "a.jpg": a,
         "deep/er/b.JPEG": b,
@@ -146,8 +146,8 @@ def test_empty_folder_and_file_as_root(tmp_path, jpegs):
     with pytest.raises(ConfigError, match="does not contain any image files"):
         list_source(Source(name="s", kind="folder", path=str(tmp_path / "empty")))
     (tmp_path / "a.jpg").write_bytes(jpegs[0])
-    with pytest.raises(ConfigError, match=r"a\.jpg is a file: set `path` to the folder"):
-        list_source(Source(name="s", kind="folder", path=str(tmp_path / "a.jpg")))
+    [entry] = list_source(Source(name="s", kind="folder", path=str(tmp_path / "a.jpg")))
+    assert entry.uri == "a.jpg"
 
 
 def test_local_oddities(tmp_path, jpegs, index, fetched):

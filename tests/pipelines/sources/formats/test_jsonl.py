@@ -7,7 +7,6 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
 from nextscale.operators.text.text_document import TextDocument
 from nextscale.operators.text.text_probe import ROLES, TextProbe
@@ -44,7 +43,7 @@ def test_texts_instructions_and_chats(put, tmp_path, index, samples_of):
     offsets = [sum(map(len, lines[:n])) for n in range(len(lines))]
     keys = [f"deep/a.jsonl#{offset}" for offset in offsets]
     chat = {"messages": CHAT}
-    expected = [{"text": "Ein Wort."}, chat, chat, chat, chat, chat, chat]
+    expected = [{"text": "Ein Wort."}, chat | {"ignored": ["name"]}, chat, chat, chat, chat, chat]
     found = samples_of(source, samples)
     assert found == {"b.jsonl#0": {"text": "b"}} | dict(
         zip(keys, [*expected, {"text": "with a prompt alone"}], strict=True)
@@ -75,7 +74,7 @@ HOSTILE = {
     b'{"messages": "not JSON"}': "bad_messages",
     b'{"messages": {"role": "user"}}': "bad_messages",
     b'{"messages": ["hello"]}': "bad_messages",
-    b'{"messages": [{"role": "assistant", "tool_calls": [{"name": "f"}]}]}': "bad_messages",
+    b'{"messages": [{"role": "assistant", "tool_calls": [{"name": "f"}]}]}': "unsupported",
     b'{"prompt": 5, "response": "a"}': "bad_messages",
     b'{"text": "' + b"x" * jsonl.MAX_LINE_BYTES + b'"}': "too_long",
 }
@@ -184,10 +183,7 @@ def test_a_file_that_goes_after_the_listing(put, tmp_path, samples_of):
     assert later == {"a.jsonl#missing-0": "index:missing", "b.jsonl#0": {"text": "b"}}
 
 
-def test_invalid_sources_are_rejected(tmp_path):
-    (tmp_path / "a.jsonl.gz").write_bytes(b"")
-    with pytest.raises(ConfigError, match=r"a\.jsonl\.gz is compressed .*: unpack to \.jsonl"):
-        list_source(Source(name="s", kind="jsonl", path=str(tmp_path)))
+def test_invalid_sources_are_rejected():
     with pytest.raises(ValueError, match="cannot contain media `text`: use parquet or jsonl"):
         Source(name="s", kind="folder", path="x", media="text")
     with pytest.raises(ValueError, match="`jsonl` cannot contain media `image`: use folder or"):

@@ -165,10 +165,10 @@ def test_a_member_longer_than_its_tar(tmp_path, jpegs, index, fetched):
     assert found["a.tar/0"] == "truncated"
 
 
-def test_compressed_tars_are_refused(tmp_path):
+def test_compressed_tars_of_videos_are_refused(tmp_path):
     (tmp_path / "a.tar.gz").write_bytes(b"")
-    with pytest.raises(ConfigError, match=r"a\.tar\.gz is compressed .*: unpack to \.tar"):
-        list_source(Source(name="s", kind="webdataset", path=str(tmp_path)))
+    with pytest.raises(ConfigError, match=r"a\.tar\.gz is compressed.*: unpack it to \.tar"):
+        list_source(Source(name="s", kind="webdataset", path=str(tmp_path), media="video"))
 
 
 def test_a_tar_that_goes_after_the_listing(put, tmp_path, jpegs, index, fetched):

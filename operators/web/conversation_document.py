@@ -1,0 +1,54 @@
+"""Documents of conversations with images (paper, sections 5.1 and 6.4)."""
+
+from dataclasses import dataclass
+from typing import Any, ClassVar
+
+import pyarrow as pa
+
+from nextscale.operators.text.text_probe import TextError
+from nextscale.operators.web.web_document import WebDocument, read_file
+from nextscale.operators.web.web_page import parse, wanted_images
+
+
+@dataclass(frozen=True)
+class ConversationDocument(WebDocument):
+    """Write a document for each conversation. Only the assistant's texts and images have loss.
+
+    Images of the user are conditions, and images of the assistant are targets. The texts refer to
+    the images, so a row fails as ``rejected_image`` unless `WebImages` has kept all of them. Other
+    types of row errors are ``no_response``, ``unsupported`` for an image in a system message, and
+    those of `WebDocument`.
+    """
+
+    task: ClassVar[str] = "conversation"
+    version: ClassVar[int] = 1
+
+    def _segments(
+        self, sample: pa.Scalar, page: pa.Scalar, images: pa.Scalar, page_images: pa.Scalar
+    ) -> list[dict[str, Any]]:
+        verdicts = {image["place"]: image for image in images.as_py()}
+        for verdict in verdicts.values():
+            if not verdict["kept"]:
+                raise TextError("rejected_image", f"{verdict['name'][:200]}: {verdict['reason']}")
+        parts = parse(page.as_py())
+        files = {file["place"].as_py(): file for file in page_images.values or ()}
+        cropped = {
+            name: self._cropper.of_file(read_file(files[place], verdicts[place]))
+            for place, name in wanted_images(parts, len(verdicts))
+        }
+        segments: list[dict[str, Any]] = []
+        for part in parts:
+            shared = {
+                "loss": part.role == "assistant" and part.has_loss,
+                "sample_id": sample.as_py(),
+            }
+            if part.image is None:
+                segments.append({"kind": "text", "text": part.text, "role": part.role} | shared)
+            elif part.role == "system":
+                raise TextError("unsupported", "the system message contains an image")
+            else:
+                role = "target" if part.role == "assistant" else "condition"
+                segments.append({"kind": "image", "role": role} | cropped[part.image] | shared)
+        if not any(segment["loss"] for segment in segments):
+            raise TextError("no_response", "none of the messages is a response")
+        return segments

@@ -1,0 +1,28 @@
+# Conversations with images -> scores -> decisions -> documents -> tokens -> packs.
+#   nextscale curate RECIPE     then: nextscale report RECIPE, and adjust the rules
+
+media: conversation
+dataset: DATASET
+workspace: workspace/DATASET       # or s3://bucket/folder
+
+sources:
+  - name: mine                     # part of every sample's id: do not change it later
+    kind: KIND                     # jsonl (also JSON arrays) or parquet
+    path: PATH
+    # image_folder: images         # if the paths of the images start in another folder
+
+scores:
+  - name: turns
+    operators: [web_text, web_images]          # measure the texts, and each image
+    pool: {unit_rows: 64, batch_rows: 16}
+
+duplicates: {}                     # equal texts about equal images
+
+decide:
+  rules:                           # applied in order
+    - {name: images, keep: "num_images_kept = num_images"}     # the texts need all of them
+    - {name: copy, keep: "NOT exact_duplicate"}
+
+documents: {level: 256}            # smaller images are rejected
+tokenize: {operator: {level: 256}}
+pack: {packing: {tokens_per_pack: 20480}}

@@ -1,0 +1,135 @@
+"""Find the files of a source that its `path`, `exclude` and `split` select."""
+
+import logging
+import re
+from collections.abc import Callable, Iterator
+from functools import cache
+from typing import NamedTuple
+
+from nextscale.infra.errors import ConfigError
+from nextscale.infra.store.storage import Storage
+from nextscale.pipelines.sources.compressed import ArchiveError
+from nextscale.pipelines.sources.formats.file_types import TABLES, is_hidden, table_suffix
+from nextscale.pipelines.sources.formats.folder import suffixes_of
+from nextscale.pipelines.sources.paths import Place, matcher
+from nextscale.pipelines.sources.source import File, Source
+
+logger = logging.getLogger(__name__)
+warn_once = cache(logger.warning)  # each line once, because a run lists its sources several times
+
+# The names of splits in Hugging Face's `datasets`: words in a path, or only whole folder names.
+_TRAIN, _HELD_OUT = "train|training", "validation|valid|val|dev|test|testing|eval|evaluation"
+_WORD = r"(?:^|[-._ /=\d])({})(?=[-._ /\d]|$)"
+_FOLDER = r"(?:^|/)({})[-_]?\d*(?:\.zip)?/"
+
+
+class Selection(NamedTuple):
+    """The files of a source. Members of ZIP archives replace the archives."""
+
+    files: list[File]  # that the source's paths select
+    beside: list[File]  # other sidecars and archives in their folders, which samples may need
+
+
+def select_files(source: Source) -> Selection:
+    """Return the files of a source, sorted by uri. Raises ConfigError if a path has none."""
+    is_selected = _matcher(*source.places)
+    selected: list[File] = []
+    beside: list[File] = []
+    zips: list[File] = []
+    for file in _without_excluded(source, _find_files(source)):
+        is_zip = file.uri.lower().endswith(".zip") and reads_zips(source)
+        if not is_selected(file.uri):
+            beside += [] if _is_data(source, file.uri) else [file]
+        else:
+            (zips if is_zip else selected).append(file)
+    for file in zips:
+        try:
+            members = (File(*member) for member in source.storage.members(file.uri))
+            selected += _without_excluded(source, [m for m in members if not is_hidden(m.uri)])
+            beside.append(file)
+        except ArchiveError:
+            selected.append(file)  # it becomes a failed row
+    for place in source.places:
+        if place.is_pattern and not any(map(_matcher(place), (file.uri for file in selected))):
+            path = source.storage.path(place.name)
+            raise ConfigError(f"source `{source.name}`: no file matches {path}: check `path`")
+    return Selection(_training_files(source, sorted(selected)), beside)
+
+
+def _matcher(*places: Place) -> Callable[[str], bool]:
+    patterns = (place.name for place in places if place.is_pattern)
+    return matcher(patterns, (place.name for place in places if not place.is_pattern))
+
+
+def reads_zips(source: Source) -> bool:
+    """Return whether the members of ZIP archives are files of a source."""
+    return source.kind not in ("webdataset", "pairs") and source.media != "video"
+
+
+def _is_data(source: Source, uri: str) -> bool:
+    """Return whether a file contains samples, as opposed to their captions or images."""
+    if source.kind == "pairs":
+        return source.pair_columns.is_table(uri)
+    if source.kind == "folder":
+        return table_suffix(uri) in ("", *suffixes_of(source))
+    return table_suffix(uri) in TABLES[source.kind]
+
+
+def _find_files(source: Source) -> list[File]:
+    """Return the files in the folders of all paths, without hidden ones and the workspace."""
+    storage = source.storage
+    storage.check()
+    workspace = Storage(source.workspace or "/").root.removeprefix(f"{storage.root}/")
+    if workspace == storage.root and not all(place.name for place in source.places):
+        raise ConfigError(
+            f"source `{source.name}`: {storage.root} is also the workspace: set `workspace` to "
+            "another folder"
+        )
+    found: set[tuple[str, int, str]] = set()
+    for folder, is_deep in {*_folders(source)}:
+        found.update(storage.find(folder, is_deep))
+    files = (File(*file) for file in sorted(found))
+    return [f for f in files if not is_hidden(f.uri) and not f.uri.startswith(f"{workspace}/")]
+
+
+def _folders(source: Source) -> Iterator[tuple[str, bool]]:
+    """Yield the folders to search, and whether to search their subfolders."""
+    for place in source.places:
+        if not source.storage.exists(place.folder):
+            path = source.storage.path(place.folder)
+            raise ConfigError(f"source `{source.name}`: {path} does not exist: check `path`")
+        yield place.folder, source.names_images or not place.is_file
+
+
+def _without_excluded(source: Source, files: list[File]) -> list[File]:
+    """Apply `exclude`. A pattern without a slash applies at any depth, as in ``.gitignore``."""
+    if not source.exclude:
+        return files
+    patterns = (p.removeprefix(f"{source.storage.root}/").rstrip("/") for p in source.exclude)
+    is_excluded = matcher(p if "/" in p else f"**/{p}" for p in patterns)
+    return [file for file in files if not is_excluded(file.uri)]
+
+
+def _training_files(source: Source, files: list[File]) -> list[File]:
+    """Return the files without those of other splits, if there is a training split."""
+    if source.split == "all":
+        return files
+    form = _FOLDER if source.kind == "folder" else _WORD  # train.jpg may show a train
+    train, held_out = (re.compile(form.format(n), re.IGNORECASE) for n in (_TRAIN, _HELD_OUT))
+    named = {place.name for place in source.places}
+    data = [f.uri for f in files if f.uri not in named and _is_data(source, f.uri)]
+    others = {uri for uri in data if held_out.search(uri) and not train.search(uri)}
+    if not others or len(others) == len(data):
+        return files
+    place = (
+        f"  source `{source.name}`: {len(others):,} files of other splits, such as {min(others)},"
+    )
+    if not any(train.search(uri) for uri in data):
+        warn_once(
+            f"{place} are read, because no file is called `train`: use `exclude` to skip them"
+        )
+        return files
+    warn_once(f"{place} are not read: set `split: all` to read them")
+    folders = tuple({uri[: m.end()] for uri in others if (m := held_out.search(uri))})
+    is_folder = source.kind == "folder"  # whose sidecars belong to the split, too
+    return [f for f in files if not (f.uri.startswith(folders) if is_folder else f.uri in others)]

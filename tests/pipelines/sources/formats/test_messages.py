@@ -1,0 +1,177 @@
+"""Everything that changes the meaning of a chat is used, or fails the row by its name."""
+
+import base64
+import json
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+
+from nextscale.infra.store.storage import Storage
+from nextscale.operators.text.text_probe import TextError, parse
+from nextscale.operators.web import web_page
+from nextscale.pipelines.sources.first_samples import check_samples
+from nextscale.pipelines.sources.formats.row_content import sample_bytes
+from nextscale.pipelines.sources.index import list_source
+from nextscale.pipelines.sources.source import Source
+
+TEXTS = Source(name="s", kind="jsonl", path="/data")
+CONVERSATIONS = Source(name="s", kind="jsonl", path="/data", media="conversation")
+THOUGHT = "<think>\nHm.\n</think>\n\nA."
+
+
+def chat(question="Q?", answer="A.", **fields):
+    messages = [{"role": "user", "content": question}, {"role": "assistant", "content": answer}]
+    return {"messages": [messages[0], messages[1] | fields]}
+
+
+def turns(row):
+    return [tuple(turn) for turn in parse(sample_bytes(TEXTS, row))]
+
+
+def parts(row):
+    page = web_page.parse(sample_bytes(CONVERSATIONS, row))
+    return [(part.role[0], part.text or [part.image]) for part in page]
+
+
+Q, A = ("user", "Q?", True), ("assistant", "A.", True)
+SYSTEM = ("system", "S.", True)
+CHATS = [
+    (chat(reasoning_content="Hm."), [Q, ("assistant", THOUGHT, True)]),
+    (chat(thinking="Hm.", reasoning=None), [Q, ("assistant", THOUGHT, True)]),
+    (
+        chat(answer=[{"type": "thinking", "thinking": "Hm."}, {"type": "text", "text": "A."}]),
+        [Q, ("assistant", THOUGHT, True)],
+    ),
+    ({"question": "Q?", "answer": "A.", "reasoning": "Hm."}, [Q, ("assistant", THOUGHT, True)]),
+    (chat() | {"reasoning": "off", "tools": "[]", "images": [], "label": True}, [Q, A]),
+    (chat(weight=0), [Q, ("assistant", "A.", False)]),
+    (chat(loss=False), [Q, ("assistant", "A.", False)]),
+    (chat() | {"system": "S."}, [SYSTEM, Q, A]),
+    (
+        {"query": "Q?", "response": "A.", "history": [["Q?", "A."]], "system": "S."},
+        [SYSTEM, Q, A, Q, A],
+    ),
+    ({"instruction": "Q?", "input": "", "output": "A."}, [Q, A]),
+    ({"conversations": [{"from": "human", "value": "Q?"}, {"from": "gpt", "value": "A."}]}, [Q, A]),
+    ({"text": "<|im_start|>user\nQ?<|im_end|>\n<|im_start|>assistant\nA.<|im_end|>\n"}, [Q, A]),
+]
+
+
+@pytest.mark.parametrize(("row", "expected"), CHATS)
+def test_fields_become_messages(row, expected):
+    assert turns(row) == expected
+
+
+@pytest.mark.parametrize(("row", "expected"), CHATS[:2] + CHATS[3:])
+def test_parquet_has_the_same_messages(tmp_path, workspace, index, fetched, row, expected):
+    pq.write_table(pa.Table.from_pylist([row]), tmp_path / "a.parquet")
+    source = Source(name="s", kind="parquet", path=tmp_path, media="text")
+    [data] = fetched(source, index(workspace, source)).values()
+    assert [tuple(turn) for turn in parse(data)] == expected
+
+
+@pytest.mark.parametrize(
+    ("row", "name"),
+    [
+        (chat(tool_calls=[{"id": "1"}]), "`tool_calls`"),
+        (chat(weight=0.5), "`weight: 0.5`"),
+        (chat(channel="analysis"), "`channel: analysis`"),
+        (chat(role="tool"), "'tool'"),
+        (chat([{"type": "input_audio", "input_audio": {}}]), "`input_audio`"),
+        (chat() | {"tools": '[{"name": "f"}]'}, "`tools`"),
+        (chat() | {"video": "a.mp4"}, "`video`"),
+        (chat() | {"kto_tag": False}, "`kto_tag: false`"),
+        (chat() | {"image": "a.jpg"}, "`image`.*init conversations"),
+        (chat([{"type": "image_url", "image_url": {"url": "a.jpg"}}]), "init conversations"),
+        (chat("<img>a.jpg</img>\nQ?"), "init conversations"),
+        (chat("<image>\nQ?"), "`<image>`"),
+        (chat("What is this? <image>"), "`<image>`"),
+        (chat("<video>What happens?"), "`<video>`"),
+        ({"messages": chat()["messages"][:1], "chosen": "A.", "rejected": "B."}, "`chosen`"),
+        ({"messages": [{"role": "system", "content": "S."}], "system": "T."}, "`system`"),
+        ({"text": "<s>[INST] Q? [/INST] A.</s>"}, r"`\[INST\]`"),
+        ({"text": "<|begin_of_text|><|start_header_id|>user<|end_header_id|>Q?"}, "header_id"),
+        ({"text": "<|im_start|>user\nQ?<|im_end|>\n<|im_start|>assistant\nA"}, "im_start"),
+        ({"prompt": "<start_of_turn>user\nQ?", "response": "A."}, "start_of_turn"),
+    ],
+)
+def test_what_cannot_be_used_fails_with_its_name(row, name):
+    with pytest.raises(TextError, match=name):
+        turns(row)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "How do I use the <video> tag?",
+        "<image> is an element of SVG.",
+        "LLaVA starts its prompts with `<image>`",
+        "```html\n<video>\n```",
+        "<audio>\n  <source src='a.ogg'>\n</audio>",
+        "Qwen starts a message with <|im_start|>user\nand ends it.",
+        "[INST] starts a question for Llama 2.",
+    ],
+)
+def test_a_text_that_mentions_a_mark_is_kept(text):
+    assert turns({"text": text}) == [(None, text, True)]
+    assert turns(chat(text, text)) == [("user", text, True), ("assistant", text, True)]
+
+
+DATA = "data:;base64," + base64.b64encode(b"file").decode()
+ASKED = [("u", ["a.jpg"]), ("u", "Q?"), ("a", "A.")]
+IMAGE_PART, TEXT_PART = {"type": "image", "text": None}, {"type": "text", "text": "Q?"}
+
+
+@pytest.mark.parametrize(
+    ("row", "expected"),
+    [
+        (chat("<image>\nQ?") | {"image": "a.jpg"}, ASKED),  # LLaVA
+        (chat("Q?\n<image>") | {"image": "a.jpg"}, [ASKED[1], ASKED[0], ASKED[2]]),
+        (chat("<image>Q?") | {"images": [{"bytes": None, "path": "a.jpg"}]}, ASKED),  # ms-swift
+        (chat([{"type": "image_url", "image_url": {"url": "a.jpg"}}, TEXT_PART]), ASKED),  # OpenAI
+        (chat([{"type": "image", "image": "a.jpg"}, TEXT_PART]), ASKED),  # Qwen2-VL
+        (chat([IMAGE_PART, TEXT_PART]) | {"images": ["a.jpg"]}, ASKED),  # TRL
+        (chat("<img>a.jpg</img>\nQ?"), ASKED),  # Qwen-VL
+        (
+            {"texts": [{"user": "Q?", "assistant": "A."}], "images": [{"bytes": b"file"}]},
+            [("u", [DATA]), *ASKED[1:]],  # The Cauldron
+        ),
+        (
+            chat("Is <image> older than <image>?", "No: <image>") | {"images": ["a", "b", "c"]},
+            [
+                ("u", "Is"),
+                ("u", ["a"]),
+                ("u", "older than"),
+                ("u", ["b"]),
+                ("u", "?"),
+                ("a", "No:"),
+                ("a", ["c"]),
+            ],
+        ),
+        (
+            chat("<image>\nWhat does <image> mean here?") | {"image": "a.jpg"},
+            [ASKED[0], ("u", "What does <image> mean here?"), ASKED[2]],
+        ),
+        (chat(), ASKED[1:]),
+    ],
+)
+def test_images_are_at_their_marks(row, expected):
+    assert parts(row) == expected
+
+
+def test_marks_without_images_fail():
+    with pytest.raises(TextError, match="2 times `<image>`, but 1 images"):
+        parts(chat("<image>\n<image>\nQ?") | {"image": "a.jpg"})
+
+
+def test_unknown_fields_are_listed_once(tmp_path, workspace, caplog):
+    row = json.dumps(chat(mood="calm") | {"origin": "web", "system": "S."})
+    (tmp_path / "a.jsonl").write_text(f"{row}\n" * 3)
+    source = Source(name="s", kind="jsonl", path=tmp_path)
+    for _ in range(2):
+        check_samples(Storage(str(workspace)), source, list_source(source), False)
+    assert caplog.messages == [
+        "  source `s`: the columns origin are only in `metadata`, and the fields mood of messages "
+        "are not used"
+    ]
