@@ -53,5 +53,5 @@ def _sign_turns(turns: list[Turn]) -> bytes | None:
     prompts = "\n".join(turn.text for turn in turns if turn.role != "assistant")
     answers = "\n".join(turn.text for turn in turns if turn.role == "assistant")
     words = [word for turn in turns if turn.role == "user" for word in _WORD.findall(turn.text)]
-    ends = (words[:END_WORDS], words[-END_WORDS:]) if len(words) > 2 * END_WORDS else ()
+    ends = (words[:END_WORDS], words[-END_WORDS:]) if len(words) > 2 * END_WORDS else (words,)
     return combine(sign(text, VALUES) for text in (prompts, answers, *map(" ".join, ends)))

@@ -97,5 +97,5 @@ def content_hash(parts: Sequence[PagePart], image_hashes: Mapping[int, str | Non
     content = [
         (normalize(part.text or ""), image_hashes.get(part.place) or part.image) for part in parts
     ]
-    roles = [part.role for part in parts if part.role]
+    roles = [(part.role, part.has_loss) for part in parts if part.role]
     return hashlib.sha256(json.dumps([*content, *roles]).encode()).hexdigest()

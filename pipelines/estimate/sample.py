@@ -93,8 +93,9 @@ def _index(source: Source, num_rows: int, seed: int, workspace: Storage) -> _Ind
     entries, tars = split_archives(source, list_source(source))
     if tars:
         raise ConfigError(
-            f"source `{source.name}`: {tars[0].uri} contains images of pairs, which cannot be "
-            "sampled: unpack the tars, or curate a part of the tables"
+            f"source `{source.name}`: {tars[0].uri} is an archive of images, which cannot be "
+            "sampled: unpack the tars and ZIP archives and `exclude` them, or curate a part of "
+            "the tables"
         )
     entries.sort(key=lambda entry: uniform(f"estimate {entry.uri} {entry.start}", seed))
     pieces = Counter(entry.uri for entry in entries)

@@ -1,6 +1,7 @@
 """The last lines of a run: how many samples are kept, and why most were lost, if they were."""
 
 import re
+from collections.abc import Iterator
 
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import scan
@@ -23,7 +24,7 @@ _FIXES = dict.fromkeys(("corrupt", "truncated", "unknown_format"), _DOWNLOAD) | 
     "bad_uri": "use names relative to `path` of the source, or `downloads` for URLs",
     "missing": "check `path` or `image_folder` of the source and its mount, and run "
     "`nextscale retry`",
-    "rejected_image": "add the rule `num_images_kept = num_images`",
+    "rejected_image": "the column `images` of the scores has the reason for each image",
     "busy_host": "run `nextscale retry` later",
     "balance": "change decide.balance",
     "certificate": "install the package ca-certificates, and run `nextscale retry`",
@@ -57,6 +58,7 @@ def loss_lines(recipe: Recipe) -> list[str]:
     in_words = f"{num_kept:,} of {num_seen:,} samples kept, documents: {num_documents:,}"
     lines = [f"{dataset}: {in_words}" if num_documents else f"no sample of {dataset} was kept"]
     lines += _image_losses(recipe) if recipe.media in INTERLEAVED else []
+    lines += _archive_losses(recipe)
     decided = steps.index(("kept", num_kept))
     losses = [
         (count, (num_seen, "samples") if number < decided else (num_kept, "kept samples"), match)
@@ -91,6 +93,17 @@ def _rule_lines(recipe: Recipe, steps: dict[str, int], num_seen: int) -> list[st
             "screenshots, lower their limits or remove these rules"
         )
     return lines
+
+
+def _archive_losses(recipe: Recipe) -> Iterator[str]:
+    """Yield the archives whose images cannot be read, because no sample has their error."""
+    for source in recipe.sources:
+        record = load_record(recipe.storage, f"archives/{source.name}")
+        for number, part in enumerate(record.parts if record else ()):
+            if record and part.num_failed:
+                errors = recipe.storage.read_table(record.path(number), ["error"])[0].drop_null()
+                for error in errors.to_pylist():
+                    yield f"images of {source.name} are missing: {error['message'][:MAX_MESSAGE]}"
 
 
 def _image_losses(recipe: Recipe) -> list[str]:

@@ -84,7 +84,10 @@ def _as_damage(error: Exception) -> ArchiveError:
         return error
     if isinstance(error, ConnectionError | TimeoutError) or getattr(error, "errno", None):
         raise error
-    return ArchiveError(f"it is damaged ({error})")
+    # A checksum covers a whole file, and is only known at its end.
+    is_altered = re.search("crc|checksum", str(error), re.IGNORECASE)
+    note = ", so that what was read from it may be altered" if is_altered else ""
+    return ArchiveError(f"it is damaged ({error}){note}: download it again")
 
 
 class Unpacked(io.RawIOBase):

@@ -9,6 +9,7 @@ import pyarrow as pa
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.web.download_images import is_url
 from nextscale.pipelines.sources.archives import split_archives
 from nextscale.pipelines.sources.formats.messages import CONTEXT
@@ -61,6 +62,8 @@ def check_samples(
     Raises ConfigError if none of them can be read, or if none has a caption.
     """
     record = stored_index(storage, source, f"samples/{source.name}")
+    if record is not None and not source.is_custom:
+        _check_root(storage, source, entries, record)
     if record is not None and record.row_spec == index_spec(source):
         return
     checked = [*samples_to_check(source, entries)]
@@ -92,6 +95,24 @@ def check_samples(
         f"{advice}, or change `{section}.operator.engine`"
         f"{other if source.media == 'image' else ''}"
     )
+
+
+def _check_root(storage: Storage, source: Source, entries: list[Entry], old: TableRecord) -> None:
+    """Raise ConfigError if files that have not moved would get other ids."""
+    before, root = old.metadata.get("path", ""), source.storage.root
+    if before == root or not (f"{before}/".startswith(f"{root}/") or root.startswith(f"{before}/")):
+        return
+    paths = {source.storage.path(entry.uri) for entry in entries}
+    for listing in old.metadata.get("files", ()):
+        if any(
+            f"{before}/{uri}" in paths
+            for uri in storage.read_table(listing, ["uri"])[0].to_pylist()
+        ):
+            raise ConfigError(
+                f"source `{source.name}`: its folder was {before} and is {root} now, so all "
+                "samples would get new ids, also forgotten ones: restore `path`, and use `exclude` "
+                "or another source"
+            )
 
 
 def _note_unknown_fields(source: Source, samples: list[dict[str, Any]]) -> None:

@@ -103,7 +103,9 @@ def _read(
     if missing and (archives := stored_archives(source)):
         candidates = {path for some_paths in missing.values() for path in some_paths}
         members = find_members(Storage(source.workspace), archives, candidates)
-        places = {n: members[p] for n, options in missing.items() for p in options if p in members}
+        places = {
+            n: members[p] for n, options in missing.items() for p in options[::-1] if p in members
+        }
         found |= _read_places(source, places)
     return found
 
@@ -116,8 +118,10 @@ def _paths(source: Source, name: Name) -> list[str]:
     """Return the paths at which an image may be."""
     if "://" in name.text:
         return [name.text]
-    folders = [source.image_folder] if source.image_folder else ["", name.folder]
+    given = source.image_folder.removeprefix(f"{source.storage.root}/")
+    folders = [given] if given else [name.folder, ""]
     paths = (posixpath.join(folder, name.text.removeprefix("./")) for folder in folders)
+    paths = (path if "://" in path else posixpath.normpath(path) for path in paths)
     return list(dict.fromkeys(paths))
 
 

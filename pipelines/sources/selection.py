@@ -18,9 +18,9 @@ logger = logging.getLogger(__name__)
 warn_once = cache(logger.warning)  # each line once, because a run lists its sources several times
 
 # The names of splits in Hugging Face's `datasets`: words in a path, or only whole folder names.
-_TRAIN, _HELD_OUT = "train|training", "validation|valid|val|dev|test|testing|eval|evaluation"
-_WORD = r"(?:^|[-._ /=\d])({})(?=[-._ /\d]|$)"
-_FOLDER = r"(?:^|/)({})[-_]?\d*(?:\.zip)?/"
+_SPLIT = "(?P<train>train(?:ing)?)|val(?:id|idation)?|dev|test(?:ing|mini)?|eval(?:uation)?"
+_WORD = re.compile(rf"(?<![^-._ =\d])(?:{_SPLIT})(?![^-._ /\d])", re.IGNORECASE)
+_FOLDER = re.compile(rf"^(?:{_SPLIT})[-_]?\d*(?:\.zip)?/", re.IGNORECASE)
 
 
 class Selection(NamedTuple):
@@ -114,22 +114,31 @@ def _training_files(source: Source, files: list[File]) -> list[File]:
     """Return the files without those of other splits, if there is a training split."""
     if source.split == "all":
         return files
-    form = _FOLDER if source.kind == "folder" else _WORD  # train.jpg may show a train
-    train, held_out = (re.compile(form.format(n), re.IGNORECASE) for n in (_TRAIN, _HELD_OUT))
+    pattern = _FOLDER if source.kind == "folder" else _WORD  # train.jpg may show a train
     named = {place.name for place in source.places}
     data = [f.uri for f in files if f.uri not in named and _is_data(source, f.uri)]
-    others = {uri for uri in data if held_out.search(uri) and not train.search(uri)}
+    splits = {uri: _split_of(uri, pattern) for uri in data}
+    others = {uri for uri in data if splits[uri] == "other"}
     if not others or len(others) == len(data):
         return files
     place = (
         f"  source `{source.name}`: {len(others):,} files of other splits, such as {min(others)},"
     )
-    if not any(train.search(uri) for uri in data):
+    if "train" not in splits.values():
         warn_once(
             f"{place} are read, because no file is called `train`: use `exclude` to skip them"
         )
         return files
     warn_once(f"{place} are not read: set `split: all` to read them")
-    folders = tuple({uri[: m.end()] for uri in others if (m := held_out.search(uri))})
-    is_folder = source.kind == "folder"  # whose sidecars belong to the split, too
-    return [f for f in files if not (f.uri.startswith(folders) if is_folder else f.uri in others)]
+    if source.kind == "folder":  # sidecars belong to the split, too
+        return [file for file in files if _split_of(file.uri, pattern) != "other"]
+    return [file for file in files if file.uri not in others]
+
+
+def _split_of(uri: str, pattern: re.Pattern[str]) -> str | None:
+    """Return train or other, by the last name in a path that has the words of only one of them."""
+    for name in reversed(re.findall(r"[^/]+/?", uri)):
+        found = {"train" if match["train"] else "other" for match in pattern.finditer(name)}
+        if len(found) == 1:
+            return found.pop()
+    return None

@@ -84,7 +84,7 @@ class Source:
     video_stream: int = 0  # index in the file; 0: its default or largest video stream
     texts_column: str = "texts"  # web documents
     images_column: str = "images"  # web documents and conversations
-    # To which their images are relative. Default: the source's folder, or that of each table.
+    # To which their images are relative. Default: the folder of each table, or else of the source.
     image_folder: str = ""
     format: str | None = None  # pairs: a published dataset, see `pair_columns.PRESETS`
     columns: PairColumns | None = None  # pairs: the columns of any other dataset

@@ -94,6 +94,8 @@ def find_fix(media: str, files: Iterable[File]) -> str:
                 return f"set `kind: {kind}`"
         if suffix == "zip" and media == "image":
             return "set `kind: folder`"
+        if suffix == "tar":
+            return "unpack the tars"
         if fix := _FIXES.get(split_name(file.uri)[1]):
             return fix
     return "check `path` and `kind`, or convert them"

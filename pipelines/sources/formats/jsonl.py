@@ -46,19 +46,20 @@ def list_entries(source: Source, files: list[File]) -> list[Entry]:
     for table, start in zip(tables, _read_starts(source, tables[:1]), strict=False):
         if ARRAY.match(start) or _LONG_OBJECT.match(start):
             raise _not_lines(table.uri, start)
-    if tables:
-        return [piece for table in tables for piece in _pieces(table, is_packed(table.uri))]
-    tables = find_tables(source, files, "json")  # lines if `Dataset.to_json` has written them
-    starts = _read_starts(source, tables)
+    lines = [piece for table in tables for piece in _pieces(table, is_packed(table.uri))]
+    others = find_tables(source, files, "json")  # lines if `Dataset.to_json` has written them
+    starts = _read_starts(source, others)
     pieces = [
         piece
-        for table, start in zip(tables, starts, strict=True)
+        for table, start in zip(others, starts, strict=True)
         if not _LONG_OBJECT.match(start)
+        # Next to JSON Lines, a small object describes the dataset.
+        if not lines or ARRAY.match(start) or is_packed(table.uri) or table.size_bytes > PIECE_BYTES
         for piece in _pieces(table, is_packed(table.uri) or bool(ARRAY.match(start)))
     ]
-    if tables and not pieces:
-        raise _not_lines(tables[0].uri, starts[0])
-    return pieces
+    if others and not lines + pieces:
+        raise _not_lines(others[0].uri, starts[0])
+    return lines + pieces
 
 
 def _read_starts(source: Source, tables: list[Entry]) -> list[bytes]:
@@ -70,6 +71,9 @@ def _read_starts(source: Source, tables: list[Entry]) -> list[bytes]:
 def _not_lines(uri: str, start: bytes) -> ValueError:
     if ARRAY.match(start):
         return ValueError(f"{uri} is a JSON array: rename it to .json")
+    if b'"annotation"' in start:  # the meta file of InternVL
+        advice = "add a source for each, with `annotation` as `path` and `root` as `image_folder`"
+        return ValueError(f"{uri} lists datasets: {advice}")
     command = f"jq -c '.NAME[]' {uri} > rows.jsonl"
     return ValueError(f"{uri} is one JSON object: if NAME is its list of rows, use `{command}`")
 

@@ -20,21 +20,33 @@ from nextscale.operators.text.text_probe import TextError
 from nextscale.pipelines.sources.formats.metadata import parse_json
 from nextscale.pipelines.sources.source import Source
 
-LISTS = ("conversations", "conversation", "texts")
-PAIRS = (("instruction", "output"), ("query", "response"), ("question", "answer"))
-IMAGES = ("images", "image")
+LISTS = ("conversation", "texts")
+PAIRS = (
+    ("instruction", "output"),
+    ("instruction", "response"),
+    ("query", "response"),
+    ("question", "answer"),
+)
+IMAGES = ("images", "image", "imgs", "img", "image_paths", "image_path", "image_urls", "image_url")
 REASONING = ("reasoning_content", "reasoning", "thinking")
-UNSUPPORTED = ("tools", "functions", "video", "videos", "audio", "audios", "objects")
+UNSUPPORTED = (
+    "tools",
+    "functions",
+    "objects",
+    *(f"{medium}{end}" for medium in ("video", "audio") for end in ("", "s", "_path", "_url")),
+)
+CHOICES = ("choices", "options")  # without them, the answer "B" has no meaning
 CONTEXT = (
-    *("system", "system_prompt", "history", "chosen", "kto_tag", "label"),
-    *(*REASONING, *UNSUPPORTED),
+    *("system", "system_prompt", "history", "chosen", "kto_tag", "label", "context"),
+    *(*REASONING, *UNSUPPORTED, *CHOICES),
 )
 """Columns that change the meaning of a chat."""
 
 _ROLES = {"human": "user", "gpt": "assistant", "model": "assistant", "developer": "system"}
 _WEIGHTS = ("weight", "loss", "loss_scale", "loss_weight", "train", "training")
 _UNSUPPORTED_IN_MESSAGES = (*UNSUPPORTED, "tool_calls", "function_call", "refusal", "train_detail")
-_KNOWN = {"role", "from", "content", "value", "channel", *IMAGES, *REASONING, *_WEIGHTS}
+_EFFORTS = ("", "on", "off", "none", "low", "medium", "high")  # settings, and not reasoning
+_KNOWN = {"role", "from", "content", "value", "channel", "masked", *IMAGES, *REASONING, *_WEIGHTS}
 
 _IMAGE_MARK = r"<image>|<\|vision_start\|><\|image_pad\|><\|vision_end\|>"
 _IMAGE_PATH = re.compile(r"<img>([^<>\s]+)</img>")  # Qwen-VL
@@ -42,10 +54,12 @@ _CODE = re.compile(r"```.*?```|`[^`\n]*`|<(image|video|audio)>.*?</\1>", re.DOTA
 # A placeholder starts or ends a line, and is not a word of a sentence.
 _PLACEHOLDER = r"^ *(?:{0})(?! +[a-z])|(?:(?<=[.?!:>]) *|(?<=\S))(?:{0})(?= *(?:$|<))"
 _CHATML = re.compile(r"\s*<\|im_start\|>(\w+)\n(.*?)<\|im_end\|>\s*", re.DOTALL)
+# The first marks of ChatML, Phi-4, Llama 2 to 4, Gemma, gpt-oss, Zephyr, GLM and DeepSeek
 _TEMPLATE = re.compile(
-    r"\s*(?:<s>|<bos>|<\|begin_of_text\|>|<｜begin▁of▁sentence｜>)?\s*"
-    r"(?:(?P<chatml><\|im_start\|>)\w+\n|(<\|start_header_id\|>)\w+<|(<start_of_turn>)\w+\n"
-    r"|(\[INST\])(?=.*\[/INST\])|(<\|(?:system|user)\|>)(?=.*<\|assistant\|>)|(<｜User｜>))",
+    r"\s*(?:<s>|<bos>|<\|begin_of_text\|>|\[gMASK\](?:<sop>)?)?\s*"
+    r"(?:(<\|(?:im_start|start_header_id|header_start|start)\|>|<start_of_turn>)\w+(?:\n|<\|)"
+    r"|(\[INST\])(?=.*\[/INST\])|(<\|(?:system|user)\|>)(?=.*<\|assistant\|>)"
+    r"|(<｜(?:begin▁of▁sentence|User)｜>)(?=.*<｜Assistant｜>))",
     re.DOTALL,
 )
 
@@ -54,6 +68,7 @@ class Image(NamedTuple):
     """An image in a message."""
 
     name: str | None = None  # a path, a URL or a data URI; None: the next one of the row's column
+    number: int | None = None  # in this column, instead of the next one
 
 
 @dataclass(frozen=True)
@@ -69,35 +84,40 @@ class Message:
 def chat_columns(source: Source, names: Collection[str]) -> tuple[str, ...]:
     """Return those of the columns that contain a chat: one with messages, two, or none.
 
-    Other common names are used if the source has none of the columns that the recipe names.
+    Less common names are only used if the source has none of the columns that the recipe names.
     """
     pair = source.prompt_column, source.response_column
-    options = [(source.messages_column,), pair]
+    options = [(source.messages_column,), pair, ("conversations",)]
     if source.media == "conversation" or source.text_column not in names:
         options += [*((name,) for name in LISTS), *PAIRS]
     return next((option for option in options if all(name in names for name in option)), ())
 
 
-def image_column(source: Source, names: Collection[str]) -> str | None:
-    """Return the column with the images of a chat, or None."""
-    return next((n for n in (source.images_column, *IMAGES) if n in names), None)
+def image_columns(source: Source, names: Collection[str]) -> list[str]:
+    """Return the columns that may contain the images of a chat, in order of preference."""
+    return [name for name in dict.fromkeys((source.images_column, *IMAGES)) if name in names]
 
 
 def read_messages(source: Source, row: Mapping[str, Any]) -> list[Message] | None:
     """Return the messages of a row, or None if it is not a chat. Raises TextError."""
     row = {name: value for name, value in row.items() if value is not None}
     columns, text = chat_columns(source, row), row.get(source.text_column)
+    column = next(filter(row.get, image_columns(source, row)), None)
     if len(columns) == 1:
         messages = _parse_list(row[columns[0]])
     elif columns:
         messages = _parse_pair(source, row, *columns)
     elif isinstance(text, str) and _TEMPLATE.match(text):
         messages = _parse_rendered(text)
+    elif column and isinstance(text, str) and _find_marks(text, _IMAGE_MARK, strict=True):
+        raise _unsupported("the text", column)
     else:
         return None
     messages = _add_context(row, messages)
-    column = image_column(source, row)
-    images = [_image(value) for value in _as_list(row[column])] if column and row[column] else []
+    for name in row.keys() - {column}:  # files of Hugging Face's `datasets`
+        if any(isinstance(value, dict) and "bytes" in value for value in _as_list(row[name])):
+            raise TextError("has_images", f"`{name}` is not used: is it the `images_column`?")
+    images = [_image(value) for value in _as_list(row[column])] if column else []
     if images and source.media != "conversation":
         raise _has_images(f"the column `{column}`")
     messages = _place_images(messages, images)
@@ -167,12 +187,30 @@ def _parse_message(fields: Mapping[str, Any], place: str) -> Message:
     if isinstance(role, str):
         role = _ROLES.get(role.lower(), role.lower())
     content = fields.get("content", fields.get("value"))
-    parts = [_parse_part(p, place) for p in content] if isinstance(content, list) else [content]
+    parts = (
+        [q for p in content for q in _parse_part(p, place)]
+        if isinstance(content, list)
+        else [content]
+    )
     images = [_image(image) for name in IMAGES for image in _as_list(fields.get(name) or [])]
-    thoughts = dict.fromkeys(str(fields[name]) for name in REASONING if fields.get(name))
+    if images:
+        parts = list(_place_images([Message("user", tuple(parts))], images)[0].parts)
     ignored = fields.keys() - _KNOWN - {*_UNSUPPORTED_IN_MESSAGES}
-    parts = [*map(_thought, thoughts), *images, *parts]
-    return Message(role, tuple(parts), all(weights.values()), tuple(sorted(ignored)))
+    has_loss = all(weights.values()) and not fields.get("masked")
+    return Message(role, (*_thoughts(fields, place), *parts), has_loss, tuple(sorted(ignored)))
+
+
+def _thoughts(fields: Mapping[str, Any], place: str) -> list[str]:
+    """Return the different reasonings of a message or a row. Each may be a list of steps."""
+    texts = []
+    for name in (
+        name for name in REASONING if fields.get(name) not in (None, True, False, *_EFFORTS)
+    ):
+        steps = [s.get("text") if isinstance(s, dict) else s for s in _as_list(fields[name])]
+        if not all(isinstance(step, str) for step in steps):
+            raise _unsupported(place, name)
+        texts.append("\n".join(map(str, steps)))
+    return [_thought(text) for text in dict.fromkeys(texts) if text]
 
 
 def _thought(text: str) -> str:
@@ -180,18 +218,24 @@ def _thought(text: str) -> str:
     return f"<think>\n{text.strip()}\n</think>\n\n"
 
 
-def _parse_part(part: Any, place: str) -> Any:
+def _parse_part(part: Any, place: str) -> list[Any]:
     if not isinstance(part, dict):
-        return part
+        return [part]
     fields = {name: value for name, value in part.items() if value is not None}
+    for name in _WEIGHTS:
+        if fields.get(name, 1) != 1:
+            raise _unsupported(f"a part of {place}", name)
+    if "type" not in fields and len(fields) > 1:  # such as {image: a.jpg, text: "What is this?"}
+        return [p for name in fields for p in _parse_part({name: fields[name]}, place)]
     type_ = str(fields.get("type") or next(iter(fields), "text"))
     if type_ in ("text", "input_text", "output_text"):
-        return fields.get("text", fields.get("value"))
+        return [fields.get("text", fields.get("value"))]
     if type_ in REASONING and isinstance(text := fields.get(type_, fields.get("text")), str):
-        return _thought(text)
+        return [_thought(text)]
     if type_ in ("image", "image_url", "input_image"):
         names = ("image", "image_url", "url", "path", "base64", "source", "value")
-        return next((_image(fields[name]) for name in names if name in fields), Image())
+        named = (_image(fields[name]) for name in names if name in fields)
+        return [next(named, Image(number=fields.get("index")))]
     raise _unsupported(place, type_)
 
 
@@ -207,12 +251,20 @@ def _image(value: Any) -> Image:
 
 
 def _parse_pair(source: Source, row: Mapping[str, Any], first: str, second: str) -> list[Message]:
-    prompt, response, task_input = row[first], row[second], row.get(source.input_column)
+    prompt, response = row[first], row[second]
     if isinstance(prompt, str) and _TEMPLATE.match(prompt):
         raise _rendered(prompt)
-    has_input = source.input_column != first and isinstance(task_input, str) and task_input
-    if has_input and isinstance(prompt, str):
-        prompt = f"{prompt}\n{task_input}"
+    for name in CHOICES:
+        if _is_set(row.get(name)):
+            raise _unsupported("the row", name)
+    for name in dict.fromkeys((source.input_column, "context")):
+        if (
+            name != first
+            and isinstance(prompt, str)
+            and isinstance(row.get(name), str)
+            and row[name]
+        ):
+            prompt = f"{prompt}\n{row[name]}"
     question = [Message("user", (prompt,))] if isinstance(prompt, str) else _parse_list(prompt)
     is_list = isinstance(response, list)  # as TRL writes it
     return question + (_parse_list(response) if is_list else [Message("assistant", (response,))])
@@ -242,17 +294,15 @@ def _add_context(row: Mapping[str, Any], messages: list[Message]) -> list[Messag
     for name in UNSUPPORTED:
         if _is_set(row.get(name)):
             raise _unsupported("the row", name)
-    for name in ("kto_tag", "label"):  # marks a bad answer in data for KTO
-        if row.get(name) is False:
-            raise _unsupported("the row", f"{name}: false")
+    # They mark a bad answer in data for KTO. Other labels are classes.
+    if row.get("kto_tag") in (0, "false", "False") or row.get("label") is False:
+        raise _unsupported("the row", f"{'kto_tag' if 'kto_tag' in row else 'label'}: false")
     ends_with_answer = bool(messages) and messages[-1].role == "assistant"
     if _is_set(row.get("chosen")) and not ends_with_answer:
         raise _unsupported("the row", "chosen")
-    # Nemotron's datasets only state whether the answer contains reasoning.
-    texts = (row.get(name) for name in REASONING)
-    thought = next((t for t in texts if isinstance(t, str) and t not in ("", "on", "off")), None)
-    if thought and ends_with_answer and "<think>" not in str(messages[-1].parts[:1]):
-        answer = replace(messages[-1], parts=(_thought(thought), *messages[-1].parts))
+    thoughts = _thoughts(row, "the row")
+    if thoughts and ends_with_answer and "<think>" not in str(messages[-1].parts[:1]):
+        answer = replace(messages[-1], parts=(*thoughts, *messages[-1].parts))
         messages = [*messages[:-1], answer]
     systems = messages[:1] if messages and messages[0].role == "system" else []
     others = messages[len(systems) :]
@@ -278,6 +328,11 @@ def _history(value: Any) -> Iterator[Message]:
 def _place_images(messages: list[Message], images: list[Image]) -> list[Message]:
     """Return the messages with images at their marks, or else before the first question."""
     messages = [replace(message, parts=_join_texts(message.parts)) for message in messages]
+    placed = [part for message in messages for part in message.parts if isinstance(part, Image)]
+    if placed and all(image.number is not None for image in placed):
+        return [_place_by_index(message, images) for message in messages]
+    if placed == images:  # the column repeats them
+        images = []
     texts = [part for message in messages for part in message.parts if isinstance(part, str)]
     num_parts = sum(message.parts.count(Image()) for message in messages)
     if not images and not num_parts and not any("<" in text for text in texts):
@@ -290,6 +345,8 @@ def _place_images(messages: list[Message], images: list[Image]) -> list[Message]
     parts = [[q for p in message.parts for q in _split(p, strict)] for message in messages]
     num_marks = sum(some.count(Image()) for some in parts)
     users = [number for number, message in enumerate(messages) if message.role == "user"]
+    if images and not num_marks and num_mentions > 1:  # they are meant as marks
+        num_marks = num_mentions
     if images and users and not num_marks:
         parts[users[0]][:0] = [Image()] * len(images)
     elif num_marks != len(images):
@@ -300,6 +357,16 @@ def _place_images(messages: list[Message], images: list[Image]) -> list[Message]
         replace(message, parts=tuple(next(named) if p == Image() else p for p in some))
         for message, some in zip(messages, parts, strict=True)
     ]
+
+
+def _place_by_index(message: Message, images: list[Image]) -> Message:
+    parts = list(message.parts)
+    for number, part in enumerate(parts):
+        if isinstance(part, Image):
+            if part.number is None or part.number not in range(len(images)):
+                raise TextError("no_image", f"there is no image with the index {part.number!r}")
+            parts[number] = images[part.number]
+    return replace(message, parts=tuple(parts))
 
 
 def _join_texts(parts: tuple[Any, ...]) -> tuple[Any, ...]:

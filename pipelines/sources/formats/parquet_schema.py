@@ -112,7 +112,11 @@ def _text_columns(source: Source, uri: str, schema: pa.Schema) -> list[str]:
         if not (is_text(type_) or (may_be_chat and _is_messages(type_))):
             expected = "text or a list of {role, content}" if may_be_chat else "text"
             raise WrongSchemaError(f"{uri}: column `{name}` is {type_}, expected {expected}")
-    return content_columns(source, schema.names)
+    if source.images_column != Source.images_column:
+        require_columns(uri, schema.names, {"images_column": source.images_column})
+    # A chat must not be read without its files, whatever their column is called.
+    files = [field.name for field in schema if chat and _is_file(_item(field.type) or field.type)]
+    return content_columns(source, schema.names) + files
 
 
 def _document_columns(source: Source, uri: str, schema: pa.Schema) -> list[str]:

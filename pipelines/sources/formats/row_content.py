@@ -12,7 +12,7 @@ from nextscale.pipelines.sources.formats.messages import (
     Image,
     Message,
     chat_columns,
-    image_column,
+    image_columns,
     read_messages,
 )
 from nextscale.pipelines.sources.formats.metadata import parse_json
@@ -25,7 +25,7 @@ _TIME = re.compile(r"\d+(\.\d+)?")
 def content_columns(source: Source, names: Collection[str]) -> list[str]:
     """Return those of the columns that contain the sample. All others are metadata."""
     if source.media != "web" and (chat := chat_columns(source, names)):
-        wanted = (*source.media_columns, *chat, image_column(source, names))
+        wanted = (*source.media_columns, *chat, *image_columns(source, names))
         return [name for name in names if name in wanted]
     return [name for name in names if name in source.media_columns]
 

@@ -60,7 +60,8 @@ def test_languages_without_spaces() -> None:
 def test_rows_without_words_and_failed_rows() -> None:
     before: dict[str, Any] = {"stage": "probe", "type": "empty", "message": "m"}
     chat = {"messages": [{"role": "user", "content": "Hi, you."}, {"role": "user", "content": "a"}]}
-    samples = [{"text": "?!"}, {"text": "hi you a"}, chat, b"{", None]
+    joined = {"messages": [{"role": "user", "content": "hi you a"}]}
+    samples = [{"text": "?!"}, joined, chat, b"{", None]
     rows = Minhash()(batch(samples, {4: before})).to_pylist()
     assert [row["minhash"] is None for row in rows] == [True, False, False, True, True]
     assert rows[1]["minhash"] == rows[2]["minhash"]
@@ -86,6 +87,10 @@ def test_chats_are_compared_by_what_distinguishes_them() -> None:
     good, bad = "The film was a delight.", "I left after ten minutes."
     assert chat_similarity((f"{long} {good}", "Done."), (f"{long} {bad}", "Done.")) < 0.4
     assert chat_similarity((f"{good} {long}", "Done."), (f"{bad} {long}", "Done.")) < 0.4
+    system = {"role": "system", "content": long}
+    samples = [{"messages": [system, {"role": "user", "content": q}]} for q in (good, bad)]
+    first, second = Minhash()(batch(samples))["minhash"].to_pylist()
+    assert np.equal(*(np.frombuffer(row, np.uint16) for row in (first, second))).mean() < 0.1
     assert chat_similarity((long, good), (long, bad)) < 0.1
     assert chat_similarity((good, long), (bad, long)) < 0.1
     edited = long.replace("rule200", "other")

@@ -106,6 +106,9 @@ def test_init_recognises_the_layout_and_only_answers_have_loss(
 ):
     monkeypatch.chdir(tmp_path)
     write_layout(tmp_path / "data/subset", layout, files)
+    (tmp_path / "data/china.jpg").write_bytes(
+        b"of another subset" if layout == "." else files["china.jpg"]
+    )
     recipe = init(media, "duplicates.near_text={}")
     assert render(recipe, curate_here(recipe)) == sorted(RENDERED)
     con = nextscale.connect(recipe)
@@ -122,8 +125,16 @@ def test_the_advice_for_images_in_another_folder_works(tmp_path, monkeypatch, fi
     recipe = init("conversations")
     assert curate_here(recipe).num_rows == 0
     assert "`image_folder`" in "".join(loss_lines(recipe))
-    recipe = nextscale.load_recipe("chats.yaml", ["sources.mine.image_folder=pictures"])
+    recipe = nextscale.load_recipe("chats.yaml", ["sources.mine.image_folder=./pictures"])
     assert render(recipe, curate_here(recipe)) == sorted(RENDERED)
+
+
+def test_a_damaged_archive_is_named(tmp_path, monkeypatch, files, curate_here):
+    monkeypatch.chdir(tmp_path)
+    write_layout(tmp_path / "data", "zip", files)
+    (tmp_path / "data/images.zip").write_bytes(b"PK")
+    curate_here(recipe := init("conversations"))
+    assert "images.zip: it is damaged" in "".join(loss_lines(recipe))
 
 
 def test_no_document_lacks_an_image_and_forget_removes_one(

@@ -2,6 +2,7 @@
 
 import json
 import re
+from dataclasses import replace
 
 import fsspec
 import pyarrow as pa
@@ -10,7 +11,8 @@ import pytest
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
-from nextscale.pipelines.sources.index import list_source
+from nextscale.pipelines.sources.first_samples import check_samples
+from nextscale.pipelines.sources.index import index_phase, list_source
 from nextscale.pipelines.sources.selection import warn_once
 from nextscale.pipelines.sources.source import Source
 
@@ -69,6 +71,7 @@ def test_images_of_a_pattern_keep_their_captions(tmp_path, jpegs, workspace, ind
     [
         ("jsonl", ["data/train-00000.jsonl"], ["data/test-00000.jsonl", "data/validation-0.jsonl"]),
         ("jsonl", ["eval/gsm_train.jsonl", "latest.jsonl"], ["eval/gsm_test.jsonl", "dev/0.jsonl"]),
+        ("jsonl", ["train_test/train.jsonl"], ["train_test/testmini.jsonl", "train/test-0.jsonl"]),
         ("jsonl", ["split=train/0.jsonl"], ["split=val/0.jsonl"]),
         ("folder", ["train2017/test.jpg"], ["val2017/train.jpg"]),
         ("folder", ["test.jpg", "test tube/1.jpg", "train/1.jpg"], []),
@@ -121,3 +124,21 @@ def test_other_stores_of_fsspec(tmp_path, workspace, index, fetched):
 def test_a_missing_client_is_named(scheme, package):
     with pytest.raises(ConfigError, match=f"pip install {package}$"):
         uris(f"{scheme}://bucket/data")
+
+
+def test_arrays_are_read_next_to_lines(put):
+    files = {"a.json": b"[" + LINE + b"]", "b.jsonl": LINE, "info.json": b'{"rows": 2}'}
+    assert uris(put(files)) == ["a.json", "b.jsonl"]
+
+
+def test_a_path_that_would_change_all_ids_is_refused(tmp_path, workspace, run_alone):
+    storage = Storage(str(workspace))
+    for name in NAMES:
+        Storage(str(tmp_path)).write(name, LINE)
+    source = Source(name="s", kind="jsonl", path=tmp_path / "a")
+    run_alone(storage, index_phase(storage, source, list_source(source)))
+    wider = replace(source, path=(tmp_path / "a", tmp_path / "b"))
+    with pytest.raises(ConfigError, match="all samples would get new ids"):
+        check_samples(storage, wider, list_source(wider), False)
+    advised = replace(source, exclude=("old",))
+    check_samples(storage, advised, list_source(advised), False)

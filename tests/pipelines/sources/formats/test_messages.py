@@ -46,6 +46,10 @@ CHATS = [
     ({"question": "Q?", "answer": "A.", "reasoning": "Hm."}, [Q, ("assistant", THOUGHT, True)]),
     (chat() | {"reasoning": "off", "tools": "[]", "images": [], "label": True}, [Q, A]),
     (chat(weight=0), [Q, ("assistant", "A.", False)]),
+    (chat(masked=True), [Q, ("assistant", "A.", False)]),
+    (chat(thinking=[{"text": "Hm."}]) | {"reasoning": "high"}, [Q, ("assistant", THOUGHT, True)]),
+    ({"question": "Q?", "context": "C.", "answer": "A."}, [("user", "Q?\nC.", True), A]),
+    ({"text": "A title", "conversations": chat()["messages"]}, [Q, A]),
     (chat(loss=False), [Q, ("assistant", "A.", False)]),
     (chat() | {"system": "S."}, [SYSTEM, Q, A]),
     (
@@ -75,6 +79,13 @@ def test_parquet_has_the_same_messages(tmp_path, workspace, index, fetched, row,
     ("row", "name"),
     [
         (chat(tool_calls=[{"id": "1"}]), "`tool_calls`"),
+        ({"question": "Q?", "choices": ["a", "b"], "answer": "B"}, "`choices`"),
+        (chat() | {"images": [], "image_path": "a.jpg"}, "`image_path`"),
+        (chat() | {"figure": {"bytes": b"file"}}, "`figure`"),
+        ({"text": "<image>\nA cat.", "image": "a.jpg"}, "`image`"),
+        ({"text": "<|start|>user<|message|>Q?"}, "start"),
+        ({"text": "<|im_start|>user<|im_sep|>Q?<|im_end|>"}, "im_start"),
+        ({"text": "[gMASK]<sop><|user|>Q?<|assistant|>A."}, "user"),
         (chat(weight=0.5), "`weight: 0.5`"),
         (chat(channel="analysis"), "`channel: analysis`"),
         (chat(role="tool"), "'tool'"),
@@ -154,6 +165,9 @@ IMAGE_PART, TEXT_PART = {"type": "image", "text": None}, {"type": "text", "text"
             [ASKED[0], ("u", "What does <image> mean here?"), ASKED[2]],
         ),
         (chat(), ASKED[1:]),
+        (chat([{"image": "a.jpg", "text": "Q?"}]) | {"images": ["a.jpg"]}, ASKED),
+        (chat([IMAGE_PART | {"index": 1}, TEXT_PART]) | {"images": ["b.jpg", "a.jpg"]}, ASKED),
+        (chat(answer="A.\n<image>", images=["a.jpg"]), [*ASKED[1:], ("a", ["a.jpg"])]),
     ],
 )
 def test_images_are_at_their_marks(row, expected):
@@ -163,6 +177,8 @@ def test_images_are_at_their_marks(row, expected):
 def test_marks_without_images_fail():
     with pytest.raises(TextError, match="2 times `<image>`, but 1 images"):
         parts(chat("<image>\n<image>\nQ?") | {"image": "a.jpg"})
+    with pytest.raises(TextError, match="2 times `<image>`, but 1 images"):
+        parts(chat("Compare <image> and <image> please") | {"image": "a.jpg"})
 
 
 def test_unknown_fields_are_listed_once(tmp_path, workspace, caplog):
