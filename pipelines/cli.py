@@ -25,6 +25,7 @@ GROUPS = {
         "tokenize": ("run", "documents -> text tokens and visual codes"),
         "pack": ("run", "tokens -> balanced packs"),
         "mix": ("pack.mixture", "tokens of several datasets -> balanced packs with quotas"),
+        "export-dataset": ("export.export", "write the kept images for other trainers"),
         "find-subjects": ("edits.find_subjects", "find pairs of images with the same subject"),
     },
     "look at the result": {

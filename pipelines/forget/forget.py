@@ -16,6 +16,7 @@ from nextscale.infra.tables import forgotten, leases
 from nextscale.infra.tables.records import load_record
 from nextscale.operators.vlm.stored_answers import ANSWERS
 from nextscale.pipelines.arguments import add_recipe
+from nextscale.pipelines.export.shards import purge_exports
 from nextscale.pipelines.forget.proof import find_remains
 from nextscale.pipelines.forget.purge_tables import (
     affected_files,
@@ -90,6 +91,8 @@ def _carry_out(recipe: Recipe, removal: Removal, is_dry_run: bool) -> int:
     if unfinished := load_pending(storage):
         removal |= unfinished
     forget(recipe, removal)
+    for folder in purge_exports(storage, removal.samples):
+        print(f"{folder} is incomplete now: run `nextscale curate`, and `nextscale export-dataset`")
     remains = list(find_remains(storage, removal))
     for path in remains:
         print(f"still contains a removed sample: {storage.path(path)}")
