@@ -1,7 +1,8 @@
-"""SigLIP2-NaFlex (arXiv:2502.14786), the semantic encoder and the teacher of the full size.
+"""SigLIP 2 (arXiv:2502.14786), the semantic encoder and the teacher of the full size.
 
 The output is the hidden state of the second-to-last layer, as in TokenFlow. The last layer and the
-pooling are not loaded.
+pooling are not loaded. A model with a fixed resolution differs from NaFlex only in the storage of
+its patch embedding. Its position table is resized in the same way.
 
 `transformers` reads the published weights. The network itself is our own, so a trained tokenizer
 does not depend on `transformers` or a model hub.
@@ -21,7 +22,8 @@ from nextscale.infra.sequence.schedules import PIXELS_PER_CELL
 from nextscale.tokenize_offline.model.settings import Siglip2Settings
 from nextscale.tokenize_offline.model.vision_transformer import VisionTransformer
 
-_MODEL_TYPES = ("siglip2", "siglip2_vision_model")
+# transformers has the type siglip for all models with a fixed resolution, also those of SigLIP 2.
+_NAFLEX, _FIXED = ("siglip2", "siglip2_vision_model"), ("siglip", "siglip_vision_model")
 
 
 def read(source: str | Path) -> tuple[Siglip2Settings, VisionTransformer]:
@@ -29,23 +31,22 @@ def read(source: str | Path) -> tuple[Siglip2Settings, VisionTransformer]:
 
     Raises ConfigError if it cannot be loaded or has another architecture.
     """
-    from transformers import PreTrainedConfig, Siglip2VisionModel
+    from transformers import PreTrainedConfig, Siglip2VisionModel, SiglipVisionModel
 
     name = str(source)
     if not Path(name).is_dir() and (name.count("/") != 1 or name.startswith((".", "~"))):
         raise ConfigError(f"SigLIP2 {name} is neither a folder nor a hub id: check the path")
     try:
         model_type = PreTrainedConfig.get_config_dict(name)[0].get("model_type")
-        if model_type not in _MODEL_TYPES:
+        if model_type not in (*_NAFLEX, *_FIXED):
             raise ConfigError(
-                f"SigLIP2 {name} has the model type {model_type!r}: use a NaFlex model such as "
+                f"SigLIP2 {name} has the model type {model_type!r}: use a SigLIP 2 model such as "
                 "google/siglip2-so400m-patch16-naflex"
             )
         # Otherwise, a warning lists all weights of the text encoder.
         logging.getLogger("transformers").setLevel(logging.ERROR)
-        loaded: Any = Siglip2VisionModel.from_pretrained(
-            name, dtype=torch.float32, output_loading_info=True
-        )
+        class_: Any = Siglip2VisionModel if model_type in _NAFLEX else SiglipVisionModel
+        loaded = class_.from_pretrained(name, dtype=torch.float32, output_loading_info=True)
     except ConfigError:
         raise
     except (OSError, ValueError, RuntimeError, SafetensorError) as error:
@@ -71,13 +72,17 @@ def _settings(config: Any, name: str) -> Siglip2Settings:
             raise ConfigError(
                 f"SigLIP2 {name} has {key} {getattr(config, key)}: only {value} is supported"
             )
+    if config.model_type in _NAFLEX:
+        num_patches = config.num_patches
+    else:
+        num_patches = (config.image_size // config.patch_size) ** 2
     try:
         return Siglip2Settings(
             hidden_size=config.hidden_size,
             intermediate_size=config.intermediate_size,
             num_layers=config.num_hidden_layers,
             num_heads=config.num_attention_heads,
-            num_patches=config.num_patches,
+            num_patches=num_patches,
             patch_size=config.patch_size,
         )
     except ValueError as error:
@@ -94,9 +99,10 @@ def _renamed(weights: Mapping[str, Tensor], num_layers: int) -> Iterator[tuple[s
         "linear2": "mlp.fc2",
     }
     yield "positions", weights["embeddings.position_embedding.weight"]
-    patches = weights["embeddings.patch_embedding.weight"]  # pixels in rows, channels last
-    patches = patches.reshape(-1, PIXELS_PER_CELL, PIXELS_PER_CELL, 3)
-    yield "patches.weight", patches.permute(0, 3, 1, 2).contiguous()
+    patches = weights["embeddings.patch_embedding.weight"]
+    if patches.dim() == 2:  # NaFlex: pixels in rows, channels last
+        patches = patches.reshape(-1, PIXELS_PER_CELL, PIXELS_PER_CELL, 3).permute(0, 3, 1, 2)
+    yield "patches.weight", patches.contiguous()
     yield "patches.bias", weights["embeddings.patch_embedding.bias"]
     for part in ("weight", "bias"):
         for i in range(num_layers):

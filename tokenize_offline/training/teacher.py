@@ -47,7 +47,7 @@ class EfficientNetTeacher(nn.Module):
 
 
 class Siglip2Teacher(nn.Module):
-    """The published vision encoder of SigLIP2-NaFlex."""
+    """The published vision encoder of SigLIP 2."""
 
     def __init__(self, source: str | Path) -> None:
         super().__init__()

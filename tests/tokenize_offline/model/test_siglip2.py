@@ -186,7 +186,7 @@ def broken(case: str, source: Path, folder: Path) -> str:
         ("torn", "cannot be loaded"),
         ("no weights", "cannot be loaded: .*model.safetensors"),
         ("no JSON", "cannot be loaded"),
-        ("other model", "has the model type 'bert': use a NaFlex model"),
+        ("other model", "has the model type 'bert': use a SigLIP 2 model"),
         ("wider", "cannot be loaded: .*mismatch"),
         ("more layers", "is incomplete: `encoder.layers.3"),
         ("patch 14", "cannot be loaded: .*mismatch"),
@@ -232,3 +232,16 @@ def test_impossible_sizes_are_rejected(changes: dict[str, int], message: str) ->
     sizes = {"hidden_size": 24, "num_heads": 2, "num_layers": 3}
     with pytest.raises(ValueError, match=message):
         Siglip2Settings(**sizes | changes)
+
+
+def test_published_model_with_a_fixed_resolution(request: pytest.FixtureRequest) -> None:
+    name = request.getfixturevalue("siglip2")
+    settings, encoder = siglip2.read(name)
+    assert (settings.hidden_size, settings.num_layers, settings.num_patches) == (768, 12, 196)
+    pixels = torch.rand(1, 3, 224, 224, generator=torch.Generator().manual_seed(0)) * 2 - 1
+    model = transformers.SiglipVisionModel.from_pretrained(name, dtype=torch.float32).eval()
+    with torch.no_grad():
+        expected = model(pixels, output_hidden_states=True).hidden_states[-2]
+        found = encoder(pixels).flatten(2).mT
+        assert encoder(pixels[:, :, :96]).shape == (1, 768, 6, 14)
+    torch.testing.assert_close(found, expected, atol=2e-3, rtol=1e-3)
