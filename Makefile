@@ -61,14 +61,14 @@ bench: setup  ## the measurements of BENCHMARKS.md that need no folder of yours
 	$(BIN)/python tests/benchmarks/what_if.py 10
 	$(BIN)/python tests/benchmarks/quantizer.py
 	$(BIN)/python tests/benchmarks/extraction.py workspace/demo-photos
-	$(BIN)/python tests/benchmarks/packing_strategies.py
-	$(BIN)/python tests/benchmarks/planner.py --documents 1000000
-	$(BIN)/python tests/benchmarks/plan_out_of_core.py
-	$(BIN)/python tests/benchmarks/slices.py
+	$(BIN)/python -m tests.benchmarks.packing_strategies
+	$(BIN)/python -m tests.benchmarks.planner --documents 1000000
+	$(BIN)/python -m tests.benchmarks.plan_out_of_core
+	$(BIN)/python -m tests.benchmarks.slices
 	$(BIN)/python tests/benchmarks/shuffle.py
-	$(BIN)/python tests/benchmarks/reader.py
-	$(BIN)/python tests/benchmarks/real_steps.py
-	$(BIN)/python tests/benchmarks/step_shares.py
+	$(BIN)/python -m tests.benchmarks.reader
+	$(BIN)/python -m tests.benchmarks.real_steps
+	$(BIN)/python -m tests.benchmarks.step_shares
 	$(BIN)/python tests/benchmarks/loss_memory.py
 
 peers: setup  ## compare the speed with other tools, which are installed first: make peers ROWS=images

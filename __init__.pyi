@@ -10,7 +10,10 @@ from .infra.errors import StorageError as StorageError
 from .infra.errors import WorkerError as WorkerError
 from .infra.errors import WorkspaceBusyError as WorkspaceBusyError
 from .infra.image.pixels import images_of as images_of
+from .infra.networks.codebook import Codebook as Codebook
 from .infra.sequence.layout import layout as layout
+from .infra.sequence.schedules import Schedules as Schedules
+from .infra.sequence.schedules import parse_schedule as parse_schedule
 from .infra.tables.accounting import Prices as Prices
 from .operators.models.image_features import ImageFeatures as ImageFeatures
 from .operators.operator import Operator as Operator
@@ -47,5 +50,6 @@ from .pipelines.reports.result import RunResult as RunResult
 from .pipelines.run import run as run
 from .pipelines.sources.source import Source as Source
 from .pipelines.train.trained_model import TrainedModel as TrainedModel
+from .trainer.codebook import load_codebook as load_codebook
 
 __version__: str

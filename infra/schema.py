@@ -261,11 +261,10 @@ TOKEN_SEGMENT = pa.struct(
         ("role", pa.string()),
         ("loss", pa.bool_()),
         ("text_ids", pa.list_(pa.int32())),
-        ("schedule", pa.int16()),
-        ("num_scales", pa.int8()),
-        # Parquet's dictionary encoding makes uint32 as small as uint16.
-        ("input_codes", pa.list_(pa.uint32())),
-        ("target_codes", pa.list_(pa.uint32())),
+        ("schedule", pa.string()),
+        # Parquet's dictionary encoding makes uint64 as small as uint16.
+        ("input_codes", pa.list_(pa.uint64())),
+        ("target_codes", pa.list_(pa.uint64())),
         ("sampled", pa.list_(pa.int32())),
         ("flipped", pa.list_(pa.int32())),
         ("sample_id", pa.string()),
@@ -281,7 +280,7 @@ TOKENS = make_schema(
         "segments",
         pa.list_(TOKEN_SEGMENT),
         "",
-        "text ids, or schedule (row of Table 14) with input and target codes of all scales; "
+        "text ids, or schedule (grids, as in `1x1 2x2 3x4`) with the codes of all scales; "
         "counts per scale: `sampled` tokens with a sampled input code, and the `flipped` ones "
         "among them, whose code changed",
     ),

@@ -1,18 +1,20 @@
 """Count tokens, targets and pairs of segments, and of any range of segments in constant time."""
 
 from dataclasses import dataclass
-from functools import cached_property, lru_cache
+from functools import cached_property
+from typing import get_args
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 from numpy.typing import NDArray
 
-from nextscale.infra.sequence.schedules import MAX_SCALES, SCHEDULES
-from nextscale.infra.sequence.segments import count_image
+from nextscale.infra.sequence.schedules import parse_schedule
+from nextscale.infra.sequence.segments import Role, count_image
 from nextscale.packing.strategies import Int64
 
-_NAMES = ("kind", "role", "loss", "text_ids", "schedule", "num_scales")
+_ROLES = get_args(Role)
+_NAMES = ("kind", "role", "loss", "text_ids", "schedule")
 SEGMENT_COLUMNS = [f"segments.list.element.{name}" for name in _NAMES]
 """Parquet columns of the tokens that `measure_rows` needs.
 
@@ -71,7 +73,7 @@ class Measures:
 def measure_rows(segments: pa.ListArray) -> tuple[Measures, Int64]:
     """Return the measures of all segments in a column, and the offsets of the rows [rows + 1].
 
-    Raises ValueError for an image with an invalid role, schedule or number of scales.
+    Raises ValueError for an image with an invalid role or schedule.
     """
     lengths = pc.fill_null(pc.list_value_length(segments), 0).to_numpy().astype(np.int64)
     flat = segments.flatten()  # unlike `values`, respects offsets and nulls
@@ -86,37 +88,24 @@ def measure_rows(segments: pa.ListArray) -> tuple[Measures, Int64]:
     counts[:, 2] = num_ids * (num_ids + 1) // 2
 
     images = np.flatnonzero(is_image)
-    schedule, num_scales = (
-        pc.fill_null(columns[name].cast(pa.int64()), -1).to_numpy()[images]
-        for name in ("schedule", "num_scales")
-    )
-    is_target = _to_mask(pc.equal(columns["role"], "target"))[images]
-    is_valid = is_target | _to_mask(pc.equal(columns["role"], "condition"))[images]
-    is_valid &= (schedule >= 0) & (schedule < len(SCHEDULES))
-    is_valid &= (num_scales >= 1) & (num_scales <= MAX_SCALES)
-    if not is_valid.all():
-        i = int(np.flatnonzero(~is_valid)[0])
-        raise ValueError(
-            f"invalid image with role {columns['role'][int(images[i])]}, schedule {schedule[i]} "
-            f"and {num_scales[i]} scales: tokenize the documents again"
-        )
-    counts[images] = _image_counts()[is_target.astype(np.int64), schedule, num_scales - 1]
+    counts[images] = _count_images(*(columns[name].take(images) for name in ("role", "schedule")))
     counts[images, 1] *= loss[images]
     num_tokens, num_loss, num_pairs = np.ascontiguousarray(counts.T)
     return Measures(num_tokens, num_loss, num_pairs, is_image), _sum_before(lengths)
 
 
-@lru_cache(maxsize=1)
-def _image_counts() -> Int64:
-    """Return the counts of conditions and of targets with loss [2, schedules, scales, 3]."""
-    table = [
-        [
-            [count_image(schedule, k, role) for k in range(1, MAX_SCALES + 1)]
-            for schedule in range(len(SCHEDULES))
-        ]
-        for role in ("condition", "target")
-    ]
-    return np.array(table, np.int64)
+def _count_images(roles: pa.Array, schedules: pa.Array) -> Int64:
+    """Return the counts [images, 3] of conditions and of targets with loss. Raises ValueError."""
+    role = pc.index_in(roles, pa.array(_ROLES))
+    schedule = pc.dictionary_encode(schedules, null_encoding="encode")
+    try:
+        if role.null_count:
+            raise ValueError(f"role is {roles.filter(role.is_null())[0]}")
+        distinct = [parse_schedule(text) for text in schedule.dictionary.to_pylist()]
+    except ValueError as error:
+        raise ValueError(f"invalid image ({error}): tokenize the documents again") from None
+    table = np.array([[count_image(s, name) for name in _ROLES] for s in distinct], np.int64)
+    return table.reshape(-1, len(_ROLES), 3)[schedule.indices.to_numpy(), role.to_numpy()]
 
 
 def _to_mask(values: pa.Array) -> NDArray[np.bool_]:

@@ -1,7 +1,7 @@
 """Convert documents to and from the four members of a pack.
 
 ``text.npy`` contains the text ids of all documents in order (int32). ``input.npy`` and
-``target.npy`` contain the codes of all images (uint16, or uint32 for more than 65,536 codes).
+``target.npy`` contain the codes of all images (the smallest of uint16, uint32 and uint64).
 ``layout.json`` lists the documents and their segments. Only `infra.sequence.layout` adds vocabulary
 offsets to ids and codes. Nothing is pickled, and no allocation exceeds the size of the data.
 """
@@ -19,20 +19,26 @@ import numpy as np
 import pyarrow as pa
 from numpy.typing import NDArray
 
-from nextscale.infra.sequence.schedules import SCHEDULES
-from nextscale.infra.sequence.segments import Image, PackSegments, Segment, Text, join_segments
+from nextscale.infra.sequence.schedules import parse_schedule
+from nextscale.infra.sequence.segments import (
+    Image,
+    PackSegments,
+    Segment,
+    Text,
+    is_in_range,
+    join_segments,
+)
 
 Bytes = bytes | memoryview
 
 TEXT, INPUT, TARGET, LAYOUT = MEMBERS = ("text.npy", "input.npy", "target.npy", "layout.json")
-TEXT_DTYPE, SMALL_CODE_DTYPE, CODE_DTYPE = np.dtype("<i4"), np.dtype("<u2"), np.dtype("<u4")
+TEXT_DTYPE, CODE_DTYPES = np.dtype("<i4"), [np.dtype(name) for name in ("<u2", "<u4", "<u8")]
 SMALL_CODES = 65_536  # maximum codebook size for which codes are stored as uint16
 
-MAX_VALUE = 2**31 - 1  # ids and codes are int32
-VERSION = 5  # increase it if equal documents give other packs, so that they are written again
+VERSION = 6  # increase it if equal documents give other packs, so that they are written again
 
 _TEXT_DTYPES = {TEXT_DTYPE.str.encode(): TEXT_DTYPE}
-_CODE_DTYPES = {dtype.str.encode(): dtype for dtype in (SMALL_CODE_DTYPE, CODE_DTYPE)}
+_CODE_DTYPES = {dtype.str.encode(): dtype for dtype in CODE_DTYPES}
 
 # Magic, version 1.0, length of the header, type, number of values (up to 18 digits fit into int64).
 _HEADER = re.compile(
@@ -53,9 +59,8 @@ class _SegmentRecord(msgspec.Struct, gc=False, kw_only=True):
     kind: Literal["text", "image"]  # the fields are in the order of the file, which is faster
     length: _Count  # number of text ids or codes
     loss: bool
-    num_scales: int = 0
     role: str | None = ""  # validated by `Image`
-    schedule: int = -1
+    schedule: str = ""  # the grids, as in `1x1 2x2 3x4`
 
 
 class DocumentRecord(msgspec.Struct, gc=False):
@@ -74,7 +79,6 @@ class _Layout(msgspec.Struct, gc=False):
 
 
 _decode_layout = msgspec.json.Decoder(_Layout).decode
-_IMAGE_LENGTHS = {(s.index, k): end for s in SCHEDULES for k, end in enumerate(s.code_ends, 1)}
 
 
 @dataclass(frozen=True, eq=False)
@@ -114,17 +118,13 @@ def documents_from_tokens(tokens: pa.Table, copies: Sequence[int] | None = None)
     lists = {
         name: _split_rows(columns[name]) for name in ("text_ids", "input_codes", "target_codes")
     }
-    scalars = {
-        name: columns[name].to_pylist()
-        for name in ("kind", "role", "loss", "schedule", "num_scales")
-    }
+    scalars = {name: columns[name].to_pylist() for name in ("kind", "role", "loss", "schedule")}
 
     def segment(i: int) -> Segment:
         if scalars["kind"][i] == "text":
-            return Text(lists["text_ids"][i], scalars["loss"][i])
+            return Text(lists["text_ids"][i].astype(np.int32), scalars["loss"][i])
         return Image(
-            scalars["schedule"][i],
-            scalars["num_scales"][i],
+            parse_schedule(scalars["schedule"][i]),
             lists["input_codes"][i],
             lists["target_codes"][i],
             scalars["role"][i],
@@ -143,6 +143,11 @@ def documents_from_tokens(tokens: pa.Table, copies: Sequence[int] | None = None)
     return documents
 
 
+def code_dtype(num_codes: int) -> np.dtype[Any]:
+    """Return the type in which packs store the codes of a tokenizer."""
+    return next(dtype for dtype in CODE_DTYPES if num_codes <= 256**dtype.itemsize)
+
+
 def encode_documents(
     documents: Sequence[Document], num_codes: int = SMALL_CODES
 ) -> dict[str, bytes]:
@@ -158,12 +163,12 @@ def encode_documents(
     ]
     codes = {INPUT: segments.input_codes, TARGET: segments.target_codes}
     for name, values in codes.items():
-        if values.size and (values.min() < 0 or values.max() >= num_codes):
+        if not is_in_range(values, num_codes):
             raise ValueError(
                 f"{name}: codes range from {values.min()} to {values.max()}, but the tokenizer has "
                 f"{num_codes} codes"
             )
-    dtype = SMALL_CODE_DTYPE if num_codes <= SMALL_CODES else CODE_DTYPE
+    dtype = code_dtype(num_codes)
     return {
         TEXT: _to_npy(segments.text_ids, TEXT_DTYPE),
         INPUT: _to_npy(codes[INPUT], dtype),
@@ -206,7 +211,7 @@ def decode_members(members: Mapping[str, Any]) -> tuple[list[DocumentRecord], Pa
             num_ids += part.length
         else:
             num_codes += part.length
-            expected = _IMAGE_LENGTHS.get((part.schedule, part.num_scales))
+            expected = parse_schedule(part.schedule).num_codes
             is_valid &= part.length == expected and part.role in ("target", "condition")
     if not is_valid or (num_ids, num_codes, num_codes) != (len(text), len(inputs), len(targets)):
         for segment in chain.from_iterable(segments):
@@ -220,18 +225,20 @@ def decode_members(members: Mapping[str, Any]) -> tuple[list[DocumentRecord], Pa
 
 def _segment_to_dict(segment: Segment) -> dict[str, Any]:
     """Return the fields of a segment. All segments have the same, for readers with a schema."""
-    fields = {"kind": "", "loss": True, "length": 0, "role": "", "schedule": -1, "num_scales": 0}
-    return {name: getattr(segment, name, default) for name, default in fields.items()}
+    fields = {"kind": segment.kind, "loss": segment.loss, "length": segment.length}
+    if isinstance(segment, Text):
+        return fields | {"role": "", "schedule": ""}
+    return fields | {"role": segment.role, "schedule": str(segment.schedule)}
 
 
-def _split_rows(lists: pa.ListArray) -> list[NDArray[np.int32]]:
-    """Return the rows of a list column as int32 arrays; null becomes an empty array."""
+def _split_rows(lists: pa.ListArray) -> list[NDArray[np.int64]]:
+    """Return the rows of a list column as arrays; null becomes an empty array."""
     offsets = lists.offsets.to_numpy()
-    values = lists.values.to_numpy(zero_copy_only=False).astype(np.int32)
+    values = lists.values.to_numpy(zero_copy_only=False).astype(np.int64)
     return np.split(values[: offsets[-1]], offsets[1:-1]) if len(lists) else []
 
 
-def _to_npy(array: NDArray[np.int32], dtype: np.dtype[Any]) -> bytes:
+def _to_npy(array: NDArray[np.integer], dtype: np.dtype[Any]) -> bytes:
     """Return a flat array as an npy file of ``dtype``. Equal arguments give equal bytes."""
     file = io.BytesIO()
     np.lib.format.write_array(file, array.astype(dtype), version=(1, 0), allow_pickle=False)
@@ -245,7 +252,7 @@ def _read_npy(data: Any, name: str, dtypes: Mapping[bytes, np.dtype[Any]]) -> ND
     the header and parses it with ``ast``, which is not thread-safe in Python 3.11.
     """
     if not isinstance(data, Bytes):
-        return np.asarray(data, np.int32)
+        return np.asarray(data, [*dtypes.values()][-1])
     header = _HEADER.match(data)
     if header is None:
         raise ValueError(f"{name} is not an npy file of version 1.0 with a flat array")
@@ -260,7 +267,4 @@ def _read_npy(data: Any, name: str, dtypes: Mapping[bytes, np.dtype[Any]]) -> ND
             f"{num_bytes} bytes from byte {start}; expected a flat array of "
             f"{' or '.join(dtype.str for dtype in dtypes.values())}"
         )
-    values: NDArray[Any] = np.ndarray(int(count), dtype, data, start)  # faster than `frombuffer`
-    if dtype is CODE_DTYPE and len(values) and values.max() > MAX_VALUE:
-        raise ValueError(f"{name} contains {values.max()}, above the maximum of {MAX_VALUE}")
-    return values
+    return np.ndarray(int(count), dtype, data, start)  # faster than `frombuffer`

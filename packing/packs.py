@@ -49,7 +49,7 @@ class PackMetadata:
     invalid vocabulary size.
     """
 
-    tokenizer_id: str  # hash of the visual tokenizer's weights and settings
+    tokenizer_id: str  # name of the visual tokenizer, and a hash of its weights and schedules
     vocabulary_id: str  # hash of the text vocabulary
     num_codes: int
     text_vocab_size: int
@@ -59,13 +59,15 @@ class PackMetadata:
     seed: int
     budget: float | None = None  # maximum cost of a pack in `cost_unit`; None: unlimited
     cost_unit: str = "FLOP"
+    bitwise: bool = False  # whether the codes consist of bits, and `num_codes` is 2 ** bits
+    schedules: tuple[str, ...] = ()  # all that the tokenizer has at this level
 
     def __post_init__(self) -> None:
         _ = self.vocabulary
 
     @property
     def vocabulary(self) -> Vocabulary:
-        return Vocabulary(self.num_codes, self.text_vocab_size)
+        return Vocabulary(self.num_codes, self.text_vocab_size, self.bitwise)
 
     def to_json(self) -> bytes:
         return json.dumps(as_dict(self), indent=1, sort_keys=True, allow_nan=False).encode() + b"\n"

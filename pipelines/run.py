@@ -10,10 +10,10 @@ import logging
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from typing import Any, Literal, NamedTuple, get_args
 
 from nextscale.infra.errors import ConfigError, ConfirmationError
-from nextscale.infra.sequence.layout import Vocabulary
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten, leases, versions
@@ -30,6 +30,7 @@ from nextscale.pipelines.engine.pool import SPENT
 from nextscale.pipelines.engine.status import Comparison, compare_tables
 from nextscale.pipelines.engine.table import Run, Table, materialize
 from nextscale.pipelines.pack.held_out import held_out_table, validation_packs
+from nextscale.pipelines.pack.noise_variants import vocabulary_of
 from nextscale.pipelines.pack.spec import PackComponent, count_text_ids
 from nextscale.pipelines.pack.write_packs import PackTable
 from nextscale.pipelines.recipes.load import load_recipe
@@ -294,7 +295,7 @@ def pack_table(recipe: Recipe, tokens: TableRecord, *noise_variants: TableRecord
     """Return the packs of a dataset, balanced for the recipe's cost model."""
     pack = recipe.pack
     assert pack is not None
-    num_codes, text_size = tokens.metadata["num_codes"], tokens.metadata["text_vocab_size"]
+    vocabulary = vocabulary_of(tokens)
     shape = None
     if pack.cost_model == TRAINED:
         settings = train_config(recipe)
@@ -304,9 +305,11 @@ def pack_table(recipe: Recipe, tokens: TableRecord, *noise_variants: TableRecord
 
             settings = with_initial_shape(settings)
         if settings.restrict_text_vocabulary:
-            text_size = count_text_ids(recipe.storage, tokens)
-        shape = settings.model.shape(Vocabulary(num_codes, text_size))
-    coefficients = cost_coefficients(pack.cost_model, num_codes, pack.checkpointing, shape)
+            vocabulary = replace(vocabulary, text_size=count_text_ids(recipe.storage, tokens))
+        shape = settings.model.shape(vocabulary)
+    coefficients = cost_coefficients(
+        pack.cost_model, vocabulary.code_rows, pack.checkpointing, shape
+    )
     tables = ["decisions", *(["caption_decisions"] if recipe.caption_rules else [])]
     records = (load_record(recipe.storage, f"{table}/{recipe.dataset}") for table in tables)
     decisions = tuple(record for record in records if record is not None)
@@ -316,14 +319,13 @@ def pack_table(recipe: Recipe, tokens: TableRecord, *noise_variants: TableRecord
     component = PackComponent(
         name, tokens, noise_variants, decisions, pack.copies, held_out=held_out
     )
-    tokenizer = recipe.tokenize.operator.checkpoint if recipe.tokenize else ""
     return PackTable(
         name,
         (component,),
         pack.packing,
         coefficients,
         pack.slicing,
-        tokenizer=tokenizer,
+        tokenizer=recipe.tokenizer,
         append=pack.mode == "append",
         outdated=pack.outdated,
     )

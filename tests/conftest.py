@@ -18,7 +18,8 @@ from typing import Any
 
 import pytest
 
-from nextscale.operators.models.hub import HubOfflineError, find_checkpoint
+from nextscale.infra.networks.downloads import HubOfflineError
+from nextscale.operators.models.hub import find_checkpoint
 from nextscale.pipelines.cli import show_messages
 
 CAPTIONS = {

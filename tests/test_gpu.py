@@ -17,7 +17,7 @@ import transformers
 from nextscale.infra.image.pixels import encode_jpeg, images_of, resize_crop
 from nextscale.infra.schema import DOCUMENTS, ERROR_TYPE
 from nextscale.infra.sequence.layout import Image, Text, Vocabulary, layout
-from nextscale.infra.sequence.schedules import nearest
+from nextscale.infra.sequence.paper_schedules import nearest_row
 from nextscale.infra.training.distributed import Ranks
 from nextscale.operators.image.aesthetics import Aesthetics
 from nextscale.operators.image.image_classifier import ImageClassifier
@@ -40,7 +40,7 @@ from tests.operators.conftest import save_clip, save_tiny_qwen  # noqa: F401
 from tests.simulated_gpu import is_on_gpu, simulate_gpu
 
 IS_REAL = torch.cuda.is_available()
-SQUARE = nearest(1, 1)
+SQUARE = nearest_row(1, 1)
 
 
 def on_both(compute):
@@ -166,7 +166,7 @@ def test_the_tokenizer(batch):
     def reconstruct(device):
         coded = ExtractCodes(level=128, device=device, batch_rows=2)(documents)
         values = np.array([coded["segments"][0].as_py()[0]["input_codes"]])
-        return codes.decode(checkpoint.load("", device), values, SQUARE, 8).astype(float)
+        return codes.decode(checkpoint.load("", device), values, SQUARE.at(128)).astype(float)
 
     cpu, gpu = on_both(reconstruct)
     assert np.abs(cpu - gpu).mean() < 8  # a code that differs changes those of later scales
@@ -185,8 +185,11 @@ def move(model, device):
 
 
 def test_a_training_step(model):
-    image = np.arange(SQUARE.num_codes(4)) % 16
-    documents = [(Text(np.arange(5)), Image(SQUARE.index, 4, image, image)), (Text(np.arange(7)),)]
+    image = np.arange(SQUARE.at(64).num_codes) % 16
+    documents = [
+        (Text(np.arange(5)), Image(SQUARE.at(64), image, image)),
+        (Text(np.arange(7)),),
+    ]
     pack = pack_tensors(layout(documents, model.vocabulary), model.config, 0.9, [("t2i", "a")] * 2)
 
     def step(device):
@@ -207,7 +210,7 @@ def test_the_sampler(model):
 
     def sample(device):
         network = move(model, device).eval()
-        images = sample_images(network, prompts, SQUARE.index, 4, settings)
+        images = sample_images(network, prompts, SQUARE.at(64), settings)
         texts = sample_texts(
             network, prompts, {19}, replace(settings, max_tokens=3, text_temperature=1)
         )

@@ -15,8 +15,6 @@ def text_segment(ids: list[int], loss: bool, sample_id: str | None) -> dict[str,
         "kind": "text",
         "loss": loss,
         "text_ids": ids,
-        "schedule": -1,
-        "num_scales": 0,
         "sample_id": sample_id,
     }
 

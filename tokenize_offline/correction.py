@@ -6,12 +6,15 @@ code, so the targets of later scales correct its error. A model that is trained 
 to correct its own mistakes (paper, section 3.2; Infinity). The last scale is sampled as well: its
 input codes are not used for generation, but a condition image contains them.
 
+A sampled code of a bitwise tokenizer has random bits flipped instead. Their share is drawn for each
+scale, as in Infinity (arXiv:2412.04431, section 3.4), which has the rate 1.
+
 The noise of an image depends on its id and the seed only, not on its batch or worker.
 """
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 import numpy as np
 from numpy.typing import NDArray
@@ -19,13 +22,12 @@ from numpy.typing import NDArray
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import digest
 from nextscale.infra.sequence.schedules import Grid
+from nextscale.infra.sequence.segments import Codes
 
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from nextscale.tokenize_offline.model.quantizer import Quantizer
-
-Int32 = NDArray[np.int32]
+    from nextscale.tokenize_offline.protocol import Network, SearchingNetwork
 
 
 @dataclass(frozen=True)
@@ -37,10 +39,13 @@ class Correction:
     temperature: float = 0.1  # probabilities are softmax(-squared distance / temperature)
     seed: int = 0
     noise_variant: int = 0  # distinguishes several noisy copies of an image
+    max_flipped: float = 0.3  # bitwise: a scale flips a share of the bits between 0 and this
 
     def __post_init__(self) -> None:
         if not 0 <= self.rate <= 1:
             raise ConfigError(f"correction rate is {self.rate}: use 0 to 1")
+        if not 0 <= self.max_flipped <= 1:
+            raise ConfigError(f"correction max_flipped is {self.max_flipped}: use 0 to 1")
         if self.top_k < 1:
             raise ConfigError(f"correction top_k is {self.top_k}: use 1 or more")
         if self.temperature <= 0:
@@ -51,13 +56,13 @@ class Correction:
 class Encoded:
     """Codes of B images of one schedule: [B, N] each, coarse to fine, row-major."""
 
-    input_codes: Int32
-    target_codes: Int32
+    input_codes: Codes
+    target_codes: Codes
     sampled: NDArray[np.bool_]  # whether the input code was sampled, even if it equals the target
 
 
 def encode(
-    quantizer: "Quantizer",
+    network: "Network",
     features: "Tensor",
     grids: Sequence[Grid],
     sample_ids: Sequence[str],
@@ -72,37 +77,63 @@ def encode(
     import torch
 
     rates = [correction.rate] * len(sample_ids) if rates is None else rates
-    num_codes = sum(height * width for height, width in grids)
-    noise = np.stack([uniforms(id_, correction, num_codes) for id_ in sample_ids])
+    codebook, ends = network.codebook, np.cumsum([height * width for height, width in grids])
+    # For each token: whether it is sampled, and then its rank, or a share and each of its bits.
+    num_rows = 2 + len(codebook.vectors) if codebook.bitwise else 2
+    noise = np.stack([uniforms(id_, correction, int(ends[-1]), num_rows) for id_ in sample_ids])
     sampled = noise[:, 0] < np.array(rates)[:, None]
-    k = min(correction.top_k, quantizer.num_codes) if max(rates) > 0 else 1
     inputs: list[Tensor] = []
     targets: list[Tensor] = []
-    start, keys = 0, quantizer.search_keys()
 
     def choose(scale: int, rows: "Tensor") -> "Tensor":
-        nonlocal start
-        tokens = slice(start, start + rows.shape[1])
-        start = tokens.stop
-        index, distance = quantizer.nearest(rows, scale, k, keys)
-        rank = _sample_ranks(distance, noise[:, 1, tokens], correction.temperature)
-        rank = np.where(sampled[:, tokens], rank, 0)
-        chosen = index.gather(2, torch.from_numpy(rank)[..., None].to(index.device))[..., 0]
+        tokens = slice(ends[scale] - rows.shape[1], ends[scale])
+        arguments = sampled[:, tokens], noise[:, 1:, tokens], correction
+        if codebook.bitwise:
+            chosen, target = _flip_bits(rows @ codebook.vectors.T > 0, *arguments)
+        else:
+            k = min(correction.top_k, len(codebook.vectors)) if max(rates) > 0 else 1
+            index, distance = cast("SearchingNetwork", network).nearest(rows, scale, k)
+            chosen, target = _sample_codes(index, distance, *arguments)
         inputs.append(chosen)
-        targets.append(index[..., 0])
+        targets.append(target)
         return chosen
 
-    quantizer.subtract_codes(features, grids, choose)
-    arrays = [torch.cat(codes, dim=1).int().cpu().numpy() for codes in (inputs, targets)]
+    codebook.subtract_codes(features, grids, choose)
+    arrays = [torch.cat(codes, dim=1).cpu().numpy() for codes in (inputs, targets)]
     return Encoded(arrays[0], arrays[1], sampled)
 
 
-def uniforms(sample_id: str, correction: Correction, count: int) -> NDArray[np.float64]:
-    """Return random numbers in [0, 1), [2, count]: whether to sample each token, and its code."""
+def uniforms(
+    sample_id: str, correction: Correction, count: int, num_rows: int = 2
+) -> NDArray[np.float64]:
+    """Return the random numbers of an image in [0, 1), [num_rows, count]."""
     key = digest("self-correction", str(correction.seed), str(correction.noise_variant), sample_id)
-    raw = np.random.Philox(key=int(key, 16)).random_raw(2 * count)
+    raw = np.random.Philox(key=int(key, 16)).random_raw(num_rows * count)
     # NumPy guarantees the stream of raw bits across versions, but not that of Generator.random.
-    return (raw >> np.uint64(11)).astype(np.float64).reshape(2, count) * 2.0**-53
+    return (raw >> np.uint64(11)).astype(np.float64).reshape(num_rows, count) * 2.0**-53
+
+
+def _sample_codes(
+    index: "Tensor",
+    distance: "Tensor",
+    sampled: NDArray[np.bool_],
+    noise: NDArray[np.float64],
+    correction: Correction,
+) -> tuple["Tensor", "Tensor"]:
+    """Return input and target codes [B, n] from the candidates [B, n, k] of a scale."""
+    rank = np.where(sampled, _sample_ranks(distance, noise[:, 0], correction.temperature), 0)
+    return index.gather(2, index.new_tensor(rank)[..., None])[..., 0], index[..., 0]
+
+
+def _flip_bits(
+    bits: "Tensor", sampled: NDArray[np.bool_], noise: NDArray[np.float64], correction: Correction
+) -> tuple["Tensor", "Tensor"]:
+    """Return input and target codes [B, n] from the bits [B, n, bits] of a scale."""
+    from nextscale.infra.networks.codebook import from_bits
+
+    share = correction.max_flipped * noise[:, :1, :1]
+    is_flipped = (noise[:, 1:] < share) & sampled[:, None]
+    return from_bits(bits ^ bits.new_tensor(is_flipped).mT), from_bits(bits)
 
 
 def _sample_ranks(

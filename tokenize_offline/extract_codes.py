@@ -3,24 +3,26 @@
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, field, fields, replace
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
 import numpy as np
 import pyarrow as pa
 
-from nextscale.infra.config import check_range
+from nextscale.infra.config import check_range, convert
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import DecodeError, Pixels
 from nextscale.infra.schema import TOKENS, digest
-from nextscale.infra.sequence import layout, schedules
-from nextscale.infra.sequence.schedules import NUM_SCALES
-from nextscale.tokenize_offline import chats, checkpoint, text
+from nextscale.infra.sequence import layout
+from nextscale.infra.sequence.schedules import Schedule, parse_schedule
+from nextscale.tokenize_offline import chats, text
 from nextscale.tokenize_offline.correction import Correction
+from nextscale.tokenize_offline.protocol import NamedTokenizer, check_attributes, tokenizer_id
+from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
 
 if TYPE_CHECKING:
-    from nextscale.tokenize_offline.model.tokenizer import Tokenizer
+    from nextscale.tokenize_offline.protocol import Network
 
 STAGE = "codes"
 KNOWN_IMAGES = "known_images"
@@ -41,7 +43,7 @@ class _Converted(NamedTuple):
     """The token segments of a document, and the images that need codes, with their schedules."""
 
     segments: list[dict[str, Any]]
-    images: list[tuple[int, _PendingImage]]
+    images: list[tuple[Schedule, _PendingImage]]
 
 
 @dataclass(frozen=True)
@@ -60,26 +62,27 @@ class ExtractCodes:
     writes: ClassVar[pa.Schema] = pa.schema(
         [TOKENS.field(name) for name in ("segments", "num_tokens", "num_loss", "num_pairs")]
     )
-    version: ClassVar[int] = 4
+    version: ClassVar[int] = 5
     needs_device: ClassVar[bool] = True
     not_in_output: ClassVar[tuple[str, ...]] = ("device",)
 
     level: int = 256
-    checkpoint: str = ""  # path of a tokenizer; "": the bundled one
+    tokenizer: NamedTokenizer = field(default_factory=Nextscale)  # set by the recipe's `tokenizer`
     vocabulary: str = ""  # folder or hub id of a text tokenizer; "": Qwen2.5's vocabulary
     text_size: int | None = None  # rows of the embedding table before <boi>; null: `text.num_rows`
     rate: float = 0.6  # of self-correction in target images; see `Correction`
     condition_rate: float = 0.0  # the same in condition images, which have no noise at inference
     top_k: int = 8
     temperature: float = 0.1
+    max_flipped: float = 0.3  # replaces `top_k` and `temperature` for a bitwise tokenizer
     seed: int = 0
     noise_variant: int = 0
     batch_rows: int | None = None  # images per batch; null: 1 on a CPU, 16 on a GPU
     device: str = ""  # cpu, cuda or cuda:N; "": a GPU if one is available
 
     def __post_init__(self) -> None:
-        if self.level not in NUM_SCALES:
-            raise ConfigError(f"level is {self.level}: choose {', '.join(map(str, NUM_SCALES))}")
+        object.__setattr__(self, "tokenizer", convert(self.tokenizer, NamedTokenizer, "tokenizer"))
+        check_attributes(self.tokenizer, ("schedules", "bitwise"))  # the others need its weights
         check_range(self, ("batch_rows",), 1)
         if self.device and not re.fullmatch(r"cpu|cuda(:\d+)?", self.device):
             raise ConfigError(f"device is {self.device!r}: use cpu, cuda, or '' for any")
@@ -88,7 +91,7 @@ class ExtractCodes:
 
     @property
     def correction(self) -> Correction:
-        return Correction(self.rate, self.top_k, self.temperature, self.seed, self.noise_variant)
+        return Correction(**{field.name: getattr(self, field.name) for field in fields(Correction)})
 
     @property
     def _rates(self) -> dict[str, float]:
@@ -97,8 +100,17 @@ class ExtractCodes:
 
     @property
     def tokenizer_id(self) -> str:
-        """Identifies the codebook: a hash of the tokenizer's weights and settings."""
-        return checkpoint.identity(self.checkpoint)
+        """Identifies the meaning of the codes. Raises ConfigError if weights are missing."""
+        check_attributes(self.tokenizer)
+        return tokenizer_id(self.tokenizer)
+
+    @property
+    def packages(self) -> tuple[str, ...]:
+        return getattr(self.tokenizer, "packages", ())
+
+    @property
+    def memory_gb(self) -> float:
+        return getattr(self.tokenizer, "memory_gb", 0.0)
 
     @property
     def vocabulary_id(self) -> str:
@@ -112,14 +124,17 @@ class ExtractCodes:
     @property
     def metadata(self) -> dict[str, Any]:
         """Metadata that readers of the tokens need."""
-        num_codes = checkpoint.read_settings(self.checkpoint).num_codes
-        vocabulary = layout.Vocabulary(num_codes, self._text_size)  # raises if ids exceed int32
+        identity, tokenizer = self.tokenizer_id, self.tokenizer
+        # This raises if the ids exceed int32.
+        vocabulary = layout.Vocabulary(tokenizer.num_codes, self._text_size, tokenizer.bitwise)
         return {
-            "tokenizer_id": self.tokenizer_id,
+            "tokenizer_id": identity,
             "vocabulary_id": self.vocabulary_id,
             "num_codes": vocabulary.num_codes,
             "text_vocab_size": vocabulary.text_size,
             "level": self.level,
+            "bitwise": vocabulary.bitwise,
+            "schedules": [str(schedule) for schedule in tokenizer.schedules.at(self.level)],
         }
 
     @property
@@ -127,17 +142,22 @@ class ExtractCodes:
         return text.num_rows(self.vocabulary) if self.text_size is None else self.text_size
 
     @cached_property
-    def _tokenizer(self) -> "Tokenizer":
+    def _network(self) -> "Network":
         import torch
 
         has_gpu = torch.cuda.is_available()
         if self.device.startswith("cuda") and not has_gpu:
             raise ConfigError(f"device is {self.device}, but no GPU is visible: set pool.num_gpus")
-        return checkpoint.load(self.checkpoint, self.device or ("cuda" if has_gpu else "cpu"))
+        if (expected := vars(self).get("_id_on_driver", self.tokenizer_id)) != self.tokenizer_id:
+            raise ConfigError(
+                f"this worker has the tokenizer {self.tokenizer_id}, the driver has {expected}: "
+                "copy the same weights to all nodes, or set `tokenizer.revision`"
+            )
+        return self.tokenizer.load(torch.device(self.device or ("cuda" if has_gpu else "cpu")))
 
     @property
     def _batch_rows(self) -> int:
-        return self.batch_rows or (1 if self._tokenizer.device.type == "cpu" else 16)
+        return self.batch_rows or (1 if self._network.codebook.device.type == "cpu" else 16)
 
     @cached_property
     def _text(self) -> text.TextTokenizer:
@@ -149,7 +169,8 @@ class ExtractCodes:
         return tokenizer
 
     def __getstate__(self) -> dict[str, Any]:
-        return {field.name: getattr(self, field.name) for field in fields(self)}
+        state = {field.name: getattr(self, field.name) for field in fields(self)}
+        return state | {"_id_on_driver": vars(self).get("_id_on_driver") or self.tokenizer_id}
 
     def __call__(self, batch: pa.Table) -> pa.Table:
         return self.infer(batch, self.preprocess(batch))
@@ -177,7 +198,7 @@ class ExtractCodes:
     ) -> pa.Table:
         errors = batch["error"].to_pylist()
         documents: list[list[dict[str, Any]] | None] = [None] * len(batch)
-        images: dict[int, list[_PendingImage]] = defaultdict(list)  # by schedule
+        images: dict[Schedule, list[_PendingImage]] = defaultdict(list)
         for row, converted in enumerate(inputs):
             if not isinstance(converted, _Converted):
                 errors[row] = errors[row] or converted
@@ -188,8 +209,8 @@ class ExtractCodes:
                 if sum(map(len, images.values())) == max(_MAX_WAITING, 8 * self._batch_rows):
                     most = max(images, key=lambda schedule: len(images[schedule]))
                     self._encode(most, images.pop(most))
-        for schedule in sorted(images):
-            self._encode(schedule, images[schedule])
+        for schedule, waiting in images.items():
+            self._encode(schedule, waiting)
         counts = [None if d is None else layout.count(map(_as_layout, d)) for d in documents]
         columns: dict[str, list[Any]] = {"segments": documents, "error": errors}
         for name in layout.Counts._fields:
@@ -209,7 +230,7 @@ class ExtractCodes:
         if not stored:
             raise DecodeError("empty", "the document has no segments")
         transcript = chats.Transcript(self._text)
-        pending: list[tuple[int, _PendingImage]] = []
+        pending: list[tuple[Schedule, _PendingImage]] = []
         for index, segment in enumerate(stored):
             loss, role = segment["loss"] is not False, segment["role"]
             if segment["kind"] == "text":
@@ -223,7 +244,9 @@ class ExtractCodes:
                 )
             if role not in self._rates:
                 raise DecodeError("bad_segment", f"image {index} has the role {role!r}")
-            schedule, rgb = read_stored(segment["image"] or b"", self.level)
+            schedule, rgb = read_stored(
+                segment["image"] or b"", self.tokenizer.schedules, self.level
+            )
             name = segment["sample_id"] or doc_id
             if any(image.sample_id == name and image.role == role for _, image in pending):
                 name = f"{name}/{index}"  # the frames of a clip have different noise
@@ -231,39 +254,36 @@ class ExtractCodes:
                 "kind": "image",
                 "role": role,
                 "loss": loss,
-                "schedule": schedule.index,
-                "num_scales": NUM_SCALES[self.level],
+                "schedule": str(schedule),
                 "sample_id": segment["sample_id"],
             }
             transcript.add_image(coded, chats.SPEAKERS[role] if task == "conversation" else None)
-            pending.append((schedule.index, _PendingImage(coded, rgb, name, role)))
+            pending.append((schedule, _PendingImage(coded, rgb, name, role)))
         is_chat = transcript.end_message()
         chats.add_end(transcript.segments, self._text, is_chat)
         return _Converted(transcript.segments, pending)
 
-    def _encode(self, index: int, images: Sequence[_PendingImage]) -> None:
+    def _encode(self, schedule: Schedule, images: Sequence[_PendingImage]) -> None:
         """Add the codes of all images of one schedule to their segments."""
         from nextscale.tokenize_offline.codes import extract, per_scale
 
         # Sorted, because a batch of condition images without noise is cheaper.
         images = sorted(images, key=lambda image: self._rates[image.role])
-        schedule, num_scales = schedules.SCHEDULES[index], NUM_SCALES[self.level]
         encoded = extract(
-            self._tokenizer,
+            self._network,
             [image.rgb for image in images],
             [image.sample_id for image in images],
             schedule,
-            num_scales,
             self.correction,
             self._batch_rows,
             [self._rates[image.role] for image in images],
         )
         flips = encoded.input_codes != encoded.target_codes
-        columns = {
-            "input_codes": encoded.input_codes.astype(np.uint32),
-            "target_codes": encoded.target_codes.astype(np.uint32),
-            "sampled": per_scale(encoded.sampled, schedule, num_scales),
-            "flipped": per_scale(flips, schedule, num_scales),
+        columns: dict[str, Any] = {
+            "input_codes": encoded.input_codes.astype(np.uint64),
+            "target_codes": encoded.target_codes.astype(np.uint64),
+            "sampled": per_scale(encoded.sampled, schedule),
+            "flipped": per_scale(flips, schedule),
         }
         for position, image in enumerate(images):
             image.segment.update({name: codes[position] for name, codes in columns.items()})
@@ -273,8 +293,7 @@ def _as_layout(segment: dict[str, Any]) -> layout.Segment:
     if segment["kind"] == "text":
         return layout.Text(np.array(segment["text_ids"], np.int32), segment["loss"])
     return layout.Image(
-        segment["schedule"],
-        segment["num_scales"],
+        parse_schedule(segment["schedule"]),
         segment["input_codes"],
         segment["target_codes"],
         segment["role"],

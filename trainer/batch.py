@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from nextscale.infra.sequence.layout import NO_TARGET, Sequence
-from nextscale.infra.sequence.schedules import SCHEDULES
+from nextscale.infra.sequence.schedules import Schedule
 from nextscale.trainer.config import ModelConfig
 from nextscale.trainer.loss import scale_weights
 from nextscale.trainer.rope import positions_3d
@@ -32,7 +32,8 @@ class PackTensors:
     text_index: Tensor  # [T_t] positions of text, <boi>, <eoi>
     text_ids: Tensor  # [T_t]
     vision_index: Tensor  # [T_v]
-    tap_codes: Tensor  # [T_v, taps] raw codes, see `vision_inputs`
+    input_codes: Tensor  # of all images, without offset
+    tap_index: Tensor  # [T_v, taps] indices of input codes, see `vision_inputs`
     tap_weights: Tensor  # [T_v, taps] fp32
     cell_centres: Tensor  # [T_v, 2] fp32: y and x as shares of the image's height and width
     scale: Tensor  # [T_v] scale of the position's grid, 1-based
@@ -43,6 +44,7 @@ class PackTensors:
     key_end: Tensor  # [T]
     loss_index: Tensor  # [T_l] positions with a target
     targets: Tensor  # [T_l] vocabulary ids
+    target_codes: Tensor  # of the positions that predict a code, without offset
     weights: Tensor  # [T_l] fp32: 1 for text, equation 2 for codes
     target_scale: Tensor  # [T_l] 0 for text, s for a code of scale s
     loss_document: Tensor  # [T_l] index of the document in the pack
@@ -65,10 +67,12 @@ def pack_tensors(
     answer_weight: float = 1.0,
 ) -> PackTensors:
     """Return the tensors of a pack on the CPU. ``scale_alpha`` is the exponent of equation 2."""
-    tap_codes, tap_weights = sequence_taps(sequence, config.image_inputs == "accumulated")
+    tap_index, tap_weights = sequence_taps(sequence, config.image_inputs == "accumulated")
     is_vision, has_length = sequence.scale > 0, sequence.num_scales > 0
     has_target, is_text = sequence.targets != NO_TARGET, ~is_vision
     cells = sequence.cells.T[is_vision].astype(np.float32)  # row, column, height, width
+    has_loss = np.array([image.loss for image in sequence.images], bool)
+    lengths = np.array([image.schedule.num_codes for image in sequence.images], np.int64)
 
     def integers(values: NDArray[np.integer]) -> Tensor:
         return torch.from_numpy(values.astype(np.int64, copy=False))
@@ -77,7 +81,8 @@ def pack_tensors(
         text_index=integers(np.flatnonzero(is_text)),
         text_ids=integers(sequence.token_ids[is_text]),
         vision_index=integers(np.flatnonzero(is_vision)),
-        tap_codes=torch.from_numpy(tap_codes),
+        input_codes=integers(sequence.input_codes),
+        tap_index=torch.from_numpy(tap_index),
         tap_weights=torch.from_numpy(tap_weights),
         cell_centres=torch.from_numpy((cells[:, :2] + np.float32(0.5)) / cells[:, 2:]),
         scale=integers(sequence.scale[is_vision]),
@@ -88,6 +93,7 @@ def pack_tensors(
         key_end=integers(sequence.key_end),
         loss_index=integers(np.flatnonzero(has_target)),
         targets=integers(sequence.targets[has_target]),
+        target_codes=integers(sequence.target_codes[np.repeat(has_loss, lengths)]),
         weights=torch.from_numpy(loss_weights(sequence, scale_alpha, answer_weight)[has_target]),
         target_scale=integers(sequence.target_scale[has_target]),
         loss_document=integers(sequence.document[has_target]),
@@ -108,12 +114,12 @@ def loss_weights(
             end = np.searchsorted(sequence.document, image.document, side="right")
             weights[image.stop - 1 : end] = answer_weight
         elif image.loss:  # <boi> predicts the 1 x 1 code
-            codes = _code_weights(image.schedule, image.num_scales, scale_alpha)
+            codes = _code_weights(image.schedule, scale_alpha)
             weights[image.start : image.stop - 1] = codes
     return weights
 
 
 @lru_cache(maxsize=256)
-def _code_weights(schedule: int, num_scales: int, scale_alpha: float) -> NDArray[np.float64]:
-    grids = SCHEDULES[schedule].grids[:num_scales]
+def _code_weights(schedule: Schedule, scale_alpha: float) -> NDArray[np.float64]:
+    grids = schedule.grids
     return np.repeat(scale_weights(grids, scale_alpha), [h * w for h, w in grids])

@@ -1,12 +1,13 @@
 """The codebook file, from which the visual embeddings are initialised.
 
-A safetensors file with a tensor ``codebook`` [num_codes, dim] and the identity of its tokenizer as
-metadata. It is stored next to ``packs.json``.
+A safetensors file next to ``packs.json``, with the tensors of a `Codebook` and the id of its
+tokenizer as metadata.
 """
 
 import json
 import os
 from pathlib import Path
+from typing import Any
 
 import torch
 from safetensors import SafetensorError
@@ -14,14 +15,22 @@ from safetensors.torch import load, save
 from torch import Tensor
 
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.networks.codebook import Codebook
 from nextscale.infra.store.storage import Storage, client_errors
 from nextscale.packing.packs import Packs
 
 
-def write(path: str | Path, codebook: Tensor, tokenizer: str) -> None:
-    """Write vectors [num_codes, dim] with the identity of their tokenizer."""
+def write(path: str | Path, codebook: Codebook, tokenizer: str) -> None:
+    """Write a codebook with the id of its tokenizer."""
     folder, name = os.path.split(path)
-    tensors = {"codebook": codebook.detach().float().cpu().contiguous()}
+    tensors = {
+        name: value.detach().to("cpu", torch.float32, copy=True).contiguous()
+        for name, value in vars(codebook).items()
+        if isinstance(value, Tensor)
+    }
+    # Not metadata, because safetensors writes several entries in a random order.
+    tensors["bitwise"] = torch.tensor(codebook.bitwise)
+    tensors["bilinear"] = torch.tensor(codebook.interpolation == "bilinear")
     Storage(folder).write(name, save(tensors, {"tokenizer": tokenizer}))
 
 
@@ -30,8 +39,14 @@ def of_packs(packs: Packs) -> str | None:
     return packs.storage.path(packs.codebook) if packs.storage.exists(packs.codebook) else None
 
 
-def read(path: str | Path, num_codes: int, tokenizer: str) -> Tensor:
-    """Return the codebook in fp32.
+def load_codebook(packs: Packs, path: str | Path | None = None) -> Codebook:
+    """Return the codebook of packs, or that at ``path``. Raises ConfigError like `read`."""
+    path, metadata = path or packs.storage.path(packs.codebook), packs.metadata
+    return read(path, metadata.vocabulary.code_rows, metadata.tokenizer_id)
+
+
+def read(path: str | Path, num_codes: int, tokenizer: str) -> Codebook:
+    """Return a codebook with ``num_codes`` codes or bits.
 
     Raises ConfigError if it is not readable, or belongs to another tokenizer or number of codes.
     """
@@ -40,11 +55,15 @@ def read(path: str | Path, num_codes: int, tokenizer: str) -> Tensor:
     unreadable: tuple[type[Exception], ...] = (
         SafetensorError,
         KeyError,
+        TypeError,
         *client_errors(storage.root),
     )
     try:
         data = storage.read(name)
-        codebook = load(data)["codebook"].to(torch.float32)
+        tensors: dict[str, Any] = load(data)
+        tensors["bitwise"] = bool(tensors["bitwise"])
+        tensors["interpolation"] = "bilinear" if tensors.pop("bilinear") else "bicubic"
+        codebook = Codebook(**tensors)
         header = json.loads(data[8 : 8 + int.from_bytes(data[:8], "little")])
         owner = header.get("__metadata__", {}).get("tokenizer")
     except unreadable as error:
@@ -56,9 +75,9 @@ def read(path: str | Path, num_codes: int, tokenizer: str) -> Tensor:
             f"codebook {path} is of tokenizer {owner}, the packs are of tokenizer {tokenizer}: "
             "export the codebook of the packs' tokenizer"
         )
-    if codebook.dim() != 2 or len(codebook) != num_codes:
+    if codebook.vectors.dim() != 2 or len(codebook.vectors) != num_codes:
         raise ConfigError(
-            f"codebook {path} is {list(codebook.shape)}, the packs have {num_codes} codes: "
+            f"codebook {path} is {list(codebook.vectors.shape)}, the packs have {num_codes} codes: "
             "export the codebook of the packs' tokenizer"
         )
     return codebook

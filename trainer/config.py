@@ -9,7 +9,6 @@ from typing import Literal
 
 from nextscale.infra.config import check_positive, check_range
 from nextscale.infra.sequence.layout import Vocabulary
-from nextscale.infra.sequence.schedules import num_scales
 from nextscale.packing.cost import ModelShape
 
 
@@ -37,6 +36,7 @@ class ModelConfig:
     # "shared": a row for each text id and code, in one softmax (paper, section 2.2). "codebook":
     # the model predicts a vector, and the logits of codes are its products with the fixed codebook.
     # Similar codes then get similar logits, which small models would have to learn first.
+    # A bitwise tokenizer always gets a logit per bit, and "codebook" only fixes its embeddings.
     head: Literal["shared", "codebook"] = "shared"
     # C of equation 1, which the paper does not specify. With 64, neighbouring cells of the 64 x 64
     # grid (level 1024) differ by 1, like the patches of Qwen2.5-VL.
@@ -171,7 +171,6 @@ class ReinforceConfig(LoopConfig):
     """A run of reinforcement learning, from an exported model to an exported model."""
 
     model: str  # folder of the exported model to start from, which is also the reference
-    level: int = 256  # image size: 64 to 1024; or a number of scales, for experiments
     micro_batches: int = 4  # prompts per rank and step
     group_size: int = 8  # images per prompt
     trained_scales: int = 8  # the first scales; `model` samples the later ones without a change
@@ -185,12 +184,7 @@ class ReinforceConfig(LoopConfig):
     def __post_init__(self) -> None:
         super().__post_init__()
         check_range(self, ("group_size",), 2)  # images are compared
-        check_range(self, ("updates",), 1)
+        check_range(self, ("updates", "trained_scales"), 1)
         check_range(self, ("kl_weight", "guidance"), 0)
-        if not 1 <= self.trained_scales <= num_scales(self.level):
-            raise ValueError(
-                f"trained_scales is {self.trained_scales}: level {self.level} has 1 to "
-                f"{num_scales(self.level)} scales"
-            )
         if not 0 < self.clip < 1:
             raise ValueError(f"clip is {self.clip}: use a number in (0, 1)")

@@ -45,11 +45,13 @@ class ModelMetadata:
     level: int = 256  # of the images in training, and the default of sampling
     text_ids: tuple[int, ...] | None = None  # of a restricted vocabulary; null: all
     trained_scales: int = 0  # of `reinforce`: the model in later_scales/ samples the others
+    bitwise: bool = False  # whether the codes consist of bits, and `num_codes` is 2 ** bits
+    schedules: tuple[str, ...] = ()  # the grids of `level`, for each aspect ratio
     model_type: Literal["nextscale"] = "nextscale"
 
     @property
     def vocabulary(self) -> Vocabulary:
-        return Vocabulary(self.num_codes, self.text_vocab_size)
+        return Vocabulary(self.num_codes, self.text_vocab_size, self.bitwise)
 
 
 def export(checkpoint: str | Path, folder: str | Path, dtype: torch.dtype = torch.bfloat16) -> None:
@@ -72,8 +74,9 @@ def export(checkpoint: str | Path, folder: str | Path, dtype: torch.dtype = torc
         shape = dict(settings["model"])
         code_dim = shape.pop("code_dim")
         weights = _weights(checkpoint / "engine", settings["zero_stage"])
-        num_codes = weights["vision.codebook"].shape[0]
-        vocabulary = Vocabulary(num_codes, settings["text_vocab_size"])
+        num_rows, bitwise = weights["vision.codebook"].shape[0], state["bitwise"]
+        num_codes = 2**num_rows if bitwise else num_rows
+        vocabulary = Vocabulary(num_codes, settings["text_vocab_size"], bitwise)
     except (OSError, RuntimeError, ValueError, KeyError, TypeError) as error:
         raise damaged_checkpoint(checkpoint, error) from None
     metadata = ModelMetadata(
@@ -87,6 +90,8 @@ def export(checkpoint: str | Path, folder: str | Path, dtype: torch.dtype = torc
         state["level"],
         state["text_ids"],
         settings.get("trained_scales", 0),
+        bitwise,
+        tuple(state["schedules"]),
     )
     folder.mkdir(parents=True, exist_ok=True)
     if metadata.trained_scales:

@@ -9,6 +9,7 @@ import torch
 from numpy.typing import NDArray
 
 from nextscale.infra.errors import PackError
+from nextscale.infra.sequence.segments import is_in_range
 from nextscale.infra.training.distributed import Ranks
 from nextscale.packing.packs import Pack, Packs, read_pack
 from nextscale.packing.reader import PackStream
@@ -80,7 +81,7 @@ def _read_text_ids(packs: Packs, pack: Pack) -> NDArray[np.int32]:
         ("codes", segments.target_codes, packs.metadata.num_codes),
         ("text ids", segments.text_ids, packs.metadata.text_vocab_size),
     ):
-        if ids.size and (ids.min() < 0 or ids.max() >= size):
+        if not is_in_range(ids, size):
             raise PackError(
                 f"pack {pack.index} has {name} from {ids.min()} to {ids.max()}, but its vocabulary "
                 f"is 0..{size - 1}"

@@ -13,7 +13,9 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 from torch.autograd.function import once_differentiable
+from torch.nn import functional as F
 
+from nextscale.infra.networks.codebook import to_bits
 from nextscale.infra.sequence.schedules import Grid
 
 _CHUNK_LOGITS = 1 << 25  # 128 MiB in fp32: enough rows for a fast matrix product
@@ -26,7 +28,7 @@ class TokenLoss(NamedTuple):
 
     loss: Tensor  # sum of weight x cross-entropy
     cross_entropy: Tensor  # [N] nats
-    correct: Tensor  # [N] bool: the target has the largest logit
+    correct: Tensor  # [N] whether the target has the largest logit; or the share of such bits
 
 
 def scale_weights(grids: Sequence[Grid], alpha: float) -> NDArray[np.float64]:
@@ -37,6 +39,17 @@ def scale_weights(grids: Sequence[Grid], alpha: float) -> NDArray[np.float64]:
     areas = np.array([h * w for h, w in grids], np.float64)
     weights = areas**-alpha
     return weights * (areas.sum() / (weights * areas).sum())
+
+
+def bit_cross_entropy(logits: Tensor, codes: Tensor, weights: Tensor) -> TokenLoss:
+    """Return the weighted cross-entropy of codes [N], whose bits have independent logits [N, bits].
+
+    This is the infinite-vocabulary classifier of Infinity (arXiv:2412.04431, section 3.3).
+    """
+    bits = to_bits(codes, logits.shape[1])
+    of_bits = F.binary_cross_entropy_with_logits(logits.float(), bits.float(), reduction="none")
+    cross_entropy, correct = of_bits.sum(dim=1), ((logits > 0) == bits).float().mean(dim=1)
+    return TokenLoss((weights * cross_entropy).sum(), cross_entropy.detach(), correct)
 
 
 def fused_linear_cross_entropy(

@@ -6,6 +6,7 @@ without padding, so tensors are [T, hidden] without a batch axis.
 """
 
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import partial
 
 import torch
@@ -13,12 +14,13 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 from torch.utils.checkpoint import checkpoint
 
+from nextscale.infra.networks.codebook import embed_codes
 from nextscale.infra.sequence.layout import Vocabulary
 from nextscale.infra.sequence.schedules import MAX_SCALES
 from nextscale.trainer import attention
 from nextscale.trainer.batch import PackTensors
 from nextscale.trainer.config import ModelConfig
-from nextscale.trainer.loss import TokenLoss, fused_linear_cross_entropy
+from nextscale.trainer.loss import TokenLoss, bit_cross_entropy, fused_linear_cross_entropy
 from nextscale.trainer.rope import NUM_CELL_FEATURES, cell_features, rotary, rotate, sinusoid
 
 NEW_PARTS = ("vision.", "length_gain", "code_head.")
@@ -95,9 +97,9 @@ class Block(nn.Module):
 class VisionInputs(nn.Module):
     """Visual embeddings, the connector to the decoder's width, and embeddings of the cells."""
 
-    def __init__(self, config: ModelConfig, num_codes: int, code_dim: int) -> None:
+    def __init__(self, config: ModelConfig, vocabulary: Vocabulary, code_dim: int) -> None:
         super().__init__()
-        codebook = torch.empty(num_codes, code_dim)
+        self.bitwise, codebook = vocabulary.bitwise, torch.empty(vocabulary.code_rows, code_dim)
         self.codebook = nn.Buffer(codebook) if config.head == "codebook" else nn.Parameter(codebook)
         self.connector = nn.Sequential(
             nn.Linear(code_dim, config.hidden_size),
@@ -109,8 +111,9 @@ class VisionInputs(nn.Module):
 
     def forward(self, pack: PackTensors) -> Tensor:
         """Return [T_v, hidden]: embeddings upsampled in fp32, then passed to the connector."""
+        vectors = embed_codes(pack.input_codes, self.codebook.float(), self.bitwise)
         codes = F.embedding_bag(
-            pack.tap_codes, self.codebook.float(), mode="sum", per_sample_weights=pack.tap_weights
+            pack.tap_index, vectors, mode="sum", per_sample_weights=pack.tap_weights
         )
         vision = self.connector(codes.to(self.scale_embedding.weight.dtype))
         position = self.position_embedding(cell_features(pack.cell_centres).to(vision.dtype))
@@ -146,19 +149,20 @@ class Decoder(nn.Module):
         self.vocabulary, self.text_ids = vocabulary, text_ids
         self.rows = vocabulary  # of the tables
         if text_ids is not None:
-            self.rows = Vocabulary(vocabulary.num_codes, len(text_ids) + 1)
+            self.rows = replace(vocabulary, text_size=len(text_ids) + 1)
         self.row_of_id = nn.Buffer(_rows_of_ids(vocabulary, text_ids), persistent=False)
         self.recompute = False  # activation checkpointing
         # The codebook embeds the codes, so this table ends with <boi> and <eoi>.
         self.embed_tokens = nn.Embedding(self.rows.first_code, config.hidden_size)
-        self.vision = VisionInputs(config, vocabulary.num_codes, code_dim)
+        self.vision = VisionInputs(config, vocabulary, code_dim)
         self.length_gain = nn.Parameter(torch.tensor([config.init_std]))
         self.layers = nn.ModuleList(Block(config) for _ in range(config.num_layers))
         self.norm = nn.RMSNorm(config.hidden_size, config.rms_norm_eps)
-        is_shared = config.head == "shared"
+        is_shared = config.head == "shared" and not vocabulary.bitwise
         num_rows = self.rows.size if is_shared else self.rows.first_code
         self.lm_head = Head(config.hidden_size, num_rows, bias=False)
-        self.code_head = None if is_shared else nn.Linear(config.hidden_size, code_dim, bias=False)
+        outputs = vocabulary.code_rows if vocabulary.bitwise else code_dim
+        self.code_head = None if is_shared else nn.Linear(config.hidden_size, outputs, bias=False)
         self._initialise()
 
     def _initialise(self) -> None:
@@ -181,12 +185,15 @@ class Decoder(nn.Module):
 
     @torch.no_grad()
     def load_codebook(self, codebook: Tensor) -> None:
-        """Initialise the visual embeddings with a codebook [num_codes, code_dim].
+        """Initialise the visual embeddings with a codebook [code_rows, code_dim].
 
         It gets the mean 0 and the variance 1, so that tokenizers need no own learning rates.
         """
-        centred = codebook - codebook.mean(dim=0)
-        self.vision.codebook.copy_(centred / centred.std())
+        if self.vocabulary.bitwise:  # the vectors of all bits are added, with random signs
+            self.vision.codebook.copy_(codebook / codebook.square().sum(dim=0).mean().sqrt())
+        else:
+            centred = codebook - codebook.mean(dim=0)
+            self.vision.codebook.copy_(centred / centred.std())
 
     def embed(self, pack: PackTensors) -> Tensor:
         """Return the inputs [T, hidden] of the first block."""
@@ -223,9 +230,11 @@ class Decoder(nn.Module):
         return F.linear(hidden, self.lm_head.weight[: self.rows.first_code])
 
     def code_logits(self, hidden: Tensor) -> Tensor:
-        """Return [..., num_codes] logits of the codes."""
+        """Return [..., code_rows] logits of the codes, or of their bits."""
         if self.code_head is None:
             return F.linear(hidden, self.lm_head.weight[self.rows.first_code :])
+        if self.vocabulary.bitwise:
+            return self.code_head(hidden)
         return F.linear(self.code_head(hidden), self.vision.codebook.to(hidden.dtype))
 
     def logits(self, pack: PackTensors) -> Tensor:
@@ -246,12 +255,14 @@ class Decoder(nn.Module):
             torch.where(mask)[0] for mask in (targets < first_code, targets >= first_code)
         )
         of_text = self.lm_head(hidden[text], targets[text], weights[text])
-        of_codes = fused_linear_cross_entropy(
-            self.code_head(hidden[codes]),
-            self.vision.codebook.to(hidden.dtype),  # DeepSpeed does not cast buffers
-            targets[codes] - first_code,
-            weights[codes],
-        )
+        predicted = self.code_head(hidden[codes])
+        if self.vocabulary.bitwise:
+            of_codes = bit_cross_entropy(predicted, pack.target_codes, weights[codes])
+        else:
+            table = self.vision.codebook.to(hidden.dtype)  # DeepSpeed does not cast buffers
+            of_codes = fused_linear_cross_entropy(
+                predicted, table, pack.target_codes, weights[codes]
+            )
         order = torch.cat([text, codes]).argsort()
         return TokenLoss(
             of_text.loss + of_codes.loss,

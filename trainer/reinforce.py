@@ -20,7 +20,7 @@ from torch import Tensor
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.sequence.layout import Text
-from nextscale.infra.sequence.schedules import SCHEDULES, num_scales
+from nextscale.infra.sequence.schedules import Schedule
 from nextscale.infra.training.checkpoint import list_checkpoints, lock_folder, read_state
 from nextscale.infra.training.distributed import Ranks
 from nextscale.infra.training.log import truncate_log
@@ -40,7 +40,7 @@ class ImageGroup(NamedTuple):
     """Images for one prompt."""
 
     prompt: int  # index of the prompt
-    codes: NDArray[np.int32]  # [G, N]
+    codes: NDArray[np.int64]  # [G, N]
 
 
 Rewards = Mapping[str, NDArray[np.float64]]
@@ -73,7 +73,7 @@ class _Run:
     reference: Decoder
     later: Decoder  # samples the scales that are not trained
     prompts: Sequence[NDArray[np.int32]]
-    schedule: int
+    schedule: Schedule
     weights: Mapping[str, float]
     get_rewards: GetRewards
     state: dict[str, Any]
@@ -82,7 +82,7 @@ class _Run:
 def reinforce(
     config: ReinforceConfig,
     prompts: Sequence[NDArray[np.int32]],
-    schedule: int,
+    schedule: Schedule,
     weights: Mapping[str, float],
     get_rewards: GetRewards,
     on_step: Callable[[ReinforceLog, int], None] | None = None,
@@ -94,6 +94,11 @@ def reinforce(
     checkpoint does not fit or if the rewards train nothing, and FloatingPointError if the gradient
     is not finite.
     """
+    if config.trained_scales > schedule.num_scales:
+        raise ConfigError(
+            f"trained_scales is {config.trained_scales}: the images have 1 to "
+            f"{schedule.num_scales} scales at this level"
+        )
     if config.num_threads:
         torch.set_num_threads(config.num_threads)
     output = Path(config.output)
@@ -140,7 +145,7 @@ def _check_progress(run: _Run, entry: ReinforceLog) -> None:
 
 
 def _prepare(
-    config: ReinforceConfig, schedule: int, ranks: Ranks
+    config: ReinforceConfig, schedule: Schedule, ranks: Ranks
 ) -> tuple[Any, Decoder, Decoder, dict[str, Any]]:
     """Return the engine, the reference, the model of later scales, and the state."""
     metadata, output = read_model_metadata(config.model), Path(config.output)
@@ -158,15 +163,15 @@ def _prepare(
         "trainable": config.trainable,
         "reference": config.model,
         "micro_batches x ranks": ranks.size * config.micro_batches,
-        "schedule": schedule,
+        "schedule": str(schedule),
         **{
             name: getattr(config, name)
-            for name in ("level", "group_size", "trained_scales", "seed", "optimizer")
+            for name in ("group_size", "trained_scales", "seed", "optimizer")
         },
     }
     newest = next(reversed(list_checkpoints(output / "checkpoints")), None)
     state: dict[str, Any] = {"step": 0, "settings": settings}
-    state |= {"text_ids": metadata.text_ids, "level": metadata.level}
+    state |= {key: getattr(metadata, key) for key in ("text_ids", "level", "schedules", "bitwise")}
     if newest:
         state = read_state(newest, settings)
     state = {"is_trained": False} | state | {"lost_steps": 0}
@@ -282,11 +287,8 @@ def _sample_group(run: _Run, model: Decoder, number: int) -> ImageGroup:
     """Return the group with this number since the start of the run, always with the same seeds."""
     config, prompt = run.config, number % len(run.prompts)
     sampling = sampling_of(config, (config.seed << 40) + number * config.group_size)
-    scales = num_scales(config.level)
     segments, later = _segments(run, prompt), {config.trained_scales: run.later}
-    codes = sample_images(
-        model, [segments] * config.group_size, run.schedule, scales, sampling, later
-    )
+    codes = sample_images(model, [segments] * config.group_size, run.schedule, sampling, later)
     return ImageGroup(prompt, codes)
 
 
@@ -304,11 +306,10 @@ def _segments(run: _Run, prompt: int) -> list[Text]:
 def _trained_codes(run: _Run, group: ImageGroup) -> PackTensors:
     """Return the images up to the last scale of the loss, in which only the codes have targets."""
     config, model = run.config, run.engine.module
-    end = SCHEDULES[run.schedule].code_ends[config.trained_scales - 1]
+    end = run.schedule.code_ends[config.trained_scales - 1]
     sequence = image_documents(
         [_segments(run, group.prompt)] * len(group.codes),
         run.schedule,
-        num_scales(config.level),
         group.codes[:, :end],
         model.vocabulary,
     )

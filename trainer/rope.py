@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from nextscale.infra.sequence.layout import Sequence, image_template
-from nextscale.infra.sequence.schedules import SCHEDULES
+from nextscale.infra.sequence.schedules import Schedule
 from nextscale.infra.sequence.segments import Role
 from nextscale.trainer.config import ModelConfig
 
@@ -31,14 +31,14 @@ def positions_3d(sequence: Sequence, config: ModelConfig) -> NDArray[np.float32]
     t = sequence.text_position.astype(np.float64)
     if config.text_after_image == "after":
         for image in sequence.images:
-            height, width = SCHEDULES[image.schedule].grids[image.num_scales - 1]
+            height, width = image.schedule.grids[-1]
             longest = config.spatial_range * max(height, width) / math.sqrt(height * width)
             after = np.arange(len(t)) >= image.stop - 1  # from <eoi> on
             t[after & (sequence.document == image.document)] += math.ceil(longest)
     positions, end = np.empty((len(t), 3), np.float32), 0
     for image in sequence.images:
         text, vision = slice(end, image.start + 1), slice(image.start + 1, image.stop - 1)
-        cells = _image_positions(image.schedule, image.num_scales, image.role, config.spatial_range)
+        cells = _image_positions(image.schedule, image.role, config.spatial_range)
         follows_text = config.image_positions == "follow_text"
         positions[text] = t[text, None]
         positions[vision] = cells + t[image.start] if follows_text else cells
@@ -48,9 +48,9 @@ def positions_3d(sequence: Sequence, config: ModelConfig) -> NDArray[np.float32]
 
 
 @lru_cache(maxsize=256)
-def _image_positions(schedule: int, num_scales: int, role: Role, spatial_range: float) -> Any:
+def _image_positions(schedule: Schedule, role: Role, spatial_range: float) -> Any:
     """Return the positions [cells, 3] of equation 1 for an image."""
-    row, col, height, width, _, scale, _ = image_template(schedule, num_scales, role)[:, 1:-1]
+    row, col, height, width, _, scale, _ = image_template(schedule, role)[:, 1:-1]
     per_cell = spatial_range / np.sqrt(height * width)
     return np.stack([scale, (row + 0.5) * per_cell, (col + 0.5) * per_cell], axis=1)
 

@@ -16,9 +16,10 @@ from torch.nn import functional as F
 
 from nextscale.infra.config import check_range
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.networks.codebook import from_bits
 from nextscale.infra.sequence.layout import Image, Segment, Text, Vocabulary, layout
 from nextscale.infra.sequence.layout import Sequence as Pack
-from nextscale.infra.sequence.schedules import SCHEDULES
+from nextscale.infra.sequence.schedules import Schedule
 from nextscale.trainer.batch import pack_tensors
 from nextscale.trainer.model import Attend, Decoder
 
@@ -62,12 +63,11 @@ class Sampling:
 def sample_images(
     model: Decoder,
     prompts: Sequence[Prompt],
-    schedule: int,
-    num_scales: int,
+    schedule: Schedule,
     sampling: Sampling,
     later: Mapping[int, Decoder] | None = None,
     generators: Sequence[torch.Generator] | None = None,
-) -> NDArray[np.int32]:
+) -> NDArray[np.int64]:
     """Return the codes [B, N] of an image after each of the B prompts.
 
     Guidance compares a prompt with its images alone, as in training documents that have lost their
@@ -76,26 +76,27 @@ def sample_images(
     ``later`` contains decoders that replace the model from a scale on (0-based). They read the
     prompt and all codes again, so that their distributions do not depend on the model's weights.
     """
-    ends = (0, *SCHEDULES[schedule].code_ends)
-    codes = np.zeros((len(prompts), ends[num_scales]), np.int32)
+    ends = (0, *schedule.code_ends)
+    codes = np.zeros((len(prompts), schedule.num_codes), np.int64)
     generators = generators or sampling.generators(len(prompts))
     without_text = [[s for s in prompt if isinstance(s, Image)] for prompt in prompts]
     has_text = any(isinstance(segment, Text) for prompt in prompts for segment in prompt)
+    draw_codes = draw_bits if model.vocabulary.bitwise else draw
     decoders = {0: model, **(later or {})}
-    for scale in range(num_scales):
+    for scale in range(schedule.num_scales):
         if scale in decoders:
             decoder = decoders[scale]
             contexts = [(prompts, _Cache(decoder)), (without_text, _Cache(decoder))]
         start, end, guidance = ends[scale], ends[scale + 1], sampling.guidance_at(scale)
         states = []
         for starts, cache in contexts[: 2 if has_text and guidance != 1 else 1]:
-            pack = image_documents(starts, schedule, num_scales, codes[:, :end], model.vocabulary)
+            pack = image_documents(starts, schedule, codes[:, :end], model.vocabulary)
             states.append(cache.read(pack, without_last=True)[:, start - end :])  # without <eoi>
         for row, generator in enumerate(generators):  # the logits of one image are large enough
             logits, *unguided = (decoder.code_logits(of[row]).float().cpu() for of in states)
             if unguided:
                 logits = unguided[0] + guidance * (logits - unguided[0])
-            codes[row, start:end] = draw(logits, sampling, generator).numpy()
+            codes[row, start:end] = draw_codes(logits, sampling, generator).numpy()
     return codes
 
 
@@ -134,23 +135,21 @@ def sample_texts(
 
 def image_documents(
     prompts: Sequence[Prompt],
-    schedule: int,
-    num_scales: int,
-    codes: NDArray[np.int32],
+    schedule: Schedule,
+    codes: NDArray[np.int64],
     vocabulary: Vocabulary,
 ) -> Pack:
     """Return a document for each prompt: it is followed by the first scales ``codes`` [B, n].
 
-    The positions are those of the image with all ``num_scales`` scales, as none depends on later
-    scales.
+    The positions are those of the image with all scales, as none depends on later scales.
     """
-    first_scales = SCHEDULES[schedule].code_ends.index(codes.shape[1]) + 1
-    images = (Image(schedule, first_scales, row, row) for row in codes)
+    first_scales = schedule.first(schedule.code_ends.index(codes.shape[1]) + 1)
+    images = (Image(first_scales, row, row) for row in codes)
     documents = [[*prompt, image] for prompt, image in zip(prompts, images, strict=True)]
     sequence = layout(documents, vocabulary)
     last_images = {span.document: span for span in sequence.images}
     for span in last_images.values():
-        sequence.num_scales[span.start : span.stop - 1] = num_scales
+        sequence.num_scales[span.start : span.stop - 1] = schedule.num_scales
     return sequence
 
 
@@ -173,6 +172,12 @@ def draw(logits: Tensor, sampling: Sampling, generator: torch.Generator) -> Tens
     numbers = 1 - torch.rand(len(logits), 1, generator=generator)
     drawn = torch.searchsorted(cumulative, numbers * cumulative[:, -1:])
     return (drawn if order is None else order.gather(1, drawn)).squeeze(1)
+
+
+def draw_bits(logits: Tensor, sampling: Sampling, generator: torch.Generator) -> Tensor:
+    """Sample codes [n] from the logits [n, bits] of their bits, which are independent."""
+    choices = torch.stack([torch.zeros_like(logits), logits], dim=-1).flatten(0, 1)
+    return from_bits(draw(choices, sampling, generator).view_as(logits))
 
 
 class _Cache:

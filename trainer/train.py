@@ -56,7 +56,7 @@ class Run:
     to_tensors: Callable[[Any], PackTensors]  # of a Pack
     steps: int  # of the whole run
     # As in a checkpoint: step, packs_consumed, packs_per_step, epoch, epoch_start, settings,
-    # text_ids, shards, level.
+    # text_ids, shards, level, schedules, bitwise.
     state: dict[str, Any]
 
 
@@ -86,7 +86,8 @@ def train(
     check_shards(packs)
     vectors = None
     if path := config.codebook or codebook.of_packs(packs):
-        vectors = codebook.read(path, packs.metadata.num_codes, packs.metadata.tokenizer_id)
+        stored = codebook.load_codebook(packs, path)
+        vectors = stored.vectors if stored.embeddings is None else stored.embeddings
     elif config.model.head == "codebook":
         raise ConfigError(f"model.head is `codebook`, but {config.packs} has none: set `codebook`")
     if config.num_threads:
@@ -289,7 +290,8 @@ def _load_state(
         text_ids = find_text_ids(packs, ranks) if config.restrict_text_vocabulary else None
         counts = "step", "packs_consumed", "packs_per_step", "epoch", "epoch_start"
         others = {"settings": settings, "text_ids": text_ids, "shards": shards}
-        return dict.fromkeys(counts, 0) | others | {"level": packs.metadata.level}
+        images = {name: getattr(packs.metadata, name) for name in ("level", "schedules", "bitwise")}
+        return dict.fromkeys(counts, 0) | others | images
     state = read_state(newest, settings)
     if any(shards.get(name) not in (old, "") for name, old in state["shards"].items()):
         raise ConfigError(

@@ -15,7 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from nextscale.infra.sequence.layout import Sequence
-from nextscale.infra.sequence.schedules import SCHEDULES
+from nextscale.infra.sequence.schedules import Schedule
 from nextscale.infra.sequence.segments import Role
 
 NUM_TAPS = 16
@@ -25,60 +25,45 @@ _A = -0.75  # the cubic convolution coefficient of PyTorch and OpenCV
 def sequence_taps(
     sequence: Sequence, accumulated: bool = False
 ) -> tuple[NDArray[np.int64], NDArray[np.float32]]:
-    """Return codes and weights, both [num_vision, taps], for the vision positions of a pack.
+    """Return indices and weights, both [num_vision, taps], for the vision positions of a pack.
 
-    The input of position n is the sum of ``weights[n, k] * embedding[codes[n, k]]``. Positions of
-    condition images read their own grid, so they have their own code with weight 1. There are 16
-    taps, or 16 per scale if inputs are ``accumulated``.
+    The input of position n is the sum of ``weights[n, k] * embedding[input_codes[index[n, k]]]``.
+    Positions of condition images read their own grid, so they have their own code with weight 1.
+    There are 16 taps, or 16 per scale if inputs are ``accumulated``.
     """
     if not accumulated:
         return _sequence_taps(sequence, 0)
-    num_scales = max((image.num_scales for image in sequence.images), default=1)
-    codes, weights = zip(*(_sequence_taps(sequence, lag) for lag in range(num_scales)), strict=True)
-    return np.concatenate(codes, axis=1), np.concatenate(weights, axis=1)
+    num_scales = max((image.schedule.num_scales for image in sequence.images), default=1)
+    index, weights = zip(*(_sequence_taps(sequence, lag) for lag in range(num_scales)), strict=True)
+    return np.concatenate(index, axis=1), np.concatenate(weights, axis=1)
 
 
 def _sequence_taps(sequence: Sequence, lag: int) -> tuple[NDArray[np.int64], NDArray[np.float32]]:
     """Return the 16 taps in the scale that is ``lag`` before the last one that a position reads."""
-    num_vision = np.count_nonzero(sequence.scale)
-    codes = np.empty((num_vision, 4, 4), np.int64)
-    weights = np.empty((num_vision, NUM_TAPS), np.float32)
-    start, input_codes = 0, sequence.input_codes.astype(np.int64)
+    index, weights = [np.zeros((0, NUM_TAPS), np.int64)], [np.zeros((0, NUM_TAPS), np.float32)]
     for image in sequence.images:
-        columns, rows, weight = _image_taps(image.schedule, image.num_scales, image.role, lag)
-        stop = start + len(rows)
-        # Other modes than "clip" write to a temporary array first. All indices are valid.
-        neighbours = input_codes[image.first_code :].take(columns, mode="clip")
-        neighbours.take(rows, axis=0, out=codes[start:stop], mode="clip")
-        weights[start:stop] = weight
-        start = stop
-    return codes.reshape(-1, NUM_TAPS), weights
+        cells, weight = _image_taps(image.schedule, image.role, lag)
+        index.append(cells + image.first_code)
+        weights.append(weight)
+    return np.concatenate(index), np.concatenate(weights)
 
 
 @lru_cache(maxsize=1024)
-def _image_taps(schedule: int, num_scales: int, role: Role, lag: int) -> tuple[NDArray[Any], ...]:
-    """Return the source codes and weights of all cells of an image.
-
-    The 16 codes of each cell are ``columns[rows]``, so that they are gathered in blocks of 4.
-    ``columns`` and ``rows`` are [n, 4] indices, and the weights are [cells, 16].
-    """
-    grids = SCHEDULES[schedule].grids[:num_scales]
-    columns, rows = [np.zeros((0, 4), np.int64)], [np.zeros((0, 4), np.int64)]
-    weights = [np.zeros((0, NUM_TAPS), np.float32)]
-    first_row, code_starts = 0, (0, *SCHEDULES[schedule].code_ends)
+def _image_taps(schedule: Schedule, role: Role, lag: int) -> tuple[NDArray[Any], NDArray[Any]]:
+    """Return the indices of the source codes and their weights for all cells, both [cells, 16]."""
+    grids = schedule.grids
+    index, weights = [np.zeros((0, NUM_TAPS), np.int64)], [np.zeros((0, NUM_TAPS), np.float32)]
+    code_starts = (0, *schedule.code_ends)
     for last_read, target in enumerate(grids[1:] if role == "target" else grids):
         source_scale = max(last_read - lag, 0)
         source, first_code = grids[source_scale], code_starts[source_scale]
         row_index, row_weight = _taps_1d(source[0], target[0])
         col_index, col_weight = _taps_1d(source[1], target[1])
-        first_codes = first_code + np.arange(source[0]) * source[1]
-        columns.append((first_codes[:, None, None] + col_index).reshape(-1, 4))
-        first_rows = first_row + np.arange(target[1])
-        rows.append((row_index[:, None] * target[1] + first_rows[:, None]).reshape(-1, 4))
+        cells = row_index[:, None, :, None] * source[1] + col_index[None, :, None, :]
+        index.append(first_code + cells.reshape(-1, NUM_TAPS))
         weight = row_weight[:, None, :, None] * col_weight[None, :, None, :] * (lag <= last_read)
         weights.append(weight.reshape(-1, NUM_TAPS).astype(np.float32))
-        first_row += len(columns[-1])
-    return np.concatenate(columns), np.concatenate(rows), np.concatenate(weights)
+    return np.concatenate(index), np.concatenate(weights)
 
 
 def _taps_1d(source: int, target: int) -> tuple[NDArray[Any], NDArray[Any]]:

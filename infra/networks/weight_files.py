@@ -1,5 +1,6 @@
 """Read files of weights, and identify networks by their weights."""
 
+import argparse
 import hashlib
 import pickle
 from pathlib import Path
@@ -23,7 +24,9 @@ def read_weights(path: str | Path) -> Any:
             is_safetensors = file.read(9)[8:] == b"{"  # follows the length of the header
         if is_safetensors:
             return load_file(path)
-        return torch.load(path, map_location="cpu", weights_only=True)
+        # Training scripts store their options next to the weights.
+        with torch.serialization.safe_globals([argparse.Namespace]):
+            return torch.load(path, map_location="cpu", weights_only=True)
     except (SafetensorError, pickle.UnpicklingError, RuntimeError, OSError, EOFError) as error:
         reason = str(error).partition("\n")[0][:200]
         raise ConfigError(f"{path} cannot be loaded: {reason}") from None

@@ -23,8 +23,9 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from nextscale.infra.sequence.schedules import SCHEDULES
+from nextscale.infra.sequence.schedules import Schedule
 from nextscale.infra.sequence.segments import (
+    Codes,
     Counts,
     Image,
     Int32,
@@ -34,7 +35,9 @@ from nextscale.infra.sequence.segments import (
     Text,
     Vocabulary,
     count,
+    is_in_range,
     join_segments,
+    schedule_of,
 )
 
 # Other modules import these names from here.
@@ -49,8 +52,7 @@ class ImageSpan(NamedTuple):
     """An image of a pack, at the positions [start, stop), including ``<boi>`` and ``<eoi>``."""
 
     document: int
-    schedule: int
-    num_scales: int
+    schedule: Schedule
     role: Role
     loss: bool
     start: int
@@ -63,7 +65,7 @@ class Sequence:
     """A pack as arrays over its T positions, and its images. All indices refer to the pack."""
 
     token_ids: Int32  # text id, <boi> or <eoi>; -1 for vision positions
-    targets: Int32  # vocabulary id to predict; NO_TARGET for none
+    targets: Int32  # vocabulary id to predict, `first_code` for all bitwise codes; or NO_TARGET
     target_scale: Int8  # 0: a text id, <boi> included; s >= 1: a code of scale s; -1: no target
     document: Int32  # index of the document
     image: Int32  # index into `images`, for <boi>, vision and <eoi>; -1 for text
@@ -72,7 +74,8 @@ class Sequence:
     text_position: Int32  # t: text-like positions before this one in its document; vision: <boi>'s
     key_start: Int32  # a query attends to the keys [key_start, key_end)
     key_end: Int32
-    input_codes: Int32  # flat input codes of all images, without offset
+    input_codes: Codes  # flat input codes of all images, without offset
+    target_codes: Codes
     images: tuple[ImageSpan, ...]
 
     @property
@@ -84,7 +87,7 @@ class Sequence:
         """Return [4, T]: row, column, grid height and grid width of vision positions; else 0."""
         cells = np.zeros((4, self.num_tokens), np.int32)
         for image in self.images:
-            template = image_template(image.schedule, image.num_scales, image.role)
+            template = image_template(image.schedule, image.role)
             cells[:, image.start : image.stop] = template[:4]
         return cells
 
@@ -118,7 +121,7 @@ def layout(documents: abc.Sequence[abc.Sequence[Segment]], vocabulary: Vocabular
             if segment.kind == "image":
                 is_target = segment.role == "target"
                 stop += 1 if is_target else 2
-                kind = segment.schedule, segment.num_scales, segment.role
+                kind = schedule_of(segment), segment.role
                 has_loss = segment.loss and is_target
                 images.append(ImageSpan(index, *kind, has_loss, start, stop, first_code))
                 first_code += segment.length
@@ -133,10 +136,11 @@ def layout(documents: abc.Sequence[abc.Sequence[Segment]], vocabulary: Vocabular
     for values, empty in (token_ids, -1), (targets, NO_TARGET), (image, -1), (target_scale, -1):
         values.fill(empty)
 
-    code_ids = pack.target_codes.astype(np.int32) + vocabulary.first_code
+    inputs, outputs = pack.input_codes.astype(np.int64), pack.target_codes.astype(np.int64)
+    code_ids = (np.zeros_like(outputs) if vocabulary.bitwise else outputs) + vocabulary.first_code
     for number, span in enumerate(images):
         here, predictors = slice(span.start, span.stop), slice(span.start, span.stop - 1)
-        template = image_template(span.schedule, span.num_scales, span.role)
+        template = image_template(span.schedule, span.role)
         key_end[here] = template[4] + span.start
         scale[here], num_scales[here] = template[5:]
         image[here] = number
@@ -164,15 +168,15 @@ def layout(documents: abc.Sequence[abc.Sequence[Segment]], vocabulary: Vocabular
     targets[text[predicted] - 1] = pack.text_ids[predicted]
     target_scale[text[predicted] - 1] = 0
     arrays = token_ids, targets, target_scale, document, image, scale, num_scales, text_position
-    return Sequence(*arrays, key_start, key_end, pack.input_codes.astype(np.int32), tuple(images))
+    return Sequence(*arrays, key_start, key_end, inputs, outputs, tuple(images))
 
 
 @lru_cache(maxsize=256)
-def image_template(schedule: int, num_scales: int, role: Role) -> Int32:
+def image_template(schedule: Schedule, role: Role) -> Int32:
     """Return [7, T] row, column, height, width, key_end, scale and num_scales of an image."""
-    end = 1
+    end, num_scales = 1, schedule.num_scales
     parts: list[Any] = [[[0], [0], [0], [0], [end], [0], [num_scales]]]  # <boi>
-    for scale, (height, width) in enumerate(SCHEDULES[schedule].grids[:num_scales], 1):
+    for scale, (height, width) in enumerate(schedule.grids, 1):
         if scale > 1 or role == "condition":
             end += height * width
             same = np.array([height, width, end, scale, num_scales]).repeat(height * width)
@@ -181,8 +185,8 @@ def image_template(schedule: int, num_scales: int, role: Role) -> Int32:
     return np.concatenate(parts, axis=1, dtype=np.int32)
 
 
-def _check_range(values: Int32, size: int, what: str) -> None:
-    if values.size and (values.min() < 0 or values.max() >= size):
+def _check_range(values: NDArray[np.integer], size: int, what: str) -> None:
+    if not is_in_range(values, size):
         raise ValueError(
             f"{what} are between {values.min()} and {values.max()}: expected 0 to {size - 1}"
         )

@@ -1,104 +1,135 @@
-"""The scale schedules of the paper (Table 14): the grids of an image's codes, by aspect ratio.
+"""Schedules: the grids of an image's codes, from 1 x 1 to the full size.
 
-Level 256 uses the first 12 of the 18 scales of a schedule, level 512 the first 16, and level 1024
-all. The resolutions and some ratios in the table contradict its grids, so only the grids are used.
-The levels 64 and 128, with 4 and 8 scales, are for cheap experiments and not in the paper.
+A tokenizer defines its schedules. Tokens and packs store the grids of each image as a text such as
+``1x1 2x2 3x4``, so that readers need neither the tokenizer nor a table.
 """
 
-import csv
-from collections.abc import Mapping
+import re
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from fractions import Fraction
 from functools import cached_property, lru_cache
 from itertools import accumulate
-from pathlib import Path
-from types import MappingProxyType
+
+from nextscale.infra.errors import ConfigError
 
 Grid = tuple[int, int]
-"""Height and width, in tokens."""
+"""Height and width, in cells."""
+Size = tuple[int, int]
+"""Height and width, in pixels."""
 
 PIXELS_PER_CELL = 16
-MAX_SCALES = 18
-NUM_SCALES: Mapping[int, int] = MappingProxyType({64: 4, 128: 8, 256: 12, 512: 16, 1024: 18})
-"""The number of scales of each level (appendix A.1)."""
-PAPER_LEVELS = (256, 512, 1024)
+MAX_SCALES = 18  # rows of a model's embedding of the scale
+MAX_SIDE = 1024  # cells
+_TEXT = re.compile(r"[0-9]{1,4}x[0-9]{1,4}( [0-9]{1,4}x[0-9]{1,4})*")
 
 
 @dataclass(frozen=True)
 class Schedule:
-    """A row of Table 14. ``grids[s - 1]`` is the grid of scale s."""
+    """The grids of all scales of an image. Raises ValueError if a model cannot predict them."""
 
-    index: int
-    grids: tuple[Grid, ...]
+    grids: tuple[Grid, ...]  # coarse to fine
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "grids", tuple((int(h), int(w)) for h, w in self.grids))
+        if not 1 <= self.num_scales <= MAX_SCALES:
+            raise ValueError(
+                f"schedule `{self}` has {self.num_scales} grids: use 1 to {MAX_SCALES}"
+            )
+        if self.grids[0] != (1, 1):
+            raise ValueError(f"schedule `{self}` must start with 1x1, which <boi> predicts")
+        if not all(1 <= side <= MAX_SIDE for grid in self.grids for side in grid):
+            raise ValueError(f"schedule `{self}`: use sides of 1 to {MAX_SIDE} cells")
+
+    def __str__(self) -> str:
+        return " ".join(f"{height}x{width}" for height, width in self.grids)
 
     @property
-    def ratio(self) -> Fraction:
-        """Height / width of the last grid, which is matched with that of an image."""
-        height, width = self.grids[-1]
-        return Fraction(height, width)
+    def num_scales(self) -> int:
+        return len(self.grids)
 
-    def image_size(self, level_or_num_scales: int) -> tuple[int, int]:
-        """Return (height, width) in pixels of an image at this level."""
-        height, width = self.grids[num_scales(level_or_num_scales) - 1]
-        return height * PIXELS_PER_CELL, width * PIXELS_PER_CELL
-
-    def num_codes(self, level_or_num_scales: int) -> int:
-        """Return N, the number of codes of all scales of the level."""
-        return self.code_ends[num_scales(level_or_num_scales) - 1]
+    @cached_property
+    def num_codes(self) -> int:
+        """N, the number of codes of all scales."""
+        return self.code_ends[-1]
 
     @cached_property
     def code_ends(self) -> tuple[int, ...]:
         """The number of codes up to and including each scale."""
-        return tuple(accumulate(h * w for h, w in self.grids))
+        return tuple(accumulate(height * width for height, width in self.grids))
+
+    def first(self, num_scales: int) -> "Schedule":
+        """Return the schedule of the first scales."""
+        return Schedule(self.grids[:num_scales])
 
 
-def num_scales(level_or_num_scales: int) -> int:
-    """Return the number of scales of a level; a number of scales (1 to 18) is returned unchanged.
-
-    Raises ValueError for any other number.
-    """
-    if 1 <= level_or_num_scales <= MAX_SCALES:
-        return level_or_num_scales
-    if level_or_num_scales not in NUM_SCALES:
-        raise ValueError(
-            f"level {level_or_num_scales} does not exist: use a level of {list(NUM_SCALES)} "
-            f"or a number of scales from 1 to {MAX_SCALES}"
-        )
-    return NUM_SCALES[level_or_num_scales]
+def square(*sides: int) -> Schedule:
+    """Return the schedule of a square image with grids of these sides."""
+    return Schedule(tuple((side, side) for side in sides))
 
 
-def _read() -> tuple[Schedule, ...]:
-    text = Path(__file__).with_name("scale_schedules.csv").read_text(encoding="utf-8")
-    rows = csv.DictReader(line for line in text.splitlines() if not line.startswith("#"))
-    return tuple(
-        Schedule(
-            int(row["index"]),
-            tuple(_grid(row[f"scale_{scale}"]) for scale in range(1, MAX_SCALES + 1)),
-        )
-        for row in rows
-    )
+@lru_cache(maxsize=1024)
+def parse_schedule(text: str | None) -> Schedule:
+    """Return the schedule of a text such as ``1x1 2x2 3x4``. Raises ValueError."""
+    if text is None or not _TEXT.fullmatch(text):
+        raise ValueError(f"schedule is {text!r:.100}: expected grids such as `1x1 2x2 3x4`")
+    sides = [int(side) for side in re.split("[x ]", text)]
+    return Schedule(tuple(zip(sides[::2], sides[1::2], strict=True)))
 
 
-def _grid(text: str) -> Grid:
-    height, width = text.split("x")
-    return int(height), int(width)
+@dataclass(frozen=True)
+class Schedules:
+    """The schedules of a tokenizer. Raises ValueError if two of a level have the same ratio."""
 
+    # For each level, a schedule per aspect ratio. A level is about the side of its square images,
+    # in pixels. Its schedules need not be the first scales of those of a higher level.
+    levels: Mapping[int, Sequence[Schedule]]
+    pixels_per_cell: float = PIXELS_PER_CELL  # of the last grid
 
-SCHEDULES = _read()
-"""The 41 rows of Table 14, tallest first. ``SCHEDULES[i].index == i``."""
+    def __post_init__(self) -> None:
+        for level in self.levels:
+            ratios = [Fraction(*size) for size in self.sizes(level)]
+            if not ratios or len(set(ratios)) < len(ratios):
+                raise ValueError(f"level {level} needs exactly one schedule for each aspect ratio")
+
+    def at(self, level: int) -> Sequence[Schedule]:
+        """Return the schedules of a level. Raises ConfigError if it does not exist."""
+        if level not in self.levels:
+            choices = ", ".join(map(str, sorted(self.levels)))
+            raise ConfigError(f"level is {level}: choose {choices}, the levels of the tokenizer")
+        return self.levels[level]
+
+    def image_size(self, schedule: Schedule) -> Size:
+        """Return the size of the images of a schedule."""
+        height, width = schedule.grids[-1]
+        return round(height * self.pixels_per_cell), round(width * self.pixels_per_cell)
+
+    def sizes(self, level: int) -> tuple[Size, ...]:
+        """Return the sizes of the images of a level. Raises ConfigError like `at`."""
+        return tuple(map(self.image_size, self.at(level)))
+
+    @cached_property
+    def level_of_size(self) -> dict[Size, int]:
+        """The highest level that has each size."""
+        return {size: level for level in sorted(self.levels) for size in self.sizes(level)}
+
+    def nearest(self, height: int, width: int, level: int) -> Schedule:
+        """Return the schedule of a level for an image of this size. See `nearest_size`."""
+        sizes = self.sizes(level)
+        return self.at(level)[sizes.index(nearest_size(height, width, sizes))]
 
 
 @lru_cache(maxsize=65_536)
-def nearest(height: int, width: int) -> Schedule:
-    """Return the schedule whose ratio is nearest to ``height / width`` on a log scale.
+def nearest_size(height: int, width: int, sizes: Iterable[Size]) -> Size:
+    """Return the size whose ratio is nearest to ``height / width`` on a log scale.
 
-    Ties go to the lower index. Raises ValueError if a side is not positive.
+    Ties go to the earlier size. Raises ValueError if a side is not positive.
     """
     if height <= 0 or width <= 0:
         raise ValueError(f"image size is {height} x {width}: both sides must be at least 1")
-    ratio = Fraction(height, width)
 
-    def distance(schedule: Schedule) -> Fraction:  # exp |log a - log b|, computed exactly
-        return max(ratio / schedule.ratio, schedule.ratio / ratio)
+    def distance(size: Size) -> Fraction:  # exp |log a - log b|, computed exactly
+        quotient = Fraction(height * size[1], width * size[0])
+        return max(quotient, 1 / quotient)
 
-    return min(SCHEDULES, key=lambda schedule: (distance(schedule), schedule.index))
+    return min(sizes, key=distance)

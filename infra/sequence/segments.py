@@ -11,26 +11,37 @@ from typing import Any, ClassVar, Literal, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from nextscale.infra.sequence.schedules import MAX_SCALES, SCHEDULES
+from nextscale.infra.sequence.schedules import Schedule, parse_schedule
 
 Int32 = NDArray[np.int32]
+Codes = NDArray[np.int64]  # stored as unsigned integers; the first of 64 bits is the sign here
 Role = Literal["target", "condition"]
 
 MAX_IDS = 2**31  # ids are int32
+MAX_BITS = 64
 
 
 @dataclass(frozen=True)
 class Vocabulary:
-    """The ids of the embedding table: text, ``<boi>``, ``<eoi>``, then visual codes."""
+    """The ids of the embedding table: text, ``<boi>``, ``<eoi>``, then visual codes.
+
+    Bitwise codes are too many for ids. Each of their bits has a row instead.
+    """
 
     num_codes: int
     text_size: int = 152_064  # Qwen2.5
+    bitwise: bool = False
 
     def __post_init__(self) -> None:
         if self.text_size < 1:
             raise ValueError(f"text_size is {self.text_size}: use at least 1")
         limit = MAX_IDS - self.first_code
-        if not 1 <= self.num_codes <= limit:
+        if self.bitwise:
+            if not 1 <= self.code_rows <= MAX_BITS or self.num_codes != 2**self.code_rows:
+                raise ValueError(
+                    f"num_codes is {self.num_codes}: use 2 ** bits, with 1 to {MAX_BITS} bits"
+                )
+        elif not 1 <= self.num_codes <= limit:
             raise ValueError(
                 f"num_codes is {self.num_codes}: use 1 to {limit} with {self.text_size} text ids"
             )
@@ -48,8 +59,13 @@ class Vocabulary:
         return self.text_size + 2
 
     @property
+    def code_rows(self) -> int:
+        """The number of codes, or of their bits."""
+        return self.num_codes.bit_length() - 1 if self.bitwise else self.num_codes
+
+    @property
     def size(self) -> int:
-        return self.first_code + self.num_codes
+        return self.first_code + self.code_rows
 
 
 @dataclass(frozen=True, eq=False)
@@ -61,7 +77,7 @@ class Text:
     loss: bool = True  # whether predictions of these ids have loss
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "ids", _integers(self.ids, "text ids"))
+        object.__setattr__(self, "ids", _integers(self.ids, "text ids", np.int32))
 
     length = property(lambda self: len(self.ids))
 
@@ -71,30 +87,27 @@ class Image:
     """An image segment: N codes, coarse to fine and row-major. Raises ValueError for another N."""
 
     kind: ClassVar[str] = "image"
-    schedule: int  # row of Table 14
-    num_scales: int
-    input_codes: Int32  # the model's input; self-correction changes some of them
-    target_codes: Int32  # to predict
+    schedule: Schedule
+    input_codes: Codes  # the model's input; self-correction changes some of them
+    target_codes: Codes  # to predict
     role: Role = "target"
     loss: bool = True
 
     def __post_init__(self) -> None:
-        num_codes = _num_codes(self.schedule, self.num_scales)
         if self.role not in ("target", "condition"):
             raise ValueError(f"role is {self.role!r}: use 'target' or 'condition'")
         for name, given in ("input_codes", self.input_codes), ("target_codes", self.target_codes):
-            codes = _integers(given, name)
-            if len(codes) != num_codes:
+            codes = _integers(given, name, np.int64)
+            if len(codes) != self.num_codes:
                 raise ValueError(
-                    f"{name} has {len(codes)} codes: schedule {self.schedule} with "
-                    f"{self.num_scales} scales has {num_codes}"
+                    f"{name} has {len(codes)} codes: schedule {self.schedule} has {self.num_codes}"
                 )
             object.__setattr__(self, name, codes)
 
     @property
     def num_codes(self) -> int:
         """N, the number of codes of all scales."""
-        return _num_codes(self.schedule, self.num_scales)
+        return self.schedule.num_codes
 
     length = num_codes  # as in `Text`
 
@@ -125,8 +138,8 @@ class PackSegments(abc.Sequence[tuple[Segment, ...]]):
 
     @cached_property
     def _documents(self) -> list[tuple[Segment, ...]]:
-        arrays = self.text_ids, self.input_codes, self.target_codes
-        ids, inputs, targets = (values.astype(np.int32) for values in arrays)
+        ids = self.text_ids.astype(np.int32)
+        inputs, targets = self.input_codes.astype(np.int64), self.target_codes.astype(np.int64)
         documents, id_end, code_end = [], 0, 0
         for records in self.records:
             segments: list[Segment] = []
@@ -140,11 +153,17 @@ class PackSegments(abc.Sequence[tuple[Segment, ...]]):
                     start, code_end = code_end, code_end + record.length
                     codes = inputs[start:code_end], targets[start:code_end]
                     segment = object.__new__(Image)
-                    values = record.schedule, record.num_scales, *codes, record.role, record.loss
+                    values = schedule_of(record), *codes, record.role, record.loss
                     vars(segment).update(zip(_IMAGE_FIELDS, values, strict=True))
                 segments.append(segment)
             documents.append(tuple(segments))
         return documents
+
+
+def schedule_of(record: Any) -> Schedule:
+    """Return the schedule of an image, or of its stored record. Raises ValueError."""
+    schedule = record.schedule
+    return schedule if isinstance(schedule, Schedule) else parse_schedule(schedule)
 
 
 def join_segments(documents: abc.Sequence[abc.Sequence[Segment]]) -> PackSegments:
@@ -182,23 +201,22 @@ def count_alone(segment: Segment) -> Counts:
     if isinstance(segment, Text):
         length = len(segment.ids)
         return Counts(length, length if segment.loss else 0, length * (length + 1) // 2)
-    counts = count_image(segment.schedule, segment.num_scales, segment.role)
+    counts = count_image(segment.schedule, segment.role)
     return counts if segment.has_loss else counts._replace(num_loss=0)
 
 
-def count_image(schedule: int, num_scales: int, role: Role) -> Counts:
+def count_image(schedule: Schedule, role: Role) -> Counts:
     """Return `count_alone` of an image, which has loss if it is a target."""
-    num_codes = SCHEDULES[schedule].num_codes(num_scales)
-    pairs = _image_pairs(schedule, num_scales, role)
+    num_codes, pairs = schedule.num_codes, _image_pairs(schedule, role)
     if role == "target":
         return Counts(num_codes + 1, num_codes + 1, pairs)
     return Counts(num_codes + 2, 0, pairs)
 
 
 @lru_cache(maxsize=256)
-def _image_pairs(schedule: int, num_scales: int, role: Role) -> int:
+def _image_pairs(schedule: Schedule, role: Role) -> int:
     """Return the pairs within an image: 1 for <boi>, area x end per scale, T for <eoi>."""
-    grids = SCHEDULES[schedule].grids[:num_scales]
+    grids = schedule.grids
     end, pairs = 1, 1
     for height, width in grids[1:] if role == "target" else grids:
         end += height * width
@@ -206,18 +224,15 @@ def _image_pairs(schedule: int, num_scales: int, role: Role) -> int:
     return pairs + end + 1
 
 
-@lru_cache(maxsize=1024)
-def _num_codes(schedule: int, num_scales: int) -> int:
-    """Return the number of codes of an image. Raises ValueError if its schedule does not exist."""
-    if not 0 <= schedule < len(SCHEDULES):
-        raise ValueError(f"schedule is {schedule}: use a row 0 to {len(SCHEDULES) - 1}")
-    if not 1 <= num_scales <= MAX_SCALES:
-        raise ValueError(f"num_scales is {num_scales}: use 1 to {MAX_SCALES}")
-    return SCHEDULES[schedule].num_codes(num_scales)
+def is_in_range(values: NDArray[np.integer], size: int) -> bool:
+    """Return whether all ids or codes are between 0 and ``size`` - 1."""
+    if not values.size or size == 2**MAX_BITS:
+        return True
+    return bool(values.min() >= 0 and int(values.max()) < size)
 
 
-def _integers(values: Any, what: str) -> Int32:
+def _integers(values: Any, what: str, dtype: type[np.integer]) -> NDArray[Any]:
     array = np.asarray(values)
     if array.ndim != 1 or (array.size and array.dtype.kind not in "iu"):
         raise ValueError(f"{what} must be a 1-D array of integers, not {array.dtype}{array.shape}")
-    return array.astype(np.int32, copy=False)
+    return array.astype(dtype, copy=False)

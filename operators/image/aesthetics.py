@@ -12,6 +12,7 @@ import pyarrow as pa
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import Pixels, images_of, to_struct
 from nextscale.infra.lazy_modules import cv2
+from nextscale.infra.networks.downloads import hash_file
 from nextscale.infra.schema import ERROR_TYPE, column, make_schema
 from nextscale.operators.models.fixed_batches import (
     Inputs,
@@ -24,7 +25,7 @@ from nextscale.operators.models.image_features import (
     features_of,
     require_encoder,
 )
-from nextscale.operators.models.model_files import NIMA, hash_file
+from nextscale.operators.models.model_files import NIMA
 
 if TYPE_CHECKING:
     from torch import Tensor, nn

@@ -10,6 +10,7 @@ import pyarrow as pa
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import DecodeError
 from nextscale.infra.schema import uniform
+from nextscale.infra.sequence.schedules import Size
 from nextscale.operators.columns import DOCUMENT, append_documents, compute_rows
 from nextscale.operators.image.level_image import LevelImage
 from nextscale.operators.metadata_fields import parse_metadata, text_at
@@ -35,7 +36,7 @@ class ImageText:
     """
 
     writes: ClassVar[pa.Schema] = DOCUMENT
-    version: ClassVar[int] = 3
+    version: ClassVar[int] = 4
 
     level: int = 256
     jpeg_quality: int = 95
@@ -50,6 +51,7 @@ class ImageText:
     max_cropped: float = 0.5
     reasoning: tuple[str, ...] = ()  # templates as in `text`
     crop_bars: bool = False  # whether to use the column `crop` of `Probe`
+    sizes: tuple[Size, ...] = ()  # to which images are cropped; see `LevelImage`
 
     def __post_init__(self) -> None:
         self._at_level()
@@ -112,7 +114,7 @@ class ImageText:
         return text
 
     def _at_level(self) -> LevelImage:
-        return LevelImage(self.level, self.jpeg_quality, self.max_cropped)
+        return LevelImage(self.level, self.jpeg_quality, self.max_cropped, self.sizes)
 
 
 def _fill(templates: tuple[str, ...], row: Mapping[str, str | None]) -> str:

@@ -1,20 +1,17 @@
 """Resize, crop and encode an image for a level.
 
-The image is resized to cover the schedule whose last grid is nearest in ratio, with 16 pixels per
-cell, and centre-cropped to it. Images are never enlarged.
+The image is resized to cover that size of the tokenizer which is nearest in ratio, and
+centre-cropped to it. Images are never enlarged.
 """
 
 from dataclasses import dataclass
 from typing import Any
 
 from nextscale.infra.config import check_range
-from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import DecodeError, Pixels, decode, encode_jpeg, resize_crop
-from nextscale.infra.sequence.schedules import NUM_SCALES, nearest
+from nextscale.infra.sequence.paper_schedules import PAPER
+from nextscale.infra.sequence.schedules import Size, nearest_size
 from nextscale.operators.image.borders import Bars
-
-Size = tuple[int, int]
-"""Height and width, in pixels."""
 
 
 @dataclass(frozen=True)
@@ -27,10 +24,11 @@ class LevelImage:
     level: int
     jpeg_quality: int
     max_cropped: float  # share of the pixels that may be cropped away
+    sizes: tuple[Size, ...] = ()  # of the tokenizer at this level; empty: those of the paper
 
     def __post_init__(self) -> None:
-        if self.level not in NUM_SCALES:
-            raise ConfigError(f"level is {self.level}: choose {', '.join(map(str, NUM_SCALES))}")
+        if not self.sizes:
+            object.__setattr__(self, "sizes", PAPER.sizes(self.level))
         check_range(self, ("jpeg_quality",), 1, 100)
         check_range(self, ("max_cropped",), 0, 1)
 
@@ -39,7 +37,7 @@ class LevelImage:
 
         Raises DecodeError ``too_small_for_level`` if the image would have to be enlarged.
         """
-        target = nearest(height, width).image_size(self.level)
+        target = nearest_size(height, width, self.sizes)
         if height < target[0] or width < target[1]:
             raise DecodeError(
                 "too_small_for_level",

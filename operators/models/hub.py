@@ -1,6 +1,5 @@
 """Find a model in a local folder, or on the Hugging Face Hub. Does not import PyTorch."""
 
-import errno
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -13,7 +12,8 @@ from typing import Any
 from safetensors import SafetensorError, safe_open
 
 from nextscale.infra.errors import ConfigError
-from nextscale.operators.models.model_files import hash_file, hash_folder
+from nextscale.infra.networks.downloads import HUB_ID, explain_download, hash_file
+from nextscale.operators.models.model_files import hash_folder
 
 CONFIGS = ("config.json", "open_clip_config.json")  # of transformers, and of open_clip
 SETTINGS = ("*.json", "*.jinja", "*.model", "merges.txt", "vocab.txt")
@@ -72,7 +72,7 @@ def find_checkpoint(model: str, revision: str | None = None) -> Checkpoint:
         if not any(Path(model, name).is_file() for name in CONFIGS):
             raise ConfigError(f"{model} does not contain {' or '.join(CONFIGS)}: check `model`")
         return Checkpoint(model)
-    if not re.fullmatch(r"\w[\w.-]*/\w[\w.-]*", model):
+    if not HUB_ID.fullmatch(model):
         raise ConfigError(f"model {model!r} is neither a folder nor a hub id (organisation/name)")
     if revision is not None and re.fullmatch("[0-9a-f]{40}", revision):
         return Checkpoint(model, revision)
@@ -82,7 +82,7 @@ def find_checkpoint(model: str, revision: str | None = None) -> Checkpoint:
     for name in CONFIGS:
         if isinstance(path := try_to_load_from_cache(model, name, revision=revision), str):
             return Checkpoint(model, Path(path).parent.name)
-    with _explain_errors(model):
+    with explain_download(model):
         for name in CONFIGS:
             with suppress(RemoteEntryNotFoundError):
                 path = hf_hub_download(model, name, revision=revision)
@@ -94,7 +94,7 @@ def find_checkpoint(model: str, revision: str | None = None) -> Checkpoint:
 def _download(hub_id: str, commit: str) -> Path:
     from huggingface_hub import snapshot_download
 
-    with _explain_errors(hub_id):
+    with explain_download(hub_id):
         for is_offline in (True, False):  # a complete copy needs no request
             for weights in WEIGHTS:
                 options: dict[str, Any] = {
@@ -124,40 +124,6 @@ def _is_damaged(file: Path) -> bool:
 
 
 @contextmanager
-def _explain_errors(hub_id: str) -> Iterator[None]:
-    """Raise ConfigError with the fix instead of the errors of a download."""
-    from huggingface_hub import constants, errors
-
-    try:
-        yield
-    except Exception as error:  # the HTTP client and the transfer library have their own trees
-        causes = [cause for cause in (error, error.__cause__) if cause is not None]
-        status = next(
-            (c.response.status_code for c in causes if isinstance(c, errors.HfHubHTTPError)), 0
-        )
-        reason = shorten(str(causes[-1]), 150).rstrip(".")
-        if isinstance(error, errors.GatedRepoError):
-            fix = f"it is gated. Accept its terms at hf.co/{hub_id}, and run `hf auth login`"
-        elif isinstance(error, errors.RevisionNotFoundError):
-            fix = "it does not have this `revision`"
-        elif status in (401, 403, 404):
-            fix = f"HTTP {status}. Check `model`, and run `hf auth login` if it is private"
-        elif getattr(error, "errno", None) in (
-            errno.ENOSPC,
-            errno.EDQUOT,
-            errno.EROFS,
-            errno.EACCES,
-        ):
-            fix = (
-                f"{reason}. Free space in {constants.HF_HUB_CACHE}, or set HF_HOME to another disk"
-            )
-        else:
-            message = f"the hub is not reachable ({reason}). Try again, or set `model` to a folder"
-            raise HubOfflineError(f"cannot download the model {hub_id}: {message}") from error
-        raise ConfigError(f"cannot download the model {hub_id}: {fix}") from error
-
-
-@contextmanager
 def explain_damage(model: str) -> Iterator[None]:
     """Raise ConfigError if the block cannot load a model from its files."""
     try:
@@ -169,7 +135,3 @@ def explain_damage(model: str) -> Iterator[None]:
             f"cannot load the model {model} ({shorten(str(error), 200)}): check that it is of the "
             "right kind and that its packages are installed, or copy or download it again"
         ) from None
-
-
-class HubOfflineError(ConfigError):
-    """A model is not in the cache, and the hub does not answer."""

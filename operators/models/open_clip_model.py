@@ -18,8 +18,8 @@ from torchvision.transforms import Compose
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import Pixels
+from nextscale.infra.networks.downloads import hash_file
 from nextscale.operators.models.fixed_batches import Network
-from nextscale.operators.models.model_files import hash_file
 
 PREPROCESSING = ("mean", "std", "interpolation", "resize_mode")
 

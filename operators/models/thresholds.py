@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from nextscale.infra.errors import ConfigError
-from nextscale.operators.models.model_files import hash_file
+from nextscale.infra.networks.downloads import hash_file
 
 SIGLIP2 = "google/siglip2-base-patch16-224"
 """The encoder of `nextscale init` and of the built-in recipes."""

@@ -6,6 +6,7 @@ from typing import Any, ClassVar
 
 import pyarrow as pa
 
+from nextscale.infra.sequence.schedules import Size
 from nextscale.operators.columns import DOCUMENT, append_results, compute_rows
 from nextscale.operators.image.level_image import LevelImage
 
@@ -32,18 +33,19 @@ class PairDocument:
 
     reads: ClassVar[tuple[str, ...]] = ("doc_id", "source", "task", "turns", "error")
     writes: ClassVar[pa.Schema] = DOCUMENT
-    version: ClassVar[int] = 1
+    version: ClassVar[int] = 2
 
     level: int = 256
     jpeg_quality: int = 95
     max_cropped: float = 0.5  # reject a pair if a larger share of an image would be cut off
+    sizes: tuple[Size, ...] = ()  # to which images are cropped; see `LevelImage`
 
     def __post_init__(self) -> None:
         _ = self._cropper  # checks the parameters
 
     @property
     def _cropper(self) -> LevelImage:
-        return LevelImage(self.level, self.jpeg_quality, self.max_cropped)
+        return LevelImage(self.level, self.jpeg_quality, self.max_cropped, self.sizes)
 
     def __call__(self, batch: pa.Table) -> pa.Table:
         errors = batch["error"].to_pylist()

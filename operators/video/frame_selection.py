@@ -12,9 +12,10 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import DecodeError, Pixels
 from nextscale.infra.lazy_modules import cv2
 from nextscale.infra.schema import FRAMES
+from nextscale.infra.sequence.schedules import Size
 from nextscale.infra.video.frames import Frame, frames_of
 from nextscale.operators.columns import append_rows, compute_rows
-from nextscale.operators.image.level_image import LevelImage, Size
+from nextscale.operators.image.level_image import LevelImage
 from nextscale.operators.models.fixed_batches import choose_device
 from nextscale.operators.video.flow.motion_classes import MotionRule, Verdict, may_be_noise
 from nextscale.operators.video.flow.motion_statistics import Pair
@@ -52,7 +53,7 @@ class FrameSelection:
     writes: ClassVar[pa.Schema] = pa.schema(
         [FRAMES.field(name) for name in ("candidates", "num_candidates", "num_kept")]
     )
-    version: ClassVar[int] = 4
+    version: ClassVar[int] = 5
 
     level: int = 512
     max_frames: int | None = None  # default: 5 up to level 512, 3 above (paper, 5.4)
@@ -62,6 +63,7 @@ class FrameSelection:
     rule: MotionRule = field(default_factory=MotionRule)
     jpeg_quality: int = 95
     max_cropped: float = 0.5  # share of a frame that may be cropped away
+    sizes: tuple[Size, ...] = ()  # to which images are cropped; see `LevelImage`
 
     def __post_init__(self) -> None:
         self._at_level()
@@ -95,7 +97,7 @@ class FrameSelection:
         return append_rows(batch, self.writes, rows, errors)
 
     def _at_level(self) -> LevelImage:
-        return LevelImage(self.level, self.jpeg_quality, self.max_cropped)
+        return LevelImage(self.level, self.jpeg_quality, self.max_cropped, self.sizes)
 
     def _prepare(self, frames: Sequence[Frame] | None) -> "_Clip":
         """Resize the frames for the flow; raises DecodeError for clips that cannot be used."""

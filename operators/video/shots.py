@@ -18,13 +18,13 @@ import pyarrow as pa
 from nextscale.infra.config import check_positive, check_range
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import DecodeError
+from nextscale.infra.networks.downloads import hash_file
 from nextscale.infra.schema import column, make_schema
 from nextscale.infra.video.decode import probe, small_frames, span_in_file
 from nextscale.infra.video.file import VideoFile
 from nextscale.infra.video.process import worker_process
 from nextscale.operators.columns import append_rows, compute_rows
 from nextscale.operators.models.fixed_batches import choose_device
-from nextscale.operators.models.model_files import hash_file
 from nextscale.operators.video.shot_cuts import (
     Cut,
     Detected,

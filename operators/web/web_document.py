@@ -8,6 +8,7 @@ from typing import Any, ClassVar
 import pyarrow as pa
 
 from nextscale.infra.image.pixels import DecodeError
+from nextscale.infra.sequence.schedules import Size
 from nextscale.operators.columns import DOCUMENT, append_documents, compute_rows
 from nextscale.operators.image.level_image import LevelImage
 from nextscale.operators.text.text_probe import TextError
@@ -41,17 +42,18 @@ class WebDocument:
     )
     writes: ClassVar[pa.Schema] = DOCUMENT
     task: ClassVar[str] = TASK
-    version: ClassVar[int] = 2
+    version: ClassVar[int] = 3
 
     level: int = 256  # of the images: 64, 128, 256, 512 or 1024
     jpeg_quality: int = 95  # JPEG quality of the images, 1 to 100
+    sizes: tuple[Size, ...] = ()  # to which images are cropped; see `LevelImage`
 
     def __post_init__(self) -> None:
         _ = self._cropper  # checks the parameters
 
     @property
     def _cropper(self) -> LevelImage:
-        return LevelImage(self.level, self.jpeg_quality, 1.0)
+        return LevelImage(self.level, self.jpeg_quality, 1.0, self.sizes)
 
     def __call__(self, batch: pa.Table) -> pa.Table:
         errors = batch["error"].to_pylist()

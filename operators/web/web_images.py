@@ -15,7 +15,7 @@ from nextscale.infra.config import check_range
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import DecodeError
 from nextscale.infra.schema import ERROR_TYPE, column, make_schema
-from nextscale.infra.sequence.schedules import nearest
+from nextscale.infra.sequence.schedules import Size
 from nextscale.operators.columns import append_rows, compute_rows
 from nextscale.operators.image.aesthetics import Aesthetics
 from nextscale.operators.image.clarity import Clarity
@@ -84,7 +84,7 @@ class WebImages:
         column("num_images_kept", pa.int32(), "count", "images that are kept"),
         column("sha256", pa.string(), "", "SHA-256 of the normalized texts and the images"),
     )
-    version: ClassVar[int] = 2
+    version: ClassVar[int] = 3
 
     probe: Probe = field(default_factory=Probe)  # decoder of the images
     clarity: Clarity | None = field(default_factory=Clarity)  # sharpness score; null: not computed
@@ -100,6 +100,7 @@ class WebImages:
     keep_repeated: bool = False  # whether to keep later copies of an image, as conversations do
     level: int | None = None  # level of the documents, for the limits on size and shape
     max_cropped: float = 0.5  # maximum share of pixels that cropping to the level removes, 0 to 1
+    sizes: tuple[Size, ...] = ()  # to which images are cropped; see `LevelImage`
 
     def __post_init__(self) -> None:
         check_range(self, ("min_side", "max_ratio"), 1)
@@ -117,7 +118,9 @@ class WebImages:
 
     @property
     def _cropper(self) -> LevelImage | None:
-        return None if self.level is None else LevelImage(self.level, 95, self.max_cropped)
+        return (
+            None if self.level is None else LevelImage(self.level, 95, self.max_cropped, self.sizes)
+        )
 
     def __call__(self, batch: pa.Table) -> pa.Table:
         errors = batch["error"].to_pylist()
@@ -227,10 +230,10 @@ class WebImages:
         if (cropper := self._cropper) is None:
             return None
         try:
-            cropper.target(height, width)
+            target = cropper.target(height, width)
         except DecodeError as error:
             return error.type
-        ratio, level_ratio = height / width, float(nearest(height, width).ratio)
+        ratio, level_ratio = height / width, target[0] / target[1]
         cropped = 1 - min(ratio / level_ratio, level_ratio / ratio)
         return "too_elongated" if cropped > self.max_cropped else None
 

@@ -114,5 +114,5 @@ def _pack_table(arm: Arm, seed: int) -> PackTable:
     own = replace(own, share=share, max_epochs=_MAX_EPOCHS, subset=subset)
     packing = replace(recipe.pack.packing, seed=recipe.pack.packing.seed + seed)
     slicing = replace(recipe.pack, packing=packing).slicing
-    tokenizer = recipe.tokenize.operator.checkpoint
+    tokenizer = recipe.tokenizer
     return PackTable("", (own, *others), packing, _TOKENS, slicing, tokenizer=tokenizer)

@@ -219,7 +219,7 @@ def _measure(training: Training, folder: Path, held_out: HeldOut, reference: Ref
     recipe, tokenize = held_out.recipe, training.arm.selection.variant.recipe.tokenize
     assert tokenize is not None
     model = TrainedModel(
-        folder / "model", tokenize.operator.checkpoint, tokenize.operator.vocabulary
+        folder / "model", tokenize.operator.tokenizer, tokenize.operator.vocabulary
     )
     values: dict[str, Any] = {}
     if training.losses:

@@ -88,6 +88,7 @@ def frame_operators(recipe: VideoRecipe) -> tuple[Operator, ...]:
             rule=section.rule,
             jpeg_quality=documents.jpeg_quality,
             max_cropped=documents.max_cropped,
+            sizes=recipe.image_sizes,
         )
     except ValueError as error:
         raise ConfigError(f"`frames`: {error}") from None

@@ -110,7 +110,11 @@ def document_phase(
             has_other_text={*section.operator.text_columns} != {"text"},
         ),
         num_parts=len(parts),
-        operators=(replace(section.operator, crop_bars=crop_bars),),
+        operators=(
+            replace(
+                section.operator, crop_bars=crop_bars, level=section.level, sizes=recipe.image_sizes
+            ),
+        ),
         pool=section.pool,
         inputs=(*curated.samples, captions, *scores.groups, decisions),
         spec={"dataset": recipe.dataset},

@@ -15,7 +15,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import DOCUMENTS, ERROR_TYPE, doc_id
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
-from nextscale.operators.pairs.pair_document import PAIR_TURN
+from nextscale.operators.pairs.pair_document import PAIR_TURN, PairDocument
 from nextscale.pipelines.curate import flow
 from nextscale.pipelines.curate.inputs import KeptInput
 from nextscale.pipelines.engine.phase import Phase
@@ -64,7 +64,11 @@ def document_phase(recipe: PairRecipe, curated: flow.Curated) -> Phase:
             kept, recipe.dataset, section.task, section.instruction or "caption"
         ),
         num_parts=len(parts),
-        operators=(section.operator,),
+        operators=(
+            PairDocument(
+                section.level, section.jpeg_quality, section.max_cropped, recipe.image_sizes
+            ),
+        ),
         pool=section.pool,
         inputs=(*curated.samples, *scores.groups, curated.decisions),
         spec={"dataset": recipe.dataset, "task": section.task},

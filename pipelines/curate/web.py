@@ -55,7 +55,7 @@ def document_phase(recipe: WebRecipe, curated: flow.Curated) -> Phase:
             scores=ScoreColumns(groups=verdicts),
         ),
         num_parts=len(parts),
-        operators=(recipe.document_class(section.level, section.jpeg_quality),),
+        operators=(recipe.document_class(section.level, section.jpeg_quality, recipe.image_sizes),),
         pool=section.pool,
         inputs=(*curated.samples, *verdicts, curated.decisions),
         spec={"dataset": recipe.dataset},

@@ -7,9 +7,9 @@ import sys
 from collections.abc import Sequence
 
 from nextscale.infra.errors import NextscaleError
+from nextscale.infra.networks.downloads import HubOfflineError
 from nextscale.infra.sql import catalog
 from nextscale.infra.tables.records import load_record
-from nextscale.operators.models.hub import HubOfflineError
 from nextscale.pipelines.cli import show_messages
 from nextscale.pipelines.demo.clips import write_demo_clips
 from nextscale.pipelines.demo.images import write_demo_source

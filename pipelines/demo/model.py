@@ -43,7 +43,7 @@ def main(overrides: Sequence[str]) -> int:
         if status := subprocess.run([*launcher, *command, *overrides], check=False).returncode:
             return status
         folder = export_model(recipe)
-        model = TrainedModel(folder)
+        model = TrainedModel(folder, recipe.tokenizer)
         print("\n".join(result_lines(evaluate(model, recipe, "shapes", Generation()))))
     except NextscaleError as error:
         print(f"demo-model: {error}", file=sys.stderr)

@@ -77,7 +77,7 @@ def run_command(args: argparse.Namespace) -> None:
         raise ConfigError("the recipe is missing: add that of the dataset after the model")
     recipe = load_recipe(args.recipe, args.overrides) if args.recipe else None
     operator = recipe.tokenize.operator if recipe and recipe.tokenize else None
-    tokenizer = args.tokenizer or (operator.checkpoint if operator else "")
+    tokenizer = args.tokenizer or (operator.tokenizer if operator else "")
     vocabulary = args.vocabulary or (operator.vocabulary if operator else "")
     model = TrainedModel(args.model, tokenizer, vocabulary, args.decoder, args.device)
     if args.benchmark:
@@ -123,7 +123,10 @@ def evaluate(
     )
     for key in ("tokenizer_id", "vocabulary_id"):
         if validation.metadata[key] != getattr(model.metadata, key):
-            raise ConfigError(f"{validation.table} has another {key} than the model: pack again")
+            raise ConfigError(
+                f"{validation.table} has the {key} {validation.metadata[key]}, the model has "
+                f"{getattr(model.metadata, key)}: pack again"
+            )
     measures = ImageMeasures(recipe)
     settings = replace(settings, level=settings.level or validation.metadata["level"])
     with leases.use_workspace(storage):

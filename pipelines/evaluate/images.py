@@ -101,7 +101,8 @@ def read_examples(
         """).to_arrow_table()
     for _, segments in read_documents(storage, documents, ids["doc_id"].to_pylist()):
         if files := [segment["image"] for segment in segments if segment["image"]]:
-            yield Example(segments[0]["text"] or "", read_stored(files[-1], level)[1])
+            _, rgb = read_stored(files[-1], recipe.tokenizer.schedules, level)
+            yield Example(segments[0]["text"] or "", rgb)
 
 
 def read_documents(

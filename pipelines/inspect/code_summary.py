@@ -81,22 +81,20 @@ class RoleSummary(NamedTuple):
 def summarize(
     role: str, images: Sequence[tuple[CodedImage, Reconstruction]], codebook_size: int
 ) -> RoleSummary:
-    """Summarize one or more images of a role with the same number of scales."""
+    """Summarize those images of a role that have as many scales as the first one."""
+    num_scales = images[0][0].schedule.num_scales
+    images = [pair for pair in images if pair[0].schedule.num_scales == num_scales]
     num_codes = np.sum([image.num_codes for image, _ in images], axis=0)
     flipped = np.sum([image.flipped for image, _ in images], axis=0)
     sampled = [image.sampled for image, _ in images if image.sampled is not None]
     target_db = np.mean([decoded.target_db for _, decoded in images], axis=0)
     input_db = np.mean([decoded.input_db for _, decoded in images], axis=0)
-    used = np.zeros((len(num_codes), codebook_size), np.int64)
-    for image, _ in images:
-        for scale, codes in enumerate(
-            np.split(image.target_codes, np.cumsum(image.num_codes)[:-1])
-        ):
-            used[scale] += np.bincount(codes, minlength=codebook_size)
+    by_scale = [np.split(i.target_codes, i.schedule.code_ends[:-1]) for i, _ in images]
 
     def summary(name: str, scales: slice) -> ScaleSummary:
-        total, counts = int(num_codes[scales].sum()), used[scales].sum(axis=0)
-        num_used = int((counts > 0).sum())
+        codes = np.concatenate([part for parts in by_scale for part in parts[scales]])
+        total, counts = len(codes), np.unique(codes, return_counts=True)[1]
+        num_used = len(counts)
         is_known = len(sampled) == len(images)
         return ScaleSummary(
             name=name,

@@ -11,13 +11,13 @@ from numpy.typing import NDArray
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import DecodeError, Pixels
 from nextscale.infra.schema import uniform_sql
-from nextscale.infra.sequence.schedules import SCHEDULES, Schedule
+from nextscale.infra.sequence.schedules import Schedule, Schedules, parse_schedule
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import literal, scan
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
 from nextscale.tokenize_offline.codes import decode, per_scale, read_stored
-from nextscale.tokenize_offline.model.tokenizer import Tokenizer
+from nextscale.tokenize_offline.protocol import Network
 from nextscale.tokenize_offline.training.evaluation import mse, psnr_db
 
 Ints = NDArray[np.int64]
@@ -37,7 +37,6 @@ class CodedImage:
     text: str  # the start of the document's first text
     role: str  # target or condition
     schedule: Schedule
-    num_scales: int
     input_codes: Ints  # [N]
     target_codes: Ints  # [N]
     sampled: Ints | None  # [K] sampled codes, if the tokens contain them
@@ -46,13 +45,13 @@ class CodedImage:
     @property
     def num_codes(self) -> Ints:
         """The number of codes at each scale [K]."""
-        return np.diff([0, *self.schedule.code_ends[: self.num_scales]])
+        return np.diff([0, *self.schedule.code_ends])
 
     @property
     def flipped(self) -> Ints:
         """The number of codes at each scale [K] whose input is not the target."""
         marks = self.input_codes != self.target_codes
-        return per_scale(marks[None], self.schedule, self.num_scales)[0].astype(np.int64)
+        return per_scale(marks[None], self.schedule)[0].astype(np.int64)
 
 
 @dataclass(frozen=True, eq=False)
@@ -69,6 +68,7 @@ def find_images(
     storage: Storage,
     tokens: TableRecord,
     documents: TableRecord,
+    schedules: Schedules,
     ids: Sequence[str] = (),
     num_documents: int = 12,
     seed: int = 0,
@@ -114,8 +114,8 @@ def find_images(
         document = originals.get(row["doc_id"], {"images": [], "text": ""})
         try:
             for segment, data in zip(row["images"], document["images"] or [], strict=True):
-                schedule, original = read_stored(data, tokens.metadata["level"])
-                if schedule != SCHEDULES[segment["schedule"]]:
+                schedule, original = read_stored(data, schedules, tokens.metadata["level"])
+                if str(schedule) != segment["schedule"]:
                     raise ValueError("the stored image has another shape")
                 coded_images.append(_coded_image(row, segment, document["text"], original))
         except (DecodeError, ValueError):
@@ -157,23 +157,19 @@ def _coded_image(
         task=row["task"],
         text=text,
         role=segment["role"],
-        schedule=SCHEDULES[segment["schedule"]],
-        num_scales=segment["num_scales"],
-        input_codes=np.array(segment["input_codes"], np.int64),
-        target_codes=np.array(segment["target_codes"], np.int64),
+        schedule=parse_schedule(segment["schedule"]),
+        input_codes=np.array(segment["input_codes"], np.uint64).astype(np.int64),
+        target_codes=np.array(segment["target_codes"], np.uint64).astype(np.int64),
         sampled=None if sampled is None else np.array(sampled, np.int64),
         original=original,
     )
 
 
-def decode_scales(tokenizer: Tokenizer, image: CodedImage) -> Reconstruction:
+def decode_scales(tokenizer: Network, image: CodedImage) -> Reconstruction:
     """Decode an image's target codes and input codes after each scale."""
-    scales = range(1, image.num_scales + 1)
+    scales = range(1, image.schedule.num_scales + 1)
     from_targets, from_inputs = (
-        [
-            decode(tokenizer, codes[None], image.schedule, image.num_scales, scale)[0]
-            for scale in scales
-        ]
+        [decode(tokenizer, codes[None], image.schedule, scale)[0] for scale in scales]
         for codes in (image.target_codes, image.input_codes)
     )
     target_db, input_db = (

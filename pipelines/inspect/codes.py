@@ -13,6 +13,7 @@ from typing import NamedTuple
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import Pixels
 from nextscale.infra.tables.records import TableRecord
+from nextscale.infra.training.distributed import check_device
 from nextscale.pipelines.arguments import add_recipe
 from nextscale.pipelines.engine.progress import Progress
 from nextscale.pipelines.engine.table import load_existing
@@ -24,6 +25,7 @@ from nextscale.pipelines.inspect.coded_images import (
     decode_scales,
     find_images,
 )
+from nextscale.pipelines.inspect.compare_tokenizers import compare_tokenizers
 from nextscale.pipelines.pack.noise_variants import noise_variant_table
 from nextscale.pipelines.pages import html
 from nextscale.pipelines.pages.templates import TEMPLATES
@@ -31,10 +33,10 @@ from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.reports.contact_sheets import image_uri, shrink
 from nextscale.pipelines.tokenize.phases import token_phases
-from nextscale.tokenize_offline import checkpoint
 from nextscale.tokenize_offline.codes import reduce_by_area
-from nextscale.tokenize_offline.diffusion.decoder import DiffusionDecoder
+from nextscale.tokenize_offline.diffusion.decoder import DiffusionDecoder, own_weights
 from nextscale.tokenize_offline.diffusion.decoder import load as load_decoder
+from nextscale.tokenize_offline.protocol import TOKENIZER_HELP, VisualTokenizer, parse_tokenizer
 from nextscale.tokenize_offline.training.evaluation import mse, psnr_db
 
 LARGE, SMALL = 640, 220  # pixels of the longer side: complete images, images of each scale
@@ -67,13 +69,22 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--noise-variant", type=int, default=0, help="token table (default: %(default)s)"
     )
     parser.add_argument("--decoder", default="", help="add the images of this diffusion decoder")
+    parser.add_argument(
+        "--compare",
+        action="append",
+        default=[],
+        metavar="TOKENIZER",
+        help=f"instead, show the recipe's tokenizer next to this one: {TOKENIZER_HELP}; may be "
+        "repeated",
+    )
     parser.add_argument("--output", help="the page (default: inspect-codes.html in the workspace)")
 
 
 def run_command(args: argparse.Namespace) -> None:
     recipe = load_recipe(args.recipe, args.overrides)
     options = args.id, args.images, args.seed, args.noise_variant, args.output, args.decoder
-    print("\n".join(inspect_codes(recipe, *options)))
+    others = [parse_tokenizer(value, "--compare") for value in args.compare]
+    print("\n".join(inspect_codes(recipe, *options, others)))
 
 
 def inspect_codes(
@@ -84,29 +95,35 @@ def inspect_codes(
     noise_variant: int = 0,
     output: str | None = None,
     decoder: str = "",
+    others: Sequence[VisualTokenizer] = (),
 ) -> list[str]:
     """Write the page (default: inspect-codes.html in the workspace) and return lines to print.
 
     See `find_images` for ``ids``, ``num_documents`` and ``seed``. ``decoder`` is the folder of a
     diffusion decoder, which draws images from the input codes. Raises ConfigError before any
     work if codes are missing, if another tokenizer created them, or if the page cannot be written.
+    With ``others``, the page is that of `compare_tokenizers`.
     """
     if not 1 <= num_documents <= MAX_DOCUMENTS:
         raise ConfigError(f"--images is {num_documents}: use 1 to {MAX_DOCUMENTS}")
     output = recipe.storage.path("inspect-codes.html") if output is None else output
     html.check_page(output)
+    if others:
+        if decoder:
+            raise ConfigError("--decoder and --compare are both set: remove one")
+        return compare_tokenizers(recipe, others, ids, num_documents, seed, output)
     tokens, documents = _tables(recipe, noise_variant)
     assert recipe.tokenize is not None
-    weights = recipe.tokenize.operator.checkpoint
-    if checkpoint.identity(weights) != tokens.metadata["tokenizer_id"]:
+    described = recipe.tokenizer
+    if (identity := recipe.tokenize.operator.tokenizer_id) != tokens.metadata["tokenizer_id"]:
         raise ConfigError(
-            f"tokenize.operator.checkpoint is {checkpoint.identity(weights)}, but {tokens.table} "
-            f"was created by {tokens.metadata['tokenizer_id']}: use that tokenizer, or run "
-            "`nextscale tokenize`"
+            f"the recipe's tokenizer is {identity}, but {tokens.table} was created by "
+            f"{tokens.metadata['tokenizer_id']}: use that tokenizer, or run `nextscale tokenize`"
         )
-    diffusion = load_decoder(decoder, weights) if decoder else None
-    images = find_images(recipe.storage, tokens, documents, ids, num_documents, seed)
-    tokenizer = checkpoint.load(weights)
+    diffusion = load_decoder(decoder, own_weights(described)) if decoder else None
+    tables = tokens, documents
+    images = find_images(recipe.storage, *tables, described.schedules, ids, num_documents, seed)
+    tokenizer = described.load(check_device(""))
     cards: list[Card] = []
     by_role: dict[str, list[tuple[CodedImage, Reconstruction]]] = {}
     progress = Progress(tokens.table, len(images), "images")
@@ -126,7 +143,7 @@ def inspect_codes(
         workspace=recipe.storage.path(),
         tokenizer_id=tokens.metadata["tokenizer_id"],
         codebook_size=codebook_size,
-        num_scales=images[0].num_scales,
+        num_scales=images[0].schedule.num_scales,
         stale=STALE if is_stale else None,
         roles=roles,
         cards=cards,
@@ -162,7 +179,7 @@ def _card(image: CodedImage, decoded: Reconstruction, decoder: DiffusionDecoder 
 
     drawn = None
     if decoder is not None:
-        rgb = decoder.draw(image.input_codes, image.schedule, image.num_scales, image.text)
+        rgb = decoder.draw(image.input_codes, image.schedule, image.text)
         error = mse(image.original, reduce_by_area(rgb, decoder.factor))
         drawn = uri(rgb, LARGE), psnr_db(error)
     flipped = image.flipped / image.num_codes
@@ -175,7 +192,7 @@ def _card(image: CodedImage, decoded: Reconstruction, decoder: DiffusionDecoder 
             float(decoded.input_db[scale]),
             uri(decoded.from_inputs[scale], SMALL),
         )
-        for scale, (height, width) in enumerate(image.schedule.grids[: image.num_scales])
+        for scale, (height, width) in enumerate(image.schedule.grids)
     ]
     return Card(
         image,

@@ -5,15 +5,16 @@ it, including the check of its checksum.
 """
 
 import argparse
+import json
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
+import torch
 from numpy.typing import NDArray
 
 from nextscale.infra.errors import ConfigError, PackError
 from nextscale.infra.sequence.layout import Image, Segment, Text, count, layout
-from nextscale.infra.sequence.schedules import SCHEDULES
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
 from nextscale.infra.tables.records import TableRecord, run_of
@@ -26,8 +27,13 @@ from nextscale.pipelines.inspect import pack_drawing
 from nextscale.pipelines.pages import html
 from nextscale.pipelines.pages.templates import TEMPLATES
 from nextscale.pipelines.reports.contact_sheets import image_uri, shrink
-from nextscale.tokenize_offline import checkpoint, codes, text
-from nextscale.tokenize_offline.model.tokenizer import Tokenizer
+from nextscale.tokenize_offline import codes, text
+from nextscale.tokenize_offline.protocol import (
+    TOKENIZER_HELP,
+    Network,
+    parse_tokenizer,
+    tokenizer_id,
+)
 from nextscale.tokenize_offline.text import TextTokenizer
 
 T = TypeVar("T")
@@ -71,7 +77,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("number", type=int, nargs="?", default=0, help="of the pack (default: 0)")
     add_workspace(parser)
     parser.add_argument("--output", help="the page (default: inspect-PACKS-NUMBER.html)")
-    parser.add_argument("--tokenizer", metavar="PATH", help="default: that of the tokenize phase")
+    parser.add_argument("--tokenizer", help=f"{TOKENIZER_HELP} (default: that of the tokens)")
     parser.add_argument("--vocabulary", metavar="PATH", help="default: that of the tokenize phase")
 
 
@@ -93,9 +99,10 @@ def inspect_pack(
 ) -> list[str]:
     """Write the page of a pack of ``packs/<name>`` and return lines to print.
 
-    ``tokenizer`` and ``vocabulary`` are paths. By default, those of the tokenize phase are
-    used, and the page contains a note if they are missing. Raises ConfigError for damaged packs,
-    for a tokenizer or vocabulary that does not match, and if the page cannot be written.
+    ``tokenizer`` is a text for `parse_tokenizer`, and ``vocabulary`` a path. By default, those of
+    the tokenize phase are used, and the page contains a note if they are missing. Raises
+    ConfigError for damaged packs, for a tokenizer or vocabulary that does not match, and if the
+    page cannot be written.
     """
     storage, table = Storage(workspace), f"packs/{name.removeprefix('packs/')}"
     output = storage.path(f"inspect-{table[6:]}-{number}.html") if output is None else output
@@ -119,9 +126,9 @@ def inspect_pack(
         "tokenizer",
         packs.metadata.tokenizer_id,
         tokenizer,
-        settings.get("checkpoint", ""),
-        checkpoint.identity,
-        checkpoint.load,
+        _built_in_section(settings.get("tokenizer", {})),
+        lambda value: tokenizer_id(parse_tokenizer(value)),
+        lambda value: parse_tokenizer(value).load(torch.device("cpu")),
         notes,
     )
     text_tokenizer = _load_matching(
@@ -164,14 +171,22 @@ def inspect_pack(
     return [*(f"note: {note}" for note in notes), f"page      {html.write_page(output, page)}"]
 
 
-def _tokenize_settings(storage: Storage, table: str, record: TableRecord) -> dict[str, str]:
+def _tokenize_settings(storage: Storage, table: str, record: TableRecord) -> dict[str, Any]:
     """Return the parameters of the operator that created the codes, if its run is recorded."""
     components = record.metadata.get("components")
     names = components[0]["tables"] if components else [table.replace("packs/", "tokens/", 1)]
     tokens = records.load_record(storage, names[0])
     run = None if tokens is None else run_of(storage, tokens)
     operators = run["config"].get("operators", []) if run else []
-    return next((operator for operator in operators if "checkpoint" in operator), {})
+    return next((operator for operator in operators if "tokenizer" in operator), {})
+
+
+def _built_in_section(described: dict[str, Any]) -> str:
+    """Return a recorded tokenizer as an option; "" for a custom one, whose code is not imported."""
+    if ":" in described.get("class", ":"):
+        return ""
+    parameters = {k: v for k, v in described.items() if k not in ("class", "identity", "version")}
+    return json.dumps({"use": described["class"].lower(), **parameters})
 
 
 def _load_matching(
@@ -201,14 +216,14 @@ def _load_matching(
                 return load(known_path)
         except ConfigError:
             continue  # the file has been moved or deleted
-    notes.append(f"{kind} {expected} was not found: set its path with --{kind}")
+    notes.append(f"{kind} {expected} was not found: set it with --{kind}")
     return None
 
 
 def _members(
     documents: Sequence[Document],
     coefficients: Coefficients | None,
-    image_tokenizer: Tokenizer | None,
+    image_tokenizer: Network | None,
     text_tokenizer: TextTokenizer | None,
     notes: list[str],
 ) -> list[Member]:
@@ -243,11 +258,11 @@ def _text_part(number: int, segment: Text, tokenizer: TextTokenizer | None) -> P
     return Part(number, f"text, {len(ids):,} ids, {_loss(segment)}", words, note=note)
 
 
-def _image_part(number: int, segment: Image, tokenizer: Tokenizer | None) -> Part:
-    schedule = SCHEDULES[segment.schedule]
-    height, width = schedule.grids[segment.num_scales - 1]
+def _image_part(number: int, segment: Image, tokenizer: Network | None) -> Part:
+    schedule = segment.schedule
+    height, width = schedule.grids[-1]
     about = (
-        f"{segment.role} image, {segment.num_codes:,} codes, {segment.num_scales} scales up to "
+        f"{segment.role} image, {segment.num_codes:,} codes, {schedule.num_scales} scales up to "
         f"{height} × {width}, {'read only' if segment.role == 'condition' else _loss(segment)}"
     )
     changed = float(np.mean(segment.input_codes != segment.target_codes))
@@ -256,7 +271,7 @@ def _image_part(number: int, segment: Image, tokenizer: Tokenizer | None) -> Par
     def uri(values: NDArray[Any]) -> str | None:
         if tokenizer is None:
             return None
-        rgb = codes.decode(tokenizer, values[None], schedule, segment.num_scales)[0]
+        rgb = codes.decode(tokenizer, values[None], schedule)[0]
         return image_uri(shrink(rgb, SIDE), quality=90)
 
     return Part(number, about, None, uri(segment.input_codes), uri(segment.target_codes), note)

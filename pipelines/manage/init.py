@@ -11,7 +11,8 @@ import yaml
 
 from nextscale.infra.config import build
 from nextscale.infra.errors import ConfigError
-from nextscale.operators.models.hub import HubOfflineError, find_checkpoint
+from nextscale.infra.networks.downloads import HubOfflineError
+from nextscale.operators.models.hub import find_checkpoint
 from nextscale.pipelines.curate.downloads import find_url
 from nextscale.pipelines.manage.layouts import detect_layout
 from nextscale.pipelines.recipes.load import load_recipe

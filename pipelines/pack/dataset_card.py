@@ -12,7 +12,7 @@ import yaml
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
-from nextscale.packing.members import INPUT, LAYOUT, SMALL_CODES, TARGET, TEXT
+from nextscale.packing.members import INPUT, LAYOUT, TARGET, TEXT, code_dtype
 
 CARD = "README.md"
 
@@ -26,8 +26,7 @@ _SEGMENT = {
     "kind": "string",
     "role": "string",
     "loss": "bool",
-    "schedule": "int64",
-    "num_scales": "int64",
+    "schedule": "string",
     "length": "int64",
 }
 _DOCUMENT = {
@@ -65,7 +64,7 @@ def _describe(shards: Sequence[str], num_codes: int) -> dict[str, Any]:
 
     It would infer the features from the first five packs, which may not contain images.
     """
-    codes = "uint16" if num_codes <= SMALL_CODES else "uint32"
+    codes = code_dtype(num_codes).name
     documents = [*_columns(_DOCUMENT), {"name": "segments", "list": _columns(_SEGMENT)}]
     return {
         "configs": [

@@ -22,7 +22,12 @@ from nextscale.infra.tables.records import TableRecord, load_record
 from nextscale.packing.cost_model import cost_coefficients
 from nextscale.pipelines.arguments import add_recipe, add_session
 from nextscale.pipelines.engine.table import load_existing, materialize
-from nextscale.pipelines.pack.noise_variants import check_metadata, has_images, noise_variant_table
+from nextscale.pipelines.pack.noise_variants import (
+    check_metadata,
+    has_images,
+    noise_variant_table,
+    vocabulary_of,
+)
 from nextscale.pipelines.pack.spec import PackComponent
 from nextscale.pipelines.pack.write_packs import PackTable
 from nextscale.pipelines.recipes.built_in import recipe_path
@@ -81,12 +86,12 @@ def mixture_table(mixture: Mixture) -> PackTable:
         leading = next((i for i, table in enumerate(tables) if has_images(storage, table)), 0)
         for table in tables:
             check_metadata(storage, table, tables[leading])
-    num_codes = tables[leading].metadata["num_codes"]
+    code_rows = vocabulary_of(tables[leading]).code_rows
     return PackTable(
         mixture.name,
         components,
         mixture.packing,
-        cost_coefficients(mixture.cost_model, num_codes, mixture.checkpointing),
+        cost_coefficients(mixture.cost_model, code_rows, mixture.checkpointing),
         mixture.slicing,
         mixture.num_tokens,
         leading,

@@ -12,6 +12,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.sequence.segments import Vocabulary
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
 from nextscale.packing.slices import COUNTS
@@ -19,8 +20,17 @@ from nextscale.packing.slices import COUNTS
 SHARED = ("tokenizer_id", "vocabulary_id", "num_codes", "text_vocab_size", "level")
 """Metadata that must be equal in all tokens tables of a set of packs."""
 
+OF_TOKENIZER = ("bitwise", "schedules")
+"""Metadata that `tokenizer_id` and `level` determine."""
+
 IMAGE_METADATA = ("tokenizer_id", "num_codes", "level")
 """Metadata that may differ in tables without images."""
+
+
+def vocabulary_of(tokens: TableRecord) -> Vocabulary:
+    """Return the vocabulary of tokens or packs."""
+    sizes = tokens.metadata["num_codes"], tokens.metadata["text_vocab_size"]
+    return Vocabulary(*sizes, tokens.metadata.get("bitwise", False))
 
 
 def noise_variant_table(name: str, noise_variant: int = 0) -> str:

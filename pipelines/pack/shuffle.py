@@ -24,7 +24,7 @@ from numpy.typing import NDArray
 from nextscale.infra.schema import TOKEN_SEGMENT
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
-from nextscale.packing.members import SMALL_CODES
+from nextscale.packing.members import code_dtype
 from nextscale.pipelines.engine.grouped_rows import read_group, write_groups
 from nextscale.pipelines.engine.tasks import each
 
@@ -38,7 +38,7 @@ NUM_READERS = 16  # parallel reads of a worker, because they are short and store
 _PLACE = ["pack", "position", "copy", "first_segment"]  # columns that documents keep from the plan
 _DOCUMENT = ["doc_id", "task", "source"]
 _CODES = ("input_codes", "target_codes")
-_SEGMENT = ("kind", "role", "loss", "text_ids", "schedule", "num_scales", *_CODES)
+_SEGMENT = ("kind", "role", "loss", "text_ids", "schedule", *_CODES)
 _COLUMNS = [*_DOCUMENT, *(f"segments.list.element.{name}" for name in _SEGMENT)]
 
 
@@ -185,7 +185,7 @@ def _select_segments(batch: pa.RecordBatch, first: int, rows: pa.Table, num_code
     new_offsets = np.cumsum([0, *num_segments])
     index = np.repeat(start - new_offsets[:-1], num_segments) + np.arange(new_offsets[-1])
     # Codes have the same type as in the shards, because they are nearly all bytes.
-    code = pa.uint16() if num_codes <= SMALL_CODES else pa.uint32()
+    code = pa.from_numpy_dtype(code_dtype(num_codes))
     types = {name: TOKEN_SEGMENT.field(name).type for name in _SEGMENT}
     types |= dict.fromkeys(_CODES, pa.list_(code))
     values = segments.values.take(pa.array(index)).cast(pa.struct(list(types.items())))

@@ -15,6 +15,8 @@ from nextscale.packing import members
 from nextscale.packing.cost import Coefficients
 from nextscale.packing.slices import Slicing
 from nextscale.packing.strategies import Packing
+from nextscale.tokenize_offline.protocol import VisualTokenizer
+from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
 
 
 class Subset(NamedTuple):
@@ -78,7 +80,7 @@ class PackPhase:
     slicing: Slicing = field(default_factory=Slicing)
     num_tokens: int | None = None  # of all packs; None: as many as shares and epochs allow
     leading: int = 0  # index of the component that determines the tokenizer and level of the packs
-    tokenizer: str = ""  # path of the tokenizer, to store its codebook; "": the built-in tokenizer
+    tokenizer: VisualTokenizer = field(default_factory=Nextscale)  # to store its codebook
     append: bool = False  # keep existing packs, and write new ones for new documents only
     outdated: str = "stop"  # with `append`, see `recipes.recipe.Pack`
     earlier: TableRecord | None = None  # the packs to which new ones are added

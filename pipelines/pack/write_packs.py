@@ -9,6 +9,7 @@ from collections import Counter
 from dataclasses import dataclass, replace
 from typing import Any
 
+from nextscale.infra.config import as_dict
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
@@ -17,11 +18,12 @@ from nextscale.packing.packs import CODEBOOK, INDEX, METADATA, PackMetadata
 from nextscale.packing.shards import PACKS_PER_SHARD
 from nextscale.pipelines.engine.pool import Retry, RunCosts
 from nextscale.pipelines.pack.dataset_card import write_card
-from nextscale.pipelines.pack.noise_variants import SHARED
+from nextscale.pipelines.pack.noise_variants import OF_TOKENIZER, SHARED
 from nextscale.pipelines.pack.packed_versions import find_outdated, write_versions
 from nextscale.pipelines.pack.plan import plan_packs
 from nextscale.pipelines.pack.purge_packs import purge_packs
 from nextscale.pipelines.pack.spec import PackPhase
+from nextscale.tokenize_offline.protocol import VisualTokenizer, tokenizer_id
 
 logger = logging.getLogger(__name__)
 
@@ -45,17 +47,15 @@ class PackTable(PackPhase):
             storage.remove(f"{folder}/_plan")  # if the last run was killed before it did this
             _write_card(storage, old)
             return old
-        from nextscale.tokenize_offline import checkpoint  # imports torch
-
         started = time.time()
-        own_tokenizer = checkpoint.identity(self.tokenizer)  # fails if the file does not exist
+        own_tokenizer = tokenizer_id(self.tokenizer)  # fails if the file does not exist
         new, num_outdated = self._prepare(storage, old)
         plan = plan_packs(storage, new)
         parts = () if new.earlier is None else new.earlier.parts
         metadata = plan if new.earlier is None else _add_up(new.earlier.metadata, plan)
         metadata |= {"num_outdated": num_outdated, "num_purges": new.num_purges}
         if plan["num_packs"]:
-            metadata |= vars(new.write(storage, plan, own_tokenizer))
+            metadata |= as_dict(new.write(storage, plan, own_tokenizer))
             parts = (*parts, Part(f"{new.folder.rpartition('/')[2]}/{INDEX}", plan["num_packs"]))
         record = TableRecord(self.table, self.fingerprint, self.row_spec, "pack", parts, metadata)
         record = records.finish(storage, record, self.spec, self.inputs, started)
@@ -138,8 +138,13 @@ class PackTable(PackPhase):
             write_versions(storage, self.folder, plan["plan"], self.components[0].tokens)
         if own_tokenizer == tokens["tokenizer_id"]:
             write_codebook(storage.path(f"{self.folder}/{CODEBOOK}"), self.tokenizer)
+        else:
+            logger.warning(
+                f"  {self.table:<28} has no codebook, because `tokenizer` is {own_tokenizer} and "
+                f"the tokens are of {tokens['tokenizer_id']}"
+            )
         metadata = PackMetadata(
-            **{name: tokens[name] for name in SHARED},
+            **{name: tokens[name] for name in (*SHARED, *OF_TOKENIZER) if name in tokens},
             strategy=self.packing.strategy,
             token_cap=self.packing.token_cap,
             seed=self.packing.seed,
@@ -171,18 +176,10 @@ def _add_up(earlier: dict[str, Any], new: dict[str, Any]) -> dict[str, Any]:
     return total
 
 
-def write_codebook(path: str, tokenizer: str) -> None:
-    """Write the codebook of a tokenizer, from which a trainer initialises its embeddings.
-
-    A code has two representations, which are concatenated: the vectors that the tokenizer adds up,
-    and the normalised ones with which it searches the nearest code. Inputs are linear in the
-    former, and logits in the latter. ``tokenizer`` is a path; "" is the built-in tokenizer.
-    """
+def write_codebook(path: str, tokenizer: VisualTokenizer) -> None:
+    """Write the codebook of a tokenizer, from which a trainer computes its inputs."""
     import torch
 
-    from nextscale.tokenize_offline import checkpoint
     from nextscale.trainer import codebook
 
-    quantizer = checkpoint.load(tokenizer).quantizer
-    vectors = torch.cat([quantizer.semantic, quantizer.pixel, quantizer.search_keys().T], dim=1)
-    codebook.write(path, vectors, checkpoint.identity(tokenizer))
+    codebook.write(path, tokenizer.load(torch.device("cpu")).codebook, tokenizer_id(tokenizer))

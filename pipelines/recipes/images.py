@@ -75,11 +75,11 @@ class ImageDocuments(LevelDocuments):
 
     @property
     def operator(self) -> ImageText:
+        """The operator without its level and sizes, which depend on the recipe's tokenizer."""
         return ImageText(
-            self.level,
-            self.jpeg_quality,
-            self.prompts,
-            self.text,
+            jpeg_quality=self.jpeg_quality,
+            prompts=self.prompts,
+            text=self.text,
             max_cropped=self.max_cropped,
             reasoning=self.reasoning,
         )

@@ -1,6 +1,6 @@
 """The recipe of a mixture: packs with documents of several datasets, in shares of tokens."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from nextscale.infra.config import check_positive, check_range
 from nextscale.infra.errors import ConfigError
@@ -8,6 +8,8 @@ from nextscale.infra.store.storage import Storage
 from nextscale.packing.cost_model import TRAINED
 from nextscale.pipelines.recipes.recipe import PackOptions, check_unique
 from nextscale.pipelines.sources.source import check_name
+from nextscale.tokenize_offline.protocol import NamedTokenizer
+from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -34,7 +36,8 @@ class Mixture(PackOptions):
     workspace: str  # a folder or an s3:// prefix
     components: tuple[MixtureComponent, ...]
     num_tokens: int | None = None  # of all packs; null: as many as shares and max_epochs allow
-    tokenizer: str = ""  # checkpoint whose codebook is stored; "": the built-in tokenizer
+    # That of the datasets. Its codebook is stored with the packs.
+    tokenizer: NamedTokenizer = field(default_factory=Nextscale)
 
     def __post_init__(self) -> None:
         super().__post_init__()

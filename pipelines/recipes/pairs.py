@@ -7,7 +7,6 @@ from nextscale.operators.image.perceptual_hash import PerceptualHash
 from nextscale.operators.operator import Operator, with_encoders
 from nextscale.operators.pairs.edit_types import EditTypes
 from nextscale.operators.pairs.pair_changes import PairChanges
-from nextscale.operators.pairs.pair_document import PairDocument
 from nextscale.operators.pairs.pair_probe import PairProbe
 from nextscale.pipelines.engine.pool import Pool
 from nextscale.pipelines.recipes.recipe import LevelDocuments, Recipe, ScoreGroup
@@ -30,10 +29,6 @@ class PairDocuments(LevelDocuments):
     task: Literal["edit", "subject"] = "edit"  # subject: a new image of the subject in the inputs
     instruction: str = ""  # a column of `scores` with the instructions; "": those of the source
     pool: Pool = field(default_factory=pair_pool)
-
-    @property
-    def operator(self) -> PairDocument:
-        return PairDocument(self.level, self.jpeg_quality, self.max_cropped)
 
 
 @dataclass(frozen=True, kw_only=True)

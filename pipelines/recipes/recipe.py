@@ -17,11 +17,12 @@ import pyarrow as pa
 from nextscale.infra.config import check_range, convert
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.plugins import is_built_in, load, top_module
+from nextscale.infra.sequence.paper_schedules import PAPER
+from nextscale.infra.sequence.schedules import Size
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.accounting import Prices
 from nextscale.infra.tables.versions import KEEP_DAYS
 from nextscale.operators.image.image_embedding import ImageEmbedding
-from nextscale.operators.image.level_image import LevelImage
 from nextscale.operators.models.image_features import ImageFeatures
 from nextscale.operators.models.thresholds import default_threshold
 from nextscale.operators.operator import (
@@ -46,6 +47,8 @@ from nextscale.pipelines.duplicates.find import Duplicates
 from nextscale.pipelines.engine.pool import Pool
 from nextscale.pipelines.sources.source import Source, check_name
 from nextscale.tokenize_offline.extract_codes import ExtractCodes
+from nextscale.tokenize_offline.protocol import NamedTokenizer, check_attributes
+from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -83,7 +86,8 @@ class LevelDocuments:
     pool: Pool = field(default_factory=Pool)
 
     def __post_init__(self) -> None:
-        LevelImage(self.level, self.jpeg_quality, self.max_cropped)  # checks the values
+        check_range(self, ("jpeg_quality",), 1, 100)
+        check_range(self, ("max_cropped",), 0, 1)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -201,6 +205,8 @@ class Recipe:
     # Share of the kept samples that form validation packs. Neither they nor their duplicates are in
     # the training packs, also not in those of mixtures.
     hold_out: float = 0.0
+    # The visual tokenizer, to whose sizes the documents are cropped.
+    tokenizer: NamedTokenizer = field(default_factory=Nextscale)
     tokenize: Tokenize | None = None
     pack: Pack | None = None
     cluster: Cluster = field(default_factory=Cluster)
@@ -225,6 +231,7 @@ class Recipe:
                 )
         self._check_media_phase()
         self._use_encoder()
+        self._use_tokenizer()
         for group in self.scores:
             self.score_operators(group)  # raises ConfigError if an operator does not suit the media
         if self.pack and self.pack.cost_model == "trained" and self.train is None:
@@ -280,6 +287,31 @@ class Recipe:
             duplicates = replace(self.duplicates, semantic=replace(semantic, threshold=threshold))
             object.__setattr__(self, "duplicates", duplicates)
 
+    def _use_tokenizer(self) -> None:
+        """Give the recipe's tokenizer to the operator, and check that it has the levels."""
+        check_attributes(self.tokenizer, ("schedules", "bitwise"))
+        levels = {} if self.level is None else {"documents": self.level}
+        if self.tokenize:
+            if self.tokenize.operator.tokenizer not in (Nextscale(), self.tokenizer):
+                raise ConfigError(
+                    "`tokenize.operator.tokenizer` is set: move it to the top of the recipe, as "
+                    "`tokenizer`, because it also determines the sizes of the documents"
+                )
+            operator = replace(self.tokenize.operator, tokenizer=self.tokenizer)
+            object.__setattr__(self, "tokenize", replace(self.tokenize, operator=operator))
+            levels["tokenize.operator"] = operator.level
+        for place, level in levels.items():
+            try:
+                self.tokenizer.schedules.at(level)
+            except ConfigError as error:
+                raise ConfigError(f"`{place}`: {error}") from None
+
+    @property
+    def image_sizes(self) -> tuple[Size, ...]:
+        """The sizes of the documents' images for `LevelImage`; empty: those of the paper."""
+        schedules = self.tokenizer.schedules
+        return () if self.level is None or schedules is PAPER else schedules.sizes(self.level)
+
     def model_of(self, column: str) -> str:
         """Return the name of the model that computes a score; "" for a bundled one."""
         for operator in (operator for group in self.scores for operator in group.operators):
@@ -305,7 +337,9 @@ class Recipe:
             return
         noise_variants, operator = self.tokenize.noise_variants, self.tokenize.operator
         rates = {name: getattr(operator, name) for name in self.noise_rates}
-        if operator.top_k == 1:
+        if operator.tokenizer.bitwise and not operator.max_flipped:
+            rates = {"max_flipped": 0.0}
+        elif not operator.tokenizer.bitwise and operator.top_k == 1:
             rates = {"top_k": 0.0}
         if not any(rates.values()):
             unused = " and ".join(f"tokenize.operator.{name}" for name in rates) or "the media"
@@ -356,13 +390,13 @@ class Recipe:
 
     @property
     def modules(self) -> tuple[ModuleType, ...]:
-        """The modules of custom operators and sources, which a cluster's workers need."""
+        """The modules of all custom code, which a cluster's workers need."""
         operators = [operator for group in self.scores for operator in group.operators]
         operators += self.evaluate.operators or ()
         names = [op.function for op in operators if isinstance(op, FunctionOperator)]
         names += filter(None, [self.evaluate.function])
         names += [source.kind for source in self.sources if source.is_custom]
-        objects = [*map(type, operators), *map(load, names)]
+        objects = [type(self.tokenizer), *map(type, operators), *map(load, names)]
         modules = {top_module(item): None for item in objects if not is_built_in(item)}
         return tuple(m for m in modules if m.__name__ != "__main__")  # Ray pickles its classes
 

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 
 from nextscale.infra.errors import ConfigError
 from nextscale.operators.vlm.chat_completions import Endpoint
+from nextscale.tokenize_offline.protocol import NamedTokenizer
 from nextscale.trainer.config import ReinforceConfig
 
 
@@ -39,7 +40,8 @@ class ReinforceRecipe(ReinforceConfig):
     prompts: str  # a text file with a prompt per line, or a table: WORKSPACE/documents/DATASET
     rewards: tuple[RewardSource, ...]  # servers or functions; the sum of their rewards is trained
     aspect: str = "1:1"  # width:height of the images
-    tokenizer: str = ""  # visual tokenizer; "": the bundled one
+    level: int | None = None  # of the images; null: that of the model's training
+    tokenizer: NamedTokenizer | None = None  # null: the built-in one that the model names
     vocabulary: str = ""  # text vocabulary; "": that of Qwen2.5
 
     def __post_init__(self) -> None:

@@ -53,7 +53,12 @@ class WebRecipe(Recipe):
         """The group's operators; images are judged by the size that the documents need."""
         documents = self.documents
         return tuple(
-            replace(operator, level=documents.level, max_cropped=documents.max_cropped)
+            replace(
+                operator,
+                level=documents.level,
+                max_cropped=documents.max_cropped,
+                sizes=self.image_sizes,
+            )
             if isinstance(operator, WebImages)
             else operator
             for operator in group.operators

@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 
 from nextscale.infra.config import load
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.sequence.schedules import SCHEDULES, num_scales
+from nextscale.infra.sequence.schedules import Schedule
 from nextscale.infra.sequence.segments import Text
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import load_record
@@ -31,12 +31,12 @@ from nextscale.pipelines.pages.thumbnails import thumbnail
 from nextscale.pipelines.recipes.built_in import recipe_path
 from nextscale.pipelines.recipes.reinforce import ReinforceRecipe
 from nextscale.pipelines.reinforce.rewards import check_rewards, rate_images
-from nextscale.pipelines.train.trained_model import check_identities, nearest_schedule
-from nextscale.tokenize_offline import checkpoint, text
+from nextscale.pipelines.train.trained_model import match_tokenizers, parse_aspect
+from nextscale.tokenize_offline import text
 from nextscale.tokenize_offline.codes import decode
-from nextscale.tokenize_offline.model.tokenizer import Tokenizer
+from nextscale.tokenize_offline.protocol import Network
 from nextscale.trainer.config import ReinforceConfig
-from nextscale.trainer.export import load_for_sampling
+from nextscale.trainer.export import load_for_sampling, read_model_metadata
 from nextscale.trainer.reinforce import ImageGroup, ReinforceLog, Rewards, reinforce, sampling_of
 from nextscale.trainer.sampling import sample_images
 
@@ -47,17 +47,19 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run_command(args: argparse.Namespace) -> None:
     recipe = load(ReinforceRecipe, recipe_path(args.recipe), args.overrides)
-    schedule, scales = nearest_schedule(recipe.aspect), num_scales(recipe.level)
-    check_identities(recipe.model, recipe.tokenizer, recipe.vocabulary)
+    aspect = parse_aspect(recipe.aspect)
+    described = match_tokenizers(recipe.model, recipe.tokenizer, recipe.vocabulary)
+    level = recipe.level or read_model_metadata(recipe.model).level
+    schedule = described.schedules.nearest(*aspect, level)
     prompts = read_prompts(recipe.prompts)
     weights = check_rewards(recipe.rewards)
     encode = text.load(recipe.vocabulary).encode
-    tokenizer = checkpoint.load(recipe.tokenizer, check_device(""))
+    tokenizer = described.load(check_device(""))
     progress = Progress(f"reinforce {recipe.output}", recipe.steps, "steps")
 
     def get_rewards(groups: Sequence[ImageGroup]) -> list[Rewards]:
         images = [
-            (list(decode(tokenizer, group.codes, schedule, scales)), prompts[group.prompt])
+            (list(decode(tokenizer, group.codes, schedule)), prompts[group.prompt])
             for group in groups
         ]
         values = [rate_images(source, images) for source in recipe.rewards]
@@ -70,12 +72,12 @@ def run_command(args: argparse.Namespace) -> None:
 
     ids = [np.array(encode(prompt), np.int32) for prompt in prompts]
     try:
-        model = reinforce(recipe, ids, schedule.index, weights, get_rewards, show)
+        model = reinforce(recipe, ids, schedule, weights, get_rewards, show)
     except FloatingPointError as error:
         raise ConfigError(str(error)) from None
     if os.environ.get("RANK", "0") == "0":  # only the first rank of a launcher prints and writes
         page = f"{recipe.output}/rewards.html"
-        write_rewards_page(page, recipe, str(model), prompts, ids, schedule.index, tokenizer)
+        write_rewards_page(page, recipe, str(model), prompts, ids, schedule, tokenizer)
         progress.close(f"{model}, {page}")
 
 
@@ -128,8 +130,8 @@ def write_rewards_page(
     exported: str,
     prompts: Sequence[str],
     ids: Sequence[NDArray[np.int32]],
-    schedule: int,
-    tokenizer: Tokenizer,
+    schedule: Schedule,
+    tokenizer: Network,
 ) -> str:
     """Write the page of a run to ``path``. Both models use the same seeds."""
     before, after = (
@@ -170,17 +172,16 @@ def _sample(
     folder: str,
     config: ReinforceConfig,
     prompts: Sequence[NDArray[np.int32]],
-    schedule: int,
-    tokenizer: Tokenizer,
+    schedule: Schedule,
+    tokenizer: Network,
 ) -> list[list[str]]:
     """Return the images for each prompt as data URIs."""
-    device, scales = check_device(""), num_scales(config.level)
-    model, later = load_for_sampling(folder, device)
+    model, later = load_for_sampling(folder, check_device(""))
     groups = []
     for ids in prompts:
         prompt = [Text(ids)] if len(ids) else []
         sampling = sampling_of(config, config.seed)
-        codes = sample_images(model, [prompt] * IMAGES, schedule, scales, sampling, later)
-        images = decode(tokenizer, codes, SCHEDULES[schedule], scales)
+        codes = sample_images(model, [prompt] * IMAGES, schedule, sampling, later)
+        images = decode(tokenizer, codes, schedule)
         groups.append([thumbnail(image) for image in images])
     return groups

@@ -14,6 +14,7 @@ from nextscale.packing.simulate import Lengths
 from nextscale.packing.slices import COUNTS
 from nextscale.packing.strategies import Int64, Packing
 from nextscale.pipelines.engine.table import build_described, load_run
+from nextscale.pipelines.pack.noise_variants import vocabulary_of
 
 TABLES = (".parquet", ".csv")
 
@@ -27,7 +28,7 @@ class ExistingPacks:
     packing: Packing
     lower_bound: int  # on the number of packs, for the cost model that balanced them
     rejected: dict[str, int]  # number of documents by reason
-    num_codes: int
+    code_rows: int  # of the model's head
 
 
 @dataclass(frozen=True, eq=False)
@@ -96,7 +97,7 @@ def read_packs(storage: Storage, name: str) -> Documents:
         packing=build_described(Packing, run["config"]["packing"]),
         lower_bound=metadata["lower_bound"],
         rejected=metadata["rejected"],
-        num_codes=metadata["num_codes"],
+        code_rows=vocabulary_of(record).code_rows,
     )
     lengths = Lengths(*(rows[column].to_numpy() for column in COUNTS))
     return Documents(storage.path(record.table), lengths, existing)

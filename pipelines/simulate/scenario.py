@@ -94,7 +94,7 @@ def simulate_strategies(documents: Documents, scenario: Scenario) -> Result:
     ConfigError for invalid settings, and if no packs fill a step.
     """
     existing = documents.existing
-    shape = qwen2_5(PRESETS[scenario.preset], existing.num_codes if existing else 16_384)
+    shape = qwen2_5(PRESETS[scenario.preset], existing.code_rows if existing else 16_384)
     coefficients = flop_coefficients(shape, checkpointing=scenario.checkpointing)
     tokens = scenario.tokens_per_pack
     if tokens is None:

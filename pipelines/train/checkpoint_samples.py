@@ -10,18 +10,23 @@ from nextscale.packing.packs import open_packs
 from nextscale.pipelines.pages.thumbnails import thumbnail
 from nextscale.pipelines.train.page import SAMPLES, write_train_page
 from nextscale.pipelines.train.trained_model import TrainedModel
-from nextscale.tokenize_offline import checkpoint, text
+from nextscale.tokenize_offline import text
+from nextscale.tokenize_offline.protocol import VisualTokenizer, tokenizer_id
+from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
 from nextscale.trainer.config import TrainConfig
 from nextscale.trainer.export import export
 
 
-def prepare_samples(config: TrainConfig, tokenizer: str, vocabulary: str) -> Callable[[Path], None]:
+def prepare_samples(
+    config: TrainConfig, tokenizer: VisualTokenizer | None, vocabulary: str
+) -> Callable[[Path], None]:
     """Return a function that draws ``config.prompts`` from a checkpoint, and updates the page.
 
     It loads a second copy of the model. Raises ConfigError if the packs have other tokenizers.
     """
     packs = open_packs(config.packs).metadata
-    identities = checkpoint.identity(tokenizer), text.identity(vocabulary)
+    tokenizer = tokenizer or Nextscale()
+    identities = tokenizer_id(tokenizer), text.identity(vocabulary)
     if (packs.tokenizer_id, packs.vocabulary_id) != identities:
         raise ConfigError(
             f"prompts need the tokenizers of {config.packs}, which are not the bundled ones: "

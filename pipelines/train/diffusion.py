@@ -18,7 +18,8 @@ from nextscale.infra import config
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image import pixels
 from nextscale.infra.image.pixels import DecodeError
-from nextscale.infra.sequence.schedules import SCHEDULES
+from nextscale.infra.sequence.paper_schedules import PAPER
+from nextscale.infra.sequence.schedules import parse_schedule
 from nextscale.infra.sql import catalog
 from nextscale.infra.tables.records import TableRecord, load_record
 from nextscale.pipelines.arguments import add_recipe
@@ -27,7 +28,7 @@ from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.sources.look_up import look_up
 from nextscale.pipelines.sources.read import read_media
-from nextscale.tokenize_offline import checkpoint
+from nextscale.tokenize_offline.diffusion.decoder import own_weights
 from nextscale.tokenize_offline.diffusion.training import TrainDecoder, TrainingImage, train_decoder
 
 _MAX_FAILED = 1_000  # images that are too small or damaged, before the training stops
@@ -50,8 +51,8 @@ def run_command(args: argparse.Namespace) -> None:
         raise ConfigError(
             f"tokenized_dataset {name} has no tokens: run `nextscale tokenize {name}`"
         )
-    tokenizer = dataset.tokenize.operator.checkpoint
-    if checkpoint.identity(tokenizer) != tokens.metadata["tokenizer_id"]:
+    tokenizer = own_weights(dataset.tokenizer)
+    if dataset.tokenize.operator.tokenizer_id != tokens.metadata["tokenizer_id"]:
         raise ConfigError(
             f"{tokens.table} was created by another tokenizer than {tokenizer or 'the bundled one'}"
             f": run `nextscale tokenize {name}`"
@@ -91,8 +92,8 @@ class TokenizedImages:
             if loaded["error"] is not None:
                 continue
             [image, *_] = (s for s in loaded["segments"] if s["kind"] == "image")
-            schedule, num_scales = SCHEDULES[image["schedule"]], image["num_scales"]
-            height, width = (factor * side for side in schedule.image_size(num_scales))
+            schedule = parse_schedule(image["schedule"])
+            height, width = (factor * side for side in PAPER.image_size(schedule))
             try:
                 rgb = pixels.decode(loaded["bytes"], 2 * max(height, width)).rgb
             except DecodeError:
@@ -100,7 +101,7 @@ class TokenizedImages:
             if rgb.shape[0] >= height and rgb.shape[1] >= width:
                 codes = np.array(image["input_codes"], np.int64)
                 rgb = pixels.resize_crop(rgb, height, width)[0]
-                return TrainingImage(schedule, num_scales, codes, rgb, loaded["shown"] or "")
+                return TrainingImage(schedule, codes, rgb, loaded["shown"] or "")
         raise ConfigError(
             f"no images of {factor} x the size of their codes were found in {len(rows):,} samples: "
             "check that the sources still exist, or set double_steps to 0"

@@ -12,8 +12,8 @@ from PIL.PngImagePlugin import PngInfo
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import Pixels
 from nextscale.infra.schema import digest
-from nextscale.infra.sequence.schedules import NUM_SCALES
 from nextscale.pipelines.train.trained_model import Generation, Mode, Part, TrainedModel
+from nextscale.tokenize_offline.protocol import TOKENIZER_HELP
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -44,7 +44,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def add_sampling(parser: argparse.ArgumentParser) -> None:
     """Add the options for the model and its images."""
-    parser.add_argument("--level", type=int, choices=NUM_SCALES, help="default: as in training")
+    parser.add_argument("--level", type=int, help="default: as in training")
     parser.add_argument("--aspect", metavar="W:H", help="default: that of the last image, or 1:1")
     parser.add_argument(
         "--temperature", type=float, help=f"of codes (default: {Generation.temperature})"
@@ -58,7 +58,11 @@ def add_sampling(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument("--seed", type=int, help="of the first result (default: 0)")
     parser.add_argument("--batch-size", type=int, help=f"default: {Generation.batch_size}")
-    parser.add_argument("--tokenizer", default="", help="visual tokenizer (default: built-in)")
+    parser.add_argument(
+        "--tokenizer",
+        default="",
+        help=f"{TOKENIZER_HELP} (default: that of the model, if it is built in)",
+    )
     parser.add_argument("--vocabulary", default="", help="text vocabulary (default: Qwen2.5's)")
     parser.add_argument("--decoder", default="", help="folder of a diffusion decoder")
     parser.add_argument("--device", default="", help="cpu or cuda (default: cuda if available)")
@@ -90,6 +94,7 @@ def run_command(args: argparse.Namespace) -> None:
     texts = [line for line in lines for _ in range(args.images)]
     model = TrainedModel(args.model, args.tokenizer, args.vocabulary, args.decoder, args.device)
     level, files = settings.level or model.metadata.level, [Path(path) for path in args.image]
+    model.schedules.at(level)  # raises ConfigError
     for file in files:
         model.encode_image(file, level)  # raises ConfigError before the folder is created
     if settings.mode != "text":

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     # Most commands import this module, but only few need the trainer's settings, and training on
     # given packs does not need the packages of recipes.
     from nextscale.pipelines.recipes.recipe import Recipe
+    from nextscale.tokenize_offline.protocol import VisualTokenizer
     from nextscale.trainer.config import TrainConfig
 
 logger = logging.getLogger(__name__)
@@ -91,7 +92,7 @@ def train_packs(recipe: "Recipe", packs: TableRecord) -> None:
     assert recipe.tokenize is not None
     forgotten.require_finished(recipe.storage)
     for name, value in recipe.tokenize.operator.metadata.items():
-        if packs.metadata[name] != value:
+        if packs.metadata.get(name, value) != value:
             raise ConfigError(
                 f"{packs.table} has {name} {packs.metadata[name]}, the recipe's tokenizer has "
                 f"{value}: use the tokenizer of the packs, or run `nextscale pack` again"
@@ -99,10 +100,15 @@ def train_packs(recipe: "Recipe", packs: TableRecord) -> None:
     name, own = leases.trainers_of(packs.table), uuid.uuid4().hex
     with leases.hold(recipe.storage, name, own, lambda _: None, latest_line):
         operator = recipe.tokenize.operator
-        _train(config, name, operator.checkpoint, operator.vocabulary)
+        _train(config, name, operator.tokenizer, operator.vocabulary)
 
 
-def _train(config: "TrainConfig", name: str, tokenizer: str = "", vocabulary: str = "") -> None:
+def _train(
+    config: "TrainConfig",
+    name: str,
+    tokenizer: "VisualTokenizer | None" = None,
+    vocabulary: str = "",
+) -> None:
     from nextscale.pipelines.train.page import write_train_page
     from nextscale.trainer.log import StepLog
     from nextscale.trainer.train import train

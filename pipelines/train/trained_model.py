@@ -16,14 +16,16 @@ from nextscale.infra.config import check_range
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import DecodeError, Pixels, encode_jpeg
 from nextscale.infra.image.pixels import decode as decode_file
-from nextscale.infra.sequence.schedules import NUM_SCALES, SCHEDULES, Schedule, nearest
+from nextscale.infra.sequence.schedules import Schedule
 from nextscale.infra.sequence.segments import Image, Segment, Text
 from nextscale.infra.training.distributed import check_device
 from nextscale.operators.image.level_image import LevelImage
-from nextscale.tokenize_offline import chats, checkpoint, text
-from nextscale.tokenize_offline.codes import STORED_SIZES, decode, extract, read_stored, schedule_at
+from nextscale.tokenize_offline import chats, text
+from nextscale.tokenize_offline.codes import decode, extract, read_stored
 from nextscale.tokenize_offline.correction import Correction
 from nextscale.tokenize_offline.diffusion.decoder import load as load_decoder
+from nextscale.tokenize_offline.diffusion.decoder import own_weights
+from nextscale.tokenize_offline.protocol import VisualTokenizer, find_tokenizer
 from nextscale.trainer.export import load_for_sampling, read_model_metadata
 from nextscale.trainer.sampling import Sampling, sample_images, sample_texts
 
@@ -49,12 +51,10 @@ class Generation(Sampling):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        for name, choices in ("mode", get_args(Mode)), ("level", (None, *NUM_SCALES)):
-            if (value := getattr(self, name)) not in choices:
-                listed = ", ".join(str(choice) for choice in choices if choice)
-                raise ConfigError(f"{name} is {value}: choose {listed}")
+        if self.mode not in get_args(Mode):
+            raise ConfigError(f"mode is {self.mode}: choose {', '.join(get_args(Mode))}")
         check_range(self, ("max_images", "batch_size"), 1)
-        nearest_schedule(self.aspect or "1:1")
+        parse_aspect(self.aspect or "1:1")
 
 
 @dataclass(eq=False)
@@ -62,7 +62,7 @@ class _Document:
     """A prompt and what the model has added so far."""
 
     segments: list[Segment]
-    schedule: int  # of new images
+    schedule: Schedule  # of new images
     generator: torch.Generator
     parts: list[str | Pixels] = field(default_factory=list)
 
@@ -72,7 +72,7 @@ class TrainedModel:
 
     Args:
         folder: the exported model.
-        tokenizer: path of its visual tokenizer; "": the bundled one.
+        tokenizer: its visual tokenizer, see `parse_tokenizer`; "": the built-in one that it names.
         vocabulary: folder or hub id of its text tokenizer; "": Qwen2.5's.
         decoder: folder of a diffusion decoder; "": the decoder of the tokenizer.
         device: cpu or cuda; "": a GPU if one is available.
@@ -84,17 +84,18 @@ class TrainedModel:
     def __init__(
         self,
         folder: str | os.PathLike[str],
-        tokenizer: str = "",
+        tokenizer: VisualTokenizer | str = "",
         vocabulary: str = "",
         decoder: str = "",
         device: str = "",
     ) -> None:
         folder, chosen = os.fspath(folder), check_device(device)
-        check_identities(folder, tokenizer, vocabulary)
+        described = match_tokenizers(folder, tokenizer, vocabulary)
         self.metadata = read_model_metadata(folder)
         self.network, self._later = load_for_sampling(folder, chosen)
-        self.tokenizer, self.text = checkpoint.load(tokenizer, chosen), text.load(vocabulary)
-        self._diffusion = load_decoder(decoder, tokenizer, chosen) if decoder else None
+        self.tokenizer, self.schedules = described.load(chosen), described.schedules
+        self.text = text.load(vocabulary)
+        self._diffusion = load_decoder(decoder, own_weights(described), chosen) if decoder else None
 
     def generate(
         self, prompts: Sequence[Part | Sequence[Part]], **settings: Any
@@ -129,7 +130,7 @@ class TrainedModel:
         parts = [prompt] if isinstance(prompt, str | np.ndarray | Path) else prompt
         contents = [p if isinstance(p, str) else self.encode_image(p, level) for p in parts]
         images = [content for content in contents if isinstance(content, Image)]
-        schedule = schedule_at(nearest_schedule(settings.aspect or "1:1"), level).index
+        schedule = self.schedules.nearest(*parse_aspect(settings.aspect or "1:1"), level)
         schedule = images[-1].schedule if images and not settings.aspect else schedule
         try:
             segments = self._encode([c for c in contents if c != ""], settings.chat)
@@ -164,25 +165,24 @@ class TrainedModel:
     def encode_image(self, image: Pixels | Path, level: int | None = None) -> Image:
         """Return an image as a condition, cropped as in training documents. Raises ConfigError."""
         level = level or self.metadata.level
+        cropper = LevelImage(level, 95, 0.5, self.schedules.sizes(level))
         try:
             data = image.read_bytes() if isinstance(image, Path) else encode_jpeg(image, 100)
-            # The ratio of a cropped image may be nearer to that of another schedule.
-            if decode_file(data).rgb.shape[:2] not in STORED_SIZES:
-                data = LevelImage(level, jpeg_quality=95, max_cropped=0.5).of_file(data)["image"]
-            schedule, rgb = read_stored(data, level)
+            if decode_file(data).rgb.shape[:2] not in self.schedules.level_of_size:
+                data = cropper.of_file(data)["image"]
+            schedule, rgb = read_stored(data, self.schedules, level)
         except (OSError, DecodeError) as error:
             name = image if isinstance(image, Path) else "of a prompt"
             raise ConfigError(f"image {name}: {error}") from None
-        num_scales, no_noise = NUM_SCALES[level], Correction(rate=0.0)
-        [codes] = extract(self.tokenizer, [rgb], [""], schedule, num_scales, no_noise).target_codes
-        return Image(schedule.index, num_scales, codes, codes, "condition", loss=False)
+        [codes] = extract(self.tokenizer, [rgb], [""], schedule, Correction(rate=0.0)).target_codes
+        return Image(schedule, codes, codes, "condition", loss=False)
 
     def decode_image(self, image: Image, caption: str = "", seed: int = 0) -> Pixels:
         """Return the pixels of an image's codes. Only a diffusion decoder uses the caption."""
-        codes, schedule = image.input_codes, SCHEDULES[image.schedule]
+        codes, schedule = image.input_codes, image.schedule
         if self._diffusion is not None:
-            return self._diffusion.draw(codes, schedule, image.num_scales, caption, seed=seed)
-        pixels: Pixels = decode(self.tokenizer, codes[None], schedule, image.num_scales)[0]
+            return self._diffusion.draw(codes, schedule, caption, seed=seed)
+        pixels: Pixels = decode(self.tokenizer, codes[None], schedule)[0]
         return pixels
 
     def _continue(self, documents: list[_Document], settings: Generation) -> None:
@@ -212,33 +212,33 @@ class TrainedModel:
 
     def _draw(self, documents: list[_Document], settings: Generation) -> None:
         """Add an image to each document. All have the same schedule."""
-        shape = documents[0].schedule, NUM_SCALES[settings.level or self.metadata.level]
+        schedule = documents[0].schedule
         prompts, generators = [d.segments for d in documents], [d.generator for d in documents]
-        images = sample_images(self.network, prompts, *shape, settings, self._later, generators)
+        images = sample_images(self.network, prompts, schedule, settings, self._later, generators)
         for document, codes in zip(documents, images, strict=True):
             ids = [i for s in document.segments if isinstance(s, Text) for i in s.ids.tolist()]
-            document.segments.append(image := Image(*shape, codes, codes))
+            document.segments.append(image := Image(schedule, codes, codes))
             seed = document.generator.initial_seed()
             document.parts.append(self.decode_image(image, self.text.decode(ids), seed))
 
 
-def nearest_schedule(aspect: str) -> Schedule:
-    """Return the schedule nearest to ``width:height``. Raises ConfigError if it is not a ratio."""
+def parse_aspect(aspect: str) -> tuple[int, int]:
+    """Return height and width of a text ``width:height``. Raises ConfigError for other texts."""
     sides = re.fullmatch(r"0*([1-9]\d{0,5})[:x]0*([1-9]\d{0,5})", aspect)
     if sides is None:
         raise ConfigError(f"aspect is {aspect!r}: write width:height, for example 4:3")
     width, height = map(int, sides.groups())
-    return nearest(height, width)
+    return height, width
 
 
-def check_identities(model: str, tokenizer: str, vocabulary: str) -> None:
-    """Raise ConfigError unless the model was trained with these codes and text ids."""
+def match_tokenizers(
+    model: str, tokenizer: VisualTokenizer | str | None, vocabulary: str
+) -> VisualTokenizer:
+    """Return the visual tokenizer. Raises ConfigError if the model has other tokenizers."""
     metadata = read_model_metadata(model)
-    for name, option, given, expected in (
-        ("visual tokenizer", "--tokenizer", checkpoint.identity(tokenizer), metadata.tokenizer_id),
-        ("text vocabulary", "--vocabulary", text.identity(vocabulary), metadata.vocabulary_id),
-    ):
-        if given != expected:
-            raise ConfigError(
-                f"{model} was trained with the {name} {expected}, not with {given}: set {option}"
-            )
+    if (given := text.identity(vocabulary)) != metadata.vocabulary_id:
+        raise ConfigError(
+            f"{model} was trained with the text vocabulary {metadata.vocabulary_id}, not with "
+            f"{given}: set --vocabulary"
+        )
+    return find_tokenizer(tokenizer, metadata.tokenizer_id, model)

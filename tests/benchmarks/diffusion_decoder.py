@@ -72,8 +72,8 @@ def main(folder: Path, assets: Path, overrides: Sequence[str]) -> None:
 def encode(tokenizer: Tokenizer, path: Path) -> TrainingImage:
     """Return a crop with its codes at level 256, without self-correction."""
     schedule, rgb = resize_to_schedule(NamedImage("", np.array(Image.open(path))), 256)
-    encoded = codes.extract(tokenizer, [rgb], [""], schedule, 12, Correction(rate=0.0))
-    return TrainingImage(schedule, 12, encoded.target_codes[0], rgb, "")
+    encoded = codes.extract(tokenizer, [rgb], [""], schedule, Correction(rate=0.0))
+    return TrainingImage(schedule, encoded.target_codes[0], rgb, "")
 
 
 def write_crops(assets: Path, folder: Path) -> None:
@@ -121,12 +121,12 @@ def compare(test: Path, output: Path) -> None:
     for path in sorted(test.glob("*.png")):
         schedule, original = resize_to_schedule(NamedImage("", np.array(Image.open(path))), 256)
         plain = Correction(rate=0.0)
-        encoded = codes.extract(decoder.tokenizer, [original], [""], schedule, 12, plain)
+        encoded = codes.extract(decoder.tokenizer, [original], [""], schedule, plain)
         drawn = {
-            "tokenizer's decoder": codes.decode(
-                decoder.tokenizer, encoded.target_codes, schedule, 12
-            )[0],
-            "diffusion decoder": decoder.draw(encoded.target_codes[0], schedule, 12, steps=4),
+            "tokenizer's decoder": codes.decode(decoder.tokenizer, encoded.target_codes, schedule)[
+                0
+            ],
+            "diffusion decoder": decoder.draw(encoded.target_codes[0], schedule, steps=4),
         }
         Image.fromarray(np.hstack([original, *drawn.values()])).save(output / path.name)
         for name, rgb in drawn.items():

@@ -27,7 +27,7 @@ import torch
 from PIL import Image, ImageOps
 
 from nextscale.infra.schema import DOCUMENTS, ERROR_TYPE
-from nextscale.infra.sequence.schedules import NUM_SCALES, nearest
+from nextscale.infra.sequence.paper_schedules import nearest_row
 from nextscale.operators.image.image_document import ImageText
 from nextscale.tokenize_offline import checkpoint, codes
 from nextscale.tokenize_offline.correction import Correction
@@ -44,7 +44,7 @@ def main(folder: str, level: int = 256, rounds: int = 5) -> None:
     operator = ExtractCodes(level=level, device="cpu")
     operator(documents.slice(0, 2))
     measured: dict[int, list[dict[str, float]]] = {size: [] for size in SIZES}
-    sizes, products = product_sizes(operator._tokenizer, level), []
+    sizes, products = product_sizes(operator._network, level), []
     for _ in range(rounds):
         products.append(multiply(sizes))
         for size in SIZES:
@@ -77,7 +77,7 @@ def measure(operator: ExtractCodes, documents: pa.Table, size: int) -> dict[str,
         return run
 
     with (
-        patch.object(Tokenizer, "features", timed("encoder", Tokenizer.features)),
+        patch.object(Tokenizer, "encode", timed("encoder", Tokenizer.encode)),
         patch.object(codes, "encode", timed("quantizer", codes.encode)),
         patch.object(codes, "read_stored", timed("decoding", codes.read_stored)),
     ):
@@ -101,7 +101,7 @@ def product_sizes(tokenizer: Tokenizer, level: int) -> list[tuple[int, int, int]
     convolutions = [layer for layer in tokenizer.modules() if isinstance(layer, torch.nn.Conv2d)]
     hooks = [layer.register_forward_hook(add) for layer in convolutions]
     with torch.inference_mode():
-        tokenizer.features(torch.zeros(1, 3, *nearest(1, 1).image_size(level)))
+        tokenizer.encode(torch.zeros(1, 3, *nearest_row(1, 1).image_size(level)))
     for hook in hooks:
         hook.remove()
     return sizes
@@ -125,12 +125,12 @@ def peak_memory(level: int, num_codes: int) -> tuple[int, int]:
     The network has the carried one's shape and so many codes, with random weights.
     """
     torch.set_num_threads(1)
-    schedule = nearest(1, 1)
-    size = schedule.image_size(level)
+    row = nearest_row(1, 1)
+    size = row.image_size(level)
     noise = torch.randint(0, 256, (*size, 3), dtype=torch.uint8).numpy()
     tokenizer = Tokenizer(replace(checkpoint.read_settings(), num_codes=num_codes))
     before = high_water_mb()
-    codes.extract(tokenizer, [noise], ["noise"], schedule, NUM_SCALES[level], Correction())
+    codes.extract(tokenizer, [noise], ["noise"], row.at(level), Correction())
     return before, high_water_mb()
 
 

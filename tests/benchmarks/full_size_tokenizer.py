@@ -25,7 +25,8 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.utils.flop_counter import FlopCounterMode
 
 from nextscale.infra import config
-from nextscale.infra.sequence.schedules import NUM_SCALES, Schedule, nearest
+from nextscale.infra.sequence.paper_schedules import NUM_SCALES, PAPER
+from nextscale.infra.sequence.schedules import Schedule
 from nextscale.tokenize_offline.model.tokenizer import Tokenizer
 from nextscale.tokenize_offline.training.recipe import TrainTokenizer
 
@@ -48,11 +49,11 @@ def main(device: str, levels: Sequence[int], pictures: int, rounds: int, compile
     weights = sum(p.numel() for p in tokenizer.parameters())
     print(f"{name}, torch {torch.__version__}: {weights / 1e6:.0f} M weights, encoder in {dtype}")
     print(f"  one large matrix product: {reached / 1e12:.2f} TFLOP/s")
-    ways: dict[str, Callable[[Tensor], Tensor]] = {"eager": tokenizer.features}
+    ways: dict[str, Callable[[Tensor], Tensor]] = {"eager": tokenizer.encode}
     if on_gpu or compiled:
-        ways["compiled"] = torch.compile(tokenizer.features)
+        ways["compiled"] = torch.compile(tokenizer.encode)
     for level in levels:
-        schedule = nearest(1, 1)
+        schedule = PAPER.nearest(1, 1, level)
         batch = max(1, pictures * 256**2 // level**2)
         with torch.inference_mode():
             report(tokenizer, ways, schedule, level, batch, rounds, peak, reached)
@@ -70,10 +71,10 @@ def report(
 ) -> None:
     """Measure and print one level."""
     weight = next(tokenizer.parameters())
-    size, grids = schedule.image_size(level), schedule.grids[: NUM_SCALES[level]]
+    size, grids = PAPER.image_size(schedule), schedule.grids
     pixels = torch.rand(batch, 3, *size, device=weight.device, dtype=weight.dtype) * 2 - 1
     pixels = pixels.contiguous(memory_format=torch.channels_last)
-    features = tokenizer.features(pixels)
+    features = tokenizer.encode(pixels)
     parts: dict[str, Callable[[], object]] = {
         name: lambda way=way: way(pixels)  # type: ignore[misc]
         for name, way in ways.items()
@@ -126,7 +127,7 @@ def operations(size: tuple[int, int]) -> int:
         tokenizer = Tokenizer(SETTINGS)
     counter = FlopCounterMode(display=False)
     with sdpa_kernel(SDPBackend.MATH), counter:
-        tokenizer.features(torch.empty(1, 3, *size, device="meta"))
+        tokenizer.encode(torch.empty(1, 3, *size, device="meta"))
     return counter.get_total_flops()
 
 

@@ -107,7 +107,8 @@ def main(num_images: int = 3000, workers: int = 2, tokenizer: str = "") -> None:
                 "scores": [{"name": "heuristics", "operators": ["clarity"], "pool": pool}],
                 "decide": {"rules": [{"name": "clear", "keep": "clarity > 0"}]},
                 "documents": {"pool": pool},
-                "tokenize": {"pool": pool, "operator": {"checkpoint": str(weights)}},
+                "tokenizer": {"use": "nextscale", "weights": str(weights)},
+                "tokenize": {"pool": pool},
                 "pack": {},
             }
         )

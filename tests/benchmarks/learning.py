@@ -20,7 +20,7 @@ import pyarrow.parquet as pq
 import torch
 
 from nextscale.infra.sequence.layout import Image, Text
-from nextscale.infra.sequence.schedules import nearest
+from nextscale.infra.sequence.paper_schedules import nearest_row
 from nextscale.packing.cost import Coefficients
 from nextscale.packing.members import Document
 from nextscale.packing.packs import CODEBOOK, PackMetadata
@@ -32,6 +32,8 @@ from nextscale.pipelines.train.train import train_config
 from nextscale.pipelines.train.trained_model import TrainedModel
 from nextscale.tokenize_offline import checkpoint, codes, text
 from nextscale.tokenize_offline.correction import Correction
+from nextscale.tokenize_offline.protocol import tokenizer_id
+from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
 from nextscale.trainer import model, rope
 from nextscale.trainer.config import TrainConfig
 from nextscale.trainer.export import export
@@ -90,7 +92,12 @@ def measure_variant(name: str, steps: int, folder: Path) -> None:
 
 def write_edits(folder: Path, scenes: list[shapes.Scene]) -> None:
     """Write packs of 8 documents: an image, an instruction, and the image in another colour."""
-    tokenizer, words, square, documents = checkpoint.load(), text.load(), nearest(1, 1), []
+    tokenizer, words, square, documents = (
+        checkpoint.load(),
+        text.load(),
+        nearest_row(1, 1).at(64),
+        [],
+    )
     for number, scene in enumerate(scenes * 32):
         colour = random.Random(-number).choice([c for c in EDITED if c != scene.colour])
         pair = [
@@ -98,14 +105,14 @@ def write_edits(folder: Path, scenes: list[shapes.Scene]) -> None:
         ]
         small = [codes.reduce_by_area(image, 2) for image in pair]
         coded = codes.extract(
-            tokenizer, small, ["", str(number)], square, 4, Correction(), 2, [0, 0.6]
+            tokenizer, small, ["", str(number)], square, Correction(), 2, [0, 0.6]
         )
         before, after = zip(coded.input_codes, coded.target_codes, strict=True)
         instruction = words.encode(f"Make it {colour}") if number % 11 else []
         segments = (
-            Image(square.index, 4, *before, "condition", loss=False),
+            Image(square, *before, "condition", loss=False),
             Text(np.array(instruction, np.int32), loss=False),
-            Image(square.index, 4, *after),
+            Image(square, *after),
         )
         documents.append(Document(str(number), 0, "edit", "shapes", segments))
     random.Random(0).shuffle(documents)
@@ -115,10 +122,10 @@ def write_edits(folder: Path, scenes: list[shapes.Scene]) -> None:
     pq.write_table(index, folder / "index.parquet")
     sizes = tokenizer.quantizer.num_codes, text.num_rows()
     metadata = PackMetadata(
-        checkpoint.identity(), text.identity(), *sizes, 64, "fixed_length", 999, 0
+        tokenizer_id(Nextscale()), text.identity(), *sizes, 64, "fixed_length", 999, 0
     )
     (folder / "packs.json").write_bytes(metadata.to_json())
-    write_codebook(str(folder / CODEBOOK), "")
+    write_codebook(str(folder / CODEBOOK), Nextscale())
 
 
 def measure_edits(steps: int, folder: Path) -> None:

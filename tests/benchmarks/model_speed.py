@@ -1,6 +1,6 @@
 """Forward and backward of one pack: eager against compiled, interval masks against a dense one.
 
-    python tests/benchmarks/model_speed.py [runs] [peak TFLOP/s]
+    python -m tests.benchmarks.model_speed [runs] [peak TFLOP/s]
 
 On a GPU a Qwen2.5-1.5B with 16,384 codes over 20,480 tokens in bf16, on a CPU the decoder of
 real_steps.py over 4,096 in fp32, with one thread. No optimiser, no communication. The ways take
@@ -17,12 +17,10 @@ from importlib.util import find_spec
 
 import numpy as np
 import torch
-from real_steps import FACTS_OF, LEVEL, MODEL, NUM_SCALES, TOKENS_PER_PACK
 from torch import Tensor
 from torch.nn import functional as F
 
 from nextscale.infra.sequence.layout import Image, Segment, Text, layout
-from nextscale.infra.sequence.schedules import SCHEDULES
 from nextscale.infra.sequence.segments import Vocabulary
 from nextscale.packing.cost import cost, flop_coefficients
 from nextscale.trainer import attention
@@ -30,10 +28,12 @@ from nextscale.trainer.batch import PackTensors, pack_tensors
 from nextscale.trainer.config import ModelConfig
 from nextscale.trainer.loss import fused_linear_cross_entropy
 from nextscale.trainer.model import Decoder
+from tests.benchmarks.real_steps import FACTS_OF, LEVEL, MODEL, NUM_SCALES, TOKENS_PER_PACK
+from tests.schedules import first_scales
 
 GPU = torch.cuda.is_available()
 DEVICE, DTYPE = ("cuda", torch.bfloat16) if GPU else ("cpu", torch.float32)
-QWEN = ModelConfig(1536, 8960, 28, 12, 2, 128, (16, 24, 24), 1e6)
+QWEN = ModelConfig(1536, 8960, 28, 12, 2, 128, rope_theta=1e6)
 SHAPE, VOCABULARY, NUM_TOKENS = (
     (QWEN, Vocabulary(16_384), 20_480) if GPU else (MODEL, FACTS_OF.vocabulary, TOKENS_PER_PACK)
 )
@@ -79,10 +79,10 @@ def documents(num_tokens: int) -> list[list[Segment]]:
     """Captions of 60 ids with a picture each, as many as ``num_tokens`` hold."""
     rng = np.random.default_rng(0)
     num_scales = NUM_SCALES if LEVEL == 512 else 1
-    num_codes = SCHEDULES[0].num_codes(num_scales)
+    num_codes = first_scales(0, num_scales).num_codes
     codes = rng.integers(0, VOCABULARY.num_codes, num_codes)
     text = Text(rng.integers(0, VOCABULARY.text_size, 60))
-    picture = Image(0, num_scales, codes, codes)
+    picture = Image(first_scales(0, num_scales), codes, codes)
     return [[text, picture]] * (num_tokens // (60 + num_codes + 1))
 
 

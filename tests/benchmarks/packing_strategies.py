@@ -1,6 +1,6 @@
 """Three packing strategies on the paper's 512-level mixture, by the arithmetic of their FLOPs.
 
-    python tests/benchmarks/packing_strategies.py [documents] [seed]
+    python -m tests.benchmarks.packing_strategies [documents] [seed]
 
 Lengths are simulated: Table 2's samples at 512 (text 700 : text-to-image 345 : editing 20 :
 interleaved 5), texts lognormal around 250 tokens, captions around 100, images of all schedules
@@ -12,11 +12,12 @@ import sys
 import numpy as np
 from numpy.typing import NDArray
 
-from nextscale.infra.sequence.schedules import SCHEDULES
+from nextscale.infra.sequence.paper_schedules import ROWS
 from nextscale.infra.sequence.segments import Image, count
 from nextscale.packing.cost import Coefficients, flop_coefficients, qwen2_5
 from nextscale.packing.simulate import Lengths, PackStatistics, pack_lengths, simulate
 from nextscale.packing.strategies import Packing
+from tests.schedules import first_scales
 
 NUM_SCALES = 16  # level 512
 RANKS = (8, 64, 256, 1024)
@@ -27,9 +28,10 @@ Ints = NDArray[np.int64]
 def image_counts(role: str) -> NDArray[np.int64]:
     """Return tokens, loss and pairs [schedules, 3] of an image that follows other tokens."""
     found = []
-    for number, schedule in enumerate(SCHEDULES):
-        codes = np.zeros(schedule.num_codes(NUM_SCALES), np.int32)
-        counts = count([Image(number, NUM_SCALES, codes, codes, role)])  # type: ignore[arg-type]
+    for number in range(len(ROWS)):
+        schedule = first_scales(number, NUM_SCALES)
+        codes = np.zeros(schedule.num_codes, np.int32)
+        counts = count([Image(schedule, codes, codes, role)])  # type: ignore[arg-type]
         first = role == "target"  # alone, nothing predicts its first token
         found.append((counts.num_tokens, counts.num_loss + first, counts.num_pairs))
     return np.array(found)
@@ -64,7 +66,7 @@ def lengths_of(kind: Ints, draw: np.random.Generator) -> Lengths:
         totals[1, rows] += loss
         totals[0, rows] += tokens
 
-    schedule = draw.integers(len(SCHEDULES), size=n)
+    schedule = draw.integers(len(ROWS), size=n)
     text(np.flatnonzero(kind == 0), 250.0, 0.8, 8, 8_000)
     rows = np.flatnonzero(kind == 2)
     add_image(rows, condition, schedule[rows])

@@ -1,6 +1,6 @@
 """The plan of millions of documents on disk: from tables of tokens to the parts of the plan.
 
-    python tests/benchmarks/plan_out_of_core.py [documents ...]
+    python -m tests.benchmarks.plan_out_of_core [documents ...]
 
 Four components, lengths and shares as in packing_strategies.py (the paper's 512-level mixture),
 packs of 20,480 tokens; no prompt is dropped, since the tables hold no codes to drop one from. Each
@@ -26,8 +26,6 @@ import duckdb
 import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
-from packing_strategies import mixture
-from planner import peak_kib
 
 from nextscale.infra.schema import TOKENS
 from nextscale.infra.store.storage import Storage
@@ -38,6 +36,8 @@ from nextscale.packing.slices import Slicing
 from nextscale.packing.strategies import Packing
 from nextscale.pipelines.pack import plan as plan_packs
 from nextscale.pipelines.pack.spec import PackComponent, PackPhase
+from tests.benchmarks.packing_strategies import mixture
+from tests.benchmarks.planner import peak_kib
 
 SIZES = (1_000_000, 10_000_000)
 PART_ROWS = 100_000
@@ -163,7 +163,7 @@ def main(sizes: list[int]) -> None:
             os.makedirs(f"{folder}/tmp")
             for step in (["--write", str(n)], ["--plan"]):
                 done = subprocess.run(
-                    [sys.executable, __file__, *step, folder],
+                    [sys.executable, "-m", "tests.benchmarks.plan_out_of_core", *step, folder],
                     env=os.environ | {"TMPDIR": f"{folder}/tmp"},
                     stdout=subprocess.PIPE,
                     text=True,

@@ -1,7 +1,7 @@
 """The planner at one and ten million documents, beside TRL's `bfd` packer on the same lengths.
 
     python -m venv peer && peer/bin/pip install trl datasets
-    python tests/benchmarks/planner.py [--peer-python peer/bin/python] [--documents 1_000_000 ...]
+    python -m tests.benchmarks.planner [--peer-python peer/bin/python] [--documents 1_000_000 ...]
 
 Lengths: the simulated mixture of packing_strategies.py, packs of 20,480 tokens. In one dimension
 (tokens) both solve the same task: ours moves numbers, TRL the tokens themselves, here of one byte
@@ -26,7 +26,6 @@ from pathlib import Path
 
 import numpy as np
 import pyarrow as pa
-from packing_strategies import KINDS, SAMPLES, lengths_of, mixture
 
 from nextscale.packing.blend import blend
 from nextscale.packing.cost import Coefficients, cost, flop_coefficients, qwen2_5
@@ -35,6 +34,7 @@ from nextscale.packing.plan import MANIFEST, plan_windows
 from nextscale.packing.simulate import Lengths, pack_lengths
 from nextscale.packing.strategies import Packing, default_budget
 from nextscale.packing.summary import PlanSummary
+from tests.benchmarks.packing_strategies import KINDS, SAMPLES, lengths_of, mixture
 
 MIB = 1024
 PEER_DOCUMENTS = 1_000_000
@@ -220,8 +220,8 @@ def main() -> None:
     )
     for n in args.documents:
         for way in WAYS | STREAMED:
-            ours = [sys.executable, __file__, "--way", way, "--documents", str(n)]
-            result = run([*ours, "--seed", str(args.seed)])
+            ours = [sys.executable, "-m", "tests.benchmarks.planner", "--way", way]
+            result = run([*ours, "--documents", str(n), "--seed", str(args.seed)])
             line(way, n, result, result["bound"])
         if args.peer_python and n <= PEER_DOCUMENTS:
             tokens = mixture(n, args.seed).num_tokens

@@ -18,7 +18,8 @@ from time import process_time
 import torch
 from torch import Tensor
 
-from nextscale.infra.sequence.schedules import NUM_SCALES, Grid, nearest
+from nextscale.infra.sequence.paper_schedules import NUM_SCALES, nearest_row
+from nextscale.infra.sequence.schedules import Grid
 from nextscale.tokenize_offline.correction import Correction, encode
 from nextscale.tokenize_offline.model.quantizer import Quantizer
 
@@ -119,7 +120,7 @@ def make(
     quantizer = Quantizer(num_codes, dims[0], dims[1])
     with torch.no_grad():
         quantizer.log_magnitude.copy_(-torch.arange(36.0).view(-1, 2) / 36)
-    grids = nearest(1, 1).grids[: NUM_SCALES[level]]
+    grids = nearest_row(1, 1).grids[: NUM_SCALES[level]]
     return quantizer, torch.randn(1, sum(dims), *grids[-1]), grids
 
 

@@ -1,6 +1,6 @@
 """How fast the reader gives packs, beside plain reads of the same bytes, and how soon the first.
 
-    python tests/benchmarks/reader.py [packs] [rounds] [seed] [--cpu]
+    python -m tests.benchmarks.reader [packs] [rounds] [seed] [--cpu]
 
 Packs of up to 20,480 tokens of text-to-image documents at level 512 (text of 80 ids, an image, an
 end of text; random codes), on local disk and on an S3 server process (moto). Plain reads the
@@ -37,7 +37,7 @@ import xxhash
 from torch.utils.data import DataLoader, IterableDataset
 
 from nextscale.infra.sequence.layout import layout
-from nextscale.infra.sequence.schedules import SCHEDULES
+from nextscale.infra.sequence.paper_schedules import ROWS
 from nextscale.infra.sequence.segments import Image, Text, count
 from nextscale.infra.store.storage import Storage
 from nextscale.packing.cost import flop_coefficients, qwen2_5
@@ -63,6 +63,7 @@ from nextscale.packing.shards import (
 )
 from nextscale.trainer.batch import PackTensors, pack_tensors
 from nextscale.trainer.config import ModelConfig
+from tests.schedules import first_scales
 
 CAP, NUM_CODES, SHARDS = 20_480, 16_384, 1_000
 INTEGER_TYPES = _TEXT_DTYPES | _CODE_DTYPES
@@ -94,11 +95,11 @@ def documents(draw: np.random.Generator, pack: int) -> list[Document]:
     found: list[Document] = []
     num_tokens = 0
     while True:
-        schedule = int(draw.integers(len(SCHEDULES)))
-        codes = draw.integers(0, NUM_CODES, (2, SCHEDULES[schedule].num_codes(16)), np.int32)
+        schedule = int(draw.integers(len(ROWS)))
+        codes = draw.integers(0, NUM_CODES, (2, first_scales(schedule, 16).num_codes), np.int32)
         segments = (
             Text(draw.integers(0, 150_000, 80, np.int32), True),
-            Image(schedule, 16, *codes),
+            Image(first_scales(schedule, 16), *codes),
             Text(np.array([151_643], np.int32), True),
         )
         num_tokens += count(segments).num_tokens

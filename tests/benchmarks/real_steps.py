@@ -1,6 +1,6 @@
 """Tokens/s of the trainer itself under the three packing strategies, beside the simulator's.
 
-    python tests/benchmarks/real_steps.py [runs] [documents] [seed]
+    python -m tests.benchmarks.real_steps [runs] [documents] [seed]
 
 Two processes (gloo, ZeRO-2, one thread each) train a small decoder on packs on disk, as
 `trainer.train` does anywhere; the strategies take turns, and the median run counts. Before, the
@@ -32,7 +32,7 @@ import torch
 from torch import distributed, multiprocessing
 
 from nextscale.infra.sequence.layout import Image, Segment, Text, count
-from nextscale.infra.sequence.schedules import SCHEDULES
+from nextscale.infra.sequence.paper_schedules import ROWS
 from nextscale.packing.cost import Coefficients, flop_coefficients
 from nextscale.packing.members import Document
 from nextscale.packing.packs import INDEX, METADATA, PackMetadata, open_packs
@@ -42,6 +42,7 @@ from nextscale.packing.strategies import Packing, Strategy
 from nextscale.pipelines.train.calibrate import calibrate, describe
 from nextscale.trainer.config import ModelConfig, TrainConfig
 from nextscale.trainer.train import train
+from tests.schedules import first_scales
 
 RANKS, LEVEL, NUM_SCALES, TOKENS_PER_PACK, PADDING = 2, 512, 11, 4_096, 128
 FACTS_OF = PackMetadata(
@@ -167,10 +168,10 @@ def mixture(number: int, seed: int) -> list[Segments]:
         return Text(draw.integers(0, FACTS_OF.text_vocab_size, length))
 
     def make_image(role: str = "target") -> Image:
-        schedule = int(draw.integers(len(SCHEDULES)))
-        num_codes = SCHEDULES[schedule].num_codes(NUM_SCALES)
+        schedule = int(draw.integers(len(ROWS)))
+        num_codes = first_scales(schedule, NUM_SCALES).num_codes
         codes = draw.integers(0, FACTS_OF.num_codes, num_codes)
-        return Image(schedule, NUM_SCALES, codes, codes, role)  # type: ignore[arg-type]
+        return Image(first_scales(schedule, NUM_SCALES), codes, codes, role)  # type: ignore[arg-type]
 
     documents: list[Segments] = []
     for kind in draw.choice(4, number, p=np.array([700, 345, 20, 5]) / 1070).tolist():

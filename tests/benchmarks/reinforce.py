@@ -20,7 +20,8 @@ from PIL import Image as Png
 from nextscale.infra.image.pixels import DecodeError, resize_crop
 from nextscale.infra.image.pixels import decode as decode_image
 from nextscale.infra.sequence.layout import Image, Text
-from nextscale.infra.sequence.schedules import nearest
+from nextscale.infra.sequence.paper_schedules import PAPER, nearest_row
+from nextscale.infra.sequence.schedules import Schedule
 from nextscale.infra.training.log import read_log
 from nextscale.packing.cost import Coefficients
 from nextscale.packing.members import Document
@@ -38,7 +39,7 @@ from nextscale.trainer.sampling import Sampling, image_documents, sample_images
 from nextscale.trainer.train import train
 
 SCALES, TRAINED, GROUP = 6, 4, 8
-SCHEDULE = nearest(1, 1)
+SCHEDULE = Schedule(nearest_row(1, 1).grids[:SCALES])
 ENDS = SCHEDULE.code_ends
 MODEL = ModelConfig(hidden_size=128, intermediate_size=256, num_layers=2, num_heads=4,
                     num_kv_heads=2, head_dim=32, init_std=0.05)  # fmt: skip
@@ -52,13 +53,11 @@ def main(steps: int = 200, kl_weight: float = 1.0, folder: str = "") -> None:
     if not (root / "model").exists():
         pretrain(root, tokenizer)
     start = load_model(root / "model").float()
-    images = sample_images(
-        start, [[]] * 32, SCHEDULE.index, SCALES, Sampling(seed=1, temperature=1)
-    )
-    save_images(root / "before.png", decode(tokenizer, images[:16], SCHEDULE, SCALES))
+    images = sample_images(start, [[]] * 32, SCHEDULE, Sampling(seed=1, temperature=1))
+    save_images(root / "before.png", decode(tokenizer, images[:16], SCHEDULE))
 
     def red_share(groups):
-        pixels = [decode(tokenizer, g.codes, SCHEDULE, SCALES).astype(float) for g in groups]
+        pixels = [decode(tokenizer, g.codes, SCHEDULE).astype(float) for g in groups]
         return [{"red": p[..., 0].sum((1, 2)) / p.sum((1, 2, 3))} for p in pixels]
 
     print(
@@ -68,17 +67,15 @@ def main(steps: int = 200, kl_weight: float = 1.0, folder: str = "") -> None:
         began = time.process_time()
         config = ReinforceConfig(
             model=str(root / "model"), output=str(root / f"run-{trained}-{steps}"), steps=steps,
-            level=SCALES, trained_scales=trained, group_size=GROUP, micro_batches=1,
+            trained_scales=trained, group_size=GROUP, micro_batches=1,
             updates=2, learning_rate=3e-4, kl_weight=kl_weight, zero_stage=0, num_threads=1,
             checkpoint_every=steps,
         )  # fmt: skip
-        exported = reinforce(config, PROMPTS, SCHEDULE.index, {"red": 1.0}, red_share)
+        exported = reinforce(config, PROMPTS, SCHEDULE, {"red": 1.0}, red_share)
         cpu_s = time.process_time() - began
         model, later = load_for_sampling(exported, torch.device("cpu"))
-        after = sample_images(
-            model, [[]] * 16, SCHEDULE.index, SCALES, Sampling(seed=1, temperature=1), later
-        )
-        save_images(root / f"after-{trained}.png", decode(tokenizer, after, SCHEDULE, SCALES))
+        after = sample_images(model, [[]] * 16, SCHEDULE, Sampling(seed=1, temperature=1), later)
+        save_images(root / f"after-{trained}.png", decode(tokenizer, after, SCHEDULE))
         log = read_log(f"{config.output}/log.jsonl")
         rewards = np.array([entry["reward"] for entry in log])
         means = [
@@ -97,15 +94,15 @@ def main(steps: int = 200, kl_weight: float = 1.0, folder: str = "") -> None:
 def pretrain(root: Path, tokenizer) -> None:
     """Train a decoder on the demo's images, whose prompts are one of two ids."""
     write_demo_source(root / "photos")
-    size = SCHEDULE.image_size(SCALES)
+    size = PAPER.image_size(SCHEDULE)
     documents = []
     for path in sorted((root / "photos").rglob("*.jpg")):
         try:
             pixels, _ = resize_crop(decode_image(path.read_bytes()).rgb, *size)
         except DecodeError:  # the demo contains damaged images
             continue
-        encoded = extract(tokenizer, [pixels], [path.name], SCHEDULE, SCALES, Correction())
-        image = Image(SCHEDULE.index, SCALES, encoded.input_codes[0], encoded.target_codes[0])
+        encoded = extract(tokenizer, [pixels], [path.name], SCHEDULE, Correction())
+        image = Image(SCHEDULE, encoded.input_codes[0], encoded.target_codes[0])
         prompt = Text(PROMPTS[len(documents) % 2], loss=False)
         documents.append(Document(path.name, 0, "t2i", "demo", (prompt, image)))
     packs = [(i, documents[i::12]) for i in range(12)]
@@ -128,7 +125,7 @@ def pretrain(root: Path, tokenizer) -> None:
 @torch.inference_mode()
 def drift(model, start, images) -> np.ndarray:
     """Return the KL divergence [N] in nats at each position, as a mean over the images."""
-    sequence = image_documents([[]] * len(images), SCHEDULE.index, SCALES, images, model.vocabulary)
+    sequence = image_documents([[]] * len(images), SCHEDULE, images, model.vocabulary)
     pack = pack_tensors(sequence, model.config, 0.0)
     first_code = model.vocabulary.first_code
     ours, theirs = (

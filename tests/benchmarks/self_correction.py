@@ -17,10 +17,11 @@ import torch
 from torch import Tensor
 
 from nextscale.infra.image.pixels import Pixels
-from nextscale.infra.sequence.schedules import NUM_SCALES, Schedule
+from nextscale.infra.sequence.schedules import Schedule
+from nextscale.infra.sequence.segments import Codes
 from nextscale.tokenize_offline import checkpoint, codes
 from nextscale.tokenize_offline.codes import to_unit
-from nextscale.tokenize_offline.correction import Correction, Encoded, Int32, encode
+from nextscale.tokenize_offline.correction import Correction, Encoded, encode
 from nextscale.tokenize_offline.model.tokenizer import Tokenizer
 from nextscale.tokenize_offline.training.evaluation import mse, psnr_db
 from nextscale.tokenize_offline.training.images import open_images, resize_to_schedule
@@ -51,14 +52,14 @@ def main(path: str, folder: str, level: int | str = 256, *exclude: str) -> None:
     pictures: list[Picture] = []
     for photo in photographs:
         schedule, rgb = resize_to_schedule(photo, level)
-        pictures.append((photo.name, schedule, rgb, tokenizer.features(to_unit([rgb]))))
+        pictures.append((photo.name, schedule, rgb, tokenizer.encode(to_unit([rgb]))))
     print(f"{len(pictures)} photographs at level {level}")
     print("rate  top_k  temperature   changed    inputs    targets")
     for correction in SETTINGS:
-        encoded = [noisy(tokenizer, picture, correction, level) for picture in pictures]
+        encoded = [noisy(tokenizer, picture, correction) for picture in pictures]
         changed = np.mean([(one.input_codes != one.target_codes).mean() for one in encoded])
-        of_inputs = mean_db(tokenizer, pictures, [one.input_codes for one in encoded], level)
-        of_targets = mean_db(tokenizer, pictures, [one.target_codes for one in encoded], level)
+        of_inputs = mean_db(tokenizer, pictures, [one.input_codes for one in encoded])
+        of_targets = mean_db(tokenizer, pictures, [one.target_codes for one in encoded])
         mark = "  default" if correction == Correction() else ""
         print(
             f"{correction.rate:4}  {correction.top_k:5}  {correction.temperature:11}"
@@ -68,8 +69,8 @@ def main(path: str, folder: str, level: int | str = 256, *exclude: str) -> None:
             default = encoded
     by_scale = [
         [
-            codes.per_scale(marks, schedule, NUM_SCALES[level])[0]
-            / [height * width for height, width in schedule.grids[: NUM_SCALES[level]]]
+            codes.per_scale(marks, schedule)[0]
+            / [height * width for height, width in schedule.grids]
             for marks in (one.sampled, one.input_codes != one.target_codes)
         ]
         for one, (_, schedule, _, _) in zip(default, pictures, strict=True)
@@ -79,19 +80,17 @@ def main(path: str, folder: str, level: int | str = 256, *exclude: str) -> None:
         print(f"{scale:5}  {drawn:7.1%}  {flipped:7.1%}")
 
 
-def noisy(tokenizer: Tokenizer, picture: Picture, correction: Correction, level: int) -> Encoded:
+def noisy(tokenizer: Tokenizer, picture: Picture, correction: Correction) -> Encoded:
     name, schedule, _, features = picture
-    grids = schedule.grids[: NUM_SCALES[level]]
+    grids = schedule.grids
     return encode(tokenizer.quantizer, features, grids, [name], correction)
 
 
-def mean_db(
-    tokenizer: Tokenizer, pictures: Sequence[Picture], streams: Sequence[Int32], level: int
-) -> float:
+def mean_db(tokenizer: Tokenizer, pictures: Sequence[Picture], streams: Sequence[Codes]) -> float:
     """Mean PSNR of the pictures drawn from one of the two streams."""
     of_each = []
     for (_, schedule, rgb, _), stream in zip(pictures, streams, strict=True):
-        drawn = codes.decode(tokenizer, stream, schedule, NUM_SCALES[level])
+        drawn = codes.decode(tokenizer, stream, schedule)
         of_each.append(psnr_db(mse(rgb, drawn[0])))
     return float(np.mean(of_each))
 

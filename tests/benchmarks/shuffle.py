@@ -23,7 +23,7 @@ import numpy as np
 import pyarrow as pa
 
 from nextscale.infra.schema import TOKENS
-from nextscale.infra.sequence.schedules import SCHEDULES
+from nextscale.infra.sequence.paper_schedules import PAPER
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.packing.cost import Coefficients
@@ -35,8 +35,7 @@ from nextscale.pipelines.pack.write_shards import ShardJob
 
 PART_ROWS, PER_PACK, PACKS_PER_SHARD, NUM_CODES = 2_500, 21, 32, 16_384
 PLAN_FILE = "packs/plan/part-000000.parquet"
-SCALES = 12
-SCHEDULE = next(i for i, s in enumerate(SCHEDULES) if s.num_codes(SCALES) == 900)
+SCHEDULE = str(PAPER.nearest(1, 1, 256))  # 900 codes
 MIB = 2**20
 
 
@@ -59,7 +58,6 @@ def write_inputs(storage: Storage, num_documents: int) -> None:
                         "role": "target",
                         "loss": True,
                         "schedule": SCHEDULE,
-                        "num_scales": SCALES,
                         "input_codes": rng.integers(0, NUM_CODES, 900),
                         "target_codes": rng.integers(0, NUM_CODES, 900),
                     },

@@ -1,6 +1,6 @@
 """How fast documents are sliced for the manifest, and what of the tokens is read for it.
 
-    python tests/benchmarks/slices.py [documents] [seed]
+    python -m tests.benchmarks.slices [documents] [seed]
 
 Text-to-image documents of level 256 (text of 80 ids, an image, an end of text) in one Parquet part
 like those of `nextscale tokenize`, with random codes. Also documents with five images and five
@@ -17,21 +17,25 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from nextscale.infra.schema import TOKENS
-from nextscale.infra.sequence.schedules import SCHEDULES
+from nextscale.infra.sequence.paper_schedules import ROWS
 from nextscale.infra.sequence.segments import Image, Segment, Text, count
 from nextscale.packing.cost import flop_coefficients, qwen2_5
 from nextscale.packing.slices import COLUMNS, SLICES, Slicing, slice_documents
+from tests.schedules import first_scales
 
 CAP = 20_480
-ROWS = 1 << 14  # of a row group
+GROUP_ROWS = 1 << 14  # of a row group
 
 
 def document(draw: np.random.Generator, num_images: int) -> list[Segment]:
     found: list[Segment] = []
     for _ in range(num_images):
-        schedule = int(draw.integers(len(SCHEDULES)))
-        codes = draw.integers(0, 16_384, (2, SCHEDULES[schedule].num_codes(12)), np.int32)
-        found += [Text(draw.integers(0, 150_000, 80, np.int32), False), Image(schedule, 12, *codes)]
+        schedule = int(draw.integers(len(ROWS)))
+        codes = draw.integers(0, 16_384, (2, first_scales(schedule, 12).num_codes), np.int32)
+        found += [
+            Text(draw.integers(0, 150_000, 80, np.int32), False),
+            Image(first_scales(schedule, 12), *codes),
+        ]
     return [*found, Text(np.array([151_643]), True)]
 
 
@@ -42,10 +46,9 @@ def as_row(segment: Segment) -> dict[str, object]:
         "kind": "image",
         "role": segment.role,
         "loss": segment.loss,
-        "schedule": segment.schedule,
-        "num_scales": segment.num_scales,
-        "input_codes": segment.input_codes.astype(np.uint32),
-        "target_codes": segment.target_codes.astype(np.uint32),
+        "schedule": str(segment.schedule),
+        "input_codes": segment.input_codes.astype(np.uint64),
+        "target_codes": segment.target_codes.astype(np.uint64),
     }
 
 
@@ -53,9 +56,9 @@ def write(path: str, draw: np.random.Generator, num_documents: int, num_images: 
     task = "t2i" if num_images == 1 else "interleaved"
     schema = pa.schema([field.remove_metadata() for field in TOKENS])
     with pq.ParquetWriter(path, schema, compression="zstd") as writer:
-        for start in range(0, num_documents, ROWS):
+        for start in range(0, num_documents, GROUP_ROWS):
             rows = []
-            for _ in range(start, min(start + ROWS, num_documents)):
+            for _ in range(start, min(start + GROUP_ROWS, num_documents)):
                 segments = document(draw, num_images)
                 row: dict[str, object] = count(segments)._asdict()
                 row |= {"doc_id": draw.bytes(16).hex(), "task": task, "source": "drawn"}

@@ -1,6 +1,6 @@
 """Where a step's time goes: data, forward, backward, optimiser, communication, the rest.
 
-    python tests/benchmarks/step_shares.py [steps] [zero stage] [seed]
+    python -m tests.benchmarks.step_shares [steps] [zero stage] [seed]
 
 Two processes (gloo, one thread each) train the decoder of real_steps.py on its documents, packed by
 cost. The engine's calls and torch's collectives are timed around the trainer, which knows nothing
@@ -19,7 +19,6 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from real_steps import FACTS_OF, MODEL, RANKS, TOKENS_PER_PACK, mixture, write_packs
 from torch import distributed, multiprocessing
 
 import nextscale.trainer.train
@@ -27,6 +26,14 @@ from nextscale.packing.cost import flop_coefficients
 from nextscale.packing.strategies import Packing
 from nextscale.trainer.config import TrainConfig
 from nextscale.trainer.log import StepLog
+from tests.benchmarks.real_steps import (
+    FACTS_OF,
+    MODEL,
+    RANKS,
+    TOKENS_PER_PACK,
+    mixture,
+    write_packs,
+)
 
 COLLECTIVES = ("all_reduce", "all_gather", "all_gather_into_tensor", "all_gather_object",
                "reduce", "reduce_scatter_tensor", "broadcast", "barrier")  # fmt: skip

@@ -29,7 +29,7 @@ from torch import Tensor
 
 from nextscale.infra.image import pixels
 from nextscale.infra.schema import DOCUMENTS, doc_id, sample_id
-from nextscale.infra.sequence.schedules import SCHEDULES
+from nextscale.infra.sequence.paper_schedules import ROWS
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
 from nextscale.infra.tables.records import Part, TableRecord
@@ -100,7 +100,7 @@ def count_row_groups() -> None:
 
 def bare(files: list[Path], count: int) -> Iterator[int]:
     for number, file in enumerate(islice(cycle(files), count)):
-        schedule = SCHEDULES[number % len(SCHEDULES)]
+        schedule = ROWS[number % len(ROWS)]
         rgb = pixels.decode(file.read_bytes(), SHORT_SIDE).rgb
         pixels.resize_crop(rgb, *schedule.image_size(256))
         yield 1
@@ -109,7 +109,7 @@ def bare(files: list[Path], count: int) -> Iterator[int]:
 def drawing(images: ImageDataset, workers: int, near: bool) -> Callable[[int], Iterator[int]]:
     def make(number: int) -> Tensor:
         rng, draws = np.random.default_rng(number), StepDraws(Learning(), "joint", number)
-        schedule = SCHEDULES[int(rng.integers(len(SCHEDULES)))]
+        schedule = ROWS[int(rng.integers(len(ROWS)))]
         places = [draws.group_rng(n) if near else None for n in range(BATCH)]
         return to_unit([draw_crop(images, rng, schedule, 256, place) for place in places])
 
@@ -128,7 +128,7 @@ def write_documents(storage: Storage, files: list[Path]) -> str:
     """A document per picture, the photographs over and over, cut for level 512 as in curation."""
     rows = []
     for number, file in enumerate(islice(cycle(files), DOCUMENTS_IN_TABLE)):
-        schedule = SCHEDULES[number % len(SCHEDULES)]
+        schedule = ROWS[number % len(ROWS)]
         rgb, _ = pixels.resize_crop(
             pixels.decode(file.read_bytes(), SHORT_SIDE).rgb, *schedule.image_size(512)
         )

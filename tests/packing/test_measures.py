@@ -8,8 +8,10 @@ from hypothesis import strategies as st
 
 from nextscale.infra.schema import TOKENS
 from nextscale.infra.sequence.layout import Image, Segment, Text, Vocabulary, count, layout
-from nextscale.infra.sequence.schedules import MAX_SCALES, SCHEDULES
+from nextscale.infra.sequence.paper_schedules import ROWS
+from nextscale.infra.sequence.schedules import MAX_SCALES
 from nextscale.packing.measures import measure_rows
+from tests.schedules import first_scales
 
 VOCABULARY = Vocabulary(num_codes=64, text_size=100)
 
@@ -21,13 +23,13 @@ texts = st.builds(
 
 
 def make_image(schedule: int, num_scales: int, role: str, loss: bool) -> Image:
-    codes = np.arange(SCHEDULES[schedule].num_codes(num_scales), dtype=np.int32) % 64
-    return Image(schedule, num_scales, codes, codes[::-1], role, loss)  # type: ignore[arg-type]
+    codes = np.arange(first_scales(schedule, num_scales).num_codes, dtype=np.int32) % 64
+    return Image(first_scales(schedule, num_scales), codes, codes[::-1], role, loss)  # type: ignore[arg-type]
 
 
 images = st.builds(
     make_image,
-    st.integers(0, len(SCHEDULES) - 1),
+    st.integers(0, len(ROWS) - 1),
     st.integers(1, 4),
     st.sampled_from(["target", "condition"]),
     st.booleans(),
@@ -43,8 +45,7 @@ def as_row(segment: Segment) -> dict[str, object]:
         "kind": "image",
         "role": segment.role,
         "loss": segment.loss,
-        "schedule": segment.schedule,
-        "num_scales": segment.num_scales,
+        "schedule": str(segment.schedule),
         "input_codes": segment.input_codes.tolist(),
         "target_codes": segment.target_codes.tolist(),
     }
@@ -88,7 +89,7 @@ def test_a_column_measures_as_its_documents(rows: list[list[Segment] | None]) ->
 def test_all_images_of_the_table_are_measured() -> None:
     shapes = [(s, k, r) for s in range(41) for k in range(1, 19) for r in ("target", "condition")]
     rows = [
-        {"kind": "image", "role": r, "loss": True, "schedule": s, "num_scales": k}
+        {"kind": "image", "role": r, "loss": True, "schedule": str(first_scales(s, k))}
         for s, k, r in shapes
     ]
     measures, _ = measure_rows(pa.array([rows], TOKENS.field("segments").type))
@@ -106,11 +107,11 @@ def test_all_images_of_the_table_are_measured() -> None:
     ("name", "value"),
     [
         *(("role", value) for value in ("system", None)),
-        *(("schedule", value) for value in (41, -1, None)),
-        *(("num_scales", value) for value in (0, 19, None)),
+        *(("schedule", value) for value in ("41", "", None, "2x2", "1x1 0x2")),
+        ("schedule", " ".join(["1x1"] * 19)),
     ],
 )
 def test_images_that_cannot_be_are_refused(name: str, value: object) -> None:
     row = as_row(make_image(20, 2, "target", True)) | {name: value}
-    with pytest.raises(ValueError, match="invalid image with role"):
+    with pytest.raises(ValueError, match=rf"invalid image \({name} "):
         measure_rows(pa.array([[row]], TOKENS.field("segments").type))

@@ -15,7 +15,6 @@ from hypothesis import strategies as st
 
 from nextscale.infra.schema import TOKENS
 from nextscale.infra.sequence.layout import Image, Segment, Text
-from nextscale.infra.sequence.schedules import SCHEDULES
 from nextscale.packing.members import (
     INPUT,
     LAYOUT,
@@ -27,13 +26,14 @@ from nextscale.packing.members import (
     documents_from_tokens,
     encode_documents,
 )
+from tests.schedules import first_scales
 
 
 def image(schedule: int = 20, num_scales: int = 3, seed: int = 0, role: str = "target") -> Image:
     codes = np.random.default_rng(seed).integers(
-        0, 65_536, (2, SCHEDULES[schedule].num_codes(num_scales))
+        0, 65_536, (2, first_scales(schedule, num_scales).num_codes)
     )
-    return Image(schedule, num_scales, codes[0], codes[1], role, role == "target")  # type: ignore[arg-type]
+    return Image(first_scales(schedule, num_scales), codes[0], codes[1], role, role == "target")  # type: ignore[arg-type]
 
 
 def plain(documents: list[Document] | tuple[Document, ...]) -> list[object]:
@@ -43,7 +43,7 @@ def plain(documents: list[Document] | tuple[Document, ...]) -> list[object]:
         if isinstance(segment, Text):
             return (segment.ids.tolist(), segment.loss)
         codes = segment.input_codes.tolist(), segment.target_codes.tolist()
-        return (segment.schedule, segment.num_scales, *codes, segment.role, segment.loss)
+        return (segment.schedule, *codes, segment.role, segment.loss)
 
     return [
         (d.doc_id, d.copy, d.first_segment, d.task, d.source, [values(s) for s in d.segments])
@@ -95,7 +95,7 @@ def test_from_tokens_reads_every_row() -> None:
     none: dict[str, object] = dict.fromkeys(
         ["role", "text_ids", "input_codes", "target_codes", "sample_id"]
     )
-    text = none | {"kind": "text", "loss": False, "schedule": -1, "num_scales": 0}
+    text = none | {"kind": "text", "loss": False}
     rows = [
         {
             "doc_id": f"{i}",
@@ -104,8 +104,8 @@ def test_from_tokens_reads_every_row() -> None:
             "segments": [
                 text | {"text_ids": [i, i + 1]},
                 none
-                | {"kind": "image", "role": "target", "loss": True, "schedule": 20}
-                | {"num_scales": 3, "input_codes": example.input_codes.tolist()}
+                | {"kind": "image", "role": "target", "loss": True, "schedule": "1x1 2x2 3x3"}
+                | {"input_codes": example.input_codes.tolist()}
                 | {"target_codes": example.target_codes.tolist()},
                 text | {"text_ids": []},
             ],
@@ -156,7 +156,7 @@ def test_tables_of_narrow_codes_are_read_as_well() -> None:
         "task": "t2i",
         "source": "s",
         "segments": [
-            {"kind": "image", "role": "target", "loss": True, "schedule": 20, "num_scales": 3}
+            {"kind": "image", "role": "target", "loss": True, "schedule": "1x1 2x2 3x3"}
             | {"input_codes": example.input_codes.tolist()}
             | {"target_codes": example.target_codes.tolist()}
         ],
@@ -166,13 +166,21 @@ def test_tables_of_narrow_codes_are_read_as_well() -> None:
 
 
 @pytest.mark.parametrize(
-    ("num_codes", "dtype"), [(4096, "<u2"), (65_536, "<u2"), (65_537, "<u4"), (2**31 - 1, "<u4")]
+    ("num_codes", "dtype"),
+    [
+        (4096, "<u2"),
+        (65_536, "<u2"),
+        (65_537, "<u4"),
+        (2**32, "<u4"),
+        (2**32 + 1, "<u8"),
+        (2**63, "<u8"),
+    ],
 )
 def test_the_tokenizer_says_how_wide_codes_are(num_codes: int, dtype: str) -> None:
     """Not the codes that a pack happens to hold: two packs of one set have one format."""
     for top in (0, num_codes - 1):
-        codes = np.full(14, top, np.int32)
-        document = Document("a", 0, "t2i", "s", (Image(20, 3, codes, codes),))
+        codes = np.full(14, top, np.int64)
+        document = Document("a", 0, "t2i", "s", (Image(first_scales(20, 3), codes, codes),))
         members = encode_documents([document], num_codes)
         for name in (INPUT, TARGET):
             array = np.load(io.BytesIO(members[name]), allow_pickle=False)
@@ -186,7 +194,7 @@ def test_the_tokenizer_says_how_wide_codes_are(num_codes: int, dtype: str) -> No
 def test_codes_that_the_tokenizer_does_not_have_are_refused(code: int) -> None:
     good, bad = np.zeros(14, np.int32), np.full(14, code, np.int32)
     for codes in ((good, bad), (bad, good)):
-        document = Document("a", 0, "t2i", "s", (Image(20, 3, *codes),))
+        document = Document("a", 0, "t2i", "s", (Image(first_scales(20, 3), *codes),))
         with pytest.raises(ValueError, match="the tokenizer has 4096"):
             encode_documents([document], 4096)
 
@@ -212,8 +220,7 @@ def test_members_that_lie_are_refused() -> None:
         (INPUT, npy(np.zeros(13, "<u2")), "input_codes has 13 codes"),
         (TARGET, npy(np.zeros(20, "<u2")), "14 codes, .* 20 targets"),
         (TARGET, b"not npy", "is not an npy file"),
-        (TARGET, npy(np.zeros(14, "<i4")), "expected a flat array of <u2 or <u4"),
-        (TARGET, npy(np.full(14, 2**31, "<u4")), "contains 2147483648"),
+        (TARGET, npy(np.zeros(14, "<i4")), "expected a flat array of <u2 or <u4 or <u8"),
         (LAYOUT, b"{", "layout.json: Input data was truncated"),
         (LAYOUT, b"[]", "layout.json: Expected `object`, got `array`"),
     ):
@@ -252,11 +259,12 @@ def test_packs_are_read_by_many_threads_at_once() -> None:
         (0, "length", 10**12, "Expected `int` <= 2147483647"),
         (0, "kind", "video", "Invalid enum value 'video'"),
         (0, "loss", 1, "Expected `bool`, got `int`"),
-        (1, "schedule", 41, "schedule is 41"),
-        (1, "num_scales", 256, "num_scales is 256"),
+        (1, "schedule", 41, "Expected `str`, got `int`"),
+        (1, "schedule", "41", "schedule is '41'"),
+        (1, "schedule", " ".join(["1x1"] * 256), "has 256 grids"),
         (1, "role", None, "role is None"),
         (1, "role", "", "role is ''"),
-        (1, "length", 13, "input_codes has 13 codes: schedule 20 with 3 scales has 14"),
+        (1, "length", 13, "input_codes has 13 codes: schedule 1x1 2x2 3x3 has 14"),
         (1, "length", 10**9, "lists 3 text ids and 1000000000 codes"),
         (1, "length", None, "Expected `int`, got `null`"),
     ],

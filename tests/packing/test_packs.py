@@ -17,12 +17,12 @@ from hypothesis import strategies as st
 
 from nextscale.infra.errors import ConfigError, PackError
 from nextscale.infra.sequence.layout import Image, Text, layout
-from nextscale.infra.sequence.schedules import SCHEDULES
 from nextscale.infra.store.storage import Storage
 from nextscale.packing.cost import Coefficients
 from nextscale.packing.members import Document
 from nextscale.packing.packs import INDEX, METADATA, PackMetadata, open_packs, read_pack
 from nextscale.packing.shards import PACK_INDEX, shard_name, write_shard
+from tests.schedules import first_scales
 
 PACKS_PER_TEST_SHARD = 3
 
@@ -33,8 +33,11 @@ def folder(tmp_path: Path) -> Path:
     storage, indexes = Storage(str(tmp_path)), []
     packs = []
     for i in range(7):
-        codes = np.arange(SCHEDULES[i].num_codes(4), dtype=np.int32)
-        segments = (Text(np.array([i], np.int32)), Image(i, 4, codes % 64, (codes + i) % 64))
+        codes = np.arange(first_scales(i, 4).num_codes, dtype=np.int32)
+        segments = (
+            Text(np.array([i], np.int32)),
+            Image(first_scales(i, 4), codes % 64, (codes + i) % 64),
+        )
         packs.append((i, [Document(f"d{i}", 0, "t2i", "demo", segments)]))
     for number, start in enumerate(range(0, 7, PACKS_PER_TEST_SHARD)):
         file = io.BytesIO()

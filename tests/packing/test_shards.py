@@ -15,10 +15,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from nextscale.infra.sequence.layout import Image, Text, Vocabulary, layout
-from nextscale.infra.sequence.schedules import SCHEDULES
 from nextscale.packing.cost import Coefficients
 from nextscale.packing.members import MEMBERS, Document, decode_documents, encode_documents
 from nextscale.packing.shards import PACK_INDEX, shard_name, split_members, write_shard
+from tests.schedules import first_scales
 
 COST = Coefficients(per_token=2.0, per_pair=0.5, per_loss=10.0, per_pack=7.0)
 
@@ -28,9 +28,9 @@ def make_packs(num_packs: int = 3) -> list[tuple[int, list[Document]]]:
     for pack in range(num_packs):
         documents = []
         for i in range(pack + 1):
-            codes = np.arange(SCHEDULES[i].num_codes(4), dtype=np.int32)
+            codes = np.arange(first_scales(i, 4).num_codes, dtype=np.int32)
             text = Text(np.arange(3 + i, dtype=np.int32), loss=False)
-            segments = (text, Image(i, 4, codes % 64, (codes + pack) % 64))
+            segments = (text, Image(first_scales(i, 4), codes % 64, (codes + pack) % 64))
             documents.append(Document(f"{pack}-{i}", 0, "t2i", "demo", segments))
         packs.append((pack, documents))
     return packs
@@ -66,7 +66,7 @@ def test_the_same_packs_give_the_same_bytes_wherever_they_are_written(tmp_path: 
     assert (tmp_path / "a.tar").read_bytes() == data == write(make_packs())[0]
 
     # If it changes, increase `members.VERSION`.
-    digest = "88ff7c9be29d08b92e5827c4325d176b2f14e6a4bb1c1bc26f7b8ad7d3bd4708"
+    digest = "a57cd63e719ec19f2334fa07434be15397438eeeb3099bbfa2b28eda4a579838"
     assert hashlib.sha256(data).hexdigest() == digest
 
 

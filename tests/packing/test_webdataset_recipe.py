@@ -12,10 +12,11 @@ import numpy as np
 import pytest
 
 from nextscale.infra.sequence.layout import Image, Text
-from nextscale.infra.sequence.schedules import SCHEDULES
+from nextscale.infra.sequence.paper_schedules import ROWS
 from nextscale.packing.cost import Coefficients
 from nextscale.packing.members import Document
 from nextscale.packing.shards import shard_name, write_shard
+from tests.schedules import first_scales
 
 README = Path(__file__).parents[2] / "packing/README.md"
 
@@ -41,9 +42,9 @@ def test_the_recipe_gives_every_document_of_every_pack(tmp_path: Path) -> None:
     draw = np.random.default_rng(0)
 
     def document(name: str) -> Document:
-        schedule = int(draw.integers(len(SCHEDULES)))
-        codes = draw.integers(0, 4096, (2, SCHEDULES[schedule].num_codes(5)))
-        image = Image(schedule, 5, codes[0], codes[1])
+        schedule = int(draw.integers(len(ROWS)))
+        codes = draw.integers(0, 4096, (2, first_scales(schedule, 5).num_codes))
+        image = Image(first_scales(schedule, 5), codes[0], codes[1])
         return Document(name, 0, "t2i", "s", (Text(draw.integers(0, 99, 7)), image, Text(codes[0])))
 
     packs = [(i, [document(f"{i}-{k}") for k in range(3)]) for i in range(4)]

@@ -457,8 +457,7 @@ def _segment(of: Segment) -> dict[str, Any]:
         "kind": "image",
         "role": of.role,
         "loss": of.loss,
-        "schedule": of.schedule,
-        "num_scales": of.num_scales,
+        "schedule": str(of.schedule),
         "input_codes": of.input_codes.tolist(),
         "target_codes": of.target_codes.tolist(),
     }

@@ -48,7 +48,7 @@ def test_round_trip_gives_the_same_features(tmp_path: Path, settings: TokenizerS
     assert not first.training
     assert {p.dtype for p in first.parameters()} == {torch.float32}
     pixels = torch.randn(1, 3, 64, 64)
-    assert torch.equal(first.features(pixels), second.features(pixels))
+    assert torch.equal(first.encode(pixels), second.encode(pixels))
 
 
 def test_identity_names_weights_and_settings(tmp_path: Path) -> None:

@@ -2,21 +2,21 @@ import numpy as np
 import pytest
 
 from nextscale.infra.image.pixels import DecodeError, Pixels, encode_jpeg
-from nextscale.infra.sequence.schedules import NUM_SCALES, SCHEDULES, Schedule, nearest
+from nextscale.infra.sequence.paper_schedules import NUM_SCALES, PAPER, ROWS, Row, nearest_row
 from nextscale.tokenize_offline.codes import (
     decode,
     extract,
     per_scale,
     read_stored,
     reduce_by_area,
-    schedule_at,
 )
 from nextscale.tokenize_offline.correction import Correction
 from nextscale.tokenize_offline.model.tokenizer import Tokenizer
 from nextscale.tokenize_offline.training.evaluation import mse
 from nextscale.tokenize_offline.training.images import NamedImage, random_crop
+from tests.schedules import first_scales
 
-SQUARE = nearest(1, 1)
+SQUARE = nearest_row(1, 1).at(256)
 
 
 def crops(sample_images: list[NamedImage], size: tuple[int, int], count: int) -> list[Pixels]:
@@ -30,7 +30,7 @@ def test_a_batch_gives_the_same_codes_as_one_by_one(
 ) -> None:
     images = crops(sample_images, (256, 256), 6)
     ids = [str(i) for i in range(6)]
-    settings = (SQUARE, 12, Correction(), batch_rows)
+    settings = (SQUARE, Correction(), batch_rows)
     batch = extract(tokenizer, images, ids, *settings)
     for i, image in enumerate(images):
         alone = extract(tokenizer, [image], [ids[i]], *settings)
@@ -43,9 +43,9 @@ def test_images_of_a_batch_may_have_different_rates(
 ) -> None:
     images, ids = crops(sample_images, (256, 256), 4), ["a", "b", "c", "d"]
     rates = [0.6, 0.0, 0.6, 1.0]
-    mixed = extract(tokenizer, images, ids, SQUARE, 12, Correction(), batch_rows=3, rates=rates)
+    mixed = extract(tokenizer, images, ids, SQUARE, Correction(), batch_rows=3, rates=rates)
     for i, rate in enumerate(rates):
-        settings = (SQUARE, 12, Correction(rate=rate), 3)
+        settings = (SQUARE, Correction(rate=rate), 3)
         alone = extract(tokenizer, images[i : i + 1], ids[i : i + 1], *settings)
         for name in ("input_codes", "target_codes", "sampled"):
             assert np.array_equal(getattr(mixed, name)[i], getattr(alone, name)[0])
@@ -54,13 +54,13 @@ def test_images_of_a_batch_may_have_different_rates(
 
 @pytest.mark.parametrize("num_scales", [1, 2, 12, 18])
 def test_counts_per_scale(num_scales: int) -> None:
-    schedule = SCHEDULES[3]
+    schedule = first_scales(3, num_scales)
     rng = np.random.default_rng(num_scales)
-    marks = rng.random((2, schedule.num_codes(num_scales))) < 0.3
-    counts = per_scale(marks, schedule, num_scales)
+    marks = rng.random((2, schedule.num_codes)) < 0.3
+    counts = per_scale(marks, schedule)
     assert counts.shape == (2, num_scales)
     start = 0
-    for scale, (height, width) in enumerate(schedule.grids[:num_scales]):
+    for scale, (height, width) in enumerate(schedule.grids):
         stop = start + height * width
         assert counts[:, scale].tolist() == [row[start:stop].sum() for row in marks]
         start = stop
@@ -79,30 +79,29 @@ def test_stored_images_of_other_sizes_are_rejected(
     size: tuple[int, int], level: int, type_: str
 ) -> None:
     with pytest.raises(DecodeError) as caught:
-        read_stored(encode_jpeg(np.zeros((*size, 3), np.uint8)), level)
+        read_stored(encode_jpeg(np.zeros((*size, 3), np.uint8)), PAPER, level)
     assert caught.value.type == type_
 
 
-@pytest.mark.parametrize("schedule", SCHEDULES[::10], ids=lambda schedule: str(schedule.index))
-def test_stored_images_are_read_at_every_level_below(schedule: Schedule) -> None:
-    data = encode_jpeg(np.full((*schedule.image_size(1024), 3), 90, np.uint8))
+@pytest.mark.parametrize("row", ROWS[::10])
+def test_stored_images_are_read_at_every_level_below(row: Row) -> None:
+    data = encode_jpeg(np.full((*row.image_size(1024), 3), 90, np.uint8))
     for level in NUM_SCALES:
-        found, rgb = read_stored(data, level)
-        assert (found, rgb.shape[:2]) == (schedule_at(schedule, level), schedule.image_size(level))
-        assert found == schedule or level < 256
+        found, rgb = read_stored(data, PAPER, level)
+        assert rgb.shape[:2] == PAPER.image_size(found)
+        assert found == PAPER.nearest(*row.image_size(1024), level)
+        assert found == row.at(level) or level < 256
         assert np.abs(rgb.astype(int) - 90).max() <= 1
 
 
-@pytest.mark.parametrize("schedule", [SCHEDULES[0], SCHEDULES[-1]])
-def test_extreme_ratios(
-    tokenizer: Tokenizer, sample_images: list[NamedImage], schedule: object
-) -> None:
-    size = schedule.image_size(256)  # type: ignore[attr-defined]
+@pytest.mark.parametrize("row", [ROWS[0], ROWS[-1]])
+def test_extreme_ratios(tokenizer: Tokenizer, sample_images: list[NamedImage], row: Row) -> None:
+    size = row.image_size(256)
     assert max(size) == 4 * min(size)
     image = crops(sample_images, size, 1)[0]
-    encoded = extract(tokenizer, [image], ["a"], schedule, 12, Correction(rate=0))  # type: ignore[arg-type]
+    encoded = extract(tokenizer, [image], ["a"], row.at(256), Correction(rate=0))
     assert encoded.input_codes.shape == (1, 905)
-    drawn = decode(tokenizer, encoded.input_codes, schedule, 12)  # type: ignore[arg-type]
+    drawn = decode(tokenizer, encoded.input_codes, row.at(256))
     flat = np.broadcast_to(image.mean(axis=(0, 1)), image.shape)
     assert mse(drawn[0], image) < 0.5 * np.mean((image - flat) ** 2)
 
@@ -111,20 +110,22 @@ def test_decoding_is_deterministic_and_refines_with_scales(
     tokenizer: Tokenizer, sample_images: list[NamedImage]
 ) -> None:
     image = crops(sample_images, (256, 256), 1)[0]
-    codes = extract(tokenizer, [image], ["a"], SQUARE, 12, Correction(rate=0)).target_codes
-    full = decode(tokenizer, codes, SQUARE, 12)
-    assert np.array_equal(full, decode(tokenizer, codes, SQUARE, 12))
+    codes = extract(tokenizer, [image], ["a"], SQUARE, Correction(rate=0)).target_codes
+    full = decode(tokenizer, codes, SQUARE)
+    assert np.array_equal(full, decode(tokenizer, codes, SQUARE))
     assert full.shape == (1, 256, 256, 3)
-    coarse = decode(tokenizer, codes, SQUARE, 12, first_scales=4)
+    coarse = decode(tokenizer, codes, SQUARE, first_scales=4)
     assert mse(full[0], image) < mse(coarse[0], image)
 
 
 def test_what_does_not_fit_the_schedule_is_rejected(tokenizer: Tokenizer) -> None:
     image = np.zeros((240, 256, 3), np.uint8)
-    with pytest.raises(ValueError, match="resize it to 256 x 256"):
-        extract(tokenizer, [image], ["a"], SQUARE, 12, Correction())
+    with pytest.raises(
+        ValueError, match=r"240 x 256 pixels has features .* do not fit the schedule"
+    ):
+        extract(tokenizer, [image], ["a"], SQUARE, Correction())
     with pytest.raises(ValueError, match=r"expected \[B, 900\]"):
-        decode(tokenizer, np.zeros((1, 899), np.int32), SQUARE, 12)
+        decode(tokenizer, np.zeros((1, 899), np.int32), SQUARE)
 
 
 @pytest.mark.parametrize("factor", [2, 3, 4, 20])
@@ -149,10 +150,10 @@ def test_area_reduction_is_an_exact_mean() -> None:
 
 @pytest.mark.parametrize("stored_level", [64, 128, 256])
 def test_small_levels_can_be_read_from_every_stored_size(stored_level: int) -> None:
-    for schedule in SCHEDULES:
-        size = schedule.image_size(stored_level)
+    for row in ROWS:
+        size = row.image_size(stored_level)
         data = encode_jpeg(np.full((*size, 3), 90, np.uint8))
-        found, rgb = read_stored(data, 64)
-        assert rgb.shape[:2] == found.image_size(64)
+        found, rgb = read_stored(data, PAPER, 64)
+        assert rgb.shape[:2] == PAPER.image_size(found)
         if size[0] == size[1]:
-            assert found == SQUARE  # the default of sampling
+            assert found == SQUARE.first(4)  # the default of sampling

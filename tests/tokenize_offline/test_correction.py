@@ -4,14 +4,14 @@ import torch
 import torch.nn.functional as F
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.sequence.schedules import nearest
+from nextscale.infra.sequence.paper_schedules import nearest_row
 from nextscale.tokenize_offline.codes import to_unit
 from nextscale.tokenize_offline.correction import Correction, encode, uniforms
 from nextscale.tokenize_offline.model.quantizer import Quantizer
 from nextscale.tokenize_offline.model.tokenizer import Tokenizer
 from nextscale.tokenize_offline.training.images import NamedImage, resize_to_schedule
 
-GRIDS = nearest(1, 1).grids[:12]
+GRIDS = nearest_row(1, 1).grids[:12]
 
 
 def noisy(batch: int = 3) -> tuple[Quantizer, torch.Tensor, list[str]]:
@@ -107,7 +107,7 @@ def test_streams_are_those_of_the_paper_written_out(repair: bool) -> None:
             inputs.append(int(near[drawn]))
             targets.append(int(near[0]))
             taken.append(inputs[-1] if repair else targets[-1])
-        residual = residual - q.upsample(torch.tensor([taken]), scale, grid, GRIDS[-1]).detach()
+        residual = residual - q.codebook.upsample(torch.tensor([taken]), scale, GRIDS).detach()
     encoded = encode(q, features, GRIDS, ids, correction)
     if repair:
         assert encoded.input_codes[0].tolist() == inputs
@@ -124,13 +124,13 @@ def test_input_codes_reconstruct_no_worse_than_target_codes(
     flips = 0.0
     for photo in sample_images:
         schedule, rgb = resize_to_schedule(photo, 256)
-        grids, pixels = schedule.grids[:12], to_unit([rgb])
+        grids, pixels = schedule.grids, to_unit([rgb])
         with torch.inference_mode():
-            features = tokenizer.features(pixels)
+            features = tokenizer.encode(pixels)
             encoded = encode(tokenizer.quantizer, features, grids, [photo.name], Correction())
             for name, codes in (("input", encoded.input_codes), ("target", encoded.target_codes)):
                 decoded = tokenizer.quantizer.decode(torch.from_numpy(codes).long(), grids)
-                errors[name] += float(F.mse_loss(tokenizer.decode_pixels(decoded), pixels))
+                errors[name] += float(F.mse_loss(tokenizer.decode(decoded), pixels))
         flips += float((encoded.input_codes != encoded.target_codes).mean())
     assert flips / len(sample_images) > 0.2
     assert errors["input"] <= errors["target"]

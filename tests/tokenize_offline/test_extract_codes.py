@@ -13,7 +13,8 @@ from nextscale.infra.image import pixels
 from nextscale.infra.image.pixels import encode_jpeg
 from nextscale.infra.schema import DOCUMENTS
 from nextscale.infra.sequence import layout
-from nextscale.infra.sequence.schedules import SCHEDULES, nearest
+from nextscale.infra.sequence.paper_schedules import ROWS, nearest_row
+from nextscale.infra.sequence.schedules import parse_schedule
 from nextscale.infra.tables import records
 from nextscale.packing import members
 from nextscale.tokenize_offline import checkpoint, extract_codes, text
@@ -21,6 +22,7 @@ from nextscale.tokenize_offline.codes import extract, reduce_by_area
 from nextscale.tokenize_offline.correction import Correction
 from nextscale.tokenize_offline.extract_codes import ExtractCodes
 from nextscale.tokenize_offline.model.tokenizer import Tokenizer, TokenizerSettings
+from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
 from nextscale.tokenize_offline.training.images import NamedImage, resize_to_schedule
 
 END = 151_643
@@ -75,8 +77,7 @@ def test_documents_become_token_rows(
             layout.Text(np.array(s["text_ids"]), s["loss"])
             if s["kind"] == "text"
             else layout.Image(
-                s["schedule"],
-                s["num_scales"],
+                parse_schedule(s["schedule"]),
                 np.array(s["input_codes"]),
                 np.array(s["target_codes"]),
                 s["role"],
@@ -93,8 +94,8 @@ def test_documents_become_token_rows(
     assert second[1]["text_ids"] == [*text.load().encode("a cat"), END]
     assert [s["text_ids"] for s in third[1:]] == [text.load().encode("what is it?"), [END]]
     assert [s["loss"] for s in third[1:]] == [False, True]
-    assert first[1]["schedule"] == nearest(*sample_images[0].rgb.shape[:2]).index
-    assert (first[1]["num_scales"], first[0]["schedule"]) == (12, -1)
+    assert first[1]["schedule"] == str(nearest_row(*sample_images[0].rgb.shape[:2]).at(256))
+    assert first[0]["schedule"] is None
 
 
 def test_images_between_messages_keep_their_codes(
@@ -172,9 +173,9 @@ def test_nothing_is_drawn_for_a_condition(
     segments = [image_segment(photo, role=role) for role in ("condition", "target", "condition")]
     [row] = operator(table(segments)).to_pylist()
     rgb = pixels.decode(segments[0]["image"]).rgb
-    schedule = nearest(*rgb.shape[:2])
+    schedule = nearest_row(*rgb.shape[:2]).at(256)
     plain, drawn = (
-        extract(tokenizer, [rgb], [photo.name], schedule, 12, Correction(rate=rate))
+        extract(tokenizer, [rgb], [photo.name], schedule, Correction(rate=rate))
         for rate in (0.0, 0.6)
     )
     for segment, encoded in zip(row["segments"], (plain, drawn, plain), strict=False):
@@ -204,7 +205,7 @@ def test_counts_per_scale_are_those_of_the_codes(
     for row in rows:
         image, end = row["segments"]
         assert end["sampled"] is end["flipped"] is None
-        grids = SCHEDULES[image["schedule"]].grids[: image["num_scales"]]
+        grids = parse_schedule(image["schedule"]).grids
         changed = np.array(image["input_codes"]) != np.array(image["target_codes"])
         start = 0
         for (height, width), sampled, flipped in zip(
@@ -234,7 +235,7 @@ def test_a_wide_codebook_goes_through_packs_to_the_vocabulary(
     )
     path = tmp_path / "wide.safetensors"
     checkpoint.save(Tokenizer(small), path)
-    operator = ExtractCodes(checkpoint=str(path))
+    operator = ExtractCodes(tokenizer=Nextscale(weights=str(path)))
     # The random network uses few codes, and noise over many candidates reaches more of them.
     spread = replace(operator, top_k=512, temperature=1e6)
     out = spread(table([image_segment(sample_images[0])]))
@@ -258,7 +259,7 @@ def test_a_lower_level_reads_the_area_reduction(
     codes = operator(table([segment])).to_pylist()[0]["segments"][0]["input_codes"]
     # The stored JPEG, not the original, is what is reduced.
     rgb = reduce_by_area(pixels.decode(segment["image"]).rgb, 2)
-    expected = extract(tokenizer, [rgb], [photo.name], schedule, 12, Correction())
+    expected = extract(tokenizer, [rgb], [photo.name], schedule.first(12), Correction())
     assert codes == expected.input_codes[0].tolist()
 
 
@@ -311,13 +312,15 @@ def test_identity_and_facts(operator: ExtractCodes) -> None:
         "num_codes": 4096,
         "text_vocab_size": 152_064,
         "level": 256,
+        "bitwise": False,
+        "schedules": [str(row.at(256)) for row in ROWS],
     }
     assert operator.identity != ExtractCodes(vocabulary="other/hub").identity
 
 
 def test_impossible_settings_are_rejected() -> None:
     with pytest.raises(ConfigError, match="level is 300"):
-        ExtractCodes(level=300)
+        _ = ExtractCodes(level=300).metadata
     with pytest.raises(ConfigError, match="rate is 2"):
         ExtractCodes(rate=2)
     with pytest.raises(ConfigError, match="rate is -1"):

@@ -15,7 +15,7 @@ import yaml
 
 from nextscale.infra import config as recipes
 from nextscale.infra.sequence.layout import Image, Text, Vocabulary
-from nextscale.infra.sequence.schedules import SCHEDULES
+from nextscale.infra.sequence.paper_schedules import ROWS
 from nextscale.packing.cost import Coefficients
 from nextscale.packing.members import Document
 from nextscale.packing.packs import PackMetadata
@@ -25,6 +25,7 @@ from nextscale.trainer.config import ModelConfig, TrainConfig
 from nextscale.trainer.export import export, load_model
 from nextscale.trainer.model import Decoder
 from tests.processes import run_code
+from tests.schedules import first_scales
 
 TINY = ModelConfig(hidden_size=48, intermediate_size=64, num_layers=2, num_heads=4,
                    num_kv_heads=2, head_dim=16)  # fmt: skip
@@ -44,10 +45,10 @@ def _write_packs(folder: Path, num_packs: int = 6, seed: int = 0) -> Path:
     rng = np.random.default_rng(seed)
 
     def document(name: str, with_image: bool) -> Document:
-        schedule = int(rng.integers(len(SCHEDULES)))
-        codes = rng.integers(0, NUM_CODES // 4, SCHEDULES[schedule].num_codes(SCALES))
+        schedule = int(rng.integers(len(ROWS)))
+        codes = rng.integers(0, NUM_CODES // 4, first_scales(schedule, SCALES).num_codes)
         text = Text(rng.integers(0, TEXT_SIZE // 3, 6))
-        image = (Image(schedule, SCALES, codes, codes),) if with_image else ()
+        image = (Image(first_scales(schedule, SCALES), codes, codes),) if with_image else ()
         return Document(name, 0, "t2i", "made-up", (text, *image))
 
     packs = [

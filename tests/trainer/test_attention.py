@@ -7,13 +7,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from nextscale.infra.sequence.layout import Image, Text, Vocabulary, layout
-from nextscale.infra.sequence.schedules import SCHEDULES
 from nextscale.trainer.attention import attend, build_mask, interval_rule
+from tests.schedules import first_scales
 
 
 def image(num_scales=3, role="target"):
-    codes = np.zeros(SCHEDULES[7].num_codes(num_scales), np.int32)
-    return Image(7, num_scales, codes, codes, role)
+    codes = np.zeros(first_scales(7, num_scales).num_codes, np.int32)
+    return Image(first_scales(7, num_scales), codes, codes, role)
 
 
 def text(length):

@@ -5,19 +5,20 @@ import pytest
 import torch
 
 from nextscale.infra.sequence.layout import NO_TARGET, Image, Text, Vocabulary, layout
-from nextscale.infra.sequence.schedules import SCHEDULES
+from nextscale.infra.sequence.paper_schedules import ROWS
 from nextscale.trainer.batch import pack_tensors
 from nextscale.trainer.config import ModelConfig
 from nextscale.trainer.loss import scale_weights
+from tests.schedules import first_scales
 
 VOCABULARY = Vocabulary(num_codes=40, text_size=30)
 WIDE = 38
-GRIDS = SCHEDULES[WIDE].grids[:4]
+GRIDS = ROWS[WIDE].grids[:4]
 
 
 def _image(role="target", loss=True):
-    codes = np.random.default_rng(0).integers(0, 40, (2, SCHEDULES[WIDE].num_codes(4)))
-    return Image(WIDE, 4, codes[0], codes[1], role, loss)
+    codes = np.random.default_rng(0).integers(0, 40, (2, first_scales(WIDE, 4).num_codes))
+    return Image(first_scales(WIDE, 4), codes[0], codes[1], role, loss)
 
 
 def _tensors(*segments, alpha=0.9):
@@ -62,8 +63,8 @@ def test_segments_without_loss_have_no_targets():
 def test_only_text_after_a_condition_image_has_the_weight_of_answers():
     codes, words = np.zeros(5, np.int32), Text(np.arange(3))
     documents = [
-        [Image(20, 2, codes, codes, "condition"), words],
-        [words, Image(20, 2, codes, codes)],
+        [Image(first_scales(20, 2), codes, codes, "condition"), words],
+        [words, Image(first_scales(20, 2), codes, codes)],
     ]
     pack = pack_tensors(layout(documents, Vocabulary(9, 9)), ModelConfig(), 0.0, answer_weight=7)
     assert pack.weights.tolist() == [7] * 3 + [1] * 8

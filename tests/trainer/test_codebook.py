@@ -4,26 +4,31 @@ import pytest
 import torch
 
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.networks.codebook import Codebook
 from nextscale.trainer import codebook
 
 
 def test_round_trip(tmp_path):
     vectors = torch.randn(7, 3)
-    codebook.write(tmp_path / "new" / "codebook.safetensors", vectors, "id-a")
-    assert torch.equal(codebook.read(tmp_path / "new/codebook.safetensors", 7, "id-a"), vectors)
+    codebook.write(tmp_path / "new" / "codebook.safetensors", Codebook(vectors), "id-a")
+    assert torch.equal(
+        codebook.read(tmp_path / "new/codebook.safetensors", 7, "id-a").vectors, vectors
+    )
 
 
 def test_a_bucket_holds_one_too(s3):
     vectors = torch.randn(7, 3)
-    codebook.write(f"{s3}/packs/codebook.safetensors", vectors, "id-a")
-    assert torch.equal(codebook.read(f"{s3}/packs/codebook.safetensors", 7, "id-a"), vectors)
+    codebook.write(f"{s3}/packs/codebook.safetensors", Codebook(vectors), "id-a")
+    assert torch.equal(
+        codebook.read(f"{s3}/packs/codebook.safetensors", 7, "id-a").vectors, vectors
+    )
     with pytest.raises(ConfigError, match="not readable"):
         codebook.read(f"{s3}/nowhere/codebook.safetensors", 7, "id-a")
 
 
 def test_foreign_or_damaged_files_are_rejected(tmp_path):
     path = tmp_path / "codebook.safetensors"
-    codebook.write(path, torch.randn(7, 3), "id-a")
+    codebook.write(path, Codebook(torch.randn(7, 3)), "id-a")
     with pytest.raises(ConfigError, match="of tokenizer id-a, the packs are of tokenizer id-b"):
         codebook.read(path, 7, "id-b")
     with pytest.raises(ConfigError, match=r"is \[7, 3\], the packs have 8 codes"):

@@ -5,16 +5,18 @@ import pytest
 import torch
 
 from nextscale.infra.sequence.layout import Image, Text, Vocabulary, layout
-from nextscale.infra.sequence.schedules import SCHEDULES
 from nextscale.trainer import log
 from nextscale.trainer.batch import pack_tensors
 from nextscale.trainer.config import ModelConfig
 from nextscale.trainer.loss import TokenLoss
+from tests.schedules import first_scales
 
 
 def _entry():
-    codes = np.zeros(SCHEDULES[0].num_codes(2), np.int32)
-    sequence = layout([[Text(np.arange(3)), Image(0, 2, codes, codes)]], Vocabulary(9, 9))
+    codes = np.zeros(first_scales(0, 2).num_codes, np.int32)
+    sequence = layout(
+        [[Text(np.arange(3)), Image(first_scales(0, 2), codes, codes)]], Vocabulary(9, 9)
+    )
     pack = pack_tensors(sequence, ModelConfig(), 1.0, [("t2i", "photos")])
     scale = pack.target_scale
     # text costs 1 and is right, the 1 x 1 code costs 2 and is wrong, scale 2 costs 4, half right

@@ -6,10 +6,10 @@ import torch
 from torch.nn import functional as F
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from nextscale.infra.sequence.schedules import NUM_SCALES, SCHEDULES
+from nextscale.infra.sequence.paper_schedules import NUM_SCALES, ROWS
 from nextscale.trainer.loss import fused_linear_cross_entropy, scale_weights
 
-SQUARE = next(s for s in SCHEDULES if s.ratio == 1)
+SQUARE = next(s for s in ROWS if s.ratio == 1)
 
 
 @pytest.mark.parametrize(
@@ -23,7 +23,7 @@ def test_weights_at_alpha_09(level, first, last):
 
 
 @pytest.mark.parametrize("alpha", [0.0, 0.5, 0.9, 2.0])
-@pytest.mark.parametrize("schedule", SCHEDULES[::8], ids=lambda s: f"row{s.index}")
+@pytest.mark.parametrize("schedule", [row.at(1024) for row in ROWS[::8]])
 def test_total_vision_loss_is_constant(schedule, alpha):
     areas = np.array([h * w for h, w in schedule.grids])
     weights = scale_weights(schedule.grids, alpha)

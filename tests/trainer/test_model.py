@@ -9,18 +9,21 @@ import pytest
 import torch
 
 from nextscale.infra.sequence.layout import Image, Text, Vocabulary, layout
-from nextscale.infra.sequence.schedules import SCHEDULES
+from nextscale.infra.sequence.paper_schedules import ROWS
 from nextscale.trainer.batch import pack_tensors
 from nextscale.trainer.config import ModelConfig
 from nextscale.trainer.model import Decoder
+from tests.schedules import first_scales
 
 VOCABULARY = Vocabulary(num_codes=40, text_size=30)  # of `model`
-WIDE, TALL = SCHEDULES[38].index, SCHEDULES[2].index
+WIDE, TALL = 38, 2
 
 
 def _image(schedule=WIDE, scales=4, role="target", seed=0, loss=True):
-    codes = np.random.default_rng(seed).integers(0, 40, (2, SCHEDULES[schedule].num_codes(scales)))
-    return Image(schedule, scales, codes[0], codes[1], role, loss)
+    codes = np.random.default_rng(seed).integers(
+        0, 40, (2, first_scales(schedule, scales).num_codes)
+    )
+    return Image(first_scales(schedule, scales), codes[0], codes[1], role, loss)
 
 
 def _text(*ids, loss=True):
@@ -93,11 +96,11 @@ def test_text_sees_nothing_after_itself(model):
 def test_no_position_sees_its_own_scales_codes_or_later_ones(model, scale):
     """Other input codes at scale s change only positions of scales > s and what follows."""
     image = _image(seed=5)
-    grids = SCHEDULES[WIDE].grids
+    grids = ROWS[WIDE].grids
     start = sum(h * w for h, w in grids[: scale - 1])
     codes = image.input_codes.copy()
     codes[start : start + grids[scale - 1][0] * grids[scale - 1][1]] += 1
-    changed = Image(WIDE, 4, codes % 40, image.target_codes)
+    changed = Image(first_scales(WIDE, 4), codes % 40, image.target_codes)
 
     documents = [[_text(1, 2), image, _text(3)]]
     sequence = layout(documents, VOCABULARY)
@@ -115,7 +118,7 @@ def test_no_position_sees_its_own_scales_codes_or_later_ones(model, scale):
 
 def test_target_codes_are_never_inputs(model):
     image = _image(seed=5)
-    other = Image(WIDE, 4, image.input_codes, (image.target_codes + 1) % 40)
+    other = Image(first_scales(WIDE, 4), image.input_codes, (image.target_codes + 1) % 40)
     assert torch.equal(_logits(model, [[image]]), _logits(model, [[other]]))
 
 
@@ -123,9 +126,9 @@ def test_cells_of_a_scale_see_each_other(model):
     """The first cell of scale 3 reads the code under the last cell of scale 2, and so on."""
     image = _image(seed=5)
     codes = image.input_codes.copy()
-    last_of_scale_2 = sum(h * w for h, w in SCHEDULES[WIDE].grids[:2]) - 1
+    last_of_scale_2 = sum(h * w for h, w in ROWS[WIDE].grids[:2]) - 1
     codes[last_of_scale_2] = (codes[last_of_scale_2] + 1) % 40
-    changed = Image(WIDE, 4, codes, image.target_codes)
+    changed = Image(first_scales(WIDE, 4), codes, image.target_codes)
     differs = (_logits(model, [[image]]) != _logits(model, [[changed]])).any(dim=1)
     sequence = layout([[image]], VOCABULARY)
     assert differs.numpy()[sequence.scale == 3].all()
@@ -135,7 +138,7 @@ def test_a_condition_image_shows_its_finest_codes_to_what_follows(model):
     image = _image(role="condition", seed=6)
     codes = image.input_codes.copy()
     codes[-1] = (codes[-1] + 1) % 40
-    changed = Image(WIDE, 4, codes, image.target_codes, "condition")
+    changed = Image(first_scales(WIDE, 4), codes, image.target_codes, "condition")
     before = _logits(model, [[image, _text(1)]])
     after = _logits(model, [[changed, _text(1)]])
     assert not torch.equal(before[-1], after[-1])

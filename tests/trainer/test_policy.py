@@ -8,20 +8,20 @@ import pytest
 import torch
 
 from nextscale.infra.sequence.layout import Image, Text, layout
-from nextscale.infra.sequence.schedules import SCHEDULES
 from nextscale.trainer.batch import pack_tensors
 from nextscale.trainer.loss import scale_weights
 from nextscale.trainer.policy import cross_entropy_weights, normalise_rewards
 from nextscale.trainer.sampling import Sampling, image_documents, sample_images
+from tests.schedules import first_scales
 
 PROMPT = [Text(np.array([3, 1, 4]), loss=False)]
-SCHEDULE, SCALES, TRAINED = 7, 5, 3
+SCHEDULE, TRAINED = first_scales(7, 5), 3
 CLIP, KL_WEIGHT = 0.2, 0.3
 
 
 def whole_log_probabilities(model, codes):
     """[N] of the image's codes, in a forward pass over all of its scales."""
-    sequence = layout([[*PROMPT, Image(SCHEDULE, SCALES, codes, codes)]], model.vocabulary)
+    sequence = layout([[*PROMPT, Image(SCHEDULE, codes, codes)]], model.vocabulary)
     start = sequence.images[0].start
     logits = model.logits(pack_tensors(sequence, model.config, 0.9))
     logits = logits[start : start + len(codes), model.vocabulary.first_code :]
@@ -29,7 +29,7 @@ def whole_log_probabilities(model, codes):
 
 
 def objective_by_loops(model, images, rewards, old, reference):
-    grids = SCHEDULES[SCHEDULE].grids[:TRAINED]
+    grids = SCHEDULE.grids[:TRAINED]
     weights = np.repeat(scale_weights(grids, 0.9), [height * width for height, width in grids])
     mean = sum(rewards) / len(rewards)
     deviation = math.sqrt(sum((r - mean) ** 2 for r in rewards) / len(rewards))
@@ -52,12 +52,12 @@ def objective_by_loops(model, images, rewards, old, reference):
 def test_the_gradient_is_that_of_the_whole_objective(model):
     torch.manual_seed(1)
     images = sample_images(
-        model, [PROMPT] * 4, SCHEDULE, SCALES, Sampling(seed=5, guidance=1, temperature=1)
+        model, [PROMPT] * 4, SCHEDULE, Sampling(seed=5, guidance=1, temperature=1)
     )
     rewards = [0.3, -1.0, 2.0, 0.4]
     with torch.no_grad():
         whole = torch.stack([whole_log_probabilities(model, codes) for codes in images])
-    end = SCHEDULES[SCHEDULE].code_ends[TRAINED - 1]
+    end = SCHEDULE.code_ends[TRAINED - 1]
     old, reference = (whole[:, :end] + 0.2 * torch.randn(4, end) for _ in range(2))
 
     expected, num_clipped = objective_by_loops(model, images, rewards, old, reference)
@@ -65,7 +65,7 @@ def test_the_gradient_is_that_of_the_whole_objective(model):
     gradients = torch.autograd.grad(expected, parameters)
 
     vocabulary = model.vocabulary
-    sequence = image_documents([PROMPT] * 4, SCHEDULE, SCALES, images[:, :end], vocabulary)
+    sequence = image_documents([PROMPT] * 4, SCHEDULE, images[:, :end], vocabulary)
     pack = pack_tensors(sequence, model.config, 0.9)
     is_code = pack.target_scale > 0
     of_codes = {n: getattr(pack, n)[is_code] for n in ("loss_index", "targets", "weights")}

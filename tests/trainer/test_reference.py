@@ -15,12 +15,13 @@ import torch
 from torch.nn import functional as F
 
 from nextscale.infra.sequence.layout import Image, Text, Vocabulary
-from nextscale.infra.sequence.schedules import SCHEDULES
+from nextscale.infra.sequence.paper_schedules import ROWS
 from nextscale.packing.cost import Coefficients
 from nextscale.packing.members import Document
 from nextscale.packing.shards import shard_name, write_shard
 from nextscale.trainer.model import Decoder
 from nextscale.trainer.train import train
+from tests.schedules import first_scales
 
 NUM_CODES, TEXT_SIZE, ALPHA, RANGE = 40, 30, 0.9, 64.0  # of `write_packs`, and equations 1 and 2
 BOI, EOI, FIRST_CODE = TEXT_SIZE, TEXT_SIZE + 1, TEXT_SIZE + 2
@@ -49,8 +50,8 @@ class Positions:
         self.time += 1
 
     def add_image(self, image):
-        w, grids = self.weights, SCHEDULES[image.schedule].grids[: image.num_scales]
-        areas, ends = [h * w for h, w in grids], [0, *SCHEDULES[image.schedule].code_ends]
+        w, grids = self.weights, image.schedule.grids
+        areas, ends = [h * w for h, w in grids], [0, *image.schedule.code_ends]
         strengths = [area**-ALPHA for area in areas]
         constant = sum(areas) / sum(a * k for a, k in zip(areas, strengths, strict=True))
         half = w["embed_tokens.weight"].shape[1] // 2
@@ -129,10 +130,12 @@ class Positions:
 def draw_segment(rng):
     if rng.random() < 0.5:
         return Text(rng.integers(0, TEXT_SIZE, rng.integers(1, 6)), loss=rng.random() < 0.7)
-    schedule, num_scales = int(rng.integers(len(SCHEDULES))), int(rng.integers(1, 5))
-    codes = rng.integers(0, NUM_CODES, (2, SCHEDULES[schedule].num_codes(num_scales)))
+    schedule, num_scales = int(rng.integers(len(ROWS))), int(rng.integers(1, 5))
+    codes = rng.integers(0, NUM_CODES, (2, first_scales(schedule, num_scales).num_codes))
     role = "condition" if rng.random() < 0.3 else "target"
-    return Image(schedule, num_scales, *codes, role, role == "target" and rng.random() < 0.8)
+    return Image(
+        first_scales(schedule, num_scales), *codes, role, role == "target" and rng.random() < 0.8
+    )
 
 
 def test_a_run_equals_a_plain_implementation(config, log_of, weights_of):

@@ -10,18 +10,18 @@ import torch
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.sequence.layout import Text
-from nextscale.infra.sequence.schedules import SCHEDULES
 from nextscale.trainer.config import ReinforceConfig
 from nextscale.trainer.export import export, load_for_sampling, load_model, read_model_metadata
 from nextscale.trainer.reinforce import reinforce
 from nextscale.trainer.sampling import Sampling, sample_images
 from nextscale.trainer.train import train
 from tests.processes import run_code
+from tests.schedules import first_scales
 from tests.trainer.test_sampling import whole_logits
 
 PROMPTS = [np.array([1, 2, 3], np.int32), np.zeros(0, np.int32)]
 PROMPT = [Text(PROMPTS[0])]
-SCHEDULE, LEVEL = 7, 5
+SCHEDULE = first_scales(7, 5)
 
 
 @pytest.fixture(scope="module")
@@ -35,7 +35,7 @@ def model(tmp_path_factory, run_config):
 @pytest.fixture
 def config(model, tmp_path):
     return ReinforceConfig(
-        model=str(model), output=str(tmp_path / "run"), steps=4, level=LEVEL, micro_batches=2,
+        model=str(model), output=str(tmp_path / "run"), steps=4, micro_batches=2,
         group_size=4, trained_scales=3, updates=2, learning_rate=1e-2, zero_stage=0,
         checkpoint_every=2, num_threads=1,
     )  # fmt: skip
@@ -83,7 +83,7 @@ def test_only_the_first_scales_are_trained(config, model, weights_of):
 
 def test_later_scales_keep_their_distributions(config, model, tmp_path, cached_logits):
     """Every logit of a later scale equals a forward pass of the initial model."""
-    start, end = load_model(model), SCHEDULES[SCHEDULE].code_ends[2]
+    start, end = load_model(model), SCHEDULE.code_ends[2]
     run(replace(config, steps=8, micro_batches=1))
     again = replace(config, steps=2, model=f"{config.output}/model-00000008")
     run(replace(again, output=str(tmp_path / "again")))
@@ -92,12 +92,10 @@ def test_later_scales_keep_their_distributions(config, model, tmp_path, cached_l
     for folder in (again.model, tmp_path / "again/model-00000002"):
         trained, later = load_for_sampling(folder, torch.device("cpu"))
         cached_logits.clear()
-        codes = sample_images(
-            trained, [PROMPT], SCHEDULE, LEVEL, Sampling(guidance=2.0), later=later
-        )[0]
+        codes = sample_images(trained, [PROMPT], SCHEDULE, Sampling(guidance=2.0), later=later)[0]
         found = torch.cat(cached_logits)
         expected, without = (
-            whole_logits(start, prompt, SCHEDULE, codes, LEVEL) for prompt in (PROMPT, [])
+            whole_logits(start, prompt, SCHEDULE, codes) for prompt in (PROMPT, [])
         )
         difference = (found - (without + 2 * (expected - without))).abs()
         assert difference[end:].max() < 1e-4
@@ -170,8 +168,7 @@ def test_two_ranks_with_zero_3_train_the_same_weights(config, tmp_path, write_re
     ("wrong", "message"),
     [
         ({"group_size": 1}, "group_size is 1: use at least 2"),
-        ({"trained_scales": 6}, "trained_scales is 6: level 5 has 1 to 5 scales"),
-        ({"level": 300}, "level 300 does not exist"),
+        ({"trained_scales": 0}, "trained_scales is 0: use at least 1"),
         ({"updates": 0}, "updates is 0"),
         ({"clip": 1.0}, "clip is 1.0"),
         ({"kl_weight": -1.0}, "kl_weight is -1.0"),
@@ -180,3 +177,8 @@ def test_two_ranks_with_zero_3_train_the_same_weights(config, tmp_path, write_re
 def test_impossible_settings_are_rejected(config, wrong, message):
     with pytest.raises(ValueError, match=message):
         replace(config, **wrong)
+
+
+def test_more_trained_scales_than_the_images_have_are_rejected(config):
+    with pytest.raises(ConfigError, match="trained_scales is 6: the images have 1 to 5 scales"):
+        reinforce(replace(config, trained_scales=6), PROMPTS, SCHEDULE, {}, lambda _: [])

@@ -6,17 +6,16 @@ import numpy as np
 import torch
 
 from nextscale.infra.sequence.layout import Image, Text, Vocabulary, layout
-from nextscale.infra.sequence.schedules import SCHEDULES
 from nextscale.trainer.config import ModelConfig
 from nextscale.trainer.rope import positions_3d, rotary, rotate, sinusoid
+from tests.schedules import SQUARE_ROW, first_scales
 
 SIX = ModelConfig(spatial_range=6.0)
-SQUARE = next(s.index for s in SCHEDULES if s.ratio == 1)
 
 
 def _sequence():
-    codes = np.zeros(SCHEDULES[SQUARE].num_codes(3), np.int32)
-    image = Image(SQUARE, 3, codes, codes)
+    codes = np.zeros(first_scales(SQUARE_ROW, 3).num_codes, np.int32)
+    image = Image(first_scales(SQUARE_ROW, 3), codes, codes)
     return layout([[Text(np.arange(4)), image, Text(np.arange(2))]], Vocabulary(9, 9))
 
 
@@ -43,9 +42,9 @@ def test_follow_text_moves_the_image_with_its_boi():
 
 
 def test_text_after_an_image_starts_past_its_largest_coordinate():
-    wide = SCHEDULES[38]
-    codes = np.zeros(wide.num_codes(4), np.int32)
-    image = Image(wide.index, 4, codes, codes)
+    wide = first_scales(38, 4)
+    codes = np.zeros(wide.num_codes, np.int32)
+    image = Image(wide, codes, codes)
     documents = [[Text(np.arange(2)), image, Text(np.arange(1)), image], [Text(np.arange(3))]]
     sequence = layout(documents, Vocabulary(9, 9))
     text = np.flatnonzero(sequence.scale == 0)

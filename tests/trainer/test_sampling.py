@@ -7,18 +7,20 @@ import pytest
 import torch
 
 from nextscale.infra.sequence.layout import Image, Text, layout
-from nextscale.infra.sequence.schedules import SCHEDULES
 from nextscale.trainer.batch import pack_tensors
 from nextscale.trainer.model import Decoder
 from nextscale.trainer.sampling import Sampling, draw, sample_images, sample_texts
+from tests.schedules import first_scales
 
 PROMPT = [Text(np.array([3, 1, 4, 1, 5]))]
 GREEDY = Sampling(temperature=0, guidance=1)
 
 
 def _image(schedule, num_scales, role, seed):
-    codes = np.random.default_rng(seed).integers(0, 40, SCHEDULES[schedule].num_codes(num_scales))
-    return Image(schedule, num_scales, codes, codes, role)
+    codes = np.random.default_rng(seed).integers(
+        0, 40, first_scales(schedule, num_scales).num_codes
+    )
+    return Image(first_scales(schedule, num_scales), codes, codes, role)
 
 
 # A document with two images before the one that is sampled: one that it wrote, one that it was
@@ -29,9 +31,9 @@ STORY = [
 ]  # fmt: skip
 
 
-def whole_logits(model, prompt, schedule, codes, num_scales):
+def whole_logits(model, prompt, schedule, codes):
     """[N, num_codes] of the positions that predict the image's codes, in one forward pass."""
-    image = Image(schedule, num_scales, codes, codes)
+    image = Image(schedule, codes, codes)
     sequence = layout([[*prompt, image]], model.vocabulary)
     with torch.inference_mode():
         logits = model.logits(pack_tensors(sequence, model.config, 0.9))
@@ -40,7 +42,7 @@ def whole_logits(model, prompt, schedule, codes, num_scales):
 
 
 @pytest.mark.parametrize(
-    ("schedule", "choices", "guidance"),
+    ("row", "choices", "guidance"),
     [
         (0, {}, 1.0),
         (20, {"image_positions": "follow_text"}, 3.0),
@@ -49,21 +51,22 @@ def whole_logits(model, prompt, schedule, codes, num_scales):
     ],
 )
 def test_cached_logits_are_those_of_a_whole_forward_pass(
-    model, cached_logits, schedule, choices, guidance
+    model, cached_logits, row, choices, guidance
 ):
+    schedule = first_scales(row, 6)
     """Codes are sampled, so that later scales also read codes that are not the likeliest."""
     torch.manual_seed(0)
     of = Decoder(replace(model.config, **choices), model.vocabulary, code_dim=6).eval()
     prompts = [STORY, PROMPT]  # of different lengths
     sampled = sample_images(
-        of, prompts, schedule, 6, Sampling(temperature=1, guidance=guidance, seed=3)
+        of, prompts, schedule, Sampling(temperature=1, guidance=guidance, seed=3)
     )
-    assert sampled.shape == (2, SCHEDULES[schedule].num_codes(6))
+    assert sampled.shape == (2, schedule.num_codes)
     for number, (prompt, codes) in enumerate(zip(prompts, sampled, strict=True)):
-        expected = whole_logits(of, prompt, schedule, codes, 6)
+        expected = whole_logits(of, prompt, schedule, codes)
         if guidance != 1:
             images = [segment for segment in prompt if isinstance(segment, Image)]
-            without = whole_logits(of, images, schedule, codes, 6)
+            without = whole_logits(of, images, schedule, codes)
             expected = without + guidance * (expected - without)
         found = torch.cat(cached_logits[number::2])
         torch.testing.assert_close(found, expected, atol=2e-4, rtol=1e-4)
@@ -100,32 +103,36 @@ def test_a_restricted_model_only_writes_its_own_ids_and_stops(model):
 
 
 def test_greedy_codes_are_the_likeliest_of_a_whole_forward_pass(model):
-    codes = sample_images(model, [STORY], 20, 6, GREEDY)[0]
+    schedule = first_scales(20, 6)
+    codes = sample_images(model, [STORY], schedule, GREEDY)[0]
     assert len(set(codes.tolist())) > 3
-    assert codes.tolist() == whole_logits(model, STORY, 20, codes, 6).argmax(dim=1).tolist()
+    assert codes.tolist() == whole_logits(model, STORY, schedule, codes).argmax(dim=1).tolist()
 
 
 def test_guidance_moves_the_codes_and_needs_a_prompt(model, cached_logits):
     guided = Sampling(temperature=0, guidance=(1, 1, 3.0))
-    codes = sample_images(model, [PROMPT], 20, 4, guided)[0]
-    plain = sample_images(model, [PROMPT], 20, 4, GREEDY)[0]
+    codes = sample_images(model, [PROMPT], first_scales(20, 4), guided)[0]
+    plain = sample_images(model, [PROMPT], first_scales(20, 4), GREEDY)[0]
     assert codes.tolist() != plain.tolist()
     assert all(torch.equal(cached_logits[i], cached_logits[4 + i]) for i in (0, 1))
-    expected, without = (whole_logits(model, text, 20, codes, 4) for text in (PROMPT, []))
-    found, start = torch.cat(cached_logits[2:4]), SCHEDULES[20].code_ends[1]
+    expected, without = (
+        whole_logits(model, text, first_scales(20, 4), codes) for text in (PROMPT, [])
+    )
+    found, start = torch.cat(cached_logits[2:4]), first_scales(20, 4).code_ends[1]
     expected = (without + 3 * (expected - without))[start:]
     torch.testing.assert_close(found, expected, atol=2e-4, rtol=1e-4)
-    alone = sample_images(model, [[]], 20, 4, GREEDY)[0]
+    alone = sample_images(model, [[]], first_scales(20, 4), GREEDY)[0]
     assert alone.tolist() == without_guidance(model).tolist()
 
 
 def without_guidance(model):
-    return sample_images(model, [[]], 20, 4, Sampling(temperature=0, guidance=3.0))[0]
+    return sample_images(model, [[]], first_scales(20, 4), Sampling(temperature=0, guidance=3.0))[0]
 
 
 def test_a_seed_gives_one_image_and_another_seed_another(model):
     first, again, other = (
-        sample_images(model, [PROMPT], 7, 5, Sampling(seed=seed))[0].tolist() for seed in (1, 1, 2)
+        sample_images(model, [PROMPT], first_scales(7, 5), Sampling(seed=seed))[0].tolist()
+        for seed in (1, 1, 2)
     )
     assert first == again != other
 

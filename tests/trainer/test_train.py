@@ -13,6 +13,7 @@ import pytest
 import torch
 
 from nextscale.infra.errors import ConfigError, PackError
+from nextscale.infra.networks.codebook import Codebook
 from nextscale.infra.sequence.layout import Text
 from nextscale.packing.cost import Coefficients
 from nextscale.packing.members import Document
@@ -235,7 +236,7 @@ def test_muon_and_the_codebook_head_learn_and_resume(
     with pytest.raises(ConfigError, match="head is `codebook`, but"):
         train(config)
     vectors = standardised(torch.randn(NUM_CODES, 6))
-    codebook.write(Path(config.packs) / CODEBOOK, vectors, "tokenizer-a")
+    codebook.write(Path(config.packs) / CODEBOOK, Codebook(vectors), "tokenizer-a")
     train(replace(config, steps=2))
     resumed = weights_of(train(config).checkpoint)
     whole = weights_of(train(replace(config, output=str(tmp_path / "whole"))).checkpoint)
@@ -252,30 +253,30 @@ def test_muon_and_the_codebook_head_learn_and_resume(
 def test_starts_from_the_tokenizers_codebook(config, tmp_path, weights_of):
     path = tmp_path / "codebook.safetensors"
     vectors = standardised(torch.randn(NUM_CODES, 6))
-    codebook.write(path, 3 * vectors + 1, "tokenizer-a")
+    codebook.write(path, Codebook(3 * vectors + 1), "tokenizer-a")
     result = train(replace(config, steps=1, learning_rate=1e-12, codebook=str(path)))
     torch.testing.assert_close(weights_of(result.checkpoint)["vision.codebook"], vectors)
 
 
 def test_the_codebook_next_to_the_packs_is_the_default(config, tmp_path, weights_of):
     default, other = map(standardised, torch.randn(2, NUM_CODES, 6))
-    codebook.write(Path(config.packs) / CODEBOOK, default, "tokenizer-a")
+    codebook.write(Path(config.packs) / CODEBOOK, Codebook(default), "tokenizer-a")
     still = replace(config, steps=1, learning_rate=1e-12)
     stored = weights_of(train(still).checkpoint)["vision.codebook"]
     torch.testing.assert_close(stored, default)
-    codebook.write(tmp_path / "other.safetensors", other, "tokenizer-a")
+    codebook.write(tmp_path / "other.safetensors", Codebook(other), "tokenizer-a")
     named = replace(
         still, codebook=str(tmp_path / "other.safetensors"), output=config.output + "-2"
     )
     torch.testing.assert_close(weights_of(train(named).checkpoint)["vision.codebook"], other)
-    codebook.write(Path(config.packs) / CODEBOOK, default, "tokenizer-b")
+    codebook.write(Path(config.packs) / CODEBOOK, Codebook(default), "tokenizer-b")
     with pytest.raises(ConfigError, match=r"of tokenizer tokenizer-b, the packs .* tokenizer-a"):
         train(replace(config, output=config.output + "-3"))
 
 
 def test_a_codebook_of_another_tokenizer_is_rejected(config, tmp_path):
     path = tmp_path / "codebook.safetensors"
-    codebook.write(path, torch.randn(NUM_CODES, 6), "tokenizer-b")
+    codebook.write(path, Codebook(torch.randn(NUM_CODES, 6)), "tokenizer-b")
     with pytest.raises(ConfigError, match=r"of tokenizer tokenizer-b, the packs .* tokenizer-a"):
         train(replace(config, codebook=str(path)))
     assert not Path(config.output).exists()

@@ -6,8 +6,9 @@ import torch
 from torch.nn import functional as F
 
 from nextscale.infra.sequence.layout import Image, Text, Vocabulary, layout
-from nextscale.infra.sequence.schedules import SCHEDULES
+from nextscale.infra.sequence.paper_schedules import ROWS
 from nextscale.trainer.vision_inputs import sequence_taps
+from tests.schedules import first_scales
 
 GENERATOR = np.random.default_rng(0)
 
@@ -18,10 +19,11 @@ def _interpolate(cells: torch.Tensor, source: tuple[int, int], target: tuple[int
     return up.flatten(2)[0].T
 
 
-@pytest.mark.parametrize("schedule", SCHEDULES, ids=lambda schedule: f"row{schedule.index}")
-def test_taps_equal_interpolate_on_every_transition(schedule):
-    codes = np.arange(schedule.num_codes(18))  # each cell has its own code
-    sequence = layout([[Image(schedule.index, 18, codes, codes)]], Vocabulary(len(codes), 10))
+@pytest.mark.parametrize("row", ROWS)
+def test_taps_equal_interpolate_on_every_transition(row):
+    schedule = row.at(1024)
+    codes = np.arange(schedule.num_codes)  # each cell has its own code
+    sequence = layout([[Image(schedule, codes, codes)]], Vocabulary(len(codes), 10))
     index, weight = map(torch.from_numpy, sequence_taps(sequence))
     # In float32, the rounding errors of interpolate itself can exceed the tolerance.
     cells = torch.randn(len(codes), 3, dtype=torch.float64)
@@ -32,20 +34,21 @@ def test_taps_equal_interpolate_on_every_transition(schedule):
 
 
 def _image(schedule: int, num_scales: int, role: str) -> Image:
-    codes = GENERATOR.integers(0, 50, (2, SCHEDULES[schedule].num_codes(num_scales)))
-    return Image(schedule, num_scales, codes[0], codes[1], role)
+    codes = GENERATOR.integers(0, 50, (2, first_scales(schedule, num_scales).num_codes))
+    return Image(first_scales(schedule, num_scales), codes[0], codes[1], role)
 
 
 def test_pack_inputs_are_the_previous_scales_upsampled_and_condition_images_their_own_codes():
     target, condition = _image(3, 6, "target"), _image(20, 5, "condition")
     other = _image(5, 4, "target")
     sequence = layout([[target], [condition, other]], Vocabulary(50, 10))
-    codes, weights = sequence_taps(sequence)
+    index, weights = sequence_taps(sequence)
+    codes = sequence.input_codes[index]
     table = torch.randn(50, 4)
     inputs = (table[torch.from_numpy(codes)] * torch.from_numpy(weights)[..., None]).sum(1)
 
     def upsample(image: Image) -> list[torch.Tensor]:
-        grids = SCHEDULES[image.schedule].grids[: image.num_scales]
+        grids = image.schedule.grids
         cells = table[torch.from_numpy(image.input_codes).long()]
         scales = cells.split([height * width for height, width in grids])
         return [_interpolate(scales[i], *grids[i : i + 2]) for i in range(len(grids) - 1)]
@@ -57,16 +60,18 @@ def test_pack_inputs_are_the_previous_scales_upsampled_and_condition_images_thei
 
 
 def test_a_pack_without_images_has_no_taps():
-    codes, weights = sequence_taps(layout([[Text(np.arange(5))]], Vocabulary(50, 10)))
-    assert codes.shape == weights.shape == (0, 16)
+    index, weights = sequence_taps(layout([[Text(np.arange(5))]], Vocabulary(50, 10)))
+    assert index.shape == weights.shape == (0, 16)
 
 
 def test_accumulated_inputs_are_the_sum_of_all_scales_that_a_position_may_read():
     images = [_image(3, 6, "target"), _image(20, 4, "condition")]
-    codes, weights = sequence_taps(layout([images], Vocabulary(50, 10)), accumulated=True)
+    sequence = layout([images], Vocabulary(50, 10))
+    index, weights = sequence_taps(sequence, accumulated=True)
+    codes = sequence.input_codes[index]
     table, expected = torch.randn(50, 4), []
     for image in images:
-        grids = SCHEDULES[image.schedule].grids[: image.num_scales]
+        grids = image.schedule.grids
         scales = table[image.input_codes.tolist()].split([h * w for h, w in grids])
         for last, grid in enumerate(grids[image.role == "target" :]):
             expected.append(sum(_interpolate(scales[s], grids[s], grid) for s in range(last + 1)))

@@ -23,11 +23,14 @@ from torch import Tensor, nn
 from nextscale.infra import config
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import Pixels
+from nextscale.infra.sequence.paper_schedules import PAPER
 from nextscale.infra.sequence.schedules import PIXELS_PER_CELL, Grid, Schedule
 from nextscale.tokenize_offline import checkpoint
 from nextscale.tokenize_offline.codes import to_pixels
 from nextscale.tokenize_offline.diffusion.networks import SmallUnet, StableDiffusion3
 from nextscale.tokenize_offline.model.tokenizer import Tokenizer
+from nextscale.tokenize_offline.protocol import VisualTokenizer, tokenizer_name
+from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
 
 _WEIGHTS, _SETTINGS = "decoder.safetensors", "decoder.json"
 
@@ -128,7 +131,6 @@ class DiffusionDecoder(nn.Module):
         self,
         codes: NDArray[np.integer],
         schedule: Schedule,
-        num_scales: int,
         caption: str = "",
         steps: int = 8,
         seed: int = 0,
@@ -138,10 +140,10 @@ class DiffusionDecoder(nn.Module):
 
         device = self.tokenizer.device
         indices = torch.from_numpy(codes.astype(np.int64))[None].to(device)
-        condition = self.read(indices, schedule.grids[:num_scales])
+        condition = self.read(indices, schedule.grids)
         height, width = (
             side * self.factor // self.network.pixels_per_latent
-            for side in schedule.image_size(num_scales)
+            for side in PAPER.image_size(schedule)
         )
         generator = torch.Generator().manual_seed(seed)
         shape = (1, self.network.latent_channels, height, width)
@@ -154,6 +156,16 @@ class DiffusionDecoder(nn.Module):
             velocity = self.velocity(latents, timestep[None] / 1000, condition, [caption])
             latents = scheduler.step(velocity, timestep, latents).prev_sample
         return to_pixels(self.network.decode(latents))[0]
+
+
+def own_weights(tokenizer: VisualTokenizer) -> str:
+    """Return the path of one of our tokenizers. Raises ConfigError for others."""
+    if not isinstance(tokenizer, Nextscale):
+        raise ConfigError(
+            f"the tokenizer is {tokenizer_name(tokenizer)}, but a diffusion decoder reads the "
+            "semantic branch of the tokenizer `nextscale`: use the tokenizer's own decoder"
+        )
+    return tokenizer.weights
 
 
 def save(decoder: DiffusionDecoder, folder: Path, tokenizer: str) -> None:

@@ -20,7 +20,8 @@ from torch import Tensor
 from nextscale.infra import config
 from nextscale.infra.config import check_range
 from nextscale.infra.image.pixels import Pixels
-from nextscale.infra.sequence.schedules import PIXELS_PER_CELL, SCHEDULES, Schedule
+from nextscale.infra.sequence.paper_schedules import ROWS
+from nextscale.infra.sequence.schedules import PIXELS_PER_CELL, Schedule
 from nextscale.infra.training.checkpoint import lock_folder
 from nextscale.infra.training.distributed import Ranks, join_ranks, num_processes
 from nextscale.tokenize_offline import checkpoint
@@ -100,7 +101,6 @@ class TrainingImage(NamedTuple):
     """An image and its codes."""
 
     schedule: Schedule
-    num_scales: int
     codes: NDArray[np.integer]  # [N]
     rgb: Pixels  # [H, W, 3] of one or two times the size of the codes
     caption: str
@@ -169,10 +169,10 @@ class DecoderTask:
         for i, rng in enumerate(rngs):
             is_new = i % self.recipe.parts_per_image == 0
             images.append(self.draw(rng, groups.rng("row group"), factor) if is_new else images[-1])
-        side = self._side(images[0].num_scales)
+        side = self._side(images[0].schedule.num_scales)
         corners, parts = [], []
         for image, rng in zip(images, rngs, strict=True):
-            height, width = image.schedule.grids[image.num_scales - 1]
+            height, width = image.schedule.grids[-1]
             top, left = (int(rng.integers(n - side + 1)) for n in (height, width))
             corners.append((top, left))
             scale = PIXELS_PER_CELL * factor
@@ -182,7 +182,7 @@ class DecoderTask:
 
     def _side(self, num_scales: int) -> int:
         """Return the side of the parts in cells, at most of the smallest side of all schedules."""
-        largest = min(min(schedule.grids[num_scales - 1]) for schedule in SCHEDULES)
+        largest = min(min(row.grids[num_scales - 1]) for row in ROWS)
         return min(self.recipe.part_size // PIXELS_PER_CELL or largest, largest)
 
     def losses(self, stage: str, batch: DecoderBatch) -> dict[str, Tensor]:
@@ -216,9 +216,9 @@ class DecoderTask:
         for image, (top, left) in zip(batch.images, batch.corners, strict=True):
             if image is not previous:
                 codes = torch.from_numpy(image.codes.astype(np.int64))[None].to(self.ranks.device)
-                whole = self.decoder.read(codes, image.schedule.grids[: image.num_scales])
+                whole = self.decoder.read(codes, image.schedule.grids)
                 previous = image
-            bottom, right = (start + self._side(image.num_scales) for start in (top, left))
+            bottom, right = (start + self._side(image.schedule.num_scales) for start in (top, left))
             parts.append(
                 [
                     maps[:, :, scale * top : scale * bottom, scale * left : scale * right]

@@ -19,6 +19,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from nextscale.infra.networks.codebook import Codebook
 from nextscale.tokenize_offline.model.quantizer import Quantizer
 from nextscale.tokenize_offline.model.settings import TokenizerSettings
 from nextscale.tokenize_offline.model.vision_transformer import VisionTransformer
@@ -75,11 +76,25 @@ class Tokenizer(nn.Module):
         """Return the weights that `siglip2.initialise` sets; none in the small tokenizer."""
         return iter(()) if self.settings.siglip2 is None else self.semantic_encoder[0].parameters()
 
-    def features(self, pixels: Tensor) -> Tensor:
+    @property
+    def codebook(self) -> Codebook:
+        """The codebook. A trainer's embedding of a code consists of its vector and its search key.
+
+        The inputs of a model are linear in the former, and its logits in the latter.
+        """
+        codebook = self.quantizer.codebook
+        embeddings = torch.cat([codebook.vectors, self.quantizer.search_keys().T], dim=1)
+        return dataclasses.replace(codebook, embeddings=embeddings)
+
+    def nearest(self, rows: Tensor, scale: int, k: int) -> tuple[Tensor, Tensor]:
+        """See `Quantizer.nearest`."""
+        return self.quantizer.nearest(rows, scale, k)
+
+    def encode(self, pixels: Tensor) -> Tensor:
         """Encode pixels [B, 3, H, W] in [-1, 1] to [B, semantic + pixel channels, H/16, W/16]."""
         return torch.cat([self.semantic_encoder(pixels), self.pixel_encoder(pixels)], dim=1)
 
-    def decode_pixels(self, features: Tensor) -> Tensor:
+    def decode(self, features: Tensor) -> Tensor:
         """Reconstruct pixels [B, 3, H, W], about [-1, 1] but not clipped, from features."""
         return self.pixel_decoder(features)
 

@@ -18,7 +18,8 @@ import torch
 from torch import Tensor
 
 from nextscale.infra.schema import digest
-from nextscale.infra.sequence.schedules import NUM_SCALES, SCHEDULES, Grid
+from nextscale.infra.sequence.paper_schedules import ROWS
+from nextscale.infra.sequence.schedules import Grid
 from nextscale.tokenize_offline.codes import to_unit
 from nextscale.tokenize_offline.training.images import ImageDataset, draw_crop
 from nextscale.tokenize_offline.training.recipe import Learning
@@ -97,14 +98,13 @@ class StepDraws:
         of one large batch.
         """
         level = level or self.level()
-        schedule = SCHEDULES[int(self.rng("schedule").integers(len(SCHEDULES)))]
+        row = ROWS[int(self.rng("schedule").integers(len(ROWS)))]
         size = self.learning.images_at(level)
         numbers = range(part * size, (part + 1) * size)
         crops = [
-            draw_crop(images, self.rng("image", n), schedule, level, self.group_rng(n))
-            for n in numbers
+            draw_crop(images, self.rng("image", n), row, level, self.group_rng(n)) for n in numbers
         ]
-        grids = schedule.grids[: NUM_SCALES[level]]
+        grids = row.at(level).grids
         keep = self._keep(len(grids)) if dropout else None
         return Batch(to_unit(crops), grids, keep, self, numbers)
 

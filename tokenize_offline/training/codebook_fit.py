@@ -36,7 +36,7 @@ def fit_codebooks(
         statistics = _Statistics(quantizer, generator)
         error, size = 0.0, 0
         for features, grids in latents:
-            residual = quantizer.subtract_codes(features, grids, statistics.choose)
+            residual = quantizer.codebook.subtract_codes(features, grids, statistics.choose)
             error += float(residual.square().sum())
             size += residual.numel()
         errors.append(error / size)
@@ -61,7 +61,7 @@ def restart_unused_codes(
     unused = ~used.cpu()
     if unused.any():
         statistics = _Statistics(quantizer, generator)
-        quantizer.subtract_codes(*latents, statistics.choose)
+        quantizer.codebook.subtract_codes(*latents, statistics.choose)
         table = torch.cat([quantizer.semantic, quantizer.pixel], dim=1).cpu()
         _set_codes(quantizer, table, unused, torch.cat(statistics.samples), generator)
     return int(unused.sum())
@@ -118,7 +118,7 @@ def _start(quantizer: Quantizer, latents: Sequence[Latents], generator: torch.Ge
     quantizer.pixel.zero_()  # so that `measure` subtracts nothing
     statistics = _Statistics(quantizer, generator)
     for features, grids in latents:
-        quantizer.subtract_codes(features, grids, statistics.measure)
+        quantizer.codebook.subtract_codes(features, grids, statistics.measure)
     statistics.set_units()
     samples = [rows / quantizer.magnitude(scale).cpu() for scale, rows in statistics.unscaled]
     every = torch.ones(quantizer.num_codes, dtype=torch.bool)

@@ -13,10 +13,11 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from nextscale.infra.image.pixels import Pixels
-from nextscale.infra.sequence.schedules import NUM_SCALES, Grid
+from nextscale.infra.networks.codebook import exact_float32
+from nextscale.infra.sequence.paper_schedules import NUM_SCALES
+from nextscale.infra.sequence.schedules import Grid
 from nextscale.infra.training.distributed import Ranks
 from nextscale.tokenize_offline.codes import to_pixels, to_unit
-from nextscale.tokenize_offline.model.quantizer import exact_float32
 from nextscale.tokenize_offline.model.tokenizer import Tokenizer
 from nextscale.tokenize_offline.training.frechet import ImageFeatures
 from nextscale.tokenize_offline.training.images import NamedImage, resize_to_schedule
@@ -75,15 +76,15 @@ def evaluate(
         ).to(device)
     for image in images:
         schedule, rgb = resize_to_schedule(image, level)
-        grids = schedule.grids[:num_scales]
+        grids = schedule.grids
         pixels = to_unit([rgb]).to(device)
         with exact_float32(device):  # as in extraction
-            codes = tokenizer.quantizer.encode(tokenizer.features(pixels), grids)
+            codes = tokenizer.quantizer.encode(tokenizer.encode(pixels), grids)
         count_codes(counts, codes.cpu(), grids)
         errors = []
         for last_scale in range(num_scales - num_decoded + 1, num_scales + 1):
             quantized = tokenizer.quantizer.decode(codes, grids, last_scale)
-            drawn = to_pixels(tokenizer.decode_pixels(quantized))[0]
+            drawn = to_pixels(tokenizer.decode(quantized))[0]
             errors.append(mse(rgb, drawn))
         cosine = math.nan
         if teacher is not None:

@@ -21,7 +21,8 @@ from nextscale.infra import schema
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image import pixels
 from nextscale.infra.image.pixels import DecodeError, Pixels
-from nextscale.infra.sequence.schedules import Schedule, nearest
+from nextscale.infra.sequence.paper_schedules import PAPER, Row
+from nextscale.infra.sequence.schedules import Schedule
 from nextscale.tokenize_offline.training import oversampling
 from nextscale.tokenize_offline.training.decoded_images import DecodedImages
 from nextscale.tokenize_offline.training.image_sources import (
@@ -195,16 +196,16 @@ def split(
 def draw_crop(
     images: ImageDataset,
     rng: np.random.Generator,
-    schedule: Schedule,
+    row: Row,
     level: int,
     group_rng: np.random.Generator | None = None,
 ) -> Pixels:
-    """Return a random crop of a random image, with the size of ``schedule`` at ``level``.
+    """Return a random crop of a random image, with the size of a ``row`` of schedules at ``level``.
 
     Above level 256, small images are avoided, because extraction never upsamples. At level 256, few
     images are too small. See `ImageDataset.draw` for ``group_rng``.
     """
-    size = schedule.image_size(level)
+    size = row.image_size(level)
     image = images.draw(rng, size if level > 256 else None, group_rng)
     return random_crop(image, size, rng)
 
@@ -227,5 +228,5 @@ def random_crop(image: NamedImage, size: tuple[int, int], rng: np.random.Generat
 
 def resize_to_schedule(image: NamedImage, level: int) -> tuple[Schedule, Pixels]:
     """Return the nearest schedule, and the whole image at ``level`` as in extraction."""
-    schedule = nearest(*image.rgb.shape[:2])
-    return schedule, pixels.resize_crop(image.rgb, *schedule.image_size(level))[0]
+    schedule = PAPER.nearest(image.rgb.shape[0], image.rgb.shape[1], level)
+    return schedule, pixels.resize_crop(image.rgb, *PAPER.image_size(schedule))[0]

@@ -9,7 +9,7 @@ from typing import Any
 from nextscale.infra import config
 from nextscale.infra.config import check_range
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.sequence.schedules import PAPER_LEVELS
+from nextscale.infra.sequence.paper_schedules import PAPER_LEVELS
 from nextscale.infra.training.distributed import check_device, num_processes
 from nextscale.tokenize_offline.model.settings import TokenizerSettings
 from nextscale.tokenize_offline.training.images import ImageDataset

@@ -11,9 +11,9 @@ import torch
 from PIL import Image, ImageDraw, ImageFont
 
 from nextscale.infra.image.pixels import Pixels
-from nextscale.infra.sequence.schedules import NUM_SCALES
+from nextscale.infra.networks.codebook import exact_float32
+from nextscale.infra.sequence.paper_schedules import NUM_SCALES
 from nextscale.tokenize_offline.codes import to_pixels, to_unit
-from nextscale.tokenize_offline.model.quantizer import exact_float32
 from nextscale.tokenize_offline.model.tokenizer import Tokenizer
 from nextscale.tokenize_offline.training.evaluation import mse, psnr_db
 from nextscale.tokenize_offline.training.images import NamedImage, resize_to_schedule
@@ -51,16 +51,16 @@ def write_sample_grid(
 def _reconstruct(tokenizer: Tokenizer, image: NamedImage, level: int) -> list[tuple[str, Pixels]]:
     schedule, rgb = resize_to_schedule(image, level)
     num_scales = NUM_SCALES[level]
-    grids = schedule.grids[:num_scales]
+    grids = schedule.grids
     with exact_float32(tokenizer.device):
         pixels = to_unit([rgb]).to(tokenizer.device)
-        codes = tokenizer.quantizer.encode(tokenizer.features(pixels), grids)
+        codes = tokenizer.quantizer.encode(tokenizer.encode(pixels), grids)
     # Pillow's default font supports Latin letters only.
     name = image.name.rpartition("/")[2].encode("ascii", "replace").decode()
     cells = [(f"{name[-32:]}, {rgb.shape[1]} x {rgb.shape[0]}", rgb)]
     for count in (num_scales // 4, num_scales // 2, 3 * num_scales // 4, num_scales):
         features = tokenizer.quantizer.decode(codes, grids, count)
-        drawn = to_pixels(tokenizer.decode_pixels(features))[0]
+        drawn = to_pixels(tokenizer.decode(features))[0]
         psnr = psnr_db(mse(rgb, drawn))
         cells.append((f"{count} of {num_scales} scales: {psnr:.2f} dB", drawn))
     error = np.abs(rgb.astype(np.int16) - drawn).mean(axis=2, keepdims=True)

@@ -22,9 +22,10 @@ from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import (
     apply_activation_checkpointing,
 )
 
-from nextscale.infra.sequence.schedules import MAX_SCALES, PAPER_LEVELS
+from nextscale.infra.networks.codebook import exact_float32
+from nextscale.infra.sequence.paper_schedules import PAPER_LEVELS
+from nextscale.infra.sequence.schedules import MAX_SCALES
 from nextscale.infra.training.distributed import Ranks
-from nextscale.tokenize_offline.model.quantizer import exact_float32
 from nextscale.tokenize_offline.model.tokenizer import Tokenizer, double_decoder
 from nextscale.tokenize_offline.training import codebook_fit
 from nextscale.tokenize_offline.training.batches import Batch, StepDraws, prefetch
@@ -112,7 +113,7 @@ class Stages:
     @torch.no_grad()
     def latents(self, batch: Batch) -> codebook_fit.Latents:
         """Return the features of the images of all ranks."""
-        return self.ranks.gather(self.tokenizer.features(batch.pixels).float()), batch.grids
+        return self.ranks.gather(self.tokenizer.encode(batch.pixels).float()), batch.grids
 
     def double_decoder(self) -> None:
         """Double the blocks of the pixel decoder for the last stage."""
@@ -138,19 +139,19 @@ class Stages:
     def _branches(self, batch: Batch) -> dict[str, Tensor]:
         settings, noise = self.tokenizer.settings, self.learning.feature_noise
         with self._autocast():
-            features = self.tokenizer.features(batch.pixels).float()
+            features = self.tokenizer.encode(batch.pixels).float()
             semantic, pixel = features.tensor_split([settings.semantic_dim], dim=1)
             energy = self._energy_loss(semantic) + self._energy_loss(pixel)
             noisy = features + noise * batch.noise(features.shape[1])
             semantic, pixel = noisy.tensor_split([settings.semantic_dim], dim=1)
-            drawn = self.tokenizer.decode_pixels(torch.cat([semantic.detach(), pixel], dim=1))
+            drawn = self.tokenizer.decode(torch.cat([semantic.detach(), pixel], dim=1))
             predicted = self.tokenizer.decode_semantics(noisy)
         return self._reconstruction(batch, drawn, predicted) | {"energy": 0.1 * energy}
 
     def _joint(self, batch: Batch) -> dict[str, Tensor]:
         learning, tokenizer = self.learning, self.tokenizer
         with self._autocast():
-            features = tokenizer.features(batch.pixels)
+            features = tokenizer.encode(batch.pixels)
         quantized = tokenizer.quantizer(features, batch.grids, batch.keep)
         losses = self._decoded(batch, quantized.features)
         losses["codebook"] = learning.codebook_weight * quantized.codebook_loss
@@ -162,7 +163,7 @@ class Stages:
         tokenizer = self.tokenizer
         with torch.no_grad(), exact_float32(self.ranks.device):
             # Under autocast, the codes would differ from those of extraction.
-            codes = tokenizer.quantizer.encode(tokenizer.features(batch.pixels), batch.grids)
+            codes = tokenizer.quantizer.encode(tokenizer.encode(batch.pixels), batch.grids)
             features = tokenizer.quantizer.decode(codes, batch.grids)
         self._count(codes, batch)
         return self._decoded(batch, features)
@@ -170,7 +171,7 @@ class Stages:
     def _decoded(self, batch: Batch, features: Tensor) -> dict[str, Tensor]:
         """Return the losses of both decoders, from quantized features."""
         with self._autocast():
-            drawn = self.tokenizer.decode_pixels(features)
+            drawn = self.tokenizer.decode(features)
             predicted = self.tokenizer.decode_semantics(features)
         losses = self._reconstruction(batch, drawn, predicted)
         drawn, reconstruction = drawn.float(), losses["reconstruction"]

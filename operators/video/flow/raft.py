@@ -12,8 +12,9 @@ from torch import nn
 from torch.hub import load_state_dict_from_url
 
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.networks.downloads import hash_file
 from nextscale.infra.networks.weight_files import read_weights
-from nextscale.operators.models.model_files import RAFT_SMALL, hash_file
+from nextscale.operators.models.model_files import RAFT_SMALL
 
 DOWNLOAD = "torchvision"
 

@@ -17,9 +17,8 @@ from nextscale.infra.sequence.layout import (
     count,
     layout,
 )
-from nextscale.infra.sequence.schedules import SCHEDULES
+from tests.schedules import SQUARE_ROW, first_scales
 
-SQUARE = 20
 VOCABULARY = Vocabulary(num_codes=50, text_size=100)
 BOI, EOI, CODE = 100, 101, 102
 
@@ -34,9 +33,9 @@ def texts(draw: st.DrawFn) -> Text:
 def images(draw: st.DrawFn) -> Image:
     schedule, num_scales = draw(st.integers(0, 40)), draw(st.integers(1, 5))
     rng = np.random.default_rng(draw(st.integers(0, 1_000)))
-    codes = rng.integers(0, 50, (2, SCHEDULES[schedule].num_codes(num_scales)))
+    codes = rng.integers(0, 50, (2, first_scales(schedule, num_scales).num_codes))
     role = draw(st.sampled_from(["target", "condition"]))
-    return Image(schedule, num_scales, codes[0], codes[1], role, draw(st.booleans()))  # type: ignore[arg-type]
+    return Image(first_scales(schedule, num_scales), codes[0], codes[1], role, draw(st.booleans()))  # type: ignore[arg-type]
 
 
 documents = st.lists(st.one_of(texts(), images()), min_size=1, max_size=5).filter(
@@ -79,7 +78,7 @@ def read_slowly(pack: list[list[Segment]]) -> list[Position]:
             codes = iter(segment.target_codes.tolist())
             if loss:
                 out[-1].target, out[-1].target_scale = CODE + next(codes), 1
-            grids = SCHEDULES[segment.schedule].grids[: segment.num_scales]
+            grids = segment.schedule.grids
             for s, (h, w) in enumerate(grids, 1):
                 if s == 1 and segment.role == "target":
                     continue
@@ -141,7 +140,7 @@ def test_a_document_does_not_depend_on_its_neighbours(
 
 def test_a_small_document_in_full() -> None:
     """Text, an image of 1 x 1 and 2 x 2, text: the layout as one would draw it."""
-    image = Image(SQUARE, 2, [10, 11, 12, 13, 14], [20, 21, 22, 23, 24])  # type: ignore[arg-type]
+    image = Image(first_scales(SQUARE_ROW, 2), [10, 11, 12, 13, 14], [20, 21, 22, 23, 24])  # type: ignore[arg-type]
     document: list[Segment] = [Text([1, 2], loss=False), image, Text([3])]  # type: ignore[arg-type]
     sequence = layout([document], VOCABULARY)
     assert sequence.token_ids.tolist() == [1, 2, BOI, -1, -1, -1, -1, EOI, 3]
@@ -153,13 +152,13 @@ def test_a_small_document_in_full() -> None:
     assert sequence.num_scales.tolist() == [0, 0, 2, 2, 2, 2, 2, 0, 0]
     assert sequence.image.tolist() == [-1, -1, 0, 0, 0, 0, 0, 0, -1]
     assert sequence.input_codes.tolist() == [10, 11, 12, 13, 14]
-    assert sequence.images == ((0, SQUARE, 2, "target", True, 2, 8, 0),)
+    assert sequence.images == ((0, image.schedule, "target", True, 2, 8, 0),)
 
 
 def test_the_last_code_of_the_largest_codebook_is_the_last_int32() -> None:
     largest = Vocabulary(2**31 - 102, 100)
     codes = np.full(5, largest.num_codes - 1, np.int32)
-    sequence = layout([[Image(SQUARE, 2, codes, codes)]], largest)
+    sequence = layout([[Image(first_scales(SQUARE_ROW, 2), codes, codes)]], largest)
     assert sequence.targets.max() == 2**31 - 1
     assert sequence.counts.num_loss == 5
 
@@ -171,7 +170,9 @@ def test_an_empty_pack_is_an_empty_sequence() -> None:
 def test_errors_name_the_value() -> None:
     codes = np.zeros(5, np.int32)
     with pytest.raises(ValueError, match="input codes are between 0 and 50"):
-        layout([[Image(SQUARE, 2, np.array([0, 0, 0, 0, 50]), codes)]], VOCABULARY)
+        layout(
+            [[Image(first_scales(SQUARE_ROW, 2), np.array([0, 0, 0, 0, 50]), codes)]], VOCABULARY
+        )
     with pytest.raises(ValueError, match="text ids are between 100 and 100"):
         layout([[Text(np.array([100]))]], VOCABULARY)  # <boi> is not text
     with pytest.raises(ValueError, match="document 1"):

@@ -1,66 +1,88 @@
-"""Properties of Table 14, and matching an image to a schedule."""
-
-import math
+"""The grids of an image, their text, and the choice of a tokenizer's schedule for an image."""
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from nextscale.infra.sequence.schedules import NUM_SCALES, SCHEDULES, nearest, num_scales
+from nextscale.infra.errors import ConfigError
+from nextscale.infra.sequence.schedules import (
+    MAX_SCALES,
+    MAX_SIDE,
+    Grid,
+    Schedule,
+    Schedules,
+    parse_schedule,
+    square,
+)
 
-SQUARE = next(s for s in SCHEDULES if s.ratio == 1)
-
-
-def test_the_table_has_41_distinct_rows_of_18_scales() -> None:
-    assert [s.index for s in SCHEDULES] == list(range(41))
-    assert len({s.grids for s in SCHEDULES}) == len({s.ratio for s in SCHEDULES}) == 41
-    assert all(len(s.grids) == 18 and s.grids[0] == (1, 1) for s in SCHEDULES)
-
-
-def test_sides_never_decrease_and_level_grids_are_multiples() -> None:
-    for schedule in SCHEDULES:
-        for (h1, w1), (h2, w2) in zip(schedule.grids, schedule.grids[1:], strict=False):
-            assert h2 >= h1
-            assert w2 >= w1
-        h12, w12 = schedule.grids[11]
-        assert schedule.grids[15] == (2 * h12, 2 * w12)
-        assert schedule.grids[17] == (4 * h12, 4 * w12)
+WIDE, TALL = parse_schedule("1x1 1x2 2x4"), parse_schedule("1x1 2x1 4x2")
+SCHEDULES = Schedules({48: (WIDE, square(1, 3), TALL), 96: (square(1, 2, 6),)})
+sides = st.integers(1, MAX_SIDE)
 
 
-def test_the_table_is_closed_under_transposition() -> None:
-    grids = {s.grids for s in SCHEDULES}
-    assert {tuple((w, h) for h, w in g) for g in grids} == grids
+def test_counts_and_first_scales() -> None:
+    schedule = Schedule(((1, 1), (2, 2), (3, 4)))
+    assert (schedule.num_scales, schedule.num_codes, schedule.code_ends) == (3, 17, (1, 5, 17))
+    assert str(schedule) == "1x1 2x2 3x4"
+    assert schedule.first(2) == square(1, 2)
+
+
+@given(st.lists(st.tuples(sides, sides), max_size=MAX_SCALES - 1))
+def test_a_schedule_is_read_from_its_text(grids: list[Grid]) -> None:
+    schedule = Schedule(((1, 1), *grids))
+    assert parse_schedule(str(schedule)) == schedule
+    assert hash(parse_schedule(str(schedule))) == hash(schedule)
 
 
 @pytest.mark.parametrize(
-    ("level", "square", "fewest", "most"),
-    [(256, 900, 815, 905), (512, 3_684, 3_318, 3_689), (1024, 10_084, 9_093, 10_089)],
+    ("text", "message"),
+    [
+        (None, "schedule is None: expected grids"),
+        ("", "schedule is '': expected grids"),
+        ("20", "schedule is '20'"),
+        ("1x1  2x2", "expected grids"),
+        ("1x1 2x2\n", "expected grids"),
+        ("1x1 -2x2", "expected grids"),
+        ("2x2 3x3", "must start with 1x1"),
+        ("1x1 0x2", "use sides of 1 to 1024"),
+        ("1x1 2x1025", "use sides of 1 to 1024"),
+        (" ".join(["1x1"] * 19), "has 19 grids: use 1 to 18"),
+    ],
 )
-def test_code_counts(level: int, square: int, fewest: int, most: int) -> None:
-    counts = [s.num_codes(level) for s in SCHEDULES]
-    assert SQUARE.num_codes(level) == square
-    assert (min(counts), max(counts)) == (fewest, most)
-    assert SQUARE.num_codes(NUM_SCALES[level]) == square
-    assert SQUARE.image_size(level) == (level, level)
+def test_invalid_texts_are_rejected(text: str | None, message: str) -> None:
+    with pytest.raises(ValueError, match=message):
+        parse_schedule(text)
 
 
-def test_every_schedule_is_nearest_to_itself() -> None:
-    for schedule in SCHEDULES:
-        assert nearest(*schedule.grids[-1]) is schedule
-        assert nearest(*schedule.image_size(256)) is schedule
+def test_a_schedule_needs_a_grid() -> None:
+    with pytest.raises(ValueError, match="has 0 grids"):
+        Schedule(())
 
 
-@given(st.integers(1, 5_000), st.integers(1, 5_000))
-def test_nearest_minimises_the_log_distance(height: int, width: int) -> None:
-    def distance(ratio: float) -> float:
-        return abs(math.log(height / width) - math.log(ratio))
+def test_sizes_are_the_last_grids_in_pixels() -> None:
+    assert SCHEDULES.sizes(48) == ((32, 64), (48, 48), (64, 32))
+    assert Schedules({24: (WIDE,)}, pixels_per_cell=8).image_size(WIDE) == (16, 32)
+    assert SCHEDULES.level_of_size == {(32, 64): 48, (48, 48): 48, (64, 32): 48, (96, 96): 96}
+    assert Schedules({64: (WIDE,), 32: (WIDE,)}).level_of_size == {(32, 64): 64}
 
-    found = distance(float(nearest(height, width).ratio))
-    assert found == pytest.approx(min(distance(float(s.ratio)) for s in SCHEDULES))
+
+def test_the_nearest_schedule_is_one_of_the_level() -> None:
+    assert SCHEDULES.nearest(100, 141, 48) == square(1, 3)
+    assert SCHEDULES.nearest(100, 142, 48) == WIDE  # above the square root of 2
+    assert SCHEDULES.nearest(900, 100, 48) == TALL
+    assert SCHEDULES.nearest(900, 100, 96) == square(1, 2, 6)
+
+
+def test_ties_go_to_the_earlier_schedule() -> None:
+    assert Schedules({48: (WIDE, TALL)}).nearest(1, 1, 48) == WIDE
+    assert Schedules({48: (TALL, WIDE)}).nearest(1, 1, 48) == TALL
 
 
 def test_errors_name_the_value() -> None:
-    with pytest.raises(ValueError, match="level 300"):
-        num_scales(300)
+    with pytest.raises(ConfigError, match="level is 300: choose 48, 96"):
+        SCHEDULES.nearest(1, 1, 300)
     with pytest.raises(ValueError, match="0 x 5"):
-        nearest(0, 5)
+        SCHEDULES.nearest(0, 5, 48)
+    for schedules in ((), (square(1, 2), square(1, 3))):
+        with pytest.raises(ValueError, match="level 48 needs exactly one schedule"):
+            Schedules({48: schedules})

@@ -3,10 +3,8 @@
 import numpy as np
 import pytest
 
-from nextscale.infra.sequence.schedules import SCHEDULES
 from nextscale.infra.sequence.segments import Image, Segment, Text, Vocabulary, count
-
-SQUARE = 20
+from tests.schedules import SQUARE_ROW, first_scales
 
 
 @pytest.mark.parametrize(
@@ -16,25 +14,25 @@ SQUARE = 20
 def test_reference_counts_of_a_square_image(
     num_scales: int, num_tokens: int, num_pairs: int
 ) -> None:
-    codes = np.zeros(SCHEDULES[SQUARE].num_codes(num_scales), np.int32)
-    image = Image(SQUARE, num_scales, codes, codes)
+    codes = np.zeros(first_scales(SQUARE_ROW, num_scales).num_codes, np.int32)
+    image = Image(first_scales(SQUARE_ROW, num_scales), codes, codes)
     assert count([image]) == (num_tokens, len(codes), num_pairs)
 
 
 def test_counts_of_text_to_image_with_a_caption_of_100() -> None:
-    codes = np.zeros(SCHEDULES[SQUARE].num_codes(512), np.int32)
+    codes = np.zeros(first_scales(SQUARE_ROW, 16).num_codes, np.int32)
     document: list[Segment] = [
         Text(np.zeros(100, np.int32), loss=False),
-        Image(SQUARE, 16, codes, codes),
+        Image(first_scales(SQUARE_ROW, 16), codes, codes),
     ]
     assert count(document) == (3_785, 3_685, 8_312_397)
 
 
 @pytest.mark.parametrize("schedule", range(41))
 def test_positions_of_targets_and_conditions(schedule: int) -> None:
-    codes = np.zeros(SCHEDULES[schedule].num_codes(256), np.int32)
-    assert count([Image(schedule, 12, codes, codes)]).num_tokens == len(codes) + 1
-    condition = Image(schedule, 12, codes, codes, role="condition")
+    codes = np.zeros(first_scales(schedule, 12).num_codes, np.int32)
+    assert count([Image(first_scales(schedule, 12), codes, codes)]).num_tokens == len(codes) + 1
+    condition = Image(first_scales(schedule, 12), codes, codes, role="condition")
     assert count([condition])[:2] == (len(codes) + 2, 0)
 
 
@@ -46,7 +44,10 @@ def test_the_vocabulary_is_text_then_boi_eoi_and_codes() -> None:
 
 def test_the_first_token_of_a_document_is_not_predicted() -> None:
     codes = np.zeros(5, np.int32)
-    text, image = Text(np.arange(3, dtype=np.int32)), Image(SQUARE, 2, codes, codes)
+    text, image = (
+        Text(np.arange(3, dtype=np.int32)),
+        Image(first_scales(SQUARE_ROW, 2), codes, codes),
+    )
     silent = Text(np.arange(3, dtype=np.int32), loss=False)
     assert count([text]).num_loss == 2
     assert count([Text(np.arange(0, dtype=np.int32)), text]).num_loss == 2
@@ -59,13 +60,9 @@ def test_the_first_token_of_a_document_is_not_predicted() -> None:
 def test_errors_name_the_value() -> None:
     codes = np.zeros(5, np.int32)
     with pytest.raises(ValueError, match="6 codes"):
-        Image(SQUARE, 2, np.zeros(6, np.int32), codes)
-    with pytest.raises(ValueError, match="schedule is 41"):
-        Image(41, 2, codes, codes)
-    with pytest.raises(ValueError, match="num_scales is 19"):
-        Image(SQUARE, 19, codes, codes)
+        Image(first_scales(SQUARE_ROW, 2), np.zeros(6, np.int32), codes)
     with pytest.raises(ValueError, match="role is 'both'"):
-        Image(SQUARE, 2, codes, codes, role="both")  # type: ignore[arg-type]
+        Image(first_scales(SQUARE_ROW, 2), codes, codes, role="both")  # type: ignore[arg-type]
     with pytest.raises(ValueError, match="integers"):
         Text(np.array([0.5]))
     with pytest.raises(ValueError, match="use 1 to 2147483546 with 100 text ids"):

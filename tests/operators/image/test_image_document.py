@@ -10,7 +10,7 @@ from PIL import Image
 from skimage import data
 
 from nextscale.infra.schema import DOCUMENTS, ERROR_TYPE, uniform
-from nextscale.infra.sequence.schedules import PAPER_LEVELS, SCHEDULES, nearest
+from nextscale.infra.sequence.paper_schedules import PAPER_LEVELS, ROWS, nearest_row
 from nextscale.operators.image.image_document import ImageText
 
 SCHEMA = pa.schema(
@@ -147,14 +147,14 @@ def test_the_stored_image_is_the_centre_of_the_source_at_the_schedules_size():
     left_half_black[:, :400] = 0
     [row] = ImageText(level=256)(batch([png(left_half_black)])).to_pylist()
     image = row["segments"][1]
-    assert (image["height"], image["width"]) == nearest(400, 800).image_size(256)
+    assert (image["height"], image["width"]) == nearest_row(400, 800).image_size(256)
     pixels = np.asarray(Image.open(io.BytesIO(image["image"])).convert("L"))
     middle = image["width"] // 2
     assert pixels[:, : middle - 8].max() < 16
     assert pixels[:, middle + 8 :].min() > 240
 
 
-@pytest.mark.parametrize("schedule", SCHEDULES, ids=lambda s: f"{s.grids[-1][0]}x{s.grids[-1][1]}")
+@pytest.mark.parametrize("schedule", ROWS, ids=lambda s: f"{s.grids[-1][0]}x{s.grids[-1][1]}")
 def test_an_image_of_exactly_the_level_is_kept_and_one_pixel_less_is_not(schedule):
     height, width = schedule.image_size(256)
     files = [png(np.zeros((height, width, 3), np.uint8))]
@@ -164,7 +164,7 @@ def test_an_image_of_exactly_the_level_is_kept_and_one_pixel_less_is_not(schedul
     for task in ("t2i", "i2t"):
         exact, small = ImageText(level=256)(batch(files, task)).to_pylist()
         assert exact["error"] is None
-        if nearest(*shorter) == schedule:
+        if nearest_row(*shorter) == schedule:
             assert small["error"]["type"] == "too_small_for_level"
             assert small["segments"] is None
 
@@ -176,7 +176,7 @@ def test_what_is_cut_away_is_told():
     for (height, width), row in zip(sizes, rows, strict=True):
         text, image = row["segments"]
         assert text["cropped"] is None
-        grid = nearest(height, width).image_size(256)
+        grid = nearest_row(height, width).image_size(256)
         ratio = (height / width) / (grid[0] / grid[1])
         assert image["cropped"] == pytest.approx(1 - min(ratio, 1 / ratio), abs=2 / 256)
     assert [row["segments"][1]["cropped"] for row in rows] == pytest.approx(
@@ -203,7 +203,7 @@ def test_an_image_of_which_too_much_would_go_is_refused():
 def test_between_the_grids_at_most_7_percent_is_cropped_away():
     # Ratios in steps of 0.02%, from the tallest schedule to the widest.
     ratios = np.geomspace(0.25, 4, 13_863)
-    schedules = [nearest(round(ratio * 10**6), 10**6) for ratio in ratios]
+    schedules = [nearest_row(round(ratio * 10**6), 10**6) for ratio in ratios]
     for level in PAPER_LEVELS:
         sizes = [schedule.image_size(level) for schedule in schedules]
         covered = np.array([height / width for height, width in sizes])

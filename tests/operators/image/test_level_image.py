@@ -7,14 +7,14 @@ import pytest
 from PIL import Image
 
 from nextscale.infra.image.pixels import DecodeError
-from nextscale.infra.sequence.schedules import SCHEDULES, nearest
+from nextscale.infra.sequence.paper_schedules import ROWS, nearest_row
 from nextscale.operators.image.level_image import LevelImage
 
 AT_256 = LevelImage(256, 95, 0.5)
 
 
 def test_every_schedule_is_its_own_target() -> None:
-    for schedule in SCHEDULES:
+    for schedule in ROWS:
         size = schedule.image_size(256)
         assert AT_256.target(*size) == size
         rgb = np.full((*size, 3), 99, np.uint8)
@@ -26,7 +26,7 @@ def test_every_schedule_is_its_own_target() -> None:
 @pytest.mark.parametrize("size", [(256, 256), (300, 1000), (1000, 300), (720, 1280)])
 def test_one_pixel_less_is_too_small(size: tuple[int, int]) -> None:
     target = AT_256.target(*size)
-    assert target == nearest(*size).image_size(256)
+    assert target == nearest_row(*size).image_size(256)
     for smaller in ((target[0] - 1, target[1]), (target[0], target[1] - 1)):
         with pytest.raises(DecodeError) as raised:
             AT_256.target(*smaller)

@@ -13,7 +13,8 @@ from huggingface_hub import constants
 from safetensors.numpy import save
 
 from nextscale.infra.errors import ConfigError
-from nextscale.operators.models.hub import Checkpoint, HubOfflineError, find_checkpoint
+from nextscale.infra.networks.downloads import HubOfflineError
+from nextscale.operators.models.hub import Checkpoint, find_checkpoint
 from nextscale.pipelines.demo.__main__ import choose_models
 
 COMMIT = "0123456789abcdef0123456789abcdef01234567"

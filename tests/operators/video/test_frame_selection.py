@@ -14,7 +14,7 @@ from PIL import Image
 
 from nextscale.infra.image.pixels import Pixels, decode
 from nextscale.infra.schema import CANDIDATE, ERROR, FRAMES
-from nextscale.infra.sequence.schedules import nearest
+from nextscale.infra.sequence.paper_schedules import nearest_row
 from nextscale.infra.tables.records import describe
 from nextscale.infra.video.frames import Frame, to_frames
 from nextscale.operators.columns import kept_frames
@@ -232,7 +232,7 @@ def test_kept_frames_are_cut_to_the_schedule(photo: Pixels) -> None:
     done = FrameSelection(level=256, flow=DIS, rule=Marked(), min_frames=1)(table([frames]))
     (found,) = kept_frames(done)
     assert found
-    height, width = nearest(400, 500).image_size(256)
+    height, width = nearest_row(400, 500).image_size(256)
     for one in found:
         image = Image.open(io.BytesIO(one.image))
         assert image.format == "JPEG"

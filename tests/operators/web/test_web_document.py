@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from PIL import Image
 
 from nextscale.infra.schema import DOCUMENTS
-from nextscale.infra.sequence.schedules import nearest
+from nextscale.infra.sequence.paper_schedules import nearest_row
 from nextscale.operators.web.web_document import WebDocument
 from nextscale.operators.web.web_images import WebImages
 from nextscale.operators.web.web_page import PAGE_IMAGE_TYPE
@@ -56,7 +56,7 @@ def test_texts_and_images_become_segments_in_order(real: dict[str, bytes]) -> No
     assert [s["role"] for s in row["segments"]] == [None, "target", None, "target"]
     for segment, name in ((row["segments"][1], "coffee.png"), (row["segments"][3], "rocket.jpg")):
         width, height = Image.open(io.BytesIO(real[name])).size
-        size = nearest(height, width).image_size(256)
+        size = nearest_row(height, width).image_size(256)
         assert (segment["height"], segment["width"]) == size
         image = Image.open(io.BytesIO(segment["image"]))
         assert (image.height, image.width, image.format) == (*size, "JPEG")

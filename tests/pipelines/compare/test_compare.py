@@ -15,6 +15,7 @@ from nextscale.pipelines.curate.inputs import KnownCodesInput
 from nextscale.pipelines.demo import shapes
 from nextscale.pipelines.recipes.built_in import recipe_path
 from nextscale.tokenize_offline.extract_codes import ExtractCodes
+from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
 
 LEFT = [{"name": "side", "keep": "contains(caption, 'left')"}]
 CHANGES = {
@@ -162,7 +163,7 @@ def test_new_captions_reuse_the_codes_of_images(comparison, sql):
         comparison.held_out.recipe.storage,
     )
     batch = source.load(storage, source.rows(storage, 0))
-    operator = ExtractCodes(level=64, checkpoint="missing")
+    operator = ExtractCodes(level=64, tokenizer=Nextscale(weights="missing"))
     assert operator(batch)["num_tokens"].null_count == 0
 
 

@@ -12,6 +12,7 @@ import pytest
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import DOCUMENTS, ERROR, TOKENS, doc_id, uniform
 from nextscale.infra.sequence import layout
+from nextscale.infra.sequence.schedules import parse_schedule
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
 from nextscale.infra.tables.records import Part, TableRecord
@@ -162,8 +163,8 @@ def test_captioning_documents_have_loss_on_their_text_alone(
 def as_layout(segment: dict) -> layout.Text | layout.Image:
     if segment["kind"] == "text":
         return layout.Text(np.array(segment["text_ids"], np.int32), segment["loss"])
-    names = ("schedule", "num_scales", "input_codes", "target_codes", "role", "loss")
-    return layout.Image(*(segment[name] for name in names))
+    names = ("input_codes", "target_codes", "role", "loss")
+    return layout.Image(parse_schedule(segment["schedule"]), *(segment[name] for name in names))
 
 
 def test_other_shares_only_compute_changed_documents(

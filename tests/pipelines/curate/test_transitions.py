@@ -13,7 +13,7 @@ import pytest
 
 from nextscale.infra.image.pixels import encode_jpeg
 from nextscale.infra.schema import DECISIONS, FRAMES, SAMPLES, doc_id, sample_id
-from nextscale.infra.sequence.schedules import nearest
+from nextscale.infra.sequence.paper_schedules import nearest_row
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
 from nextscale.infra.tables.records import Part, TableRecord
@@ -147,7 +147,7 @@ def frames_of(sample: dict[str, Any]) -> dict[str, Any]:
 
 def jpeg(source: str, number: int, place: int) -> bytes:
     """Return a frame of the level, in one colour."""
-    height, width = nearest(1, 1).image_size(LEVEL)
+    height, width = nearest_row(1, 1).image_size(LEVEL)
     colour = np.array([200 if source == "old" else 50, 10 * number, 20 * place], np.uint8)
     return encode_jpeg(np.broadcast_to(colour, (height, width, 3)).copy(), 90)
 

@@ -6,7 +6,7 @@ import pytest
 from PIL import Image
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.sequence.schedules import nearest
+from nextscale.infra.sequence.paper_schedules import nearest_row
 from nextscale.pipelines.demo.photographs import Photograph, crop_boxes, describe, read_photographs
 
 PLAIN = {"caption": "A hill.", "attribution": "someone", "licence": "CC0-1.0"}
@@ -41,7 +41,7 @@ def test_crops_lie_inside_and_need_no_enlargement() -> None:
                 assert 0 <= left < right <= size[0]
                 assert 0 <= top < bottom <= size[1]
                 assert (right - left, bottom - top) == crop
-                needed = nearest(bottom - top, right - left).image_size(256)
+                needed = nearest_row(bottom - top, right - left).image_size(256)
                 assert min((bottom - top) / needed[0], (right - left) / needed[1]) >= 1
                 caption = describe(photograph, (left, top, right, bottom))
                 assert caption.startswith(f"Detail of {photograph.subject}: ")

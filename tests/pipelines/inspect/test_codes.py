@@ -20,7 +20,8 @@ from nextscale.infra import config
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import decode as decode_picture
 from nextscale.infra.schema import DOCUMENTS, TOKENS
-from nextscale.infra.sequence.schedules import SCHEDULES
+from nextscale.infra.sequence.paper_schedules import PAPER
+from nextscale.infra.sequence.schedules import parse_schedule
 from nextscale.infra.tables import records
 from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.pipelines.cli import main
@@ -40,7 +41,10 @@ from nextscale.pipelines.train.diffusion import TokenizedImages
 from nextscale.tokenize_offline import checkpoint
 from nextscale.tokenize_offline.codes import decode
 from nextscale.tokenize_offline.extract_codes import ExtractCodes
+from nextscale.tokenize_offline.protocol import tokenizer_id
+from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
 from nextscale.tokenize_offline.training.evaluation import mse, psnr_db
+from tests.schedules import first_scales
 
 torch.set_num_threads(1)
 NUM_SCALES = 12
@@ -121,15 +125,13 @@ def test_numbers_of_the_summary(coded: Recipe, tokenizer: Any) -> None:
         codes, flipped, drawn = [], 0, 0
         for row in rows:
             for segment in images_of([row]):
-                schedule = SCHEDULES[segment["schedule"]]
+                schedule = parse_schedule(segment["schedule"])
                 ends = [0, *schedule.code_ends]
                 span = slice(ends[scale - 1], ends[scale])
                 [stored] = [s for s in documents[row["doc_id"]]["segments"] if s["image"]]
                 original = decode_picture(stored["image"]).rgb.astype(float)
                 for kind, name in enumerate(("target_codes", "input_codes")):
-                    decoded = decode(
-                        tokenizer, np.array([segment[name]]), schedule, NUM_SCALES, scale
-                    )[0]
+                    decoded = decode(tokenizer, np.array([segment[name]]), schedule, scale)[0]
                     error = ((decoded - original) ** 2).mean()
                     psnr[kind].append(10 * np.log10(255**2 / error))
                 pairs = zip(
@@ -175,14 +177,14 @@ def test_images_of_a_diffusion_decoder(
     images, rng = TokenizedImages(coded, tokens), np.random.default_rng(0)
     for _ in range(2):
         image = images.draw(rng, rng, 1)
-        [drawn] = decode(tokenizer, image.codes[None], image.schedule, image.num_scales)
+        [drawn] = decode(tokenizer, image.codes[None], image.schedule)
         assert psnr_db(mse(image.rgb, drawn)) > 16  # the codes belong to the image
 
 
 def test_more_scales_are_better_and_inputs_are_not_worse(coded: Recipe, tokenizer: Any) -> None:
     tokens = tokens_of(coded)
     assert tokens is not None
-    images = find_images(coded.storage, tokens, documents_of(coded), num_documents=4)
+    images = find_images(coded.storage, tokens, documents_of(coded), PAPER, num_documents=4)
     found = [decode_scales(tokenizer, image) for image in images]
     for kind in ("target_db", "input_db"):
         mean = np.mean([getattr(one, kind) for one in found], axis=0)
@@ -218,7 +220,7 @@ def test_data_cannot_inject_html(coded: Recipe) -> None:
 def test_images_by_the_start_of_their_ids(coded: Recipe) -> None:
     tokens = tokens_of(coded)
     assert tokens is not None
-    find = (coded.storage, tokens, documents_of(coded))
+    find = (coded.storage, tokens, documents_of(coded), PAPER)
     every = find_images(*find, num_documents=50)
     first, second = every[0], every[-1]
     for words in ([first.doc_id, second.sample_id], [first.sample_id[:12], second.doc_id[:12]]):
@@ -241,7 +243,7 @@ def test_images_by_the_start_of_their_ids(coded: Recipe) -> None:
 def test_the_random_choice_depends_on_the_seed(coded: Recipe) -> None:
     tokens = tokens_of(coded)
     assert tokens is not None
-    find = (coded.storage, tokens, documents_of(coded))
+    find = (coded.storage, tokens, documents_of(coded), PAPER)
     every = [image.doc_id for image in find_images(*find, num_documents=50)]
     draws = [
         tuple(image.doc_id for image in find_images(*find, num_documents=2, seed=seed))
@@ -323,9 +325,9 @@ def test_mistakes(coded: Recipe, tmp_path: Path) -> None:
     shutil.copy(checkpoint.bundled(), weights)
     settings = checkpoint.bundled().with_suffix(".json").read_text(encoding="utf-8")
     weights.with_suffix(".json").write_text(settings + "\n")
-    other = Tokenize(operator=ExtractCodes(checkpoint=str(weights)))
-    with pytest.raises(ConfigError, match=f"was created by {checkpoint.identity()}"):
-        inspect_codes(dataclasses.replace(coded, tokenize=other))
+    other = Nextscale(weights=str(weights))
+    with pytest.raises(ConfigError, match=f"was created by {tokenizer_id(Nextscale())}"):
+        inspect_codes(dataclasses.replace(coded, tokenizer=other))
     coded.storage.remove("tokens/mixed-256")
     with pytest.raises(ConfigError, match="mixed-256 does not exist: run `nextscale tokenize`"):
         inspect_codes(coded)
@@ -366,14 +368,14 @@ def test_failed_and_changed_documents(coded: Recipe) -> None:
 
 
 def test_summaries_add_up_scales_and_images() -> None:
-    schedule = SCHEDULES[3]
-    num_codes = schedule.num_codes(2)
+    schedule = first_scales(3, 2)
+    num_codes = schedule.num_codes
     rng = np.random.default_rng(0)
     images = []
     for number in range(3):
         inputs, targets = rng.integers(0, 8, (2, num_codes))
         image = CodedImage(
-            "d", "s", "t2i", "", "target", schedule, 2, inputs, targets, None, np.zeros((1, 1, 3))
+            "d", "s", "t2i", "", "target", schedule, inputs, targets, None, np.zeros((1, 1, 3))
         )
         images.append(
             (image, Reconstruction([], [], np.array([10.0, 20 + number]), np.array([9.0, 21])))

@@ -10,7 +10,6 @@ import pytest
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.sequence.layout import Image, Text, count
-from nextscale.infra.sequence.schedules import SCHEDULES
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
 from nextscale.infra.tables.records import Part, TableRecord
@@ -19,7 +18,10 @@ from nextscale.packing.members import Document
 from nextscale.packing.packs import PackMetadata
 from nextscale.packing.shards import PACK_INDEX, shard_name, write_shard
 from nextscale.pipelines.inspect.pack import inspect_pack
-from nextscale.tokenize_offline import checkpoint, text
+from nextscale.tokenize_offline import text
+from nextscale.tokenize_offline.protocol import tokenizer_id
+from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
+from tests.schedules import first_scales
 
 EVIL = "</div><script>alert(1)</script>"
 OF = Coefficients(2.0, 0.25, 8.0, unit="s")
@@ -28,8 +30,8 @@ FOLDER = "packs/photos-256/v-1"
 
 def image(schedule: int, role: str = "target", num_scales: int = 12) -> Image:
     rng = np.random.default_rng(schedule)
-    inputs, targets = rng.integers(0, 4096, (2, SCHEDULES[schedule].num_codes(num_scales)))
-    return Image(schedule, num_scales, inputs, targets, role)
+    inputs, targets = rng.integers(0, 4096, (2, first_scales(schedule, num_scales).num_codes))
+    return Image(first_scales(schedule, num_scales), inputs, targets, role)
 
 
 def words(value: str, loss: bool = True) -> Text:
@@ -62,7 +64,7 @@ def write_packs(tmp_path: Path, documents: list[list[Document]], **other: Any) -
     storage.write(f"{FOLDER}/{shard_name(0)}", buffer.getvalue())
     storage.write_part(f"{FOLDER}/index.parquet", index, PACK_INDEX, "pack")
     metadata_of: dict[str, Any] = {
-        "tokenizer_id": checkpoint.identity(),
+        "tokenizer_id": tokenizer_id(Nextscale()),
         "vocabulary_id": text.identity(),
         "num_codes": 4096,
         "text_vocab_size": 152_064,

@@ -11,7 +11,6 @@ from hypothesis import strategies as st
 from PIL import Image as PillowImage
 
 from nextscale.infra.sequence.layout import Image, Text, Vocabulary, layout
-from nextscale.infra.sequence.schedules import SCHEDULES
 from nextscale.packing.cost import Coefficients
 from nextscale.pipelines.inspect.pack_drawing import (
     INK,
@@ -22,13 +21,14 @@ from nextscale.pipelines.inspect.pack_drawing import (
     position_bars,
     reduce_mask,
 )
+from tests.schedules import first_scales
 
 VOCABULARY = Vocabulary(64, 100)
 
 
 def image(role: str, num_scales: int = 4, schedule: int = 3) -> Image:
-    codes = np.zeros(SCHEDULES[schedule].num_codes(num_scales), np.int32)
-    return Image(schedule, num_scales, codes, codes, role)
+    codes = np.zeros(first_scales(schedule, num_scales).num_codes, np.int32)
+    return Image(first_scales(schedule, num_scales), codes, codes, role)
 
 
 def text(length: int, loss: bool = True) -> Text:
@@ -43,7 +43,7 @@ def sequence():
 
 def test_bars_count_every_position_once(sequence):
     kinds, predictions = position_bars(sequence)
-    n = SCHEDULES[3].num_codes(4)
+    n = first_scales(3, 4).num_codes
     assert {piece.name: piece.amount for piece in kinds.pieces} == {
         "text": "21",
         "<boi>, <eoi>": "4",

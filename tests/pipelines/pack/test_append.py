@@ -9,7 +9,6 @@ import pytest
 
 from nextscale.infra.errors import ConfigError, PackError
 from nextscale.infra.sequence.layout import Image, Text
-from nextscale.infra.sequence.schedules import SCHEDULES
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import load_record
 from nextscale.infra.tables.versions import remove_unused
@@ -26,12 +25,13 @@ from nextscale.pipelines.sources.source import Source
 from nextscale.pipelines.train.train import train_packs
 from nextscale.pipelines.verify.verify import find_errors
 from nextscale.tokenize_offline.extract_codes import ExtractCodes
+from tests.schedules import first_scales
 
 
 def documents(first, last):
     def image(number):
-        codes = np.full(SCHEDULES[0].num_codes(5), number % 60, np.int32)
-        return Image(0, 5, codes, codes)
+        codes = np.full(first_scales(0, 5).num_codes, number % 60, np.int32)
+        return Image(first_scales(0, 5), codes, codes)
 
     return {
         f"d{number:03d}": ("t2i", [Text(np.arange(number % 9 + 1)), image(number)])

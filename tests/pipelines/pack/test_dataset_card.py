@@ -9,12 +9,12 @@ import yaml
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.sequence.layout import Image, Text
-from nextscale.infra.sequence.schedules import SCHEDULES
 from nextscale.infra.store.storage import Storage
 from nextscale.packing.cost import Coefficients
 from nextscale.packing.members import Document, decode_documents
 from nextscale.packing.shards import PACK_INDEX, shard_name, write_shard
 from nextscale.pipelines.pack.dataset_card import CARD, write_card
+from tests.schedules import first_scales
 
 SHARDS = ["v-1/shard-*.tar", "v-2/shard-*.tar"]
 
@@ -43,8 +43,8 @@ def test_the_card_keeps_what_users_have_added(tmp_path: Path) -> None:
 def test_hugging_face_datasets_reads_the_packs(tmp_path: Path, num_codes: int) -> None:
     """The first packs contain only text, and the second has lost its documents."""
     datasets = pytest.importorskip("datasets")
-    text, codes = Text(np.arange(3, dtype=np.int32)), np.arange(SCHEDULES[0].num_codes(3))
-    image = Image(0, 3, codes, codes[::-1])
+    text, codes = Text(np.arange(3, dtype=np.int32)), np.arange(first_scales(0, 3).num_codes)
+    image = Image(first_scales(0, 3), codes, codes[::-1])
     storage = Storage(str(tmp_path))
     for part in range(2):
         documents = [

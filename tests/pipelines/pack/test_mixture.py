@@ -12,7 +12,7 @@ import pytest
 from nextscale.infra import config
 from nextscale.infra.config import build
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.sequence.schedules import SCHEDULES
+from nextscale.infra.sequence.paper_schedules import ROWS
 from nextscale.infra.sequence.segments import Image, Text
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
@@ -30,14 +30,16 @@ from nextscale.pipelines.recipes.mixture import Mixture
 from nextscale.pipelines.reports.sections import pack_section
 from nextscale.pipelines.simulate.lengths import read_packs
 from nextscale.pipelines.verify.verify import find_errors
+from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
+from tests.schedules import first_scales
 
 NUM_SCALES = 4
 
 
 def image(rng, role="target"):
-    schedule = int(rng.integers(len(SCHEDULES)))
-    codes = rng.integers(0, 64, (2, SCHEDULES[schedule].num_codes(NUM_SCALES)))
-    return Image(schedule, NUM_SCALES, *codes, role)
+    schedule = int(rng.integers(len(ROWS)))
+    codes = rng.integers(0, 64, (2, first_scales(schedule, NUM_SCALES).num_codes))
+    return Image(first_scales(schedule, NUM_SCALES), *codes, role)
 
 
 def text(rng, most):
@@ -87,9 +89,9 @@ def rows_of(storage, record):
 def test_the_tokenizer_does_not_change_the_fingerprint(workspace):
     own, carried = (
         mixture_table(mixture_of(workspace, T2I, VIDEO, **more))
-        for more in ({"tokenizer": "ours.safetensors"}, {})
+        for more in ({"tokenizer": {"use": "nextscale", "weights": "ours.safetensors"}}, {})
     )
-    assert (own.tokenizer, carried.tokenizer) == ("ours.safetensors", "")
+    assert (own.tokenizer, carried.tokenizer) == (Nextscale("ours.safetensors"), Nextscale())
     assert own.fingerprint == carried.fingerprint
 
 
@@ -260,13 +262,12 @@ TABLE_2 = {  # level, then millions of texts, t2i, i2t, editing and interleaved 
     "ct": (1024, 47, 9, None, 2, None),
     "sft": (1024, 5, 1, None, 0.1, None),
 }
-SCALES = {256: 12, 512: 16, 1024: 18}
 
 
 @pytest.mark.parametrize("stage", TABLE_2)
 def test_the_recipes_have_the_shares_of_table_2(stage):
     level, *millions = TABLE_2[stage]
-    codes = np.mean([schedule.num_codes(SCALES[level]) for schedule in SCHEDULES])
+    codes = np.mean([row.at(level).num_codes for row in ROWS])
     lengths = {
         "text": 470,
         "t2i": 100 + codes + 1,
@@ -297,8 +298,8 @@ def test_documents_that_fit_only_without_their_prompt_are_rejected_in_every_epoc
     storage, draw = Storage(str(tmp_path)), np.random.default_rng(0)
 
     def image():
-        codes = draw.integers(0, 64, (2, SCHEDULES[20].num_codes(4)))
-        return Image(20, 4, *codes)
+        codes = draw.integers(0, 64, (2, first_scales(20, 4).num_codes))
+        return Image(first_scales(20, 4), *codes)
 
     def text(length):
         return Text(draw.integers(0, 100, length))

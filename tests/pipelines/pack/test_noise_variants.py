@@ -18,6 +18,7 @@ from nextscale.pipelines.pack.noise_variants import (
     has_images,
     noise_variant_table,
 )
+from tests.schedules import first_scales
 
 
 def test_names_of_noise_variants() -> None:
@@ -29,7 +30,7 @@ def test_metadata_must_be_equal_except_for_images(
     tmp_path: Path, token_table: Callable[..., TableRecord]
 ) -> None:
     storage, ids = Storage(str(tmp_path)), np.zeros(3, np.int32)
-    image = Image(0, 1, ids[:1], ids[:1])
+    image = Image(first_scales(0, 1), ids[:1], ids[:1])
     photos = token_table(storage, "photos-256", {"a": ("t2i", [Text(ids), image])})
     texts = token_table(storage, "texts-256", {"b": ("text", [Text(ids)])})
     assert has_images(storage, photos)

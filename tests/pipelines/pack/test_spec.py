@@ -12,6 +12,7 @@ from nextscale.packing.cost import Coefficients
 from nextscale.packing.slices import Slicing
 from nextscale.packing.strategies import Packing
 from nextscale.pipelines.pack.spec import PackComponent, PackPhase, count_text_ids, group_parts
+from tests.schedules import first_scales
 
 TOKENS = TableRecord("tokens/a-256", "f" * 32, "r" * 32, "doc_id", (Part("v/0", 9),))
 COMPONENT = PackComponent("a", TOKENS)
@@ -64,10 +65,10 @@ def test_every_setting_changes_the_fingerprint(change):
 def test_different_text_ids_are_counted(tmp_path, token_table):
     storage, code = Storage(str(tmp_path)), np.zeros(1, np.int32)
     documents = {
-        "a": ("t2i", [Text(np.array([3, 5, 3])), Image(0, 1, code, code)]),
+        "a": ("t2i", [Text(np.array([3, 5, 3])), Image(first_scales(0, 1), code, code)]),
         "b": ("text", [Text(np.array([5, 99])), Text(np.array([0]))]),
         "c": ("text", [Text(np.array([7]))]),
     }
     assert count_text_ids(storage, token_table(storage, "a-256", documents, part_rows=2)) == 5
-    image = {"a": ("i2t", [Image(0, 1, code, code)])}
+    image = {"a": ("i2t", [Image(first_scales(0, 1), code, code)])}
     assert count_text_ids(storage, token_table(storage, "b-256", image)) == 1

@@ -12,7 +12,7 @@ import torch
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import DECISIONS, TOKENS
-from nextscale.infra.sequence.schedules import SCHEDULES
+from nextscale.infra.sequence.paper_schedules import ROWS
 from nextscale.infra.sequence.segments import Image, Segment, Text, count
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
@@ -25,8 +25,11 @@ from nextscale.packing.strategies import Packing, default_budget
 from nextscale.pipelines.pack.spec import PackComponent
 from nextscale.pipelines.pack.write_packs import PackTable, write_codebook
 from nextscale.tokenize_offline import checkpoint
+from nextscale.tokenize_offline.protocol import tokenizer_id
+from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
 from nextscale.trainer import codebook
 from tests.packing.manifests import make_plan, manifest
+from tests.schedules import first_scales
 
 NUM_SCALES = 4
 Documents = dict[str, tuple[str, list[Segment]]]
@@ -36,10 +39,10 @@ def make_documents(noise: int = 0) -> Documents:
     """Return 70 captioned images; ``noise`` is added to all input codes."""
     rng, documents = np.random.default_rng(0), {}
     for number in range(70):
-        schedule = int(rng.integers(len(SCHEDULES)))
-        inputs, targets = rng.integers(0, 64, (2, SCHEDULES[schedule].num_codes(NUM_SCALES)))
+        schedule = int(rng.integers(len(ROWS)))
+        inputs, targets = rng.integers(0, 64, (2, first_scales(schedule, NUM_SCALES).num_codes))
         text = Text(rng.integers(0, 100, int(rng.integers(1, 30))))
-        image = Image(schedule, NUM_SCALES, (inputs + noise) % 64, targets)
+        image = Image(first_scales(schedule, NUM_SCALES), (inputs + noise) % 64, targets)
         documents[f"d{number:02d}"] = ("t2i", [text, image])
     return documents
 
@@ -171,26 +174,27 @@ def test_the_codebook_is_stored_if_the_tokenizer_matches(
     other = pack_table(tokens)
     other.materialize(storage)
     assert not storage.exists(f"{other.folder}/{CODEBOOK}")
-    identity, num_codes = checkpoint.identity(), checkpoint.read_settings().num_codes
+    identity, num_codes = tokenizer_id(Nextscale()), checkpoint.read_settings().num_codes
     metadata = tokens.metadata | {"tokenizer_id": identity, "num_codes": num_codes}
     own = pack_table(dataclasses.replace(tokens, metadata=metadata, fingerprint="e" * 32))
     own.materialize(storage)
     path = codebook.of_packs(open_packs(storage.path(own.table)))
     assert path == storage.path(f"{own.folder}/{CODEBOOK}")
-    assert len(codebook.read(path, num_codes, identity)) == num_codes
-    missing = dataclasses.replace(own, name="other", tokenizer="nowhere.safetensors")
+    assert len(codebook.read(path, num_codes, identity).vectors) == num_codes
+    missing = dataclasses.replace(own, name="other", tokenizer=Nextscale("nowhere.safetensors"))
     with pytest.raises(ConfigError, match=r"nowhere\.safetensors does not exist"):
         missing.materialize(storage)
     assert not storage.exists(missing.table)
 
 
 def test_the_codebook_contains_the_vectors_and_the_search_keys(tmp_path: Path) -> None:
-    write_codebook(str(tmp_path / CODEBOOK), "")
+    write_codebook(str(tmp_path / CODEBOOK), Nextscale())
     num_codes = checkpoint.read_settings().num_codes
-    vectors = codebook.read(tmp_path / CODEBOOK, num_codes, checkpoint.identity())
+    stored = codebook.read(tmp_path / CODEBOOK, num_codes, tokenizer_id(Nextscale()))
     quantizer = checkpoint.load().quantizer
-    own, keys = vectors.tensor_split([sum(quantizer.dims)], dim=1)
+    own, keys = stored.embeddings.tensor_split([sum(quantizer.dims)], dim=1)
     assert torch.equal(own, torch.cat([quantizer.semantic, quantizer.pixel], dim=1))
+    assert torch.equal(own, stored.vectors)
     assert torch.equal(keys, quantizer.search_keys().T)
 
 

@@ -13,7 +13,7 @@ import pyarrow as pa
 import pytest
 
 from nextscale.infra.schema import TOKENS
-from nextscale.infra.sequence.schedules import SCHEDULES
+from nextscale.infra.sequence.paper_schedules import ROWS
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.packing.cost import Coefficients
@@ -23,6 +23,7 @@ from nextscale.packing.plan import PLAN
 from nextscale.packing.shards import PACK_INDEX, shard_name, write_shard
 from nextscale.pipelines.pack import shuffle, write_shards
 from nextscale.pipelines.pack.write_shards import ShardJob
+from tests.schedules import first_scales
 
 PACKS_PER_SHARD, NUM_CODES = 4, 64
 COST = Coefficients(per_token=2.0, per_pair=0.5, per_loss=10.0, per_pack=7.0)
@@ -35,12 +36,12 @@ def make_row(name: str, rng: np.random.Generator) -> dict[str, object]:
     for _ in range(int(rng.integers(1, 5))):
         if rng.random() < 0.5:
             ids = rng.integers(0, 100, int(rng.integers(1, 30))).tolist()
-            segments.append({"kind": "text", "loss": True, "text_ids": ids, "schedule": -1})
+            segments.append({"kind": "text", "loss": True, "text_ids": ids})
             continue
-        schedule = int(rng.integers(len(SCHEDULES)))
-        codes = rng.integers(0, NUM_CODES, (2, SCHEDULES[schedule].num_codes(3))).tolist()
-        image = {"kind": "image", "role": "target", "loss": True, "schedule": schedule}
-        image |= {"num_scales": 3, "input_codes": codes[0], "target_codes": codes[1]}
+        schedule = first_scales(int(rng.integers(len(ROWS))), 3)
+        codes = rng.integers(0, NUM_CODES, (2, schedule.num_codes)).tolist()
+        image = {"kind": "image", "role": "target", "loss": True, "schedule": str(schedule)}
+        image |= {"input_codes": codes[0], "target_codes": codes[1]}
         segments.append(image | {"sampled": [1, 2, 3], "flipped": [0, 0, 0]})
     failed = {"stage": "tokenize", "type": "broken", "message": ""} if rng.random() < 0.1 else None
     row = {"doc_id": hashlib.md5(name.encode()).hexdigest(), "task": "t2i", "source": name[:1]}

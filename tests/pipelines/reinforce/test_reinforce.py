@@ -30,7 +30,7 @@ def recipe(model: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path
         "rewards": [{"function": "my_rewards:red", "weights": {"red": 0.1}}],
         "output": str(tmp_path / "run"),
         "steps": 2,
-        "level": 3,
+        "level": 64,
         "trained_scales": 2,
         "group_size": 2,
         "micro_batches": 1,
@@ -62,6 +62,8 @@ def test_a_run_exports_a_model_and_writes_a_page(
         ("rewards=[{function: 'my_rewards:blue', weights: {b: 1}}]", "does not define `blue`"),
         ("rewards=[{base_url: 'http://127.0.0.1:9', weights: {b: 1}}]", "cannot connect"),
         ("aspect=wide", "aspect is 'wide'"),
+        ("level=300", "level is 300: choose 64, 128"),
+        ("trained_scales=5", "trained_scales is 5: the images have 1 to 4 scales"),
         ("model=missing", "missing/config.json is not readable"),
     ],
 )

@@ -94,7 +94,8 @@ def test_packs_give_the_lengths_and_the_pack_of_every_copy(tmp_path: Path) -> No
     for file, part in zip(files, (plan.slice(0, 25), plan.slice(25)), strict=True):
         storage.write_part(file, part, PLAN, "row")
     rejected = {"over_token_cap": 1}
-    metadata = {"plan": files, "lower_bound": 1, "rejected": rejected, "num_codes": 64}
+    metadata = {"plan": files, "lower_bound": 1, "rejected": rejected}
+    metadata |= {"num_codes": 64, "text_vocab_size": 100}
     index = Part("v/index.parquet", pc.max(plan["pack"]).as_py() + 1)
     record = TableRecord("packs/t-256", "g", "r", "pack", (index,), metadata)
     with pytest.raises(ConfigError, match="packs/t-256 does not exist"):
@@ -110,4 +111,4 @@ def test_packs_give_the_lengths_and_the_pack_of_every_copy(tmp_path: Path) -> No
     assert existing.pack.tolist() == plan["pack"].fill_null(-1).to_pylist()
     assert documents.lengths.num_tokens.tolist() == plan["num_tokens"].to_pylist()
     assert documents.lengths.num_pairs.tolist() == plan["num_pairs"].to_pylist()
-    assert (existing.packing, existing.rejected, existing.num_codes) == (PACKING, rejected, 64)
+    assert (existing.packing, existing.rejected, existing.code_rows) == (PACKING, rejected, 64)

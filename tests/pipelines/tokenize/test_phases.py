@@ -16,7 +16,8 @@ from skimage import data
 from nextscale.infra.image import pixels
 from nextscale.infra.image.pixels import Pixels
 from nextscale.infra.schema import ERROR_TYPE, TOKENS
-from nextscale.infra.sequence.schedules import SCHEDULES, nearest
+from nextscale.infra.sequence.paper_schedules import nearest_row
+from nextscale.infra.sequence.schedules import parse_schedule
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
@@ -93,7 +94,7 @@ def reconstruct(tokenizer: Tokenizer, row: dict[str, Any]) -> Pixels:
     assert row["error"] is None
     [image] = [segment for segment in row["segments"] if segment["kind"] == "image"]
     codes = np.array([image["target_codes"]])
-    return decode(tokenizer, codes, SCHEDULES[image["schedule"]], image["num_scales"])[0]
+    return decode(tokenizer, codes, parse_schedule(image["schedule"]))[0]
 
 
 def psnr(one: Pixels, other: Pixels) -> float:
@@ -104,7 +105,7 @@ def psnr(one: Pixels, other: Pixels) -> float:
 def check_orientation(decoded: Pixels, image: Image.Image) -> None:
     """Check that ``decoded`` resembles ``image``, and resembles its mirrored versions less."""
     rgb = np.asarray(image.convert("RGB"))
-    assert decoded.shape[:2] == nearest(*rgb.shape[:2]).image_size(256)
+    assert decoded.shape[:2] == nearest_row(*rgb.shape[:2]).image_size(256)
     expected, _ = pixels.resize_crop(rgb, *decoded.shape[:2])
     similarity = psnr(decoded, expected)
     assert 18 < similarity < 60

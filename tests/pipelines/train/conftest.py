@@ -8,7 +8,6 @@ import pyarrow.parquet as pq
 import pytest
 import yaml
 
-from nextscale.infra.sequence.schedules import SCHEDULES
 from nextscale.infra.sequence.segments import Image, Text
 from nextscale.packing.cost import Coefficients
 from nextscale.packing.members import Document
@@ -16,6 +15,9 @@ from nextscale.packing.packs import PackMetadata
 from nextscale.packing.shards import shard_name, write_shard
 from nextscale.pipelines.cli import main
 from nextscale.tokenize_offline import checkpoint, text
+from nextscale.tokenize_offline.protocol import tokenizer_id
+from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
+from tests.schedules import first_scales
 
 MODEL = {
     "hidden_size": 32,
@@ -35,8 +37,8 @@ def write_packs() -> Callable[..., Path]:
         rng = np.random.default_rng(0)
 
         def document(name: str) -> Document:
-            codes = rng.integers(0, 40, SCHEDULES[7].num_codes(6))
-            segments = Text(rng.integers(0, 30, 20)), Image(7, 6, codes, codes)
+            codes = rng.integers(0, 40, first_scales(7, 6).num_codes)
+            segments = Text(rng.integers(0, 30, 20)), Image(first_scales(7, 6), codes, codes)
             return Document(name, 0, "t2i", "random", segments)
 
         packs = [(pack, [document(f"{pack}-{d}") for d in range(8)]) for pack in range(6)]
@@ -58,7 +60,7 @@ def workspace(tmp_path_factory: pytest.TempPathFactory, write_packs: Callable[..
     """
     folder = tmp_path_factory.mktemp("train")
     num_codes = checkpoint.read_settings().num_codes
-    identities = checkpoint.identity(), text.identity()
+    identities = tokenizer_id(Nextscale()), text.identity()
     metadata = PackMetadata(*identities, num_codes, 152_064, 256, "fixed_length", 4096, 0)
     small = PackMetadata("tokenizer", "text", 40, 30, 256, "fixed_length", 4096, 0)
     write_packs(folder / "packs/small", small)

@@ -12,7 +12,8 @@ import torch
 
 from nextscale.infra.image.pixels import decode, resize_crop
 from nextscale.infra.sequence.layout import Image, Text
-from nextscale.infra.sequence.schedules import Schedule, nearest
+from nextscale.infra.sequence.paper_schedules import PAPER, nearest_row
+from nextscale.infra.sequence.schedules import Schedule
 from nextscale.packing.cost import Coefficients
 from nextscale.packing.members import Document
 from nextscale.packing.packs import PackMetadata
@@ -42,10 +43,9 @@ def coded(photos: Path) -> list[tuple[Schedule, np.ndarray]]:
     encoded_photos = []
     for path in sorted(p for p in photos.iterdir() if p.suffix in (".jpg", ".png"))[:2]:
         rgb = decode(path.read_bytes()).rgb
-        schedule = nearest(*rgb.shape[:2])
-        height, width = (16 * side for side in schedule.grids[SCALES - 1])
-        pixels, _ = resize_crop(rgb, height, width)
-        encoded = extract(tokenizer, [pixels], [path.name], schedule, SCALES, Correction(rate=0.0))
+        schedule = Schedule(nearest_row(*rgb.shape[:2]).grids[:SCALES])
+        pixels, _ = resize_crop(rgb, *PAPER.image_size(schedule))
+        encoded = extract(tokenizer, [pixels], [path.name], schedule, Correction(rate=0.0))
         assert np.array_equal(encoded.input_codes, encoded.target_codes)
         encoded_photos.append((schedule, encoded.input_codes[0]))
     used = np.unique(np.concatenate([codes for _, codes in encoded_photos]))
@@ -61,9 +61,7 @@ def test_greedy_sampling_gives_the_codes_of_memorised_photos(
 ) -> None:
     prompts = [Text(np.array([number, 9]), loss=False) for number in range(len(coded))]
     documents = [
-        Document(
-            str(number), 0, "t2i", "photos", (prompt, Image(schedule.index, SCALES, codes, codes))
-        )
+        Document(str(number), 0, "t2i", "photos", (prompt, Image(schedule, codes, codes)))
         for number, (prompt, (schedule, codes)) in enumerate(zip(prompts, coded, strict=True))
     ]
     folder = tmp_path / "packs"
@@ -90,7 +88,7 @@ def test_greedy_sampling_gives_the_codes_of_memorised_photos(
     export(train(config).checkpoint, tmp_path / "model", torch.float32)
     model = load_model(tmp_path / "model")
     equal = [
-        codes == sample_images(model, [[prompt]], schedule.index, SCALES, GREEDY)[0]
+        codes == sample_images(model, [[prompt]], schedule, GREEDY)[0]
         for prompt, (schedule, codes) in zip(prompts, coded, strict=True)
     ]
     assert np.concatenate(equal).mean() >= 0.99

@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 from PIL import Image
 
+from nextscale.infra.sequence.paper_schedules import PAPER
 from nextscale.pipelines.cli import main
-from nextscale.pipelines.train.trained_model import nearest_schedule
 from nextscale.tokenize_offline import checkpoint
 from nextscale.tokenize_offline.diffusion.decoder import DecoderSettings, DiffusionDecoder, save
 
@@ -31,7 +31,7 @@ def test_images_of_a_prompt(
         "a-red-fox-04ac4f-256-7.png",
         "a-red-fox-04ac4f-256-8.png",
     ]
-    height, width = nearest_schedule("4:3").grids[11]
+    height, width = PAPER.nearest(3, 4, 256).grids[-1]
     assert width > height
     pixels = []
     for seed, path in enumerate(paths, start=7):
@@ -80,16 +80,19 @@ def test_invalid_options_are_reported(
 
 
 @pytest.mark.parametrize(
-    ("key", "name"),
-    [("tokenizer_id", "visual tokenizer"), ("vocabulary_id", "text vocabulary")],
+    ("key", "message"),
+    [
+        ("tokenizer_id", "has the tokenizer other, not nextscale-"),
+        ("vocabulary_id", "was trained with the text vocabulary other"),
+    ],
 )
 def test_other_codes_and_text_ids_are_rejected(
-    model: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str], key: str, name: str
+    model: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str], key: str, message: str
 ) -> None:
     metadata = json.loads((model / "config.json").read_text())
     (tmp_path / "config.json").write_text(json.dumps(metadata | {key: "other"}))
     assert main(["sample", str(tmp_path), "x"]) == 2
-    assert f"was trained with the {name} other" in capsys.readouterr().err
+    assert message in capsys.readouterr().err
 
 
 def test_a_diffusion_decoder_draws_the_image(

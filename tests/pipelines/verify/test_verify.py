@@ -15,7 +15,7 @@ import pytest
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import DECISIONS
-from nextscale.infra.sequence.schedules import SCHEDULES
+from nextscale.infra.sequence.paper_schedules import ROWS
 from nextscale.infra.sequence.segments import Image, Segment, Text
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
@@ -28,6 +28,7 @@ from nextscale.pipelines.pack.spec import PackComponent
 from nextscale.pipelines.pack.write_packs import PackTable
 from nextscale.pipelines.verify import compare_tables
 from nextscale.pipelines.verify.verify import find_errors, load_phase, main
+from tests.schedules import first_scales
 
 Rows = list[dict[str, Any]]
 
@@ -42,9 +43,9 @@ def documents(task: str, noise: int = 0) -> dict[str, tuple[str, list[Segment]]]
             ids = rng.integers(0, 100, int(rng.integers(1, 25)))
             segments.append(Text(ids, loss=task != "edit"))
             if task != "text":
-                schedule = int(rng.integers(len(SCHEDULES)))
-                codes = rng.integers(0, 64, (2, SCHEDULES[schedule].num_codes(4)))
-                segments.append(Image(schedule, 4, (codes[0] + noise) % 64, codes[1]))
+                schedule = int(rng.integers(len(ROWS)))
+                codes = rng.integers(0, 64, (2, first_scales(schedule, 4).num_codes))
+                segments.append(Image(first_scales(schedule, 4), (codes[0] + noise) % 64, codes[1]))
         found[f"{task}-{number:02d}"] = (task, segments)
     return found
 

@@ -11,7 +11,7 @@ from torch import Tensor
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import Pixels, resize_crop
-from nextscale.infra.sequence.schedules import nearest
+from nextscale.infra.sequence.paper_schedules import PAPER
 from nextscale.tokenize_offline import checkpoint
 from nextscale.tokenize_offline.codes import decode, extract, to_unit
 from nextscale.tokenize_offline.correction import Correction
@@ -41,14 +41,12 @@ def draw(tokenizer: Tokenizer, sample_images: list[NamedImage]) -> Draw:
     """Two photographs of different shapes with their codes."""
     coded = []
     for image in sample_images[1:3]:
-        schedule = nearest(*image.rgb.shape[:2])
-        height, width = schedule.image_size(256)
+        schedule = PAPER.nearest(*image.rgb.shape[:2], 256)
+        height, width = PAPER.image_size(schedule)
         small = resize_crop(image.rgb, height, width)[0]
-        codes = extract(tokenizer, [small], [""], schedule, 12, Correction(rate=0.0)).target_codes
+        codes = extract(tokenizer, [small], [""], schedule, Correction(rate=0.0)).target_codes
         large = resize_crop(image.rgb, 2 * height, 2 * width)[0]
-        coded.append(
-            [TrainingImage(schedule, 12, codes[0], rgb, "A photo.") for rgb in (small, large)]
-        )
+        coded.append([TrainingImage(schedule, codes[0], rgb, "A photo.") for rgb in (small, large)])
 
     def choose(
         rng: np.random.Generator, group_rng: np.random.Generator, factor: int
@@ -89,7 +87,7 @@ def test_a_killed_run_resumes_exactly(tmp_path: Path, draw: Draw) -> None:
     decoder = load(tmp_path / "whole")
     image = draw(np.random.default_rng(0), np.random.default_rng(0), 2)
     first, same, other = (
-        decoder.draw(image.codes, image.schedule, 12, steps=2, seed=s) for s in (0, 0, 1)
+        decoder.draw(image.codes, image.schedule, steps=2, seed=s) for s in (0, 0, 1)
     )
     assert first.shape == image.rgb.shape  # of twice the size
     assert (first == same).all()
@@ -111,7 +109,7 @@ def test_the_exact_velocity_leads_to_the_image(
 
     monkeypatch.setattr(decoder, "start", keep)
     monkeypatch.setattr(decoder, "velocity", lambda *_: starts[-1] - target)
-    drawn: Pixels = decoder.draw(image.codes, image.schedule, image.num_scales, steps=3)
+    drawn: Pixels = decoder.draw(image.codes, image.schedule, steps=3)
     assert np.abs(drawn.astype(int) - image.rgb).max() <= 1
 
 
@@ -119,8 +117,8 @@ def test_an_untrained_unet_returns_the_image_of_the_tokenizer(
     tokenizer: Tokenizer, draw: Draw
 ) -> None:
     image = draw(np.random.default_rng(1), np.random.default_rng(0), 1)
-    [expected] = decode(tokenizer, image.codes[None], image.schedule, image.num_scales)
-    drawn = DiffusionDecoder(TINY, tokenizer).draw(image.codes, image.schedule, 12, steps=3)
+    [expected] = decode(tokenizer, image.codes[None], image.schedule)
+    drawn = DiffusionDecoder(TINY, tokenizer).draw(image.codes, image.schedule, steps=3)
     assert np.abs(drawn.astype(int) - expected).max() <= 1
 
 
@@ -184,7 +182,7 @@ def test_a_pretrained_network_learns_with_lora(
     assert changed
     image = draw(np.random.default_rng(0), np.random.default_rng(0), 2)
     images: list[Pixels] = [
-        load(tmp_path).draw(image.codes, image.schedule, image.num_scales, caption, steps=2)
+        load(tmp_path).draw(image.codes, image.schedule, caption, steps=2)
         for caption in ("A fox.", "A house.")
     ]
     assert images[0].shape == image.rgb.shape

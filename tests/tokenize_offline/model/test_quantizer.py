@@ -7,18 +7,15 @@ import torch.nn.functional as F
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from nextscale.infra.sequence.schedules import NUM_SCALES, nearest
+from nextscale.infra.networks.codebook import exact_float32
+from nextscale.infra.sequence.paper_schedules import nearest_row
 from nextscale.tokenize_offline.codes import to_unit
-from nextscale.tokenize_offline.model.quantizer import (
-    Quantizer,
-    _topk_indices,
-    exact_float32,
-    stable_topk,
-)
+from nextscale.tokenize_offline.model.quantizer import Quantizer
 from nextscale.tokenize_offline.model.tokenizer import Tokenizer
+from nextscale.tokenize_offline.search import _topk_indices, stable_topk
 from nextscale.tokenize_offline.training.images import NamedImage, resize_to_schedule
 
-GRIDS = nearest(3, 4).grids[:12]
+GRIDS = nearest_row(3, 4).grids[:12]
 
 
 MOST_DIFFERENT = 1e-3  # share of codes that float32's rounding may change ...
@@ -68,7 +65,7 @@ def test_memory_bound_does_not_change_codes() -> None:
 
 @pytest.mark.parametrize("num_codes", [4_096, 5_000])
 def test_codes_depend_on_neither_batch_nor_chunks_nor_threads(num_codes: int) -> None:
-    q, grids = quantizer(num_codes), nearest(2, 3).grids[:14]
+    q, grids = quantizer(num_codes), nearest_row(2, 3).grids[:14]
     features = torch.randn(3, 10, *grids[-1], generator=torch.Generator().manual_seed(2))
     codes = q.encode(features, grids)
     rows = features.flatten(2).mT
@@ -125,8 +122,8 @@ def test_float32_changes_a_code_at_near_ties_only(
 
     for photo, level in zip(sample_images, (256, 256, 256, 256, 512), strict=True):
         schedule, rgb = resize_to_schedule(photo, level)
-        grids = schedule.grids[: NUM_SCALES[level]]
-        q.subtract_codes(tokenizer.features(to_unit([rgb])), grids, choose)
+        grids = schedule.grids
+        q.codebook.subtract_codes(tokenizer.encode(to_unit([rgb])), grids, choose)
     assert total > 5_000
     assert different <= MOST_DIFFERENT * total
 
@@ -152,7 +149,7 @@ def test_a_gpu_chooses_other_codes_at_near_ties_only(
 
     for photo in sample_images:
         schedule, rgb = resize_to_schedule(photo, 256)
-        q.subtract_codes(tokenizer.features(to_unit([rgb])), schedule.grids[:12], choose)
+        q.codebook.subtract_codes(tokenizer.encode(to_unit([rgb])), schedule.grids, choose)
     assert different <= MOST_DIFFERENT * total
 
 
@@ -180,7 +177,9 @@ def test_codes_do_not_depend_on_autocast_or_matmul_precision() -> None:
 
 def test_decode_gives_what_encoding_took_off() -> None:
     q, features = quantizer(), latents()
-    left = q.subtract_codes(features, GRIDS, lambda scale, rows: q.nearest(rows, scale)[0][..., 0])
+    left = q.codebook.subtract_codes(
+        features, GRIDS, lambda scale, rows: q.nearest(rows, scale)[0][..., 0]
+    )
     decoded = q.decode(q.encode(features, GRIDS), GRIDS)
     torch.testing.assert_close(features - left, decoded, atol=1e-5, rtol=1e-5)
     assert torch.equal(q.decode(q.encode(features, GRIDS), GRIDS), decoded)
@@ -190,26 +189,27 @@ def test_a_scale_means_the_same_at_every_level() -> None:
     q = quantizer()
     with torch.no_grad():
         q.log_magnitude.copy_(-torch.arange(36.0).view(18, 2) / 36)
-    square = nearest(1, 1)
-    codes = torch.arange(square.num_codes(12))[None] % 64
+    square = nearest_row(1, 1)
+    codes = torch.arange(square.at(256).num_codes)[None] % 64
     at_256 = q.decode(codes, square.grids[:12])
-    at_1024 = q.decode(codes, square.grids, num_scales=12)  # the prefix of a longer schedule
+    longer = F.pad(codes, (0, square.at(1024).num_codes - codes.shape[1]))
+    at_1024 = q.decode(longer, square.grids, num_scales=12)  # the prefix of a longer schedule
     assert at_1024.shape[2:] == (64, 64)
     means = F.interpolate(at_1024, size=(16, 16), mode="area")
     # Bicubic means of the same cells: equal but for the kernel's overshoot.
     assert F.cosine_similarity(means.flatten(), at_256.flatten(), dim=0) > 0.9
     for scale, (height, width) in enumerate(square.grids[:12]):
         part = torch.arange(height * width)[None] % 64
-        cells = q.embed(part, scale).mT.reshape(1, 10, height, width)
+        cells = q.codebook.embed(part, scale).mT.reshape(1, 10, height, width)
         for size in ((16, 16), (32, 32), (64, 64)):  # the same image elements, raised further
-            field = q.upsample(part, scale, (height, width), size)
+            field = q.codebook.upsample(part, scale, (*square.grids[: scale + 1], size))
             raised = (
                 F.interpolate(cells, size, mode="bicubic") if size != (height, width) else cells
             )
             assert torch.equal(field, raised)
     one = torch.tensor([[5]])
-    field = q.upsample(one, 0, (1, 1), (8, 8))
-    torch.testing.assert_close(field[0, :, 3, 3], q.embed(one, 0)[0, 0])
+    field = q.codebook.upsample(one, 0, ((1, 1), (8, 8)))
+    torch.testing.assert_close(field[0, :, 3, 3], q.codebook.embed(one, 0)[0, 0])
 
 
 def test_training_pass_is_straight_through_and_moves_both_codebooks() -> None:
@@ -243,9 +243,9 @@ def test_error_falls_with_every_scale(
     total = torch.zeros(12)
     for photo in sample_images:
         schedule, rgb = resize_to_schedule(photo, 256)
-        grids = schedule.grids[:12]
+        grids = schedule.grids
         with torch.inference_mode():
-            features = tokenizer.features(to_unit([rgb]))
+            features = tokenizer.encode(to_unit([rgb]))
             codes = tokenizer.quantizer.encode(features, grids)
             for scale in range(12):
                 decoded = tokenizer.quantizer.decode(codes, grids, scale + 1)

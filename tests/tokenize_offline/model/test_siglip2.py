@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.sequence.schedules import SCHEDULES
+from nextscale.infra.sequence.paper_schedules import ROWS
 from nextscale.tokenize_offline import checkpoint
 from nextscale.tokenize_offline.model import siglip2
 from nextscale.tokenize_offline.model.siglip2 import Siglip2Settings
@@ -109,7 +109,7 @@ def test_features_are_those_of_transformers_on_any_rectangle(source: Path) -> No
 
 def test_the_largest_image_of_level_1024(source: Path) -> None:
     _, encoder = siglip2.read(source)
-    schedule = max(SCHEDULES, key=lambda s: s.grids[-1][0] * s.grids[-1][1])
+    schedule = max(ROWS, key=lambda s: s.grids[-1][0] * s.grids[-1][1])
     height, width = schedule.grids[-1]
     assert height * width >= 4096
     with torch.no_grad():
@@ -137,7 +137,7 @@ def test_a_trained_tokenizer_needs_no_transformers(
     path = tmp_path / "full.safetensors"
     checkpoint.save(Tokenizer(TOKENIZER), path)
     monkeypatch.setitem(sys.modules, "transformers", None)  # importing it is an error now
-    assert checkpoint.load(path).features(torch.zeros(1, 3, 32, 48)).shape == (1, 8, 2, 3)
+    assert checkpoint.load(path).encode(torch.zeros(1, 3, 32, 48)).shape == (1, 8, 2, 3)
 
 
 def test_other_sizes_than_the_settings_are_reported(source: Path) -> None:

@@ -49,9 +49,9 @@ def trained(settings: TokenizerSettings, std: float = 0.1) -> Tokenizer:
 def test_any_size_in_whole_cells(settings: TokenizerSettings, size: tuple[int, int]) -> None:
     tokenizer = Tokenizer(settings)
     pixels = torch.randn(2, 3, *size)
-    features = tokenizer.features(pixels)
+    features = tokenizer.encode(pixels)
     assert features.shape == (2, 24, size[0] // 16, size[1] // 16)
-    assert tokenizer.decode_pixels(features).shape == pixels.shape
+    assert tokenizer.decode(features).shape == pixels.shape
     assert tokenizer.decode_semantics(features).shape == (2, 12, size[0] // 16, size[1] // 16)
 
 
@@ -62,7 +62,7 @@ def test_meaning_looks_at_the_semantic_branch_only(settings: TokenizerSettings) 
     changed = features.clone()
     changed[:, 8:] = 0
     assert torch.equal(tokenizer.decode_semantics(features), tokenizer.decode_semantics(changed))
-    assert not torch.equal(tokenizer.decode_pixels(features), tokenizer.decode_pixels(changed))
+    assert not torch.equal(tokenizer.decode(features), tokenizer.decode(changed))
 
 
 def test_a_new_block_changes_nothing() -> None:
@@ -79,11 +79,11 @@ def test_doubling_the_decoder_keeps_every_image_and_all_that_was_learnt(
     larger = double_decoder(tokenizer)
     assert larger.settings.decoder_blocks == (2, 4, 2)
     features = torch.randn(1, 24, 3, 4)
-    assert torch.equal(larger.decode_pixels(features), tokenizer.decode_pixels(features))
+    assert torch.equal(larger.decode(features), tokenizer.decode(features))
     assert torch.equal(larger.decode_semantics(features), tokenizer.decode_semantics(features))
     assert torch.equal(larger.quantizer.pixel, tokenizer.quantizer.pixel)
     pixels = torch.randn(1, 3, 48, 64)
-    assert torch.equal(larger.features(pixels), tokenizer.features(pixels))
+    assert torch.equal(larger.encode(pixels), tokenizer.encode(pixels))
     blocks = [sum(isinstance(m, Block) for m in t.pixel_decoder) for t in (tokenizer, larger)]
     assert blocks == [4, 8]
 
@@ -102,7 +102,7 @@ def test_the_semantic_encoder_sees_the_whole_image_and_the_pixel_encoder_what_is
     pixels = torch.randn(1, 3, 64, 160)
     changed = pixels.clone()
     changed[:, :, :16, :16] += 1
-    different = tokenizer.features(pixels) != tokenizer.features(changed)
+    different = tokenizer.encode(pixels) != tokenizer.encode(changed)
     semantic, pixel = different.tensor_split([8], dim=1)
     assert semantic.any(dim=1).all()
     assert pixel[..., 0, 0].any()
@@ -111,9 +111,9 @@ def test_the_semantic_encoder_sees_the_whole_image_and_the_pixel_encoder_what_is
 
 def test_every_weight_of_the_full_size_learns() -> None:
     tokenizer = trained(LIKE_FULL)
-    features = tokenizer.features(torch.randn(1, 3, 32, 48))
+    features = tokenizer.encode(torch.randn(1, 3, 32, 48))
     (
-        tokenizer.decode_pixels(features).square().sum()
+        tokenizer.decode(features).square().sum()
         + tokenizer.decode_semantics(features).square().sum()
     ).backward()
     without = {name for name, p in tokenizer.named_parameters() if p.grad is None}
@@ -133,9 +133,9 @@ def test_the_encoder_in_bfloat16_is_near_that_in_float32() -> None:
     tokenizer = trained(LIKE_FULL)
     pixels = torch.randn(2, 3, 64, 96)
     with torch.no_grad():
-        exact = tokenizer.features(pixels)
+        exact = tokenizer.encode(pixels)
         with torch.autocast("cpu", torch.bfloat16):
-            rough = tokenizer.features(pixels).float()
+            rough = tokenizer.encode(pixels).float()
     assert (rough - exact).square().mean() < 1e-3 * exact.square().mean()
     assert not torch.equal(rough, exact)
 
@@ -150,7 +150,7 @@ def test_the_full_recipe_has_the_papers_sizes() -> None:
     }
     assert millions["semantic_encoder"] == 399  # so400m without its last layer and its pooling
     assert 29 <= millions["pixel_encoder"] <= 35
-    assert tokenizer.features(torch.empty(1, 3, 256, 512, device="meta")).shape == (1, 40, 16, 32)
+    assert tokenizer.encode(torch.empty(1, 3, 256, 512, device="meta")).shape == (1, 40, 16, 32)
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 import torch
 
-from nextscale.infra.sequence.schedules import NUM_SCALES
+from nextscale.infra.sequence.paper_schedules import NUM_SCALES
 from nextscale.tokenize_offline.training.batches import StepDraws, prefetch
 from nextscale.tokenize_offline.training.images import ImageDataset, open_images
 from nextscale.tokenize_offline.training.recipe import Learning

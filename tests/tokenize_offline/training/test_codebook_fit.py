@@ -4,11 +4,11 @@ import pytest
 import torch
 import torch.nn.functional as F
 
-from nextscale.infra.sequence.schedules import nearest
+from nextscale.infra.sequence.paper_schedules import nearest_row
 from nextscale.tokenize_offline.model.quantizer import Quantizer
 from nextscale.tokenize_offline.training.codebook_fit import fit_codebooks, restart_unused_codes
 
-GRIDS = nearest(1, 1).grids[:12]
+GRIDS = nearest_row(1, 1).grids[:12]
 
 
 def test_fitting_lowers_the_error_and_sets_units() -> None:
@@ -90,7 +90,9 @@ def test_the_best_codes_met_are_kept_where_the_iteration_does_not_descend() -> N
     smooth = F.interpolate(coarse, size=GRIDS[-1], mode="bicubic")
     q = Quantizer(64, 4, 4)
     errors = fit_codebooks(q, [(smooth, GRIDS)], 12, generator)
-    left = q.subtract_codes(smooth, GRIDS, lambda scale, rows: q.nearest(rows, scale)[0][..., 0])
+    left = q.codebook.subtract_codes(
+        smooth, GRIDS, lambda scale, rows: q.nearest(rows, scale)[0][..., 0]
+    )
     assert len(errors) == 13
     assert float(left.square().mean()) == pytest.approx(min(errors))
     assert errors[-1] > min(errors)  # else this shows nothing

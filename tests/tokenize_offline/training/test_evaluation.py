@@ -68,7 +68,7 @@ def test_usage_and_perplexity_are_those_of_the_codes(
     scales: list[list[int]] = [[] for _ in range(12)]
     for photo in sample_images[:2]:
         schedule, rgb = resize_to_schedule(photo, 256)
-        features = tokenizer.features(to_unit([rgb]))
+        features = tokenizer.encode(to_unit([rgb]))
         codes = tokenizer.quantizer.encode(features, schedule.grids[:12])[0].tolist()
         starts = (0, *schedule.code_ends)
         for scale, chosen in enumerate(scales):
@@ -97,8 +97,8 @@ def test_the_frechet_distance_needs_more_photographs_than_features(
     for photo in sample_images:
         schedule, rgb = resize_to_schedule(photo, 256)
         grids = schedule.grids[:12]
-        codes = tokenizer.quantizer.encode(tokenizer.features(to_unit([rgb])), grids)
-        images = to_pixels(tokenizer.decode_pixels(tokenizer.quantizer.decode(codes, grids)))
+        codes = tokenizer.quantizer.encode(tokenizer.encode(to_unit([rgb])), grids)
+        images = to_pixels(tokenizer.decode(tokenizer.quantizer.decode(codes, grids)))
         real.append(rgb.mean((0, 1)) / 127.5 - 1)
         drawn.append(images[0].mean((0, 1)) / 127.5 - 1)
     enough = evaluate(tokenizer, sample_images, 256, features=colours).frechet_distance

@@ -11,7 +11,7 @@ from PIL import Image
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import DecodeError, encode_jpeg, resize_crop
-from nextscale.infra.sequence.schedules import SCHEDULES
+from nextscale.infra.sequence.paper_schedules import PAPER, ROWS
 from nextscale.tokenize_offline.codes import to_pixels, to_unit
 from nextscale.tokenize_offline.training.images import (
     ImageDataset,
@@ -121,7 +121,7 @@ def test_many_failures_are_counted_in_the_log_and_not_all_named(tmp_path: Path) 
 def test_with_equal_weights_the_draw_is_that_of_whole_numbers(tmp_path: Path) -> None:
     """Equal weights must give the samples of runs without weights."""
     images = open_noise(tmp_path, [(300, 400), (280, 290), (400, 260), (270, 270), (50, 60)])
-    for schedule in SCHEDULES[::8]:
+    for schedule in ROWS[::8]:
         crop = draw_crop(images, np.random.default_rng(5), schedule, 256)
         rng = np.random.default_rng(5)
         photo = images[int(rng.integers(len(images)))]
@@ -174,7 +174,7 @@ def test_above_level_256_large_enough_images_are_preferred(tmp_path: Path) -> No
     names = [small.draw(np.random.default_rng(n), (512, 512)).name for n in range(20)]
     first = [small.draw(np.random.default_rng(n)).name for n in range(20)]
     assert names == first  # nothing but small ones: as they come, in their shares
-    schedule = SCHEDULES[20]
+    schedule = ROWS[20]
     assert draw_crop(small, rng, schedule, 512).shape[:2] == schedule.image_size(512)
 
 
@@ -251,9 +251,9 @@ def test_crops_have_the_size_asked_for(shape: tuple[int, int]) -> None:
 
 def test_whole_is_cut_to_its_schedule() -> None:
     schedule, rgb = resize_to_schedule(NamedImage("a", noise(300, 400)), 256)
-    assert rgb.shape[:2] == schedule.image_size(256)
-    assert float(schedule.ratio) == pytest.approx(0.75, abs=0.04)
-    assert np.array_equal(rgb, resize_crop(noise(300, 400), *schedule.image_size(256))[0])
+    assert rgb.shape[:2] == PAPER.image_size(schedule)
+    assert rgb.shape[0] / rgb.shape[1] == pytest.approx(0.75, abs=0.04)
+    assert np.array_equal(rgb, resize_crop(noise(300, 400), *PAPER.image_size(schedule))[0])
 
 
 def test_unit_range_round_trips_every_byte() -> None:

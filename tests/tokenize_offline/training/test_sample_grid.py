@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from nextscale.infra.sequence.schedules import nearest
+from nextscale.infra.sequence.paper_schedules import nearest_row
 from nextscale.tokenize_offline.model.tokenizer import Tokenizer
 from nextscale.tokenize_offline.training.images import NamedImage, resize_to_schedule
 from nextscale.tokenize_offline.training.sample_grid import write_sample_grid
@@ -47,7 +47,7 @@ def test_large_levels_are_bounded(
     tokenizer: Tokenizer, odd: list[NamedImage], tmp_path: Path
 ) -> None:
     write_sample_grid(tokenizer, odd[1:2], 512, tmp_path / "grid.png")
-    height, width = nearest(*odd[1].rgb.shape[:2]).image_size(512)
+    height, width = nearest_row(*odd[1].rgb.shape[:2]).image_size(512)
     assert height > 512
     with Image.open(tmp_path / "grid.png") as image:
         assert 512 < image.height < 600

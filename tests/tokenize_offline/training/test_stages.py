@@ -132,10 +132,10 @@ def test_the_decoders_learn_alone_on_the_codes_of_extraction(
     prepare(stages, "joint", images, lambda line: None)
     blocks = stages.tokenizer.settings.decoder_blocks
     pixels = batch(stages, images, "joint").pixels
-    before = stages.tokenizer.decode_pixels(stages.tokenizer.features(pixels))
+    before = stages.tokenizer.decode(stages.tokenizer.encode(pixels))
     prepare(stages, "decoders", images, lambda line: None)
     assert stages.tokenizer.settings.decoder_blocks == tuple(2 * n for n in blocks)
-    after = stages.tokenizer.decode_pixels(stages.tokenizer.features(pixels))
+    after = stages.tokenizer.decode(stages.tokenizer.encode(pixels))
     torch.testing.assert_close(before, after)
     groups = stages.parameter_groups("decoders")
     free = {id(parameter) for group in groups for parameter in group["params"]}

@@ -1,0 +1,137 @@
+"""Convert multi-scale codes to features, in the same way for all tokenizers.
+
+The vectors of each scale are upsampled to the last grid, and added up (VAR, arXiv:2404.02905,
+algorithms 1 and 2). Packs contain their codebook, so a trainer does not need the tokenizer.
+"""
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from typing import Literal
+
+import numpy as np
+import torch
+import torch.nn.functional as F
+from torch import Tensor
+
+from nextscale.infra.sequence.schedules import Grid
+
+Choose = Callable[[int, Tensor], Tensor]
+"""Maps (scale index from 0, residual rows [B, h*w, D]) to the codes to subtract, [B, h*w]."""
+
+
+@dataclass(frozen=True, eq=False)
+class Codebook:
+    """The vectors of the codes, and how a scale is upsampled. All tensors are float32."""
+
+    vectors: Tensor  # [codes, D]; or [bits, D], which a bit 1 adds and a bit 0 subtracts
+    bitwise: bool = False
+    interpolation: Literal["bicubic", "bilinear"] = "bicubic"
+    gains: Tensor | None = None  # [scales, D]: factors of the vectors at each scale
+    # C convolutions, of which one follows the upsampling (phi of VAR): [C, D, D, 3, 3] and [C, D].
+    kernels: Tensor | None = None
+    biases: Tensor | None = None
+    # [codes, E], from which a trainer initialises its embeddings; null: `vectors`.
+    embeddings: Tensor | None = None
+
+    @property
+    def device(self) -> torch.device:
+        return self.vectors.device
+
+    def to(self, device: str | torch.device) -> "Codebook":
+        moved = {name: v.to(device) for name, v in vars(self).items() if isinstance(v, Tensor)}
+        return replace(self, **moved)  # type: ignore[arg-type]
+
+    def embed(self, codes: Tensor, scale: int) -> Tensor:
+        """Return the vectors [..., D] of codes [...] at a scale (index from 0)."""
+        vectors = embed_codes(codes, self.vectors, self.bitwise)
+        return vectors if self.gains is None else vectors * self.gains[scale]
+
+    def upsample(self, codes: Tensor, scale: int, grids: Sequence[Grid]) -> Tensor:
+        """Return what the codes [B, h*w] of a scale add to the features: [B, D, *grids[-1]]."""
+        cells = self.embed(codes, scale).transpose(1, 2).reshape(len(codes), -1, *grids[scale])
+        if grids[scale] != grids[-1]:
+            cells = F.interpolate(cells, grids[-1], mode=self.interpolation, align_corners=False)
+        if self.kernels is None or self.biases is None:
+            return cells
+        shared = _shared_convolution(scale, len(grids), len(self.kernels))
+        kernel, bias = self.kernels[shared], self.biases[shared]
+        # One by one, because the size of a batch affects the last bits of the result.
+        return torch.cat([F.conv2d(one, kernel, bias, padding=1) for one in torch.split(cells, 1)])
+
+    def accumulate(self, codes: Tensor, grids: Sequence[Grid]) -> list[Tensor]:
+        """Return the features [B, D, *grids[-1]] of codes [B, N] after each scale.
+
+        VAR and Infinity resize them to the next grid, and use them as its input.
+        """
+        sums: list[Tensor] = []
+        with exact_float32(codes.device):
+            for scale, part in enumerate(torch.split(codes, [h * w for h, w in grids], dim=1)):
+                features = self.upsample(part, scale, grids)
+                sums.append(sums[-1] + features if sums else features)
+        return sums
+
+    @torch.no_grad()
+    def subtract_codes(self, features: Tensor, grids: Sequence[Grid], choose: Choose) -> Tensor:
+        """Subtract the codes that ``choose`` returns for each scale; return the final residual.
+
+        ``features`` are [B, D, H, W] with (H, W) = ``grids[-1]``. Later scales correct the errors
+        of earlier codes.
+        """
+        with exact_float32(features.device):
+            residual = features.float()
+            for scale, grid in enumerate(grids):
+                codes = choose(scale, average_cells(residual, grid))
+                residual = residual - self.upsample(codes, scale, grids)
+        return residual
+
+
+def _shared_convolution(scale: int, num_scales: int, count: int) -> int:
+    """Return the convolution of a scale: that whose position between 0 and 1 is nearest."""
+    # The positions are those of VAR's code. A scale may be halfway between two, so that their
+    # rounding decides.
+    margin = 1 / (3 if count == 4 else 2) / count
+    positions = np.linspace(margin, 1 - margin, count)
+    return int(np.abs(positions - scale / max(num_scales - 1, 1)).argmin())
+
+
+def embed_codes(codes: Tensor, vectors: Tensor, bitwise: bool) -> Tensor:
+    """Return the vectors [..., D] of codes [...]. See `Codebook.vectors`."""
+    if not bitwise:
+        return F.embedding(codes, vectors)
+    return (2 * to_bits(codes, len(vectors)).to(vectors.dtype) - 1) @ vectors
+
+
+def to_bits(codes: Tensor, num_bits: int) -> Tensor:
+    """Return the bits [..., num_bits] of int64 codes [...], the most significant one first."""
+    shifts = torch.arange(num_bits - 1, -1, -1, device=codes.device)
+    return ((codes[..., None] >> shifts) & 1).bool()
+
+
+def from_bits(bits: Tensor) -> Tensor:
+    """Return the inverse of `to_bits`. The first of 64 bits is the sign of the code."""
+    shifts = torch.arange(bits.shape[-1] - 1, -1, -1, device=bits.device)
+    return (bits.long() << shifts).sum(dim=-1)
+
+
+def average_cells(residual: Tensor, grid: Grid) -> Tensor:
+    """Average the residual [B, D, H, W] over the cells of ``grid``: [B, h*w, D]."""
+    if residual.shape[2:] != grid:
+        residual = F.interpolate(residual, size=grid, mode="area")
+    return residual.flatten(2).transpose(1, 2)
+
+
+@contextmanager
+def exact_float32(device: torch.device) -> Iterator[None]:
+    """Disable autocast, TF32 and nondeterministic sums, all of which change nearest codes."""
+    before = torch.get_float32_matmul_precision()
+    torch.set_float32_matmul_precision("highest")
+    try:
+        # The setting for matrix products does not apply to convolutions on a GPU.
+        exact = torch.backends.cudnn.flags(
+            enabled=True, benchmark=False, deterministic=True, allow_tf32=False
+        )
+        with exact, torch.autocast(device.type, enabled=False):
+            yield
+    finally:
+        torch.set_float32_matmul_precision(before)

@@ -1,0 +1,154 @@
+"""What nextscale needs from a visual tokenizer. Does not import PyTorch.
+
+A recipe names a `VisualTokenizer`, which only describes it. Workers load its `Network`.
+`tokenize_offline.testing` checks a class against this protocol.
+"""
+
+from typing import TYPE_CHECKING, Annotated, Any, Protocol
+
+import yaml
+
+from nextscale.infra import config
+from nextscale.infra.errors import ConfigError
+from nextscale.infra.plugins import Plugin
+from nextscale.infra.schema import digest
+from nextscale.infra.sequence.schedules import Schedules
+from nextscale.infra.sequence.segments import Vocabulary
+
+if TYPE_CHECKING:
+    import torch
+    from torch import Tensor
+
+    from nextscale.infra.networks.codebook import Codebook
+
+
+class Network(Protocol):
+    """A tokenizer with its weights on a device. All tensors are float32 or int64."""
+
+    @property
+    def codebook(self) -> "Codebook":
+        """The vectors of the codes, on the same device."""
+
+    def encode(self, pixels: "Tensor") -> "Tensor":
+        """Return the features [B, D, h, w] of pixels [B, 3, H, W] in [-1, 1].
+
+        (H, W) is the image size of a schedule, and (h, w) is its last grid.
+        """
+
+    def decode(self, features: "Tensor") -> "Tensor":
+        """Return the pixels [B, 3, H, W] of quantized features. They are clipped to [-1, 1]."""
+
+
+class SearchingNetwork(Network, Protocol):
+    """The network of a tokenizer that is not bitwise. Bits are signs, and need no search."""
+
+    def nearest(self, rows: "Tensor", scale: int, k: int) -> tuple["Tensor", "Tensor"]:
+        """Return the k nearest codes of residuals [B, n, D], and their squared distances.
+
+        Both are [B, n, k], with the nearest code first. ``scale`` counts from 0. Self-correction
+        assumes that a code has about the length 1 in the unit of the distances.
+        """
+
+
+class VisualTokenizer(Protocol):
+    """A frozen dataclass, whose fields are its parameters in a recipe.
+
+    It may also define ``packages`` and ``memory_gb``, like an operator.
+    """
+
+    @property
+    def schedules(self) -> Schedules:
+        """The grids of each level and aspect ratio."""
+
+    @property
+    def num_codes(self) -> int:
+        """The size of the codebook, which is 2 ** bits for a bitwise tokenizer."""
+
+    @property
+    def bitwise(self) -> bool:
+        """Whether a code consists of up to 64 bits, which a model predicts separately."""
+
+    @property
+    def identity(self) -> str:
+        """A text that changes with the meaning of any code, such as a hash of the weights."""
+
+    def load(self, device: "torch.device") -> Network:
+        """Return the network in evaluation mode. Raises ConfigError if it cannot be loaded."""
+
+
+BUILT_IN = Plugin("tokenizer", "nextscale.tokenize_offline.tokenizers", "load")
+NamedTokenizer = Annotated[VisualTokenizer, BUILT_IN]
+"""The type of a recipe's field that contains a tokenizer."""
+
+TOKENIZER_HELP = "a name, MODULE:CLASS, '{use: var, weights: PATH}' or a file of train-tokenizer"
+_ATTRIBUTES = {"schedules": Schedules, "num_codes": int, "bitwise": bool, "identity": str}
+
+
+def tokenizer_name(tokenizer: VisualTokenizer) -> str:
+    return type(tokenizer).__name__.lower()
+
+
+def tokenizer_id(tokenizer: VisualTokenizer) -> str:
+    """Return the name of a tokenizer, with a hash of its identity and its schedules.
+
+    Tokens, packs and models store it. Raises ConfigError if weights are missing.
+    """
+    levels = sorted(tokenizer.schedules.levels.items())
+    grids = (f"{level}: {', '.join(map(str, schedules))}" for level, schedules in levels)
+    codes = f"{tokenizer.num_codes} {tokenizer.bitwise}"
+    return f"{tokenizer_name(tokenizer)}-{digest(tokenizer.identity, codes, *grids)[:16]}"
+
+
+def check_attributes(tokenizer: VisualTokenizer, names: tuple[str, ...] = (*_ATTRIBUTES,)) -> None:
+    """Raise ConfigError if one of these attributes of the protocol is missing or invalid."""
+    class_name = type(tokenizer).__name__
+    for name in names:
+        if not isinstance(getattr(tokenizer, name, None), _ATTRIBUTES[name]):
+            raise ConfigError(
+                f"tokenizer {class_name} needs the attribute `{name}` of type "
+                f"{_ATTRIBUTES[name].__name__}: define it as in tokenize_offline/protocol.py"
+            )
+    if "num_codes" in names:
+        try:
+            Vocabulary(tokenizer.num_codes, bitwise=tokenizer.bitwise)
+        except ValueError as error:
+            raise ConfigError(f"tokenizer {class_name}: {error}") from None
+
+
+def parse_tokenizer(value: Any, where: str = "--tokenizer") -> VisualTokenizer:
+    """Return the tokenizer of an option. Raises ConfigError.
+
+    ``value`` is a name, an import path, a section such as ``{use: var, weights: vae.pth}``, a file
+    of `nextscale train-tokenizer`, or a tokenizer. "" is the bundled one.
+    """
+    if isinstance(value, str) and value.startswith("{"):
+        try:
+            value = yaml.safe_load(value)
+        except yaml.YAMLError:
+            raise ConfigError(f"{where} is {value}: write {{use: NAME, weights: PATH}}") from None
+    elif isinstance(value, str) and (not value or value.endswith(".safetensors")):
+        value = {"use": "nextscale", "weights": value}
+    tokenizer: VisualTokenizer = config.convert(value, NamedTokenizer, where)
+    check_attributes(tokenizer)
+    return tokenizer
+
+
+def find_tokenizer(value: Any, expected_id: str, owner: str) -> VisualTokenizer:
+    """Return the tokenizer of the model or packs ``owner``. Raises ConfigError for another one.
+
+    Without a ``value`` for `parse_tokenizer`, it is the built-in one that the id names. Custom code
+    is never imported because a file names it.
+    """
+    name = expected_id.rpartition("-")[0]
+    is_built_in = name in BUILT_IN.names()
+    example = f"'{{use: {name}, weights: PATH}}'" if is_built_in else "MODULE:CLASS"
+    fix = f"set --tokenizer as in its recipe, such as {example}"
+    try:
+        tokenizer = parse_tokenizer(value or (name if is_built_in else ""))
+    except ConfigError as error:
+        if value:
+            raise
+        raise ConfigError(f"{owner} has the tokenizer {expected_id}: {fix} ({error})") from None
+    if (given := tokenizer_id(tokenizer)) != expected_id:
+        raise ConfigError(f"{owner} has the tokenizer {expected_id}, not {given}: {fix}")
+    return tokenizer

@@ -1,0 +1,34 @@
+"""Our own tokenizers, with the architecture and the schedules of the paper."""
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, ClassVar
+
+from nextscale.infra.sequence.paper_schedules import PAPER
+from nextscale.infra.sequence.schedules import Schedules
+from nextscale.tokenize_offline import checkpoint
+
+if TYPE_CHECKING:
+    import torch
+
+    from nextscale.tokenize_offline.model.tokenizer import Tokenizer
+
+
+@dataclass(frozen=True)
+class Nextscale:
+    """The bundled tokenizer, or one that `nextscale train-tokenizer` has written."""
+
+    schedules: ClassVar[Schedules] = PAPER
+    bitwise: ClassVar[bool] = False
+
+    weights: str = ""  # NAME.safetensors, next to NAME.json; "": the bundled ones
+
+    @property
+    def num_codes(self) -> int:
+        return checkpoint.read_settings(self.weights).num_codes
+
+    @property
+    def identity(self) -> str:
+        return checkpoint.identity(self.weights)
+
+    def load(self, device: "str | torch.device") -> "Tokenizer":
+        return checkpoint.load(self.weights, device)
