@@ -1,0 +1,141 @@
+"""The protocol, with the bundled tokenizer, the example of the documentation, and faulty ones."""
+
+import pickle
+import runpy
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+
+import nextscale
+from nextscale.infra.errors import ConfigError
+from nextscale.infra.networks.codebook import from_bits, to_bits
+from nextscale.infra.sequence.schedules import Schedules, square
+from nextscale.tokenize_offline import checkpoint
+from nextscale.tokenize_offline.codes import decode, extract
+from nextscale.tokenize_offline.correction import Correction
+from nextscale.tokenize_offline.extract_codes import ExtractCodes
+from nextscale.tokenize_offline.protocol import find_tokenizer, parse_tokenizer, tokenizer_id
+from nextscale.tokenize_offline.testing import TokenizerTests
+from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
+from tests.tokenize_offline.tokenizers.seeded import seeded_image
+
+EXAMPLE = runpy.run_path(str(Path(__file__).parents[3] / "docs/examples/own_tokenizer.py"))
+CPU = torch.device("cpu")
+
+
+@dataclass(frozen=True)
+class Mosaic(EXAMPLE["Mosaic"]):
+    """The example, in a module that pickle can import."""
+
+
+class TestBundled(TokenizerTests):
+    tokenizer = Nextscale()
+
+
+class TestExample(TokenizerTests):
+    tokenizer = Mosaic()
+
+
+@dataclass(frozen=True)
+class Faulty(Mosaic):
+    fault: str
+
+    def load(self, device):
+        network = super().load(device)
+        faults = {
+            "random": {"encode": lambda _, x: network.encode(x + torch.randn_like(x))},
+            "grid": {"encode": lambda _, x: network.encode(x)[:, :, 1:]},
+            "negative": {"decode": lambda _, x: -network.decode(x)},
+            "bits": {"codebook": replace(network.codebook, vectors=torch.eye(48)[:40])},
+        }
+        methods = {"encode": network.encode, "decode": network.decode, "codebook": network.codebook}
+        return type("Network", (), methods | faults[self.fault])()
+
+
+@pytest.mark.parametrize(
+    ("fault", "test"),
+    [
+        ("random", "test_codes_do_not_depend_on_other_images"),
+        ("grid", "test_features_and_pixels_fit_the_schedules"),
+        ("negative", "test_images_are_reconstructed"),
+        ("bits", "test_codebook_is_the_declared_one"),
+    ],
+)
+def test_the_suite_finds_faults(fault, test):
+    suite = TokenizerTests()
+    suite.tokenizer = Faulty(fault)
+    with pytest.raises(AssertionError):
+        getattr(suite, test)()
+
+
+@pytest.mark.parametrize("num_bits", [1, 16, 32, 63, 64])
+def test_bits_are_those_of_the_unsigned_number(num_bits):
+    numbers = [0, 1, 2 ** (num_bits - 1), 2**num_bits - 1]
+    codes = torch.from_numpy(np.array(numbers, np.uint64).astype(np.int64))
+    bits = to_bits(codes, num_bits)
+    assert ["".join(map(str, row)) for row in bits.int().tolist()] == [
+        f"{number:0{num_bits}b}" for number in numbers
+    ]
+    assert from_bits(bits).equal(codes)
+
+
+def test_later_scales_correct_flipped_bits():
+    network, schedule = Mosaic().load(CPU), Mosaic.schedules.nearest(1, 1, 128)
+    image, ids = seeded_image(128, 128), [str(number) for number in range(40)]
+    plain = extract(network, [image], ["a"], schedule, Correction(rate=0))
+    noisy = extract(network, [image] * 40, ids, schedule, Correction(rate=0.5, max_flipped=0.4))
+    flipped = to_bits(torch.from_numpy(noisy.input_codes ^ noisy.target_codes), 48).numpy()
+    assert np.array_equal(plain.input_codes, plain.target_codes)
+    assert not flipped[~noisy.sampled].any()
+    assert flipped[noisy.sampled].mean() == pytest.approx(0.2, abs=0.03)
+    # The same flips in the plain codes are not corrected.
+    uncorrected = plain.input_codes ^ noisy.input_codes ^ noisy.target_codes
+    corrected_error, error = (
+        np.square(decode(network, codes, schedule) - image.astype(float)).mean()
+        for codes in (noisy.input_codes, uncorrected)
+    )
+    assert corrected_error < 0.8 * error
+
+
+def test_other_schedules_have_another_id():
+    other = type("Mosaic", (Mosaic,), {"schedules": Schedules({64: [square(1, 4)]})})()
+    expected, given = tokenizer_id(Mosaic()), tokenizer_id(other)
+    with pytest.raises(ConfigError, match=f"model has the tokenizer {expected}, not {given}"):
+        find_tokenizer(other, expected, "model")
+    with pytest.raises(ConfigError, match=r"not nextscale-\w+: set --tokenizer .* MODULE:CLASS"):
+        find_tokenizer("", expected, "model")
+
+
+def test_a_worker_rejects_other_weights_than_those_of_the_driver(tmp_path):
+    network, path = checkpoint.load(), tmp_path / "t.safetensors"
+    checkpoint.save(network, path)
+    sent = pickle.dumps(ExtractCodes(tokenizer=Nextscale(str(path))))
+    network.quantizer.pixel += 1
+    checkpoint.save(network, path)
+    with pytest.raises(
+        ConfigError, match=r"worker has the tokenizer nextscale-\w+, the driver has"
+    ):
+        _ = pickle.loads(sent)._network
+
+
+@pytest.mark.parametrize(
+    ("changes", "message"),
+    [
+        ({"tokenizer": "vaar"}, "unknown tokenizer `vaar`: did you mean `var`"),
+        ({"tokenizer": {"use": "infinity", "bits": 65}}, "bits is 65: use 1 to 64"),
+        ({"tokenizer": "var", "documents.level": 128}, "`documents`: level is 128: choose 256, "),
+        ({"tokenize.operator.tokenizer": "var"}, "move it to the top of the recipe"),
+        ({"tokenizer": "pathlib:Path"}, "not a dataclass with a method `load`"),
+    ],
+)
+def test_mistakes_in_a_recipe(changes, message):
+    with pytest.raises(ConfigError, match=message):
+        nextscale.load_recipe("demo", changes)
+
+
+def test_a_missing_attribute_is_named():
+    with pytest.raises(ConfigError, match="Lacking needs the attribute `identity` of type str"):
+        parse_tokenizer(type("Lacking", (Mosaic,), {"identity": None})())

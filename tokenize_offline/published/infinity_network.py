@@ -1,0 +1,39 @@
+"""The network of Infinity (arXiv:2412.04431), as in FoundationVision/Infinity at 4c27bbb."""
+
+from pathlib import Path
+
+import torch
+from torch import Tensor
+
+from nextscale.infra.networks.codebook import Codebook
+from nextscale.tokenize_offline.published.autoencoder import LATENT_DIFFUSION_NAMES, Architecture
+from nextscale.tokenize_offline.published.tensors import Tensors, rename
+
+# Infinity wraps its layers in modules, and loads files with and without their names.
+_WRAPPERS = (
+    (r"\.(conv|conv[12]|conv_in|conv_out|nin_shortcut)\.conv\.", r".\1."),
+    (r"\.(norm[12]|norm_out)\.norm\.", r".\1."),
+)
+
+
+class InfinityNetwork:
+    """Implements `Network`. Raises ConfigError if the file contains another network."""
+
+    def __init__(self, path: Path, bits: int, device: torch.device) -> None:
+        tensors = Tensors(path, f"Infinity with {bits} bits", ("vae",))
+        tensors.by_name = {rename(str(k), _WRAPPERS): v for k, v in tensors.by_name.items()}
+        architecture = Architecture((1, 2, 4, 4, 4), bits, False, LATENT_DIFFUSION_NAMES)
+        self._encoder = architecture.load_encoder(tensors)
+        self._decoder = architecture.load_decoder(tensors)
+        tensors.check_rest(r"quantizer?\.lfq\.mask")  # the powers of two
+        for network in self._encoder, self._decoder:
+            network.to(device).eval().requires_grad_(False)
+        # Binary spherical quantization: the codes are the corners of a cube with length 1.
+        vectors = torch.eye(bits, device=device) / bits**0.5
+        self.codebook = Codebook(vectors, bitwise=True, interpolation="bilinear")
+
+    def encode(self, pixels: Tensor) -> Tensor:
+        return self._encoder(pixels.contiguous())
+
+    def decode(self, features: Tensor) -> Tensor:
+        return self._decoder(features.contiguous())

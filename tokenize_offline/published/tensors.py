@@ -1,0 +1,77 @@
+"""Move the tensors of a published file to networks, and check that both match exactly."""
+
+import re
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from torch import Tensor, nn
+
+from nextscale.infra.errors import ConfigError
+from nextscale.infra.networks.weight_files import read_weights
+
+Renames = Sequence[tuple[str, str]]
+"""Regular expressions and their replacements, which are applied to a name in turn."""
+
+
+def rename(name: str, renames: Renames) -> str:
+    for pattern, replacement in renames:
+        name = re.sub(pattern, replacement, name)
+    return name
+
+
+class Tensors:
+    """The tensors of a file that no network has taken yet. All methods raise ConfigError.
+
+    Args:
+        path: a file of safetensors or `torch.save`.
+        model: the name of the tokenizer, for messages.
+        sections: keys under which the file may contain its tensors. The first one is used.
+    """
+
+    def __init__(self, path: Path, model: str, sections: Sequence[str] = ()) -> None:
+        self._path, self._model = path, model
+        content = read_weights(path)
+        if isinstance(content, Mapping):
+            content = next((content[key] for key in sections if key in content), content)
+        if not isinstance(content, Mapping):
+            raise self.error(f"it contains a {type(content).__name__}")
+        self.by_name: dict[str, Tensor] = dict(content)
+
+    def error(self, reason: str) -> ConfigError:
+        return ConfigError(
+            f"{self._path} is not the tokenizer of {self._model} ({reason}): check the "
+            "tokenizer's `use`, `weights` and other parameters"
+        )
+
+    def width(self, name: str, multiple_of: int = 1) -> int:
+        """Return the first size of a tensor, from which a network takes its number of channels."""
+        shape = self._find(name).shape
+        if not shape or not shape[0] or shape[0] % multiple_of:
+            raise self.error(f"`{name}` is {list(shape)}")
+        return shape[0]
+
+    def take(self, name: str, *shape: int) -> Tensor:
+        """Remove a tensor of this shape, and return it in float32."""
+        tensor = self._find(name)
+        if tensor.shape not in (shape, (*shape, 1, 1)):  # linear layers may be convolutions
+            raise self.error(f"`{name}` is {list(tensor.shape)}, expected {list(shape)}")
+        return self.by_name.pop(name).detach().float().reshape(shape).contiguous()
+
+    def fill(self, network: nn.Module, prefix: str, renames: Renames = ()) -> nn.Module:
+        """Give a network on the device `meta` its tensors. ``renames`` lead to the file's names."""
+        weights = {
+            name: self.take(prefix + rename(name, renames), *empty.shape)
+            for name, empty in network.state_dict().items()
+        }
+        network.load_state_dict(weights, assign=True)
+        return network
+
+    def check_rest(self, unused: str) -> None:
+        """Check that the names of all remaining tensors start with the expression ``unused``."""
+        if others := [name for name in self.by_name if not re.match(unused, str(name))]:
+            raise self.error(f"`{others[0]}` is unexpected")
+
+    def _find(self, name: str) -> Tensor:
+        if not isinstance(self.by_name.get(name), Tensor):
+            raise self.error(f"`{name}` is missing")
+        return self.by_name[name]

@@ -1,0 +1,56 @@
+"""The parameters that locate the published weights of a tokenizer. Does not import PyTorch."""
+
+import re
+from dataclasses import dataclass
+from pathlib import Path
+from typing import ClassVar
+
+from nextscale.infra.errors import ConfigError
+from nextscale.infra.networks.downloads import HUB_ID, explain_download, hash_file
+
+_SUFFIXES = (".pt", ".pth", ".bin", ".ckpt", ".safetensors")
+
+
+@dataclass(frozen=True, kw_only=True)
+class PublishedWeights:
+    """The base class of the published tokenizers."""
+
+    packages: ClassVar[tuple[str, ...]] = ("diffusers",)
+    memory_gb: ClassVar[float] = 2.0
+    bitwise: ClassVar[bool] = False
+
+    weights: str  # a hub id, a folder, or the file itself
+    file: str = ""  # in the repository or folder; "": the name under which it is published
+    revision: str | None = None  # a branch, tag or commit of the hub id
+
+    @property
+    def published_file(self) -> str:
+        raise NotImplementedError
+
+    @property
+    def path(self) -> Path:
+        """The local file, which is downloaded if necessary. Raises ConfigError."""
+        path, name = Path(self.weights).expanduser(), self.file or self.published_file
+        if path.is_file():
+            return path
+        if (path / name).is_file():
+            return path / name
+        if path.is_dir() or path.suffix in _SUFFIXES or not HUB_ID.fullmatch(self.weights):
+            raise ConfigError(
+                f"tokenizer {path / name if path.is_dir() else path} does not exist: set `weights` "
+                "to a file or a hub id"
+            )
+        from huggingface_hub import hf_hub_download, try_to_load_from_cache
+
+        if isinstance(
+            cached := try_to_load_from_cache(self.weights, name, revision=self.revision), str
+        ):
+            return Path(cached)
+        with explain_download(self.weights, "tokenizer.weights"):
+            return Path(hf_hub_download(self.weights, name, revision=self.revision))
+
+    @property
+    def identity(self) -> str:
+        """The SHA-256 of the file, wherever it is."""
+        path = self.path.resolve()  # the hub's cache names large files by this hash
+        return path.name if re.fullmatch("[0-9a-f]{64}", path.name) else hash_file(path)

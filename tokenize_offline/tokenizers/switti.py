@@ -1,0 +1,18 @@
+"""The tokenizer of Switti (arXiv:2412.01819)."""
+
+from dataclasses import dataclass
+
+from nextscale.tokenize_offline.tokenizers.var import Var
+
+
+@dataclass(frozen=True, kw_only=True)
+class Switti(Var):
+    """VAR's tokenizer after more training, for higher levels. It has the same schedules."""
+
+    weights: str = "yresearch/VQVAE-Switti"
+
+    @property
+    def published_file(self) -> str:
+        return "model.safetensors"
+
+    load = Var.load  # a recipe finds the classes that define this method
