@@ -26,6 +26,7 @@ from nextscale.pipelines.curate import clips, images, pairs, texts, web
 from nextscale.pipelines.curate.endpoints import check_endpoints, prepare_models, wait_for_engines
 from nextscale.pipelines.curate.expensive_results import protect_results
 from nextscale.pipelines.curate.flow import Pipeline
+from nextscale.pipelines.engine.phase_spec import check_weights
 from nextscale.pipelines.engine.pool import SPENT
 from nextscale.pipelines.engine.status import Comparison, compare_tables
 from nextscale.pipelines.engine.table import Run, Table, materialize
@@ -244,6 +245,8 @@ def check(recipe: Recipe, with_tokens: bool = True) -> RunPlan:
     """Check everything that can be known before work starts. Raises ConfigError."""
     pipeline = pipeline_of(recipe)
     pipeline.check_rules(recipe)
+    if with_tokens and recipe.tokenize is not None:  # only then, because it may download weights
+        check_weights([recipe.tokenize.operator])
     listings = pipeline.check_inputs(recipe)
     outdated = outdated_tables(recipe, listings, with_tokens)
     check_endpoints(recipe, outdated)

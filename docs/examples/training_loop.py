@@ -11,6 +11,8 @@ import nextscale
 
 packs = nextscale.open_packs(sys.argv[1])
 vocabulary = packs.metadata.vocabulary
+if vocabulary.bitwise:
+    sys.exit("These codes consist of bits: predict those of `sequence.target_codes` instead.")
 model = torch.nn.Embedding(19, packs.metadata.num_codes)  # an image has up to 18 scales
 optimizer = torch.optim.Adam(model.parameters(), lr=0.1)
 

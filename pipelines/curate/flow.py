@@ -236,8 +236,7 @@ def check_workspace(
     documents or scores need the captions of the sources. Raises ConfigError.
     """
     scores = [operator for group in recipe.scores for operator in group.operators]
-    tokenizer = () if recipe.tokenize is None else (recipe.tokenize.operator,)
-    check_weights((*scores, *operators, *tokenizer))
+    check_weights((*scores, *operators))
     recipe.storage.check(writable=True)
     listings = list_sources(recipe.sources)
     for source in recipe.sources:

@@ -10,7 +10,7 @@ from nextscale.operators.operator import encoder_of, name_of
 from nextscale.pipelines.export.shards import Settings
 from nextscale.pipelines.recipes.images import ImageRecipe
 from nextscale.pipelines.recipes.recipe import Recipe
-from nextscale.pipelines.reports.funnel import funnel
+from nextscale.pipelines.reports.funnel import NOT_SAMPLES, funnel
 from nextscale.pipelines.sources.look_up import LICENCE_KEYS
 
 MAX_LICENCES = 50
@@ -31,12 +31,14 @@ def write_card(recipe: Recipe, export: Storage, settings: Settings, num_rows: in
     operators = [operator for group in recipe.scores for operator in group.operators]
     models = [(name_of(op), _model(encoder_of(op) or op)) for op in operators]
     models.append(("captions", _model(recipe.captions.operator) or "of the sources"))
+    steps = [s for s in funnel(recipe.storage, recipe.dataset) if not s[0].startswith(NOT_SAMPLES)]
+    steps.append(("exported, with repeats and without held-out images", num_rows))
     sections = [
         f"---\n{yaml.safe_dump(header)}---\n\n# {recipe.dataset}",
         f"{num_rows:,} images with captions, selected with nextscale. The images are {images}. "
         "The number includes the repeats of balancing, but not held-out images.",
         _table("Sources", ("source", "licence", "kept images"), _licences(recipe)),
-        _table("Selection", ("step", "images"), funnel(recipe.storage, recipe.dataset)),
+        _table("Selection", ("step", "images"), steps),
         _table("Rules", ("rule", "keeps"), rules),
         _table("Scores and models", ("operator", "downloaded model"), models),
     ]

@@ -3,6 +3,7 @@
 import argparse
 from collections import Counter
 from collections.abc import Iterator
+from dataclasses import asdict
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import digest
@@ -18,6 +19,7 @@ from nextscale.pipelines.export.formats import WRITERS, write_lists
 from nextscale.pipelines.export.shards import (
     EXPORTS,
     LISTS,
+    MARKER,
     Settings,
     ShardJob,
     keep_only,
@@ -58,6 +60,9 @@ def run_command(args: argparse.Namespace) -> None:
     with leases.use_workspace(storage):
         forgotten.require_finished(storage)
         jobs = list(_plan(recipe, settings, listings, export))
+        if export.names() and not export.exists(MARKER):
+            raise ConfigError(f"{export.root} contains other files than an export: move them")
+        export.write_json(MARKER, asdict(settings))
         keep_only(export, {job.list_name for job in jobs})
         written = {*export.names(LISTS)}
         if missing := [job for job in jobs if job.list_name not in written]:
@@ -74,6 +79,11 @@ def run_command(args: argparse.Namespace) -> None:
         write_lists(export, settings.format, counts)
         write_card(recipe, export, settings, counts.total())
     print(f"{counts.total():,} images in {len(counts):,} shards: {export.root}")
+    if num_failed := load_existing(storage, f"documents/{recipe.dataset}").num_failed:
+        print(
+            f"{num_failed:,} more pass the rules, but have no document: see `nextscale stats`. "
+            "documents.level, documents.max_cropped and the tokenizer limit size and shape"
+        )
 
 
 def _check(recipe: Recipe, settings: Settings, name: str) -> Listings:

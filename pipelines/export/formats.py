@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 import pyarrow as pa
 import pyarrow.parquet as pq
 
+from nextscale.infra.schema import digest
 from nextscale.infra.store.storage import Storage
 
 ROWS_PER_GROUP = 100  # of Parquet files, as Hugging Face recommends for images
@@ -66,6 +67,7 @@ def _infinity(shard: Shard, root: str) -> Files:
         {
             "image_path": f"{root}/{shard.stem}/{_name(shard, row['sample_id'])}",
             "h_div_w": row["height"] / row["width"],
+            "text": "",  # the short caption, without which its loader fails
             "long_caption": row.pop("caption"),
             "long_caption_type": "nextscale",
         }
@@ -106,7 +108,8 @@ def write_lists(export: Storage, format_: str, counts: dict[str, int]) -> None:
         for folder, sizes in folders.items():
             export.write_json(f"{folder}/sizes.json", sizes)
     elif format_ == "infinity":
-        _write_infinity_lists(export, [*counts])
+        # Infinity gives each rank a range of lines, which should contain all sources.
+        _write_infinity_lists(export, sorted(counts, key=digest))
 
 
 def _write_infinity_lists(export: Storage, stems: list[str]) -> None:

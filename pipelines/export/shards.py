@@ -15,15 +15,22 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from nextscale.infra.errors import StorageError
+from nextscale.infra.image.pixels import decode, encode_jpeg
 from nextscale.infra.schema import digest
 from nextscale.infra.store.storage import Storage
+from nextscale.operators.image.borders import Bars
 from nextscale.pipelines.export.formats import WRITERS, Shard
 from nextscale.pipelines.sources.read import load_order, read_media
 from nextscale.pipelines.sources.source import Source
 
 EXPORTS, LISTS = "exports", "_shards"
-_FILE = ("format", "width", "height")  # columns of `Probe`
+MARKER = "_export.json"  # written first; other folders are not ours
+_FILE = ("format", "width", "height", "orientation", "crop")  # columns of `Probe`
 _NUMBER = re.compile(r"data/(?:\d+x\d+/)?(\d{6,})[./]")
+_OWN = re.compile(
+    r"data/.*sizes\.json|\d\.\d{3}_\d+\.jsonl|README\.md|.*\.tmp-.*"
+)  # besides shards
+_READ_ROWS = 64
 
 
 @dataclass(frozen=True)
@@ -68,7 +75,7 @@ def write_shard(storage: Storage, export: Storage, settings: Settings, job: Shar
     for name in settings.scores:
         rows = rows.append_column(name, scores[name])
     if settings.images == "original":
-        images = _read_originals(job.source, samples, scores["format"].to_pylist())
+        images = _read_originals(job.source, samples, pa.table({n: scores[n] for n in _FILE}))
         for name in "width", "height":
             rows = rows.set_column(rows.column_names.index(name), name, scores[name])
     copies = _rows_of(storage.read_table(job.decisions, ["sample_id", "copies"]), rows)["copies"]
@@ -119,28 +126,33 @@ def _read_documents(
 
 
 def _read_originals(
-    source: Source, samples: pa.Table, formats: list[str]
+    source: Source, samples: pa.Table, files: pa.Table
 ) -> dict[str, tuple[str, bytes]]:
-    suffixes = dict(zip(samples["sample_id"].to_pylist(), formats, strict=True))
-    images = {}
-    for row in read_media(source, load_order(samples)).to_pylist():
-        if row["error"]:
-            message = row["error"]["message"]
-            raise StorageError(f"{message}: restore the file, or run `nextscale curate` again")
-        suffix = suffixes[row["sample_id"]].lower().replace("jpeg2000", "jp2")
-        images[row["sample_id"]] = suffix.replace("jpeg", "jpg"), row["bytes"]
+    """Return extension and content by sample. ``files`` has the columns `_FILE` of each."""
+    described = dict(zip(samples["sample_id"].to_pylist(), files.to_pylist(), strict=True))
+    samples, images = load_order(samples), {}
+    for start in range(0, len(samples), _READ_ROWS):
+        for row in read_media(source, samples.slice(start, _READ_ROWS)).to_pylist():
+            if row["error"]:
+                message = row["error"]["message"]
+                raise StorageError(f"{message}: restore the file, or run `nextscale curate` again")
+            file, data = described[row["sample_id"]], row["bytes"]
+            suffix = file["format"].lower().replace("jpeg2000", "jp2").replace("jpeg", "jpg")
+            if file["orientation"] != 1 or file["crop"]:  # most trainers would not apply them
+                suffix, data = "jpg", encode_jpeg(Bars.parse(file["crop"]).crop(decode(data).rgb))
+            images[row["sample_id"]] = suffix, data
     return images
 
 
 def keep_only(export: Storage, list_names: Collection[str]) -> None:
-    """Remove all files except those of the shards with these lists."""
+    """Remove the files of the export, except those of the shards with these lists."""
     for name in export.names(LISTS):
         if name not in list_names:
             export.remove(f"{LISTS}/{name}")
     numbers = {name.partition("-")[0] for name in export.names(LISTS)}
     for path, _, _ in export.find():
         number = _NUMBER.match(path)
-        if ".tmp-" in path or not (path.startswith(LISTS) or (number and number[1] in numbers)):
+        if _OWN.fullmatch(path) or (number and number[1] not in numbers):
             export.remove(path)
 
 
@@ -148,6 +160,8 @@ def purge_exports(storage: Storage, sample_ids: Collection[str]) -> list[str]:
     """Remove the shards with these samples, and return the exports that are incomplete now."""
     ids, incomplete = pa.array(sorted(sample_ids), pa.string()), []
     for export in (Storage(storage.path(f"{EXPORTS}/{name}")) for name in storage.names(EXPORTS)):
+        if not export.exists(MARKER):
+            continue
         lists = {
             name: export.read_table(f"{LISTS}/{name}", ["sample_id"])
             for name in export.names(LISTS)

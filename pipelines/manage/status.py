@@ -19,6 +19,7 @@ from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.run import compare_recipe, pack_table
 from nextscale.pipelines.train.train import train_state
+from nextscale.tokenize_offline.published.weights import PublishedWeights
 
 RUN_LINE = "{:<16}  {:>8}  {:>11}  {:>8}  {:>8}  {:>10}  {:<30}  {}".format
 NO_COSTS = {"cpu_s": 0.0, "gpu_s": 0.0, "cost": 0.0}  # of tables that no operator computes
@@ -84,8 +85,13 @@ def _format_costs(run: Mapping[str, Any]) -> tuple[str, ...]:
 
 def status(recipe: Recipe) -> list[State]:
     """Return the state of every table, and of the training run."""
-    storage, tables = recipe.storage, compare_recipe(recipe)
+    storage, name = recipe.storage, f"tokens/{recipe.tokens_name}"
+    # The fingerprint of tokens needs the weights, which may not be downloaded yet.
+    is_unused = isinstance(recipe.tokenizer, PublishedWeights) and not storage.names(name)
+    tables = compare_recipe(recipe, with_tokens=not is_unused)
     states = [state_of(storage, table) for table in tables]
+    if is_unused and recipe.tokenize is not None:
+        return [*states, State(name, "missing", "never computed")]
     if recipe.tokenize is None or recipe.pack is None:
         return states
     tokens = tables[-recipe.tokenize.noise_variants :]

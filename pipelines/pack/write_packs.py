@@ -46,16 +46,19 @@ class PackTable(PackPhase):
             folder = old.path(-1).rpartition("/")[0]
             storage.remove(f"{folder}/_plan")  # if the last run was killed before it did this
             _write_card(storage, old)
+            codebook = f"{old.path(0).rpartition('/')[0]}/{CODEBOOK}"
+            if not storage.exists(codebook):
+                self._write_codebook(storage.path(codebook))
             return old
         started = time.time()
-        own_tokenizer = tokenizer_id(self.tokenizer)  # fails if the file does not exist
+        tokenizer_id(self.tokenizer)  # fails if the file does not exist
         new, num_outdated = self._prepare(storage, old)
         plan = plan_packs(storage, new)
         parts = () if new.earlier is None else new.earlier.parts
         metadata = plan if new.earlier is None else _add_up(new.earlier.metadata, plan)
         metadata |= {"num_outdated": num_outdated, "num_purges": new.num_purges}
         if plan["num_packs"]:
-            metadata |= as_dict(new.write(storage, plan, own_tokenizer))
+            metadata |= as_dict(new.write(storage, plan))
             parts = (*parts, Part(f"{new.folder.rpartition('/')[2]}/{INDEX}", plan["num_packs"]))
         record = TableRecord(self.table, self.fingerprint, self.row_spec, "pack", parts, metadata)
         record = records.finish(storage, record, self.spec, self.inputs, started)
@@ -116,7 +119,7 @@ class PackTable(PackPhase):
             and all(old.metadata[name] == tokens[name] for name in SHARED)
         )
 
-    def write(self, storage: Storage, plan: dict[str, Any], own_tokenizer: str) -> PackMetadata:
+    def write(self, storage: Storage, plan: dict[str, Any]) -> PackMetadata:
         """Write the planned packs with their metadata and, if it is known, their codebook."""
         from nextscale.pipelines.pack.write_shards import ShardJob, write_shards
 
@@ -136,13 +139,7 @@ class PackTable(PackPhase):
         write_shards(storage, job)
         if len(self.components) == 1:  # later runs may append to these packs
             write_versions(storage, self.folder, plan["plan"], self.components[0].tokens)
-        if own_tokenizer == tokens["tokenizer_id"]:
-            write_codebook(storage.path(f"{self.folder}/{CODEBOOK}"), self.tokenizer)
-        else:
-            logger.warning(
-                f"  {self.table:<28} has no codebook, because `tokenizer` is {own_tokenizer} and "
-                f"the tokens are of {tokens['tokenizer_id']}"
-            )
+        self._write_codebook(storage.path(f"{self.folder}/{CODEBOOK}"))
         metadata = PackMetadata(
             **{name: tokens[name] for name in (*SHARED, *OF_TOKENIZER) if name in tokens},
             strategy=self.packing.strategy,
@@ -154,6 +151,16 @@ class PackTable(PackPhase):
         storage.write(f"{self.folder}/{METADATA}", metadata.to_json())
         write_card(storage, self.folder, ["shard-*.tar"], metadata.num_codes)
         return metadata
+
+    def _write_codebook(self, path: str) -> None:
+        expected = self.components[self.leading].tokens.metadata["tokenizer_id"]
+        if (given := tokenizer_id(self.tokenizer)) == expected:
+            write_codebook(path, self.tokenizer)
+        else:
+            logger.warning(
+                f"  note: {self.table} has no codebook, because its tokenizer is {expected}, not "
+                f"{given}: set `tokenizer` as in the datasets, and run the command again"
+            )
 
 
 def _write_card(storage: Storage, record: TableRecord) -> None:

@@ -292,7 +292,7 @@ class Recipe:
         check_attributes(self.tokenizer, ("schedules", "bitwise"))
         levels = {} if self.level is None else {"documents": self.level}
         if self.tokenize:
-            if self.tokenize.operator.tokenizer not in (Nextscale(), self.tokenizer):
+            if self.tokenizer == Nextscale() != self.tokenize.operator.tokenizer:
                 raise ConfigError(
                     "`tokenize.operator.tokenizer` is set: move it to the top of the recipe, as "
                     "`tokenizer`, because it also determines the sizes of the documents"
@@ -358,7 +358,7 @@ class Recipe:
         if self.tokenize and self.level and self.tokenize.operator.level > self.level:
             raise ConfigError(
                 f"tokenize.operator.level is {self.tokenize.operator.level}, but the documents "
-                f"store images of level {self.level}: raise documents.level"
+                f"store images of level {self.level}: raise documents.level, or lower the other"
             )
 
     @property

@@ -46,7 +46,7 @@ class PublishedWeights:
             cached := try_to_load_from_cache(self.weights, name, revision=self.revision), str
         ):
             return Path(cached)
-        with explain_download(self.weights, "tokenizer.weights"):
+        with explain_download(self.weights, "weights"):
             return Path(hf_hub_download(self.weights, name, revision=self.revision))
 
     @property

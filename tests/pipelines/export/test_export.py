@@ -168,3 +168,34 @@ def test_mistakes(curate, capsys, arguments, message):
     assert main(["export-dataset", "photos.yaml", *arguments]) == 2
     assert message in capsys.readouterr().err.splitlines()[-1]
     assert not Path("workspace/exports").exists()
+
+
+def test_other_files_stay_and_rows_describe_their_file(curate):
+    upright = Image.new("RGB", (300, 200), "red")
+    exif = Image.Exif()
+    exif[0x0112] = 6  # turned by 90 degrees
+    upright.save("images/turned.jpg", exif=exif)
+    Path("images/turned.txt").write_text("Red.")
+    curate(range(4))
+    folder = export("infinity")
+    others = [folder / "LICENSE", folder.with_name("model") / "config.json"]
+    for path in others:
+        path.parent.mkdir(exist_ok=True)
+        path.write_text("mine")
+    export("infinity", "--seed", "1")
+    lines = [line for file in folder.glob("*.jsonl") for line in file.read_text().splitlines()]
+    rows = [json.loads(line) for line in lines]
+    assert "Red." in {row["long_caption"] for row in rows}
+    for row in rows:
+        assert Image.open(row["image_path"]).size == (row["width"], row["height"])
+        assert row["text"] == ""  # Infinity's loader reads it
+    assert main(["forget", "photos.yaml", "--where", "key = 'turned.jpg'"]) == 0
+    assert all(path.exists() for path in others)
+
+
+def test_curation_does_not_need_the_weights_of_the_tokenizer(curate):
+    tokenizer = {"use": "var", "weights": "missing.pth"}
+    curate(range(3), tokenizer=tokenizer, tokenize={}, documents={"level": 256, "max_cropped": 1})
+    assert main(["status", "photos.yaml"]) == 0
+    assert main(["curate", "photos.yaml", "--allow-empty"]) == 0
+    assert main(["tokenize", "photos.yaml"]) == 2
