@@ -187,7 +187,8 @@ def test_other_files_stay_and_rows_describe_their_file(curate):
     rows = [json.loads(line) for line in lines]
     assert "Red." in {row["long_caption"] for row in rows}
     for row in rows:
-        assert Image.open(row["image_path"]).size == (row["width"], row["height"])
+        with Image.open(row["image_path"]) as image:
+            assert image.size == (row["width"], row["height"])
         assert row["text"] == ""  # Infinity's loader reads it
     assert main(["forget", "photos.yaml", "--where", "key = 'turned.jpg'"]) == 0
     assert all(path.exists() for path in others)
