@@ -29,6 +29,7 @@ from .pipelines.decisions.decide import Decide as Decide
 from .pipelines.decisions.rules import Rule as Rule
 from .pipelines.duplicates.find import Duplicates as Duplicates
 from .pipelines.duplicates.find import TextDuplicates as TextDuplicates
+from .pipelines.embeddings.search import search as search
 from .pipelines.engine.pool import Pool as Pool
 from .pipelines.recipes.images import Captions as Captions
 from .pipelines.recipes.images import ImageDocuments as ImageDocuments

@@ -225,6 +225,28 @@ CAPTIONS = make_schema(
     ERROR,
 )
 
+CLUSTERS = make_schema(
+    column("cluster", pa.string(), "", "numbers from the top level down, such as 3 or 3.12"),
+    column("level", pa.int32(), "", "1 for the top level"),
+    column("name", pa.string(), "", "distinctive words of its captions, if there are any"),
+    column("num_fitted", pa.int64(), "count", "its images in the sample that it was fitted on"),
+    column("centre", pa.list_(pa.float32()), "", "unit vector; null above the finest level"),
+)
+
+MARKS = make_schema(
+    column("mark_id", pa.string(), "", "hash of the name and the sample; unique"),
+    column("sample_id", pa.string(), "", "the sample"),
+    column("name", pa.string(), "", "what was asked, such as watermark"),
+    column("value", pa.bool_(), "", "the answer of a person in `nextscale explore`"),
+)
+
+FILTERS = make_schema(
+    column("sample_id", pa.string(), "", "a sample that the filter was fitted on"),
+    column("label", pa.bool_(), "", "its mark, or the value of `labels`"),
+    column("copies", pa.int32(), "", "number that it shares with its copies, and so its fold"),
+    column("score", pa.float32(), "0..1", "of a head that has seen neither it nor its copies"),
+)
+
 DOCUMENT_SEGMENT = pa.struct(
     [
         ("kind", pa.string()),

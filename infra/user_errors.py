@@ -17,6 +17,8 @@ EXTRAS = {  # of pyproject.toml, by the modules that they install
     "tokenize": "tiktoken torchmetrics",
     "train": "deepspeed",
     "diffusion": "diffusers peft",
+    "semantic": "faiss sklearn",
+    "explore": "flask",
     "video": "av scenedetect",
     "download": "aiohttp protego cachetools",
 }

@@ -193,7 +193,7 @@ def check_declaration(operator: Operator) -> None:
         )
     for field in writes:
         # DuckDB 2.0 cannot read this type from Arrow, and misses its values in Parquet files.
-        if "halffloat" in str(field.type) and field.name != "embedding":
+        if "halffloat" in str(field.type) and field.name not in ("embedding", "embeddings"):
             raise ConfigError(
                 f"operator {name_of(operator)}: `{field.name}` has the type float16, which rules "
                 "cannot read: use float32"

@@ -31,6 +31,8 @@ GROUPS = {
     "look at the result": {
         "stats": ("reports.stats", "show the funnel and the distributions of a dataset"),
         "report": ("reports.report", "write an HTML page with the funnel, thresholds and images"),
+        "explore": ("explore.server", "filter, search and mark samples on a local page"),
+        "search": ("embeddings.search", "find samples by a text or an image"),
         "sql": ("reports.sql", "run a DuckDB query over all tables of a workspace"),
         "explain": ("reports.explain", "show one sample in all tables that it passes through"),
         "audit": ("reports.audit", "find subsets with too many bad samples"),

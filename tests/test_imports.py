@@ -138,9 +138,10 @@ LEVELS = {
     "decisions": 2,
     "duplicates": 2,
     "recipes": 3,
-    "curate": 4,
+    "embeddings": 4,
+    "curate": 5,
 }
-COMMANDS = 5
+COMMANDS = 6
 
 
 def imports_of(package: str) -> dict[str, set[str]]:

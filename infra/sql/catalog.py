@@ -27,6 +27,10 @@ _NAME_COLUMNS = {
     "videos": "",
     "shots": "source",
     "samples": "",
+    "marks": "dataset",
+    "clusters": "dataset",
+    "filters": "dataset",
+    "reference_images": "dataset",
     "scores": "source",
     "duplicates": "dataset",
     "decisions": "dataset",
@@ -41,7 +45,7 @@ _NAME_COLUMNS = {
     "trainings": "experiment",
     "comparisons": "experiment",
 }
-_BY_GROUP = ("scores", "duplicates")  # <kind>/<name>/<group>: each group has a view
+_BY_GROUP = ("filters", "scores", "duplicates")  # <kind>/<name>/<group>: each group has a view
 # The kinds of tables that the other views read.
 _KINDS_OF = {
     "scores": ("samples", "scores"),

@@ -31,8 +31,11 @@ def make_ledger(
         is_used = record is not None and record.settings == settings
         return record if is_used else load(table, settings)
 
-    def used(kind: str, group: list[str], columns: str) -> str:
-        """Return the rows of the tables that each dataset was computed from."""
+    def used(kind: str, group: list[str], columns: str, needs: str = "") -> str:
+        """Return the rows of the tables that each dataset was computed from.
+
+        ``needs`` is the name of a score that such a table must have.
+        """
         # Recipes with other settings may have updated the tables since.
         records = (
             (literal(dataset.table.split("/")[1]), find(table, settings))
@@ -44,6 +47,7 @@ def make_ledger(
             f"SELECT {dataset} AS dataset, {columns} FROM {scan(storage, record, absolute)}"
             for dataset, record in records
             if record is not None and record.parts
+            if not needs or needs in (name for name, *_ in record.metadata.get("columns", ()))
         ]
         return " UNION ALL ".join(selects)
 
@@ -57,6 +61,11 @@ def make_ledger(
             name = quote(f"e_{group}")
             errors.append(f"{name}.error")
             joins.append(f"LEFT JOIN ({scores}) AS {name} USING (dataset, sample_id)")
+    matches = [used("scores", [group], "sample_id, reference", "reference") for group in groups]
+    if any(matches):
+        rows = " UNION ALL ".join(filter(None, matches))
+        joins.append(f"LEFT JOIN ({rows}) AS matches USING (dataset, sample_id)")
+        columns.append("matches.reference")
     has_documents = "documents" in tables
 
     def join(kind: str) -> str:

@@ -284,20 +284,23 @@ class Storage:
             is_large = parquet.metadata.num_rows > 1024  # else, starting threads takes longer
             return parquet.read(columns=columns, use_threads=is_large)
 
-    def read_rows(self, relative: str, rows: Sequence[int]) -> pa.Table:
+    def read_rows(
+        self, relative: str, rows: Sequence[int], columns: list[str] | None = None
+    ) -> pa.Table:
         """Read the rows with these numbers, in this order. Other row groups are not read."""
         numbers = np.asarray(rows, np.int64)
         wanted, order = np.unique(numbers, return_inverse=True)
         with self.open(relative) as file:
             parquet = pq.ParquetFile(file, pre_buffer=not self.is_local)
-            tables, first = [parquet.schema_arrow.empty_table()], 0
+            empty = parquet.schema_arrow.empty_table()
+            tables, first = [empty.select(columns or empty.column_names)], 0
             for group in range(parquet.num_row_groups):
                 count = parquet.metadata.row_group(group).num_rows
                 in_group = wanted[(wanted >= first) & (wanted < first + count)] - first
                 if len(in_group):
-                    tables.append(parquet.read_row_group(group).take(pa.array(in_group)))
+                    tables.append(_take(parquet.read_row_group(group, columns), in_group))
                 first += count
-        return pa.concat_tables(tables).take(pa.array(order))
+        return _take(pa.concat_tables(tables), order)
 
     def write_rows(self, relative: str, table: pa.Table) -> None:
         """Write a table as it is."""
@@ -390,3 +393,8 @@ def _scan_folder(root: str, is_deep: bool) -> Iterator[tuple[str, int, float]]:
                     yield entry.path, status.st_size, status.st_mtime
             except OSError:  # the target of a link does not exist
                 yield entry.path, 0, 0.0
+
+
+def _take(table: pa.Table, rows: np.ndarray) -> pa.Table:
+    """Return these rows, without a copy if they are all rows in their order."""
+    return table if np.array_equal(rows, np.arange(len(table))) else table.take(pa.array(rows))

@@ -43,7 +43,7 @@ class PerceptualHash:
         column("miniature", pa.binary(), "", "32 x 32 luma and 8 x 8 chroma; confirms duplicates"),
     )
     version: ClassVar[int] = 4
-    enough_pixels: ClassVar[int] = 8 * _SIDE  # of the short side, see `ImageRecipe.score_operators`
+    enough_pixels: ClassVar[int] = 8 * _SIDE  # of the short side, see `ImageRecipe.media_operators`
 
     def __call__(self, batch: pa.Table) -> pa.Table:
         hashes = [None if p is None else perceptual_hash(p) for p in thumbnails_of(batch)]

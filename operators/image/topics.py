@@ -5,11 +5,10 @@ import re
 from dataclasses import dataclass, field
 from functools import cached_property, lru_cache
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import TYPE_CHECKING, ClassVar
 
 import numpy as np
 import pyarrow as pa
-from numpy.typing import NDArray
 from safetensors import safe_open
 
 from nextscale.infra.config import check_range
@@ -17,7 +16,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import images_of, resize_crop
 from nextscale.infra.networks.downloads import hash_file
 from nextscale.infra.schema import column, make_schema
-from nextscale.operators.columns import append_rows
+from nextscale.operators.embeddings.vectors import Mask, Matrix, products, to_matrix, with_nulls
 from nextscale.operators.models.fixed_batches import Inputs, Network, prepare_rows, run_fixed
 from nextscale.operators.models.image_features import Features, ImageFeatures, features_of
 from nextscale.operators.models.model_files import EFFICIENTNET, TOPIC_EMBEDDINGS
@@ -85,7 +84,7 @@ class Topics:
     Raises ConfigError for unknown topics and for prompts or templates that cannot be used.
     """
 
-    version: ClassVar[int] = 3
+    version: ClassVar[int] = 4
     packages: ClassVar[tuple[str, ...]] = ("torch",)
 
     encoder: ImageFeatures | None = None  # default: that of the recipe, if it has one
@@ -160,7 +159,10 @@ class Topics:
             _ = self._prompt_features
 
     def __call__(self, batch: pa.Table) -> pa.Table:
-        return self.infer(batch, self.preprocess(batch))
+        if self.encoder is None:
+            return self.infer(batch, self.preprocess(batch))
+        features, has_features = to_matrix(batch[self.encoder.column])
+        return self._append(batch, self._zero_shot(features), has_features)
 
     def preprocess(self, batch: pa.Table) -> Inputs:
         if self.encoder is None:
@@ -169,18 +171,23 @@ class Topics:
 
     def infer(self, batch: pa.Table, inputs: Inputs) -> pa.Table:
         if self.encoder is None:
-            outputs = run_fixed(inputs, self._load_conse, self.batch_rows, self.device)
-        else:
-            outputs = [None if row is None else self._zero_shot(row) for row in inputs]
-        names, floor = self.names, self._min_score()
-        columns = self.writes.names[2:]  # one per topic, with an encoder
-        rows: list[dict[str, Any]] = [{} for _ in outputs]
-        for row, scores in zip(rows, outputs, strict=True):
-            if scores is not None:
-                row["topic"] = names[scores.argmax()] if scores.max() >= floor else OTHER
-                row["topic_score"] = float(scores.max())
-                row |= dict(zip(columns, scores.tolist(), strict=False))
-        return append_rows(batch, self.writes, rows)
+            inputs = run_fixed(inputs, self._load_conse, self.batch_rows, self.device)
+        rows = list(inputs)
+        matrix = np.array([row for row in rows if row is not None], np.float32)
+        scores = matrix if self.encoder is None else self._zero_shot(matrix)
+        return self._append(batch, scores, np.array([row is not None for row in rows], bool))
+
+    def _append(self, batch: pa.Table, scores: Matrix, has_scores: Mask) -> pa.Table:
+        """Write the columns, given the scores [n, topics] of the rows in the mask."""
+        is_sound = batch["error"].is_null().to_numpy()
+        scores = scores.reshape(-1, len(self.names))[is_sound[has_scores]]
+        best = np.where(scores.max(axis=1) >= self._min_score(), scores.argmax(axis=1), -1)
+        columns = np.array([*self.names, OTHER], object)[best], scores.max(axis=1), *scores.T
+        for written, values in zip(self.writes, columns, strict=False):  # by topic with an encoder
+            batch = batch.append_column(
+                written, with_nulls(values, has_scores & is_sound, written.type)
+            )
+        return batch
 
     def _min_score(self) -> float:
         if self.floor is not None:
@@ -242,9 +249,13 @@ class Topics:
         means /= np.linalg.norm(means, axis=1, keepdims=True)
         return np.split(means, np.cumsum([len(group) for group in groups[:-1]]))
 
-    def _zero_shot(self, features: Features) -> NDArray[np.float32]:
-        neutral, *topics = (prompts @ features for prompts in self._prompt_features)
-        logits = _LOGIT_SCALE * (np.array([cosines.max() for cosines in topics]) - neutral.mean())
+    def _zero_shot(self, features: Matrix) -> Matrix:
+        """Return the scores [n, topics] of image features [n, d]."""
+        groups = self._prompt_features
+        cosines = products(features, np.concatenate(groups))
+        neutral, *topics = np.split(cosines, np.cumsum([len(g) for g in groups[:-1]]), axis=1)
+        best = np.stack([of_topic.max(axis=1) for of_topic in topics], axis=1)
+        logits = _LOGIT_SCALE * (best - neutral.mean(axis=1, keepdims=True))
         return (1 / (1 + np.exp(-logits.astype(np.float64)))).astype(np.float32)
 
 

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Generic, NamedTuple, TypeVar
 
 import pyarrow as pa
@@ -12,7 +13,7 @@ from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.image.topics import OTHER, Topics
 from nextscale.operators.operator import Operator, name_of
 from nextscale.pipelines.curate.downloads import check_downloads, download_phase
-from nextscale.pipelines.curate.inputs import SampleInput, ScoreColumns
+from nextscale.pipelines.curate.inputs import SampleInput, ScoreColumns, StoredInput
 from nextscale.pipelines.decisions.balance import check_topics
 from nextscale.pipelines.decisions.columns import (
     ScoredPart,
@@ -24,8 +25,10 @@ from nextscale.pipelines.decisions.decide import Decide, Decision
 from nextscale.pipelines.decisions.rules import check_expression
 from nextscale.pipelines.decisions.values import VERSION
 from nextscale.pipelines.duplicates.find import DuplicatesPhase
+from nextscale.pipelines.embeddings.fitting import check_fitted, fit_operator
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import check_reads, check_weights
+from nextscale.pipelines.engine.pool import Pool
 from nextscale.pipelines.engine.table import Run, materialize
 from nextscale.pipelines.recipes.recipe import Recipe, score_schemas
 from nextscale.pipelines.sources.archives import split_archives
@@ -35,6 +38,9 @@ from nextscale.pipelines.sources.parts import dataset_parts
 from nextscale.pipelines.sources.source import Source
 
 R = TypeVar("R", bound=Recipe)
+
+# Of groups that read stored columns, whose rows take microseconds.
+STORED_POOL = Pool(num_gpus=0, batch_rows=8192, unit_rows=32_768)
 
 
 @dataclass(frozen=True)
@@ -93,10 +99,7 @@ def judge(
 
     ``score_input`` is `SampleInput`, or a subclass that adds what operators need besides the file.
     """
-    groups = {
-        source.name: score(recipe, source, record, run, score_input)
-        for source, record in zip(recipe.sources, samples, strict=True)
-    }
+    groups = score_sources(recipe, recipe.sources, samples, run, score_input)
     for_rules = [is_for_rules(schema.names) for schema in score_schemas(recipe)]
     parts = tuple(
         ScoredPart(part, tuple(_choose(groups[part.source.name], for_rules)))
@@ -125,34 +128,51 @@ def _choose(groups: Iterable[TableRecord], mask: Iterable[bool]) -> Iterable[Tab
     return (group for group, chosen in zip(groups, mask, strict=True) if chosen)
 
 
-def score(
+def score_sources(
     recipe: Recipe,
-    source: Source,
-    samples: TableRecord,
+    sources: Sequence[Source],
+    samples: Sequence[TableRecord],
     run: Run = materialize,
     score_input: Callable[..., SampleInput] = SampleInput,
-) -> tuple[TableRecord, ...]:
-    """Compute the score groups of one source, in the recipe's order."""
-    records: list[TableRecord] = []
+) -> dict[str, tuple[TableRecord, ...]]:
+    """Compute the score groups in the recipe's order, and return their tables by source."""
+    tables: dict[str, tuple[TableRecord, ...]] = {source.name: () for source in sources}
     for group, schema in zip(recipe.scores, score_schemas(recipe), strict=True):
-        operators = recipe.score_operators(group)
+        operators = tuple(
+            fit_operator(recipe, operator, samples, tables, run)
+            for operator in recipe.score_operators(group)
+        )
+        pool, create_input = group.pool, score_input
+        if recipe.reads_stored(group):
+            reads = frozenset(name for operator in operators for name in operator.reads)
+            create_input = partial(StoredInput, reads=reads)
+            if pool == Pool() and "caption" not in reads:  # encoding texts is slow
+                pool = STORED_POOL
         # For reports, whose recipe may have other operators by now
         columns = [[f.name, str(f.type), *unit_and_meaning(f)] for f in list(schema)[1:-1]]
-        phase = Phase(
-            table=f"scores/{source.name}/{group.name}",
-            key="sample_id",
-            schema=schema,
-            input=score_input(source, samples, tuple(records), group.gate),
-            num_parts=len(samples.parts),
-            operators=operators,
-            pool=group.pool,
-            inputs=(samples, *records),
-            spec={"group": group.name},
-            row_filter=group.gate and f"{group.gate} {VERSION}",
-            metadata={"columns": columns},
-        )
-        records.append(run(recipe.storage, phase))
-    return tuple(records)
+        for source, record in zip(sources, samples, strict=True):
+            phase = Phase(
+                table=f"scores/{source.name}/{group.name}",
+                key="sample_id",
+                schema=schema,
+                input=create_input(source, record, tables[source.name], group.gate),
+                num_parts=len(record.parts),
+                operators=operators,
+                pool=pool,
+                inputs=(record, *tables[source.name]),
+                spec={"group": group.name},
+                row_filter=group.gate and f"{group.gate} {VERSION}",
+                metadata={"columns": columns},
+            )
+            tables[source.name] += (run(recipe.storage, phase),)
+    return tables
+
+
+def score(
+    recipe: Recipe, source: Source, samples: TableRecord, run: Run = materialize
+) -> tuple[TableRecord, ...]:
+    """Return `score_sources` of one source."""
+    return score_sources(recipe, [source], [samples], run)[source.name]
 
 
 def judge_captions(
@@ -186,6 +206,7 @@ def check_scores(recipe: Recipe) -> pa.Schema:
             kind = check_expression(group.gate, rule_columns(*schemas), place)
             if kind != "BOOLEAN":
                 raise ConfigError(f"{place}: `{group.gate}` is {kind}, expected a condition")
+        check_fitted(recipe, group, rule_columns(*schemas))
         schemas.append(schema)
     columns = rule_columns(*schemas)
     if recipe.duplicates is not None:
@@ -201,9 +222,12 @@ def _check_operators(recipe: Recipe) -> None:
     for group in recipe.scores:
         place = f"scores.{group.name}"
         operators = recipe.score_operators(group)
-        check_reads(place, (*SAMPLES.names, *recipe.media_columns), operators)
-        decoder = operators[0]
-        if type(decoder) not in map(type, group.operators):  # it writes the same in all groups
+        is_stored, decoder = recipe.reads_stored(group), operators[0]
+        check_reads(
+            place, writers if is_stored else (*SAMPLES.names, *recipe.media_columns), operators
+        )
+        # The decoder writes the same in all groups.
+        if not is_stored and type(decoder) not in map(type, group.operators):
             writers |= dict.fromkeys(decoder.writes.names, name_of(decoder))
         for operator in group.operators:
             for name in operator.writes.names:

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any
 
+import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.parquet as pq
@@ -27,7 +28,7 @@ from nextscale.pipelines.sources.read import load_order, media_columns, read_med
 from nextscale.pipelines.sources.source import Source
 from nextscale.tokenize_offline.extract_codes import KNOWN_IMAGES
 
-_LARGE = (EMBEDDING, "miniature")  # scores that gates do not need
+_LARGE = (EMBEDDING, "embeddings", "miniature")  # scores that gates do not need
 
 
 @dataclass(frozen=True)
@@ -83,6 +84,56 @@ class SampleInput:
 
     def load(self, storage: Storage, rows: pa.Table) -> pa.Table:
         return read_media(self.source, rows)
+
+
+@dataclass(frozen=True)
+class StoredInput(SampleInput):
+    """Samples with the columns of earlier score groups instead of their media."""
+
+    reads: frozenset[str] = frozenset()  # the columns that the operators need
+
+    @cached_property
+    def _stored(self) -> list[tuple[TableRecord, list[str]]]:
+        """The groups that are read, each with these columns."""
+        columns = (
+            [name for name, *_ in record.metadata.get("columns", ()) if name in self.reads]
+            for record in self.earlier
+        )
+        return [pair for pair in zip(self.earlier, columns, strict=True) if pair[1]]
+
+    @property
+    def columns(self) -> tuple[str, ...]:
+        return (*SAMPLES.names, VERSION, *(name for _, names in self._stored for name in names))
+
+    @property
+    def is_remote(self) -> bool:
+        return False
+
+    def rows(self, storage: Storage, part: int) -> pa.Table:
+        rows = storage.read_table(self.samples.path(part))
+        passed = self._passed(storage, part, rows)["sample_id"].combine_chunks()
+        needed = [n for n in SAMPLES.names if n in {"sample_id", "key", "error", *self.reads}]
+        # They stay in the order of their ids, which is that of the stored scores.
+        rows = rows.select(needed).filter(pc.is_in(rows["sample_id"], passed))
+        versions = np.zeros(len(rows), np.uint64)
+        for number, (record, _) in enumerate(self._stored):
+            ids = storage.read_table(record.path(part), ["sample_id"])["sample_id"].combine_chunks()
+            row = pc.index_in(rows["sample_id"], ids)  # null outside of the group's gate
+            of_group = row_versions(storage, record, part).take(row).fill_null(0).to_numpy()
+            versions = versions * np.uint64(31) + of_group
+            rows = rows.append_column(f"_row_{number}", row)
+        rows = rows.append_column("_part", pa.repeat(pa.scalar(part), len(rows)))
+        return rows.append_column(VERSION, pa.array(versions))
+
+    def load(self, storage: Storage, rows: pa.Table) -> pa.Table:
+        for number, (record, names) in enumerate(self._stored):
+            row, path = rows[f"_row_{number}"], record.path(rows["_part"][0].as_py())
+            stored = storage.read_rows(path, row.drop_null().to_numpy(), names)
+            if row.null_count:
+                stored = stored.take(pc.index_in(row, row.drop_null(), skip_nulls=True))
+            for name in names:
+                rows = rows.append_column(name, stored[name])
+        return rows
 
 
 def read_samples(storage: Storage, samples: TableRecord, part: int) -> pa.Table:

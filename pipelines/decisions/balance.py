@@ -6,6 +6,8 @@ The quota is computed from counts and ranks over all rows. Afterwards, each part
 independently, and the result does not depend on the parts.
 """
 
+import math
+from collections import defaultdict
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from fractions import Fraction
@@ -22,7 +24,8 @@ from nextscale.infra.schema import uniform_sql
 class Balance:
     """How often topics occur among the kept rows. Rows without a topic are not balanced.
 
-    There are two methods. ``keep_rates``, ``temperature`` and ``cap`` remove rows, in this order.
+    There are three methods. ``keep_rates``, ``temperature`` and ``cap`` remove rows, in this order.
+    ``share`` keeps this share of the rows, and takes the others from the largest topics.
     ``target`` sets the distribution: the result is as large as possible if no row is used more than
     ``max_copies`` times. Rows are selected by u, their uniform number (see `infra.schema.uniform`).
     Raises ConfigError for invalid values.
@@ -38,6 +41,9 @@ class Balance:
     max_copies: int = 1  # with `target`: how often a row may be used
     total: int | None = None  # with `target`: maximum size of the result
     seed: int = 0
+    # Share of the rows to keep, with equal caps. Topics such as `3.12` are paths in a tree, in
+    # which each node divides its rows among its children, from the top down.
+    share: float | None = None
 
     def __post_init__(self) -> None:
         for name in ("keep_rates", "target"):
@@ -45,6 +51,11 @@ class Balance:
                 if not 0 <= share <= 1:
                     raise ConfigError(f"{name}: {topic} is {share}, use a share between 0 and 1")
         check_range(self, ("temperature", "cap", "max_copies", "total"), 1)
+        check_range(self, ("share",), 0, 1)
+        if self.share is not None:
+            for name in ("keep_rates", "temperature", "cap", "target"):
+                if getattr(self, name):
+                    raise ConfigError(f"share and {name} exclude each other: remove one")
         if self.target:
             self._check_target()
         elif self.max_copies > 1 or self.total is not None:
@@ -91,8 +102,11 @@ def check_topics(balance: Balance | None, known: Collection[str]) -> None:
 
 def quotas(balance: Balance, counts: Mapping[str, int]) -> dict[str, Quota]:
     """Return the quota of every topic, given the number of its rows (at least 1)."""
-    if balance.target:
-        copies = target_copies(balance, counts)
+    if balance.target or balance.share is not None:
+        if balance.share is None:
+            copies = target_copies(balance, counts)
+        else:
+            copies = divide(math.ceil(_exact(balance.share) * sum(counts.values())), counts)
         return {
             topic: Quota(copies[topic] // n, float(copies[topic] % n > 0), copies[topic] % n)
             for topic, n in counts.items()
@@ -104,6 +118,26 @@ def quotas(balance: Balance, counts: Mapping[str, int]) -> dict[str, Quota]:
         largest = max(share.values(), default=1.0)
         rates |= {topic: rates[topic] * share[topic] / largest for topic in share}
     return {topic: Quota(0, rate, balance.cap) for topic, rate in rates.items()}
+
+
+def divide(total: int, counts: Mapping[str, int], depth: int = 1) -> dict[str, int]:
+    """Return how many of ``total`` rows each topic gets. Topics are paths such as ``3.12``.
+
+    All children of a node have the same cap, which is as high as the node's rows allow (H. V. Vo et
+    al., arXiv:2405.15613, section 3.3).
+    """
+    if len(counts) == 1:
+        return dict.fromkeys(counts, total)
+    children: dict[str, dict[str, int]] = defaultdict(dict)
+    for topic, count in counts.items():
+        children[".".join(topic.split(".")[:depth])][topic] = count
+    by_size = sorted((sum(child.values()), name) for name, child in children.items())
+    rows: dict[str, int] = {}
+    for number, (size, name) in enumerate(by_size):  # small ones leave their rest to larger ones
+        own = min(size, total // (len(by_size) - number))
+        rows |= divide(own, children[name], depth + 1)
+        total -= own
+    return rows
 
 
 def target_copies(balance: Balance, counts: Mapping[str, int]) -> dict[str, int]:
@@ -135,9 +169,10 @@ def prepare_quota(con: duckdb.DuckDBPyConnection, rows: str, balance: Balance) -
         "CREATE OR REPLACE TEMP TABLE wanted "
         "(topic VARCHAR, copies INTEGER, rate DOUBLE, num_more BIGINT)"
     )
-    for topic, quota in sorted(quotas(balance, dict(counts)).items()):
-        values = [topic, quota.copies, quota.rate, quota.num_more]
-        con.execute("INSERT INTO wanted VALUES (?, ?, ?, ?)", values)
+    if values := [
+        (topic, *quota) for topic, quota in sorted(quotas(balance, dict(counts)).items())
+    ]:
+        con.executemany("INSERT INTO wanted VALUES (?, ?, ?, ?)", values)
     # (last_u, last_id) is the last row with one more copy. It is NULL if the topic has fewer rows.
     con.execute(
         "CREATE OR REPLACE TEMP TABLE quota AS "

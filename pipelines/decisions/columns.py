@@ -16,7 +16,7 @@ from nextscale.pipelines.sources.parts import DatasetPart
 
 SAMPLE_COLUMNS = ("sample_id", "source", "key", "caption", "metadata")
 EMBEDDING = "embedding"  # large, and of a type that DuckDB cannot read from Arrow
-NOT_FOR_RULES = ("sample_id", "error", EMBEDDING)
+NOT_FOR_RULES = ("sample_id", "error", EMBEDDING, "embeddings")
 GROUP_COUNTS = ("group_size", "group_captions")
 SAMPLE_ID = column("sample_id", pa.string(), "", "the sample")
 

@@ -115,7 +115,8 @@ def check_reads(place: str, columns: Iterable[str], operators: Iterable[Operator
         if missing:
             raise ConfigError(
                 f"{place}: operator {name_of(operator)} reads `{missing[0]}`, which no earlier "
-                "operator writes: add the operator that writes it before this one"
+                "operator writes: add the operator that writes it before this one. A group reads "
+                "either media or the columns of earlier groups"
             )
         known.update(operator.writes.names)
     return known

@@ -193,9 +193,11 @@ class Job:
 
     def read_columns(self, loaded: pa.Table) -> set[str]:
         """Return the columns of loaded rows that determine their values."""
-        # Videos are decoded where they are, and are not part of the rows.
-        span = SPAN if "file" in self.phase.read_columns else ()
-        return {*self.phase.read_columns - {"file"}, *span} & {*loaded.column_names}
+        # Videos are decoded where they are, and are not part of the rows. Hashing an embedding
+        # would take longer than using it.
+        by_version = {"file", "embedding", "embeddings"}
+        span = SPAN if by_version & self.phase.read_columns else ()
+        return {*self.phase.read_columns - by_version, *span} & {*loaded.column_names}
 
     def read_old(self, old: pa.Table) -> pa.Table:
         """Return these rows of `Split.old` with all of their values, in stored order."""

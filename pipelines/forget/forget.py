@@ -16,6 +16,7 @@ from nextscale.infra.tables import forgotten, leases
 from nextscale.infra.tables.records import load_record
 from nextscale.operators.vlm.stored_answers import ANSWERS
 from nextscale.pipelines.arguments import add_recipe
+from nextscale.pipelines.embeddings import index
 from nextscale.pipelines.export.shards import purge_exports
 from nextscale.pipelines.forget.proof import find_remains
 from nextscale.pipelines.forget.purge_tables import (
@@ -151,6 +152,7 @@ def forget(recipe: Recipe, removal: Removal) -> None:
     catalog.write_catalog(storage)  # before the files are removed, because it names them
     for path in unused:
         storage.remove(path)
+    storage.remove(index.FOLDER)  # the next search writes it again
     purge_rows(storage, ANSWERS, removal)
     purge_downloads(storage)
     for name in storage.names():

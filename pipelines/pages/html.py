@@ -23,12 +23,14 @@ POLICY = "default-src 'none'; img-src data:; style-src 'unsafe-inline'"
 _JOINERS = "\u200c\u200d"  # not printable, but part of words and emoji
 
 
-def render(folder: Path, name: str, script: str | None = None, **values: Any) -> str:
+def render(
+    folder: Path, name: str, script: str | None = None, connects: bool = False, **values: Any
+) -> str:
     """Render the template ``name`` in ``folder``. A missing value is an error.
 
     Templates can use the filters ``text(limit)`` (see `clean`), ``count`` (1,234,567), ``share``
     (12.3%) and ``json`` (see `inert_json`). ``script`` is a file in ``folder``, which the template
-    includes as ``<script>{{ script }}</script>``.
+    includes as ``<script>{{ script }}</script>``. With ``connects``, it may call its server.
     """
     import jinja2
     from markupsafe import Markup
@@ -46,7 +48,7 @@ def render(folder: Path, name: str, script: str | None = None, **values: Any) ->
         "share": "{:.1%}".format,
         "json": inert_json,
     }
-    policy = POLICY
+    policy = POLICY + ("; connect-src 'self'" if connects else "")
     if script is not None:
         code = (folder / script).read_text(encoding="utf-8")
         digest = base64.b64encode(hashlib.sha256(code.encode()).digest()).decode("ascii")

@@ -132,7 +132,7 @@ class ImageRecipe(Recipe):
     def endpoints(self) -> tuple[Any, ...]:
         return (*super().endpoints, self.captions.operator)
 
-    def score_operators(self, group: ScoreGroup) -> tuple[Operator, ...]:
+    def media_operators(self, group: ScoreGroup) -> tuple[Operator, ...]:
         return image_operators(self.probe, group.operators)
 
 

@@ -50,5 +50,5 @@ class PairRecipe(Recipe):
     def noise_rates(self) -> tuple[str, ...]:
         return ("rate", "condition_rate")
 
-    def score_operators(self, group: ScoreGroup) -> tuple[Operator, ...]:
+    def media_operators(self, group: ScoreGroup) -> tuple[Operator, ...]:
         return (self.probe, *with_encoders(group.operators))

@@ -17,11 +17,14 @@ import pyarrow as pa
 from nextscale.infra.config import check_range, convert
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.plugins import is_built_in, load, top_module
+from nextscale.infra.schema import SAMPLES
 from nextscale.infra.sequence.paper_schedules import PAPER
 from nextscale.infra.sequence.schedules import Size
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.accounting import Prices
 from nextscale.infra.tables.versions import KEEP_DAYS
+from nextscale.operators.embeddings.inner_embeddings import InnerEmbeddings
+from nextscale.operators.embeddings.stored_features import StoredFeatures
 from nextscale.operators.image.image_embedding import ImageEmbedding
 from nextscale.operators.models.image_features import ImageFeatures
 from nextscale.operators.models.thresholds import default_threshold
@@ -274,9 +277,15 @@ class Recipe:
 
     def _use_encoder(self) -> None:
         """Give operators the recipe's encoder, and settings the thresholds of their encoders."""
+
+        def complete(operator: Operator) -> Operator:
+            if isinstance(operator, InnerEmbeddings):
+                images = "frames" if self.media == "video" else "page_images"
+                return replace(operator, model=operator.model or self.encoder, images=images)
+            return use_encoder(operator, self.encoder)
+
         scores = tuple(
-            replace(group, operators=tuple(use_encoder(op, self.encoder) for op in group.operators))
-            for group in self.scores
+            replace(group, operators=tuple(map(complete, group.operators))) for group in self.scores
         )
         object.__setattr__(self, "scores", scores)
         rules = with_threshold(self.decide.rules, self.model_of("caption_similarity"))
@@ -367,8 +376,27 @@ class Recipe:
         return ("rate",)
 
     def score_operators(self, group: ScoreGroup) -> tuple[Operator, ...]:
-        """All operators that run for a group, in order, starting with the one that decodes."""
+        """All operators that run for a group, in order."""
+        if not self.reads_stored(group):
+            return self.media_operators(group)
+        encoders = dict.fromkeys(filter(None, map(encoder_of, group.operators)))
+        return (*(StoredFeatures(encoder.column) for encoder in encoders), *group.operators)
+
+    def media_operators(self, group: ScoreGroup) -> tuple[Operator, ...]:
+        """The operators of a group that reads media, starting with the one that decodes."""
         raise NotImplementedError
+
+    def reads_stored(self, group: ScoreGroup) -> bool:
+        """Whether the columns of earlier groups are enough for a group, which opens no file."""
+        earlier = self.scores[: self.scores.index(group)] if group in self.scores else ()
+        known = {*SAMPLES.names, *group.columns.names}
+        for other in earlier:
+            known |= {*score_schema(self.media_operators(other)).names}
+            # The embedding of a clip is only that of its middle frame.
+            if self.media == "image" and other.gate in (None, group.gate):
+                embedders = (op for op in other.operators if isinstance(op, ImageEmbedding))
+                known |= {op.encoder.column for op in embedders if op.encoder}
+        return bool(earlier) and all({*op.reads} <= known for op in group.operators)
 
     @property
     def caption_rules(self) -> tuple[Rule, ...]:

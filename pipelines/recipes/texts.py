@@ -43,5 +43,5 @@ class TextRecipe(Recipe):
     def noise_rates(self) -> tuple[str, ...]:
         return ()
 
-    def score_operators(self, group: ScoreGroup) -> tuple[Operator, ...]:
+    def media_operators(self, group: ScoreGroup) -> tuple[Operator, ...]:
         return (TextProbe(), *group.operators)

@@ -100,7 +100,7 @@ class VideoRecipe(Recipe):
     def endpoints(self) -> tuple[Any, ...]:
         return (*super().endpoints, self.transitions.operator)
 
-    def score_operators(self, group: ScoreGroup) -> tuple[Operator, ...]:
+    def media_operators(self, group: ScoreGroup) -> tuple[Operator, ...]:
         return (self._probe, *with_encoders(map(self._for_clips, group.operators)))
 
     @property

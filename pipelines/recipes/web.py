@@ -49,7 +49,7 @@ class WebRecipe(Recipe):
                 return group
         raise ConfigError("no score group contains `web_images`, which selects the images: add it")
 
-    def score_operators(self, group: ScoreGroup) -> tuple[Operator, ...]:
+    def media_operators(self, group: ScoreGroup) -> tuple[Operator, ...]:
         """The group's operators; images are judged by the size that the documents need."""
         documents = self.documents
         return tuple(
@@ -83,8 +83,8 @@ class ConversationRecipe(WebRecipe):
     def noise_rates(self) -> tuple[str, ...]:
         return ("rate", "condition_rate")
 
-    def score_operators(self, group: ScoreGroup) -> tuple[Operator, ...]:
+    def media_operators(self, group: ScoreGroup) -> tuple[Operator, ...]:
         return tuple(
             replace(operator, keep_repeated=True) if isinstance(operator, WebImages) else operator
-            for operator in super().score_operators(group)
+            for operator in super().media_operators(group)
         )

@@ -2,37 +2,31 @@
 
 Large datasets are collections of subsets, such as one per kind of edit, and a subset with many bad
 samples is best dropped as a whole. The paper drops those with more than 5% (section 5.3.1). The
-command writes a page on which a person marks bad samples, and counts the marks.
+command counts a condition, or the marks `bad` that a person has set in ``nextscale explore``.
 """
 
 import argparse
-import csv
-import re
+import shlex
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from itertools import groupby
-from pathlib import Path
-from typing import Any
 
 import duckdb
-import numpy as np
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.image.pixels import DecodeError, Pixels, decode, resize_crop
 from nextscale.infra.sql import catalog
-from nextscale.infra.sql.queries import literal, quote
+from nextscale.infra.sql.queries import literal
 from nextscale.pipelines.arguments import add_recipe
 from nextscale.pipelines.decisions import snapshot
 from nextscale.pipelines.decisions.rules import check_expression
 from nextscale.pipelines.decisions.snapshot import Decided
+from nextscale.pipelines.embeddings.marks import load_marks
 from nextscale.pipelines.pages import html
-from nextscale.pipelines.pages.templates import TEMPLATES
 from nextscale.pipelines.recipes.load import load_recipe
-from nextscale.pipelines.recipes.recipe import Recipe
-from nextscale.pipelines.reports.contact_sheets import PICK_ORDER, image_uri, read_samples, shrink
+from nextscale.pipelines.reports.contact_sheets import PICK_ORDER
 
 MAX_BAD_SHARE = 0.05
-IMAGE_SIDE = 200  # pixels of the longer side on the page
+MARK = "bad"
 _Z = 1.959964  # of the normal distribution, for 95%
 
 
@@ -42,9 +36,6 @@ class Item:
 
     sample_id: str
     is_bad: bool | None  # None: not judged yet
-    values: dict[str, Any]  # the columns of the condition
-    images: tuple[str, ...] = ()  # data URIs
-    text: str = ""
 
 
 @dataclass(frozen=True)
@@ -78,8 +69,6 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument("--kept", action="store_true", help="only samples that the dataset keeps")
     parser.add_argument("--samples", type=int, default=100, help="per subset (default: 100)")
-    parser.add_argument("--marks", help="the CSV file that the page saves")
-    parser.add_argument("--output", help="the page (default: audit.html in the workspace)")
 
 
 def run_command(args: argparse.Namespace) -> None:
@@ -88,17 +77,22 @@ def run_command(args: argparse.Namespace) -> None:
         raise ConfigError(f"audit: the recipe contains media `{recipe.media}`, expected images")
     if args.samples < 1:
         raise ConfigError(f"--samples is {args.samples}: use at least 1")
-    marks = {} if args.marks is None else read_marks(args.marks)
-    path = args.output or recipe.storage.path("audit.html")
-    html.check_page(path)
+    marks = load_marks(recipe.storage, recipe.dataset, MARK)
     decided = snapshot.decided(recipe.storage, recipe.dataset, recipe.sources)
     with catalog.connect(recipe.storage) as con:
         subsets = draw(con, decided, args.by, args.bad, args.samples, marks, args.kept)
-        shown = [replace(subset, items=_with_images(con, recipe, subset)) for subset in subsets]
-    page = html.render(TEMPLATES, "audit.html", "audit.js", dataset=recipe.dataset, subsets=shown)
-    print(html.write_page(path, page))
+    for subset in subsets:
+        if subset.num_judged < len(subset.items):  # the page has the same random order
+            status = "status = 'kept'" if args.kept else "status <> 'failed'"
+            where = f"{_subset_sql(args.by)} = {literal(subset.name)} AND {status}"
+            command = ["nextscale", "explore", args.recipe, *args.overrides, "--where", where]
+            print(f"Mark the first {len(subset.items)} samples of: {shlex.join(command)}")
     for line in describe(subsets, args.by):
         print(line)
+
+
+def _subset_sql(by: str) -> str:
+    return f"coalesce(CAST(({by}) AS VARCHAR), '')"
 
 
 def draw(
@@ -117,7 +111,6 @@ def draw(
     """
     columns = decided.columns(con)
     check_expression(by, columns, "--by")
-    names = [name for name in columns.names if bad and re.search(rf"\b{re.escape(name)}\b", bad)]
     if bad is not None and (kind := check_expression(bad, columns, "--bad")) != "BOOLEAN":
         raise ConfigError(f"--bad: `{bad}` is {kind}, expected a condition")
     is_judged = "true" if bad is None else f"({bad}) IS NOT NULL"
@@ -125,8 +118,8 @@ def draw(
         kept = f"FROM ledger WHERE dataset = {literal(decided.dataset)} AND status = 'kept'"
         is_judged += f" AND sample_id IN (SELECT sample_id {kept})"
     rows = con.execute(
-        f"SELECT coalesce(CAST(({by}) AS VARCHAR), '') AS subset, sample_id, ({bad or 'NULL'}), "
-        f"count(*) OVER (PARTITION BY subset), {', '.join([*map(quote, names), '1'])} "
+        f"SELECT {_subset_sql(by)} AS subset, sample_id, ({bad or 'NULL'}), "
+        "count(*) OVER (PARTITION BY subset) "
         f"FROM ({decided.scores}) WHERE error IS NULL AND {is_judged} QUALIFY row_number() OVER "
         f"(PARTITION BY subset ORDER BY {PICK_ORDER}) <= ? ORDER BY subset, {PICK_ORDER}",
         [num_samples],
@@ -137,10 +130,7 @@ def draw(
         Subset(
             name,
             members[0][3],
-            tuple(
-                Item(id_, (marks or {}).get(id_, is_bad), dict(zip(names, values, strict=False)))
-                for _, id_, is_bad, _, *values in members
-            ),
+            tuple(Item(id_, (marks or {}).get(id_, is_bad)) for _, id_, is_bad, _ in members),
         )
         for name, members in ((name, list(group)) for name, group in groupby(rows, lambda r: r[0]))
     ]
@@ -159,7 +149,6 @@ def confidence_interval(count: int, total: int) -> tuple[float, float]:
 def describe(subsets: Sequence[Subset], by: str) -> Iterable[str]:
     """Yield a line per subset, and the rule that drops those with too many bad samples."""
     if not any(subset.num_judged for subset in subsets):
-        yield "Mark the bad samples on the page, save the marks, and pass the file with --marks."
         return
     width = max(len(html.clean(subset.name, 40)) for subset in subsets)
     dropped = []
@@ -174,48 +163,6 @@ def describe(subsets: Sequence[Subset], by: str) -> Iterable[str]:
             f"bad, {share:.1%} ({low:.1%} to {high:.1%})" + ("" if is_certain else ", uncertain")
         )
     if dropped:
-        condition = f"coalesce(CAST(({by}) AS VARCHAR), '') NOT IN ({', '.join(dropped)})"
+        condition = f"{_subset_sql(by)} NOT IN ({', '.join(dropped)})"
         yield f"More than {MAX_BAD_SHARE:.0%} are bad. To drop these subsets, add to decide.rules:"
         yield f"  - name: bad_subset\n    keep: >-\n      {condition}"
-
-
-def read_marks(path: str) -> dict[str, bool]:
-    """Return whether each marked sample is bad. Raises ConfigError."""
-    try:
-        with Path(path).open(encoding="utf-8", newline="") as file:
-            return {row["sample_id"]: row["bad"] == "1" for row in csv.DictReader(file)}
-    except (OSError, UnicodeDecodeError, KeyError, csv.Error) as error:
-        raise ConfigError(
-            f"--marks {path}: {error}. Use the file that the page saves, with sample_id and bad"
-        ) from None
-
-
-def _with_images(
-    con: duckdb.DuckDBPyConnection, recipe: Recipe, subset: Subset
-) -> tuple[Item, ...]:
-    ids = [item.sample_id for item in subset.items]
-    found: dict[str, dict[str, Any]] = {
-        row["sample_id"]: {"images": _images(row), "text": row["shown"] or ""}
-        for row in read_samples(con, recipe.sources, recipe.dataset, ids)
-    }
-    return tuple(replace(item, **found.get(item.sample_id, {})) for item in subset.items)
-
-
-def _images(row: dict[str, Any]) -> tuple[str, ...]:
-    """Return the images of a sample. Those of a pair are followed by their difference."""
-    files = [*(row.get("input_bytes") or ()), row["bytes"]]
-    try:
-        images = [shrink(decode(file or b"", IMAGE_SIDE).rgb, IMAGE_SIDE) for file in files]
-    except DecodeError:
-        return ()
-    if len(images) == 2:
-        images.append(_difference(*images))
-    return tuple(map(image_uri, images))
-
-
-def _difference(before: Pixels, after: Pixels) -> Pixels:
-    """Return where two images differ: brighter for a larger difference."""
-    if before.shape != after.shape:
-        before, _ = resize_crop(before, *after.shape[:2])
-    change = np.abs(after.astype(np.int16) - before).max(axis=-1, keepdims=True)
-    return np.repeat((change * 2).clip(0, 255).astype(np.uint8), 3, axis=-1)

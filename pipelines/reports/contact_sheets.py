@@ -21,6 +21,7 @@ from nextscale.pipelines.sources.read import read_media
 from nextscale.pipelines.sources.source import Source
 
 THUMBNAIL = 160  # pixels of the longer side
+LARGE = 480  # the same for a single sample
 GAP = 6  # pixels between the images of a pair
 MAX_INPUTS = 3  # of a pair that are shown
 EXCERPT = 300  # characters of a text
@@ -167,3 +168,23 @@ def place_side_by_side(images: Sequence[Pixels]) -> Pixels:
 def image_uri(rgb: Pixels, quality: int = 80) -> str:
     """Return an image as a JPEG data URI."""
     return jpeg_uri(encode_jpeg(rgb, quality))
+
+
+def large_images(row: dict[str, Any]) -> tuple[str, ...]:
+    """Return the images of a sample. Those of a pair are followed by their difference."""
+    files = [*(row.get("input_bytes") or ()), row["bytes"]]
+    try:
+        images = [shrink(decode(file or b"", LARGE).rgb, LARGE) for file in files]
+    except DecodeError:
+        return ()
+    if len(images) == 2:
+        images.append(_difference(*images))
+    return tuple(map(image_uri, images))
+
+
+def _difference(before: Pixels, after: Pixels) -> Pixels:
+    """Return where two images differ: brighter for a larger difference."""
+    if before.shape != after.shape:
+        before, _ = resize_crop(before, *after.shape[:2])
+    change = np.abs(after.astype(np.int16) - before).max(axis=-1, keepdims=True)
+    return np.repeat((change * 2).clip(0, 255).astype(np.uint8), 3, axis=-1)

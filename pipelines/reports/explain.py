@@ -109,6 +109,8 @@ def _rows(
     columns = {
         name: type_ for name, type_, *_ in con.execute(f"DESCRIBE FROM {table_scan}").fetchall()
     }
+    if not columns.keys() & {"sample_id", "sample_ids"}:  # such as clusters and evaluations
+        return []
     shown = ", ".join(quote(name) for name, type_ in columns.items() if "BLOB" not in type_)
     condition = "sample_id = ?" if "sample_id" in columns else "list_contains(sample_ids, ?)"
     return _fetch(con, f"SELECT {shown} FROM {table_scan} WHERE {condition}", [sample_id])

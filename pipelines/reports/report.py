@@ -26,7 +26,7 @@ from nextscale.pipelines.pages import html
 from nextscale.pipelines.pages.templates import TEMPLATES
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
-from nextscale.pipelines.reports import funnel, sections
+from nextscale.pipelines.reports import coverage, funnel, sections
 from nextscale.pipelines.reports.contact_sheets import PICK_ORDER, Choice, Preview, previews
 from nextscale.pipelines.reports.filmstrip import write_filmstrip
 from nextscale.pipelines.reports.sections import Show
@@ -106,7 +106,10 @@ def write_report(recipe: Recipe, path: str | None = None, log: str | None = None
     has_frames = bool(funnel.frames_of(storage, recipe.dataset))
     with catalog.connect(storage) as con:
         values = _sections(con, recipe, decided, log)
-    links = {"what_if": quote(what_if), "filmstrip": quote(filmstrip) if has_frames else None}
+    links: dict[str, Any] = {
+        "what_if": quote(what_if),
+        "filmstrip": quote(filmstrip) if has_frames else None,
+    }
     page = html.render(TEMPLATES, "report.html", **links, **values)
     write_what_if(recipe, decided, os.path.join(folder, what_if))
     if has_frames:
@@ -127,6 +130,8 @@ def _sections(
         return previews(con, recipe.sources, dataset, choices)
 
     duplicates = {record.table: record for part in decided.parts for record in part.duplicates}
+    clusters = coverage.cluster_coverage(con, decided)
+    is_by_cluster = decided.config.balance is not None and decided.config.balance.by == "cluster"
     return {
         "dataset": dataset,
         "heading": HEADINGS[recipe.media],
@@ -141,7 +146,10 @@ def _sections(
         "sheets": _sheets(con, storage, dataset, show),
         "duplicates": [_duplicates(con, storage, r, show) for r in duplicates.values()],
         "failures": _failures(con, storage, decided),
-        "topics": funnel.topics(con, decided),
+        "clusters": [c for c in clusters if "." not in c.label][: coverage.MAX_CLUSTERS],
+        "lost_clusters": coverage.almost_removed(con, decided, clusters),
+        "lost_words": coverage.almost_removed(con, decided, coverage.word_coverage(con, decided)),
+        "topics": [] if is_by_cluster else funnel.topics(con, decided),
         "captions": captions and sections.caption_section(con, storage, captions),
         "tokens": [
             sections.token_section(con, storage, r) for r in funnel.tokens_of(storage, dataset)

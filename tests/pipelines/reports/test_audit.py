@@ -1,5 +1,7 @@
 """Audits: the sample of each subset, shares with their intervals, and the rule that follows."""
 
+import shlex
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
@@ -13,6 +15,7 @@ from nextscale.pipelines import cli
 from nextscale.pipelines.decisions.decide import Decide
 from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.decisions.snapshot import decided
+from nextscale.pipelines.explore.views import Explorer, Selection
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.reports import audit
 
@@ -39,10 +42,11 @@ def test_a_seeded_sample_of_each_subset(curated: Recipe) -> None:
         kept = audit.draw(con, state, "'all'", only_kept=True)[0].items
         status = f"SELECT status FROM ledger WHERE sample_id IN {tuple(i.sample_id for i in kept)}"
         assert set(con.execute(status).fetchall()) == {("kept",)}
+        widths = dict(con.execute(f"SELECT sample_id, width FROM ({state.scores})").fetchall())
         more = audit.draw(con, state, "format", "width > 300", num_samples=5)
         for few, many in zip(subsets, more, strict=True):
             assert many.items[: len(few.items)] == few.items
-            assert all(item.is_bad == (item.values["width"] > 300) for item in many.items)
+            assert all(item.is_bad == (widths[item.sample_id] > 300) for item in many.items)
         for by, bad, message in (("missing", None, "missing"), ("format", "width", "a condition")):
             with pytest.raises(ConfigError, match=message):
                 audit.draw(con, state, by, bad)
@@ -62,19 +66,18 @@ def test_marks_lead_to_a_rule_that_drops_the_subset(
             }
         )
     )
-    page, marks = tmp_path / "audit.html", tmp_path / "marks.csv"
-    command = ["audit", str(recipe), "--by", "format", "--output", str(page)]
+    command = ["audit", str(recipe), "--by", "format", "--samples", "3"]
     assert cli.main(command) == 0
-    assert "Mark the bad samples" in capsys.readouterr().out
-    text = page.read_text()
-    assert "<img" in text
+    advice = [shlex.split(line.partition(": ")[2]) for line in capsys.readouterr().out.splitlines()]
+    with closing(Explorer(curated)) as explorer:
+        for *_, where in advice:  # as a person would
+            tiles = explorer.grid(Selection(where))["tiles"][:3]
+            explorer.save("bad", {tile.sample_id: "PNG" in where for tile in tiles})
 
     state = decided(curated.storage, curated.dataset, curated.sources)
     with catalog.connect(curated.storage) as con:
-        rows = con.execute(f"SELECT sample_id, format FROM ({state.scores})").fetchall()
-        lines = [f"{id_},{int(format_ == 'PNG')}" for id_, format_ in rows if id_ in text]
-        marks.write_text("\n".join(["sample_id,bad", *lines]))
-        assert cli.main([*command, "--marks", str(marks)]) == 0
+        assert cli.main(command) == 0
+        curated.storage.remove("marks")  # other tests share the workspace
         printed = capsys.readouterr().out
         assert "100.0%" in printed
         [rule] = yaml.safe_load(printed[printed.index("  - name") :])
@@ -83,6 +86,3 @@ def test_marks_lead_to_a_rule_that_drops_the_subset(
         assert "PNG" not in {format_ for (format_,) in kept}
         assert len(kept) > 1
     replace(curated, decide=Decide(rules=(Rule(**rule),)))
-
-    assert cli.main([*command, "--marks", str(recipe)]) == 2
-    assert "--marks" in capsys.readouterr().err

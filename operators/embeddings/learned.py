@@ -1,0 +1,56 @@
+"""A score that is learned from a few labelled images, such as `watermark` or `collage`."""
+
+import re
+from dataclasses import dataclass
+from typing import ClassVar
+
+import numpy as np
+import pyarrow as pa
+
+from nextscale.infra.config import check_range
+from nextscale.infra.errors import ConfigError
+from nextscale.infra.schema import column, make_schema
+from nextscale.operators.embeddings.vectors import Matrix, products, to_matrix, with_nulls
+
+NAME = re.compile(r"[a-z][a-z0-9_]{0,39}")
+
+
+@dataclass(frozen=True)
+class Learned:
+    """Write the column ``name``, 0..1: the result of a linear head on the embedding.
+
+    Each run fits it to the current labels (`pipelines.embeddings.fit_filter`). These are the marks
+    of this name from ``nextscale explore``, and else the values of ``labels``. With too few labels,
+    the score is null. Raises ConfigError for invalid parameters.
+    """
+
+    reads: ClassVar[tuple[str, ...]] = ("embedding", "error")
+    version: ClassVar[int] = 1
+
+    name: str
+    labels: str = ""  # an SQL condition over earlier score groups; NULL: no label
+    max_labels: int = 5_000  # of each class
+    weights: tuple[float, ...] = ()  # of the head, and its bias; set by the pipeline
+
+    def __post_init__(self) -> None:
+        if not NAME.fullmatch(self.name):
+            raise ConfigError(f"name is {self.name!r}: use lower-case letters, digits and _")
+        check_range(self, ("max_labels",), 5)
+
+    @property
+    def writes(self) -> pa.Schema:
+        meaning = f"whether the image is `{self.name}`, learned from labels"
+        return make_schema(column(self.name, pa.float32(), "0..1", meaning))
+
+    def __call__(self, batch: pa.Table) -> pa.Table:
+        vectors, has_vector = to_matrix(batch["embedding"])
+        scores = pa.nulls(len(batch), pa.float32())
+        if self.weights and has_vector.any():
+            scores = with_nulls(self.rate(vectors), has_vector, pa.float32())
+        return batch.append_column(self.writes.field(0), scores)
+
+    def rate(self, vectors: Matrix) -> Matrix:
+        """Return the scores [n] of embeddings [n, d]."""
+        weights = np.array(self.weights, np.float32)
+        logits = products(vectors, weights[None, :-1])[:, 0] + weights[-1]
+        return (1 / (1 + np.exp(-logits.astype(np.float64)))).astype(np.float32)

@@ -1,0 +1,29 @@
+"""Give the stored embeddings to operators that would otherwise run the image encoder."""
+
+from dataclasses import dataclass
+from typing import ClassVar
+
+import numpy as np
+import pyarrow as pa
+
+from nextscale.operators.embeddings.vectors import to_matrix
+
+
+@dataclass(frozen=True)
+class StoredFeatures:
+    """Copy ``embedding`` to the column of its encoder. A recipe adds this operator itself."""
+
+    reads: ClassVar[tuple[str, ...]] = ("embedding", "error")
+    version: ClassVar[int] = 1
+
+    column: str
+
+    @property
+    def writes(self) -> pa.Schema:
+        return pa.schema([(self.column, pa.list_(pa.float32()))])
+
+    def __call__(self, batch: pa.Table) -> pa.Table:
+        vectors, has_vector = to_matrix(batch["embedding"])
+        offsets = pa.array(np.append(0, np.cumsum(has_vector)) * vectors.shape[1], pa.int32())
+        lists = pa.ListArray.from_arrays(offsets, vectors.ravel(), mask=pa.array(~has_vector))
+        return batch.append_column(self.writes.field(0), lists)

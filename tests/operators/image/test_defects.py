@@ -1,0 +1,43 @@
+"""Hidden JPEG compression and enlargement of real photographs."""
+
+import io
+
+import pyarrow as pa
+import pytest
+from PIL import Image
+
+from nextscale.infra.schema import ERROR_TYPE
+from nextscale.operators.image.defects import Defects
+from tests.benchmarks.meaning import altered, jpeg
+
+
+def measure(image):
+    image.save(file := io.BytesIO(), "PNG", compress_level=0)
+    batch = pa.table({"bytes": [file.getvalue()], "error": pa.nulls(1, ERROR_TYPE)})
+    return Defects()(batch).to_pylist()[0]
+
+
+@pytest.fixture(params=["astronaut.png", "coffee.png", "china.jpg"])
+def photo(photos, request):
+    with Image.open(photos / request.param) as image:
+        return image.convert("RGB")
+
+
+def test_each_defect_is_found_and_the_original_is_not(photo):
+    for name, image in altered(photo, 25).items():
+        row = measure(image)
+        assert (row["jpeg_quality"] <= 35) == name.startswith("JPEG"), name
+        if not name.startswith("JPEG"):
+            assert (row["enlargement"] >= 1.5) == name.startswith("x"), name
+
+
+@pytest.mark.parametrize("quality", [10, 30, 50, 75])
+def test_the_quality_is_estimated_also_after_a_rotation(photo, quality):
+    turned = jpeg(photo, quality).transpose(Image.Transpose.ROTATE_90)
+    assert measure(turned)["jpeg_quality"] == pytest.approx(quality, abs=3)
+
+
+@pytest.mark.parametrize("size", [(1, 1), (500, 9), (200, 200)])
+def test_images_without_detail_have_no_values(size):
+    row = measure(Image.new("RGB", size, "red"))
+    assert (row["jpeg_quality"], row["enlargement"], row["error"]) == (None, None, None)

@@ -1,0 +1,49 @@
+"""Metadata in the places where generators write them."""
+
+import io
+
+import pyarrow as pa
+import pytest
+from PIL import Image
+from PIL.PngImagePlugin import PngInfo
+
+from nextscale.infra.schema import ERROR_TYPE
+from nextscale.operators.image.generated import Generated
+
+IPTC = "<Iptc4xmpExt:DigitalSourceType>http://cv.iptc.org/newscodes/digitalsourcetype/{}</…>"
+WEBUI = "a fox\nSteps: 20, Sampler: Euler a, CFG scale: 7"
+
+
+def png(key, text):
+    chunks = PngInfo()
+    chunks.add_itxt(key, text, zip=True)
+    return "PNG", {"pnginfo": chunks}
+
+
+def user_comment(text):
+    exif = Image.Exif()
+    exif.get_ifd(0x8769)[0x9286] = b"UNICODE\0" + text.encode("utf-16-be")
+    return "JPEG", {"exif": exif}
+
+
+@pytest.mark.parametrize(
+    ("file", "expected"),
+    [
+        (("JPEG", {"xmp": IPTC.format("trainedAlgorithmicMedia").encode()}), "iptc"),
+        (
+            png("XML:com.adobe.xmp", IPTC.format("compositeWithTrainedAlgorithmicMedia")),
+            "iptc_edited",
+        ),
+        (("WEBP", {"xmp": IPTC.format("digitalCapture").encode()}), None),
+        (png("parameters", WEBUI), "stable_diffusion_webui"),
+        (user_comment(WEBUI), "stable_diffusion_webui"),
+        (png("prompt", '{"3": {"class_type": "KSampler"}}'), "comfyui"),
+        (png("Software", "NovelAI"), "novelai"),
+        (png("Description", "Steps to a sampler, drawn with NovelAI in mind"), None),
+        (("JPEG", {}), None),
+    ],
+)
+def test_evidence(file, expected):
+    Image.new("RGB", (8, 8)).save(data := io.BytesIO(), file[0], **file[1])
+    batch = pa.table({"bytes": [data.getvalue()], "error": pa.nulls(1, ERROR_TYPE)})
+    assert Generated()(batch)["generated"].to_pylist() == [expected]

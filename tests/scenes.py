@@ -1,0 +1,65 @@
+"""A small dataset of coloured shapes and photographs, with the bundled embedding."""
+
+import random
+import shutil
+from pathlib import Path
+
+import yaml
+from PIL import Image
+
+import nextscale
+from nextscale.pipelines.demo import shapes
+from nextscale.pipelines.run import curate, pipeline_of
+from tests.pipelines.conftest import run_here
+
+HOSTILE = '<img src=x onerror="document.title=1"> </script> & "quoted"'
+EMBEDDINGS = {"name": "embeddings", "operators": ["image_embedding", "perceptual_hash", "colour"]}
+
+
+def add_shapes(numbers: range, colours: tuple[str, ...] = tuple(shapes.COLOURS)) -> None:
+    Path("images").mkdir(exist_ok=True)
+    for number in numbers:
+        rng = random.Random(number)
+        scene = shapes.Scene(
+            colours[number % len(colours)],
+            rng.choice(shapes.SHAPES),
+            rng.choice([*shapes.POSITIONS]),
+        )
+        Image.fromarray(shapes.draw(scene, rng)).save(f"images/{number:03}.png")
+        Path(f"images/{number:03}.txt").write_text(scene.caption)
+
+
+def add_photos(photos: Path) -> None:
+    shutil.copytree(photos, "images", dirs_exist_ok=True)
+    Path("images/<b>x&.txt").write_text(HOSTILE)
+    with Image.open(photos / "coffee.png") as image:
+        image.rotate(90).save("images/<b>x&.png")
+
+
+def curate_scenes(*groups: dict, **sections: object) -> nextscale.Recipe:
+    """Write scenes.yaml to the working directory, and curate it without Ray."""
+    tree = {
+        "dataset": "scenes",
+        "workspace": str(Path("workspace").absolute()),
+        "sources": [
+            {
+                "name": "mine",
+                "kind": "folder",
+                "path": str(Path("images").absolute()),
+                "part_rows": 40,
+            }
+        ],
+        "scores": [EMBEDDINGS, *groups],
+        "captions": {"operator": {"engine": "given"}},
+        "documents": {"level": 64},
+    }
+    Path("scenes.yaml").write_text(yaml.safe_dump(tree | sections))
+    recipe = nextscale.load_recipe("scenes.yaml")
+    pipeline_of(recipe).check_rules(recipe)
+    curate(recipe, run_here)
+    return recipe
+
+
+def query(recipe: nextscale.Recipe, sql: str) -> list[tuple]:
+    with nextscale.connect(recipe) as con:
+        return con.sql(sql).fetchall()
