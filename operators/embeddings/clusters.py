@@ -11,6 +11,8 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import column, make_schema
 from nextscale.operators.embeddings.vectors import FittedFile, best_matches, to_matrix, with_nulls
 
+MAX_CLUSTERS = 20_000  # merging them needs memory for all of their pairs, about 5 GB
+
 
 @dataclass(frozen=True)
 class Clusters:
@@ -38,6 +40,8 @@ class Clusters:
     def __post_init__(self) -> None:
         if any(upper >= lower for upper, lower in pairwise((1, *self.levels))):
             raise ConfigError(f"levels are {list(self.levels)}: use growing numbers from 2")
+        if max(self.levels, default=0) > MAX_CLUSTERS:
+            raise ConfigError(f"levels are {list(self.levels)}: use at most {MAX_CLUSTERS}")
         check_range(self, ("sample_rows",), max(self.levels, default=2))
         check_range(self, ("seed",), 0, 2**31 - 1)
 

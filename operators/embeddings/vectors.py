@@ -29,7 +29,7 @@ def to_matrix(column: pa.ChunkedArray | pa.Array) -> tuple[Matrix, Mask]:
 
 
 def _to_float32(halves: NDArray[np.float16]) -> Matrix:
-    """Convert by a table, which is several times as fast as `astype` and Arrow's `cast`."""
+    """Convert by a table, which is twice as fast as `astype` of NumPy 2."""
     return _all_halves().take(halves.view(np.uint16))
 
 

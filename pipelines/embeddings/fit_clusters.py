@@ -1,8 +1,9 @@
-"""Fit hierarchical k-means to a sample of the embeddings, and name the clusters.
+"""Fit a hierarchy of clusters to a sample of the embeddings, and name the clusters.
 
-Plain k-means gives frequent subjects many clusters. Clustering the centres again, and fitting each
-level to equally many points of each of its clusters, spreads the centres over all subjects (H. V.
-Vo et al., "Automatic data curation for self-supervised learning", arXiv:2405.15613, algorithm 1).
+K-means finds the finest clusters, and gives frequent subjects many of them. Average linkage then
+merges those whose images are similar, however many they are, so that each subject has about one
+cluster at the top. Repeating k-means on the centres (H. V. Vo et al., arXiv:2405.15613) removed
+much less of a frequent subject from small collections of photographs.
 """
 
 import logging
@@ -28,7 +29,7 @@ from nextscale.pipelines.embeddings.stored import choose_ids, vectors_of
 
 logger = logging.getLogger(__name__)
 
-_ITERATIONS, _RESAMPLINGS, _NAME_WORDS = 20, 10, 4
+_ITERATIONS, _NAME_WORDS = 20, 4
 _MIN_CAPTIONS = 2  # with a word of a name, so that a name does not repeat a single caption
 
 
@@ -77,22 +78,15 @@ def _start(path: str, level: int) -> str:
 
 
 def default_levels(num_images: int) -> tuple[int, int]:
-    """Return the clusters of two levels. Those of the second have 4 images or more on average."""
-    finest = max(2, min(num_images // 4, round(4 * num_images**0.5)))
-    return max(2, round(1.5 * finest**0.5)), finest
+    """Return the clusters of two levels. Those of the second have 3 images or more on average."""
+    finest = max(2, min(num_images // 3, round(6 * num_images**0.5)))
+    return max(2, min(finest // 2, round(3.2 * finest**0.5))), finest
 
 
 def fit_hierarchy(vectors: Matrix, levels: Sequence[int], seed: int) -> tuple[Matrix, list[str]]:
     """Return the finest centres [k, d] of unit vectors [n, d], and the path of each."""
-    finest = points = _k_means(vectors, levels[-1], seed)
-    nodes = [np.arange(len(finest))]  # of each finest cluster, at each level from the top down
-    for count in reversed(levels[:-1]):
-        centres = _k_means(points, count, seed)
-        for _ in range(_RESAMPLINGS):
-            central = _central_points(points, centres, max(2, len(points) // count // 2))
-            centres = _k_means(points[central], count, seed)
-        nodes.insert(0, best_matches(points, centres)[0][nodes[0]])
-        points = centres
+    finest = _k_means(vectors, levels[-1], seed)
+    nodes = [*_merge(vectors, finest, levels[:-1]), np.arange(len(finest))]
     # Children are numbered from 0 within their parent.
     numbers: dict[str, dict[int, int]] = defaultdict(dict)
     paths = []
@@ -124,12 +118,21 @@ def _k_means(points: Matrix, count: int, seed: int) -> Matrix:
     return centres[np.unique(best_matches(points, centres)[0])]
 
 
-def _central_points(points: Matrix, centres: Matrix, count: int) -> NDArray[np.int64]:
-    """Return the indices of the ``count`` points of each cluster that are nearest to its centre."""
-    cluster, cosine = best_matches(points, centres)
-    order = np.lexsort((-cosine, cluster))
-    rank = np.arange(len(order)) - np.searchsorted(cluster[order], cluster[order])
-    return np.sort(order[rank < count])
+def _merge(vectors: Matrix, centres: Matrix, levels: Sequence[int]) -> list[NDArray[np.int32]]:
+    """Return the cluster [k] of each centre at each level."""
+    from scipy.cluster.hierarchy import fcluster, linkage
+    from scipy.spatial.distance import squareform
+
+    if len(centres) == 1:
+        return [np.zeros(1, np.int32) for _ in levels]
+    cluster, means = best_matches(vectors, centres)[0], np.zeros_like(centres)
+    np.add.at(means, cluster, vectors)
+    means /= np.maximum(np.bincount(cluster, minlength=len(means)), 1)[:, None]
+    # The product of two means is the mean cosine of their images. That of unit centres would be
+    # higher for large clusters, whose noise cancels out.
+    distances = squareform(np.maximum(1 - means @ means.T, 0), checks=False)
+    tree = linkage(distances, "average")
+    return [fcluster(tree, count, "maxclust") for count in levels]
 
 
 def _read_captions(

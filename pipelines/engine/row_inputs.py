@@ -10,9 +10,11 @@ computed if ``read`` has changed, too: a file may be newer and still have the sa
 import hashlib
 import json
 from collections.abc import Iterable
+from itertools import pairwise
 
 import numpy as np
 import pyarrow as pa
+import xxhash
 
 from nextscale.infra.schema import digest
 from nextscale.infra.sql.queries import connect_in_memory
@@ -42,9 +44,22 @@ def listed_digests(rows: pa.Table, columns: Iterable[str]) -> pa.ChunkedArray:
 def read_digests(rows: pa.Table, columns: Iterable[str]) -> pa.Array:
     """Return the digest of each row's values in ``columns``, which may contain media."""
     names = sorted(columns)
-    values = zip(*(rows[name].to_pylist() for name in names), strict=True)
+    values = zip(*(_values(rows[name]) for name in names), strict=True)
     digests = [_number(json.dumps(row, default=content_digest).encode()) for row in values]
     return pa.array(digests if names else [0] * len(rows), pa.uint64())
+
+
+def _values(column: pa.ChunkedArray) -> list[object]:
+    """Return the values of a column, with a hash for each vector, whose text would be slow."""
+    if not (pa.types.is_list(column.type) and pa.types.is_floating(column.type.value_type)):
+        return column.to_pylist()
+    vectors = column.combine_chunks()
+    numbers = vectors.values.to_numpy(zero_copy_only=False)
+    bounds = pairwise(vectors.offsets.to_pylist())
+    return [
+        xxhash.xxh3_64_intdigest(numbers[start:end].data) if is_valid else None
+        for (start, end), is_valid in zip(bounds, vectors.is_valid().to_pylist(), strict=True)
+    ]
 
 
 def text_digests(texts: Iterable[str]) -> pa.Array:

@@ -1,10 +1,13 @@
-"""Scores for hidden defects, and the speed of topics and search with stored embeddings.
+"""Scores for hidden defects, and balancing, learned scores, topics and search with embeddings.
 
     python -m tests.benchmarks.meaning defects FOLDER [IMAGES]
     python -m tests.benchmarks.meaning speed RECIPE [ROWS]
+    python -m tests.benchmarks.meaning balance RECIPE
+    python -m tests.benchmarks.meaning learned RECIPE
 
 RECIPE is a curated dataset of photographs with `image_embedding` and an encoder. Its embeddings are
-the centres of ROWS synthetic ones, whose noise has the covariance of the real ones.
+the centres of ROWS synthetic ones, whose noise has the covariance of the real ones. For `balance`,
+it contains one image of each ImageNet class, whose names start with their WordNet id.
 """
 
 import io
@@ -12,14 +15,14 @@ import random
 import sys
 import tempfile
 import time
-from collections import defaultdict
+from collections import Counter, defaultdict
 from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
 import pyarrow as pa
 import torch
-from PIL import Image
+from PIL import Image, ImageDraw, ImageFont, ImageOps
 
 import nextscale
 from nextscale.infra import cluster
@@ -27,6 +30,11 @@ from nextscale.infra.schema import ERROR_TYPE, SAMPLES
 from nextscale.infra.tables.records import TableRecord, load_record, save_record
 from nextscale.operators.image import defects
 from nextscale.operators.image.probe import Probe
+from nextscale.operators.embeddings.vectors import to_matrix
+from nextscale.operators.image.image_embedding import ImageEmbedding
+from nextscale.pipelines.decisions.balance import divide
+from nextscale.pipelines.embeddings.fit_clusters import default_levels, fit_hierarchy
+from nextscale.pipelines.embeddings.fit_filter import fit_head
 from nextscale.pipelines.curate import flow
 from nextscale.pipelines.embeddings.search import Searcher
 from nextscale.pipelines.embeddings.stored import choose_ids, part_paths, vectors_of
@@ -38,6 +46,24 @@ TEXTS = (
     "a red bus, a dog on a sofa, a bird in flight, a bowl of fruit, a mountain lake, a musician, "
     "a snake in the grass, an old car, a church at night, a child with a toy"
 ).split(", ")
+
+# Subjects, as numbers of ImageNet's classes.
+SUBJECTS = {
+    "dogs": [*range(151, 269)],
+    "birds": [*range(7, 25), *range(80, 101), *range(127, 147)],
+    "fish": [*range(7), *range(389, 398)],
+    "snakes": [*range(52, 69)],
+    "insects": [*range(300, 327)],
+    "monkeys": [*range(365, 385)],
+    "cats": [*range(281, 294)],
+    "fruit": [*range(943, 958)],
+    "dishes": [*range(924, 936), *range(959, 966)],
+    "landscapes": [718, 888, 970, *range(972, 981)],
+    "cars": [407, 436, 468, 511, 555, 569, 609, 627, 654, 656, 661, 675, 717, 734, 751, 817, 864],
+    "boats": [403, 472, 484, 510, 554, 576, 625, 628, 724, 780, 814, 871, 914],
+    "instruments": [401, 402, 420, 432, 486, 513, 541, 546, 558, 566, 579, 594, 642, 683, 699, 776],
+    "buildings": [410, 425, 483, 497, 498, 538, 580, 663, 668, 698, 832, 873],
+}
 
 
 def jpeg(image: Image.Image, quality: int) -> Image.Image:
@@ -79,6 +105,76 @@ def measure_defects(folder: str, count: str = "200") -> None:
         low, large = quality <= 35, factor >= 1.5
         shares = f"{low.mean():>13.3f} {large.mean():>20.3f} {(low | large).mean():>8.3f}"
         print(f"{name:<26} {shares} {np.median(factor):>20.2f}")
+
+
+def stored_embeddings(recipe) -> tuple[list[str], np.ndarray]:
+    """Return the files in the order of their names, and their embeddings."""
+    sql = "SELECT key, embedding FROM samples JOIN scores_embeddings USING (sample_id) ORDER BY key"
+    keys, vectors = zip(*nextscale.connect(recipe).sql(sql).fetchall(), strict=True)
+    return [f"{recipe.sources[0].path}/{key}" for key in keys], np.array(vectors, np.float32)
+
+
+def measure_balance(path: str) -> None:
+    _, vectors = stored_embeddings(nextscale.load_recipe(path))
+    for frequent in "dogs", "birds":
+        size, results = round(len(SUBJECTS[frequent]) / 10), []
+        others = [classes for name, classes in SUBJECTS.items() if name != frequent]
+        for seed in range(100, 120):
+            rare = [n for classes in others for n in random.Random(seed).sample(classes, size)]
+            chosen = vectors[rare + SUBJECTS[frequent]]
+            centres, paths = fit_hierarchy(chosen, default_levels(len(chosen)), seed)
+            clusters = [paths[number] for number in (chosen @ centres.T).argmax(axis=1)]
+            counts = Counter(clusters)
+            kept = divide(size * len(SUBJECTS), counts)
+            shares = np.array([kept[cluster] / counts[cluster] for cluster in clusters])
+            of_rare = shares[: len(rare)].mean()
+            results.append((shares[len(rare) :].sum() / (of_rare * size), of_rare))
+        ratio, kept = np.percentile(results, [50, 0, 100], axis=0).T.round(2)
+        print(f"{frequent}: median, min, max of the ratio {ratio}, and of the rare images {kept}")
+
+
+def collage(images: list[Image.Image], rng: random.Random) -> Image.Image:
+    columns, rows = rng.choice([(2, 1), (2, 2), (1, 2), (3, 1)])
+    sheet = Image.new("RGB", (columns * 250, rows * 250))
+    for number in range(columns * rows):
+        corner = number % columns * 250, number // columns * 250
+        sheet.paste(ImageOps.fit(images[number], (250, 250)), corner)
+    return sheet
+
+
+def watermark(images: list[Image.Image], rng: random.Random) -> Image.Image:
+    image, text = images[0].copy(), rng.choice(["stockphoto", "PREVIEW", "photobank.com", "sample"])
+    place = rng.uniform(0, 0.4) * image.width, rng.uniform(0.1, 0.8) * image.height
+    font = ImageFont.load_default(image.width // rng.randint(8, 14))
+    layer = Image.new("L", image.size)
+    ImageDraw.Draw(layer).text(place, text, rng.randint(120, 220), font)
+    image.paste("white", mask=layer)
+    return image
+
+
+def measure_learned(path: str) -> None:
+    """Plant 80 images among 750 others. Label 30 and 70 of them, and measure on the rest."""
+    recipe, rng = nextscale.load_recipe(path), random.Random(0)
+    files, vectors = stored_embeddings(recipe)
+    order = rng.sample(range(len(files)), len(files))
+    sources, others = order[750:], vectors[order[:750]]
+    for plant in collage, watermark:
+        encoded = []
+        for number in sources[:80]:
+            chosen = [number, *rng.sample(sources, 3)]
+            image = plant([Image.open(files[n]).convert("RGB") for n in chosen], rng)
+            image.save(file := io.BytesIO(), "JPEG", quality=90)
+            encoded.append(file.getvalue())
+        batch = Probe()(pa.table({"bytes": encoded, "error": pa.nulls(80, ERROR_TYPE)}))
+        embedded = ImageEmbedding(encoder=recipe.encoder)(recipe.encoder(batch))
+        planted, results = to_matrix(embedded["embedding"])[0], []
+        for seed in range(20):
+            yes, no = (np.random.default_rng(seed).permutation(v) for v in (planted, others))
+            *weights, bias = fit_head(np.concatenate([yes[:30], no[:70]]), np.arange(100) < 30)
+            right, wrong = ((v @ weights + bias >= 0).sum() for v in (yes[30:], no[70:]))
+            results.append((right / (right + wrong), right / 50))
+        precision, recall = np.mean(results, axis=0)
+        print(f"{plant.__name__}: precision {precision:.2f}, recall {recall:.2f}")
 
 
 def write_synthetic(storage, phase, real: np.ndarray, num_rows: int) -> TableRecord:
@@ -163,4 +259,4 @@ def measure_search(searcher: Searcher, real: np.ndarray) -> None:
 
 
 if __name__ == "__main__":
-    {"defects": measure_defects, "speed": measure_speed}[sys.argv[1]](*sys.argv[2:])
+    globals()[f"measure_{sys.argv[1]}"](*sys.argv[2:])
