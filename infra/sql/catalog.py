@@ -79,12 +79,13 @@ def connect(
     database: str = ":memory:",
     query: str = "",
     at_s: float | None = None,
+    dataset: str = "",
 ) -> duckdb.DuckDBPyConnection:
     """Connect to a new database that can only read the workspace, with its views.
 
-    With a ``query``, only the views that it needs are created. ``at_s`` is described in `records`.
-    The database is in memory or in the file ``database``. Data above ``memory_limit`` are written
-    to temporary files.
+    With a ``query``, only the views that it needs are created. `records` describes ``at_s`` and
+    ``dataset``. The database is in memory or in the file ``database``. Data above ``memory_limit``
+    are written to temporary files.
     """
     folder = tempfile.gettempdir() if database == ":memory:" else os.path.dirname(database)
     spill = f"{folder}/nextscale-{os.getpid()}"
@@ -116,7 +117,7 @@ def connect(
     con.execute("SET enable_external_access = false")
     con.execute("SET lock_configuration = true")
     if views:
-        for view in make_views(storage, absolute=True, query=query, at_s=at_s):
+        for view in make_views(storage, absolute=True, query=query, at_s=at_s, dataset=dataset):
             con.execute(view.statement)
     return con
 
@@ -132,14 +133,23 @@ def machine_limits() -> tuple[str, int]:
 
 
 def records(
-    storage: Storage, kinds: Set[str] = _ALL_KINDS, at_s: float | None = None
+    storage: Storage, kinds: Set[str] = _ALL_KINDS, at_s: float | None = None, dataset: str = ""
 ) -> list[TableRecord]:
     """Return the records of all complete tables, sorted by kind and name.
 
     With ``at_s``, these are the versions at this Unix time. Raises ConfigError if one was removed.
+    If recipes with other settings share a table, it is that of ``dataset``, or of the last run.
     """
-    loaded = (_load(storage, at_s, table) for table in table_paths(storage, kinds))
-    return [record for record in loaded if record is not None]
+    decisions = _load(storage, at_s, f"decisions/{dataset}") if dataset else None
+
+    def load(table: str) -> TableRecord | None:
+        last = _load(storage, at_s, table)
+        settings = decisions.inputs.get(table) if decisions else None
+        if last is None or settings in (None, last.settings):
+            return last
+        return _load(storage, at_s, table, settings or "")
+
+    return [record for record in map(load, table_paths(storage, kinds)) if record is not None]
 
 
 def _load(
@@ -169,18 +179,18 @@ def table_paths(storage: Storage, kinds: Set[str] = _ALL_KINDS) -> list[str]:
 
 
 def make_views(
-    storage: Storage, absolute: bool, query: str = "", at_s: float | None = None
+    storage: Storage, absolute: bool, query: str = "", at_s: float | None = None, dataset: str = ""
 ) -> list[View]:
     """Return the views of all complete tables, with ``absolute`` paths or relative ones.
 
     Paths in an object store are always absolute. For a ``query``, other views may be missing.
-    ``at_s`` is described in `records`.
+    `records` describes ``at_s`` and ``dataset``.
     """
     kinds = _kinds_in(query)
     absolute = absolute or not storage.is_local
     tables: dict[str, list[TableRecord]] = {}  # by kind
     groups: dict[tuple[str, str], list[TableRecord]] = {}  # by kind and group
-    for record in records(storage, kinds, at_s):
+    for record in records(storage, kinds, at_s, dataset):
         kind, name, *rest = record.table.split("/")
         if kind == "tokens" and tokens_name(name)[1]:
             kind = "token_noise_variants"  # the same documents, which must not be counted twice

@@ -4,6 +4,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import ClassVar
 
+import numpy as np
 import pyarrow as pa
 
 from nextscale.infra.config import check_range
@@ -51,6 +52,8 @@ class Clusters:
         vectors, has_vector = to_matrix(batch["embedding"])
         clusters = self.centres.read()
         centres, is_finest = to_matrix(clusters["centre"])
+        if not len(centres):  # `forget` has removed all of them
+            centres, vectors, has_vector = vectors[:1], vectors[:0], np.zeros_like(has_vector)
         paths = clusters["cluster"].filter(is_finest).to_pylist()
         index, cosines = best_matches(vectors, centres)
         found = [paths[number] for number in index]

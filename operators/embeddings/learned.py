@@ -13,6 +13,8 @@ from nextscale.infra.schema import column, make_schema
 from nextscale.operators.embeddings.vectors import Matrix, products, to_matrix, with_nulls
 
 NAME = re.compile(r"[a-z][a-z0-9_]{0,39}")
+# Search, reports and `explore` show these columns next to the scores.
+_RESERVED = ("status", "reason", "copies", "similarity", "place", "cluster", "cluster_top")
 
 
 @dataclass(frozen=True)
@@ -35,6 +37,8 @@ class Learned:
     def __post_init__(self) -> None:
         if not NAME.fullmatch(self.name):
             raise ConfigError(f"name is {self.name!r}: use lower-case letters, digits and _")
+        if self.name in _RESERVED:
+            raise ConfigError(f"name is {self.name!r}, which is another column: choose a new name")
         check_range(self, ("max_labels",), 5)
 
     @property

@@ -19,7 +19,7 @@ _COLUMNS = {"file": ("sha256",), "hash": ("phash", "miniature"), "embedding": ("
 
 @dataclass(frozen=True)
 class ReferenceImages:
-    """Write ``reference``: the file of ``path`` that the image is a copy of, or null.
+    """Write ``reference``: the file of ``paths`` that the image is a copy of, or null.
 
     It compares stored columns, so that a new reference does not read the dataset again. The rule
     ``reference IS NULL`` excludes the matches. Raises ConfigError for invalid parameters.
@@ -31,13 +31,15 @@ class ReferenceImages:
     )
     version: ClassVar[int] = 1
 
-    path: str  # a folder of images, local or in an object store
+    paths: tuple[str, ...]  # folders of images, local or in an object store
     # `hash` needs the operator `perceptual_hash`, and `embedding` needs `image_embedding`.
     by: tuple[Literal["file", "hash", "embedding"], ...] = ("file", "hash", "embedding")
     threshold: float | None = None  # of the cosine; default: that of semantic duplicates
     references: FittedFile | None = None  # set by the pipeline
 
     def __post_init__(self) -> None:
+        if not self.paths:
+            raise ConfigError("`paths` is empty: list a folder of images")
         if not self.by:
             raise ConfigError(f"`by` is empty: list some of {', '.join(_COLUMNS)}")
         check_range(self, ("threshold",), 0, 1)

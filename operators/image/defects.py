@@ -35,7 +35,8 @@ class Defects:
 
     The rule ``jpeg_quality > 35 AND enlargement < 1.5`` rejects a quality of 30, and a factor of 2.
     Both are null for an image with too little detail. A blurred image looks like an enlarged one,
-    and neural upscalers are not found. Resizing after a JPEG hides its quality.
+    and neural upscalers are not found. Sharp text or borders that were added later hide an
+    enlargement, and so does a JPEG after the nearest neighbour. Resizing a JPEG hides its quality.
     """
 
     reads: ClassVar[tuple[str, ...]] = ("bytes", "error")

@@ -86,6 +86,11 @@ class Searcher:
             rgb = decode(query.read_bytes(), 512).rgb if isinstance(query, Path) else query
         except (OSError, DecodeError) as error:
             raise ConfigError(f"image {query}: {error}") from None
+        if not (isinstance(rgb, np.ndarray) and rgb.shape[2:] == (3,) and rgb.dtype == np.uint8):
+            raise ConfigError(
+                f"the query is a {type(query).__name__}: pass a text, a Path, or RGB bytes such as "
+                "numpy.asarray(image.convert('RGB'))"
+            )
         batch = pa.table({"image": to_struct([rgb]), "error": pa.nulls(1, ERROR_TYPE)})
         for operator in with_encoders([ImageEmbedding(encoder=self._encoder)]):
             batch = apply(operator, batch)

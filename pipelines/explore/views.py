@@ -227,7 +227,7 @@ class Explorer:
     def history(self, sample_id: str) -> dict[str, Any]:
         """Return the values of the template for one sample."""
         recipe = self.recipe
-        lines = list(explain(recipe.storage, sample_id))
+        lines = list(explain(recipe.storage, sample_id, recipe.dataset))
         rows = read_samples(self._con, recipe.sources, recipe.dataset, [sample_id])
         has_images = recipe.media in ("image", "pair")
         return {

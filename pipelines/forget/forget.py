@@ -19,6 +19,7 @@ from nextscale.pipelines.arguments import add_recipe
 from nextscale.pipelines.embeddings import index
 from nextscale.pipelines.export.shards import purge_exports
 from nextscale.pipelines.forget.proof import find_remains
+from nextscale.pipelines.forget.purge_clusters import purge_clusters
 from nextscale.pipelines.forget.purge_tables import (
     affected_files,
     purge_downloads,
@@ -31,8 +32,8 @@ from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
 
 NOT_REACHED = (
-    "the source itself, trained models and their checkpoints, and copies, pages or exports outside "
-    "of the workspace"
+    "the source itself, reference images, trained models and their checkpoints, the weights of "
+    "learned scores until the next `curate`, and copies, pages or exports outside of the workspace"
 )
 
 
@@ -73,7 +74,9 @@ def _remove(recipe: Recipe, args: argparse.Namespace) -> int:
         return status
     # The same command may run again, although its samples have left the tables.
     is_repeated = earlier is not None and args.where in earlier.conditions
-    removal = select_samples(storage, args.where, names, args.with_copies, is_repeated)
+    removal = select_samples(
+        storage, args.where, names, args.with_copies, is_repeated, recipe.dataset
+    )
     if not removal.samples:
         print("this request names only samples of earlier requests")
         return status
@@ -143,6 +146,7 @@ def forget(recipe: Recipe, removal: Removal) -> None:
     tables = catalog.table_paths(storage)
     removal.save(storage)
     forgotten.add(storage, removal.samples)
+    purge_clusters(storage, removal)  # first, because it needs the embeddings
     unused: list[str] = []
     for table in tables:
         if table.startswith("packs/"):

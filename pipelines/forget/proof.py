@@ -23,6 +23,8 @@ def find_remains(storage: Storage, removal: Removal) -> Iterator[str]:
     for path, _, _ in storage.find():
         if path == forgotten.PENDING or path.startswith(f"{leases.FOLDER}/"):
             continue
+        if path.startswith("reference_images/"):  # a blocklist must still find the image
+            continue
         if path.endswith(".parquet"):
             if _parquet_contains(storage, path, ids | removal.keys):
                 yield path

@@ -55,16 +55,17 @@ def select_samples(
     names: Iterable[str],
     with_copies: bool,
     allow_empty: bool = False,
+    dataset: str = "",
 ) -> Removal:
     """Return the removal of samples that match an SQL condition or have one of these ids or keys.
 
-    The condition may use the columns of the views `samples` and `scores`. With ``with_copies``, it
+    The condition may use the columns of `samples`, and the scores of ``dataset``. ``with_copies``
     includes all samples with equal files, and those in the same groups of duplicates. Samples
     that only earlier versions of the tables contain are found, too. Names of samples that were
     removed before are skipped. Raises ConfigError for an invalid condition, an unknown name, and,
     unless ``allow_empty``, for a condition that matches no sample.
     """
-    with catalog.connect(storage) as con:
+    with catalog.connect(storage, dataset=dataset) as con:
         views = {name for (name,) in con.execute("SELECT view_name FROM duckdb_views()").fetchall()}
         if "samples" not in views:
             raise ConfigError(f"{storage.path()} does not contain any samples: check the workspace")

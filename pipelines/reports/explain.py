@@ -28,13 +28,13 @@ def run_command(args: argparse.Namespace) -> None:
     print("\n".join(explain(open_workspace(args.workspace), args.sample)))
 
 
-def explain(storage: Storage, sample: str) -> Iterator[str]:
+def explain(storage: Storage, sample: str, dataset: str = "") -> Iterator[str]:
     """Yield the sample's row of every table, in the order of the data flow, and its packs.
 
     ``sample`` is a sample_id, its beginning, a key, or the end of one, such as the name of a file.
-    Raises ConfigError unless it matches exactly one sample.
+    Shared scores are those of ``dataset``. Raises ConfigError unless exactly one sample matches.
     """
-    records = catalog.records(storage)
+    records = catalog.records(storage, dataset=dataset)
     with catalog.connect(storage, views=False) as con:
         sample_id, key = _find_sample(con, storage, records, sample)
         yield f"{sample_id}  {key}"

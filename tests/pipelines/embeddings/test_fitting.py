@@ -170,7 +170,7 @@ def test_the_ledger_names_the_reference_image(photos):
         cat.resize((300, 200)).save("benchmark/small.jpg")
     with Image.open(photos / "rocket.jpg") as rocket:
         rocket.transpose(Image.Transpose.FLIP_LEFT_RIGHT).save("benchmark/mirrored.png")
-    reference = group({"use": "reference_images", "path": "benchmark"})
+    reference = group({"use": "reference_images", "paths": ["benchmark"]})
     decide = {"rules": [{"name": "benchmark", "keep": "reference IS NULL"}]}
     recipe = curate_scenes(reference, decide=decide)
     sql = "SELECT l.key, l.reference, reference_by FROM ledger l JOIN scores USING (sample_id)"
@@ -192,10 +192,48 @@ def test_the_ledger_names_the_reference_image(photos):
         ([group("clusters")], "reads `embedding`, which no earlier operator writes"),
         ([EMBEDDINGS, group({"use": "clusters", "levels": [9, 3]})], "use growing numbers"),
         ([EMBEDDINGS, group({"use": "learned", "name": "x", "labels": "width"})], "a condition"),
-        ([EMBEDDINGS, group({"use": "reference_images", "path": "none"})], "no images found"),
+        ([EMBEDDINGS, group({"use": "reference_images", "paths": ["none"]})], "no images found"),
     ],
 )
 def test_mistakes(scores, message):
     add_shapes(range(2))
     with pytest.raises(ConfigError, match=message):
         curate_scenes(scores=scores)
+
+
+def test_forget_removes_names_and_centres_but_not_the_blocklist():
+    add_shapes(range(40))
+    for name in "003", "004":
+        Image.effect_noise((64, 64), 80).save(f"images/{name}.png")
+        Path(f"images/{name}.txt").write_text("annabelle")
+    for folder, name in ("blocked", "003"), ("benchmark", "020"):
+        Path(folder).mkdir()
+        shutil.copy(f"images/{name}.png", folder)
+    references = {"use": "reference_images", "paths": ["blocked", "benchmark"], "by": ["file"]}
+    meaning = group("clusters", references)
+    recipe = curate_scenes(meaning)
+    assert query(recipe, "SELECT reference FROM scores WHERE reference > '' ORDER BY key") == [
+        ("blocked/003.png",),
+        ("benchmark/020.png",),
+    ]
+    [(own,)] = query(recipe, "SELECT cluster FROM scores WHERE key = '003.png'")
+    sql = f"SELECT name, centre IS NULL FROM clusters WHERE cluster = '{own}'"
+    assert query(recipe, sql) == [("annabelle", False)]
+    assert main(["forget", "scenes.yaml", "--where", "caption = 'annabelle'"]) == 0
+    add_shapes(range(40, 45))
+    curate_scenes(meaning)
+    assert query(recipe, sql) == [(None, True)]
+    assert "annabelle" not in str(query(recipe, "SELECT name FROM clusters"))
+    assert query(recipe, "SELECT count(cluster) FROM scores") == [(43,)]
+
+
+def test_forget_uses_the_scores_of_its_own_dataset():
+    add_shapes(range(60))
+    for colour in "red", "blue":
+        learned = {"use": "learned", "name": "bad", "labels": f"contains(caption, '{colour} ')"}
+        recipe = curate_scenes(group(learned), dataset=colour)
+        shutil.copy("scenes.yaml", f"{colour}.yaml")
+    sql = "SELECT count(*) FROM samples WHERE contains(caption, '{} ')"
+    blue = query(recipe, sql.format("blue"))
+    assert main(["forget", "red.yaml", "--where", "bad > 0.5"]) == 0
+    assert (query(recipe, sql.format("red")), query(recipe, sql.format("blue"))) == ([(0,)], blue)
