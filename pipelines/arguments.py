@@ -33,7 +33,7 @@ def add_workspace(parser: argparse.ArgumentParser) -> None:
 
 def open_workspace(place: str) -> Storage:
     """Return the workspace in a folder or prefix, or that of a recipe. Raises ConfigError."""
-    storage = Storage(_workspace_path(place))
+    storage = Storage(workspace_path(place))
     if not storage.exists():
         raise ConfigError(
             f"workspace {storage.root} does not exist: name its folder or your recipe, such as "
@@ -45,7 +45,7 @@ def open_workspace(place: str) -> Storage:
 def find_packs(name: str, workspace: str) -> tuple[str, str]:
     """Return the name of packs and their workspace. ``name`` may be the recipe that wrote them."""
     if not name.endswith(RECIPE_SUFFIXES):
-        return name, _workspace_path(workspace)
+        return name, workspace_path(workspace)
     tree = config.read(name)
     if "components" in tree:  # a mixture
         return str(tree["name"]), str(tree["workspace"])
@@ -55,5 +55,6 @@ def find_packs(name: str, workspace: str) -> tuple[str, str]:
     return recipe.tokens_name, recipe.workspace
 
 
-def _workspace_path(place: str) -> str:
+def workspace_path(place: str) -> str:
+    """Return the workspace of a recipe's file, or else ``place`` itself."""
     return str(config.read(place)["workspace"]) if place.endswith(RECIPE_SUFFIXES) else place

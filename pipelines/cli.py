@@ -41,6 +41,7 @@ GROUPS = {
         "inspect-codes": ("inspect.codes", "show images reconstructed from their codes"),
     },
     "manage a workspace": {
+        "doctor": ("manage.doctor", "check the installation, the machine, store and cluster"),
         "status": ("manage.status", "show which tables are done, stale or missing, and why"),
         "retry": ("manage.retry", "compute failed rows again, and the tables after them"),
         "debug": ("manage.debug", "run one unit of a phase in this process, under a debugger"),
