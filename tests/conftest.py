@@ -9,8 +9,10 @@ import shutil
 import socket
 import subprocess
 import sys
+import textwrap
 import time
 import urllib.request
+from collections import defaultdict
 from collections.abc import Iterator
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -99,13 +101,24 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         items.sort(key=lambda item: groups[item] not in slow)
 
 
+def pytest_terminal_summary(terminalreporter: Any) -> None:
+    """End with one line for each reason of skipped tests, instead of one for each test."""
+    files = defaultdict(list)
+    for report in terminalreporter.stats.get("skipped", ()):
+        reason = report.longrepr[2].removeprefix("Skipped: ")
+        files[reason].append(Path(report.nodeid.partition("::")[0]).name)
+    for reason, names in sorted(files.items()):
+        listed = textwrap.shorten(", ".join(sorted({*names})), 80, placeholder=" …")
+        terminalreporter.write_line(f"skipped {len(names)}: {reason} ({listed})")
+
+
 @pytest.fixture(scope="session")
 def assets() -> Path:
-    """The folder of larger real files. Tests are skipped without it."""
+    """The folder of larger real files, which NEXTSCALE_ASSETS names. Tests are skipped without it."""
     beside = Path(__file__).parents[1].parent / "shared/assets"
     path = Path(os.environ.get("NEXTSCALE_ASSETS", beside))
     if not path.is_dir():
-        pytest.skip("no assets: set NEXTSCALE_ASSETS")
+        pytest.skip("needs large photographs, clips and weights, which are not in the repository")
     return path
 
 

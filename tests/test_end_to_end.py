@@ -81,7 +81,7 @@ def test_training_reduces_the_loss(recipe, capsys):
     steps = [json.loads(line) for line in log.read_text().splitlines()]
     assert steps[-1]["loss"] < steps[0]["loss"]
     assert steps[-1]["vision_loss"] < steps[0]["vision_loss"]
-    print_results(recipe, "report.html")
+    print_results(recipe)
     output = capsys.readouterr().out
     for word in ("kept", "rejected", "failed", "tokens", "packs", "loss", "nextscale sql"):
         assert word in output

@@ -26,6 +26,9 @@ QUERIES = (
     "SELECT key, aesthetic, clarity FROM scores ORDER BY aesthetic DESC NULLS LAST LIMIT 5",
     "SELECT reason, failed_message FROM ledger WHERE status = 'failed'",
 )
+NEXT_STEPS = """next
+  docs/tutorial.md                          from a folder to a trained model, step by step
+  .venv/bin/nextscale init images FOLDER    write a recipe for your own images"""
 
 
 def main(overrides: Sequence[str]) -> int:
@@ -39,8 +42,8 @@ def main(overrides: Sequence[str]) -> int:
     except NextscaleError as error:
         print(f"demo: {error}", file=sys.stderr)
         return 2
-    print_results(recipe, str(page))
-    print(f"clips     {write_report(clips)}")
+    print_results(recipe)
+    print(f"\nopen in a browser\n  {page}\n  {write_report(clips)}\n\n{NEXT_STEPS}")
     return 0
 
 
@@ -66,8 +69,8 @@ def run_clips(images: Recipe) -> Recipe:
     return recipe
 
 
-def print_results(recipe: Recipe, page: str) -> None:
-    """Print the funnel, tokens, packs, losses, queries to try and the report's path."""
+def print_results(recipe: Recipe) -> None:
+    """Print the funnel, tokens, packs, losses and queries to try."""
     print("\n".join(funnel_lines(funnel(recipe.storage, recipe.dataset))))
     con = catalog.connect(recipe.storage)
     [(documents, tokens)] = con.sql(
@@ -90,7 +93,6 @@ def print_results(recipe: Recipe, page: str) -> None:
     print("\ntry")
     for query in QUERIES:
         print(f'  .venv/bin/nextscale sql "{query}"')
-    print(f"\nreport    {page}")
 
 
 if __name__ == "__main__":

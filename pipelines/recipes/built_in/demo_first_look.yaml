@@ -1,0 +1,15 @@
+# The demo's rules that need no model. `make demo` runs them before it installs PyTorch.
+
+dataset: demo
+workspace: workspace/demo-first-look
+sources: [{name: photographs, kind: folder, path: workspace/demo-photos}]
+
+scores:
+  - {name: heuristics, operators: [perceptual_hash, clarity, borders, colour], pool: {unit_rows: 32}}
+duplicates: {}
+decide:
+  rules:
+    - {name: too_small, keep: "least(width, height) >= 256"}
+    - {name: blurred, keep: "clarity > 0.3"}
+    - {name: framed, keep: "border_share < 0.1"}
+    - {name: copy, keep: "NOT (exact_duplicate OR perceptual_duplicate)"}
