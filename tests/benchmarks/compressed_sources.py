@@ -28,7 +28,7 @@ from nextscale.pipelines.sources.index import (
 from nextscale.pipelines.sources.read import read_media
 from nextscale.pipelines.sources.source import Source
 
-WORDS = (Path(__file__).parents[2] / "pipelines/README.md").read_text().split()
+WORDS = (Path(__file__).parents[2] / "docs/reference/tables.md").read_text().split()
 
 
 def text(num_words: int) -> str:

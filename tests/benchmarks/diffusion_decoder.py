@@ -12,6 +12,12 @@ network connection, put ``alexnet-owt-7be5be79.pth`` into ``$TORCH_HOME/hub/chec
 second distance has the same formula, without weights fitted to human judgements, and the features
 of ResNet-18. The Fréchet distance is that of ResNet-18's pooled features of parts of 64 x 64
 pixels. FOLDER/decoder contains each image next to both reconstructions.
+
+BENCHMARKS.md uses these changes, where RESNET is model.safetensors of timm/resnet50.a1_in1k:
+
+    steps=500 batch_size=4 parts_per_image=2 part_size=96 learning_rate=2e-3 warmup_steps=20
+    "decoder={channels: [32], num_layers: 1, one_step: true, start_noise: 0.05}"
+    "perceptual={network: resnet50, weights: RESNET, weight: 0.2}"
 """
 
 import sys
