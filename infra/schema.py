@@ -1,6 +1,6 @@
 """Schemas of the stored tables, and ids of samples, documents and vocabularies.
 
-The schemas of scores are in the ``writes`` of the operators. ``infra/tables.md`` is generated.
+The schemas of scores are in the ``writes`` of the operators. They generate the documentation.
 """
 
 import hashlib

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# A Ray cluster of the tasks of a job array, and a recipe on it. See README.md here.
+# A Ray cluster of the tasks of a job array, and a recipe on it. See docs/guides/cluster.md.
 # Run it from the checkout, which every node must see. Arguments are those of `nextscale`.
 #SBATCH --job-name nextscale
 #SBATCH --exclusive

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# A Ray cluster inside one Slurm job, and a recipe on it. See README.md here.
+# A Ray cluster inside one Slurm job, and a recipe on it. See docs/guides/cluster.md.
 # Run it from the checkout, whose .venv every node must see. Arguments are those of `nextscale`.
 #SBATCH --job-name nextscale
 #SBATCH --ntasks-per-node 1

@@ -48,7 +48,7 @@ class Codebook:
         return vectors if self.gains is None else vectors * self.gains[scale]
 
     def upsample(self, codes: Tensor, scale: int, grids: Sequence[Grid]) -> Tensor:
-        """Return what the codes [B, h*w] of a scale add to the features: [B, D, *grids[-1]]."""
+        """Return what the codes [B, h*w] of a scale add to the features: [B, D, H, W]."""
         cells = self.embed(codes, scale).transpose(1, 2).reshape(len(codes), -1, *grids[scale])
         if grids[scale] != grids[-1]:
             cells = F.interpolate(cells, grids[-1], mode=self.interpolation, align_corners=False)
@@ -60,7 +60,7 @@ class Codebook:
         return torch.cat([F.conv2d(one, kernel, bias, padding=1) for one in torch.split(cells, 1)])
 
     def accumulate(self, codes: Tensor, grids: Sequence[Grid]) -> list[Tensor]:
-        """Return the features [B, D, *grids[-1]] of codes [B, N] after each scale.
+        """Return the features [B, D, H, W] of codes [B, N] after each scale.
 
         VAR and Infinity resize them to the next grid, and use them as its input.
         """

@@ -18,6 +18,16 @@ from nextscale.tokenize_offline.diffusion.training import TrainDecoder
 from nextscale.tokenize_offline.training.recipe import TrainTokenizer
 from nextscale.trainer.config import TrainConfig
 
+# Each of the other kinds has a section that no recipe of a dataset has.
+OTHER_RECIPES: dict[str, type] = {
+    "components": Mixture,
+    "variants": Experiment,
+    "packs": TrainConfig,
+    "rewards": ReinforceRecipe,
+    "teacher": TrainTokenizer,
+    "tokenized_dataset": TrainDecoder,
+}
+
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.epilog = "Usage: nextscale schema > recipe.schema.json"
@@ -37,15 +47,7 @@ def recipe_schema() -> dict[str, Any]:
         if media != "image":
             has_media = {"properties": {"media": {"const": media}}, "required": ["media"]}
             schema = {"if": has_media, "then": {"$ref": f"#/$defs/{media}"}, "else": schema}
-    # Each of the other kinds has a section that no recipe of a dataset has.
-    for key, class_ in (
-        ("components", Mixture),
-        ("variants", Experiment),
-        ("packs", TrainConfig),
-        ("rewards", ReinforceRecipe),
-        ("teacher", TrainTokenizer),
-        ("tokenized_dataset", TrainDecoder),
-    ):
+    for key, class_ in OTHER_RECIPES.items():
         definitions[key] = schema_of(class_)
         schema = {"if": {"required": [key]}, "then": {"$ref": f"#/$defs/{key}"}, "else": schema}
     return {

@@ -1,8 +1,6 @@
-"""Writes infra/tables.md, the reference of all tables, from the schemas and the operators.
+"""The reference of all tables, from the schemas and the operators.
 
-    python -m tests.maintenance.tables_doc
-
-Texts and queries are in templates/tables.md. ``nextscale stats`` lists the scores of a recipe,
+Texts and queries are in tables.md. ``nextscale stats`` lists the scores of a recipe,
 including those of custom operators.
 """
 
@@ -42,10 +40,8 @@ from nextscale.packing.plan import PLAN
 from nextscale.packing.shards import PACK_INDEX
 from nextscale.pipelines.decisions.columns import score_schema
 from nextscale.pipelines.engine.phase_spec import is_transient
-from nextscale.pipelines.pages.templates import TEMPLATES
 
-PATH = Path(__file__).parents[2] / "infra/tables.md"
-TEXT = (TEMPLATES / "tables.md").read_text(encoding="utf-8")
+TEXT = Path(__file__).with_name("tables.md").read_text(encoding="utf-8")
 QUERIES = tuple(re.findall(r"\n([^\n]+)\n\n```sql\n(.+?);\n```", TEXT, re.DOTALL))
 """(question, SQL)"""
 
@@ -176,7 +172,7 @@ TABLES: tuple[tuple[str, str, str, Iterable[pa.Field]], ...] = (
 
 
 def document() -> str:
-    """Return the text of infra/tables.md."""
+    """Return the text of docs/reference/tables.md."""
     tables = [
         f"## {name}\n\n`{path}` {meaning}\n\n"
         "| column | type | unit | meaning |\n|---|---|---|---|\n"
@@ -216,7 +212,3 @@ def _type(type_: pa.DataType) -> str:
     if pa.types.is_struct(type_):
         return f"struct({', '.join(type_.field(i).name for i in range(type_.num_fields))})"
     return DUCKDB_TYPES.get(str(type_), str(type_))
-
-
-if __name__ == "__main__":
-    PATH.write_text(document(), encoding="utf-8")

@@ -1,4 +1,4 @@
-"""The examples in packing/README.md that read packs with other loaders."""
+"""The examples in docs/guides/read-packs.md that read packs with other loaders."""
 
 import gc
 import re
@@ -18,7 +18,7 @@ from nextscale.packing.members import Document
 from nextscale.packing.shards import shard_name, write_shard
 from tests.schedules import first_scales
 
-README = Path(__file__).parents[2] / "packing/README.md"
+README = Path(__file__).parents[2] / "docs/guides/read-packs.md"
 
 
 def read_example(text: str) -> str:

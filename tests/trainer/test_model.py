@@ -74,7 +74,7 @@ def test_a_document_gives_the_same_logits_alone_and_packed(model):
 
 def test_the_model_of_transformers_in_the_documentation_returns_the_same_hidden_states():
     pytest.importorskip("transformers")
-    page = (Path(__file__).parents[2] / "packing/README.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[2] / "docs/guides/read-packs.md").read_text(encoding="utf-8")
     [code] = [part.split("```")[0] for part in page.split("```python\n") if "def convert" in part]
     names = {}
     exec(code, names)  # our own documentation

@@ -1,5 +1,5 @@
 # A RayJob for KubeRay 1.5.1 or later. It starts a cluster, runs the recipe, and removes the cluster.
-# See README.md in this folder.
+# See docs/guides/cluster.md.
 apiVersion: ray.io/v1
 kind: RayJob
 metadata:

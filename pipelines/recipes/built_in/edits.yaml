@@ -2,7 +2,7 @@
 # as they are published on Hugging Face, from their files to packs.
 #   nextscale pack edits sources.uniworld.path=... sources.realedit.path=... (and so on)
 # The mixtures mixture_ct and mixture_sft use its tokens, edits-1024. For other datasets, replace
-# `format`: see "Edited images" in pipelines/README.md.
+# `format`: see docs/guides/edits.md.
 
 media: pair
 dataset: edits

@@ -86,7 +86,7 @@ def make_tree(parameters, photos, demo_clips, tmp_path):
 
 
 def test_the_lists_contain_all_documented_operators():
-    page = (Path(__file__).parents[3] / "operators/README.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[3] / "docs/guides/operators.md").read_text(encoding="utf-8")
     table = page.partition("| name | columns | cost |")[2].partition("\n\n")[0]
     assert {*re.findall(r"^\| `(\w+)`", table, re.MULTILINE)} == {
         *itertools.chain(*OPERATORS.values())

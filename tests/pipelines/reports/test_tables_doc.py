@@ -1,4 +1,4 @@
-"""infra/tables.md is up to date, its queries run, and views have the columns that it lists."""
+"""The queries of docs/reference/tables.md run, and views have the columns that it lists."""
 
 import re
 from collections.abc import Callable, Sequence
@@ -88,10 +88,6 @@ def write_shots(storage: Storage) -> None:
     save_record(storage, TableRecord("shots/some", "f", "s", "sample_id", (Part(file, 1),)))
 
 
-def test_the_file_is_current() -> None:
-    assert PATH.read_text(encoding="utf-8") == document(), (
-        "run `python -m tests.maintenance.tables_doc`"
-    )
 
 
 def test_all_operators_are_listed() -> None:

@@ -1,6 +1,8 @@
 """The examples in the documentation: recipes are valid, code runs, and links lead to files."""
 
+import importlib
 import io
+import shlex
 import re
 import shutil
 import sys
@@ -27,6 +29,10 @@ from nextscale.pipelines.pack.mixture import Mixture
 from nextscale.pipelines.recipes.experiment import Experiment
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.recipes.reinforce import ReinforceRecipe
+from nextscale.pipelines.cli import COMMANDS, parse
+from nextscale.pipelines.recipes.schema import OTHER_RECIPES
+from tests.maintenance import reference_docs
+from tests.maintenance.run_docs import apply_diff
 from nextscale.pipelines.run import pipeline_of
 from nextscale.pipelines.sources.first_samples import first_media
 from nextscale.pipelines.sources.index import list_source
@@ -35,15 +41,13 @@ from nextscale.tokenize_offline.training.recipe import TrainTokenizer
 from nextscale.trainer.config import TrainConfig
 
 ROOT = Path(__file__).parents[1]
-PAGES = [path.relative_to(ROOT) for path in (*ROOT.glob("*.md"), *ROOT.glob("[a-z]*/README.md"))]
-OTHER_RECIPES = {
-    "components": Mixture,
-    "variants": Experiment,
-    "packs": TrainConfig,
-    "teacher": TrainTokenizer,
-    "rewards": ReinforceRecipe,
-    "tokenized_dataset": TrainDecoder,
-}
+GUIDES = sorted(path.relative_to(ROOT) for path in ROOT.glob("docs/guides/*.md"))
+RUN_PAGES = [Path("README.md"), Path("CONTRIBUTING.md"), Path("docs/tutorial.md"), *GUIDES]
+PATTERNS = ("*.md", "docs/**/*.md", "[a-z]*/README.md", "[iot]*/*/README.md")
+PAGES = sorted({path.relative_to(ROOT) for pattern in PATTERNS for path in ROOT.glob(pattern)})
+OWN_OPERATOR = "docs/guides/own-operator.md"
+# For examples that show only some sections.
+BASE = {"dataset": "d", "workspace": "w", "sources": [{"name": "s", "kind": "folder", "path": "p"}]}
 
 
 def blocks(page: Path | str, language: str) -> list[str]:
@@ -57,7 +61,7 @@ def blocks(page: Path | str, language: str) -> list[str]:
 def all_blocks(language: str) -> list[object]:
     return [
         pytest.param(block, id=f"{page}-{number}")
-        for page in PAGES
+        for page in RUN_PAGES
         for number, block in enumerate(blocks(page, language))
     ]
 
@@ -67,7 +71,7 @@ def my_lab(monkeypatch: pytest.MonkeyPatch) -> None:
     """The module `my_lab` with the operators and the source that readers are shown."""
     module = ModuleType("my_lab")
     monkeypatch.setitem(sys.modules, "my_lab", module)
-    for code in (*blocks("operators/README.md", "python"), *blocks("CONTRIBUTING.md", "python")):
+    for code in (*blocks(OWN_OPERATOR, "python"), *blocks("CONTRIBUTING.md", "python")):
         if "def " in code:
             exec(code, module.__dict__)
 
@@ -99,8 +103,32 @@ def test_recipes_are_valid(block: str, tmp_path: Path) -> None:
         if key in tree:
             config.build(class_, tree)
             return
-    recipe = build_recipe(tree)
+    recipe = build_recipe(BASE | tree)
     pipeline_of(recipe).check_rules(recipe)
+
+
+@pytest.mark.parametrize("page", RUN_PAGES, ids=str)
+def test_commands_have_valid_arguments(page: Path) -> None:
+    lines = "".join([*blocks(page, "bash"), *blocks(page, "sh")])
+    for line in re.findall(r"(?m)(?:^nextscale|nextscale\.pipelines\.cli) (.*)", lines):
+        command, *arguments = shlex.split(line, comments=True)
+        module = importlib.import_module(f"nextscale.pipelines.{COMMANDS[command][0]}")
+        parse(module, command, arguments)
+
+
+def test_the_edits_of_the_tutorial_fit_the_starter(tmp_path: Path) -> None:
+    shutil.copy(ROOT / "pipelines/recipes/starters/images.yaml", tmp_path / "photos.yaml")
+    for diff in blocks("docs/tutorial.md", "diff"):
+        apply_diff(diff, tmp_path)
+    recipe = build_recipe(config.read(tmp_path / "photos.yaml") | BASE)
+    assert (recipe.tokens_name, recipe.hold_out) == ("d-128", 0.1)
+    config.build(OTHER_RECIPES["variants"], config.read(tmp_path / "strict.yaml"))
+
+
+def test_the_generated_references_are_current() -> None:
+    for name, text in reference_docs.pages().items():
+        stored = (reference_docs.FOLDER / name).read_text(encoding="utf-8")
+        assert stored == text, "run `python -m tests.maintenance.reference_docs`"
 
 
 @pytest.mark.filterwarnings("ignore:This DataLoader will create")
@@ -127,7 +155,7 @@ def test_the_recipe_runs_from_python(
 
 
 def test_example_operators_write_their_columns(photos: Path) -> None:
-    [block] = [block for block in blocks("operators/README.md", "yaml") if "my_lab" in block]
+    [block] = [block for block in blocks(OWN_OPERATOR, "yaml") if "my_lab" in block]
     recipe = build_recipe(yaml.safe_load(block))
     data = pa.array([(photos / "rocket.jpg").read_bytes()], pa.large_binary())
     batch = pa.table({"bytes": data, "caption": ["A rocket"], "error": pa.nulls(1, ERROR_TYPE)})
