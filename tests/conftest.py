@@ -114,7 +114,7 @@ def pytest_terminal_summary(terminalreporter: Any) -> None:
 
 @pytest.fixture(scope="session")
 def assets() -> Path:
-    """The folder of larger real files, which NEXTSCALE_ASSETS names. Tests are skipped without it."""
+    """The folder NEXTSCALE_ASSETS, with larger real files. Tests are skipped without it."""
     beside = Path(__file__).parents[1].parent / "shared/assets"
     path = Path(os.environ.get("NEXTSCALE_ASSETS", beside))
     if not path.is_dir():

@@ -2,8 +2,8 @@
 
 import importlib
 import io
-import shlex
 import re
+import shlex
 import shutil
 import sys
 import zipfile
@@ -25,20 +25,14 @@ from nextscale.packing.cost import Coefficients
 from nextscale.packing.members import Document
 from nextscale.packing.packs import PackMetadata
 from nextscale.packing.shards import PACK_INDEX, shard_name, write_shard
-from nextscale.pipelines.pack.mixture import Mixture
-from nextscale.pipelines.recipes.experiment import Experiment
-from nextscale.pipelines.recipes.load import build_recipe
-from nextscale.pipelines.recipes.reinforce import ReinforceRecipe
 from nextscale.pipelines.cli import COMMANDS, parse
+from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.recipes.schema import OTHER_RECIPES
-from tests.maintenance import reference_docs
-from tests.maintenance.run_docs import apply_diff
 from nextscale.pipelines.run import pipeline_of
 from nextscale.pipelines.sources.first_samples import first_media
 from nextscale.pipelines.sources.index import list_source
-from nextscale.tokenize_offline.diffusion.training import TrainDecoder
-from nextscale.tokenize_offline.training.recipe import TrainTokenizer
-from nextscale.trainer.config import TrainConfig
+from tests.maintenance import reference_docs
+from tests.maintenance.run_docs import apply_diff
 
 ROOT = Path(__file__).parents[1]
 GUIDES = sorted(path.relative_to(ROOT) for path in ROOT.glob("docs/guides/*.md"))

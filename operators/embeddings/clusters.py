@@ -10,7 +10,7 @@ import pyarrow as pa
 from nextscale.infra.config import check_range
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import column, make_schema
-from nextscale.operators.embeddings.vectors import FittedFile, best_matches, to_matrix, with_nulls
+from nextscale.operators.vectors import FittedFile, best_matches, to_matrix, with_nulls
 
 MAX_CLUSTERS = 20_000  # merging them needs memory for all of their pairs, about 5 GB
 

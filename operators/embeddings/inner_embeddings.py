@@ -10,8 +10,8 @@ import pyarrow as pa
 
 from nextscale.infra.image.pixels import DecodeError, Pixels, decode, from_struct, to_struct
 from nextscale.infra.schema import ERROR_TYPE, column, make_schema
-from nextscale.operators.embeddings.vectors import to_matrix
 from nextscale.operators.models.image_features import ImageFeatures, require_encoder, to_lists
+from nextscale.operators.vectors import to_matrix
 
 EMBEDDINGS, PLACES = "embeddings", "embedding_places"
 _SHORT_SIDE = 512  # pixels, as in `Probe`

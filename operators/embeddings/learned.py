@@ -10,7 +10,7 @@ import pyarrow as pa
 from nextscale.infra.config import check_range
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import column, make_schema
-from nextscale.operators.embeddings.vectors import Matrix, products, to_matrix, with_nulls
+from nextscale.operators.vectors import Matrix, products, to_matrix, with_nulls
 
 NAME = re.compile(r"[a-z][a-z0-9_]{0,39}")
 # Search, reports and `explore` show these columns next to the scores.

@@ -10,8 +10,8 @@ import pyarrow.compute as pc
 from nextscale.infra.config import check_range
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import column, make_schema
-from nextscale.operators.embeddings.vectors import FittedFile, best_matches, to_matrix
 from nextscale.operators.image.perceptual_hash import local_differences
+from nextscale.operators.vectors import FittedFile, best_matches, to_matrix
 
 _MAX_BITS, _MAX_DIFFERENCE = 4, 14.0  # the defaults of perceptual duplicates
 _COLUMNS = {"file": ("sha256",), "hash": ("phash", "miniature"), "embedding": ("embedding",)}

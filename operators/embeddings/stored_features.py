@@ -6,7 +6,7 @@ from typing import ClassVar
 import numpy as np
 import pyarrow as pa
 
-from nextscale.operators.embeddings.vectors import to_matrix
+from nextscale.operators.vectors import to_matrix
 
 
 @dataclass(frozen=True)

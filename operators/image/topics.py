@@ -16,11 +16,11 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import images_of, resize_crop
 from nextscale.infra.networks.downloads import hash_file
 from nextscale.infra.schema import column, make_schema
-from nextscale.operators.embeddings.vectors import Mask, Matrix, products, to_matrix, with_nulls
 from nextscale.operators.models.fixed_batches import Inputs, Network, prepare_rows, run_fixed
 from nextscale.operators.models.image_features import Features, ImageFeatures, features_of
 from nextscale.operators.models.model_files import EFFICIENTNET, TOPIC_EMBEDDINGS
 from nextscale.operators.models.thresholds import default_threshold
+from nextscale.operators.vectors import Mask, Matrix, products, to_matrix, with_nulls
 
 if TYPE_CHECKING:
     from torch import Tensor

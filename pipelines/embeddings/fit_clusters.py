@@ -23,7 +23,7 @@ from nextscale.infra.sql.queries import scan
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.embeddings.clusters import Clusters
-from nextscale.operators.embeddings.vectors import Matrix, best_matches
+from nextscale.operators.vectors import Matrix, best_matches
 from nextscale.pipelines.embeddings.fitted_table import FittedTable
 from nextscale.pipelines.embeddings.stored import choose_ids, vectors_of
 

@@ -15,7 +15,7 @@ from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.embeddings.learned import Learned
-from nextscale.operators.embeddings.vectors import Mask, Matrix
+from nextscale.operators.vectors import Mask, Matrix
 from nextscale.pipelines.decisions.columns import ScoredPart, scores_sql
 from nextscale.pipelines.decisions.values import value_sql
 from nextscale.pipelines.embeddings.fitted_table import FittedTable

@@ -13,7 +13,7 @@ from nextscale.infra.schema import digest
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
 from nextscale.infra.tables.records import TableRecord
-from nextscale.operators.embeddings.vectors import FittedFile
+from nextscale.operators.vectors import FittedFile
 from nextscale.pipelines.engine.pool import Retry, RunCosts
 from nextscale.pipelines.engine.table import stored
 from nextscale.pipelines.engine.whole_table import WholeTable

@@ -17,7 +17,7 @@ from nextscale.infra.schema import digest
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import leases
 from nextscale.infra.tables.records import TableRecord
-from nextscale.operators.embeddings.vectors import Matrix
+from nextscale.operators.vectors import Matrix
 from nextscale.pipelines.embeddings.stored import choose_ids, part_paths, read_vectors, vectors_of
 from nextscale.pipelines.engine.progress import Progress, latest_line
 

@@ -19,9 +19,9 @@ from nextscale.infra.tables import records
 from nextscale.infra.tables.records import TableRecord
 from nextscale.infra.user_errors import require_packages
 from nextscale.operators.embeddings.inner_embeddings import EMBEDDINGS, PLACES, InnerEmbeddings
-from nextscale.operators.embeddings.vectors import Matrix, to_matrix
 from nextscale.operators.image.image_embedding import ImageEmbedding
 from nextscale.operators.operator import apply, with_encoders
+from nextscale.operators.vectors import Matrix, to_matrix
 from nextscale.pipelines.decisions import snapshot
 from nextscale.pipelines.embeddings.index import ROW_BITS, Index, open_index
 from nextscale.pipelines.embeddings.samples import columns_of, condition_sql, samples_sql

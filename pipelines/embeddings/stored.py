@@ -15,7 +15,7 @@ from nextscale.infra.sql.queries import scan
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.embeddings.inner_embeddings import EMBEDDINGS
-from nextscale.operators.embeddings.vectors import Matrix, to_matrix
+from nextscale.operators.vectors import Matrix, to_matrix
 
 _BATCH_ROWS = 8192
 

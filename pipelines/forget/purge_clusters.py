@@ -5,7 +5,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from nextscale.infra.store.storage import Storage
-from nextscale.operators.embeddings.vectors import Matrix, best_matches, to_matrix
+from nextscale.operators.vectors import Matrix, best_matches, to_matrix
 from nextscale.pipelines.forget.removal import Removal, parquet_files
 
 _MIN_IMAGES = 10  # in a centre that stays, so that it does not resemble a single one

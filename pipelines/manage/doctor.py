@@ -152,24 +152,19 @@ def check_hub() -> str:
 
 def check_store(storage: Storage) -> str:
     """Check that the workspace can be written, and refuses to create a file twice."""
-    folder, name = _existing_store(storage), f".doctor-{uuid.uuid4().hex}"
-    folder.check(writable=True)
-    folder.create(name, b"")
+    name = f".doctor-{uuid.uuid4().hex}"
+    storage.check(writable=True)
+    storage.create(name, b"")
     try:
-        folder.create(name, b"")
+        storage.create(name, b"")
     except FileExistsError:
         return f"{storage.root} is writable, and supports leases"
     finally:
-        folder.remove(name)
+        storage.remove(name)
     raise ConfigError(
         f"{storage.root} ignores conditional writes (If-None-Match), so that two runs would damage "
         "each other's tables: update the server, or use another store"
     )
-
-
-def _existing_store(storage: Storage) -> Storage:
-    """Return the workspace, or its parent if a check would have to create its folder."""
-    return Storage(str(_existing_parent(storage.root))) if storage.is_local else storage
 
 
 def check_recipe(name: str) -> str:
@@ -188,12 +183,12 @@ def check_cluster(address: str | None, storage: Storage) -> str:
 
     with cluster.session(address):
         if address is not None:
-            folder, name = _existing_store(storage), f".doctor-{uuid.uuid4().hex}"
-            folder.write(name, b"")
+            name = f".doctor-{uuid.uuid4().hex}"
+            storage.write(name, b"")
             try:
-                cluster.run_on_other_nodes(partial(_require_file, folder, name))
+                cluster.run_on_other_nodes(partial(_require_file, storage, name))
             finally:
-                folder.remove(name)
+                storage.remove(name)
         return cluster.describe_session()
 
 

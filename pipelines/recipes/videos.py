@@ -77,6 +77,7 @@ class VideoRecipe(Recipe):
     documents: LevelDocuments = field(default_factory=LevelDocuments)
 
     def __post_init__(self) -> None:
+        self._convert_sections()
         written = {n for group in self.scores for op in group.operators for n in op.writes.names}
         for column, key in self.clips.given.items():
             if column not in written:

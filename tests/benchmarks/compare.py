@@ -57,7 +57,9 @@ def claims() -> None:
     folder = Path("workspace/paragraphs")
     folder.mkdir(exist_ok=True)
     lines = [
-        line for path in sorted(ROOT.glob("docs/guides/*.md")) for line in path.read_text().split("\n")
+        line
+        for path in sorted(ROOT.glob("docs/guides/*.md"))
+        for line in path.read_text().split("\n")
     ]
     texts = (json.dumps({"text": line}) for line in lines if 100 < len(line) < 1000)
     (folder / "all.jsonl").write_text("\n".join(texts))

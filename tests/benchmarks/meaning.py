@@ -29,13 +29,13 @@ from nextscale.infra import cluster
 from nextscale.infra.schema import ERROR_TYPE, SAMPLES
 from nextscale.infra.tables.records import TableRecord, load_record, save_record
 from nextscale.operators.image import defects
-from nextscale.operators.image.probe import Probe
-from nextscale.operators.embeddings.vectors import to_matrix
 from nextscale.operators.image.image_embedding import ImageEmbedding
+from nextscale.operators.image.probe import Probe
+from nextscale.operators.vectors import to_matrix
+from nextscale.pipelines.curate import flow
 from nextscale.pipelines.decisions.balance import divide
 from nextscale.pipelines.embeddings.fit_clusters import default_levels, fit_hierarchy
 from nextscale.pipelines.embeddings.fit_filter import fit_head
-from nextscale.pipelines.curate import flow
 from nextscale.pipelines.embeddings.search import Searcher
 from nextscale.pipelines.embeddings.stored import choose_ids, part_paths, vectors_of
 from nextscale.pipelines.engine.table import materialize

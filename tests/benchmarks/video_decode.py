@@ -1,6 +1,6 @@
 """Candidates of long clips against decoding every frame, two decoders, and memory.
 
-    python tests/benchmarks/video_decode.py [--clips 1000] [--assets ../shared/assets]
+    python tests/benchmarks/video_decode.py [--clips 1000] [--assets FOLDER]
 
 CPU seconds of one thread, the best of three. Memory is the decoder's process: over many clips of
 four kinds (good ones, a truncated one, no video), and the peak of a 20 s clip of 1920 x 1080 that

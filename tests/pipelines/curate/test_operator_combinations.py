@@ -24,12 +24,14 @@ IMAGE = (
 ).split()
 WITH_CAPTION = ("similarity", "text_rendering", "judge")  # frames have none
 OPERATORS = {
-    "image": IMAGE,
+    "image": [*IMAGE, "defects", "generated"],
     "video": [*(name for name in IMAGE if name not in WITH_CAPTION), "motion"],
     "pair": [*IMAGE, "pair_changes", "edit_types", "edit_similarity"],
     "text": ["language", "minhash"],
     "web": ["web_text", "web_images"],
 }
+# They need an earlier group or files of references: see tests/pipelines/embeddings.
+WITH_OTHER_INPUTS = "clusters learned reference_images reference_texts inner_embeddings".split()
 # A measure of the file, which rules know with any operators
 MEASURES = {"text": "num_chars", "web": "num_images"}
 
@@ -89,7 +91,7 @@ def test_the_lists_contain_all_documented_operators():
     page = (Path(__file__).parents[3] / "docs/guides/operators.md").read_text(encoding="utf-8")
     table = page.partition("| name | columns | cost |")[2].partition("\n\n")[0]
     assert {*re.findall(r"^\| `(\w+)`", table, re.MULTILINE)} == {
-        *itertools.chain(*OPERATORS.values())
+        *itertools.chain(*OPERATORS.values(), WITH_OTHER_INPUTS)
     }
 
 

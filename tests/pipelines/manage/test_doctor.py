@@ -28,7 +28,7 @@ def test_a_problem_does_not_hide_the_other_checks(photos, tmp_path, monkeypatch,
     assert problem.startswith("PROBLEM  recipe")
     assert "nowhere" in problem
     assert last.startswith("ok       cluster")
-    assert sorted(os.listdir()) == ["bad.yaml", "good.yaml"]
+    assert os.listdir("a/b") == []
 
 
 def test_an_extra_is_missing_with_the_extras_that_it_includes(monkeypatch):

@@ -21,7 +21,6 @@ from nextscale.pipelines.recipes.images import Captions
 from nextscale.pipelines.recipes.recipe import Recipe
 from tests.maintenance.tables_doc import (
     OPERATORS,
-    PATH,
     QUERIES,
     TABLES,
     document,
@@ -88,8 +87,6 @@ def write_shots(storage: Storage) -> None:
     save_record(storage, TableRecord("shots/some", "f", "s", "sample_id", (Part(file, 1),)))
 
 
-
-
 def test_all_operators_are_listed() -> None:
     text = document()
     assert len(OPERATORS.names()) > 20
@@ -106,6 +103,8 @@ def test_views_have_the_columns_that_the_document_names(con: duckdb.DuckDBPyConn
     for name, _, _, schema in TABLES:
         if name in ("held_out", "evaluations", "trainings", "comparisons"):
             continue  # they need models, and are tested with `evaluate` and `compare`
+        if name.startswith(("clusters", "marks", "filters")):
+            continue  # they need embeddings, and are tested in tests/pipelines/embeddings
         view = name.replace("<kind>", "exact")
         assert (
             set(con.sql(f"SELECT * FROM {view}").columns) - labels

@@ -6,7 +6,7 @@ import pytest
 
 import nextscale
 from nextscale.infra.errors import ConfigError
-from nextscale.operators.text.reference_texts import ReferenceTexts
+from nextscale.operators.web.reference_texts import ReferenceTexts
 from nextscale.pipelines.run import curate
 from tests.pipelines.conftest import run_here
 from tests.scenes import query
