@@ -11,6 +11,7 @@ root_doc = "docs/index"
 include_patterns = ["docs/**", "*.md", "*/weights/README.md", "findings/README.md"]
 exclude_patterns = [".*", "build", "workspace", "README.md"]
 myst_heading_anchors = 3
+smartquotes = False  # they would convert the dashes of options
 default_role = "code"  # docstrings quote names as in Markdown
 autodoc_typehints = "description"
 autodoc_typehints_description_target = "documented"
