@@ -86,7 +86,7 @@ site: setup  ## build the documentation: build/site/index.html
 	$(BIN)/sphinx-build --quiet --fail-on-warning --conf-dir docs --doctree-dir build/doctrees . build/site
 	@echo "Open build/site/index.html"
 
-docs: site  ## build the documentation, and run the commands of its tutorial and guides (15 minutes)
+docs: site  ## build the documentation, and run the commands of its tutorial and guides (20 minutes)
 	$(BIN)/python -m tests.maintenance.run_docs build/tutorial
 
 bench: setup  ## a selection of the measurements of BENCHMARKS.md
