@@ -53,7 +53,7 @@ class Clusters:
         clusters = self.centres.read()
         centres, is_finest = to_matrix(clusters["centre"])
         if not len(centres):  # `forget` has removed all of them
-            centres, vectors, has_vector = vectors[:1], vectors[:0], np.zeros_like(has_vector)
+            vectors, has_vector = vectors[:0], np.zeros_like(has_vector)
         paths = clusters["cluster"].filter(is_finest).to_pylist()
         index, cosines = best_matches(vectors, centres)
         found = [paths[number] for number in index]
@@ -61,3 +61,8 @@ class Clusters:
         for field, values in zip(self.writes, columns, strict=True):
             batch = batch.append_column(field, with_nulls(values, has_vector, field.type))
         return batch
+
+
+def ancestor(path: str, level: int) -> str:
+    """Return the cluster of this level, from 1 at the top, that contains the cluster ``path``."""
+    return ".".join(path.split(".")[:level])

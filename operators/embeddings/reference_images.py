@@ -10,10 +10,13 @@ import pyarrow.compute as pc
 from nextscale.infra.config import check_range
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import column, make_schema
-from nextscale.operators.image.perceptual_hash import local_differences
+from nextscale.operators.image.perceptual_hash import (
+    DEFAULT_MAX_DIFFERENCE,
+    DEFAULT_RADIUS,
+    local_differences,
+)
 from nextscale.operators.vectors import FittedFile, best_matches, to_matrix
 
-_MAX_BITS, _MAX_DIFFERENCE = 4, 14.0  # the defaults of perceptual duplicates
 _COLUMNS = {"file": ("sha256",), "hash": ("phash", "miniature"), "embedding": ("embedding",)}
 
 
@@ -81,10 +84,10 @@ def _similar_hashes(batch: pa.Table, references: pa.Table) -> dict[int, int]:
     for row, value in enumerate(batch["phash"].to_pylist()):
         if value is None:
             continue
-        near = np.flatnonzero(np.bitwise_count(hashes ^ np.uint64(value)) <= _MAX_BITS)
+        near = np.flatnonzero(np.bitwise_count(hashes ^ np.uint64(value)) <= DEFAULT_RADIUS)
         if len(near):
             miniatures = references["miniature"].take(near).to_pylist()
             differences = local_differences(batch["miniature"][row].as_py(), miniatures)
-            if differences.min() <= _MAX_DIFFERENCE:
+            if differences.min() <= DEFAULT_MAX_DIFFERENCE:
                 matches[row] = int(near[differences.argmin()])
     return matches

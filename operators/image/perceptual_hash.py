@@ -28,6 +28,9 @@ _EDGE_SHARE = 0.05  # of the range of a cell's neighbours, by which it may diffe
 _FREQUENCIES = np.arange(1, 9)
 _BASIS = np.cos(np.pi / _SIDE * np.outer(_FREQUENCIES, np.arange(_SIDE) + 0.5))
 
+# By default, copies differ in at most these bits of the hash, and by this much in the miniature.
+DEFAULT_RADIUS, DEFAULT_MAX_DIFFERENCE = 4, 14.0
+
 
 @dataclass(frozen=True)
 class PerceptualHash:

@@ -18,6 +18,7 @@ import duckdb
 from nextscale.infra.config import check_range
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import uniform_sql
+from nextscale.operators.embeddings.clusters import ancestor
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -130,7 +131,7 @@ def divide(total: int, counts: Mapping[str, int], depth: int = 1) -> dict[str, i
         return dict.fromkeys(counts, total)
     children: dict[str, dict[str, int]] = defaultdict(dict)
     for topic, count in counts.items():
-        children[".".join(topic.split(".")[:depth])][topic] = count
+        children[ancestor(topic, depth)][topic] = count
     by_size = sorted((sum(child.values()), name) for name, child in children.items())
     rows: dict[str, int] = {}
     for number, (size, name) in enumerate(by_size):  # small ones leave their rest to larger ones

@@ -24,6 +24,7 @@ from nextscale.infra.sql.queries import literal, scan
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
 from nextscale.infra.tables.records import Part, TableRecord
+from nextscale.operators.image.perceptual_hash import DEFAULT_MAX_DIFFERENCE, DEFAULT_RADIUS
 from nextscale.pipelines.decisions.columns import ScoredPart, duplicate_columns, scores_sql
 from nextscale.pipelines.decisions.rules import Rule, check_rule
 from nextscale.pipelines.duplicates import embeddings, groups, hashes, known_pairs, signatures
@@ -55,11 +56,11 @@ class Perceptual:
 
     # How many of the 64 bits may differ. 4 finds images that were re-encoded or resized. Mirrored,
     # rotated and strongly cropped images are never found.
-    radius: int = 4
+    radius: int = DEFAULT_RADIUS
     # Levels by which any part of two images may differ, so that another text or colour makes
     # another image. With null, the hashes decide alone, and also find copies with watermarks or
     # other colours, and with `radius: 8` those with small crops and thin borders.
-    max_difference: float | None = 14.0
+    max_difference: float | None = DEFAULT_MAX_DIFFERENCE
 
     def __post_init__(self) -> None:
         if not 0 <= self.radius <= 8:

@@ -22,7 +22,7 @@ from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import scan
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
-from nextscale.operators.embeddings.clusters import Clusters
+from nextscale.operators.embeddings.clusters import Clusters, ancestor
 from nextscale.operators.vectors import Matrix, best_matches
 from nextscale.pipelines.embeddings.fitted_table import FittedTable
 from nextscale.pipelines.embeddings.stored import choose_ids, vectors_of
@@ -62,19 +62,15 @@ def _fit(
     captions, rows = _read_captions(storage, samples, ids), []
     centre_of = dict(zip(paths, centres, strict=True))
     for level in range(1, len(levels) + 1):
-        members = [_start(path, level) for path in of_samples]
+        members = [ancestor(path, level) for path in of_samples]
         names, sizes = distinctive_words(members, captions), Counter(members)
         rows += [
             (path, level, names.get(path), sizes[path], centre_of.get(path))
-            for path in sorted({_start(path, level) for path in paths})
+            for path in sorted({ancestor(path, level) for path in paths})
         ]
     counts = " and ".join(str(count) for count in Counter(row[1] for row in rows).values())
     logger.info(f"  {table:<28} {counts} clusters, fitted on {len(ids):,} images")
     return pa.table(list(map(list, zip(*rows, strict=True))), schema=CLUSTERS), {}
-
-
-def _start(path: str, level: int) -> str:
-    return ".".join(path.split(".")[:level])
 
 
 def default_levels(num_images: int) -> tuple[int, int]:

@@ -5,7 +5,9 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from nextscale.infra.store.storage import Storage
+from nextscale.operators.embeddings.clusters import ancestor
 from nextscale.operators.vectors import Matrix, best_matches, to_matrix
+from nextscale.pipelines.embeddings.stored import read_ids
 from nextscale.pipelines.forget.removal import Removal, parquet_files
 
 _MIN_IMAGES = 10  # in a centre that stays, so that it does not resemble a single one
@@ -23,7 +25,7 @@ def purge_clusters(storage: Storage, removal: Removal) -> None:
         centres, is_finest = to_matrix(rows["centre"])
         finest = rows["cluster"].filter(is_finest).to_pylist()
         affected = {
-            ".".join(finest[number].split(".")[: level + 1])
+            ancestor(finest[number], level + 1)
             for vectors in embeddings
             if vectors.shape[1] == centres.shape[1]
             for number in best_matches(vectors, centres)[0]
@@ -41,7 +43,7 @@ def _read_embeddings(storage: Storage, removal: Removal) -> list[Matrix]:
     """Return the embeddings [n, d] of the samples in each file that has some."""
     matrices, ids = [], pa.array(sorted(removal.samples), pa.string())
     for path in parquet_files(storage, "scores", "embedding"):
-        is_removed = pc.is_in(storage.read_table(path, ["sample_id"])[0], ids)
-        rows = np.flatnonzero(is_removed.to_numpy()).tolist()
+        is_removed = pc.is_in(read_ids(storage, path), ids)
+        rows = np.flatnonzero(is_removed.to_numpy(zero_copy_only=False)).tolist()
         matrices.append(to_matrix(storage.read_rows(path, rows, ["embedding"])[0])[0])
     return [matrix for matrix in matrices if len(matrix)]
