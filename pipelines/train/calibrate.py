@@ -106,6 +106,7 @@ def calibrate(packs: Packs, config: TrainConfig, num_pieces: int, repeats: int) 
 
     from nextscale.trainer.batch import pack_tensors
     from nextscale.trainer.engine import build_engine, process_group, set_learning_rate
+    from nextscale.trainer.intact import find_text_ids
     from nextscale.trainer.model import Decoder
     from nextscale.trainer.pretrained import with_initial_shape
 
@@ -117,8 +118,10 @@ def calibrate(packs: Packs, config: TrainConfig, num_pieces: int, repeats: int) 
     tensors = [pack_tensors(sequence, config.model, config.scale_alpha) for sequence in sequences]
     if config.num_threads:
         torch.set_num_threads(config.num_threads)
-    with process_group() as (_, num_ranks, device):
-        model = Decoder(config.model, vocabulary, config.code_dim)
+    with process_group() as ranks:
+        device = ranks.device
+        text_ids = find_text_ids(packs, ranks) if config.restrict_text_vocabulary else None
+        model = Decoder(config.model, vocabulary, config.code_dim, text_ids)
         model.recompute = config.recompute
         engine = build_engine(model, replace(config, micro_batches=1), device)
         set_learning_rate(engine, 0.0)  # the same weights in every step
@@ -132,11 +135,11 @@ def calibrate(packs: Packs, config: TrainConfig, num_pieces: int, repeats: int) 
     is_cuda = device.type == "cuda"
     return Calibration(
         fitted=fitted,
-        model=config.model.shape(vocabulary),
+        model=config.model.shape(model.rows),
         device=torch.cuda.get_device_name(device) if is_cuda else "cpu",
         dtype="bfloat16" if is_cuda else "float32",
         num_threads=torch.get_num_threads(),
-        num_ranks=num_ranks,
+        num_ranks=ranks.size,
         micro_batches=config.micro_batches,
         recompute=config.recompute,
     )

@@ -9,7 +9,7 @@ from nextscale.infra.sequence.segments import count
 from nextscale.packing.calibration import read_calibration
 from nextscale.packing.packs import open_packs
 from nextscale.pipelines.cli import main
-from nextscale.pipelines.train.calibrate import cut_pieces, read_config
+from nextscale.pipelines.train.calibrate import calibrate, cut_pieces, read_config
 
 
 def test_pieces_separate_tokens_pairs_and_targets(workspace: Path) -> None:
@@ -34,6 +34,14 @@ def test_the_command_writes_costs_in_seconds(
     printed = capsys.readouterr().out
     for word in ("cpu", "token", "pair", "target", "pack", "condition", "calibration.json"):
         assert word in printed
+
+
+def test_a_restricted_vocabulary_is_measured_as_it_is_trained(workspace: Path) -> None:
+    """The rows of the head decide the cost of a target. These packs have 30 of 152,064 text ids."""
+    packs = open_packs(workspace / "packs/full")
+    config = read_config("p", str(workspace / "train.yaml"), ["restrict_text_vocabulary=true"])
+    rows = calibrate(packs, config, num_pieces=16, repeats=1).model.vocabulary
+    assert rows == packs.metadata.vocabulary.size - 152_064 + 30 + 1  # all others share a row
 
 
 def test_the_model_comes_from_any_recipe(workspace: Path) -> None:
