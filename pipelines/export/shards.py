@@ -7,7 +7,7 @@ The hash covers everything that the shard is made from, so only changed shards a
 """
 
 import re
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from typing import Any
 
@@ -156,18 +156,23 @@ def keep_only(export: Storage, list_names: Collection[str]) -> None:
             export.remove(path)
 
 
+def affected_exports(
+    storage: Storage, sample_ids: Collection[str]
+) -> Iterator[tuple[Storage, set[str]]]:
+    """Yield each export of the workspace, and the lists of its shards that have these samples."""
+    ids = pa.array(sorted(sample_ids), pa.string())
+    for export in (Storage(storage.path(f"{EXPORTS}/{name}")) for name in storage.names(EXPORTS)):
+        if export.exists(MARKER):
+            names = export.names(LISTS)
+            lists = ((name, export.read_table(f"{LISTS}/{name}", ["sample_id"])) for name in names)
+            yield export, {name for name, rows in lists if pc.any(pc.is_in(rows[0], ids)).as_py()}
+
+
 def purge_exports(storage: Storage, sample_ids: Collection[str]) -> list[str]:
     """Remove the shards with these samples, and return the exports that are incomplete now."""
-    ids, incomplete = pa.array(sorted(sample_ids), pa.string()), []
-    for export in (Storage(storage.path(f"{EXPORTS}/{name}")) for name in storage.names(EXPORTS)):
-        if not export.exists(MARKER):
-            continue
-        lists = {
-            name: export.read_table(f"{LISTS}/{name}", ["sample_id"])
-            for name in export.names(LISTS)
-        }
-        clean = {n for n, rows in lists.items() if not pc.any(pc.is_in(rows[0], ids)).as_py()}
-        if len(clean) < len(lists) or not export.exists("README.md"):
-            keep_only(export, clean)
+    incomplete = []
+    for export, affected in affected_exports(storage, sample_ids):
+        if affected or not export.exists("README.md"):
+            keep_only(export, {*export.names(LISTS)} - affected)
             incomplete.append(export.root)
     return incomplete

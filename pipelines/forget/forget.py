@@ -17,7 +17,7 @@ from nextscale.infra.tables.records import load_record
 from nextscale.operators.vlm.stored_answers import ANSWERS
 from nextscale.pipelines.arguments import add_recipe
 from nextscale.pipelines.embeddings import index
-from nextscale.pipelines.export.shards import purge_exports
+from nextscale.pipelines.export.shards import EXPORTS, affected_exports, purge_exports
 from nextscale.pipelines.forget.proof import find_remains
 from nextscale.pipelines.forget.purge_clusters import purge_clusters
 from nextscale.pipelines.forget.purge_tables import (
@@ -118,7 +118,7 @@ def _read_names(path: str) -> list[str]:
 
 
 def describe(storage: Storage, removal: Removal) -> Iterator[str]:
-    """Yield how many rows and packs contain the samples, for each table."""
+    """Yield how many rows, packs and shards contain the samples, for each table and export."""
     yield f"{len(removal.samples):,} samples"
     if removal.orphans:
         yield (
@@ -138,6 +138,10 @@ def describe(storage: Storage, removal: Removal) -> Iterator[str]:
             unit = "rows"
         if sum(counts):
             yield f"  {table:<30} {sum(counts):,} {unit}"
+    for export, shards in affected_exports(storage, removal.samples):
+        if shards:
+            name = f"{EXPORTS}/{export.root.rpartition('/')[2]}"
+            yield f"  {name:<30} {len(shards):,} shards"
 
 
 def forget(recipe: Recipe, removal: Removal) -> None:

@@ -117,7 +117,12 @@ class TestReaders:
         export("webdataset")
         changed = [path.name for path, time in before.items() if path.stat().st_mtime_ns != time]
         assert changed == ["000002.tar"]
-        assert main(["forget", "photos.yaml", "--where", "key = '03.jpg'"]) == 0
+        forget = ["forget", "photos.yaml", "--where", "key = '03.jpg'"]
+        assert main([*forget, "--dry-run"]) == 0
+        last_line = capsys.readouterr().out.splitlines()[-1]
+        assert last_line.split() == [f"exports/{folder.name}", "1", "shards"]
+        assert "A cup, number 3." in captions(folder)
+        assert main(forget) == 0
         assert f"{folder} is incomplete" in capsys.readouterr().out
         assert "A cup, number 3." not in captions(folder)
         grown = curate(range(24, 30), decide={})
