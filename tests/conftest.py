@@ -3,6 +3,7 @@
 `make test` runs three processes. All tests that use the Ray session share one of them.
 """
 
+import gc
 import json
 import os
 import shutil
@@ -79,6 +80,12 @@ def smolvlm() -> str:
     return published("HuggingFaceTB/SmolVLM-256M-Instruct")
 
 
+@pytest.fixture(autouse=True)
+def import_path(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Loading a plugin extends the path. Later tests must not depend on that."""
+    monkeypatch.setattr(sys, "path", list(sys.path))
+
+
 @pytest.fixture(scope="session", autouse=True)
 def messages() -> None:
     """Print the messages of nextscale as its command line does."""
@@ -99,6 +106,12 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     if "PYTEST_XDIST_WORKER" in os.environ:
         slow = {group for item, group in groups.items() if item.get_closest_marker("slow")}
         items.sort(key=lambda item: groups[item] not in slow)
+
+
+def pytest_collection_finish() -> None:
+    """Hide the tests and modules from the garbage collector, whose scans stop all threads."""
+    gc.collect()
+    gc.freeze()
 
 
 def pytest_terminal_summary(terminalreporter: Any) -> None:

@@ -70,7 +70,7 @@ class Handler(BaseHTTPRequestHandler):
             self.answer(200, b"\n<!DOCTYPE html><title>Sign in</title>")
         elif path == "/slow":
             self.answer(200, b"", Content_Length="1000")
-            time.sleep(3)
+            time.sleep(10)
         elif path.startswith("/busy"):
             time.sleep(0.05)
             self.answer(200, image)

@@ -61,7 +61,6 @@ def test_operators_with_and_without_parameters() -> None:
 
 def test_a_function_with_declared_columns(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(sys, "path", list(sys.path))
     monkeypatch.setattr(sys, "modules", dict(sys.modules))
     code = "def double(batch):\n    y = [2 * x for x in batch['x'].to_pylist()]\n"
     code += "    return batch.append_column('y', [y])\n"

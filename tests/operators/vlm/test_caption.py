@@ -52,7 +52,7 @@ def rows(
 
 
 def endpoint(server: Any, **settings: Any) -> Caption:
-    settings = {"timeout_s": 5.0, "model": "seer", **settings}
+    settings = {"timeout_s": 30.0, "model": "seer", **settings}
     return Caption(engine="openai", base_url=server.url, **settings)
 
 
@@ -135,7 +135,7 @@ def test_a_failed_request_fails_only_its_row(chat_server: Any) -> None:
     chat_server.default = by_size
     images = [noise(0), *(noise(0, 20, width) for width in range(31, 36)), None, noise(1)]
     batch = rows(images, errors=[None] * 7 + [FAILED])
-    out = endpoint(chat_server, max_retries=1, timeout_s=0.5)(batch)
+    out = endpoint(chat_server, max_retries=1, timeout_s=2.0)(batch)
     assert error_types(out) == [
         None,
         "http_400",
@@ -428,7 +428,7 @@ def test_long_metadata_is_cut(chat_server: Any) -> None:
 def test_a_rerun_writes_the_first_latency(chat_server: Any, tmp_path: Path) -> None:
     chat_server.replies = [None]
     batch = rows([noise(i) for i in range(3)])
-    caption = endpoint(chat_server, timeout_s=0.3, max_retries=0)
+    caption = endpoint(chat_server, timeout_s=3.0, max_retries=0)
     with use_answers(StoredAnswers(Storage(str(tmp_path)), "responses")):
         first, second, third = (caption(batch) for _ in range(3))
     assert error_types(first).count("timeout") == 1

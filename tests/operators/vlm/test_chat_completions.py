@@ -28,7 +28,7 @@ HARBOUR = Answer("A quiet grey harbour.", 5, "stop", 7)
 
 
 def ask(server: Any, count: int = 1, **settings: Any) -> list[Answer | EndpointError]:
-    endpoint = Endpoint(base_url=server.url, **{"timeout_s": 5.0, **settings})
+    endpoint = Endpoint(base_url=server.url, **{"timeout_s": 30.0, **settings})
     return list(ask_all(endpoint, {str(i): REQUEST for i in range(count)}).values())
 
 
@@ -79,7 +79,7 @@ def test_retry_after_is_respected(chat_server: Any) -> None:
 
 def test_a_hanging_endpoint_times_out(chat_server: Any) -> None:
     chat_server.replies = [None]
-    assert ask(chat_server, timeout_s=0.3) == [HARBOUR]
+    assert ask(chat_server, timeout_s=3.0) == [HARBOUR]
     chat_server.default = lambda body: None
     assert failure(chat_server, timeout_s=0.3, max_retries=0) == (
         "timeout",
@@ -256,7 +256,7 @@ def test_check_passes_for_an_endpoint_that_answers_or_is_busy(chat_server: Any) 
 def test_check_names_the_problem(chat_server: Any, reply: Any, message: str) -> None:
     chat_server.default = lambda body: reply
     with pytest.raises(ConfigError, match=message) as caught:
-        check_endpoint(chat_server.url, "seer", timeout_s=0.5)
+        check_endpoint(chat_server.url, "seer", timeout_s=30.0 if reply else 0.5)
     assert str(caught.value).startswith(f"caption endpoint {chat_server.url} does not answer")
 
 

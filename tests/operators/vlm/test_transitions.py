@@ -65,7 +65,7 @@ def rows(
 
 
 def endpoint(server: Any, **settings: Any) -> Transitions:
-    settings = {"timeout_s": 5.0, "model": "seer", **settings}
+    settings = {"timeout_s": 30.0, "model": "seer", **settings}
     return Transitions(engine="openai", base_url=server.url, **settings)
 
 
@@ -227,7 +227,7 @@ def test_a_failed_request_fails_only_its_clip(server: Any) -> None:
     clips: list[Any] = [clip(frame(0, w), frame(1), frame(2)) for w in range(30, 35)]
     clips += [clip(frame(0), b"no image"), clip(frame(0), None), clip(frame(3), frame(4))]
     batch = rows(clips, errors=[None] * 7 + [FAILED])
-    out = endpoint(server, max_retries=1, timeout_s=0.5)(batch)
+    out = endpoint(server, max_retries=1, timeout_s=2.0)(batch)
     assert error_types(out) == [
         None,
         "http_400",

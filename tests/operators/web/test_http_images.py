@@ -40,7 +40,7 @@ def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
 
 def download(*urls: str, **options: Any) -> list[Download]:
     async def run() -> list[Download]:
-        values = {"allow_private": True, "timeout_s": 0.5} | options
+        values = {"allow_private": True, "timeout_s": 30} | options
         async with Downloader(HttpOptions(**values)) as downloader:
             return await asyncio.gather(*map(downloader.download, urls))
 
@@ -80,7 +80,8 @@ def test_servers_that_misbehave(
     server: Server, path: str, status: str, http_status: int | None, requests: int
 ) -> None:
     started_s = time.monotonic()
-    [result] = download(server.url + path, max_bytes=1_000_000)
+    timeout_s = 3 if status == "timeout" else 30  # a busy machine must not cause a timeout
+    [result] = download(server.url + path, max_bytes=1_000_000, timeout_s=timeout_s)
     assert (result.status, result.http_status) == (status, http_status)
     assert server.requests[path] == requests
     assert "".join(map(str, result[:4])).encode()
@@ -100,7 +101,7 @@ def test_requests_to_a_host_are_limited(server: Server) -> None:
 def test_all_requests_wait_if_a_host_is_busy(server: Server) -> None:
     """Without this, 70 of 100 images of a host with a limit on requests are lost."""
     urls = [f"{server.url}/few-at-once{number}" for number in range(14)]
-    assert {result.status for result in download(*urls, timeout_s=20)} == {"ok"}
+    assert {result.status for result in download(*urls)} == {"ok"}
     assert sum(server.requests.values()) < 2 * len(urls)
 
 

@@ -129,7 +129,6 @@ def test_custom_scores_work_in_all_places(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     monkeypatch.chdir(lab)
-    monkeypatch.setattr(sys, "path", list(sys.path))
     monkeypatch.setitem(sys.modules, "own_scores", None)
     del sys.modules["own_scores"]  # the import below is undone after the test
 

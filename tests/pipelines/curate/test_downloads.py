@@ -29,7 +29,7 @@ from nextscale.pipelines.run import check
 from tests.misbehaving_server import Server, misbehaving_server
 
 Run = Callable[..., TableRecord]
-DOWNLOADS = {"operator": {"allow_private": True, "retries": 0, "timeout_s": 5}}
+DOWNLOADS = {"operator": {"allow_private": True, "retries": 0, "timeout_s": 30}}
 
 
 @pytest.fixture
