@@ -4,6 +4,7 @@ import argparse
 import heapq
 import os
 from collections.abc import Iterator
+from dataclasses import replace
 from functools import cached_property
 from pathlib import Path
 
@@ -60,7 +61,8 @@ class Searcher:
             )
         group, writer = writers[0]
         self._column = writer.writes.names[0]
-        self._encoder = writer.model if isinstance(writer, InnerEmbeddings) else writer.encoder
+        encoder = writer.model if isinstance(writer, InnerEmbeddings) else writer.encoder
+        self._encoder = replace(encoder, batch_rows=1) if encoder else None  # a query is not padded
         spec = records.row_spec({"operators": recipe.score_operators(group), "group": group.name})
         self._tables = [self._find(f"scores/{s.name}/{group.name}", spec) for s in recipe.sources]
 
@@ -92,7 +94,7 @@ class Searcher:
                 "numpy.asarray(image.convert('RGB'))"
             )
         batch = pa.table({"image": to_struct([rgb]), "error": pa.nulls(1, ERROR_TYPE)})
-        for operator in with_encoders([ImageEmbedding(encoder=self._encoder)]):
+        for operator in with_encoders([ImageEmbedding(encoder=self._encoder, batch_rows=1)]):
             batch = apply(operator, batch)
         image: Matrix = to_matrix(batch["embedding"])[0][0]
         return image

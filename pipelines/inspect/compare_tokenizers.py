@@ -92,6 +92,7 @@ def compare_tokenizers(
         tokenizers[tokenizer_id(tokenizer)] = tokenizer
     originals = _read_originals(recipe, ids, num_images, seed)
     encoder = recipe.evaluate.encoder or recipe.encoder or ImageFeatures(model=SIGLIP2)
+    encoder = replace(encoder, batch_rows=2)  # an image and its reconstruction, without padding
     measures = ImageMeasures(replace(recipe, evaluate=Evaluate(operators=(), encoder=encoder)))
     images = list(originals.values())
     results = [_measure(name, of, level, images, measures) for name, of in tokenizers.items()]
