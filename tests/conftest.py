@@ -95,12 +95,14 @@ def messages() -> None:
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Keep the tests of a file in one process, and those that share an expensive fixture.
 
-    Groups with slow tests start first, so that both processes end at the same time.
+    Groups with slow tests start first, so that all processes end at the same time.
     """
     groups = {}
     for item in items:
         fixtures = getattr(item, "fixturenames", ())
-        shared = [name for name in ("ray_session", "two_ranks") if name in fixtures]
+        shared = [name for name in ("ray_session", "qwen", "demo_clips") if name in fixtures]
+        if "two_ranks" in fixtures or hasattr(getattr(item, "module", None), "run_code"):
+            shared.append("processes")  # their server imports PyTorch and DeepSpeed once
         groups[item] = shared[0] if shared else str(item.path)
         item.add_marker(pytest.mark.xdist_group(groups[item]))
     if "PYTEST_XDIST_WORKER" in os.environ:

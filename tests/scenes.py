@@ -13,7 +13,8 @@ from nextscale.pipelines.run import curate, pipeline_of
 from tests.pipelines.conftest import run_here
 
 HOSTILE = '<img src=x onerror="document.title=1"> </script> & "quoted"'
-EMBEDDINGS = {"name": "embeddings", "operators": ["image_embedding", "perceptual_hash", "colour"]}
+EMBEDDING = {"use": "image_embedding", "batch_rows": 2}  # small parts need little padding
+EMBEDDINGS = {"name": "embeddings", "operators": [EMBEDDING, "perceptual_hash", "colour"]}
 
 
 def add_shapes(numbers: range, colours: tuple[str, ...] = tuple(shapes.COLOURS)) -> None:

@@ -49,6 +49,7 @@ def parameters(model, tmp_path_factory):
     answer = json.dumps({"reasons": "It fits.", "caption_correct": 5, "caption_complete": 4})
     with chat_server(lambda _: (200, completion(answer))) as url:
         yield {
+            **{name: {"batch_rows": 1} for name in ("aesthetics", "topics", "image_embedding")},
             "similarity": {"encoder": {"model": model}},
             "edit_similarity": {"encoder": {"model": model}},
             "image_classifier": {"model": str(folder), "columns": {"unsafe": "unsafe"}},

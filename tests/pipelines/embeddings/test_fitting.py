@@ -58,7 +58,8 @@ def test_a_group_of_stored_columns_opens_no_file_and_follows_changes(monkeypatch
 @pytest.mark.slow
 def test_topics_from_stored_embeddings_equal_those_from_images(photos, siglip2):
     add_photos(photos)
-    embedding, encoder = {"name": "a", "operators": ["image_embedding"]}, {"model": siglip2}
+    embedding = {"name": "a", "operators": ["image_embedding"]}
+    encoder = {"model": siglip2, "batch_rows": 3}  # nine images need no padding
     sql = "SELECT topic, topic_score, topic_food FROM scores_meaning ORDER BY sample_id"
     stored = curate_scenes(encoder=encoder, scores=[embedding, group("topics")])
     from_stored = query(stored, sql)

@@ -74,7 +74,7 @@ def test_the_index_grows_and_forgets(monkeypatch, ray_session):
 @pytest.mark.slow
 def test_texts_find_photographs_frames_and_images_of_documents(photos, siglip2):
     add_photos(photos)
-    encoder = {"model": siglip2}
+    encoder = {"model": siglip2, "batch_rows": 1}
     assert keys(curate_scenes(encoder=encoder), "a cat")[0] == "chelsea.png"
 
     pages = [("astronaut.png", "chelsea.png"), ("rocket.jpg", "missing.png", "coffee.png")]
