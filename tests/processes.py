@@ -4,6 +4,7 @@ import multiprocessing
 import os
 import socket
 from multiprocessing.connection import wait
+from pathlib import Path
 from tempfile import NamedTemporaryFile
 
 import torch
@@ -23,6 +24,7 @@ os.environ.update(variables)
 for output in (1, 2):
     os.dup2(os.open(log, os.O_WRONLY | os.O_APPEND), output)
 sys.argv[1:] = arguments
+sys.path.append(root)  # for the helpers in tests/
 """
 
 
@@ -46,6 +48,7 @@ def run_code(code: str, *arguments: object, num_ranks: int = 1, exit_code: int =
             own = {"RANK": str(rank), "LOCAL_RANK": str(rank)} if num_ranks > 1 else {}
             values = {"variables": variables | own, "log": log.name, "__name__": "__main__"}
             values["arguments"] = [str(argument) for argument in arguments]
+            values["root"] = str(Path(__file__).parents[1])
             # The other process finds `exec` by its name, unlike functions of tests.
             process = SERVER.Process(target=exec, args=(START + code, values))
             process.start()

@@ -140,17 +140,15 @@ RANK = """
 import sys
 import numpy as np
 from nextscale.infra.config import load
-from nextscale.infra.sequence.paper_schedules import ROWS
-from nextscale.infra.sequence.schedules import Schedule
 from nextscale.trainer.config import ReinforceConfig
 from nextscale.trainer.reinforce import reinforce
+from tests.schedules import first_scales
 
 def few(groups):
     return [{"few": (group.codes < 10).mean(axis=1)} for group in groups]
 
 prompts = [np.array([1, 2, 3], np.int32), np.zeros(0, np.int32)]
-schedule = Schedule(ROWS[7].grids[:5])
-reinforce(load(ReinforceConfig, sys.argv[1]), prompts, schedule, {"few": 2.0}, few)
+reinforce(load(ReinforceConfig, sys.argv[1]), prompts, first_scales(7, 5), {"few": 2.0}, few)
 """
 
 
