@@ -5,7 +5,9 @@ The folder (local or ``s3://``) contains the shards, ``packs.json`` with the met
 initialises its visual embeddings.
 """
 
+import gc
 import json
+import os
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, fields
@@ -39,6 +41,12 @@ WAIT_S = 0.5  # before the second attempt; doubles before each further attempt
 ATTEMPT_S = 60.0  # timeout of an attempt; a store that does not respond fails after 4 minutes
 _ENTRY: dict[str, Any] = {"shard": "iB", "offset": "q", "length": "q", "checksum": "iB"}
 COMPLETION = "_table.json"  # completion record in a workspace, which names the current version
+
+# Loader workers are forked, so they inherit the garbage of their parent, but not its threads. A
+# worker hangs or crashes if it frees an object with threads, such as the process group of an
+# earlier training run. Its garbage collector therefore ignores all inherited objects.
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=gc.freeze)
 
 
 @dataclass(frozen=True)

@@ -1,5 +1,6 @@
 """The stream of packs: one global order, whatever ranks, micro-steps, workers and restarts."""
 
+import gc
 import hashlib
 import io
 import itertools
@@ -7,6 +8,7 @@ import json
 import os
 import subprocess
 import sys
+import weakref
 from pathlib import Path
 from typing import Any
 
@@ -243,6 +245,34 @@ def test_the_loaders_workers_can_lay_packs_out(packs: Packs) -> None:
     loader = DataLoader(PackStream(packs), batch_size=None, num_workers=2, collate_fn=collate)
     assert [s.token_ids[0] for s in loader] == list(range(NUM_PACKS))
     assert len(loader) == NUM_PACKS
+
+
+class Cycle:
+    """Only the garbage collector can free this object."""
+
+    def __init__(self) -> None:
+        self.itself = self
+
+
+def test_loader_workers_free_only_their_own_garbage(packs: Packs) -> None:
+    """After training with DeepSpeed, garbage can hold a process group of PyTorch 2.14.
+
+    A forked worker that freed it waited without end, because it lacks the group's threads.
+    """
+
+    def find_survivors(_: Pack) -> tuple[bool, bool]:
+        own = weakref.ref(Cycle())
+        gc.collect()
+        return inherited() is not None, own() is not None
+
+    cycle = Cycle()
+    gc.collect()  # so that no collection is due before the worker starts
+    inherited = weakref.ref(cycle)
+    del cycle
+    loader = DataLoader(packs, batch_size=None, num_workers=1, collate_fn=find_survivors)
+    assert next(iter(loader)) == (True, False)
+    gc.collect()
+    assert inherited() is None
 
 
 @pytest.mark.parametrize("num_workers", [0, 2])
