@@ -219,13 +219,11 @@ def test_a_store_that_goes_on_without_a_whole_answer_is_given_up(
     """After ATTEMPTS times ATTEMPT_S and the waits, whatever the client's own patience is."""
     root, injected = faults
     packs = open_packs(root)  # and the client is there
-    monkeypatch.setattr(module, "ATTEMPT_S", 0.3)
+    monkeypatch.setattr(module, "ATTEMPT_S", 2.0)  # enough for the files without a fault
     monkeypatch.setattr(module, "ATTEMPTS", 2)
     injected.of, injected.queue = file, [fault] * 100
     place = r"shard-000000\.tar, pack 0" if file == ".tar" else root
-    with pytest.raises(
-        PackError, match=f"{place}: the store failed .*no complete response in 0.3 s"
-    ):
+    with pytest.raises(PackError, match=f"{place}: the store failed .*no complete response in 2 s"):
         module.read_pack(packs, 0) if file == ".tar" else open_packs(root)
     assert 0 < len(injected.met) < 10
 

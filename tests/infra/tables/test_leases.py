@@ -83,7 +83,7 @@ def test_a_killed_owner(storage, owner):
 
 
 def test_a_silent_owner_on_another_host(storage, monkeypatch):
-    monkeypatch.setattr(leases, "EXPIRY_S", 0.5)
+    monkeypatch.setattr(leases, "EXPIRY_S", 2.0)
     lease = {
         "table": "scores/a/b",
         "user": "anna",

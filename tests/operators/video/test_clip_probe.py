@@ -107,6 +107,7 @@ def test_a_bad_clip_costs_its_own_row(folder: Path) -> None:
 
 
 def test_hangs_and_crashes_are_failed_rows(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    worker_process().close()  # if it started in another folder, it cannot import this file
     clip = {"uri": "ten.mp4"}
     for function, type_, limit_s in (
         (_hang, "timeout", 0.5),

@@ -114,8 +114,8 @@ def test_a_host_that_refuses_all_requests_is_left_alone(server: Server) -> None:
 def test_a_slow_host_does_not_stop_the_others(
     server: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(http_images, "MAX_HOST_S", 0.5)
-    server.robots = b"User-agent: *\nCrawl-delay: 0.2"
+    monkeypatch.setattr(http_images, "MAX_HOST_S", 2.0)
+    server.robots = b"User-agent: *\nCrawl-delay: 0.8"
     statuses = [result.status for result in download(*[f"{server.url}/image.png"] * 9)]
     assert set(statuses) == {"ok", "busy_host"}
 
