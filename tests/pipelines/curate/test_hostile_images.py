@@ -3,7 +3,6 @@
 import io
 import os
 import random
-import signal
 import struct
 import subprocess
 import sys
@@ -253,21 +252,16 @@ def recipe(corpus: Corpus, tmp_path_factory: pytest.TempPathFactory) -> ImageRec
     )
 
 
+@pytest.mark.timeout(TIME_LIMIT_S, func_only=True)
 def test_every_file_has_the_expected_result(
     corpus: Corpus, recipe: ImageRecipe, run_alone: Any
 ) -> None:
     assert len(corpus.expected) >= 500
     odd = _write_special_files(corpus.folder)
-    previous = signal.signal(signal.SIGALRM, _too_slow)
-    signal.alarm(TIME_LIMIT_S)
-    try:
-        [source] = recipe.sources
-        phase = index_phase(recipe.storage, source, list_source(source))
-        samples = run_alone(recipe.storage, phase)
-        [scores] = score(recipe, source, samples, run_alone)
-    finally:
-        signal.alarm(0)
-        signal.signal(signal.SIGALRM, previous)
+    [source] = recipe.sources
+    phase = index_phase(recipe.storage, source, list_source(source))
+    samples = run_alone(recipe.storage, phase)
+    [scores] = score(recipe, source, samples, run_alone)
     outcomes = _outcomes(recipe.storage, samples.path(0), scores.path(0))
     assert outcomes.keys() - odd == corpus.expected.keys()
     wrong = {
@@ -301,10 +295,6 @@ def _outcomes(storage: Storage, samples: str, scores: str) -> dict[str, str]:
     table = pq.read_table(storage.path(scores), columns=["sample_id", "error"]).to_pylist()
     assert len(table) == len(keys)
     return {keys[row["sample_id"]]: row["error"]["type"] if row["error"] else OK for row in table}
-
-
-def _too_slow(*_: Any) -> None:
-    raise TimeoutError(f"hostile files took more than {TIME_LIMIT_S} s")
 
 
 def test_no_hostile_file_takes_more_memory_than_the_limit(corpus: Corpus) -> None:
