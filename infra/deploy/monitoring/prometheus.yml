@@ -4,4 +4,5 @@ rule_files: [alerts.yaml]
 scrape_configs:
   - job_name: ray
     file_sd_configs:
-      - files: [/tmp/ray/prom_metrics_service_discovery.json]  # Ray lists all nodes here
+      # Ray lists all nodes in its default folder. If you set RAY_TMPDIR, replace /tmp by its value.
+      - files: [/tmp/ray/prom_metrics_service_discovery.json]
