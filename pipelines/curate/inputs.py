@@ -22,7 +22,7 @@ from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.decisions.columns import EMBEDDING
 from nextscale.pipelines.decisions.values import value_sql
 from nextscale.pipelines.engine.phase_spec import InputPart
-from nextscale.pipelines.engine.row_inputs import VERSION, row_versions
+from nextscale.pipelines.engine.row_inputs import VERSION, row_versions, text_digests
 from nextscale.pipelines.sources.parts import DatasetPart
 from nextscale.pipelines.sources.read import load_order, media_columns, read_media
 from nextscale.pipelines.sources.source import Source
@@ -52,13 +52,18 @@ class SampleInput:
     def is_remote(self) -> bool:
         return self.source.is_remote
 
+    @property
+    def _places(self) -> str:
+        """Changes if other files may be found. The rows are then read again."""
+        return "|".join(self.source.allowed_folders)
+
     def part(self, number: int) -> InputPart:
         part = self.samples.parts[number]
         versions = (part.version, *(r.parts[number].version for r in self.earlier))
-        return InputPart(part.origin, versions)
+        return InputPart(part.origin, (*versions, self._places) if self._places else versions)
 
     def rows(self, storage: Storage, part: int) -> pa.Table:
-        rows = read_samples(storage, self.samples, part)
+        rows = _add_to_versions(read_samples(storage, self.samples, part), self._places)
         if self.earlier or self.gate:
             passed = self._passed(storage, part, rows)["sample_id"].combine_chunks()
             rows = rows.filter(pc.is_in(rows["sample_id"], passed))
@@ -136,6 +141,14 @@ class StoredInput(SampleInput):
         return rows
 
 
+def _add_to_versions(rows: pa.Table, text: str) -> pa.Table:
+    """Return rows whose versions also depend on a text, unless it is empty."""
+    if not text:
+        return rows
+    versions = text_digests(f"{version}|{text}" for version in rows[VERSION].to_pylist())
+    return rows.set_column(rows.column_names.index(VERSION), VERSION, versions)
+
+
 def read_samples(storage: Storage, samples: TableRecord, part: int) -> pa.Table:
     """Return a part of `samples` with the versions of the files that its rows refer to."""
     rows = storage.read_table(samples.path(part))
@@ -192,11 +205,13 @@ class KeptInput:
         if self.captions is not None:
             read.append(self.captions.parts[place.index])
         read += [scores.parts[place.part] for scores in self.scores.of(place.source)]
-        return InputPart(place.origin, tuple(part.version for part in read))
+        versions = (*(part.version for part in read), *place.source.allowed_folders)
+        return InputPart(place.origin, versions)
 
     def rows(self, storage: Storage, part: int) -> pa.Table:
         place = self.parts[part]
         rows = read_samples(storage, place.samples, place.part)
+        rows = _add_to_versions(rows, "|".join(place.source.allowed_folders))
         kept = storage.read_table(self.decisions.path(place.index), ["sample_id", "status"])
         kept = kept.filter(pc.equal(kept["status"], "kept"))["sample_id"].combine_chunks()
         rows = rows.filter(pc.is_in(rows["sample_id"], kept))

@@ -17,8 +17,6 @@ from nextscale.operators.web.web_page import PAGE_IMAGE_TYPE
 from nextscale.pipelines.curate import flow
 from nextscale.pipelines.curate.inputs import KeptInput, SampleInput, ScoreColumns
 from nextscale.pipelines.engine.phase import Phase
-from nextscale.pipelines.engine.phase_spec import InputPart
-from nextscale.pipelines.engine.row_inputs import VERSION, text_digests
 from nextscale.pipelines.engine.table import Run, materialize
 from nextscale.pipelines.recipes.web import WebRecipe
 from nextscale.pipelines.sources.index import Listings
@@ -75,22 +73,8 @@ class WebInput(SampleInput):
 
     @cached_property
     def _places(self) -> str:
-        """Changes if images may be found that were missing. The rows are then read again."""
         archives = stored_archives(self.source)
-        return self.source.image_folder + (archives.version if archives else "")
-
-    def part(self, number: int) -> InputPart:
-        origin, versions = super().part(number)
-        return InputPart(origin, (*versions, self._places) if self._places else versions)
-
-    def rows(self, storage: Storage, part: int) -> pa.Table:
-        rows = super().rows(storage, part)
-        if not self._places:
-            return rows
-        versions = text_digests(
-            f"{version}|{self._places}" for version in rows[VERSION].to_pylist()
-        )
-        return rows.set_column(rows.column_names.index(VERSION), VERSION, versions)
+        return super()._places + self.source.image_folder + (archives.version if archives else "")
 
     def load(self, storage: Storage, rows: pa.Table) -> pa.Table:
         rows = super().load(storage, rows)

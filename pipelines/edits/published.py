@@ -80,7 +80,10 @@ def _build_judge(parameters: Mapping[str, Any], prompt: str, **rules: Any) -> Ju
     return build(Judge, settings)
 
 
-def _reader(path: Path) -> Callable[[], bytes]:
+def _reader(folder: Path, name: str) -> Callable[[], bytes]:
+    path = folder / name
+    if Path(name).is_absolute() or ".." in Path(name).parts:  # the judge would receive the file
+        raise ConfigError(f"the benchmark names {name}, which is outside {folder}: correct it")
     if not path.is_file():
         raise ConfigError(f"the benchmark has no image {path}: copy its images to this folder")
     return path.read_bytes
@@ -93,7 +96,7 @@ def _mean(scores: Scores) -> Scores:
 def _read_own(folder: Path, parameters: Mapping[str, Any]) -> Benchmark:
     lines = (folder / "metadata.jsonl").read_text(encoding="utf-8").splitlines()
     edits = [
-        BenchmarkEdit(p["key"], p["task"], p["instruction"], _reader(folder / p["input_file_name"]))
+        BenchmarkEdit(p["key"], p["task"], p["instruction"], _reader(folder, p["input_file_name"]))
         for p in map(json.loads, lines)
     ]
     defaults = {"prompt": "judge_edit.txt", "images": ["input_image", "image"]}
@@ -131,7 +134,7 @@ def _combine_gedit(scores: Scores) -> Scores:
 def _read_imgedit(path: Path, parameters: Mapping[str, Any]) -> Benchmark:
     folder, records = path.parent, json.loads(path.read_text(encoding="utf-8"))
     edits = [
-        BenchmarkEdit(key, row.get("edit_type", ""), row["prompt"], _reader(folder / row["id"]))
+        BenchmarkEdit(key, row.get("edit_type", ""), row["prompt"], _reader(folder, row["id"]))
         for key, row in records.items()
     ]
     tasks = {edit.task for edit in edits}

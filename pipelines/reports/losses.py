@@ -32,6 +32,7 @@ _FIXES = dict.fromkeys(("corrupt", "truncated", "unknown_format"), _DOWNLOAD) | 
     "no_caption": "set `caption_column` of the source, or create captions (captions.operator), "
     'or set documents.text, for example to ["{topic}"]',
     "no_image": "set `image_column` of the source",
+    "outside_source": "if you trust the table, add the folder to `allowed_folders` of the source",
     "private_address": "set downloads.operator.allow_private, and run `nextscale retry`",
     "timeout": "if the server is slow, raise `timeout_s` or use fewer workers, and run "
     "`nextscale retry`",

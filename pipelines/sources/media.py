@@ -8,6 +8,7 @@ import hashlib
 import os
 import posixpath
 import re
+from collections.abc import Sequence
 from typing import Any
 
 import pyarrow as pa
@@ -16,6 +17,7 @@ from nextscale.infra.schema import WORKSPACE
 from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.engine.row_inputs import text_digests
 from nextscale.pipelines.sources.compressed import ArchiveError
+from nextscale.pipelines.sources.paths import real_path
 from nextscale.pipelines.sources.source import Source, failure
 
 # Errors that mean bad data. All others are errors of the storage and stop the run.
@@ -36,19 +38,40 @@ def read_files(
     data: list[bytes | None],
     errors: Errors,
 ) -> None:
-    """Do the same as `read_ranges` for files of a source and its downloaded files."""
-    downloaded = [file for file in files if file[1].startswith(WORKSPACE)]
-    if len(downloaded) < len(files):
-        in_source = [file for file in files if not file[1].startswith(WORKSPACE)]
-        read_ranges(source.storage, in_source, data, errors)
+    """Do the same as `_read_ranges` for files of a source and its downloaded files.
+
+    Files without a length were not listed, but named by a table, which is not trusted.
+    """
+    downloaded, in_source = [], []
+    for i, uri, offset, length in files:
+        if length is None and (problem := outside_error(source, uri)):
+            errors[i] = problem
+        elif length is not None and uri.startswith(WORKSPACE):
+            downloaded.append((i, uri, offset, length))
+        else:
+            in_source.append((i, uri, offset, length))
+    if in_source:
+        _read_ranges(source.storage, in_source, data, errors)
     if downloaded:
         relative = [(i, uri.removeprefix(WORKSPACE), a, n) for i, uri, a, n in downloaded]
-        read_ranges(Storage(source.workspace), relative, data, errors)
+        _read_ranges(Storage(source.workspace), relative, data, errors)
 
 
-def read_ranges(
+def outside_error(source: Source, uri: str) -> dict[str, str] | None:
+    """Return the error of a name that leads out of the source's `readable_folders`, or None."""
+    path = path_of(source.storage, uri)
+    if path is None or f"{(real := real_path(path))}/".startswith(source.readable_folders):
+        return None
+    message = (
+        f"{uri[:80]!r} is outside the source: if you trust it, add "
+        f"{posixpath.dirname(real)[:120]!r} to `allowed_folders` of the source"
+    )
+    return failure("load", "outside_source", message)
+
+
+def _read_ranges(
     storage: Storage,
-    ranged: list[tuple[int, str, int, int | None]],
+    ranged: Sequence[tuple[int, str, int, int | None]],
     data: list[bytes | None],
     errors: Errors,
 ) -> None:
@@ -109,6 +132,10 @@ def locate(source: Source, rows: pa.Table, errors: Errors) -> list[dict[str, Any
         if path is None:
             errors[i] = _bad_uri(uri)
             continue
+        is_named = source.kind not in ("folder", "webdataset")
+        if is_named and (problem := outside_error(source, uri)):
+            errors[i] = problem
+            continue
         root = storage.root
         if path != storage.path(uri):  # in another folder of the same storage
             root, _, uri = path.rpartition("/")
@@ -122,7 +149,9 @@ def locate(source: Source, rows: pa.Table, errors: Errors) -> list[dict[str, Any
         found = find_video(storage, path) if isinstance(content, FileNotFoundError) else None
         for i in rows_of_file:
             file = files[i]
-            if file is not None and found and (found.startswith(path) or file["end_s"]):
+            if found and (problem := outside_error(source, found)):
+                files[i], errors[i] = None, problem
+            elif file is not None and found and (found.startswith(path) or file["end_s"]):
                 file["uri"] = posixpath.join(posixpath.dirname(file["uri"]), found.split("/")[-1])
             elif isinstance(content, BaseException):
                 files[i], errors[i] = None, explain_missing(rows["uri"][i].as_py(), content)

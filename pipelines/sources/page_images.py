@@ -13,7 +13,6 @@ from typing import Any, NamedTuple
 import pyarrow as pa
 
 from nextscale.infra.image.pixels import DecodeError, encode_jpeg
-from nextscale.infra.schema import WORKSPACE
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord, load_record
 from nextscale.infra.video.decode import read_frames
@@ -23,7 +22,7 @@ from nextscale.operators.text.text_probe import TextError
 from nextscale.operators.web.web_page import PAGE_IMAGE_TYPE, parse, wanted_images
 from nextscale.pipelines.sources.archives import find_members
 from nextscale.pipelines.sources.formats.parquet import image_of
-from nextscale.pipelines.sources.media import Errors, find_video, path_of, read_files
+from nextscale.pipelines.sources.media import Errors, find_video, outside_error, path_of, read_files
 from nextscale.pipelines.sources.source import Source, failure
 
 FRAME_LIMIT_S = 60.0  # for decoding one frame
@@ -115,14 +114,15 @@ def _is_open(found: Mapping[Name, Content], name: Name) -> bool:
 
 
 def _paths(source: Source, name: Name) -> list[str]:
-    """Return the paths at which an image may be."""
+    """Return the paths at which an image may be. If all are outside the source, only the first."""
     if "://" in name.text:
         return [name.text]
     given = source.image_folder.removeprefix(f"{source.storage.root}/")
     folders = [given] if given else [name.folder, ""]
     paths = (posixpath.join(folder, name.text.removeprefix("./")) for folder in folders)
     paths = (path if "://" in path else posixpath.normpath(path) for path in paths)
-    return list(dict.fromkeys(paths))
+    unique = list(dict.fromkeys(paths))
+    return [path for path in unique if not outside_error(source, path)] or unique[:1]
 
 
 def _read_places(source: Source, places: Mapping[Name, Mapping[str, Any]]) -> dict[Name, Content]:
@@ -142,7 +142,7 @@ def _read_other(source: Source, name: Name) -> Content | None:
         if may_be_base64 and isinstance(image := image_of(name.text), bytes):
             return Content(image)
         for path in _paths(source, name):
-            _check_path(source.storage, name.text, path)
+            _check_path(source, name.text, path)
         if frame := _FRAME.fullmatch(name.text):
             return Content(_read_frame(source, name._replace(text=frame[1]), float(frame[2])))
     except DecodeError as error:
@@ -157,20 +157,19 @@ def _read_frame(source: Source, video: Name, time_s: float) -> bytes:
     found = (path if storage.fs.isfile(path) else find_video(storage, path) for path in paths)
     if (path := next(filter(None, found), None)) is None:
         raise DecodeError("missing", f"the video {video.text[:200]} is missing")
+    _check_path(source, video.text, path)
     file = VideoFile(*posixpath.split(path))
     [frame] = worker_process().call(read_frames, file, [time_s], None, limit_s=FRAME_LIMIT_S)
     assert frame.rgb is not None  # or no frame was returned
     return encode_jpeg(frame.rgb, 100)
 
 
-def _check_path(storage: Storage, name: str, uri: str) -> None:
-    """Raise DecodeError for a name outside the source's root, and for an impossible one.
-
-    The names come from untrusted pages.
-    """
+def _check_path(source: Source, name: str, uri: str) -> None:
+    """Raise DecodeError for a name outside the source, and for an impossible one."""
+    storage = source.storage
     path = path_of(storage, uri)
-    if ".." in name.split("/") or name.startswith(WORKSPACE):
-        raise DecodeError("bad_uri", f"{name[:200]!r} is outside the source")
+    if problem := outside_error(source, uri):
+        raise DecodeError(problem["type"], problem["message"])
     if path is None or len(os.fsencode(path)) >= _PATH_BYTES:
         raise DecodeError("bad_uri", f"{name[:200]!r} is not a valid path")
     if storage.is_local and os.path.exists(path) and not os.path.isfile(path):

@@ -4,6 +4,7 @@ In a pattern, ``*`` and ``?`` stand for characters of a name, ``**`` for any fol
 ``{000..009}`` or ``{a,b}`` for each of these texts. A folder includes everything below it.
 """
 
+import os
 import posixpath
 import re
 from collections.abc import Callable, Iterable
@@ -55,6 +56,14 @@ def _place(path: str) -> Place:
     if (storage.is_local or re.search(r"://.+/.+\.\w+$", path)) and storage.is_file():
         return Place(path, posixpath.dirname(path), is_file=True)
     return Place(path, path)
+
+
+def real_path(path: str) -> str:
+    """Return a local path without links and ``..``, or a URL without ``..``."""
+    if "://" not in path:
+        return os.path.realpath(path)
+    scheme, _, rest = path.partition("://")
+    return f"{scheme}://{posixpath.normpath(rest)}"
 
 
 def matcher(patterns: Iterable[str] = (), names: Iterable[str] = ()) -> Callable[[str], bool]:

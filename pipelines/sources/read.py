@@ -66,7 +66,7 @@ def _bytes(
     for i, (uri, offset, length) in enumerate(zip(*columns, strict=True)):
         if errors[i] is not None:
             continue
-        if uri.startswith(WORKSPACE):
+        if uri.startswith(WORKSPACE) and length is not None:
             ranged.append((i, uri, offset, length))
         elif source.kind == "parquet" and offset is not None:
             in_parquet.append((i, uri, offset))

@@ -1,6 +1,7 @@
 """The settings of a source, and what is known about each of its files."""
 
 import os
+import posixpath
 import re
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
@@ -13,7 +14,7 @@ from nextscale.infra.schema import digest, sample_id
 from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.sources.compressed import MAX_EXPANSION, SourceStorage
 from nextscale.pipelines.sources.pair_columns import PRESETS, PairColumns
-from nextscale.pipelines.sources.paths import Place, split_paths
+from nextscale.pipelines.sources.paths import Place, real_path, split_paths
 
 # The media that each kind may contain; the first is the default.
 MEDIA = {
@@ -26,6 +27,7 @@ MEDIA = {
 }
 CUSTOM_MEDIA = ("image", "text")  # of classes
 INTERLEAVED = ("web", "conversation")  # media whose samples are lists of texts and images
+_SNAPSHOT = re.compile(r"(.*/datasets--[^/]+)/snapshots/")
 
 
 class Entry(NamedTuple):
@@ -86,6 +88,9 @@ class Source:
     images_column: str = "images"  # web documents and conversations
     # To which their images are relative. Default: the folder of each table, or else of the source.
     image_folder: str = ""
+    # Other folders whose files the tables and pages may name, written like `path`. By default,
+    # only those of `path` and `image_folder`. Symbolic links count where they lead.
+    allowed_folders: tuple[str, ...] = ()
     format: str | None = None  # pairs: a published dataset, see `pair_columns.PRESETS`
     columns: PairColumns | None = None  # pairs: the columns of any other dataset
     workspace: str = ""  # contains downloaded images, and is not searched; recipes set it
@@ -95,6 +100,8 @@ class Source:
 
     def __post_init__(self) -> None:
         self._set_paths(os.fspath)  # they may be of the type Path
+        folders = tuple(Storage(os.fspath(folder)).root for folder in self.allowed_folders)
+        object.__setattr__(self, "allowed_folders", folders)
         check_range(self, ("max_expansion",), 1)
         check_name("source name", self.name)
         if self.video_stream < 0:
@@ -191,6 +198,21 @@ class Source:
     @cached_property
     def _root_and_places(self) -> tuple[str, tuple[Place, ...]]:
         return split_paths([self.path] if isinstance(self.path, str) else self.path)
+
+    @cached_property
+    def readable_folders(self) -> tuple[str, ...]:
+        """The folders whose files a table may name, without links and with a final slash."""
+        roots = self.pair_columns.roots if self.kind == "pairs" else ()
+        names = (*(place.folder for place in self.places), *roots, self.image_folder or None)
+        paths = [
+            name if "://" in name else posixpath.join(self.storage.root, name)
+            for name in names
+            if name is not None
+        ]
+        folders = [real_path(path) for path in (*paths, *self.allowed_folders)]
+        # In the cache of Hugging Face, the files of a snapshot are links to `blobs`.
+        folders += [f"{match[1]}/blobs" for match in map(_SNAPSHOT.match, folders) if match]
+        return tuple(f"{folder.rstrip('/')}/" for folder in folders)
 
     @property
     def names_images(self) -> bool:

@@ -35,7 +35,7 @@ from nextscale.pipelines.sources.formats.parquet_schema import (
 )
 from nextscale.pipelines.sources.formats.row_content import sample_bytes
 from nextscale.pipelines.sources.formats.video_rows import failed_row, video_rows
-from nextscale.pipelines.sources.media import MISSING, explain_missing, read_ranges
+from nextscale.pipelines.sources.media import MISSING, explain_missing, read_files
 from nextscale.pipelines.sources.source import Entry, File, Source, failure, sample_row
 
 PIECE_BYTES = 32 << 20
@@ -245,10 +245,10 @@ def _read_group(
             errors[i] = failure("load", "bad_utf8", f"{label} is not UTF-8")
         except TextError as error:
             errors[i] = failure("load", error.type, f"{label}: {error}")
-    read_ranges(storage, files, data, errors)
+    read_files(source, files, data, errors)
     for i, *_ in files:
         problem = errors[i]
-        if problem is not None:
+        if problem is not None and problem["type"] != "outside_source":
             message = f"{uri}: the image has no bytes, and its file cannot be read: "
             errors[i] = failure("load", "no_image", message + problem["message"])
 

@@ -64,7 +64,7 @@ def test_names_outside_the_source_are_rejected(put: Put, tmp_path: Path, run_alo
     root = put({"pages.jsonl": line(*wild, "a.png"), "a.png": b"A", "../outside.png": b"secret"})
     [row] = load(root, tmp_path / "ws", run_alone)
     assert row["error"] is None
-    assert files(row) == ["bad_uri"] * len(wild) + [b"A"]
+    assert files(row) == ["outside_source"] * 2 + ["bad_uri"] * 4 + [b"A"]
     for image in row["page_images"][:-1]:
         assert "\n" not in image["error"]["message"]
         assert len(image["error"]["message"]) < 300
@@ -79,7 +79,7 @@ def test_only_files_are_opened(tmp_path: Path, run_alone: Run) -> None:
     names = ["folder", "pipe.png", "/dev/zero", str(root / "real.png"), "link.png", "real.png/x"]
     (root / "pages.jsonl").write_bytes(line(*names))
     [row] = load(str(root), tmp_path / "ws", run_alone)
-    assert files(row) == ["bad_uri"] * 3 + [b"A", b"A", "missing"]
+    assert files(row) == ["bad_uri", "bad_uri", "outside_source", b"A", b"A", "missing"]
 
 
 @pytest.mark.skipif(os.geteuid() == 0, reason="root may read everything")

@@ -1,0 +1,137 @@
+"""Tables and pages cannot name files outside their source, in any medium or format."""
+
+import json
+from pathlib import Path
+
+import pyarrow as pa
+import pyarrow.csv
+import pyarrow.parquet as pq
+import pytest
+
+from nextscale.infra.sql import catalog
+from nextscale.infra.store.storage import Storage
+from nextscale.pipelines.curate.web import WebInput
+from nextscale.pipelines.recipes.load import build_recipe
+from nextscale.pipelines.run import curate
+from nextscale.pipelines.sources.index import index_phase, list_source
+from nextscale.pipelines.sources.media import outside_error
+from nextscale.pipelines.sources.pair_columns import PairColumns
+from nextscale.pipelines.sources.read import read_media
+from nextscale.pipelines.sources.source import Source
+
+PAIRS = {"kind": "pairs", "columns": PairColumns(images=("a", "b"), instruction="text")}
+CHAT = [{"role": "user", "content": "<image>What?"}, {"role": "assistant", "content": "That."}]
+LAYOUTS = {  # the table, the options of its source, and the row that names a file
+    "image paths": ("parquet", {"kind": "parquet"}, lambda n: {"image": n}),
+    "image cells": ("parquet", {"kind": "parquet"}, lambda n: {"image": cell(n)}),
+    "image csv": ("csv", {"kind": "csv", "media": "image"}, lambda n: {"image": n}),
+    "video csv": ("csv", {"kind": "csv"}, lambda n: {"video": n}),
+    "video jsonl": ("jsonl", {"kind": "jsonl", "media": "video"}, lambda n: {"video": n}),
+    "pair paths": ("jsonl", PAIRS, lambda n: {"a": n, "b": "in.mp4", "text": "Go."}),
+    "pair cells": ("parquet", PAIRS, lambda n: {"a": cell(n), "b": cell("in.mp4"), "text": "Go."}),
+    "web": ("jsonl", {"kind": "jsonl", "media": "web"}, lambda n: {"texts": [None], "images": [n]}),
+    "conversation": (
+        "jsonl",
+        {"kind": "jsonl", "media": "conversation"},
+        lambda n: {"messages": CHAT, "images": [n]},
+    ),
+}
+CELL = pa.struct([("bytes", pa.binary()), ("path", pa.string())])
+
+
+def cell(name: str) -> dict[str, str | None]:
+    return {"bytes": None, "path": name}
+
+
+def write_table(path: Path, rows: list[dict]) -> None:
+    if path.suffix == ".jsonl":
+        path.write_text("\n".join(map(json.dumps, rows)))
+        return
+    schema = pa.schema(
+        {k: CELL if isinstance(v, dict) else pa.string() for k, v in rows[0].items()}
+    )
+    write = pq.write_table if path.suffix == ".parquet" else pyarrow.csv.write_csv
+    write(pa.Table.from_pylist(rows, schema), path)
+
+
+def read_errors(source: Source, workspace: Path, run_alone) -> list[dict[str, str] | None]:
+    """Return the error of each row, or of its only image, in the order of the table."""
+    storage = Storage(str(workspace))
+    record = run_alone(storage, index_phase(storage, source, list_source(source)))
+    if source.media in ("web", "conversation"):
+        pages = WebInput(source, record, max_images=1)
+        rows = pages.load(storage, pages.rows(storage, 0)).to_pylist()
+        rows = [row | {"error": row["page_images"][0]["error"]} for row in rows]
+    else:
+        rows = read_media(source, storage.read_table(record.path(0))).to_pylist()
+    return [row["error"] for row in sorted(rows, key=lambda r: int(r["key"].partition("#")[2]))]
+
+
+@pytest.fixture
+def folders(tmp_path: Path) -> tuple[Path, Path]:
+    """A source with links, and a private folder whose name starts with that of the source."""
+    root, private = tmp_path / "data", tmp_path / "data-private"
+    (root / "sub").mkdir(parents=True)
+    (private / "deep").mkdir(parents=True)
+    (root / "in.mp4").write_bytes(b"public")
+    (private / "secret.mp4").write_bytes(b"secret")
+    (root / "link.mp4").symlink_to(private / "secret.mp4")
+    (root / "linked").symlink_to(private / "deep")
+    return root, private
+
+
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_names_outside_the_source_need_the_option(layout, folders, workspace, run_alone):
+    (root, private), (suffix, options, make_row) = folders, LAYOUTS[layout]
+    inside = ["in.mp4", str(root / "in.mp4"), "sub/../in.mp4"]
+    outside = [str(private / "secret.mp4"), "../data-private/secret.mp4", "link.mp4"]
+    outside += ["sub/../../data-private/secret.mp4"]
+    never = [f"file://{private}/secret.mp4", f"workspace:../{private.parent.name}/data/in.mp4"]
+    write_table(root / f"t.{suffix}", [make_row(name) for name in inside + outside + never])
+    options = options | {"name": "s", "path": str(root), "workspace": str(workspace)}
+
+    errors = read_errors(Source(**options), workspace, run_alone)
+    assert errors[:3] == [None] * 3
+    assert [error["type"] for error in errors[3:7]] == ["outside_source"] * 4
+    assert all("`allowed_folders`" in error["message"] for error in errors[3:7])
+    assert all(errors[7:])
+    errors = read_errors(Source(**options, allowed_folders=(str(private),)), workspace, run_alone)
+    assert [error is None for error in errors] == [True] * 7 + [False] * 2
+
+
+def test_links_behind_dots_and_ids_of_videos(folders, workspace, run_alone):
+    root, _ = folders
+    write_table(
+        root / "t.csv", [{"video": name} for name in ("linked/../secret.mp4", "link", "in")]
+    )
+    errors = read_errors(Source(name="s", kind="csv", path=str(root)), workspace, run_alone)
+    assert [error and error["type"] for error in errors] == ["outside_source"] * 2 + [None]
+
+
+def test_buckets_several_paths_and_the_cache_of_hugging_face(tmp_path):
+    def is_allowed(name: str, **options) -> bool:
+        return outside_error(Source(name="s", kind="parquet", **options), name) is None
+
+    names = ["s3://b/data/a.jpg", "s3://b/data2/a.jpg", "s3://other/data/a.jpg", "../x/a.jpg"]
+    assert [is_allowed(name, path="s3://b/data") for name in names] == [True, False, False, False]
+    assert is_allowed(names[2], path="s3://b/data", allowed_folders=("s3://other",))
+    assert not is_allowed("/etc/a.jpg", path=(str(tmp_path), "/mnt/tables"))
+    snapshot = tmp_path / "datasets--a--b/snapshots/1"
+    snapshot.mkdir(parents=True)
+    (snapshot / "a.jpg").symlink_to("../../blobs/123")
+    assert is_allowed("a.jpg", path=str(snapshot))
+
+
+@pytest.mark.parametrize("scores", [[], [{"name": "h", "operators": ["clarity"]}]])
+def test_the_documents_follow_the_option(tmp_path, photos, workspace, run_alone, scores):
+    write_table(
+        tmp_path / "t.parquet", [{"image": str(photos / "china.jpg"), "caption": "A roof."}]
+    )
+    for allowed in ([], [str(photos)], []):
+        source = {"name": "s", "kind": "parquet", "path": str(tmp_path), "allowed_folders": allowed}
+        tree = {"dataset": "d", "workspace": str(workspace), "sources": [source], "scores": scores}
+        recipe = build_recipe(tree)
+        curate(recipe, run_alone)
+        with catalog.connect(recipe.storage) as con:
+            documents = con.execute("FROM documents WHERE error IS NULL").fetchall()
+        assert len(documents) == len(allowed)
