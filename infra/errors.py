@@ -13,15 +13,20 @@ class ConfigError(NextscaleError, ValueError):
 
 
 class ConfirmationError(ConfigError):
-    """A run would discard expensive results. Nothing was changed."""
+    """A command would discard or replace results. Nothing was changed."""
 
     @property
     def problem(self) -> str:
         """The message without the fix, which differs on the command line."""
         return str(self.args[0])
 
+    @property
+    def other_fix(self) -> str:
+        """How to keep the results: the optional second argument."""
+        return str(self.args[1]) if len(self.args) > 1 else "undo the change"
+
     def __str__(self) -> str:
-        return f"{self.problem}. Pass yes=True to do so, or undo the change"
+        return f"{self.problem}. Pass yes=True to do so, or {self.other_fix}"
 
 
 class PluginError(NextscaleError, RuntimeError):

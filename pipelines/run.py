@@ -7,13 +7,12 @@ All Ray phases share one session. Training starts after it is closed, so that it
 
 import argparse
 import logging
-import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any, Literal, NamedTuple, get_args
 
-from nextscale.infra.errors import ConfigError, ConfirmationError
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten, leases, versions
@@ -21,7 +20,13 @@ from nextscale.infra.tables.accounting import Account, charge_to
 from nextscale.infra.tables.records import TableRecord, hide_table, load_record
 from nextscale.infra.user_errors import explain_errors
 from nextscale.packing.cost_model import TRAINED, cost_coefficients
-from nextscale.pipelines.arguments import add_allow_empty, add_recipe, add_session
+from nextscale.pipelines.arguments import (
+    add_allow_empty,
+    add_recipe,
+    add_session,
+    add_yes,
+    run_confirmed,
+)
 from nextscale.pipelines.curate import clips, images, pairs, texts, web
 from nextscale.pipelines.curate.endpoints import check_endpoints, prepare_models, wait_for_engines
 from nextscale.pipelines.curate.expensive_results import protect_results
@@ -66,11 +71,7 @@ class RunPlan(NamedTuple):
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     add_recipe(parser)
     add_session(parser)
-    parser.add_argument(
-        "--yes",
-        action="store_true",
-        help="do not ask before GPU results, answers of models or downloads are computed again",
-    )
+    add_yes(parser, "GPU results, answers of models or downloads are computed again")
     add_allow_empty(parser)
 
 
@@ -78,14 +79,7 @@ def run_command(args: argparse.Namespace) -> int:
     recipe = load_recipe(args.recipe, args.overrides)
     until = None if args.command == "run" else args.command
     options = {"ray_address": args.ray, "num_cpus": args.num_cpus, "name": args.recipe}
-    try:
-        run(recipe, until, yes=args.yes, **options)
-    except ConfirmationError as error:
-        if not sys.stdin.isatty():
-            raise ConfigError(f"{error.problem}. Add --yes to do so, or undo the change") from None
-        if input(f"{error.problem}. Continue? [y/N] ").strip().lower() not in ("y", "yes"):
-            raise ConfigError("stopped: nothing was changed") from None
-        run(recipe, until, yes=True, **options)
+    run_confirmed(lambda yes: run(recipe, until, yes=yes, **options), args.yes)
     return exit_status(recipe, args.allow_empty)
 
 

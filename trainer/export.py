@@ -69,6 +69,9 @@ def export(checkpoint: str | Path, folder: str | Path, dtype: torch.dtype = torc
         raise ConfigError(f"{folder} is a file: use a folder")
     if (folder / CONFIG).exists():
         raise ConfigError(f"{folder} already contains a model: use another folder, or remove it")
+    temporary = folder / f".{CONFIG}.writing"  # marks the files of a killed export as ours
+    if not temporary.exists() and (other := next(folder.glob("*.safetensors*"), None)):
+        raise ConfigError(f"{folder} already contains {other.name}: use another folder")
     try:
         settings = state["settings"]
         shape = dict(settings["model"])
@@ -94,13 +97,13 @@ def export(checkpoint: str | Path, folder: str | Path, dtype: torch.dtype = torc
         tuple(state["schedules"]),
     )
     folder.mkdir(parents=True, exist_ok=True)
+    temporary.touch()
     if metadata.trained_scales:
         source, later = later_scales(settings["reference"]), folder / _LATER
         later.mkdir(exist_ok=True)
         for path in (*source.glob("*.safetensors*"), source / CONFIG):
             shutil.copyfile(path, later / path.name)
     _save(weights, folder, dtype)
-    temporary = folder / f".{CONFIG}.writing"
     temporary.write_text(json.dumps(asdict(metadata), indent=2) + "\n", encoding="utf-8")
     os.replace(temporary, folder / CONFIG)
 

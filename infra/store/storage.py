@@ -30,6 +30,9 @@ from nextscale.infra.store.part_files import encode, encode_part, has_media, wit
 MAX_GAP_BYTES = 64 << 10
 MAX_FETCH_BYTES = 16 << 20
 MAX_JSON_BYTES = 1 << 40
+TEMPORARY = re.compile(
+    r"\.tmp-[0-9a-f]{32}$"
+)  # the end of the name of a file that is being written
 _ESCAPED = re.compile(rb"\\x([89a-f][0-9a-f])")  # bytes that are not UTF-8
 # A run sets this variable: how often its S3 clients try a request. 12 attempts need a minute.
 # Other commands must report an address that does not answer within seconds.
@@ -271,8 +274,8 @@ class Storage:
         """Remove the temporary files of killed writers from a folder."""
         folder = Path(self.path(relative))
         if self.is_local and folder.is_dir():
-            for file in folder.glob("*.tmp-*"):
-                file.unlink(missing_ok=True)
+            for name in filter(TEMPORARY.search, os.listdir(folder)):
+                (folder / name).unlink(missing_ok=True)
 
     def read_table(self, relative: str, columns: list[str] | None = None) -> pa.Table:
         """Read a Parquet file. Raises FileNotFoundError."""

@@ -21,6 +21,7 @@ from nextscale.infra.schema import WORKSPACE
 from nextscale.infra.store.part_files import WITHOUT_MEDIA
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import leases
+from nextscale.infra.tables.own_files import is_own_file
 from nextscale.infra.tables.records import load_record, load_versions
 
 KEEP_DAYS = 7.0
@@ -66,7 +67,7 @@ def unused_files(storage: Storage, table: str, keep_days: float, now_s: float) -
     if leases.is_held(storage, leases.trainers_of(table)):
         return
     oldest_s = now_s - keep_days * _DAY_S
-    used = {"README.md", ".nv-meta"}  # for other readers: Hugging Face and Megatron-Energon
+    used: set[str] = set()
     if storage.exists(f"{table}/_table.json"):
         used |= {"_table.json", *_files_of(storage.read_json(f"{table}/_table.json"))}
     for name in storage.names(f"{table}/_versions"):
@@ -78,13 +79,18 @@ def unused_files(storage: Storage, table: str, keep_days: float, now_s: float) -
         is_record = name.endswith(".json")  # not the temporary file of a killed run
         if is_record and (modified_s >= oldest_s or _is_in_use(storage, table, name)):
             used |= {name, *_files_of(storage.read_json(path))}
-    files = storage.ages(table)[::-1]
+    files = _own_files(storage, table)[::-1]
     files.sort(key=lambda file: file[0].split("/")[-2] not in ("_settings", "_versions"))
     for path, size_bytes, modified_s in files:
         name = path.removeprefix(f"{table}/")
         is_used = name in used or name.partition("/")[0] in used
         if not is_used and modified_s < oldest_s:
             yield Unused(path, size_bytes)
+
+
+def _own_files(storage: Storage, folder: str) -> list[tuple[str, int, float]]:
+    """Return path, size and Unix time of the files below a folder, without those of the user."""
+    return [file for file in storage.ages(folder) if is_own_file(file[0])]
 
 
 def _is_in_use(storage: Storage, table: str, name: str) -> bool:
@@ -106,7 +112,7 @@ def _files_of(record: dict[str, Any]) -> set[str]:
 
 def unused_media(storage: Storage, keep_days: float, now_s: float) -> Iterator[Unused]:
     """Yield the files of downloaded images, older than ``keep_days`` days, that no sample uses."""
-    files = storage.ages("media")
+    files = _own_files(storage, "media")
     used = _used_media(storage) if files else set()
     for path, size_bytes, modified_s in files:
         if WORKSPACE + path not in used and modified_s < now_s - keep_days * _DAY_S:
@@ -120,7 +126,7 @@ def unused_answers(
 
     An interrupted run uses them when it resumes, and a changed table does not ask again.
     """
-    files = storage.ages("responses")
+    files = _own_files(storage, "responses")
     used = {
         f"responses/{record.table}/{part.origin}"
         for table in (tables if files else ())
@@ -137,7 +143,7 @@ def _used_media(storage: Storage) -> set[str]:
     """Return the files of all samples, also of other versions, recipes and unfinished runs."""
     used: set[str] = set()
     for path, _, _ in storage.find("samples"):
-        if path.endswith(".parquet"):
+        if path.endswith(".parquet") and is_own_file(path):
             with storage.open(path) as file:
                 has_downloads = "downloads" in pq.read_schema(file).names
             if has_downloads:

@@ -44,7 +44,7 @@ def main(overrides: Sequence[str]) -> int:
             return status
         folder = export_model(recipe)
         model = TrainedModel(folder, recipe.tokenizer)
-        print("\n".join(result_lines(evaluate(model, recipe, "shapes", Generation()))))
+        print("\n".join(result_lines(evaluate(model, recipe, "shapes", Generation(), yes=True))))
     except NextscaleError as error:
         print(f"demo-model: {error}", file=sys.stderr)
         return 2

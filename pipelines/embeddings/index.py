@@ -16,6 +16,7 @@ from numpy.typing import NDArray
 from nextscale.infra.schema import digest
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import leases
+from nextscale.infra.tables.own_files import is_own_file
 from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.vectors import Matrix
 from nextscale.pipelines.embeddings.stored import choose_ids, part_paths, read_vectors, vectors_of
@@ -112,7 +113,8 @@ def _update(
     storage.write(f"{folder}/{state['file']}", faiss.serialize_index(index).tobytes())
     storage.write_json(f"{folder}/_index.json", state)
     for name in {*storage.names(folder)} - {state["file"], "_index.json"}:
-        storage.remove(f"{folder}/{name}")
+        if is_own_file(path := f"{folder}/{name}"):
+            storage.remove(path)
     progress.close()
     return state
 

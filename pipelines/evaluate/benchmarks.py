@@ -14,7 +14,7 @@ from typing import NamedTuple
 import numpy as np
 from PIL import Image
 
-from nextscale.infra.errors import ConfigError
+from nextscale.infra.errors import ConfigError, ConfirmationError
 from nextscale.infra.image.pixels import Pixels
 from nextscale.pipelines.engine.progress import Progress
 from nextscale.pipelines.train.trained_model import Generation, TrainedModel
@@ -67,8 +67,16 @@ def write_benchmark(
     model: TrainedModel,
     settings: Generation,
     folder: Path,
+    yes: bool = False,
 ) -> None:
-    """Sample the images of all prompts, and write them into an existing folder."""
+    """Sample the images of all prompts, and write them into an existing folder.
+
+    Without ``yes``, raises ConfirmationError if the folder contains images of these prompts.
+    """
+    paths = (folder / (p.name if benchmark == "geneval" else f"{p.name}.png") for p in prompts)
+    if not yes and (existing := next(filter(Path.exists, paths), None)):
+        problem = f"this would replace images in {folder}, such as {existing.name}"
+        raise ConfirmationError(problem, "choose another --output")
     per_prompt = 1 if benchmark == "wise" else 4
     texts = [prompt.text for prompt in prompts for _ in range(per_prompt)]
     results, progress = model.stream(texts, settings), Progress(benchmark, len(prompts), "prompts")

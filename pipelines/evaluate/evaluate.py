@@ -9,18 +9,20 @@ import re
 import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
 
-from nextscale.infra.errors import ConfigError
+from nextscale.infra.errors import ConfigError, ConfirmationError
 from nextscale.infra.image.pixels import Pixels
-from nextscale.infra.schema import EVALUATIONS
+from nextscale.infra.schema import EVALUATIONS, digest
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import scan
 from nextscale.infra.tables import leases
-from nextscale.infra.tables.records import TableRecord
+from nextscale.infra.tables.records import TableRecord, load_record, row_spec
+from nextscale.pipelines.arguments import add_yes, run_confirmed
 from nextscale.pipelines.engine.table import load_existing
 from nextscale.pipelines.engine.whole_table import write_results
 from nextscale.pipelines.evaluate.benchmarks import PROMPT_FILES, read_benchmark, write_benchmark
@@ -66,6 +68,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument("--output", help="folder for the images of --benchmark")
     add_sampling(parser)
+    add_yes(parser, "other results with this name, or images in --output, are replaced")
 
 
 def run_command(args: argparse.Namespace) -> None:
@@ -83,14 +86,19 @@ def run_command(args: argparse.Namespace) -> None:
     if args.benchmark:
         prompts = read_benchmark(args.benchmark, args.prompts)
         make_folder(args.output)
-        write_benchmark(args.benchmark, prompts, model, settings, Path(args.output))
+        write = partial(
+            write_benchmark, args.benchmark, prompts, model, settings, Path(args.output)
+        )
+        run_confirmed(write, args.yes)
         return
     assert recipe is not None
     lines = read_lines(args.prompts) if args.prompts else ()
     name = args.name or Path(args.model).resolve().name
-    evaluation = evaluate(model, recipe, name, settings, lines)
-    for line in result_lines(evaluation):
-        print(line)
+
+    def print_results(yes: bool) -> None:
+        print("\n".join(result_lines(evaluate(model, recipe, name, settings, lines, yes))))
+
+    run_confirmed(print_results, args.yes)
 
 
 def result_lines(evaluation: Evaluation) -> Iterator[str]:
@@ -109,8 +117,13 @@ def evaluate(
     name: str,
     settings: Generation,
     prompts: Sequence[str] = (),
+    yes: bool = False,
 ) -> Evaluation:
-    """Measure a model, and write the table and the page. Raises ConfigError before any work."""
+    """Measure a model, and write the table and the page.
+
+    Raises ConfigError before any work. Without ``yes``, this includes a ConfirmationError if
+    ``name`` has the results of another model, or of other settings or data.
+    """
     storage, started, name = recipe.storage, time.time(), re.sub(r"[^\w-]+", "-", name)
     if not recipe.hold_out:
         raise ConfigError(
@@ -129,6 +142,20 @@ def evaluate(
             )
     measures = ImageMeasures(recipe)
     settings = replace(settings, level=settings.level or validation.metadata["level"])
+    table = f"evaluations/{name}"
+    spec = {
+        "model": model.hash_weights(),
+        "sampling": replace(settings, batch_size=Generation.batch_size),
+        "prompts": digest(*prompts),
+        "evaluate": recipe.evaluate,
+        "packs": (training.version, validation.version),
+    }
+    if not yes and (stored := load_record(storage, table)) and stored.row_spec != row_spec(spec):
+        raise ConfirmationError(
+            f"this would replace {table}, which has the results of another model, or of other "
+            "settings or data",
+            "choose another --name",
+        )
     with leases.use_workspace(storage):
         results = _measure_losses(model, recipe, validation)
         of_images, shown = _measure_images(
@@ -136,7 +163,6 @@ def evaluate(
         )
         results |= of_images
         rows = [("/".join(key), *key, *estimate) for key, estimate in results.items()]
-        table, spec = f"evaluations/{name}", {"sampling": settings}
         write_results(storage, table, EVALUATIONS, rows, spec, (validation,), started)
         catalog.write_catalog(storage)
         page = html.render(

@@ -5,12 +5,12 @@ from collections import Counter
 from collections.abc import Iterator
 from dataclasses import asdict
 
-from nextscale.infra.errors import ConfigError
+from nextscale.infra.errors import ConfigError, ConfirmationError
 from nextscale.infra.schema import digest
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten, leases
 from nextscale.infra.tables.records import TableRecord, canonical
-from nextscale.pipelines.arguments import add_recipe, add_session
+from nextscale.pipelines.arguments import add_recipe, add_session, add_yes, run_confirmed
 from nextscale.pipelines.engine.progress import Progress
 from nextscale.pipelines.engine.table import Table, load_existing, stored
 from nextscale.pipelines.engine.tasks import each
@@ -22,7 +22,7 @@ from nextscale.pipelines.export.shards import (
     MARKER,
     Settings,
     ShardJob,
-    keep_only,
+    files_except,
     write_shard,
 )
 from nextscale.pipelines.recipes.load import load_recipe
@@ -46,9 +46,14 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--scores", default="", metavar="A,B", help="columns to add")
     parser.add_argument("--seed", type=int, default=0, help="of the order (default: 0)")
     add_session(parser)
+    add_yes(parser, "an export with other options is replaced")
 
 
 def run_command(args: argparse.Namespace) -> None:
+    run_confirmed(lambda yes: _export(args, yes), args.yes)
+
+
+def _export(args: argparse.Namespace, yes: bool) -> None:
     from nextscale.infra.cluster import session  # imports Ray
 
     recipe = load_recipe(args.recipe, args.overrides)
@@ -62,8 +67,11 @@ def run_command(args: argparse.Namespace) -> None:
         jobs = list(_plan(recipe, settings, listings, export))
         if export.names() and not export.exists(MARKER):
             raise ConfigError(f"{export.root} contains other files than an export: move them")
+        if not yes:
+            _protect_export(export, settings)
         export.write_json(MARKER, asdict(settings))
-        keep_only(export, {job.list_name for job in jobs})
+        for path in files_except(export, {job.list_name for job in jobs}):
+            export.remove(path)
         written = {*export.names(LISTS)}
         if missing := [job for job in jobs if job.list_name not in written]:
             with session(args.ray, args.num_cpus, (), recipe.modules, recipe.cluster.wait_s):
@@ -83,6 +91,20 @@ def run_command(args: argparse.Namespace) -> None:
         print(
             f"{num_failed:,} more pass the rules, but have no document: see `nextscale stats`. "
             "documents.level, documents.max_cropped and the tokenizer limit size and shape"
+        )
+
+
+def _protect_export(export: Storage, settings: Settings) -> None:
+    """Raise ConfirmationError if the export has shards that were written with other options."""
+    stored = export.read_json(MARKER) if export.names(LISTS) else {}
+    changes = [
+        f"--{name.replace('_', '-')} {stored[name]} instead of {value}"
+        for name, value in (asdict(settings) | {"scores": [*settings.scores]}).items()
+        if stored.get(name, value) != value
+    ]
+    if changes:
+        raise ConfirmationError(
+            f"this would replace {export.root}, which was written with {', '.join(changes)}"
         )
 
 

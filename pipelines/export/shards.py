@@ -17,19 +17,22 @@ import pyarrow.compute as pc
 from nextscale.infra.errors import StorageError
 from nextscale.infra.image.pixels import decode, encode_jpeg
 from nextscale.infra.schema import digest
-from nextscale.infra.store.storage import Storage
+from nextscale.infra.store.storage import TEMPORARY, Storage
 from nextscale.operators.image.borders import Bars
 from nextscale.pipelines.export.formats import WRITERS, Shard
+from nextscale.pipelines.sources.formats.folder import IMAGES
 from nextscale.pipelines.sources.read import load_order, read_media
 from nextscale.pipelines.sources.source import Source
 
 EXPORTS, LISTS = "exports", "_shards"
 MARKER = "_export.json"  # written first; other folders are not ours
 _FILE = ("format", "width", "height", "orientation", "crop")  # columns of `Probe`
-_NUMBER = re.compile(r"data/(?:\d+x\d+/)?(\d{6,})[./]")
-_OWN = re.compile(
-    r"data/.*sizes\.json|\d\.\d{3}_\d+\.jsonl|README\.md|.*\.tmp-.*"
-)  # besides shards
+# Other files are the user's, such as the latents that a trainer stores next to the images.
+_SHARD = re.compile(
+    r"data/(?:\d+x\d+/)?(\d{6,})(?:\.tar|\.parquet|/metadata\.jsonl|/lines\.txt"
+    rf"|/[0-9a-f]{{32}}\.(?:{'|'.join(sorted(IMAGES))}))"
+)
+_SUMMARY = re.compile(r"data/(\d+x\d+/)?sizes\.json|\d\.\d{3}_\d+\.jsonl|README\.md")
 _READ_ROWS = 64
 
 
@@ -144,16 +147,23 @@ def _read_originals(
     return images
 
 
-def keep_only(export: Storage, list_names: Collection[str]) -> None:
-    """Remove the files of the export, except those of the shards with these lists."""
-    for name in export.names(LISTS):
-        if name not in list_names:
-            export.remove(f"{LISTS}/{name}")
-    numbers = {name.partition("-")[0] for name in export.names(LISTS)}
+def files_except(export: Storage, list_names: Collection[str]) -> list[str]:
+    """Return our files of the export, except those of the shards with these lists.
+
+    Remove them in this order, because a shard is complete if its list exists.
+    """
+    names = export.names(LISTS)
+    files = [f"{LISTS}/{name}" for name in names if name not in list_names]
+    numbers = {name.partition("-")[0] for name in names if name in list_names}
     for path, _, _ in export.find():
-        number = _NUMBER.match(path)
-        if _OWN.fullmatch(path) or (number and number[1] not in numbers):
-            export.remove(path)
+        shard = _SHARD.fullmatch(path)
+        if (
+            _SUMMARY.fullmatch(path)
+            or TEMPORARY.search(path)
+            or (shard and shard[1] not in numbers)
+        ):
+            files.append(path)
+    return files
 
 
 def affected_exports(
@@ -168,11 +178,8 @@ def affected_exports(
             yield export, {name for name, rows in lists if pc.any(pc.is_in(rows[0], ids)).as_py()}
 
 
-def purge_exports(storage: Storage, sample_ids: Collection[str]) -> list[str]:
-    """Remove the shards with these samples, and return the exports that are incomplete now."""
-    incomplete = []
-    for export, affected in affected_exports(storage, sample_ids):
-        if affected or not export.exists("README.md"):
-            keep_only(export, {*export.names(LISTS)} - affected)
-            incomplete.append(export.root)
-    return incomplete
+def outdated_files(export: Storage, affected: set[str]) -> list[str]:
+    """Return the files to remove for the ``affected`` lists, and of an unfinished export."""
+    if not affected and export.exists("README.md"):
+        return []
+    return files_except(export, {*export.names(LISTS)} - affected)

@@ -6,34 +6,39 @@ resumes when the command runs again. No other sample is computed again.
 """
 
 import argparse
-from collections.abc import Iterator
+import os
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import catalog
-from nextscale.infra.store.storage import Storage
+from nextscale.infra.store.storage import TEMPORARY, Storage
 from nextscale.infra.tables import forgotten, leases
 from nextscale.infra.tables.records import load_record
 from nextscale.operators.vlm.stored_answers import ANSWERS
 from nextscale.pipelines.arguments import add_recipe
 from nextscale.pipelines.embeddings import index
-from nextscale.pipelines.export.shards import EXPORTS, affected_exports, purge_exports
+from nextscale.pipelines.export.shards import EXPORTS, affected_exports, outdated_files
 from nextscale.pipelines.forget.proof import find_remains
 from nextscale.pipelines.forget.purge_clusters import purge_clusters
 from nextscale.pipelines.forget.purge_tables import (
+    affected_downloads,
     affected_files,
     purge_downloads,
     purge_rows,
     purge_table,
 )
-from nextscale.pipelines.forget.removal import Removal, load_pending, select_samples
+from nextscale.pipelines.forget.removal import Removal, load_pending, own_files, select_samples
 from nextscale.pipelines.pack.purge_packs import affected_packs, pack_folders, purge_packs
+from nextscale.pipelines.pages.html import is_own_page
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.sources.selection import is_in_source
 
 NOT_REACHED = (
-    "the source itself, reference images, trained models and their checkpoints, the weights of "
-    "learned scores until the next `curate`, and copies, pages or exports outside of the workspace"
+    "the sources, the file of --ids, hidden folders, reference images, trained models and their "
+    "checkpoints, the weights of learned scores until the next `curate`, and copies, pages or "
+    "exports outside of the workspace"
 )
 
 
@@ -69,7 +74,7 @@ def _remove(recipe: Recipe, args: argparse.Namespace) -> int:
     status = 0
     if earlier is not None:
         print("an earlier request is not finished:")
-        status = _carry_out(recipe, earlier, args.dry_run)
+        status = _carry_out(recipe, earlier, args)
     if not has_request:
         return status
     # The same command may run again, although its samples have left the tables.
@@ -82,22 +87,26 @@ def _remove(recipe: Recipe, args: argparse.Namespace) -> int:
         return status
     if earlier is not None:
         print("this request:")
-    return _carry_out(recipe, removal, args.dry_run)
+    return _carry_out(recipe, removal, args)
 
 
-def _carry_out(recipe: Recipe, removal: Removal, is_dry_run: bool) -> int:
+def _carry_out(recipe: Recipe, removal: Removal, args: argparse.Namespace) -> int:
     """Remove samples and search for remains, also of an unfinished request. Returns the status."""
     storage = recipe.storage
     for line in describe(storage, removal):
         print(line)
-    if is_dry_run:
+    if args.dry_run:
         return 0
     if unfinished := load_pending(storage):
         removal |= unfinished
     forget(recipe, removal)
-    for folder in purge_exports(storage, removal.samples):
-        print(f"{folder} is incomplete now: run `nextscale curate`, and `nextscale export-dataset`")
-    remains = list(find_remains(storage, removal))
+    for export, shards in affected_exports(storage, removal.samples):
+        if outdated := outdated_files(export, shards):
+            for path in outdated:
+                export.remove(path)
+            advice = "run `nextscale curate`, and `nextscale export-dataset`"
+            print(f"{export.root} is incomplete now: {advice}")
+    remains = list(find_remains(storage, removal, _input_test(recipe, args.ids)))
     for path in remains:
         print(f"still contains a removed sample: {storage.path(path)}")
     if remains:
@@ -109,6 +118,13 @@ def _carry_out(recipe: Recipe, removal: Removal, is_dry_run: bool) -> int:
     return 0
 
 
+def _input_test(recipe: Recipe, ids_file: str | None) -> Callable[[str], bool]:
+    """Return a test whether a full path is the file of the request, or belongs to a source."""
+    tests = [is_in_source(source) for source in recipe.sources if not source.is_custom]
+    request = os.path.abspath(ids_file) if ids_file else None
+    return lambda path: path == request or any(test(path) for test in tests)
+
+
 def _read_names(path: str) -> list[str]:
     try:
         lines = Path(path).read_text(encoding="utf-8-sig").splitlines()
@@ -118,7 +134,7 @@ def _read_names(path: str) -> list[str]:
 
 
 def describe(storage: Storage, removal: Removal) -> Iterator[str]:
-    """Yield how many rows, packs and shards contain the samples, for each table and export."""
+    """Yield all that a removal deletes: the rows and packs of each table, and other files."""
     yield f"{len(removal.samples):,} samples"
     if removal.orphans:
         yield (
@@ -126,22 +142,47 @@ def describe(storage: Storage, removal: Removal) -> Iterator[str]:
             "shows any more whether they contain these samples"
         )
     for table in catalog.table_paths(storage):
+        counts: dict[str, int] = {}
         if table.startswith("packs/"):
-            folders = pack_folders(storage, table)
-            counts = [len(affected_packs(storage, f, removal.documents)) for f in folders]
-            unit = "packs"
+            packs = (
+                affected_packs(storage, f, removal.documents) for f in pack_folders(storage, table)
+            )
+            counts["packs"] = sum(map(len, packs))
         else:
             record = load_record(storage, table)
             current = {record.path(n) for n in range(len(record.parts))} if record else set()
-            files = affected_files(storage, table, removal)
-            counts = [count for path, count in files if path in current]
-            unit = "rows"
-        if sum(counts):
-            yield f"  {table:<30} {sum(counts):,} {unit}"
+            files = dict(affected_files(storage, table, removal))
+            counts["rows"] = sum(files.pop(path, 0) for path in current)
+            counts["other files, such as earlier versions"] = len(files)
+        if any(counts.values()):
+            yield f"  {table:<30} " + ", ".join(f"{n:,} {unit}" for unit, n in counts.items() if n)
+    if num_answers := sum(count for _, count in affected_files(storage, ANSWERS, removal)):
+        yield f"  {ANSWERS:<30} {num_answers:,} stored answers"
+    if num_files := sum(1 for _ in affected_downloads(storage, removal)):
+        yield f"  {'media':<30} downloaded images in {num_files:,} files"
     for export, shards in affected_exports(storage, removal.samples):
-        if shards:
+        if outdated := outdated_files(export, shards):
             name = f"{EXPORTS}/{export.root.rpartition('/')[2]}"
-            yield f"  {name:<30} {len(shards):,} shards"
+            files_text = f"{len(outdated):,} files with its lists and README.md"
+            yield f"  {name:<30} {len(shards):,} shards, {files_text}"
+    for path, kind in _derived_files(storage):
+        yield f"  {path:<30} {kind}"
+
+
+def _derived_files(storage: Storage) -> Iterator[tuple[str, str]]:
+    """Yield path and kind of our files that may show samples without naming them."""
+    for path in own_files(storage, index.FOLDER):
+        yield path, "index, which the next search writes again"
+    in_root = [path for path, _, _ in storage.find(is_deep=False)]
+    for path in in_root:
+        if path.endswith(".html") and is_own_page(storage, path):
+            yield path, "page, which its command can write again"
+    # Not in all folders, because another workspace may be below this one.
+    kinds = {table.partition("/")[0] for table in catalog.table_paths(storage)}
+    folders = (*sorted(kinds), "media", ANSWERS, EXPORTS)
+    paths = (path for folder in folders for path, _, _ in storage.find(folder))
+    for path in filter(TEMPORARY.search, (*in_root, *paths)):
+        yield path, "temporary file of a killed run"
 
 
 def forget(recipe: Recipe, removal: Removal) -> None:
@@ -160,12 +201,7 @@ def forget(recipe: Recipe, removal: Removal) -> None:
     catalog.write_catalog(storage)  # before the files are removed, because it names them
     for path in unused:
         storage.remove(path)
-    storage.remove(index.FOLDER)  # the next search writes it again
     purge_rows(storage, ANSWERS, removal)
-    purge_downloads(storage)
-    for name in storage.names():
-        if name.endswith(".html"):  # pages with images; the commands can write them again
-            storage.remove(name)
-    for path, _, _ in storage.find():
-        if ".tmp-" in path and not path.startswith(f"{leases.FOLDER}/"):  # of killed writers
-            storage.remove(path)
+    purge_downloads(storage, removal)
+    for path, _ in _derived_files(storage):
+        storage.remove(path)

@@ -13,10 +13,11 @@ from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import scan_files
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
+from nextscale.infra.tables.own_files import is_own_file
 from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.pipelines.duplicates.known_pairs import FOLDER as PAIRS
 from nextscale.pipelines.engine.row_inputs import READ, path_of, read_row_inputs, write_row_inputs
-from nextscale.pipelines.forget.removal import Removal, parquet_files
+from nextscale.pipelines.forget.removal import Removal, own_files, parquet_files
 from nextscale.pipelines.sources.source import listing_path
 
 _IDS = ("sample_id", "sample_ids", "doc_id", "uri")
@@ -25,7 +26,7 @@ _IDS = ("sample_id", "sample_ids", "doc_id", "uri")
 
 def affected_files(storage: Storage, folder: str, removal: Removal) -> Iterator[tuple[str, int]]:
     """Yield the Parquet files in a folder that contain the samples, and the number of rows."""
-    for path, _, _ in storage.find(folder):
+    for path in own_files(storage, folder):
         if path.endswith(".parquet"):
             is_removed = _removed_rows(storage, path, removal)
             if count := pc.sum(is_removed).as_py():
@@ -83,36 +84,47 @@ def purge_rows(storage: Storage, folder: str, removal: Removal) -> None:
         storage.write_rows(path, kept.combine_chunks())
 
 
-def purge_downloads(storage: Storage) -> None:
-    """Erase all downloaded images that no sample uses. A file may also contain other images.
+def affected_downloads(storage: Storage, removal: Removal) -> Iterator[tuple[str, bytes | None]]:
+    """Yield the files with downloaded images that no other sample uses, and their new content.
 
-    An image that was downloaded twice has an earlier copy, of which no table may know any more.
+    The content is None if the file has no other images. An image that was downloaded twice has an
+    earlier copy, of which no table may know any more.
     """
-    sizes = {WORKSPACE + path: size_bytes for path, size_bytes, _ in storage.find("media")}
+    sizes = {WORKSPACE + path: size for path, size, _ in storage.find("media") if is_own_file(path)}
     files = parquet_files(storage, "samples", "downloads") if sizes else []
     if files:
         samples = scan_files(storage, files, by_name=True)
         with catalog.connect(storage, views=False) as con:
-            used = con.execute(f"""
+            sql = f"""
                 SELECT uri, list(DISTINCT ["offset", length]) FROM (
                     SELECT unnest(downloads, recursive := true) FROM {samples}
+                    WHERE sample_id NOT IN (SELECT unnest(?::VARCHAR[]))
                 ) WHERE uri IS NOT NULL GROUP BY uri
-            """)
+            """
+            used = con.execute(sql, [sorted(removal.samples)])
             for uri, images in iter(used.fetchone, None):
                 if sizes.pop(uri, 0) > sum(length for _, length in images):
-                    _keep_ranges(storage, uri.removeprefix(WORKSPACE), images)
-    for uri in sizes:
-        storage.remove(uri.removeprefix(WORKSPACE))
+                    old = storage.read(path := uri.removeprefix(WORKSPACE))
+                    if (new := _keep_ranges(old, images)) != old:
+                        yield path, new
+    yield from ((uri.removeprefix(WORKSPACE), None) for uri in sizes)
 
 
-def _keep_ranges(storage: Storage, path: str, ranges: list[list[int]]) -> None:
-    """Overwrite a file with zeros, except for these ranges (offset, length)."""
-    old = storage.read(path)
+def purge_downloads(storage: Storage, removal: Removal) -> None:
+    """Erase the images of `affected_downloads`."""
+    for path, content in affected_downloads(storage, removal):
+        if content is None:
+            storage.remove(path)
+        else:
+            storage.write(path, content)
+
+
+def _keep_ranges(old: bytes, ranges: list[list[int]]) -> bytes:
+    """Return zeros, except for these ranges (offset, length)."""
     new = bytearray(len(old))
     for start, length in ranges:
         new[start : start + length] = old[start : start + length]
-    if new != old:
-        storage.write(path, bytes(new))
+    return bytes(new)
 
 
 def _removed_rows(storage: Storage, path: str, removal: Removal) -> pa.ChunkedArray:

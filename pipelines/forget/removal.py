@@ -15,6 +15,7 @@ from nextscale.infra.sql.queries import literal, quote, scan_files
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten
 from nextscale.infra.tables.forgotten import PENDING
+from nextscale.infra.tables.own_files import is_own_file
 from nextscale.infra.tables.records import load_versions
 
 METADATA = "Other fields of a sample are in `metadata`: use metadata->>'user' = 'anna'"
@@ -85,9 +86,14 @@ def select_samples(
         return replace(removal, documents=documents, conditions=conditions, orphans=orphans)
 
 
+def own_files(storage: Storage, folder: str) -> list[str]:
+    """Return the files below a folder, without those of the user."""
+    return [path for path, _, _ in storage.find(folder) if is_own_file(path)]
+
+
 def parquet_files(storage: Storage, folder: str, column: str) -> list[str]:
     """Return the files with a column in a folder, of all versions and unfinished runs."""
-    files = (path for path, _, _ in storage.find(folder) if path.endswith(".parquet"))
+    files = (path for path in own_files(storage, folder) if path.endswith(".parquet"))
     return [path for path in files if column in storage.read_rows(path, []).column_names]
 
 
@@ -199,7 +205,7 @@ def _describe(con: duckdb.DuckDBPyConnection, storage: Storage, views: set[str])
     # Files of other kinds of sources contain several samples, and may get more.
     folders = [r.table for r in catalog.records(storage) if r.metadata.get("kind") == "folder"]
     sources = ", ".join(literal(table.split("/")[1]) for table in folders)
-    own_files = f"FROM ({gone}) WHERE source IN ({sources or 'NULL'})"
+    single_files = f"FROM ({gone}) WHERE source IN ({sources or 'NULL'})"
     samples = column("FROM removed")
     if "videos" in views:  # whose clips are all removed
         samples |= column(f"SELECT sample_id FROM videos SEMI JOIN ({gone}) USING (source, uri)")
@@ -215,7 +221,7 @@ def _describe(con: duckdb.DuckDBPyConnection, storage: Storage, views: set[str])
     return Removal(
         samples=samples,
         documents=documents,
-        files=column(f"SELECT source || '/' || uri {own_files}"),
-        keys=column(only_removed("key", "samples")) | column(f"SELECT uri {own_files}"),
+        files=column(f"SELECT source || '/' || uri {single_files}"),
+        keys=column(only_removed("key", "samples")) | column(f"SELECT uri {single_files}"),
         hashes=hashes,
     )

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 POLICY = "default-src 'none'; img-src data:; style-src 'unsafe-inline'"
 """The Content-Security-Policy for the ``<meta>`` element of every template."""
 
+_GENERATOR = b'<meta name="generator" content="nextscale">'  # at the start of page.html
 _JOINERS = "\u200c\u200d"  # not printable, but part of words and emoji
 
 
@@ -91,11 +92,23 @@ def check_page(path: str) -> None:
 
 
 def write_page(path: str, page: str) -> str:
-    """Write a page atomically to a local path or an ``s3://`` URI, and return the path."""
+    """Write a page atomically to a local path or an ``s3://`` URI, and return the path.
+
+    Raises ConfigError instead of replacing a file that is not one of our pages.
+    """
     folder, name = os.path.split(path)
+    storage = Storage(folder or ".")
+    if storage.is_file(name) and not is_own_page(storage, name):
+        raise ConfigError(f"{path} exists, and is not a page of nextscale: move or remove it")
     # File names that are not UTF-8 contain lone surrogates, which cannot be encoded.
-    Storage(folder or ".").write(name, page.encode("utf-8", "replace"))
+    storage.write(name, page.encode("utf-8", "replace"))
     return path
+
+
+def is_own_page(storage: Storage, name: str) -> bool:
+    """Return whether a file was rendered from our templates."""
+    [start] = storage.read_ranges([storage.path(name)], [0], [256])
+    return isinstance(start, bytes) and _GENERATOR in start
 
 
 def clean(value: object, limit: int = 200) -> str:

@@ -56,6 +56,14 @@ def select_files(source: Source) -> Selection:
     return Selection(_training_files(source, sorted(selected)), beside)
 
 
+def is_in_source(source: Source) -> Callable[[str], bool]:
+    """Return a test whether the paths of a source select a file of the workspace (a full path)."""
+    is_selected, root = _matcher(*source.places), f"{source.storage.root.rstrip('/')}/"
+    if Storage(source.workspace or "/").root.startswith(root):  # `_find_files` skips the workspace
+        return lambda path: False
+    return lambda path: path.startswith(root) and is_selected(path.removeprefix(root))
+
+
 def _matcher(*places: Place) -> Callable[[str], bool]:
     patterns = (place.name for place in places if place.is_pattern)
     return matcher(patterns, (place.name for place in places if not place.is_pattern))

@@ -2,10 +2,12 @@
 
 import argparse
 import re
+from contextlib import suppress
 from dataclasses import fields
 from pathlib import Path
 from typing import Any, get_args
 
+import numpy as np
 from PIL import Image as Png
 from PIL.PngImagePlugin import PngInfo
 
@@ -109,6 +111,7 @@ def run_command(args: argparse.Namespace) -> None:
                 continue
             suffix = f"-{number}" if settings.mode == "interleaved" else ""
             path = Path(args.output) / f"{_file_name(text)}-{level}-{seed}{suffix}.png"
+            path = _free_path(path, part)
             write_png(path, part, metadata)
             print(path, flush=True)
 
@@ -139,6 +142,18 @@ def write_png(path: Path, pixels: Pixels, metadata: dict[str, Any]) -> None:
     for key, value in metadata.items():
         chunks.add_itxt(key, str(value))
     Png.fromarray(pixels).save(path, pnginfo=chunks)
+
+
+def _free_path(path: Path, pixels: Pixels) -> Path:
+    """Return ``path``, or ``NAME.2.png`` and so on if it contains another image."""
+    stem, number = path.stem, 1
+    while path.exists():
+        with suppress(OSError), Png.open(path) as existing:
+            if np.array_equal(np.asarray(existing), pixels):
+                break
+        number += 1
+        path = path.with_name(f"{stem}.{number}.png")
+    return path
 
 
 def _file_name(prompt: str) -> str:

@@ -16,10 +16,12 @@ from nextscale.infra.config import check_range
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import DecodeError, Pixels, encode_jpeg
 from nextscale.infra.image.pixels import decode as decode_file
+from nextscale.infra.schema import digest
 from nextscale.infra.sequence.schedules import Schedule
 from nextscale.infra.sequence.segments import Image, Segment, Text
 from nextscale.infra.training.distributed import check_device
 from nextscale.operators.image.level_image import LevelImage
+from nextscale.operators.models.model_files import hash_folder
 from nextscale.tokenize_offline import chats, text
 from nextscale.tokenize_offline.codes import decode, extract, read_stored
 from nextscale.tokenize_offline.correction import Correction
@@ -96,6 +98,11 @@ class TrainedModel:
         self.tokenizer, self.schedules = described.load(chosen), described.schedules
         self.text = text.load(vocabulary)
         self._diffusion = load_decoder(decoder, own_weights(described), chosen) if decoder else None
+        self._folders = [Path(path).absolute() for path in (folder, decoder) if path]
+
+    def hash_weights(self) -> str:
+        """Return a digest of the files of the model and of its diffusion decoder."""
+        return digest(*(hash_folder(folder, "**/*.safetensors") for folder in self._folders))
 
     def generate(
         self, prompts: Sequence[Part | Sequence[Part]], **settings: Any

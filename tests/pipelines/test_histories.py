@@ -300,7 +300,7 @@ def test_killed_at_any_change(run, tmp_path, changes, monkeypatch):
         # The decisions contain the id of the last sample that `top` keeps.
         [[_, last]] = load_record(storage, "decisions/texts").metadata["cuts"]["quantiles"]["best"]
         arguments = (select_samples(storage, None, [last], False),)
-        storage.write("tokens/killed.parquet.tmp-0", b"rows of the sample")
+        storage.write(f"tokens/x/killed.parquet.tmp-{0:032x}", b"rows of the sample")
     changes.left, changes.action = 0, copy
     run(make_recipe(workspace), *arguments)
     changes.left = None

@@ -67,6 +67,9 @@ def test_a_large_model_is_split_into_several_files(config, tmp_path, monkeypatch
     (tmp_path / "many/model-00099-of-00099.safetensors").write_bytes(
         b"of an export that was killed"
     )
+    with pytest.raises(ConfigError, match="already contains model"):  # it may be the user's
+        export(checkpoint, tmp_path / "many")
+    (tmp_path / "many/.config.json.writing").touch()
     export(checkpoint, tmp_path / "many")
     index = json.loads((tmp_path / "many/model.safetensors.index.json").read_text())
     files = {path.name for path in (tmp_path / "many").glob("*.safetensors")}

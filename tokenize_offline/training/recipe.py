@@ -173,10 +173,13 @@ class TrainTokenizer:
         return stage != "branches" and bool(interval) and step % interval == 0
 
     def check(self) -> None:
-        """Raise ConfigError if the device does not exist or the output is not writable."""
+        """Raise ConfigError if the device does not exist or the output cannot be written."""
         check_device(self.device)
         if Path(self.output).is_dir():
             raise ConfigError(f"output {self.output} is a folder: use a file name")
+        for path in (Path(self.output), Path(self.output).with_suffix(".json")):
+            if path.exists() and not self.folder.exists():
+                raise ConfigError(f"output would replace {path} of another run: use another name")
         parent = next(path for path in self.folder.absolute().parents if path.exists())
         if not (parent.is_dir() and os.access(parent, os.W_OK | os.X_OK)):
             raise ConfigError(f"output: {parent} is not writable: choose another folder")

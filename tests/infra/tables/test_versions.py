@@ -38,54 +38,81 @@ def names(storage: Storage) -> set[str]:
 
 def test_versions_are_kept_for_some_days(tmp_path: Path) -> None:
     storage = Storage(str(tmp_path))
-    write(storage, "a.parquet", "a.rows", "b.parquet", "b.rows", "_files/1.parquet")
-    write(storage, "_without_media/a.parquet", "_without_media/b.parquet")
+    write(
+        storage,
+        "a-0123456789ab.parquet",
+        "a-0123456789ab.rows",
+        "b-0123456789ab.parquet",
+        "b-0123456789ab.rows",
+        "_files/1.parquet",
+    )
+    write(storage, "_without_media/a-0123456789ab.parquet", "_without_media/b-0123456789ab.parquet")
     write(storage, "_settings/1.json.tmp-1")
-    records.save_record(storage, record("a.parquet", files=["samples/s/_files/1.parquet"]))
-    write(storage, "c.parquet", "_units/x/0.parquet", "_files/2.parquet")
-    records.save_record(storage, record("b.parquet", files=["samples/s/_files/2.parquet"]))
+    records.save_record(
+        storage, record("a-0123456789ab.parquet", files=["samples/s/_files/1.parquet"])
+    )
+    write(storage, "c-0123456789ab.parquet", "_units/x/0.parquet", "_files/2.parquet")
+    records.save_record(
+        storage, record("b-0123456789ab.parquet", files=["samples/s/_files/2.parquet"])
+    )
     now_s = time.time()
     everything = names(storage)
     assert not list(unused_files(storage, "samples/s", 7, now_s + 6 * DAY_S))
     # The first version was replaced more than 7 days ago, and a run was killed before that.
     assert remove_unused(storage, "samples/s", 7, now_s + 8 * DAY_S) > 5 * 5  # with a record
-    gone = {"a.parquet", "a.rows", "_files/1.parquet", "c.parquet", "_units/x/0.parquet"}
-    gone |= {"_without_media/a.parquet", "_settings/1.json.tmp-1"}
+    gone = {
+        "a-0123456789ab.parquet",
+        "a-0123456789ab.rows",
+        "_files/1.parquet",
+        "c-0123456789ab.parquet",
+        "_units/x/0.parquet",
+    }
+    gone |= {"_without_media/a-0123456789ab.parquet", "_settings/1.json.tmp-1"}
     assert names(storage) == everything - gone
     assert not storage.names("samples/s/_versions")
 
 
 def test_new_files_of_a_run_in_progress_stay(tmp_path: Path) -> None:
     storage = Storage(str(tmp_path))
-    write(storage, "a.parquet", "old.parquet", "new.parquet")
-    records.save_record(storage, record("a.parquet"))
+    write(storage, "a-0123456789ab.parquet", "old-0123456789ab.parquet", "new-0123456789ab.parquet")
+    records.save_record(storage, record("a-0123456789ab.parquet"))
     past_s = time.time() - 9 * DAY_S
-    for name in ("a.parquet", "old.parquet"):
+    for name in ("a-0123456789ab.parquet", "old-0123456789ab.parquet"):
         os.utime(tmp_path / "samples/s" / name, (past_s, past_s))
     assert [file.path for file in unused_files(storage, "samples/s", 7, time.time())] == [
-        "samples/s/old.parquet"
+        "samples/s/old-0123456789ab.parquet"
     ]
 
 
 def test_answers_stay_as_long_as_their_part(tmp_path: Path) -> None:
     storage = Storage(str(tmp_path))
     for origin in ("s/00000", "s/00001", "old/00000"):
-        storage.write(f"responses/scores/s/judge/{origin}/all-1.parquet", b"12345")
-    parts = tuple(Part("a.parquet", 1, origin=f"s/0000{number}") for number in range(2))
+        storage.write(
+            f"responses/scores/s/judge/{origin}/all-0123456789abcdef0123456789abcdef.parquet",
+            b"12345",
+        )
+    parts = tuple(
+        Part("a-0123456789ab.parquet", 1, origin=f"s/0000{number}") for number in range(2)
+    )
     records.save_record(storage, TableRecord("scores/s/judge", "", "", "sample_id", parts))
     tables, now_s = ["scores/s/judge"], time.time()
     assert not list(unused_answers(storage, tables, 7, now_s + 6 * DAY_S))
     later_s = now_s + 8 * DAY_S
-    unused = "responses/scores/s/judge/old/00000/all-1.parquet"
+    unused = "responses/scores/s/judge/old/00000/all-0123456789abcdef0123456789abcdef.parquet"
     assert [file.path for file in unused_answers(storage, tables, 7, later_s)] == [unused]
 
 
 def test_a_folder_of_packs_is_used_as_a_whole(tmp_path: Path) -> None:
     storage = Storage(str(tmp_path))
-    write(storage, "v-1/index.parquet", "v-1/shard-000000.tar", "v-2/shard-000000.tar")
-    records.save_record(storage, record("v-1/index.parquet"))
+    write(
+        storage,
+        "v-111111111111/index.parquet",
+        "v-111111111111/shard-000000.tar",
+        "v-222222222222/shard-000000.tar",
+    )
+    records.save_record(storage, record("v-111111111111/index.parquet"))
     unused = unused_files(storage, "samples/s", 0, time.time() + 1)
-    assert [file.path for file in unused] == ["samples/s/v-2/shard-000000.tar"]
+    assert [file.path for file in unused] == ["samples/s/v-222222222222/shard-000000.tar"]
 
 
 def test_the_command_reports_sizes_first(
@@ -93,17 +120,17 @@ def test_the_command_reports_sizes_first(
 ) -> None:
     for root in (str(tmp_path), s3):
         storage = Storage(root)
-        write(storage, "a.parquet", "b.parquet")
-        records.save_record(storage, record("a.parquet"))
+        write(storage, "a-0123456789ab.parquet", "b-0123456789ab.parquet")
+        records.save_record(storage, record("a-0123456789ab.parquet"))
         time.sleep(1.1)  # S3 stores whole seconds
         command = ["gc", "--workspace", root, "--days", "0"]
         assert main([*command, "--dry-run"]) == 0
         assert "can be removed" in capsys.readouterr().out
-        assert storage.exists("samples/s/b.parquet")
+        assert storage.exists("samples/s/b-0123456789ab.parquet")
         assert main(command) == 0
         output = capsys.readouterr().out
         assert output.split()[:3] == ["samples/s", "1", "files"]
-        assert names(storage) == {"_table.json", "a.parquet"}
+        assert names(storage) == {"_table.json", "a-0123456789ab.parquet"}
     assert main(["gc", "-w", str(tmp_path / "nothing")]) == 2
 
 
@@ -113,9 +140,9 @@ def test_gc_keeps_versions_as_long_as_any_dataset(tmp_path: Path, capsys) -> Non
         f"{{dataset: a, workspace: {storage.root}, keep_versions_days: 90, "
         "sources: [{name: s, kind: folder, path: photos}]}"
     )
-    write(storage, "old.parquet")
+    write(storage, "old-0123456789ab.parquet")
     past_s = time.time() - 30 * DAY_S
-    os.utime(storage.path("samples/s/old.parquet"), (past_s, past_s))
+    os.utime(storage.path("samples/s/old-0123456789ab.parquet"), (past_s, past_s))
     assert main(["gc", "-w", str(recipe)]) == 0
     save_keep_days(storage, "a", 90)  # as its run does
     save_keep_days(storage, "b", 0)
@@ -126,6 +153,6 @@ def test_gc_keeps_versions_as_long_as_any_dataset(tmp_path: Path, capsys) -> Non
         remove_expired(storage, ["samples/s"])
         assert main(["gc", "-w", storage.root, "--days", "0"]) == 2
     assert "is being updated by" in capsys.readouterr().err
-    assert names(storage) == {"old.parquet"}
+    assert names(storage) == {"old-0123456789ab.parquet"}
     remove_expired(storage, ["samples/s"])
     assert not names(storage)

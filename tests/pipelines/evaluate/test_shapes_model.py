@@ -7,10 +7,12 @@ distinguish left from right.
 import json
 import random
 import shutil
+from pathlib import Path
 
 import numpy as np
 import pytest
 from PIL import Image
+from safetensors.torch import load_file, save_file
 
 import nextscale
 from nextscale.infra.schema import EVALUATIONS, HELD_OUT
@@ -103,6 +105,11 @@ def test_the_command_samples_a_file_of_prompts_and_captions(folder, tmp_path, ca
             assert image.text["prompt"] == prompt
     assert main(["sample", str(folder), "--image", paths[0]]) == 0
     assert capsys.readouterr().out.startswith("a white ")
+    first = Path(paths[0]).read_bytes()
+    for more in ([], ["--temperature", "5"]):  # only a different image gets another name
+        assert main(["sample", str(folder), *options, "--output", str(tmp_path), *more]) == 0
+        assert (capsys.readouterr().out.split()[0] == paths[0]) == (not more)
+    assert Path(paths[0]).read_bytes() == first
 
 
 def test_held_out_samples_and_their_copies_are_not_in_the_training_packs(recipe, overrides, capsys):
@@ -154,6 +161,25 @@ def test_evaluate_writes_measures_with_intervals(recipe, overrides, folder):
     assert recipe.storage.read("evaluation-tiny.html").count(b"<img") >= 2 * 20
 
 
+def test_evaluate_asks_before_it_replaces_other_results(
+    recipe, overrides, folder, tmp_path, capsys
+):
+    def evaluate(model, *options):
+        sizes = [f"evaluate.num_{name}=4" for name in ("images", "documents", "training_images")]
+        return main(["evaluate", str(model), "demo_model", *overrides, *sizes, *options])
+
+    first, second = (shutil.copytree(folder, tmp_path / name / "model") for name in "ab")
+    weights = load_file(second / "model.safetensors")
+    save_file({name: 0.9 * w for name, w in weights.items()}, second / "model.safetensors")
+    assert [evaluate(first), evaluate(first)] == [0, 0]
+    page = recipe.storage.read("evaluation-model.html")
+    assert [evaluate(second), evaluate(first, "--seed", "1")] == [2, 2]
+    assert "Add --yes to do so, or choose another --name" in capsys.readouterr().err
+    assert recipe.storage.read("evaluation-model.html") == page
+    assert evaluate(second, "--yes") == 0
+    assert recipe.storage.read("evaluation-model.html") != page
+
+
 @pytest.mark.parametrize(
     ("benchmark", "file", "content", "expected", "side"),
     [
@@ -168,5 +194,6 @@ def test_benchmarks_get_their_layouts(folder, tmp_path, benchmark, file, content
     assert main([*command, "--prompts", str(tmp_path / "missing")]) == 2
     prompts = tmp_path / file if benchmark == "geneval" else tmp_path
     assert main([*command, "--prompts", str(prompts)]) == 0
+    assert main([*command, "--prompts", str(prompts), "--seed", "9"]) == 2
     with Image.open(tmp_path / "out" / expected) as image:
         assert image.size == (side, side)

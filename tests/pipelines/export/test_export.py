@@ -175,7 +175,7 @@ def test_mistakes(curate, capsys, arguments, message):
     assert not Path("workspace/exports").exists()
 
 
-def test_other_files_stay_and_rows_describe_their_file(curate):
+def test_other_files_stay_and_rows_describe_their_file(curate, capsys):
     upright = Image.new("RGB", (300, 200), "red")
     exif = Image.Exif()
     exif[0x0112] = 6  # turned by 90 degrees
@@ -184,10 +184,15 @@ def test_other_files_stay_and_rows_describe_their_file(curate):
     curate(range(4))
     folder = export("infinity")
     others = [folder / "LICENSE", folder.with_name("model") / "config.json"]
+    others += [next(folder.glob("data/*/*.jpg")).with_suffix(".npz"), folder / "notes.tmp-1"]
     for path in others:
         path.parent.mkdir(exist_ok=True)
         path.write_text("mine")
-    export("infinity", "--seed", "1")
+    files = sorted(folder.rglob("*"))
+    assert main(["export-dataset", "photos.yaml", "--format", "infinity", "--seed", "1"]) == 2
+    assert "--seed 0 instead of 1. Add --yes" in capsys.readouterr().err
+    assert sorted(folder.rglob("*")) == files
+    export("infinity", "--seed", "1", "--yes")
     lines = [line for file in folder.glob("*.jsonl") for line in file.read_text().splitlines()]
     rows = [json.loads(line) for line in lines]
     assert "Red." in {row["long_caption"] for row in rows}

@@ -11,6 +11,7 @@ import pytest
 from PIL import Image
 
 from nextscale.infra.config import build
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten, leases
@@ -23,6 +24,8 @@ from nextscale.pipelines.forget import forget as command
 from nextscale.pipelines.forget.proof import find_remains
 from nextscale.pipelines.forget.removal import Removal, load_pending, select_samples
 from nextscale.pipelines.pack.mixture import mixture_table
+from nextscale.pipelines.pages.html import render, write_page
+from nextscale.pipelines.pages.templates import TEMPLATES
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.recipes.mixture import Mixture
 from nextscale.pipelines.run import curate, pack_table
@@ -106,7 +109,7 @@ def test_forget(recipe_file, update, images, capsys):
     packed = documents_in(packs)
     reader = iter(PackStream(packs, prefetch=0))
     read = [next(reader)]
-    storage.write("report.html", b"a page with thumbnails")
+    write_page(storage.path("report.html"), render(TEMPLATES, "page.html"))
     components = [{"name": "photos", "tokens": "photos-256", "share": 1}]
     packing = {"tokens_per_pack": 2048}
     mixture = {"name": "mix", "workspace": storage.root, "components": components}
@@ -145,6 +148,66 @@ def test_forget(recipe_file, update, images, capsys):
     assert update() == 5  # samples, scores, captions, documents and tokens of the new image
     assert rows(storage, f"SELECT count(*) FROM samples WHERE {ANNA}") == [(0,)]
     assert load_record(storage, "duplicates/photos/perceptual").metadata["searched"] == 1
+
+
+def files_in(folder):
+    return {str(p.relative_to(folder)): p.read_bytes() for p in folder.rglob("*") if p.is_file()}
+
+
+def test_a_project_as_the_workspace(recipe_file, update, images, tmp_path, capsys):
+    """The user's files stay, also in folders that have the names of ours."""
+    path = Path(recipe_file)
+    path.write_text(path.read_text().replace(f"{tmp_path}/workspace", str(tmp_path)))
+    key = f"anna/{min((images / 'anna').glob('*.[jp][pn]g')).name}"
+    (images / "list.csv").write_text(f"{key}\n")  # the source may name its samples
+    (tmp_path / "ids.txt").write_text(f"{key}\n")
+    storage = Storage(str(tmp_path))
+    for name in (
+        *("my_notes.html", "draft.tmp-1.txt", "media/intro.mp4", "indexes/photos/books.txt"),
+        *("videos/cats/1.mp4", "samples/a/notes.txt", "documents/tax/2025.parquet"),
+        *("responses/survey.csv", f"other/tokens/x/1.parquet.tmp-{0:032x}"),
+    ):
+        storage.write(name, b"of the user")
+    of_user = files_in(tmp_path)
+    update()
+    write_page(storage.path("report.html"), render(TEMPLATES, "page.html"))
+    derived = [f"tokens/photos-256/1.parquet.tmp-{0:032x}", "indexes/photos/_index.json"]
+    for name in derived:
+        storage.write(name, b"{}")
+    before, command = files_in(tmp_path), ["forget", recipe_file, "--ids", storage.path("ids.txt")]
+
+    assert main([*command, "--dry-run"]) == 0
+    listed = [line.split()[0] for line in capsys.readouterr().out.splitlines()[1:]]
+    assert files_in(tmp_path) == before
+    assert main(command) == 0
+    deleted = before.keys() - files_in(tmp_path).keys()
+    assert deleted >= {"report.html", *derived}
+    assert [name for name in deleted if not name.startswith(tuple(listed))] == []
+    assert main(["gc", "-w", recipe_file, "--days", "0"]) == 0
+    assert files_in(tmp_path).items() >= of_user.items()
+    with pytest.raises(ConfigError, match="not a page of nextscale"):
+        write_page(storage.path("my_notes.html"), render(TEMPLATES, "page.html"))
+
+
+@pytest.mark.parametrize("other", ["cats/2.jpg", "my 2.jpg", "2.jpg"])
+def test_the_key_of_another_sample_is_not_a_remainder(photos, tmp_path, run_alone, other):
+    for name, photo in (("a/2.jpg", "china.jpg"), (f"b/{other}", "rocket.jpg")):
+        Storage(str(tmp_path)).write(name, (photos / photo).read_bytes())
+    path = tmp_path / "photos.yaml"
+    path.write_text(f"""
+dataset: photos
+workspace: {tmp_path}/workspace
+sources:
+  - {{name: a, kind: folder, path: {tmp_path}/a}}
+  - {{name: b, kind: folder, path: {tmp_path}/b}}
+""")
+    recipe = load_recipe(path)
+    curate(recipe, run_alone)
+    removal = select_samples(recipe.storage, "source = 'a'", [], False)
+    recipe.storage.write("rows.json", json.dumps({"key": other}).encode())
+    assert main(["forget", str(path), "--where", "source = 'a'"]) == 0
+    recipe.storage.write("rows.json", json.dumps([other, f"{tmp_path}/a/2.jpg"]).encode())
+    assert list(find_remains(recipe.storage, removal)) == ["rows.json"] * (other != "2.jpg")
 
 
 def test_copies_leases_and_cut_offs(recipe_file, update, capsys):
