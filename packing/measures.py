@@ -34,6 +34,11 @@ class Measures:
     def __len__(self) -> int:
         return len(self.num_tokens)
 
+    @cached_property
+    def is_input(self) -> NDArray[np.bool_]:
+        """[segments]: whether the model only reads a segment, such as an instruction."""
+        return (self.num_tokens > 0) & (self.num_loss == 0)
+
     def without_text(self, is_removed: NDArray[np.bool_]) -> "Measures":
         """Return the measures if the selected texts are empty, except those that are predicted."""
         is_kept = self.is_image | (self.num_loss > 0) | ~is_removed

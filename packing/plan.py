@@ -30,7 +30,7 @@ _COLUMNS = [
     column("num_loss", pa.int64(), "positions", "positions with a target"),
     column("num_pairs", pa.int64(), "count", "attended query-key pairs"),
     column("cost", pa.float64(), "the cost model's", "cost of the packed segments"),
-    column("reason", pa.string(), "", "over_token_cap or over_budget; null if packed"),
+    column("reason", pa.string(), "", "over_token_cap, over_budget, cannot_be_cut; null if packed"),
 ]
 
 MANIFEST = pa.schema(_COLUMNS)

@@ -2,8 +2,10 @@
 
 A slice is a contiguous range of segments. Most documents are one slice with all their segments. A
 text-to-image document that loses its prompt (for classifier-free guidance) is the slice from its
-first image on. An edit that loses its instructions keeps all segments, but these texts are empty. A
-document that does not fit into a pack may be cut after images.
+first image on. An edit that loses its instructions keeps all segments, but these texts are empty.
+
+A video or web page that does not fit into a pack may be cut after images. Other documents are never
+cut, because their targets would lose their inputs.
 """
 
 from collections.abc import Sequence
@@ -23,6 +25,9 @@ from nextscale.packing.strategies import REASONS, Int64, rejection_codes
 
 EDITS = ("edit", "subject")
 """Tasks whose instructions follow the images to which they refer."""
+
+CANNOT_BE_CUT = "cannot_be_cut"
+"""Reason for a document with images that does not fit into a pack, and needs all its segments."""
 
 COUNTS = Counts._fields
 COLUMNS = ["doc_id", "task", *COUNTS, *SEGMENT_COLUMNS]
@@ -45,7 +50,7 @@ class Slicing:
     """Which documents are packed in part."""
 
     drop_captions: float = 0.1  # share of copies that lose their prompt or their instructions
-    split_at_images: bool = False  # cut documents that do not fit into a pack, or reject them
+    split_at_images: bool = False  # cut videos and web pages that do not fit into a pack
     seed: int = 0  # for drop_captions
 
     def __post_init__(self) -> None:
@@ -67,7 +72,7 @@ def slice_documents(
 
     ``tokens`` needs the columns that Parquet returns for `COLUMNS`. ``copies`` is the number of
     copies of each row; it must be 0 for failed rows. Copies are numbered from ``first_copy``. A
-    slice above ``token_cap`` or ``budget`` has a ``reason``.
+    document above ``token_cap`` or ``budget`` that is not cut is one slice with a ``reason``.
 
     Only rows that lose a prompt or do not fit into a pack have their segments inspected. Raises
     ValueError for a row without segments, and if inspected segments do not match the row's counts.
@@ -86,8 +91,10 @@ def slice_documents(
     first = np.zeros(len(row), np.int64)
     stop = pc.fill_null(pc.list_value_length(segments), 0).to_numpy().astype(np.int64)[row]
 
-    loses_caption = _sample_caption_drops(tokens, row, copy, slicing)
-    is_inspected = loses_caption | (_rejections(counts, token_cap, budget, coefficients) > 0)
+    rejections = _rejections(counts, token_cap, budget, coefficients)
+    # A document that only fits without its prompt would never be trained with it.
+    loses_caption = _sample_caption_drops(tokens, row, copy, slicing) & (rejections == 0)
+    is_inspected = loses_caption | (rejections > 0)
     loses_text = loses_caption & _is_task(tokens, EDITS)[row]
     # Copies with and without instructions have different measures.
     inspected, place = np.unique((2 * row + loses_text)[is_inspected], return_inverse=True)
@@ -106,12 +113,17 @@ def slice_documents(
     first[shortened] = image - offset[shortened]
     counts[shortened] = measures.count(image, (offset + stop)[shortened])
 
-    rejections = _rejections(counts, token_cap, budget, coefficients)
     num_pieces = np.ones(len(row), np.int64)
     bounds_by_range: dict[tuple[int, int], Int64 | None] = {}  # copies share their cuts
     cuts: dict[int, Int64] = {}
+    is_interleaved = _is_task(tokens, ("interleaved",))[row]
     for i in np.flatnonzero(rejections).tolist() if slicing.split_at_images else ():
-        key = int(offset[i] + first[i]), int(offset[i] + stop[i])
+        key = int(offset[i]), int(offset[i] + stop[i])
+        if not measures.is_image[slice(*key)].any():
+            continue
+        if not is_interleaved[i] or measures.is_input[slice(*key)].any():
+            rejections[i] = len(REASONS)
+            continue
         if key not in bounds_by_range:
             bounds_by_range[key] = _cut(measures, *key, token_cap, budget, coefficients)
         if (bounds := bounds_by_range[key]) is not None:
@@ -126,7 +138,7 @@ def slice_documents(
         counts[pieces] = measures.count(bounds[:-1], bounds[1:])
         first[pieces], stop[pieces] = bounds[:-1] - offset[i], bounds[1:] - offset[i]
     columns = (row[source], copy[source], piece, first, stop - first, loses_text[source], *counts.T)
-    reasons = pa.array([None, *REASONS[1:]], pa.string()).take(pa.array(rejections[source]))
+    reasons = pa.array([None, *REASONS[1:], CANNOT_BE_CUT]).take(pa.array(rejections[source]))
     return pa.table([*map(pa.array, columns), reasons], names=SLICES.names).cast(SLICES)
 
 
@@ -172,29 +184,26 @@ def _cut(
 ) -> Int64 | None:
     """Return the bounds of the slices of [start, stop), or None if they cannot fit into packs.
 
-    Cuts are after images, so that text stays with the image that follows it. The result has the
-    fewest slices, then the fewest slices without loss, then the longest first slice, and so on.
-
-    ``best[i]`` is the lowest score of the slices after bound i. The score is the number of slices
-    times 2^32, plus the number of slices without loss.
+    Cuts are after images, so that text stays with the image that follows it. Every slice has loss.
+    The result has the fewest slices, then the longest first slice, and so on.
     """
     after_images = np.flatnonzero(measures.is_image[start:stop]) + start + 1
     bounds = np.unique(np.concatenate([[start], after_images, [stop]]))
     num_bounds = len(bounds)
     tokens = measures.tokens_before[bounds]
-    best = np.zeros(num_bounds, np.int64)
+    num_slices = np.append(np.full(num_bounds - 1, np.inf), 0)  # fewest after each bound
     following = np.zeros(num_bounds, np.int64)
     for i in range(num_bounds - 2, -1, -1):
         end = int(np.searchsorted(tokens, tokens[i] + token_cap, side="right"))
         ends = np.arange(i + 1, end)
         counts = measures.count(np.full(len(ends), bounds[i]), bounds[ends])
         fits = _rejections(counts, token_cap, budget, coefficients) == 0
-        if not fits.any():
-            return None  # even the shortest slice is too large
-        ends, counts = ends[fits], counts[fits]
-        score = best[ends] + (1 << 32) + (counts[:, 1] == 0)
-        best[i] = score.min()
-        following[i] = ends[score == best[i]][-1]
+        ends = ends[fits & (counts[:, 1] > 0)][::-1]  # the longest slice first
+        if len(ends):
+            following[i] = ends[np.argmin(num_slices[ends])]
+            num_slices[i] = num_slices[following[i]] + 1
+    if np.isinf(num_slices[0]):
+        return None
     path = [0]
     while path[-1] < num_bounds - 1:
         path.append(int(following[path[-1]]))

@@ -64,6 +64,12 @@ class PackTable(PackPhase):
         record = records.finish(storage, record, self.spec, self.inputs, started)
         storage.remove(f"{new.folder}/_plan")
         _write_card(storage, record)
+        if rejected := plan.get("rejected"):
+            counts = ", ".join(f"{count:,} {reason}" for reason, count in sorted(rejected.items()))
+            logger.warning(
+                f"  note: {self.table} lacks documents that do not fit into a pack ({counts}): "
+                "raise packing.tokens_per_pack to include them"
+            )
         if new.earlier is not None:
             added, total = plan["num_packs"], new.earlier.num_rows
             logger.info(f"  {self.table:<28} {added:,} packs added to {total:,}")

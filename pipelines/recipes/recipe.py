@@ -113,7 +113,7 @@ class PackOptions:
     cost_model: str = "qwen2.5-7b"  # a preset, `trained` (the `train` section) or a calibration
     checkpointing: bool = True  # whether training computes activations twice
     drop_captions: float = 0.1  # share of generated and edited images without their prompt
-    split_at_images: bool = False  # cut documents that exceed a pack instead of rejecting them
+    split_at_images: bool = False  # cut videos and web pages that exceed a pack
 
     def __post_init__(self) -> None:
         check_cost_model(self.cost_model)

@@ -72,13 +72,6 @@ class ConversationRecipe(WebRecipe):
     media: ClassVar[str] = "conversation"
     document_class: ClassVar[type[WebDocument]] = ConversationDocument
 
-    def __post_init__(self) -> None:
-        super().__post_init__()
-        if self.pack and self.pack.split_at_images:
-            raise ConfigError(
-                "pack.split_at_images would separate answers from their images: set it to false"
-            )
-
     @property
     def noise_rates(self) -> tuple[str, ...]:
         return ("rate", "condition_rate")

@@ -2,6 +2,7 @@
 
 import io
 from collections import Counter
+from dataclasses import replace
 from itertools import combinations
 from typing import NamedTuple
 
@@ -28,6 +29,7 @@ from tests.packing.test_measures import VOCABULARY, as_row, documents, make_imag
 
 COST = Coefficients(per_token=1.0, per_pair=0.25, per_loss=0.5)
 NONE, ALL = Slicing(drop_captions=0.0), Slicing(drop_captions=1.0)
+SPLIT = Slicing(drop_captions=0.0, split_at_images=True)
 
 
 def words(length: int, loss: bool = False) -> Text:
@@ -61,10 +63,10 @@ class Slice(NamedTuple):
 
 
 def slices_alone(
-    document: list[Segment], slicing: Slicing, cap: int, budget: float
+    task: str, document: list[Segment], slicing: Slicing, cap: int, budget: float
 ) -> list[Slice] | None:
-    """The slices of a text-to-image document; None where it fits no pack."""
-    found = slice_documents(light(table([("t2i", document)])), 1, slicing, cap, budget, COST)
+    """The slices of a document; None where it fits no pack."""
+    found = slice_documents(light(table([(task, document)])), 1, slicing, cap, budget, COST)
     if found["reason"].null_count < len(found):
         return None
     return [
@@ -74,11 +76,11 @@ def slices_alone(
 
 
 def cut(document: list[Segment], cap: int, budget: float) -> list[Slice] | None:
-    return slices_alone(document, Slicing(drop_captions=0.0, split_at_images=True), cap, budget)
+    return slices_alone("interleaved", document, SPLIT, cap, budget)
 
 
 def without_caption(document: list[Segment]) -> Slice:
-    [found] = slices_alone(document, ALL, 10**6, np.inf) or []
+    [found] = slices_alone("t2i", document, ALL, 10**6, np.inf) or []
     return found
 
 
@@ -97,58 +99,83 @@ def ways(document: list[Segment]) -> list[list[list[Segment]]]:
     ]
 
 
-def greedy(document: list[Segment], cap: int, budget: float) -> int | None:
-    """The number of pieces if each is as long as it can be."""
-    finest = max(ways(document), key=len)
-    pieces: list[list[Segment]] = []
-    for unit in finest:
-        if pieces and fits(pieces[-1] + unit, cap, budget):
-            pieces[-1] = pieces[-1] + unit
-        elif fits(unit, cap, budget):
-            pieces.append(unit)
-        else:
-            return None
-    return len(pieces)
+def has_loss(segment: Segment) -> bool:
+    return segment.has_loss if isinstance(segment, Image) else segment.loss
 
 
+def predicted(document: list[Segment]) -> list[Segment]:
+    """The document with loss on all segments, as videos and web pages have."""
+    return [
+        replace(s, loss=True, role="target") if isinstance(s, Image) else replace(s, loss=True)
+        for s in document
+    ]
+
+
+pages = documents.map(predicted).filter(lambda d: count(d).num_loss > 0)
 limits = st.tuples(st.integers(5, 120), st.sampled_from([30.0, 200.0, 1e9]))
 
 
 @settings(max_examples=150, deadline=None)
-@given(documents.filter(lambda d: count(d).num_tokens > 0), limits)
+@given(pages, limits)
 def test_a_cut_has_as_few_pieces_as_can_be(
     document: list[Segment], limit: tuple[int, float]
 ) -> None:
-    fitting = [way for way in ways(document) if all(fits(part, *limit) for part in way)]
+    fitting = [
+        way
+        for way in ways(document)
+        if all(fits(part, *limit) and count(part).num_loss for part in way)
+    ]
     found = cut(document, *limit)
     if not fitting:
         assert found is None
-        assert greedy(document, *limit) is None
         return
     assert found is not None
     pieces = [document[s.first_segment :][: s.num_segments] for s in found]
     assert [segment for piece in pieces for segment in piece] == document
     assert [s.counts for s in found] == [count(piece) for piece in pieces]
-    best = min(
-        (len(way), sum(count(part).num_loss == 0 for part in way), [-len(part) for part in way])
-        for way in fitting
-    )
-    lost = sum(s.counts.num_loss == 0 for s in found)
-    assert (len(found), lost, [-s.num_segments for s in found]) == best
-    assert len(found) == greedy(document, *limit)  # cost grows with length
+    best = min((len(way), [-len(part) for part in way]) for way in fitting)
+    assert (len(found), [-s.num_segments for s in found]) == best
 
 
-def test_an_end_of_text_does_not_become_a_piece_where_it_can_be_helped() -> None:
+def test_an_end_of_text_never_becomes_a_piece() -> None:
     image, end = make_image(20, 2, "target", True), words(1, loss=True)
     document: list[Segment] = [image, image, end]
     cap = count([image, image]).num_tokens
     found = cut(document, cap, np.inf)
     assert found is not None
     assert [s.num_segments for s in found] == [1, 2]
-    [first, last] = cut([image, end], count([image]).num_tokens, np.inf) or ()
-    assert last == Slice(1, 1, count([words(1)]))
-    assert last.counts.num_loss == 0
-    assert first.counts == count([image])
+    assert cut([image, end], count([image]).num_tokens, np.inf) is None
+
+
+INPUT, OUTPUT = (make_image(20, 3, role, role == "target") for role in ("condition", "target"))
+WITH_INPUTS: list[tuple[str, list[Segment]]] = [
+    ("edit", [INPUT, INPUT, words(5), OUTPUT, words(1, True)]),
+    ("edit", [words(3), INPUT, words(5), OUTPUT, words(2, True), words(2)]),  # as a dialogue
+    ("edit", [INPUT, words(5), OUTPUT, INPUT, words(5), OUTPUT, words(1, True)]),
+    ("subject", [INPUT, INPUT, words(5), OUTPUT, words(1, True)]),
+    ("conversation", [words(3), INPUT, INPUT, words(5), words(4, True), words(2)]),
+    ("conversation", [words(5), OUTPUT, words(1, True), words(5), OUTPUT, words(1, True)]),
+    ("i2t", [INPUT, words(9, True)]),
+    ("t2i", [words(5, True), OUTPUT, words(2, True)]),
+    ("interleaved", [INPUT, words(5, True), OUTPUT, words(5, True), OUTPUT]),
+    ("interleaved", [words(5), OUTPUT, words(5, True), OUTPUT]),
+]
+
+
+@pytest.mark.parametrize("share", [0.0, 1.0])
+def test_documents_with_inputs_are_whole_or_rejected(share: float) -> None:
+    """One token less than the document needs would suffice for its pieces, or without a prompt."""
+    slicing = replace(SPLIT, drop_captions=share)
+    for task, document in WITH_INPUTS:
+        tokens, size = table([(task, document)]), count(document).num_tokens
+        [row] = slice_documents(light(tokens), 1, slicing, size - 1, np.inf, COST).to_pylist()
+        assert row["reason"] == "cannot_be_cut"
+        [row] = slice_documents(light(tokens), 1, slicing, size, np.inf, COST).to_pylist()
+        assert row["reason"] is None
+        [whole] = documents_from_tokens(tokens)
+        packed = whole.slice(row["first_segment"], row["num_segments"], row["without_text"])
+        images = [as_row(s) for s in packed.segments if isinstance(s, Image)]
+        assert images == [as_row(s) for s in document if isinstance(s, Image)]
 
 
 @settings(max_examples=80, deadline=None)
@@ -169,13 +196,13 @@ def test_a_dropped_caption_is_the_text_before_a_predicted_image(document: list[S
 
 def test_text_at_the_start_of_a_slice_has_no_predictor() -> None:
     image = make_image(20, 2, "target", True)
-    document: list[Segment] = [words(2), image, words(3, loss=True), image]
+    document: list[Segment] = [words(2, loss=True), image, words(3, loss=True), image]
     found = cut(document, count(document[2:]).num_tokens, np.inf)
     assert found is not None
     assert found[1] == Slice(2, 2, count(document[2:]))
     sequence = layout([document[2:]], VOCABULARY)
-    predicted = int((sequence.targets != NO_TARGET).sum())
-    assert found[1].counts.num_loss == predicted == 2 + image.num_codes + 1
+    num_targets = int((sequence.targets != NO_TARGET).sum())
+    assert found[1].counts.num_loss == num_targets == 2 + image.num_codes + 1
     assert sequence.targets[:2].tolist() == [1, 2]  # nothing predicts the id 0
 
 
@@ -184,7 +211,7 @@ tasks = st.sampled_from(["t2i", "interleaved", "edit"])
 
 @settings(max_examples=80, deadline=None)
 @given(
-    st.lists(st.tuples(tasks, documents, st.integers(0, 3)), min_size=1, max_size=5),
+    st.lists(st.tuples(tasks, documents | pages, st.integers(0, 3)), min_size=1, max_size=5),
     st.sampled_from([0.0, 0.5, 1.0]),
     st.booleans(),
     limits,
@@ -208,6 +235,7 @@ def test_a_table_is_sliced_as_its_documents(
             whole = Slice(0, len(document), count(document))
             id_ = f"{i:032x}" + (f"/{copy}" if copy else "")
             loses_caption = task != "interleaved" and uniform(id_, 3) < share
+            loses_caption &= fits(document, *limit)
             loses_text = task == "edit" and loses_caption
             if task == "t2i" and loses_caption:
                 whole = without_caption(document)
@@ -218,7 +246,12 @@ def test_a_table_is_sliced_as_its_documents(
             if not fits(rest, *limit):
                 over_cap = whole.counts.num_tokens > limit[0]
                 reason = "over_token_cap" if over_cap else "over_budget"
-                pieces = cut(rest, *limit) if split else None
+                if split and any(isinstance(s, Image) for s in rest):
+                    inputs = [s for s in rest if not has_loss(s) and count([s]).num_tokens]
+                    if task == "interleaved" and not inputs:
+                        pieces = cut(rest, *limit)
+                    else:
+                        reason = "cannot_be_cut"
             here = (
                 [(whole, reason)]
                 if pieces is None
@@ -234,9 +267,11 @@ def test_a_table_is_sliced_as_its_documents(
 
 
 @settings(max_examples=30, deadline=None)
-@given(st.lists(documents, min_size=1, max_size=4))
+@given(st.lists(documents | pages, min_size=1, max_size=4))
 def test_codes_and_ids_of_a_slice_are_those_of_the_row(rows: list[list[Segment]]) -> None:
-    tokens = table([(("t2i", "edit")[i % 2], document) for i, document in enumerate(rows)])
+    tokens = table(
+        [(("interleaved", "t2i", "edit")[i % 3], document) for i, document in enumerate(rows)]
+    )
     slicing = Slicing(drop_captions=0.5, split_at_images=True)
     found = slice_documents(light(tokens), 2, slicing, 60, np.inf, COST)
     taken = tokens.take(found["row"])
@@ -293,7 +328,7 @@ def test_rows_that_failed_and_empty_tables() -> None:
 
 
 def test_how_a_table_is_cut_into_chunks_does_not_matter() -> None:
-    document: list[Segment] = [words(4), make_image(20, 3, "target", True), words(2, True)] * 3
+    document: list[Segment] = [words(4, True), OUTPUT, words(2, True)] * 3
     tokens = light(table([("t2i", document), ("text", [words(5)]), ("interleaved", document)]))
     chunks = pa.concat_tables([tokens.slice(0, 1), tokens.slice(1)])
     arguments = 2, Slicing(drop_captions=0.5, split_at_images=True), 60, np.inf, COST

@@ -158,6 +158,28 @@ def test_the_number_of_tokens_can_be_set(workspace):
         mixture_table(mixture_of(workspace, VIDEO, num_tokens=60_000)).materialize(workspace)
 
 
+def test_long_edits_are_rejected_while_videos_are_cut(workspace, token_table, caplog):
+    rng = np.random.default_rng(0)
+    edits = {
+        f"e{i:04d}": ("edit", [*(image(rng, "condition") for _ in range(n)), prompt, image(rng)])
+        for i, (n, prompt) in enumerate([(n, Text(np.arange(5), False)) for n in (1, 9)] * 5)
+    }
+    token_table(workspace, "edits-256", edits)
+    component = {"name": "edits", "tokens": "edits-256", "share": 1}
+    options = {"split_at_images": True, "packing": {"tokens_per_pack": 120}}
+    mixture = mixture_of(workspace, component, VIDEO, drop_captions=0.5, **options)
+    metadata = mixture_table(mixture).materialize(workspace).metadata
+    assert metadata["rejected"] == {"cannot_be_cut": 5}
+    assert "(5 cannot_be_cut): raise packing.tokens_per_pack" in caplog.text
+    assert metadata["cut"] > 0
+    packs = open_packs(workspace.path("packs/all"))
+    found = [d for i in range(packs.num_packs) for d in read_pack(packs, i).documents]
+    roles = [
+        [s.role for s in d.segments if isinstance(s, Image)] for d in found if d.task == "edit"
+    ]
+    assert roles == [["condition", "target"]] * 5
+
+
 def test_prompts_are_dropped_and_long_documents_are_split(workspace):
     packing = {"tokens_per_pack": 100, "window": 256}
     mixture = mixture_of(
@@ -294,7 +316,7 @@ def test_the_recipes_have_the_shares_of_table_2(stage):
 def test_documents_that_fit_only_without_their_prompt_are_rejected_in_every_epoch(
     tmp_path, token_table
 ):
-    """Whether a copy loses its prompt is sampled for each copy."""
+    """Otherwise, the model would see these images, but never their captions."""
     storage, draw = Storage(str(tmp_path)), np.random.default_rng(0)
 
     def image():
@@ -320,7 +342,7 @@ def test_documents_that_fit_only_without_their_prompt_are_rejected_in_every_epoc
     assert set(planned["copy_count_distinct"].to_pylist()) == {3}
     over = pc.sum(pc.equal(rows["reason"], "over_token_cap")).as_py()
     assert record.metadata["rejected"] == {"over_token_cap": over}
-    assert 40 < over < 80
+    assert over == 3 * 40
     assert list(find_errors(storage, packs, Counter())) == []
 
 

@@ -46,7 +46,8 @@ def documents(task: str, noise: int = 0) -> dict[str, tuple[str, list[Segment]]]
                 schedule = int(rng.integers(len(ROWS)))
                 codes = rng.integers(0, 64, (2, first_scales(schedule, 4).num_codes))
                 segments.append(Image(first_scales(schedule, 4), (codes[0] + noise) % 64, codes[1]))
-        found[f"{task}-{number:02d}"] = (task, segments)
+        is_video = task == "t2i" and len(segments) > 2
+        found[f"{task}-{number:02d}"] = ("interleaved" if is_video else task, segments)
     return found
 
 
