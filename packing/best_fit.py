@@ -1,4 +1,7 @@
-"""Two-dimensional best-fit-decreasing bin packing, compiled by Numba.
+"""Two-dimensional best-fit bin packing, compiled by Numba.
+
+Items are placed in their given order. Sorting them by size would fill bins slightly better, but
+each bin would contain items of one size, and thus documents of one kind.
 
 Every item has two sizes (compute and tokens), and every bin has the same capacity for both. Sizes
 are integers, so that the result does not depend on the machine.
@@ -12,31 +15,28 @@ Int64 = NDArray[np.int64]
 
 MIN_FILL = 0.99  # bins below this fill in both sizes are emptied into the next window
 MAX_CARRIES = 2  # times that an item moves to the next window, so that windows stay bounded
-# The items of badly filled bins are often alike. If a window lost many, it would lack this kind.
-MAX_EMPTIED_SHARE = 0.01  # of a window's bins
-MIN_EMPTIED = 16  # bins that may be emptied even if they exceed this share
+MAX_EMPTIED = 16  # only this many bins at the end of a window may be emptied
 MAX_SCANNED = 32  # bins to inspect for a tight fit before taking one that fits for certain
 LEVELS = 4096  # bins are listed by their free room, rounded to this many levels
 _GROUP = 64  # levels per group; empty groups are skipped
 
 
-def best_fit_decreasing(first: Int64, second: Int64, capacity: int) -> Int64:
-    """Return the bin of each item, numbered from 0.
+def best_fit(first: Int64, second: Int64, capacity: int) -> Int64:
+    """Return the bin of each item. Bins are numbered from 0 in the order of their first items.
 
-    ``first`` and ``second`` are the sizes of each item, both at most ``capacity``. Items are placed
-    from large to small, each into a bin that it leaves with little room.
+    ``first`` and ``second`` are the sizes of each item, both at most ``capacity``. Each item is
+    placed into a bin that it leaves with little room.
 
     Bins are listed by the free room in their fuller size. Any bin in a list above the item's larger
     size is certain to fit. A few bins in the lists below may fit more tightly, if the item is small
     in the size that is scarce. The number of steps per item is bounded.
     """
-    order = np.argsort(-np.maximum(first, second), kind="stable")  # ties keep their order
     smallest = int(np.minimum(first, second).min(initial=capacity))
-    return _place(first, second, capacity, order, smallest)
+    return _place(first, second, capacity, smallest)
 
 
 @numba.njit(cache=True)
-def _place(first: Int64, second: Int64, capacity: int, order: Int64, smallest: int) -> Int64:
+def _place(first: Int64, second: Int64, capacity: int, smallest: int) -> Int64:
     # Without NumPy's functions for arrays, which take Numba many seconds to compile.
     n = len(first)
     bins = np.empty(n, np.int64)
@@ -46,7 +46,7 @@ def _place(first: Int64, second: Int64, capacity: int, order: Int64, smallest: i
     heads = np.full(LEVELS, -1, np.int64)  # first bin of each list
     num_lists = np.zeros(LEVELS // _GROUP, np.int64)  # non-empty lists of each group
     num_bins = 0
-    for item in order:
+    for item in range(n):
         a, b = first[item], second[item]
         certain_level = _level(max(a, b), capacity) + 1
         level = _next_list(heads, num_lists, _level(min(a, b), capacity))
@@ -110,27 +110,18 @@ def pack_window(
 ) -> Int64:
     """Return the bin of each item of one window, or -1 to move the item to the next window.
 
-    Bins are numbered from 0 in the order of their largest items, so that the order of bins does not
-    depend on their fill. The emptiest of the badly filled bins are emptied, except in the last
-    window. ``num_carries`` counts how often each item has been moved.
+    Bins are numbered from 0 in the order of their first items. Badly filled bins at the end are
+    emptied, except in the last window. ``num_carries`` counts how often each item has been moved.
     """
-    bins = best_fit_decreasing(first, second, capacity)
+    bins = best_fit(first, second, capacity)
     is_kept = np.ones(int(bins.max(initial=-1)) + 1, np.bool_)
     if not is_last:
         fill = np.maximum(_sum_by_bin(bins, first), _sum_by_bin(bins, second))
         is_kept = fill >= int(MIN_FILL * capacity)
         is_kept[bins[num_carries >= MAX_CARRIES]] = True
-        badly_filled = np.flatnonzero(~is_kept)
-        emptiest_first = badly_filled[np.argsort(fill[badly_filled], kind="stable")]
-        max_emptied = max(MIN_EMPTIED, int(MAX_EMPTIED_SHARE * len(is_kept)))
-        is_kept[emptiest_first[max_emptied:]] = True
-    # The largest item opened the bin; best_fit_decreasing places the first of equal items first.
-    by_size = np.lexsort((np.arange(len(first)), -np.maximum(first, second), bins))
-    openers = by_size[np.flatnonzero(np.diff(bins[by_size], prepend=-1))]
-    numbers = np.full(len(is_kept), -1, np.int64)
-    kept_bins = np.flatnonzero(is_kept)[np.argsort(openers[is_kept])]
-    numbers[kept_bins] = np.arange(len(kept_bins))
-    return numbers[bins]
+        # Not the emptiest bins: their items are alike, and would all start the next window.
+        is_kept[:-MAX_EMPTIED] = True
+    return np.where(is_kept, np.cumsum(is_kept) - 1, -1)[bins]
 
 
 def _sum_by_bin(bins: Int64, sizes: Int64) -> Int64:

@@ -35,7 +35,7 @@ TEXT, INPUT, TARGET, LAYOUT = MEMBERS = ("text.npy", "input.npy", "target.npy", 
 TEXT_DTYPE, CODE_DTYPES = np.dtype("<i4"), [np.dtype(name) for name in ("<u2", "<u4", "<u8")]
 SMALL_CODES = 65_536  # maximum codebook size for which codes are stored as uint16
 
-VERSION = 7  # increase it if equal documents give other packs, so that they are written again
+VERSION = 8  # increase it if equal documents give other packs, so that they are written again
 
 _TEXT_DTYPES = {TEXT_DTYPE.str.encode(): TEXT_DTYPE}
 _CODE_DTYPES = {dtype.str.encode(): dtype for dtype in CODE_DTYPES}

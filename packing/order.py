@@ -26,7 +26,7 @@ def order_keys(
     """
     hashes = _hash_ids(doc_ids, seed)
     copy, piece = (np.atleast_1d(np.asarray(numbers, np.uint64)) for numbers in (copies, pieces))
-    return _mix(hashes + copy * _COPY_FACTOR + piece * _PIECE_FACTOR)
+    return mix_bits(hashes + copy * _COPY_FACTOR + piece * _PIECE_FACTOR)
 
 
 def _hash_ids(doc_ids: abc.Sequence[str], seed: int) -> UInt64:
@@ -48,11 +48,11 @@ def _hash_batch(ids: NDArray[np.str_], seed: int) -> UInt64:
     state = np.full(len(ids), seed, np.int64).view(np.uint64)
     for word in words.T:
         # Skip the zero padding, so that the hash does not depend on the longest id.
-        state = np.where(word == 0, state, _mix((state ^ word) + _COPY_FACTOR))
+        state = np.where(word == 0, state, mix_bits((state ^ word) + _COPY_FACTOR))
     return state
 
 
-def _mix(value: UInt64) -> UInt64:
+def mix_bits(value: UInt64) -> UInt64:
     """The finaliser of SplitMix64 (Steele, Lea, Flood 2014): every bit depends on every bit."""
     value = (value ^ (value >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
     value = (value ^ (value >> np.uint64(27))) * np.uint64(0x94D049BB133111EB)

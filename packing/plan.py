@@ -10,6 +10,7 @@ import numpy as np
 import pyarrow as pa
 
 from nextscale.infra.schema import column, make_schema
+from nextscale.packing.order import mix_bits
 from nextscale.packing.strategies import Int64, Packing, assign_window
 
 _COLUMNS = [
@@ -53,9 +54,9 @@ def plan_windows(
     split between tables. Additional columns are kept. Packs do not depend on how the rows are split
     into batches.
 
-    Packs of a window are ordered by their largest documents. With several components, their order
-    spreads the mixture evenly (`packing.pack_order`). Raises ValueError for a row that does not fit
-    into a pack by itself, or that has an invalid cost.
+    Documents are packed in their order, and packs are ordered by their first documents. Any few
+    packs therefore resemble the input in lengths, sources and shares of a mixture. Raises
+    ValueError for a row that does not fit into a pack by itself, or that has an invalid cost.
     """
     packer = _WindowPacker(packing, budget)
     pending: list[pa.Table] = []
@@ -88,12 +89,6 @@ class _WindowPacker:
         num_carries = np.append(self._num_carries, np.zeros(len(window), np.int8))
         tokens, costs = rows["num_tokens"].to_numpy(), rows["cost"].to_numpy()
         packs = assign_window(tokens, costs, self._packing, self._budget, num_carries, is_last)
-        component = rows["component"].to_numpy()
-        # Padded batches keep the input order, in which the mixture is already even.
-        if self._packing.strategy != "batch_padding" and np.any(component != component[:1]):
-            from nextscale.packing.pack_order import spread_components  # readers do not need Numba
-
-            packs = spread_components(packs, tokens, component)
         carried = np.flatnonzero(packs < 0)
         self._carried = rows.take(pa.array(carried))
         self._num_carries = num_carries[carried] + np.int8(1)
@@ -114,8 +109,10 @@ def _check_sizes(rows: pa.Table, packing: Packing, budget: float) -> None:
 
 
 def _packed_rows(rows: pa.Table, packs: Int64, first_pack: int) -> pa.Table:
-    """Return the packed rows by pack. Within a pack, they keep the input order."""
-    order = np.argsort(packs, kind="stable")[np.count_nonzero(packs < 0) :]
+    """Return the packed rows by pack, and in a random order within each pack."""
+    # In the input order, packs would end with the short documents that fill their gaps.
+    keys = mix_bits(np.arange(len(packs), dtype=np.uint64))
+    order = np.lexsort((keys, packs))[np.count_nonzero(packs < 0) :]
     packs = packs[order]
     starts = np.flatnonzero(np.diff(packs, prepend=-1))
     sizes = np.diff(starts, append=len(packs))

@@ -1,4 +1,4 @@
-"""Best-fit-decreasing in two dimensions: valid, tight, bounded."""
+"""Best fit in two dimensions: valid, tight, bounded."""
 
 import time
 
@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from nextscale.packing.best_fit import best_fit_decreasing, pack_window
+from nextscale.packing.best_fit import best_fit, pack_window
 
 CAPACITY = 1_000
 items = st.lists(st.tuples(st.integers(0, CAPACITY), st.integers(1, CAPACITY)), min_size=1)
@@ -22,7 +22,7 @@ def test_every_item_is_in_one_bin_and_no_bin_overflows(
     carries = np.zeros(len(first), np.int8)
     packed = pack_window(first, second, CAPACITY, carries, last)
     assert not last or packed.min() >= 0
-    for bins in (best_fit_decreasing(first, second, CAPACITY), packed):
+    for bins in (best_fit(first, second, CAPACITY), packed):
         assert bins.shape == first.shape
         assert set(bins) - {-1} == set(range(bins.max() + 1))  # numbered without gaps
         inside = bins >= 0
@@ -35,14 +35,14 @@ def test_every_item_is_in_one_bin_and_no_bin_overflows(
 def test_no_two_bins_could_be_one(sizes: list[tuple[int, int]]) -> None:
     """A bin is opened only for an item that fits nowhere, up to the bounded look-around."""
     first, second = np.array(sizes, np.int64).T
-    bins = best_fit_decreasing(first, second, CAPACITY)
+    bins = best_fit(first, second, CAPACITY)
     fill = np.maximum(np.bincount(bins, weights=first), np.bincount(bins, weights=second))
     assert (np.sort(fill)[:-1] * 2 > CAPACITY).sum() >= len(fill) - 1 - 16
 
 
 def test_exact_fits_are_found() -> None:
     sizes = np.array([600, 400, 700, 300, 500, 500], np.int64)
-    bins = best_fit_decreasing(sizes, np.ones(6, np.int64), CAPACITY)
+    bins = best_fit(sizes, np.ones(6, np.int64), CAPACITY)
     assert bins[0] == bins[1]
     assert bins[2] == bins[3]
     assert bins[4] == bins[5]
@@ -50,7 +50,7 @@ def test_exact_fits_are_found() -> None:
 
 def test_the_other_size_decides_when_it_is_short() -> None:
     first, second = np.array([500, 500, 400], np.int64), np.array([900, 200, 300], np.int64)
-    bins = best_fit_decreasing(first, second, CAPACITY)
+    bins = best_fit(first, second, CAPACITY)
     assert bins[1] == bins[2] != bins[0]
 
 
@@ -66,7 +66,7 @@ def test_no_input_makes_it_quadratic(kind: str) -> None:
         }[kind]
         second = 901 - first if kind == "opposed" else first
         start = time.process_time()
-        best_fit_decreasing(first, second, CAPACITY)
+        best_fit(first, second, CAPACITY)
         return time.process_time() - start
 
     short, long = (min(run(n) for _ in range(3)) for n in (8_000, 32_000))

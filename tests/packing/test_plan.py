@@ -7,6 +7,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from nextscale.packing.blend import blend
 from nextscale.packing.plan import MANIFEST, plan_windows
 from nextscale.packing.strategies import Packing, Strategy, default_budget
 from nextscale.packing.summary import PlanSummary
@@ -75,11 +76,8 @@ def test_each_row_is_in_one_pack_for_any_split_into_batches(
     pack, position = packed["pack"].to_numpy(), packed["position"].to_numpy()
     for number in range(int(pack.max(initial=-1)) + 1):
         inside = np.flatnonzero(pack == number)
-        tokens, cost, order = (
-            packed[name].to_numpy()[inside] for name in ("num_tokens", "cost", "extra")
-        )
+        tokens, cost = (packed[name].to_numpy()[inside] for name in ("num_tokens", "cost"))
         assert position[inside].tolist() == list(range(len(inside))) != []
-        assert (np.diff(order) > 0).all()  # documents of a pack keep their order
         padded = tokens.max() * len(tokens) if packing.strategy == "batch_padding" else tokens.sum()
         assert padded <= packing.token_cap
         assert cost.sum() <= budget * (1 + 1e-8)
@@ -145,7 +143,9 @@ def test_components_are_spread_evenly_over_packs() -> None:
     pairs = zip(tokens.tolist(), component.tolist(), strict=True)
     table = table_of([(t, 1.0, c) for t, c in pairs])
     packing = Packing("fixed_length", tokens_per_pack=10_000, window=5_000)
-    packed = planned([table], packing, float("inf"))
+    streams = [iter([table.filter(pa.array(component == i))]) for i in range(3)]
+    batches = list(blend(streams, np.bincount(component, tokens).tolist()))
+    packed = planned(batches, packing, float("inf"))
     pack, number = packed["pack"].to_numpy(), int(packed["pack"].to_numpy().max()) + 1
     cells = pack * 3 + packed["component"].to_numpy()
     amounts = np.bincount(cells, packed["num_tokens"].to_numpy(), 3 * number).reshape(-1, 3)
@@ -153,6 +153,46 @@ def test_components_are_spread_evenly_over_packs() -> None:
     for start in range(0, number - 100, 50):
         run = amounts[start : start + 100].sum(axis=0)
         assert np.abs(run / run.sum() - whole).max() < 0.03
+
+
+def images(rng: np.random.Generator, size: int, n: int) -> tuple[np.ndarray, np.ndarray]:
+    """Tokens of captioned images in 40 shapes, and whether they have lost their prompts."""
+    is_dropped = rng.random(n) < 0.1
+    shapes = rng.integers(0.9 * size, 1.05 * size, 40)
+    return rng.choice(shapes, n) + ~is_dropped * rng.integers(20, 200, n), is_dropped
+
+
+@pytest.mark.parametrize("strategy", ["fixed_compute", "fixed_length"])
+@pytest.mark.parametrize("dataset", ["posts", "level 256", "level 1024", "mixture"])
+def test_steps_resemble_the_dataset_as_shuffled_documents_do(
+    dataset: str, strategy: Strategy
+) -> None:
+    """The marked documents are shorter than the others: posts, or images without a prompt."""
+    rng, n = np.random.default_rng(0), 100_000
+    tokens, is_marked = images(rng, 9_600 if dataset == "level 1024" else 850, n)
+    if dataset == "posts":
+        is_marked = rng.random(n) < 0.8
+        tokens = (np.where(is_marked, 300, 2_000) * rng.lognormal(0, 0.5, n)).astype(int)
+    elif dataset == "mixture":
+        is_text = rng.random(n) < 0.6
+        tokens = np.where(is_text, rng.lognormal(5.5, 0.8, n).astype(int), 4 * tokens)
+        is_marked &= ~is_text
+    cost = tokens * 71_040.0 + tokens.astype(float) ** 2
+    packing = Packing(strategy)
+    rows = manifest(tokens, cost, token_row=np.arange(n))
+    plan = pa.concat_tables(plan_windows([rows], packing, default_budget(tokens, cost, packing)))
+    pack, planned_order = plan["pack"].to_numpy(), plan["token_row"].to_numpy()
+
+    def deviations(steps: np.ndarray, order: np.ndarray) -> np.ndarray:
+        shares = np.bincount(steps, (tokens * is_marked)[order]) / np.bincount(steps, tokens[order])
+        return np.abs(shares[:-1] - tokens[is_marked].sum() / tokens.sum())
+
+    shuffled = rng.permutation(n)
+    for size in (4, 64):
+        steps = np.cumsum(tokens[shuffled]) * (pack[-1] + 1) // (size * tokens.sum() + 1)
+        actual, expected = deviations(pack // size, planned_order), deviations(steps, shuffled)
+        assert actual.mean() < 1.3 * expected.mean()
+        assert actual.max() < 2 * expected.max()  # also where one window ends and the next starts
 
 
 def test_memory_does_not_grow_with_the_stream() -> None:
