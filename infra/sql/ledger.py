@@ -68,10 +68,16 @@ def make_ledger(
         columns.append("matches.reference")
     has_documents = "documents" in tables
 
+    def select(kind: str, record: TableRecord) -> str:
+        # The errors of tokens from other documents, such as those of another level, do not apply.
+        if kind == "tokens" and any(map(record.has_other_settings, tables.get("documents", ()))):
+            return _COLUMNS[kind].replace("error", "if(false, error, NULL) AS error")
+        return _COLUMNS[kind]
+
     def join(kind: str) -> str:
         scan_table = scan if kind == "tokens" else scan_without_media
         rows = " UNION ALL ".join(
-            f"SELECT {literal(record.table.split('/')[1])} AS dataset, {_COLUMNS[kind]} "
+            f"SELECT {literal(record.table.split('/')[1])} AS dataset, {select(kind, record)} "
             f"FROM {scan_table(storage, record, absolute)}"
             for record in tables[kind]
         )

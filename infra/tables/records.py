@@ -82,6 +82,10 @@ class TableRecord:
         """Digest of the parameters of this table and of all tables that it depends on."""
         return digest(self.row_spec, *map("=".join, sorted(self.inputs.items())))
 
+    def has_other_settings(self, earlier: "TableRecord") -> bool:
+        """Return whether this table was computed from other settings of an earlier table."""
+        return self.inputs.get(earlier.table, earlier.settings) != earlier.settings
+
     def path(self, part: int) -> str:
         return f"{self.table}/{self.parts[part].file}"
 

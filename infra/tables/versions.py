@@ -94,9 +94,15 @@ def _own_files(storage: Storage, folder: str) -> list[tuple[str, int, float]]:
 
 
 def _is_in_use(storage: Storage, table: str, name: str) -> bool:
-    """Return whether the decisions of a dataset depend on a record in ``_settings``."""
-    datasets = (load_record(storage, f"decisions/{name}") for name in storage.names("decisions"))
-    settings = (dataset.inputs.get(table, "") for dataset in datasets if dataset is not None)
+    """Return whether decisions, tokens or packs depend on a record in ``_settings``.
+
+    The stages of a training use the documents of one dataset at several levels.
+    """
+    kinds = ("decisions", "tokens", "packs")
+    users = (
+        load_record(storage, f"{kind}/{user}") for kind in kinds for user in storage.names(kind)
+    )
+    settings = (user.inputs.get(table, "") for user in users if user is not None)
     return any(name == f"_settings/{digest[:12]}.json" for digest in settings)
 
 

@@ -57,6 +57,13 @@ def stored(storage: Storage, table: Table | PhaseSpec) -> TableRecord | None:
     return load_record(storage, table.table, new.settings)
 
 
+def load_stored(storage: Storage, table: Table) -> TableRecord:
+    """Return the record of a table that is known to be up to date. This is a `Run`."""
+    record = stored(storage, table)
+    assert record is not None, table.table
+    return record
+
+
 def load_existing(
     storage: Storage, table: str, advice: str = "check the name and --workspace", settings: str = ""
 ) -> TableRecord:
@@ -65,6 +72,14 @@ def load_existing(
     if record is None:
         raise ConfigError(f"{storage.path(table)} does not exist: {advice}")
     return record
+
+
+def load_input(storage: Storage, record: TableRecord, table: str) -> TableRecord:
+    """Return a table with the settings from which ``record`` was computed, if they still exist.
+
+    A later run may have used other settings, such as another level. Raises ConfigError.
+    """
+    return load_existing(storage, table, "run `nextscale curate`", record.inputs.get(table, ""))
 
 
 def load_run(

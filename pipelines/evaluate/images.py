@@ -20,7 +20,7 @@ from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.image.image_embedding import ImageEmbedding
 from nextscale.operators.image.similarity import CaptionSimilarity
 from nextscale.operators.operator import apply, prepare_operators, use_encoder, with_encoders
-from nextscale.pipelines.engine.table import load_existing
+from nextscale.pipelines.engine.table import load_input
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.reinforce.reward_server import RewardOperators
 from nextscale.tokenize_offline.codes import read_stored
@@ -90,7 +90,7 @@ def read_examples(
 ) -> Iterator[Example]:
     """Yield the last image of at most ``limit`` documents of packs, which are chosen by id."""
     storage, level = recipe.storage, packs.metadata["level"]
-    documents = load_existing(storage, f"documents/{recipe.dataset}")
+    documents = load_input(storage, packs, f"documents/{recipe.dataset}")
     plan = scan_files(storage, packs.metadata["plan"])
     condition = "task = 't2i'" if needs_prompt else "task <> 'text'"
     with catalog.connect(storage, views=False) as con:

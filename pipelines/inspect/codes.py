@@ -16,7 +16,7 @@ from nextscale.infra.tables.records import TableRecord
 from nextscale.infra.training.distributed import check_device
 from nextscale.pipelines.arguments import add_recipe
 from nextscale.pipelines.engine.progress import Progress
-from nextscale.pipelines.engine.table import load_existing
+from nextscale.pipelines.engine.table import load_existing, load_input
 from nextscale.pipelines.inspect.code_summary import summarize
 from nextscale.pipelines.inspect.coded_images import (
     MAX_DOCUMENTS,
@@ -165,12 +165,9 @@ def _tables(recipe: Recipe, noise_variant: int) -> tuple[TableRecord, TableRecor
             f"--noise-variant is {noise_variant}, but tokenize.noise_variants is "
             f"{recipe.tokenize.noise_variants}: use a number below it"
         )
-    tokens = noise_variant_table(recipe.tokens_name, noise_variant)
-    advice = "run `nextscale tokenize`"
-    return (
-        load_existing(recipe.storage, tokens, advice),
-        load_existing(recipe.storage, f"documents/{recipe.dataset}", advice),
-    )
+    table = noise_variant_table(recipe.tokens_name, noise_variant)
+    tokens = load_existing(recipe.storage, table, "run `nextscale tokenize`")
+    return tokens, load_input(recipe.storage, tokens, f"documents/{recipe.dataset}")
 
 
 def _card(image: CodedImage, decoded: Reconstruction, decoder: DiffusionDecoder | None) -> Card:

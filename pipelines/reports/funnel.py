@@ -132,7 +132,8 @@ def _later_steps(
     earlier = set(known)
     for record in tokens_of(storage, dataset):
         known = set(earlier)
-        add_losses(record, record.table)
+        if not any(map(record.has_other_settings, documents)):  # such as another level
+            add_losses(record, record.table)
         add_total(record, "if(error IS NULL, num_tokens, 0)")
     return steps + [(p.table.replace("/", " ", 1), p.num_rows) for p in packs_of(storage, dataset)]
 
