@@ -7,7 +7,7 @@
 
 media: video
 dataset: clips
-workspace: workspace/clips
+workspace: workspace/nextflow
 
 sources:
   - name: koala              # part of every sample's id
@@ -46,13 +46,13 @@ scores:
 decide:
   rules:                     # applied in order; the first that fails is the reason
     - {name: too_long, keep: "duration_s <= 20"}
-    - {name: aesthetic, keep: "aesthetic > 4.3"}
-    - {name: most_aesthetic, top: 0.3, by: aesthetic}
-    - {name: clarity, keep: "clarity > 0.7"}
-    - {name: clearest, top: 0.5, by: clarity}
+    - {name: aesthetic, keep: "aesthetic > 4.3"}     # keeps the best 30% of the paper's clips
+    - {name: clarity, keep: "clarity > 0.7"}         # and this the clearest 50%
     - {name: still, keep: "motion > 4"}
   balance:
     keep_rates: {person: 0.5, television news broadcast: 0.5}
+
+hold_out: 0.0001             # of the videos, with all of their clips
 
 frames:                      # at most 5 frames up to level 512, 3 above
   every_s: 2                 # 0.5 frames per second

@@ -1,8 +1,8 @@
 # The editing data of the paper (5.3.1): UniWorld-V1, RealEdit, ShareGPT-4o-Image and your own pairs,
 # as they are published on Hugging Face, from their files to packs.
 #   nextscale pack edits sources.uniworld.path=... sources.realedit.path=... (and so on)
-# The mixtures mixture_ct and mixture_sft use its tokens, edits-1024. For other datasets, replace
-# `format`: see docs/guides/edits.md.
+# The mixtures of the paper use it from level 512 on. For other datasets, replace `format`: see
+# docs/guides/edits.md.
 
 media: pair
 dataset: edits
@@ -45,6 +45,8 @@ decide:
     by: edit_category
     target: {Local: 0.5, Global: 0.2, Style: 0.1, Text: 0.1, View: 0.1}
     max_copies: 2
+
+hold_out: 0.0001               # of the input images, with all of their edits
 
 documents: {level: 1024, task: edit}
 

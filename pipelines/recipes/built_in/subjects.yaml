@@ -1,7 +1,7 @@
 # Subject-driven generation (5.3.2): images that `nextscale find-subjects` has found together become
 # documents with one to four images of a subject, an instruction, and a new image of the subject.
-#   nextscale find-subjects photos.yaml --by "metadata->>'page_url'" --output workspace/found-subjects
-#   (or the images of each document: nextscale find-subjects clips.yaml --output …)
+#   nextscale find-subjects photos --by "metadata->>'page_url'" --output workspace/found-subjects
+#   (or the images of each document: nextscale find-subjects clips --output …)
 #   nextscale pack subjects
 
 media: pair
@@ -28,6 +28,8 @@ decide:
   rules:
     - {name: small, keep: "least(width, height, input_width, input_height) >= 512"}
     - {name: other_subject, keep: "same_subject = 1"}
+
+hold_out: 0.0001
 
 documents: {level: 512, task: subject, instruction: subject_instruction}
 

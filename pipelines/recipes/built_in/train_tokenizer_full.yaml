@@ -1,25 +1,25 @@
 # The tokenizer at the size of the paper, for GPUs; one process per GPU:
-#   torchrun --nproc-per-node 8 -m nextscale.pipelines.cli train-tokenizer \
-#     pipelines/recipes/built_in/train_tokenizer_full.yaml documents=[workspace/documents/web-1024]
+#   nextscale curate photos
+#   torchrun --nproc-per-node 8 -m nextscale.pipelines.cli train-tokenizer train_tokenizer_full
 # On several nodes, set --nnodes and --rdzv-endpoint, and use an output folder that all nodes share.
 # The paper specifies the architecture, the stages and the scale dropout. Other sizes, steps,
 # learning rates and loss weights follow TokenFlow and VQGAN.
 
-documents: [workspace/documents/web-1024] # tables of `nextscale curate`; or images: [folder]
-output: workspace/tokenizer_full.safetensors
+documents: [workspace/nextflow/documents/photos] # tables of `nextscale curate`; or images: [folder]
+output: model/tokenizer.safetensors # the mixtures of the paper use it
 teacher: google/siglip2-so400m-patch16-naflex # hub id or folder; also initializes the encoder
 held_out_share: 0.001
 max_evaluation_images: 500 # the Fréchet distance needs more images than features (2,048)
-oversample: # faces and text (paper, section 3.1), from tables with a row per image
-  - { table: workspace/scores/web/faces, where: num_faces >= 1, factor: 2 }
-  - { table: workspace/scores/web/ocr, where: text_area > 0.05, factor: 2 }
+oversample: # faces, for which we use the topic, and text (paper, section 3.1)
+  - { table: workspace/nextflow/scores/photos/models, where: topic = 'human', factor: 2 }
+  - { table: workspace/nextflow/scores/photos/ocr, where: text_share > 0.05, factor: 2 }
 read_ahead: 8 # threads per process that decode images
 cache_mib: 3072 # per process: a row group (30 MB) for each of its 64 images in a step
 log_every: 100
 save_every: 1000
 sample_every: 5000
 evaluate_every: 25000
-frechet: /models/inception.pt # tokenize_offline/training/frechet.py explains how to create it
+# frechet: inception.pt # tokenize_offline/training/frechet.py explains how to create it
 
 tokenizer:
   semantic_encoder: siglip2

@@ -7,7 +7,7 @@
 
 media: web
 dataset: pages
-workspace: workspace/pages
+workspace: workspace/nextflow
 
 sources:
   - name: pages              # part of every sample's id
@@ -40,6 +40,8 @@ decide:
     - {name: english, keep: "language = 'en' AND language_score > 0.3"}
     - {name: repetition, keep: "repeated_line_share < 0.3 AND top_2gram_share < 0.2"}  # Gopher
     - {name: copy, keep: "NOT (exact_duplicate OR near_text_duplicate)"}
+
+hold_out: 0.0001
 
 documents:
   level: 256                 # an image that is too small for it is removed, the page stays

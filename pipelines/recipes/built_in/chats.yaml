@@ -1,0 +1,22 @@
+# Instructions and chats without images, for fine-tuning (paper, 3.2.4).
+#   nextscale curate chats sources.chats.path=...
+
+media: text
+dataset: chats
+workspace: workspace/nextflow
+
+sources:                       # columns: messages, or prompt and response
+  - {name: chats, kind: jsonl, path: workspace/chats}     # or parquet
+
+duplicates: {near_text: {threshold: 0.8}}                 # and equal texts
+
+decide:
+  rules:                       # applied in order; the first that fails is the reason
+    - {name: repetition, keep: "repeated_line_share < 0.3"}
+    - {name: copy, keep: "NOT (exact_duplicate OR near_text_duplicate)"}
+
+hold_out: 0.0001
+
+documents: {loss_on: responses}
+
+tokenize: {}

@@ -1,0 +1,36 @@
+# Images for captioning (paper, 5.1): also documents, charts and scene text, whose captions a VLM
+# rewrites. Their looks do not matter, so there is no aesthetic rule.
+#   nextscale curate understanding sources.captioned.path=...
+
+dataset: understanding
+workspace: workspace/nextflow
+
+sources:
+  - {name: captioned, kind: webdataset, path: workspace/captioned-images}     # or folder, parquet
+
+scores:
+  - name: heuristics
+    operators: [perceptual_hash, clarity]
+
+duplicates: {}
+
+decide:
+  rules:                       # applied in order; the first that fails is the reason
+    - {name: small, keep: "least(width, height) >= 256"}
+    - {name: blurred, keep: "clarity > 0.3"}
+    - {name: copy, keep: "NOT (exact_duplicate OR perceptual_duplicate)"}
+
+hold_out: 0.0001
+
+captions:
+  operator:
+    engine: openai
+    base_url: http://localhost:8000/v1
+    model: Qwen/Qwen3-VL-8B-Instruct
+    prompt: refine.txt         # corrects and completes the given caption
+  rules: [{name: bad_caption, keep: "len(checks) = 0"}]
+
+documents: {level: 256, task: i2t}
+
+tokenize:
+  operator: {level: 256}
