@@ -103,7 +103,7 @@ DECISIONS = make_schema(
 
 HELD_OUT = make_schema(
     column("sample_id", pa.string(), "", "a sample that is not in the training packs"),
-    column("role", pa.string(), "", "validation, or duplicate: of a validation sample"),
+    column("role", pa.string(), "", "validation, or related: to a validation sample"),
 )
 
 EVALUATIONS = make_schema(

@@ -69,6 +69,7 @@ class PackMetadata:
     cost_unit: str = "FLOP"
     bitwise: bool = False  # whether the codes consist of bits, and `num_codes` is 2 ** bits
     schedules: tuple[str, ...] = ()  # all that the tokenizer has at this level
+    chat: bool = False  # whether the prompts of images are messages in ChatML
 
     def __post_init__(self) -> None:
         _ = self.vocabulary

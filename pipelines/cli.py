@@ -24,7 +24,7 @@ GROUPS = {
         "curate": ("run", "sources -> scores -> decisions -> captions -> documents"),
         "tokenize": ("run", "documents -> text tokens and visual codes"),
         "pack": ("run", "tokens -> balanced packs"),
-        "mix": ("pack.mixture", "tokens of several datasets -> balanced packs with quotas"),
+        "mix": ("mix", "several datasets -> balanced packs with shares of tokens"),
         "export-dataset": ("export.export", "write the kept images for other trainers"),
         "find-subjects": ("edits.find_subjects", "find pairs of images with the same subject"),
     },

@@ -186,7 +186,7 @@ def update_held_out(recipe: Recipe, documents: TableRecord, run: Run) -> None:
     if not recipe.hold_out:
         hide_table(recipe.storage, f"held_out/{recipe.dataset}")  # mixtures would still apply it
     elif documents.num_failed < documents.num_rows:
-        run(recipe.storage, held_out_table(recipe, documents))
+        run(recipe.storage, held_out_table(recipe))
 
 
 def update_packs(recipe: Recipe, tokens: Sequence[TableRecord], run: Run) -> None:
@@ -194,7 +194,7 @@ def update_packs(recipe: Recipe, tokens: Sequence[TableRecord], run: Run) -> Non
     packs = pack_table(recipe, *tokens)
     run(recipe.storage, packs)
     if recipe.hold_out:
-        run(recipe.storage, validation_packs(recipe, packs))
+        run(recipe.storage, validation_packs(recipe.validation_name, packs))
 
 
 @contextmanager

@@ -1,5 +1,6 @@
 """Convert the texts of a document to token segments: plain text, chat messages, document end."""
 
+from collections.abc import Sequence
 from typing import Any
 
 from nextscale.infra.image.pixels import DecodeError
@@ -17,6 +18,24 @@ def text_segment(ids: list[int], loss: bool, sample_id: str | None) -> dict[str,
         "text_ids": ids,
         "sample_id": sample_id,
     }
+
+
+def as_messages(segments: Sequence[dict[str, Any]], task: str) -> list[dict[str, Any]]:
+    """Return the segments of an image's or edit's document, with a role for each text.
+
+    Texts with loss, such as captions and reasoning, are the assistant's. The prompt of a generated
+    image is the user's, and loses its loss.
+    """
+    messages = []
+    for index, segment in enumerate(segments):
+        if segment["kind"] == "text":
+            is_response = segment["loss"] and (task, index) != ("t2i", 0)
+            segment = segment | {
+                "role": "assistant" if is_response else "user",
+                "loss": is_response,
+            }
+        messages.append(segment)
+    return messages
 
 
 class Transcript:

@@ -55,7 +55,8 @@ class ExtractCodes:
 
     Every document ends with ``<|endoftext|>`` (see `chats.add_end`). A text with a role is a chat
     message. Its loss covers the content and the end mark, but not the header. The images of a
-    conversation are in its messages (see `chats.Transcript`).
+    conversation are in its messages (see `chats.Transcript`). With ``chat``, so are those of all
+    other documents (see `chats.as_messages`).
     """
 
     reads: ClassVar[tuple[str, ...]] = ("doc_id", "task", "source", "segments", "error")
@@ -77,6 +78,8 @@ class ExtractCodes:
     max_flipped: float = 0.3  # replaces `top_k` and `temperature` for a bitwise tokenizer
     seed: int = 0
     noise_variant: int = 0
+    # Whether prompts are messages of the user, and only the responses have loss (paper, 3.2.4).
+    chat: bool = False
     batch_rows: int | None = None  # images per batch; null: 1 on a CPU, 16 on a GPU
     device: str = ""  # cpu, cuda or cuda:N; "": a GPU if one is available
 
@@ -135,6 +138,7 @@ class ExtractCodes:
             "level": self.level,
             "bitwise": vocabulary.bitwise,
             "schedules": [str(schedule) for schedule in tokenizer.schedules.at(self.level)],
+            "chat": self.chat,
         }
 
     @property
@@ -229,6 +233,8 @@ class ExtractCodes:
 
         if not stored:
             raise DecodeError("empty", "the document has no segments")
+        has_messages = task == "conversation" or self.chat
+        stored = chats.as_messages(stored, task) if self.chat else stored
         transcript = chats.Transcript(self._text)
         pending: list[tuple[Schedule, _PendingImage]] = []
         for index, segment in enumerate(stored):
@@ -257,7 +263,7 @@ class ExtractCodes:
                 "schedule": str(schedule),
                 "sample_id": segment["sample_id"],
             }
-            transcript.add_image(coded, chats.SPEAKERS[role] if task == "conversation" else None)
+            transcript.add_image(coded, chats.SPEAKERS[role] if has_messages else None)
             pending.append((schedule, _PendingImage(coded, rgb, name, role)))
         is_chat = transcript.end_message()
         chats.add_end(transcript.segments, self._text, is_chat)

@@ -37,6 +37,7 @@ _NAME_COLUMNS = {
     "frames": "dataset",
     "captions": "dataset",
     "caption_decisions": "dataset",
+    "component_decisions": "component",
     "held_out": "dataset",
     "documents": "dataset",
     "tokens": "dataset",

@@ -17,6 +17,7 @@ INPUT = make_schema(
     column("input_width", pa.int32(), "pixels", "width of the first input image"),
     column("input_height", pa.int32(), "pixels", "height of the first input image"),
     column("input_sha256", pa.string(), "", "SHA-256 of the first input's file as hex"),
+    column("input_hashes", pa.list_(pa.string()), "", "as `input_sha256`, of all inputs"),
     column("input_phash", pa.uint64(), "bits", "as `phash`, of the first input"),
 )
 
@@ -29,7 +30,7 @@ class PairProbe:
     """
 
     reads: ClassVar[tuple[str, ...]] = ("bytes", "input_bytes", "error")
-    version: ClassVar[int] = 2
+    version: ClassVar[int] = 3
 
     probe: Probe = field(default_factory=Probe)
 
@@ -50,11 +51,12 @@ class PairProbe:
         return batch.append_column(self.writes.field("input_image"), images)
 
     def _open_first(self, files: pa.Scalar) -> tuple[dict[str, Any], Pixels]:
-        file = files.values[0].as_py()
+        inputs = files.as_py()
         try:
-            decoded = decode(file, self.probe.short_side, self.probe.max_pixels)
+            decoded = decode(inputs[0], self.probe.short_side, self.probe.max_pixels)
         except DecodeError as error:
             raise DecodeError(error.type, f"first input image: {error}") from None
-        hashes = hashlib.sha256(file).hexdigest(), perceptual_hash(decoded.rgb)
-        values = (len(files.values), decoded.width, decoded.height, *hashes)
+        hashes = [hashlib.sha256(file).hexdigest() for file in inputs]
+        size = decoded.width, decoded.height
+        values = (len(inputs), *size, hashes[0], hashes, perceptual_hash(decoded.rgb))
         return dict(zip(INPUT.names, values, strict=True)), decoded.rgb

@@ -95,7 +95,7 @@ def write_validation_packs(baseline: Arm, dataset: str) -> TableRecord:
     """Pack the held-out documents with the baseline's captions and codes."""
     recipe = replace(baseline.selection.variant.recipe, dataset=dataset)
     packs = replace(_pack_table(baseline, 0), components=(baseline.selection.component,))
-    return materialize(recipe.storage, validation_packs(recipe, packs))
+    return materialize(recipe.storage, validation_packs(recipe.validation_name, packs))
 
 
 def _pack_table(arm: Arm, seed: int) -> PackTable:
@@ -107,7 +107,8 @@ def _pack_table(arm: Arm, seed: int) -> PackTable:
         entry = MixtureComponent(
             name=other.dataset, tokens=other.tokens_name, share=share, max_epochs=_MAX_EPOCHS
         )
-        others.append(load_component(recipe.storage, entry, own.held_out))
+        loaded = load_component(recipe.storage, entry, other.tokens_name, other.dataset)
+        others.append(replace(loaded, held_out=own.held_out))
         check_metadata(recipe.storage, others[-1].tokens, own.tokens)
     share = 1 - sum(other.share for other in others)
     subset = arm.subsets[seed] if arm.subsets else None

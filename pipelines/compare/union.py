@@ -13,7 +13,7 @@ import pyarrow as pa
 
 from nextscale.infra.schema import DECISIONS
 from nextscale.infra.sql import catalog
-from nextscale.infra.sql.queries import scan_files
+from nextscale.infra.sql.queries import scan, scan_files
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
 from nextscale.infra.tables.records import TableRecord
@@ -22,9 +22,9 @@ from nextscale.pipelines.curate.inputs import KnownCodesInput
 from nextscale.pipelines.decisions.decide import Decide, Decision
 from nextscale.pipelines.duplicates.find import DuplicatesPhase
 from nextscale.pipelines.engine.pool import Retry, RunCosts
-from nextscale.pipelines.engine.table import Table, materialize
+from nextscale.pipelines.engine.table import Table, load_existing, materialize
 from nextscale.pipelines.engine.whole_table import WholeTable
-from nextscale.pipelines.pack.held_out import held_out_table, is_held_out_sql
+from nextscale.pipelines.pack.held_out import HeldOutTable, Split, load_split
 from nextscale.pipelines.pack.spec import PackComponent
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
@@ -55,15 +55,15 @@ class UnionDecision:
 
     table: str
     inputs: tuple[TableRecord, ...]  # the decisions of the variants
-    hold_out: float
+    held_out: tuple[TableRecord, ...]  # empty if another union contains the held-out samples
 
     @property
     def row_spec(self) -> str:
-        return records.row_spec({"hold_out": self.hold_out})
+        return records.row_spec({})
 
     @property
     def fingerprint(self) -> str:
-        return records.fingerprint(self.row_spec, self.inputs)
+        return records.fingerprint(self.row_spec, (*self.inputs, *self.held_out))
 
     def materialize(
         self, storage: Storage, retry: Retry | None = None, costs: RunCosts | None = None
@@ -81,7 +81,10 @@ class UnionDecision:
 
     def _decide(self, storage: Storage, part: int) -> pa.Table:
         decisions = scan_files(storage, [record.path(part) for record in self.inputs])
-        is_held_out = is_held_out_sql("sample_id", self.hold_out)
+        is_held_out = "false"
+        for record in self.held_out:
+            validation = f"SELECT sample_id FROM {scan(storage, record)} WHERE role = 'validation'"
+            is_held_out = f"sample_id IN ({validation})"
         with catalog.connect(storage, views=False) as con:
             return con.sql(f"""
                 SELECT sample_id, if(is_kept, 'kept', status) AS status,
@@ -110,8 +113,10 @@ def find_unions(name: str, variants: Sequence[Variant]) -> list[Union]:
 def select_documents(name: str, unions: Sequence[Union]) -> dict[str, Selection]:
     """Update all tables up to the tokens, and return the selection of each variant by its name."""
     first, storage = unions[0].recipe, unions[0].recipe.storage
-    curated = [_curate_union(name, union, first) for union in unions]
-    held_out = materialize(storage, held_out_table(first, curated[0][0]))
+    mixed = {recipe.dataset for union in unions for v in union.variants for recipe, _ in v.mixed}
+    others = tuple(load_split(storage, dataset) for dataset in sorted(mixed))
+    curated = [_curate_union(name, union, first, others) for union in unions]
+    held_out = load_existing(storage, f"held_out/{first.dataset}")
     tokenized: list[tuple[TableRecord, TableRecord]] = []  # documents and their tokens
     selections = {}
     for union, (documents, decisions) in zip(unions, curated, strict=True):
@@ -133,9 +138,12 @@ def select_documents(name: str, unions: Sequence[Union]) -> dict[str, Selection]
 
 
 def _curate_union(
-    name: str, union: Union, first: Recipe
+    name: str, union: Union, first: Recipe, others: tuple[Split, ...]
 ) -> tuple[TableRecord, dict[str, tuple[TableRecord, ...]]]:
-    """Return the documents of a union, and the decisions of each of its variants."""
+    """Return the documents of a union, and the decisions of each of its variants.
+
+    The ``first`` union holds samples out, and finds their relatives in the datasets ``others``.
+    """
     storage, tables = first.storage, dict[str, TableRecord]()
     decisions: dict[str, tuple[Decision, TableRecord]] = {}
     searches: list[DuplicatesPhase] = []
@@ -150,8 +158,12 @@ def _curate_union(
                 own = replace(table, dataset=f"{name}-{variant.name}", config=variant.recipe.decide)
                 own = _with_own_duplicates(storage, own, searches)
                 decisions[variant.name] = own, materialize(storage, own)
-            hold_out = first.hold_out if union.recipe is first else 0.0
-            table = UnionDecision(table.table, tuple(r for _, r in decisions.values()), hold_out)
+            held_out: tuple[TableRecord, ...] = ()
+            if union.recipe is first:
+                split = Split(first.dataset, table.inputs, first.hold_out, first.hold_out_by)
+                chosen = HeldOutTable(f"held_out/{first.dataset}", (split, *others))
+                held_out = (materialize(storage, chosen),)
+            table = UnionDecision(table.table, tuple(r for _, r in decisions.values()), held_out)
         tables[table.table] = materialize(storage, table)
         return tables[table.table]
 

@@ -22,7 +22,7 @@ HOLD_OUT = 0.05  # if the recipe has no `hold_out`
 # Sections that determine the samples, the held-out set and the measures
 _SHARED = (
     *("dataset", "workspace", "media", "sources", "downloads", "generate", "encoder", "probe"),
-    *("scores", "duplicates", "hold_out", "evaluate"),
+    *("scores", "duplicates", "hold_out", "hold_out_by", "evaluate"),
 )
 _SECTIONS = ("train", "tokenize", "pack", "documents", "captions")
 _SET_BY_TOKENS = ("train.steps", "train.epochs", "pack.copies")
@@ -109,7 +109,7 @@ def _build_variant(
                 f"`{key}` would replace the recipe's whole section: write `{key}.{min(value)}`"
             )
     own = {key: value for key, value in changes.items() if key != "mix"}
-    tree = config.read(_find(experiment.recipe, folder), {**experiment.changes, **own})
+    tree = config.read(recipe_path(experiment.recipe, folder), {**experiment.changes, **own})
     if not isinstance(tree.get("train"), dict):
         raise ConfigError(f"recipe {experiment.recipe} has no `train` section: add the model there")
     tree["train"] |= {"steps": 1 << 40, "output": "later"}  # so that the section can be checked
@@ -123,15 +123,10 @@ def _build_variant(
     if shares and not (min(shares.values()) > 0 and sum(shares.values()) < 1):
         raise ConfigError(f"mix is {shares}: use positive shares whose sum is less than 1")
     mixed = tuple(
-        (load_recipe(_find(file, folder), {"workspace": recipe.workspace}), share)
+        (load_recipe(recipe_path(file, folder), {"workspace": recipe.workspace}), share)
         for file, share in shares.items()
     )
     return Variant(name, dict(changes), recipe, _without_rules(tree), mixed, sweep)
-
-
-def _find(recipe: str, folder: Path) -> Path:
-    """Return the path of a recipe, which may be relative to the experiment's folder."""
-    return folder / recipe if (folder / recipe).is_file() else recipe_path(recipe)
 
 
 def _without_rules(tree: dict[str, Any]) -> dict[str, Any]:

@@ -43,7 +43,7 @@ logger = logging.getLogger(__name__)
 
 MIN_PARTS_FOR_TASKS = 32  # fewer are decided faster than workers start
 
-Stage = Literal["decisions", "caption_decisions"]
+Stage = Literal["decisions", "caption_decisions", "component_decisions"]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -89,7 +89,8 @@ class Decision:
     dataset: str
     parts: tuple[ScoredPart, ...]
     config: Decide
-    stage: Stage = "decisions"  # caption_decisions: rules for captioned samples
+    # caption_decisions: rules for captioned samples; component_decisions: `where` of a mixture
+    stage: Stage = "decisions"
 
     @property
     def table(self) -> str:

@@ -73,9 +73,10 @@ def choose(
     check_expression(by, columns, "--by")
     groups = [quote(name) for name in columns.names if name.endswith("_group")]
     hashes = [name for name in ("input_phash", "phash") if name in columns.names]
+    files = "SELECT sample_id, unnest(list_append(input_hashes, sha256)) AS file FROM"
+    shared = f"({files} judged) SEMI JOIN ({files} kept) USING (file)"
     same = [
-        "sha256 IN (SELECT unnest([sha256, input_sha256]) FROM kept)",
-        "input_sha256 IN (SELECT unnest([sha256, input_sha256]) FROM kept)",
+        f"sample_id IN (SELECT sample_id FROM {shared})",
         *(f"{g} IN (SELECT {g} FROM kept WHERE {g} IS NOT NULL)" for g in groups),
         *(f"EXISTS (FROM hashes WHERE bit_count(xor(hash, {name})) <= 4)" for name in hashes),
     ]

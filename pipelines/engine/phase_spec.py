@@ -31,6 +31,10 @@ class InputPart(NamedTuple):
     origin: str  # such as ``photos/00003``: rows are reused from a part with the same origin
     versions: tuple[str, ...]  # of the stored parts that `Input.rows` and `Input.load` read
 
+    def fingerprint(self, row_spec: str, row_filter: str | None = None) -> str:
+        """Return the fingerprint of the part that a phase computes from this input."""
+        return digest(row_spec, row_filter or "", self.origin, *self.versions)
+
 
 class Input(Protocol):
     """Where a phase's rows come from. It must be picklable, because workers read their own rows."""
@@ -84,8 +88,7 @@ class PhaseSpec:
 
     def part_fingerprint(self, part: int) -> str:
         """Return what determines the rows of a part."""
-        origin, versions = self.input.part(part)
-        return digest(self.row_spec, self.row_filter or "", origin, *versions)
+        return self.input.part(part).fingerprint(self.row_spec, self.row_filter)
 
     @cached_property
     def read_columns(self) -> frozenset[str]:

@@ -12,7 +12,7 @@ from nextscale.infra.tables import forgotten, leases
 from nextscale.infra.tables.records import TableRecord, canonical
 from nextscale.pipelines.arguments import add_recipe, add_session, add_yes, run_confirmed
 from nextscale.pipelines.engine.progress import Progress
-from nextscale.pipelines.engine.table import Table, load_existing, stored
+from nextscale.pipelines.engine.table import Table, load_existing, load_stored, materialize
 from nextscale.pipelines.engine.tasks import each
 from nextscale.pipelines.export.card import write_card
 from nextscale.pipelines.export.formats import WRITERS, write_lists
@@ -25,6 +25,7 @@ from nextscale.pipelines.export.shards import (
     files_except,
     write_shard,
 )
+from nextscale.pipelines.pack.held_out import held_out_table
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.recipes.recipe import Recipe, score_schemas
 from nextscale.pipelines.reports.losses import count_kept
@@ -136,13 +137,11 @@ def _plan(
     storage, tables = recipe.storage, dict[str, TableRecord]()
 
     def load(storage: Storage, table: Table) -> TableRecord:
-        record = stored(storage, table)
-        assert record is not None  # all tables are up to date
-        return tables.setdefault(table.table, record)
+        return tables.setdefault(table.table, load_stored(storage, table))
 
     documents = curate(recipe, load, listings)
     samples = tuple(tables[f"samples/{source.name}"] for source in recipe.sources)
-    held_out = [load_existing(storage, f"held_out/{recipe.dataset}")] if recipe.hold_out else []
+    held_out = [materialize(storage, held_out_table(recipe))] if recipe.hold_out else []
     for number, part in enumerate(dataset_parts(recipe.sources, samples, SAMPLES_PER_MEDIA_PART)):
         groups = (tables[f"scores/{part.source.name}/{group.name}"] for group in recipe.scores)
         read = [

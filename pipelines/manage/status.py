@@ -13,7 +13,7 @@ from nextscale.pipelines.arguments import add_recipe
 from nextscale.pipelines.engine.bottleneck import advise, busy_shares
 from nextscale.pipelines.engine.progress import clock
 from nextscale.pipelines.engine.status import Comparison, State, state_of
-from nextscale.pipelines.engine.table import load_existing, stored
+from nextscale.pipelines.engine.table import stored
 from nextscale.pipelines.pack.held_out import held_out_table, validation_packs
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
@@ -98,7 +98,7 @@ def status(recipe: Recipe) -> list[State]:
     if outdated := [table.table.table for table in tokens if table.is_outdated]:
         return [*states, State(f"packs/{recipe.tokens_name}", "waiting", f"for {outdated[0]}")]
     if recipe.hold_out:
-        held_out = held_out_table(recipe, load_existing(storage, f"documents/{recipe.dataset}"))
+        held_out = held_out_table(recipe)
         states.append(state_of(storage, Comparison(held_out, stored(storage, held_out))))
         if states[-1].state != "done":
             waiting = State(f"packs/{recipe.tokens_name}", "waiting", f"for {held_out.table}")
@@ -110,7 +110,7 @@ def status(recipe: Recipe) -> list[State]:
         state = State(table.table, "stale", "`pack.mode` or `pack.outdated` has changed")
     states.append(state)
     if recipe.hold_out:
-        validation = validation_packs(recipe, table)
+        validation = validation_packs(recipe.validation_name, table)
         states.append(state_of(storage, Comparison(validation, stored(storage, validation))))
     if recipe.train is not None and packs is not None:
         states.append(train_state(recipe, packs))

@@ -1,145 +1,71 @@
-"""Pack several datasets together, in shares of tokens: ``nextscale mix RECIPE``.
+"""The packs of a mixture, from the stored tokens of its components (see `pipelines.mix`)."""
 
-    nextscale mix mixture_pretrain_512 num_tokens=10_000_000_000
-
-The recipe is a `pipelines.recipes.mixture.Mixture`. The mixtures of the paper (Table 2) are in
-recipes/built_in/mixture_*.yaml.
-"""
-
-import argparse
-from collections.abc import Iterator, Sequence
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from itertools import combinations
-from typing import Any
 
-from nextscale.infra import config
-from nextscale.infra.cluster import session
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
-from nextscale.infra.tables import forgotten, leases
-from nextscale.infra.tables.accounting import Account, charge_to
 from nextscale.infra.tables.records import TableRecord, load_record
 from nextscale.packing.cost_model import cost_coefficients
-from nextscale.pipelines.arguments import add_recipe, add_session
-from nextscale.pipelines.engine.table import load_existing, materialize
+from nextscale.pipelines.engine.phase_spec import InputPart
+from nextscale.pipelines.engine.table import load_existing
+from nextscale.pipelines.pack.held_out import HeldOutTable, load_split, validation_packs
 from nextscale.pipelines.pack.noise_variants import (
     check_metadata,
     has_images,
     noise_variant_table,
     vocabulary_of,
 )
+from nextscale.pipelines.pack.selection import has_documents
 from nextscale.pipelines.pack.spec import PackComponent
 from nextscale.pipelines.pack.write_packs import PackTable
-from nextscale.pipelines.recipes.built_in import recipe_path
 from nextscale.pipelines.recipes.mixture import Mixture, MixtureComponent
+from nextscale.tokenize_offline.protocol import VisualTokenizer
+from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
 
 
-def add_arguments(parser: argparse.ArgumentParser) -> None:
-    add_recipe(parser)
-    add_session(parser)
+def check_names(mixture: Mixture, datasets: Mapping[str, str]) -> None:
+    """Raise ConfigError if the packs would replace others, or components have equal documents.
 
-
-def run_command(args: argparse.Namespace) -> None:
-    pack_mixture(args.recipe, args.overrides, args.ray, args.num_cpus)
-
-
-def pack_mixture(
-    name: str,
-    overrides: Sequence[str] = (),
-    ray_address: str | None = None,
-    num_cpus: int | None = None,
-) -> TableRecord:
-    """Write the packs of a mixture and print a summary. Raises ConfigError before any work."""
-    mixture = config.load(Mixture, recipe_path(name), overrides)
-    with leases.use_workspace(mixture.storage):
-        forgotten.require_finished(mixture.storage)
-        packs = mixture_table(mixture)
-        with charge_to(Account(name, mixture.name)), session(ray_address, num_cpus):
-            record = materialize(mixture.storage, packs)
-        catalog.write_catalog(mixture.storage)
-    metadata = record.metadata
-    rejected = ", ".join(f"{n:,} {reason}" for reason, n in metadata["rejected"].items())
-    for line in format_components(metadata["components"]):
-        print(line)
-    print(f"packs     {metadata['num_packs']:,} in {mixture.storage.path(packs.folder)}")
-    print(f"captions  {metadata['dropped_captions']:,} dropped")
-    print(f"documents {metadata['cut']:,} cut at images, rejected: {rejected or 'none'}")
-    return record
-
-
-def mixture_table(mixture: Mixture) -> PackTable:
-    """Return the packs of a mixture. Raises ConfigError if tables are missing or do not match."""
-    storage = mixture.storage
-    if load_record(storage, f"tokens/{mixture.name}") is not None:
+    ``datasets`` contains the dataset of each component.
+    """
+    if load_record(mixture.storage, f"tokens/{mixture.name}") is not None:
         raise ConfigError(
             f"name {mixture.name} is the name of a tokens table, whose packs the mixture would "
             "replace: choose another name"
         )
-    _check_overlap(mixture.components)
-    # Datasets may share samples, so that all components leave out those of all datasets.
-    names = sorted({f"held_out/{_dataset(component)}" for component in mixture.components})
-    held_out = tuple(record for name in names if (record := load_record(storage, name)))
-    components = tuple(load_component(storage, c, held_out) for c in mixture.components)
-    tables = [component.tokens for component in components]
-    leading = 0
-    if any(table.metadata != tables[0].metadata for table in tables):
-        leading = next((i for i, table in enumerate(tables) if has_images(storage, table)), 0)
-        for table in tables:
-            check_metadata(storage, table, tables[leading])
-    code_rows = vocabulary_of(tables[leading]).code_rows
-    return PackTable(
-        mixture.name,
-        components,
-        mixture.packing,
-        cost_coefficients(mixture.cost_model, code_rows, mixture.checkpointing),
-        mixture.slicing,
-        mixture.num_tokens,
-        leading,
-        mixture.tokenizer,
-    )
-
-
-def format_components(components: Sequence[dict[str, Any]]) -> Iterator[str]:
-    """Yield the ``components`` of a record's metadata as the lines of a table."""
-    width = max(len("component"), *(len(component["name"]) for component in components))
-    yield (
-        f"{'component':<{width}} {'tokens':>17} {'share':>8} {'quota':>8} {'max. dev.':>9} "
-        f"{'epochs':>8} {'unused documents':>17}"
-    )
-    for component in components:
-        yield (
-            f"{component['name']:<{width}} {component['num_tokens']:>17,} "
-            f"{component['share']:>8.2%} {component['quota']:>8.2%} {component['deviation']:>9.2%} "
-            f"{component['epochs']:>8.2f} {component['left_out_documents']:>17,}"
-        )
-
-
-def _check_overlap(components: Sequence[MixtureComponent]) -> None:
-    """Raise ConfigError if two components contain the same documents."""
-    for first, second in combinations(components, 2):
+    for first, second in combinations(mixture.components, 2):
         has_common_task = not (first.tasks and second.tasks) or set(first.tasks) & set(second.tasks)
-        if has_common_task and _dataset(first) == _dataset(second):
+        is_selected = first.where and second.where and first.where != second.where
+        if datasets[first.name] == datasets[second.name] and has_common_task and not is_selected:
             raise ConfigError(
                 f"components {first.name} and {second.name} both contain documents of "
-                f"{_dataset(first)}: set `tasks` so that they do not have a task in common"
+                f"{datasets[first.name]}: give both other `tasks`, or another `where`"
             )
 
 
-def _dataset(component: MixtureComponent) -> str:
-    name, _ = catalog.tokens_name(component.tokens)
-    return name.rpartition("-")[0]  # without the level
+def dataset_of(tokens: str) -> str:
+    """Return the dataset of a tokens table, ``<dataset>-<level>``."""
+    name, _ = catalog.tokens_name(tokens)
+    return name.rpartition("-")[0]
 
 
 def load_component(
-    storage: Storage, component: MixtureComponent, held_out: tuple[TableRecord, ...]
+    storage: Storage, component: MixtureComponent, tokens: str, dataset: str
 ) -> PackComponent:
-    """Return a component with its stored tables. Raises ConfigError if its tokens are missing."""
+    """Return a component with stored tables. Raises ConfigError for missing or outdated tokens."""
     variants = range(component.noise_variants)
-    tables = [load_existing(storage, noise_variant_table(component.tokens, n)) for n in variants]
-    decisions = (
-        load_record(storage, f"{kind}/{_dataset(component)}")
-        for kind in ("decisions", "caption_decisions")
-    )
+    tables = [load_existing(storage, noise_variant_table(tokens, n)) for n in variants]
+    documents = load_record(storage, f"documents/{dataset}")
+    for table in tables:
+        if documents is not None and not _is_computed_from(table, documents):
+            raise ConfigError(
+                f"component {component.name}: {documents.table} has changed since {table.table} "
+                "was computed. Name its `recipe` instead of `tokens`, or run `nextscale tokenize`"
+            )
+    decisions = (load_record(storage, f"{k}/{dataset}") for k in ("decisions", "caption_decisions"))
     return PackComponent(
         component.name,
         tables[0],
@@ -148,5 +74,70 @@ def load_component(
         tasks=component.tasks,
         share=component.share,
         max_epochs=component.max_epochs,
-        held_out=held_out,
     )
+
+
+def _is_computed_from(tokens: TableRecord, documents: TableRecord) -> bool:
+    inputs = (InputPart(part.origin, (part.version,)) for part in documents.parts)
+    expected = [part.fingerprint(tokens.row_spec) for part in inputs]
+    return expected == [part.fingerprint for part in tokens.parts]
+
+
+def held_out_of(mixture: Mixture, datasets: Sequence[str]) -> HeldOutTable | None:
+    """Return the held-out samples of all datasets with their relatives in all of them, if any."""
+    storage = mixture.storage
+    own = {name: load_record(storage, f"held_out/{name}") for name in datasets}
+    if not any(own.values()):
+        return None
+    splits = (
+        load_split(storage, name, **(record.metadata["splits"][0] if record else {}))
+        for name, record in own.items()
+    )
+    return HeldOutTable(f"held_out/mixture-{mixture.name}", tuple(splits))
+
+
+def mixture_table(
+    mixture: Mixture, components: Sequence[PackComponent], tokenizer: VisualTokenizer | None = None
+) -> PackTable:
+    """Return the training packs. Raises ConfigError if the tokens of components do not match.
+
+    ``tokenizer`` is that of the recipes, whose codebook is stored with the packs.
+    """
+    storage, tables = mixture.storage, [component.tokens for component in components]
+    leading = _first_with_images(storage, components) or 0
+    for table in tables:
+        check_metadata(storage, table, tables[leading])
+    code_rows = vocabulary_of(tables[leading]).code_rows
+    return PackTable(
+        mixture.name,
+        tuple(components),
+        mixture.packing,
+        cost_coefficients(mixture.cost_model, code_rows, mixture.checkpointing),
+        mixture.slicing,
+        mixture.num_tokens,
+        leading,
+        mixture.tokenizer or tokenizer or Nextscale(),
+    )
+
+
+def validation_table(storage: Storage, training: PackTable) -> PackTable | None:
+    """Return the validation packs of the components that have held-out documents.
+
+    Returns None if there are no such documents, or only texts of a mixture with images.
+    """
+    packs = validation_packs(f"{training.name}-validation", training)
+    components = tuple(
+        component
+        for component in packs.components
+        if component.held_out and has_documents(storage, component, packs.packing.token_cap)
+    )
+    leading = _first_with_images(storage, components)
+    # Tables of texts may have another visual tokenizer, which trainers would reject.
+    lacks_images = leading is None and _first_with_images(storage, packs.components) is not None
+    if not components or lacks_images:
+        return None
+    return replace(packs, components=components, leading=leading or 0)
+
+
+def _first_with_images(storage: Storage, components: Sequence[PackComponent]) -> int | None:
+    return next((i for i, c in enumerate(components) if has_images(storage, c.tokens)), None)

@@ -154,6 +154,8 @@ def _count_epochs(phase: PackPhase, sizes: Sequence[EpochSize]) -> list[int]:
 
 def _count_tokens(phase: PackPhase, available: Sequence[int]) -> list[int]:
     """Return the number of tokens to pack from each component, at most ``available``."""
+    if phase.components[0].is_validation:  # every held-out document counts, whatever the shares
+        return list(available)
     shares = [component.share for component in phase.components]
     num_tokens = quotas(shares, available, None)
     if phase.num_tokens is not None and sum(num_tokens) > phase.num_tokens:

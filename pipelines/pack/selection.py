@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import uniform_sql
+from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import scan, scan_files
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
@@ -42,19 +43,20 @@ def count_copies(
     """Create the table ``copies_<number>`` with the documents whose number of copies is not 1.
 
     Its columns are part, token_row and copies. The copies of a sample are the product over all
-    ``decisions``, and those of a document are the minimum over its samples. Both sides of the join
-    are split into buckets by sample, and the result into ranges of parts (see `GROUPED_ROWS`).
+    decisions, and 0 if it has none any more. Those of a document are the minimum over its samples.
+    Both sides of the join are split into buckets by sample, and the result into ranges of parts
+    (see `GROUPED_ROWS`).
     """
     columns = "(part INTEGER, token_row INTEGER, copies BIGINT)"
     con.execute(f"CREATE TABLE copies_{number} {columns}")
-    if not (component.decisions or component.held_out or component.subset):
+    if not (component.all_decisions or component.held_out or component.subset):
         return
     if not component.tokens.parts:
         return
-    num_rows = sum(record.num_rows for record in (component.tokens, *component.decisions))
+    num_rows = sum(record.num_rows for record in (component.tokens, *component.all_decisions))
     num_buckets = max(1, num_rows // GROUPED_ROWS)
     samples = scan_documents(storage, component, "unnest(sample_ids) AS sample_id")
-    factors = [f"SELECT sample_id, copies FROM {scan(storage, r)}" for r in component.decisions]
+    factors = [f"SELECT sample_id, copies FROM {scan(storage, r)}" for r in component.all_decisions]
     for record in component.held_out:
         left_out = scan(storage, record)
         if component.is_validation:
@@ -78,7 +80,7 @@ def count_copies(
     for bucket in range(num_buckets):
         con.execute(f"""
             INSERT INTO unsorted
-            SELECT part, token_row, coalesce(copies, 1)
+            SELECT part, token_row, coalesce(copies, {0 if component.all_decisions else 1})
             FROM (FROM samples WHERE bucket = {bucket})
             LEFT JOIN (
                 SELECT sample_id, product(copies)::BIGINT AS copies
@@ -100,6 +102,18 @@ def count_copies(
         """)
     for name in ("samples", "decisions", "unsorted", "sorted"):
         con.execute(f"DROP TABLE {name}")
+
+
+def has_documents(storage: Storage, component: PackComponent, token_cap: int) -> bool:
+    """Return whether a component has a copy of a document with at most ``token_cap`` tokens."""
+    with catalog.connect(storage, *catalog.machine_limits(), views=False) as con:
+        count_copies(con, storage, component, 0)
+        first = con.sql(f"""
+            FROM ({scan_documents(storage, component, "num_tokens")})
+            ANTI JOIN (FROM copies_0 WHERE copies = 0) USING (part, token_row)
+            WHERE num_tokens <= {token_cap} LIMIT 1
+        """)
+        return bool(first.fetchall())
 
 
 def leave_out_packed(
@@ -190,6 +204,10 @@ def add_up(
             f"{component.tokens.table} has no documents{tasks} to pack: run `nextscale stats`"
         )
     _, max_copies, tokens, loss, pairs, max_cost = zip(*rows, strict=True)
+    if not max(max_copies) and component.is_validation:
+        raise ConfigError(f"{component.name}: `hold_out` selects none of its documents: raise it")
+    if not max(max_copies) and component.where:
+        raise ConfigError(f"component {component.name}: `where` leaves no document: relax it")
     if not max(max_copies):
         raise ConfigError(
             f"{component.name}: the decisions leave no copy of any document: relax `balance`"

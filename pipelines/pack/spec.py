@@ -41,11 +41,17 @@ class PackComponent:
     held_out: tuple[TableRecord, ...] = ()  # samples to leave out, see `pipelines.pack.held_out`
     is_validation: bool = False  # whether to pack only the validation samples of `held_out`
     subset: Subset | None = None  # null: all documents
+    where: tuple[TableRecord, ...] = ()  # decisions of a mixture, which also apply to validation
 
     @property
     def tables(self) -> tuple[TableRecord, ...]:
         """The tokens table and its noise variants."""
         return (self.tokens, *self.noise_variants)
+
+    @property
+    def all_decisions(self) -> tuple[TableRecord, ...]:
+        """The tables with the copies of samples."""
+        return (*self.decisions, *self.where)
 
     @property
     def row_filter(self) -> str:
@@ -66,6 +72,7 @@ class PackComponent:
             "share": self.share,
             "max_epochs": self.max_epochs,
             **({"subset": self.subset} if self.subset else {}),
+            **({"where": [record.table for record in self.where]} if self.where else {}),
         }
 
 
@@ -106,7 +113,8 @@ class PackPhase:
         return tuple(
             record
             for component in self.components
-            for record in (*component.tables, *component.decisions, *component.held_out)
+            for tables in (component.tables, component.all_decisions, component.held_out)
+            for record in tables
         )
 
     @cached_property

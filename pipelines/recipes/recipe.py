@@ -43,9 +43,9 @@ from nextscale.operators.web.download_images import DownloadImages
 from nextscale.packing.cost_model import check_cost_model
 from nextscale.packing.slices import Slicing
 from nextscale.packing.strategies import Packing
-from nextscale.pipelines.decisions.columns import score_schema
+from nextscale.pipelines.decisions.columns import rule_columns, score_schema
 from nextscale.pipelines.decisions.decide import Decide
-from nextscale.pipelines.decisions.rules import Rule
+from nextscale.pipelines.decisions.rules import Rule, check_expression
 from nextscale.pipelines.duplicates.find import Duplicates
 from nextscale.pipelines.engine.pool import Pool
 from nextscale.pipelines.sources.source import Source, check_name
@@ -205,9 +205,12 @@ class Recipe:
     scores: tuple[ScoreGroup, ...] = ()
     duplicates: Duplicates | None = None
     decide: Decide = field(default_factory=Decide)
-    # Share of the kept samples that form validation packs. Neither they nor their duplicates are in
-    # the training packs, also not in those of mixtures.
+    # Share of the images, videos and texts whose samples form validation packs. No sample with one
+    # of their files, and no duplicate, is in the training packs, also not in those of mixtures.
     hold_out: float = 0.0
+    # SQL expression over `key`, `source`, `caption` and `metadata`, such as metadata->>'video_id'.
+    # Samples with equal values are held out together. Default: those of one file or video.
+    hold_out_by: str | None = None
     # The visual tokenizer, to whose sizes the documents are cropped.
     tokenizer: NamedTokenizer = field(default_factory=Nextscale)
     tokenize: Tokenize | None = None
@@ -239,12 +242,7 @@ class Recipe:
             self.score_operators(group)  # raises ConfigError if an operator does not suit the media
         if self.pack and self.pack.cost_model == "trained" and self.train is None:
             raise ConfigError("pack.cost_model is `trained`: add a `train` section")
-        check_range(self, ("hold_out",), 0, 0.5)
-        if self.hold_out and not (self.duplicates and self.duplicates.kinds):
-            raise ConfigError(
-                f"hold_out is {self.hold_out}, but copies of held-out samples would not be found: "
-                "add `duplicates: {exact: true}`"
-            )
+        self._check_hold_out()
         self._check_noise_variants()
         self._check_level()
 
@@ -309,6 +307,11 @@ class Recipe:
             operator = replace(self.tokenize.operator, tokenizer=self.tokenizer)
             object.__setattr__(self, "tokenize", replace(self.tokenize, operator=operator))
             levels["tokenize.operator"] = operator.level
+            if operator.chat and self.media not in ("image", "pair"):
+                raise ConfigError(
+                    f"`chat` is for images and pairs, not for media `{self.media}`: remove it. "
+                    "Chats and conversations are messages already"
+                )
         for place, level in levels.items():
             try:
                 self.tokenizer.schedules.at(level)
@@ -339,6 +342,16 @@ class Recipe:
     def media_phase(self) -> Downloads | Generate | None:
         """The phase that writes images to the workspace, if any."""
         return self.downloads or self.generate
+
+    def _check_hold_out(self) -> None:
+        check_range(self, ("hold_out",), 0, 0.5)
+        if self.hold_out and not self.scores:
+            raise ConfigError(
+                f"hold_out is {self.hold_out}, but without scores, copies of held-out files cannot "
+                "be found: add a score group, or remove `scores`"
+            )
+        if self.hold_out_by is not None:
+            check_expression(self.hold_out_by, rule_columns(), "hold_out_by")
 
     def _check_noise_variants(self) -> None:
         """Raise ConfigError if several token tables would be equal or are never used."""

@@ -1,13 +1,16 @@
 """Documents -> text tokens and multi-scale visual codes."""
 
+from collections.abc import Sequence
 from dataclasses import replace
 
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import TOKENS
 from nextscale.infra.tables.records import TableRecord
-from nextscale.pipelines.curate.inputs import DocumentInput
+from nextscale.pipelines.curate.inputs import DocumentInput, KnownCodesInput
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.pack.noise_variants import noise_variant_table
 from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.tokenize_offline import text
 
 
 def token_phases(recipe: Recipe, documents: TableRecord) -> list[Phase]:
@@ -33,3 +36,33 @@ def token_phases(recipe: Recipe, documents: TableRecord) -> list[Phase]:
         )
         phases.append(phase)
     return phases
+
+
+def chat_recipe(recipe: Recipe) -> Recipe:
+    """Return the recipe whose tokens are ``tokens/<dataset>-chat-<level>``. Raises ConfigError."""
+    assert recipe.tokenize is not None
+    section = replace(recipe.tokenize, operator=replace(recipe.tokenize.operator, chat=True))
+    chats = replace(recipe, dataset=f"{recipe.dataset}-chat", tokenize=section)
+    if text.load(section.operator.vocabulary).marks is None:
+        raise ConfigError(
+            f"`chat` needs {text.TURN_START}, which the vocabulary {section.operator.vocabulary} "
+            "does not have: remove it, or use another tokenize.operator.vocabulary"
+        )
+    return chats
+
+
+def chat_phases(
+    recipe: Recipe, documents: TableRecord, tokens: Sequence[TableRecord]
+) -> list[Phase]:
+    """Return the phases that write the documents as chats, with the codes of the current tokens.
+
+    ``tokens`` are the tables of `token_phases`. No image is encoded again.
+    """
+    return [
+        replace(
+            phase,
+            input=KnownCodesInput(documents, ((documents, known),)),
+            pool=replace(phase.pool, num_gpus=0),
+        )
+        for phase, known in zip(token_phases(chat_recipe(recipe), documents), tokens, strict=True)
+    ]

@@ -21,6 +21,7 @@ from nextscale.infra.image.pixels import DecodeError
 from nextscale.infra.sequence.paper_schedules import PAPER
 from nextscale.infra.sequence.schedules import parse_schedule
 from nextscale.infra.sql import catalog
+from nextscale.infra.tables.held_out import read_held_out
 from nextscale.infra.tables.records import TableRecord, load_record
 from nextscale.pipelines.arguments import add_recipe
 from nextscale.pipelines.recipes.built_in import recipe_path
@@ -62,10 +63,11 @@ def run_command(args: argparse.Namespace) -> None:
 
 
 class TokenizedImages:
-    """The images of a table of tokens. It is safe to use from several threads."""
+    """The images of a table of tokens that are not held out. It is safe to use from threads."""
 
     def __init__(self, dataset: Recipe, tokens: TableRecord) -> None:
         self._dataset, self._sources = dataset, {s.name: s for s in dataset.sources}
+        self._held_out = read_held_out(dataset.storage, dataset.dataset)
         self._groups: list[tuple[str, int]] = []  # file and number of each row group
         sizes = []
         for part in range(len(tokens.parts)):
@@ -114,6 +116,8 @@ class TokenizedImages:
             columns = ["sample_ids", "segments", "error", "task"]
             coded = pq.ParquetFile(file).read_row_group(group, columns=columns)
         coded = coded.filter(pc.and_(coded["error"].is_null(), pc.not_equal(coded["task"], "text")))
+        is_held_out = pc.is_in(pc.list_element(coded["sample_ids"], 0), self._held_out)
+        coded = coded.filter(pc.invert(is_held_out))
         ids = pc.list_element(coded["sample_ids"], 0)
         with catalog.connect(storage) as con:
             samples = look_up(con, self._dataset.dataset, ids.to_pylist())

@@ -170,9 +170,8 @@ def load_phase(storage: Storage, name: str) -> PackPhase:
         tokens, *variants = (load_existing(storage, path) for path in component.pop("tables"))
         decisions = tuple(load_existing(storage, path) for path in component.pop("decisions"))
         settings = component | {"tasks": tuple(component["tasks"]), "decisions": decisions}
-        settings["held_out"] = tuple(
-            load_existing(storage, t) for t in component.get("held_out", ())
-        )
+        for key in ("held_out", "where"):
+            settings[key] = tuple(load_existing(storage, t) for t in component.get(key, ()))
         components.append(PackComponent(tokens=tokens, noise_variants=tuple(variants), **settings))
     phase = PackPhase(
         table.removeprefix("packs/"),

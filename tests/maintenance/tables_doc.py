@@ -132,9 +132,15 @@ TABLES: tuple[tuple[str, str, str, Iterable[pa.Field]], ...] = (
         DECISIONS,
     ),
     (
+        "component_decisions",
+        "component_decisions/<mixture>-<component>/",
+        "The samples that the `where` of a mixture's component selects.",
+        DECISIONS,
+    ),
+    (
         "held_out",
         "held_out/<dataset>/",
-        "The samples that `hold_out` keeps from training.",
+        "The samples that `hold_out` keeps from training. A mixture has `held_out/mixture-<name>`.",
         HELD_OUT,
     ),
     (

@@ -40,7 +40,11 @@ from nextscale.pipelines.engine.reuse import make_job
 from nextscale.pipelines.engine.sizing import SizedPool
 from nextscale.pipelines.engine.table import Table, materialize, stored
 from nextscale.pipelines.engine.workers import UnitWorker
+from nextscale.pipelines.mix import check_mixture
+from nextscale.pipelines.pack.mixture import dataset_of, load_component, mixture_table
+from nextscale.pipelines.pack.write_packs import PackTable
 from nextscale.pipelines.recipes.images import ImageRecipe, default_scores
+from nextscale.pipelines.recipes.mixture import Mixture
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.run import curate
 from nextscale.pipelines.sources.source import Source
@@ -87,6 +91,16 @@ def run_here(storage: Storage, table: Table, retry: Retry | None = None) -> Tabl
     )
     spec = {"operators": table.operators, **table.spec}
     return records.finish(storage, record, spec, table.inputs, time.time(), costs.to_dict(retry))
+
+
+def stored_mixture(mixture: Mixture) -> PackTable:
+    """Return the training packs of a mixture whose components name tokens."""
+    assert not check_mixture(mixture, Path(), yes=True)
+    components = [
+        load_component(mixture.storage, c, c.tokens, dataset_of(c.tokens))
+        for c in mixture.components
+    ]
+    return mixture_table(mixture, components)
 
 
 @pytest.fixture

@@ -28,6 +28,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import DecodeError
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
+from nextscale.infra.tables.held_out import read_held_out
 
 SUFFIXES = frozenset((".jpg", ".jpeg", ".png", ".webp", ".tif", ".tiff"))
 _SEGMENT = "segments.list.element."
@@ -159,15 +160,18 @@ def _num_bytes(value: pa.Array | pq.FileMetaData) -> int:
 def open_documents(tables: Sequence[str], cache_bytes: int = 2**30) -> DocumentImages:
     """List the images of documents tables, ``WORKSPACE/documents/NAME``, in table order.
 
-    If several documents contain a sample, only the images of the first one are listed. Raises
-    ConfigError if a table is missing or has another type.
+    If several documents contain a sample, only the images of the first one are listed. Samples that
+    their dataset holds out are left out. Raises ConfigError if a table is missing or has another
+    type.
     """
-    files = []
+    files, held_out = [], []
     for table in tables:
         storage, record, paths = table_files(table, "documents")
         if not record.table.startswith("documents/"):
             raise ConfigError(f"documents: {table} is not a table of documents: check the path")
         files += [(storage, path) for path in paths]
+        workspace, dataset = storage.root.removesuffix("/documents"), record.table.split("/")[1]
+        held_out.append(read_held_out(Storage(workspace), dataset))
     with ThreadPoolExecutor(8) as pool:  # most time is spent waiting for remote storage
         scans = list(pool.map(_scan, files))
     num_rows, num_groups, num_bytes = np.array([counts for _, counts in scans]).T
@@ -180,7 +184,8 @@ def open_documents(tables: Sequence[str], cache_bytes: int = 2**30) -> DocumentI
     sample_index = samples.dictionary_encode().indices.to_numpy()
     first = np.full(sample_index.max(initial=-1) + 1, np.iinfo(np.int64).max)
     np.minimum.at(first, sample_index, rows)
-    kept = np.flatnonzero(first[sample_index] == rows)
+    is_held_out = pc.is_in(samples, pa.concat_arrays(held_out).cast(samples.type))
+    kept = np.flatnonzero((first[sample_index] == rows) & ~np.asarray(is_held_out))
     sizes = np.stack([images[side].to_numpy() for side in ("height", "width")], axis=1)
     return DocumentImages(
         samples.take(pa.array(kept)),

@@ -3,8 +3,10 @@
 from pathlib import Path
 
 
-def recipe_path(name: str | Path) -> Path:
-    """Return the path itself, or that of a built-in recipe: ``demo`` is demo.yaml."""
-    path = Path(name)
-    built_in = Path(__file__).parent / f"{name}.yaml"
-    return built_in if not path.exists() and built_in.exists() else path
+def recipe_path(name: str | Path, folder: Path = Path()) -> Path:
+    """Return the file in ``folder``, the path itself, or a built-in recipe: ``demo`` is demo.yaml.
+
+    ``folder`` is that of a recipe which names this one.
+    """
+    paths = folder / name, Path(name), Path(__file__).parent / f"{name}.yaml"
+    return next((path for path in paths if path.exists() and not path.is_dir()), Path(name))

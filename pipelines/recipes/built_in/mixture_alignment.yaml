@@ -10,14 +10,17 @@
 
 name: alignment
 workspace: workspace/nextflow
+tokenizer: {use: nextscale, weights: model/tokenizer.safetensors}     # of train_tokenizer_full
 
 components:
-  - {name: t2i, tokens: photos-256, tasks: [t2i], share: 0.4997}
-  - {name: i2t, tokens: understanding-256, tasks: [i2t], share: 0.5003}
+  - {name: t2i, recipe: photos.yaml, level: 256, share: 0.4997, tasks: [t2i]}
+  - {name: i2t, recipe: understanding.yaml, level: 256, share: 0.5003}
 
-num_tokens: null           # null: as many as possible if each component is used once
-packing: {tokens_per_pack: 20480, token_slack: 1.25}
+num_tokens: 9_600_000_000      # a random part of the data of pre-training
+packing:
+  tokens_per_pack: 20480
+  seed: 0                      # another in each stage, so that they select other documents
 cost_model: qwen2.5-7b
 checkpointing: true
-drop_captions: 0.1         # for classifier-free guidance
-split_at_images: false     # cut documents that exceed a pack
+drop_captions: 0.1             # for classifier-free guidance
+split_at_images: false         # cut clips and pages that exceed a pack

@@ -8,18 +8,28 @@
 #   t2i             9M x  9,726 =     87.5G  59.04%  (100 of the caption + 9,625 codes + 1)
 #   edit            2M x 19,313 =     38.6G  26.05%  (9,625 + 2, 60 of the instruction, 9,625 + 1)
 #   together                         148.2G          (the paper says 0.2T)
+#
+# Each `where` selects from the tokens of pre-training. The paper does not state its thresholds:
+# choose them with `nextscale report photos`. Add its synthetic images as another component.
 
 name: ct
 workspace: workspace/nextflow
+tokenizer: {use: nextscale, weights: model/tokenizer.safetensors}     # of train_tokenizer_full
 
 components:
-  - {name: text, tokens: texts-256, tasks: [text], share: 0.1490}
-  - {name: t2i, tokens: photos-1024, tasks: [t2i], share: 0.5904}
-  - {name: edit, tokens: edits-1024, tasks: [edit], share: 0.2605}
+  - {name: text, recipe: texts.yaml, share: 0.1490}
+  - {name: t2i, recipe: photos.yaml, level: 1024, share: 0.5904, where: aesthetic > 5.3}
+  - name: edit
+    recipe: edits.yaml
+    level: 1024
+    share: 0.2605
+    where: "least(edit_followed, edit_preserved, edit_natural) >= 4"
 
-num_tokens: null           # null: as many as possible if each component is used once
-packing: {tokens_per_pack: 20480, token_slack: 1.25}
+num_tokens: 148_200_000_000    # a random part of the selected documents
+packing:
+  tokens_per_pack: 32768       # an edit with three inputs fits
+  seed: 4                      # another in each stage, so that they select other documents
 cost_model: qwen2.5-7b
 checkpointing: true
-drop_captions: 0.1         # for classifier-free guidance
-split_at_images: false     # cut documents that exceed a pack
+drop_captions: 0.1             # for classifier-free guidance
+split_at_images: false         # cut clips and pages that exceed a pack

@@ -9,19 +9,26 @@
 #   edit            2M x 19,313 =     38.6G  21.77%  (9,625 + 2, 60 of the instruction, 9,625 + 1)
 #   interleaved   0.5M x 38,904 =     19.5G  10.96%  (4 frames of 100 + 9,625 + 1)
 #   together                         177.4G          (the paper says 0.2T)
+#
+# The paper does not state how its edits are divided: a fifth of their tokens are subjects here.
+# It does not state its thresholds either: choose them with `nextscale report photos`.
 
 name: pretrain-1024
 workspace: workspace/nextflow
+tokenizer: {use: nextscale, weights: model/tokenizer.safetensors}     # of train_tokenizer_full
 
 components:
-  - {name: text, tokens: texts-256, tasks: [text], share: 0.1245}
-  - {name: t2i, tokens: photos-1024, tasks: [t2i], share: 0.5482}
-  - {name: edit, tokens: edits-1024, tasks: [edit], share: 0.2177}
-  - {name: interleaved, tokens: videos-1024, tasks: [interleaved], share: 0.1096}
+  - {name: text, recipe: texts.yaml, share: 0.1245}
+  - {name: t2i, recipe: photos.yaml, level: 1024, share: 0.5482, where: aesthetic > 5.0}
+  - {name: edit, recipe: edits.yaml, level: 1024, share: 0.1742}
+  - {name: edit-subjects, recipe: subjects.yaml, level: 1024, share: 0.0435}
+  - {name: interleaved-clips, recipe: clips.yaml, level: 1024, share: 0.1096}
 
-num_tokens: null           # null: as many as possible if each component is used once
-packing: {tokens_per_pack: 20480, token_slack: 1.25}
+num_tokens: 177_400_000_000    # a random part of the selected documents
+packing:
+  tokens_per_pack: 32768       # an edit with three inputs fits
+  seed: 3                      # another in each stage, so that they select other documents
 cost_model: qwen2.5-7b
 checkpointing: true
-drop_captions: 0.1         # for classifier-free guidance
-split_at_images: true      # cut documents that exceed a pack
+drop_captions: 0.1             # for classifier-free guidance
+split_at_images: true          # cut clips and pages that exceed a pack

@@ -9,19 +9,27 @@
 #   i2t           520M x    962 =    500.2G  15.66%  (860 codes + 2 + 100 of the caption)
 #   interleaved   147M x  3,844 =    565.1G  17.69%  (4 frames of 100 + 860 + 1)
 #   together                       3,193.7G          (the paper says 3.4T)
+#
+# A tenth of the photographs are captioning documents (6.7), here and in all later stages. Clips are
+# 8M of the interleaved documents (5.4). The share of conversations is our choice.
 
 name: pretrain-256
 workspace: workspace/nextflow
+tokenizer: {use: nextscale, weights: model/tokenizer.safetensors}     # of train_tokenizer_full
 
 components:
-  - {name: text, tokens: texts-256, tasks: [text], share: 0.0974}
-  - {name: t2i, tokens: photos-256, tasks: [t2i], share: 0.5690}
-  - {name: i2t, tokens: understanding-256, tasks: [i2t], share: 0.1566}
-  - {name: interleaved, tokens: videos-256, tasks: [interleaved], share: 0.1769}
+  - {name: text, recipe: texts.yaml, share: 0.0974}
+  - {name: t2i, recipe: photos.yaml, level: 256, share: 0.5690}
+  - {name: i2t, recipe: understanding.yaml, level: 256, share: 0.1409}
+  - {name: i2t-conversations, recipe: conversations.yaml, level: 256, share: 0.0157}
+  - {name: interleaved-clips, recipe: clips.yaml, level: 256, share: 0.0096}
+  - {name: interleaved-pages, recipe: web_documents.yaml, level: 256, share: 0.1673}
 
-num_tokens: null           # null: as many as possible if each component is used once
-packing: {tokens_per_pack: 20480, token_slack: 1.25}
+num_tokens: null               # as many as possible if each document is used once
+packing:
+  tokens_per_pack: 20480
+  seed: 1                      # another in each stage, so that they select other documents
 cost_model: qwen2.5-7b
 checkpointing: true
-drop_captions: 0.1         # for classifier-free guidance
-split_at_images: true      # cut documents that exceed a pack
+drop_captions: 0.1             # for classifier-free guidance
+split_at_images: true          # cut clips and pages that exceed a pack

@@ -9,19 +9,26 @@
 #   edit           20M x  7,101 =    142.0G   7.92%  (3,519 + 2, 60 of the instruction, 3,519 + 1)
 #   interleaved     5M x 14,480 =     72.4G   4.04%  (4 frames of 100 + 3,519 + 1)
 #   together                       1,792.3G          (the paper says 1.8T)
+#
+# The paper does not state how edits and interleaved documents are divided: this is our choice.
 
 name: pretrain-512
 workspace: workspace/nextflow
+tokenizer: {use: nextscale, weights: model/tokenizer.safetensors}     # of train_tokenizer_full
 
 components:
-  - {name: text, tokens: texts-256, tasks: [text], share: 0.1836}
-  - {name: t2i, tokens: photos-512, tasks: [t2i], share: 0.6968}
-  - {name: edit, tokens: edits-512, tasks: [edit], share: 0.0792}
-  - {name: interleaved, tokens: videos-512, tasks: [interleaved], share: 0.0404}
+  - {name: text, recipe: texts.yaml, share: 0.1836}
+  - {name: t2i, recipe: photos.yaml, level: 512, share: 0.6968}
+  - {name: edit, recipe: edits.yaml, level: 512, share: 0.0634}
+  - {name: edit-subjects, recipe: subjects.yaml, level: 512, share: 0.0158}
+  - {name: interleaved-clips, recipe: clips.yaml, level: 512, share: 0.0202}
+  - {name: interleaved-pages, recipe: web_documents.yaml, level: 512, share: 0.0202}
 
-num_tokens: null           # null: as many as possible if each component is used once
-packing: {tokens_per_pack: 20480, token_slack: 1.25}
+num_tokens: null               # as many as possible if each document is used once
+packing:
+  tokens_per_pack: 20480
+  seed: 2                      # another in each stage, so that they select other documents
 cost_model: qwen2.5-7b
 checkpointing: true
-drop_captions: 0.1         # for classifier-free guidance
-split_at_images: true      # cut documents that exceed a pack
+drop_captions: 0.1             # for classifier-free guidance
+split_at_images: true          # cut clips and pages that exceed a pack

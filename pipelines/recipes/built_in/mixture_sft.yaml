@@ -8,18 +8,29 @@
 #   t2i             1M x  9,726 =      9.7G  69.44%  (100 of the caption + 9,625 codes + 1)
 #   edit          0.1M x 19,313 =      1.9G  13.79%  (9,625 + 2, 60 of the instruction, 9,625 + 1)
 #   together                          14.0G          (the paper says 0.02T)
+#
+# With `chat`, images and edits are dialogues in which only the response has loss (3.2.4). Each `where`
+# selects the best of continued training. The thresholds are our choice.
 
 name: sft
 workspace: workspace/nextflow
+tokenizer: {use: nextscale, weights: model/tokenizer.safetensors}     # of train_tokenizer_full
 
 components:
-  - {name: text, tokens: chats-256, tasks: [text], share: 0.1678}
-  - {name: t2i, tokens: photos-1024, tasks: [t2i], share: 0.6944}
-  - {name: edit, tokens: edits-1024, tasks: [edit], share: 0.1379}
+  - {name: text, recipe: chats.yaml, share: 0.1678}
+  - {name: t2i, recipe: photos.yaml, level: 1024, share: 0.6944, where: aesthetic > 5.6, chat: true}
+  - name: edit
+    recipe: edits.yaml
+    level: 1024
+    share: 0.1379
+    where: "least(edit_followed, edit_preserved, edit_natural) >= 4.5"
+    chat: true
 
-num_tokens: null           # null: as many as possible if each component is used once
-packing: {tokens_per_pack: 20480, token_slack: 1.25}
+num_tokens: 14_000_000_000     # a random part of the selected documents
+packing:
+  tokens_per_pack: 32768       # an edit with three inputs fits
+  seed: 5                      # another in each stage, so that they select other documents
 cost_model: qwen2.5-7b
 checkpointing: true
-drop_captions: 0.1         # for classifier-free guidance
-split_at_images: false     # cut documents that exceed a pack
+drop_captions: 0.1             # for classifier-free guidance
+split_at_images: false         # cut clips and pages that exceed a pack

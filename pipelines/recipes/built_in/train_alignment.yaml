@@ -1,12 +1,13 @@
 # Stage "alignment" of the paper's Table 2, at level 256: the connector and the new rows alone (paper, 3.2.2).
 #   nextscale mix mixture_alignment
-#   torchrun --nproc-per-node 8 -m nextscale.pipelines.cli train pipelines/recipes/built_in/train_alignment.yaml
+#   torchrun --nproc-per-node 8 -m nextscale.pipelines.cli train train_alignment
 #   nextscale export workspace/nextflow/train/alignment/checkpoints/step-… model/alignment
 #
 # The table contains learning rates and epochs. The paper does not specify warm-up, decay, clipping and
 # the size of a step: choose `micro_batches` for your number of GPUs.
 
 packs: workspace/nextflow/packs/alignment
+validation_packs: workspace/nextflow/packs/alignment-validation
 output: workspace/nextflow/train/alignment
 initialise_from: Qwen/Qwen2.5-VL-7B-Instruct
 trainable: new

@@ -1,12 +1,13 @@
 # Stage "ct" of the paper's Table 2, at level 1024: continued training on what looks best.
 #   nextscale mix mixture_ct
-#   torchrun --nproc-per-node 8 -m nextscale.pipelines.cli train pipelines/recipes/built_in/train_ct.yaml
+#   torchrun --nproc-per-node 8 -m nextscale.pipelines.cli train train_ct
 #   nextscale export workspace/nextflow/train/ct/checkpoints/step-… model/ct
 #
 # The table contains learning rates and epochs. The paper does not specify warm-up, decay, clipping and
 # the size of a step: choose `micro_batches` for your number of GPUs.
 
 packs: workspace/nextflow/packs/ct
+validation_packs: workspace/nextflow/packs/ct-validation
 output: workspace/nextflow/train/ct
 initialise_from: model/pretrain_1024
 trainable: all

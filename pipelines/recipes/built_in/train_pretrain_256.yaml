@@ -1,12 +1,13 @@
 # Stage "pretrain 256" of the paper's Table 2, at level 256: all parameters.
 #   nextscale mix mixture_pretrain_256
-#   torchrun --nproc-per-node 8 -m nextscale.pipelines.cli train pipelines/recipes/built_in/train_pretrain_256.yaml
+#   torchrun --nproc-per-node 8 -m nextscale.pipelines.cli train train_pretrain_256
 #   nextscale export workspace/nextflow/train/pretrain-256/checkpoints/step-… model/pretrain_256
 #
 # The table contains learning rates and epochs. The paper does not specify warm-up, decay, clipping and
 # the size of a step: choose `micro_batches` for your number of GPUs.
 
 packs: workspace/nextflow/packs/pretrain-256
+validation_packs: workspace/nextflow/packs/pretrain-256-validation
 output: workspace/nextflow/train/pretrain-256
 initialise_from: model/alignment
 trainable: all

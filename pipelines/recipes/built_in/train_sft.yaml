@@ -1,13 +1,13 @@
 # Stage "sft" of the paper's Table 2, at level 1024: fine-tuning.
-# Curate its texts with `documents.loss_on: responses`.
 #   nextscale mix mixture_sft
-#   torchrun --nproc-per-node 8 -m nextscale.pipelines.cli train pipelines/recipes/built_in/train_sft.yaml
+#   torchrun --nproc-per-node 8 -m nextscale.pipelines.cli train train_sft
 #   nextscale export workspace/nextflow/train/sft/checkpoints/step-… model/sft
 #
 # The table contains learning rates and epochs. The paper does not specify warm-up, decay, clipping and
 # the size of a step: choose `micro_batches` for your number of GPUs.
 
 packs: workspace/nextflow/packs/sft
+validation_packs: workspace/nextflow/packs/sft-validation
 output: workspace/nextflow/train/sft
 initialise_from: model/ct
 trainable: all

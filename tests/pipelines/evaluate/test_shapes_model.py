@@ -19,8 +19,6 @@ from nextscale.infra.schema import EVALUATIONS, HELD_OUT
 from nextscale.pipelines.cli import main
 from nextscale.pipelines.demo import shapes
 from nextscale.pipelines.demo.model import export_model
-from nextscale.pipelines.pack.mixture import mixture_table
-from nextscale.pipelines.recipes.mixture import Mixture, MixtureComponent
 
 pytestmark = pytest.mark.slow
 
@@ -121,9 +119,6 @@ def test_held_out_samples_and_their_copies_are_not_in_the_training_packs(recipe,
     assert files["shapes-64"].isdisjoint(files["shapes-64-validation"])
     assert len(files["shapes-64"] | files["shapes-64-validation"]) == 360
     assert 25 < len(files["shapes-64-validation"]) < 75
-    components = (MixtureComponent(name="shapes", tokens="shapes-64", share=1.0),)
-    mixture = mixture_table(Mixture(name="all", workspace=recipe.workspace, components=components))
-    assert mixture.components[0].held_out
     for name in files:
         assert main(["verify", name, "-w", recipe.workspace]) == 0
     assert main(["status", "demo_model", *overrides, "hold_out=0.2"]) == 0

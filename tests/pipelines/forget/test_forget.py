@@ -23,7 +23,6 @@ from nextscale.pipelines.curate.clips import index_clips
 from nextscale.pipelines.forget import forget as command
 from nextscale.pipelines.forget.proof import find_remains
 from nextscale.pipelines.forget.removal import Removal, load_pending, select_samples
-from nextscale.pipelines.pack.mixture import mixture_table
 from nextscale.pipelines.pages.html import render, write_page
 from nextscale.pipelines.pages.templates import TEMPLATES
 from nextscale.pipelines.recipes.load import load_recipe
@@ -31,6 +30,7 @@ from nextscale.pipelines.recipes.mixture import Mixture
 from nextscale.pipelines.run import curate, pack_table
 from nextscale.pipelines.tokenize.phases import token_phases
 from nextscale.pipelines.verify.verify import find_errors, load_phase
+from tests.pipelines.conftest import stored_mixture
 
 ANNA = "key LIKE 'anna/%'"
 
@@ -114,7 +114,7 @@ def test_forget(recipe_file, update, images, capsys):
     packing = {"tokens_per_pack": 2048}
     mixture = {"name": "mix", "workspace": storage.root, "components": components}
     mixture |= {"packing": packing, "num_tokens": 3000}
-    mixture_table(build(Mixture, mixture)).materialize(storage)
+    stored_mixture(build(Mixture, mixture)).materialize(storage)
 
     assert main(["forget", recipe_file, "--where", ANNA, "--dry-run"]) == 0
     assert "scores/a/heuristics            2 rows" in capsys.readouterr().out

@@ -22,7 +22,7 @@ from nextscale.packing.packs import open_packs, read_pack
 from nextscale.packing.slices import Slicing
 from nextscale.packing.strategies import Packing
 from nextscale.pipelines.cli import main
-from nextscale.pipelines.pack.mixture import mixture_table, pack_mixture
+from nextscale.pipelines.mix import mix
 from nextscale.pipelines.pack.spec import PackComponent
 from nextscale.pipelines.pack.write_packs import PackTable
 from nextscale.pipelines.recipes.built_in import recipe_path
@@ -31,6 +31,7 @@ from nextscale.pipelines.reports.sections import pack_section
 from nextscale.pipelines.simulate.lengths import read_packs
 from nextscale.pipelines.verify.verify import find_errors
 from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
+from tests.pipelines.conftest import stored_mixture
 from tests.schedules import first_scales
 
 NUM_SCALES = 4
@@ -88,7 +89,7 @@ def rows_of(storage, record):
 
 def test_the_tokenizer_does_not_change_the_fingerprint(workspace):
     own, carried = (
-        mixture_table(mixture_of(workspace, T2I, VIDEO, **more))
+        stored_mixture(mixture_of(workspace, T2I, VIDEO, **more))
         for more in ({"tokenizer": {"use": "nextscale", "weights": "ours.safetensors"}}, {})
     )
     assert (own.tokenizer, carried.tokenizer) == (Nextscale("ours.safetensors"), Nextscale())
@@ -97,7 +98,7 @@ def test_the_tokenizer_does_not_change_the_fingerprint(workspace):
 
 def test_shares_are_met_in_all_packs(workspace):
     mixture = mixture_of(workspace, TEXT, T2I, VIDEO)
-    record = mixture_table(mixture).materialize(workspace)
+    record = stored_mixture(mixture).materialize(workspace)
     rows = rows_of(workspace, record)
     tokens, component = rows["num_tokens"].to_numpy(), rows["component"].to_numpy()
     by_component = np.bincount(component, tokens)
@@ -128,7 +129,7 @@ def test_shares_are_met_in_all_packs(workspace):
 
 def test_a_component_is_repeated_to_reach_its_share(workspace):
     again = VIDEO | {"share": 0.6, "max_epochs": 3}
-    record = mixture_table(mixture_of(workspace, TEXT, again)).materialize(workspace)
+    record = stored_mixture(mixture_of(workspace, TEXT, again)).materialize(workspace)
     video = record.metadata["components"][1]
     assert 1 < video["epochs"] <= 3
     rows = rows_of(workspace, record)
@@ -148,14 +149,14 @@ def test_a_component_is_repeated_to_reach_its_share(workspace):
 
 def test_the_number_of_tokens_can_be_set(workspace):
     mixture = mixture_of(workspace, TEXT, T2I, num_tokens=6_000)
-    record = mixture_table(mixture).materialize(workspace)
+    record = stored_mixture(mixture).materialize(workspace)
     tokens = sum(one["num_tokens"] for one in record.metadata["components"])
     assert 6_000 - 2 <= tokens <= 6_000 + 2 * 90
     with pytest.raises(
         ConfigError,
         match=r"component video: its share is 60,000 tokens, but max_epochs 1 allows only",
     ):
-        mixture_table(mixture_of(workspace, VIDEO, num_tokens=60_000)).materialize(workspace)
+        stored_mixture(mixture_of(workspace, VIDEO, num_tokens=60_000)).materialize(workspace)
 
 
 def test_long_edits_are_rejected_while_videos_are_cut(workspace, token_table, caplog):
@@ -168,7 +169,7 @@ def test_long_edits_are_rejected_while_videos_are_cut(workspace, token_table, ca
     component = {"name": "edits", "tokens": "edits-256", "share": 1}
     options = {"split_at_images": True, "packing": {"tokens_per_pack": 120}}
     mixture = mixture_of(workspace, component, VIDEO, drop_captions=0.5, **options)
-    metadata = mixture_table(mixture).materialize(workspace).metadata
+    metadata = stored_mixture(mixture).materialize(workspace).metadata
     assert metadata["rejected"] == {"cannot_be_cut": 5}
     assert "(5 cannot_be_cut): raise packing.tokens_per_pack" in caplog.text
     assert metadata["cut"] > 0
@@ -185,7 +186,7 @@ def test_prompts_are_dropped_and_long_documents_are_split(workspace):
     mixture = mixture_of(
         workspace, T2I, VIDEO, drop_captions=0.5, split_at_images=True, packing=packing
     )
-    record = mixture_table(mixture).materialize(workspace)
+    record = stored_mixture(mixture).materialize(workspace)
     metadata, rows = record.metadata, rows_of(workspace, record)
     component, first = (rows[name].to_numpy() for name in ("component", "first_segment"))
     photos = component == 0
@@ -199,7 +200,7 @@ def test_prompts_are_dropped_and_long_documents_are_split(workspace):
     assert [len(d.segments) for d in found] == rows["num_segments"].to_pylist()
     whole = mixture_of(workspace, T2I, VIDEO, packing=packing)
     with pytest.raises(ConfigError, match="component video has no document that fits"):
-        mixture_table(whole).materialize(workspace)
+        stored_mixture(whole).materialize(workspace)
 
 
 @pytest.mark.parametrize(
@@ -216,7 +217,7 @@ def test_tables_that_do_not_match_are_reported(workspace, token_table, metadata,
     token_table(workspace, "other-256", {"o": ("t2i", [text(rng, 9), image(rng)])}, **metadata)
     other = {"name": "other", "tokens": "other-256", "share": 1}
     with pytest.raises(ConfigError, match=message) as error:
-        mixture_table(mixture_of(workspace, TEXT, T2I, other))
+        stored_mixture(mixture_of(workspace, TEXT, T2I, other))
     assert "\n" not in str(error.value)
 
 
@@ -242,14 +243,14 @@ def test_invalid_recipes_are_reported(tmp_path, components, more, message):
 def test_missing_tables_and_overlapping_components_are_reported(workspace):
     missing = mixture_of(workspace, T2I | {"tokens": "photo-256"})
     with pytest.raises(ConfigError, match="tokens/photo-256 does not exist"):
-        mixture_table(missing)
+        stored_mixture(missing)
     with pytest.raises(ConfigError, match="tokens/photos-256-r1 does not exist"):
-        mixture_table(mixture_of(workspace, T2I | {"noise_variants": 2}))
+        stored_mixture(mixture_of(workspace, T2I | {"noise_variants": 2}))
     twice = mixture_of(workspace, T2I, T2I | {"name": "again"})
     with pytest.raises(
         ConfigError, match="components t2i and again both contain documents of photos"
     ):
-        mixture_table(twice).materialize(workspace)
+        stored_mixture(twice).materialize(workspace)
 
 
 @pytest.mark.usefixtures("ray_session")
@@ -263,15 +264,15 @@ def test_the_command_prints_a_summary(workspace, tmp_path, capsys):
     )
     assert main(["mix", str(path), "num_tokens=8000"]) == 0
     lines = capsys.readouterr().out.splitlines()
-    assert [line.split()[0] for line in lines] == [
-        "component", "text", "images", "packs", "captions", "documents",
-    ]  # fmt: skip
+    assert [line.split()[0] for line in lines[:3]] == ["component", "text", "images"]
     assert "75.00%" in lines[2]
-    assert "/packs/all/" in lines[3]
-    assert lines[5].endswith("rejected: none")
     record = load_record(workspace, "packs/all")
     assert record is not None
-    assert pack_mixture(str(path), ["num_tokens=8000"]) == record
+    num_packed = Counter(rows_of(workspace, record)["component"].to_pylist())[1]
+    removed = f"80 tasks - {500 - num_packed} beyond its share"
+    assert lines[4] == f"images: 580 documents - {removed} = {num_packed} packed"
+    assert lines[6] == f"{record.num_rows} packs in {workspace.root}/packs/all"
+    assert mix(path, ["num_tokens=8000"]).packs == record
     assert main(["mix", str(path), "components=[]"]) == 2
     assert capsys.readouterr().err.splitlines()[-1].startswith("nextscale mix: ")
 
@@ -303,13 +304,17 @@ def test_the_recipes_have_the_shares_of_table_2(stage):
         if number
     }
     mixture = config.load(Mixture, recipe_path(f"mixture_{stage}"))
-    found = {one.name: one.share for one in mixture.components}
+    found = Counter()
+    for one in mixture.components:
+        found[one.name.partition("-")[0]] += one.share
     assert found.keys() == tokens.keys()
     for name, share in found.items():
         assert abs(share - tokens[name] / sum(tokens.values())) < 1e-4
     for one in mixture.components:
-        assert one.tasks == (one.name,)
-        assert one.tokens.endswith("-256" if one.name == "text" else f"-{level}")
+        assert one.level == (None if one.name == "text" else level)
+    # Without a limit, a stage would use the far larger datasets of the earlier stages.
+    if stage not in ("pretrain_256", "pretrain_512"):
+        assert mixture.num_tokens == pytest.approx(1e6 * sum(tokens.values()), rel=0.01)
     assert len(list(Path(recipe_path("demo")).parent.glob("mixture_*.yaml"))) == len(TABLE_2)
 
 
@@ -355,7 +360,7 @@ def test_impossible_quotas_and_names_are_reported(tmp_path, token_table):
     tree = {"name": "all", "workspace": storage.root, "components": components, "num_tokens": 1}
     mixture = build(Mixture, tree | {"packing": {"tokens_per_pack": 100}})
     with pytest.raises(ConfigError, match="component a: its share is less than 1 token"):
-        mixture_table(mixture).materialize(storage)
+        stored_mixture(mixture).materialize(storage)
     tree["name"] = "a-256"
     with pytest.raises(ConfigError, match="name a-256 is the name of a tokens table"):
-        mixture_table(build(Mixture, tree))
+        stored_mixture(build(Mixture, tree))

@@ -61,7 +61,10 @@ def _totals(con, storage, number, component, packing):
 
 @pytest.mark.parametrize(("num_stages", "grouped_rows"), [(0, 25), (1, 25), (2, 25), (2, 1 << 21)])
 def test_copies_and_totals_are_those_of_the_rows(tmp_path, monkeypatch, num_stages, grouped_rows):
-    """A document has the minimum of its samples' copies, a sample the product of its stages."""
+    """A document has the minimum of its samples' copies, a sample the product of its stages.
+
+    A sample without any decision was deleted.
+    """
     seed = num_stages
     monkeypatch.setattr("nextscale.pipelines.pack.selection.GROUPED_ROWS", grouped_rows)
     storage, rng = Storage(str(tmp_path)), np.random.default_rng(seed)
@@ -73,17 +76,15 @@ def test_copies_and_totals_are_those_of_the_rows(tmp_path, monkeypatch, num_stag
         decided = [{"sample_id": id_, "copies": n} for id_, n in stage.items()]
         records.append(write(storage, f"{name}/photos", decided, DECISIONS, "sample_id"))
         stages.append(stage)
+
+    def copies_of(id_):
+        is_deleted = stages and not any(id_ in stage for stage in stages)
+        return 0 if is_deleted else math.prod(stage.get(id_, 1) for stage in stages)
+
     packing = Packing(tokens_per_pack=300, token_slack=1.1)
     for tasks in ((), ("t2i",)):
         component = PackComponent("p", tokens, (), tuple(records), copies=3, tasks=tasks)
-        due = [
-            3
-            * min(
-                (math.prod(stage.get(id_, 1) for stage in stages) for id_ in row["sample_ids"]),
-                default=1,
-            )
-            for row in rows
-        ]
+        due = [3 * min(map(copies_of, row["sample_ids"]), default=1) for row in rows]
         fine = [row["error"] is None and row["task"] in (tasks or (row["task"],)) for row in rows]
         with catalog.connect(storage, views=False) as con:
             count_copies(con, storage, component, 0)

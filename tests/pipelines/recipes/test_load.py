@@ -33,10 +33,11 @@ def check_rules(recipe):
 
 
 @pytest.mark.parametrize(
-    "name", ["demo", "demo_clips", "clips", "web_documents", "edits", "subjects"]
+    "path", sorted(recipe_path("demo").parent.glob("*.yaml")), ids=lambda path: path.stem
 )
-def test_built_in_recipes_are_valid(name):
-    check_rules(load_recipe(name))
+def test_built_in_recipes_are_valid(path):
+    if "dataset" in config.read(path):
+        check_rules(load_recipe(path.stem))
 
 
 def test_a_path_has_precedence_over_a_built_in_name(tmp_path, monkeypatch):
@@ -52,6 +53,7 @@ def test_the_stages_of_table_2_continue_each_other():
         run = config.load(TrainConfig, recipe_path(f"train_{stage}"))
         mixture = config.load(Mixture, recipe_path(f"mixture_{stage}"))
         assert run.packs == f"{mixture.workspace}/packs/{mixture.name}"
+        assert run.validation_packs == f"{run.packs}-validation"
         assert run.learning_rate == rate
         assert run.initialise_from == previous
         assert run.trainable == ("new" if stage == "alignment" else "all")

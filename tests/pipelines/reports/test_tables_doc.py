@@ -103,6 +103,8 @@ def test_views_have_the_columns_that_the_document_names(con: duckdb.DuckDBPyConn
     for name, _, _, schema in TABLES:
         if name in ("held_out", "evaluations", "trainings", "comparisons"):
             continue  # they need models, and are tested with `evaluate` and `compare`
+        if name == "component_decisions":
+            continue  # it needs a mixture, and is tested in tests/pipelines/test_mix.py
         if name.startswith(("clusters", "marks", "filters")):
             continue  # they need embeddings, and are tested in tests/pipelines/embeddings
         view = name.replace("<kind>", "exact")

@@ -15,9 +15,9 @@ from nextscale.pipelines.cli import main
 from nextscale.pipelines.demo import shapes
 from nextscale.pipelines.demo.model import export_model
 from nextscale.pipelines.inspect.codes import inspect_codes
-from nextscale.pipelines.pack.mixture import mixture_table
 from nextscale.pipelines.recipes.mixture import Mixture, MixtureComponent
 from nextscale.tokenize_offline.protocol import parse_tokenizer, tokenizer_id
+from tests.pipelines.conftest import stored_mixture
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("ray_session")]
 
@@ -87,7 +87,7 @@ def test_tokenizers_are_never_mixed(tmp_path, photos):
     components = tuple(MixtureComponent(name=n, tokens=f"{n}-64", share=1) for n in "ab")
     first, second = (tokenizer_id(recipe.tokenizer) for recipe in recipes)
     with pytest.raises(ConfigError, match=f"{second}, but tokens/a-64 has {first}"):
-        mixture_table(Mixture(name="both", workspace=recipes[0].workspace, components=components))
+        stored_mixture(Mixture(name="both", workspace=recipes[0].workspace, components=components))
 
 
 def test_a_model_learns_colours_and_positions_as_bits(tmp_path, capsys):

@@ -1,0 +1,239 @@
+"""Update several datasets, and pack them together in shares of tokens: ``nextscale mix RECIPE``.
+
+    nextscale mix mixture_pretrain_512 num_tokens=10_000_000_000
+
+The recipe is a `pipelines.recipes.mixture.Mixture`. The mixtures of the paper (Table 2) are in
+recipes/built_in/mixture_*.yaml.
+"""
+
+import argparse
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from nextscale.infra import config
+from nextscale.infra.errors import ConfigError
+from nextscale.infra.sql import catalog
+from nextscale.infra.tables import forgotten, leases
+from nextscale.infra.tables.accounting import Account, charge_to
+from nextscale.infra.tables.records import TableRecord, hide_table
+from nextscale.infra.user_errors import explain_errors
+from nextscale.pipelines.arguments import add_recipe, add_session, add_yes, run_confirmed
+from nextscale.pipelines.curate.expensive_results import protect_results
+from nextscale.pipelines.curate.flow import check_scores, judge
+from nextscale.pipelines.decisions.decide import Decide, Decision
+from nextscale.pipelines.decisions.rules import Rule, check_rule
+from nextscale.pipelines.engine.table import load_existing, load_input, load_stored, materialize
+from nextscale.pipelines.pack.mixture import (
+    check_names,
+    dataset_of,
+    held_out_of,
+    load_component,
+    mixture_table,
+    validation_table,
+)
+from nextscale.pipelines.pack.noise_variants import IMAGE_METADATA, SHARED
+from nextscale.pipelines.pack.removals import count_removals, format_removals
+from nextscale.pipelines.pack.spec import PackComponent
+from nextscale.pipelines.pack.write_packs import PackTable
+from nextscale.pipelines.recipes.built_in import recipe_path
+from nextscale.pipelines.recipes.mixture import Mixture, MixtureComponent, load_component_recipe
+from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.reports.losses import count_kept
+from nextscale.pipelines.run import check, run
+from nextscale.pipelines.tokenize.phases import chat_phases, chat_recipe
+
+
+class MixResult(NamedTuple):
+    """The packs of a mixture."""
+
+    table: PackTable
+    packs: TableRecord
+    validation: TableRecord | None  # None: no documents are held out
+    removals: dict[str, dict[str, int]]  # by component, see `count_removals`
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    add_recipe(parser)
+    add_session(parser)
+    add_yes(parser, "GPU results, answers of models or downloads are computed again")
+
+
+def run_command(args: argparse.Namespace) -> None:
+    def pack(yes: bool) -> None:
+        result = mix(args.recipe, args.overrides, args.ray, args.num_cpus, yes)
+        workspace = config.read(recipe_path(args.recipe), args.overrides)["workspace"]
+        print("\n".join(result_lines(result, workspace)))
+
+    run_confirmed(pack, args.yes)
+
+
+def mix(
+    name: str | Path,
+    overrides: config.Overrides = (),
+    ray_address: str | None = None,
+    num_cpus: int | None = None,
+    yes: bool = False,
+) -> MixResult:
+    """Update the datasets of a mixture up to their tokens, and write its packs.
+
+    The arguments and errors are those of `load_recipe` and `run`. All recipes are checked before
+    any work starts.
+    """
+    from nextscale.infra.cluster import WAIT_S, session  # imports Ray
+
+    path = recipe_path(name)
+    mixture = config.load(Mixture, path, overrides)
+    storage = mixture.storage
+    with explain_errors():
+        recipes = check_mixture(mixture, path.parent, yes)
+        datasets = list({recipe.dataset: recipe for recipe in recipes.values()}.values())
+        secrets = tuple({secret for recipe in datasets for secret in recipe.secrets})
+        modules = tuple({module for recipe in datasets for module in recipe.modules})
+        wait_s = max((recipe.cluster.wait_s for recipe in datasets), default=WAIT_S)
+        with session(ray_address, num_cpus, secrets, modules, wait_s):
+            for recipe in datasets:
+                run(recipe, "tokenize", yes=True)
+                if not count_kept(recipe):
+                    raise ConfigError(
+                        f"dataset {recipe.dataset} has no documents: apply the fix above, or "
+                        "remove its component"
+                    )
+            with leases.use_workspace(storage), charge_to(Account(str(name), mixture.name)):
+                forgotten.require_finished(storage)
+                result = _write_packs(mixture, recipes)
+                catalog.write_catalog(storage)
+    return result
+
+
+def check_mixture(mixture: Mixture, folder: Path, yes: bool) -> dict[str, Recipe]:
+    """Check all that can be known before work starts, and return the recipes by component.
+
+    ``folder`` is that of the mixture's file. Raises ConfigError, and ConfirmationError unless
+    ``yes``.
+    """
+    recipes: dict[str, Recipe] = {}
+    for component in mixture.components:
+        try:
+            if component.recipe is None:
+                load_existing(mixture.storage, f"tokens/{component.tokens}")
+                continue
+            path = recipe_path(component.recipe, folder)
+            recipe = recipes[component.name] = load_component_recipe(mixture, component, path)
+            if component.where is not None:
+                check_rule(Rule(name="where", keep=component.where), check_scores(recipe))
+            if component.chat:
+                chat_recipe(recipe)
+        except ConfigError as error:
+            raise ConfigError(f"component {component.name}: {error}") from None
+    check_names(mixture, _datasets(mixture, recipes))
+    _check_matching(recipes)
+    outdated = []
+    for recipe in {recipe.dataset: recipe for recipe in recipes.values()}.values():
+        try:
+            outdated += check(recipe).outdated
+        except ConfigError as error:
+            raise ConfigError(f"dataset {recipe.dataset}: {error}") from None
+    if not yes:
+        protect_results(mixture.storage, outdated)
+    return recipes
+
+
+def _check_matching(recipes: Mapping[str, Recipe]) -> None:
+    """Raise ConfigError if the tokens of these components cannot be packed together."""
+    owners: dict[str, str] = {}  # the first component of each dataset
+    settings: dict[str, tuple[str, Any]] = {}  # the first component with each setting
+    for name, recipe in recipes.items():
+        assert recipe.tokenize is not None
+        metadata = recipe.tokenize.operator.metadata
+        for key in (key for key in SHARED if recipe.level or key not in IMAGE_METADATA):
+            first, value = settings.setdefault(key, (name, metadata[key]))
+            if value != metadata[key]:
+                raise ConfigError(
+                    f"component {name} has {key} {metadata[key]}, but {first} has {value}: give "
+                    "all the same `level`, `tokenizer` and `tokenize.operator.vocabulary`"
+                )
+        if recipes[first := owners.setdefault(recipe.dataset, name)] != recipe:
+            raise ConfigError(
+                f"components {first} and {name} both write the dataset {recipe.dataset}: give "
+                "them the same `recipe` and `noise_variants`, or rename one dataset"
+            )
+
+
+def _datasets(mixture: Mixture, recipes: Mapping[str, Recipe]) -> dict[str, str]:
+    """Return the dataset of each component."""
+    return {
+        c.name: dataset_of(c.tokens) if c.tokens else recipes[c.name].dataset
+        for c in mixture.components
+    }
+
+
+def _write_packs(mixture: Mixture, recipes: Mapping[str, Recipe]) -> MixResult:
+    """Write the training and the validation packs from tokens that are up to date."""
+    storage = mixture.storage
+    components = [_prepare_component(mixture, c, recipes.get(c.name)) for c in mixture.components]
+    if held_out := held_out_of(mixture, list(_datasets(mixture, recipes).values())):
+        record = materialize(storage, held_out)
+        components = [replace(component, held_out=(record,)) for component in components]
+    tokenizer = next((recipe.tokenizer for recipe in recipes.values() if recipe.level), None)
+    table = mixture_table(mixture, components, tokenizer)
+    packs, validation = materialize(storage, table), None
+    if held_out_packs := validation_table(storage, table):
+        validation = materialize(storage, held_out_packs)
+    else:  # earlier ones may contain documents that are trained on by now
+        hide_table(storage, f"{table.table}-validation")
+    removals = {c.name: count_removals(storage, c, n, packs) for n, c in enumerate(components)}
+    return MixResult(table, packs, validation, removals)
+
+
+def _prepare_component(
+    mixture: Mixture, component: MixtureComponent, recipe: Recipe | None
+) -> PackComponent:
+    """Return the stored tables of a component, after writing those for `chat` and `where`."""
+    storage = mixture.storage
+    if recipe is None:
+        assert component.tokens is not None
+        return load_component(storage, component, component.tokens, dataset_of(component.tokens))
+    loaded = load_component(storage, component, recipe.tokens_name, recipe.dataset)
+    if component.chat:
+        documents = load_existing(storage, f"documents/{recipe.dataset}")
+        phases = chat_phases(recipe, documents, loaded.tables)
+        tokens, *noise_variants = (materialize(storage, phase) for phase in phases)
+        loaded = replace(loaded, tokens=tokens, noise_variants=tuple(noise_variants))
+    if component.where is not None:
+        decisions = loaded.decisions[0]
+        samples = (load_input(storage, decisions, f"samples/{s.name}") for s in recipe.sources)
+        scored = judge(recipe, tuple(samples), load_stored).parts
+        rules = Decide(rules=(Rule(name="where", keep=component.where),))
+        name = f"{mixture.name}-{component.name}"
+        selection = Decision(name, scored, rules, "component_decisions")
+        loaded = replace(loaded, where=(materialize(storage, selection),))
+    return loaded
+
+
+def result_lines(result: MixResult, workspace: str) -> Iterator[str]:
+    """Yield the shares of the components, their removed documents, and the paths of the packs."""
+    metadata = result.packs.metadata
+    yield from _share_lines(metadata["components"])
+    yield from format_removals(result.table.components, result.removals)
+    yield f"{metadata['dropped_captions']:,} prompts dropped, {metadata['cut']:,} documents cut"
+    for record in filter(None, (result.packs, result.validation)):
+        yield f"{record.num_rows:,} packs in {workspace}/{record.table}"
+    if result.validation is None:
+        yield "no validation packs: set or raise `hold_out` in the recipes of the datasets"
+
+
+def _share_lines(components: Sequence[dict[str, Any]]) -> Iterator[str]:
+    """Yield the ``components`` of a record's metadata as the lines of a table."""
+    width = max(len("component"), *(len(component["name"]) for component in components))
+    yield (
+        f"{'component':<{width}} {'tokens':>17} {'planned':>8} {'packed':>8} {'max. dev.':>9} "
+        f"{'epochs':>8}"
+    )
+    for component in components:
+        yield (
+            f"{component['name']:<{width}} {component['num_tokens']:>17,} "
+            f"{component['quota']:>8.2%} {component['share']:>8.2%} {component['deviation']:>9.2%} "
+            f"{component['epochs']:>8.2f}"
+        )

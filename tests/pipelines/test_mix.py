@@ -1,0 +1,447 @@
+"""Every medium from its files to packs, alone and in mixtures.
+
+The reference is what the tests have written to the sources. Packed images are decoded, and
+recognised by their colours.
+"""
+
+import json
+import shutil
+import time
+from collections import Counter
+from functools import cache
+from pathlib import Path
+
+import av
+import numpy as np
+import pytest
+import torch
+import yaml
+from PIL import Image
+
+import nextscale
+from nextscale.infra.errors import ConfigError
+from nextscale.infra.schema import DECISIONS
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables import versions
+from nextscale.infra.tables.records import load_record
+from nextscale.pipelines.cli import main
+from nextscale.pipelines.mix import mix
+from nextscale.pipelines.pack import held_out
+from nextscale.pipelines.train.diffusion import TokenizedImages
+from nextscale.tokenize_offline import codes, text
+from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
+from nextscale.tokenize_offline.training.image_sources import open_documents
+
+pytestmark = pytest.mark.usefixtures("ray_session", "without_ray", "folder")
+
+END, USER, ASSISTANT = "<|endoftext|>", "<|im_start|>user\n", "<|im_end|>\n<|im_start|>assistant\n"
+CHAT_END = [("<|im_end|>", True), (f"\n{END}", False)]
+NUM_PICTURES = 120
+SOURCES = {
+    "photos": ("image", {"kind": "folder"}),
+    "edits": ("pair", {"kind": "pairs", "columns": {"images": ["in", "out"], "instruction": "do"}}),
+    "talks": ("conversation", {"kind": "jsonl"}),
+    "pages": ("web", {"kind": "jsonl"}),
+    "clips": ("video", {"kind": "csv"}),
+    "texts": ("text", {"kind": "jsonl"}),
+}
+PACKING = {"packing": {"tokens_per_pack": 600}, "drop_captions": 0}
+
+
+@pytest.fixture
+def folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for name in SOURCES:
+        Path(name).mkdir()
+
+
+def picture(number, side=64):
+    cells = np.random.default_rng(number).integers(20, 235, (3, 3, 3), np.uint8)
+    return Image.fromarray(cells).resize((side, side), Image.Resampling.BICUBIC)
+
+
+def save(dataset, number, side=64):
+    picture(number, side).save(f"{dataset}/{number}.png")
+    return f"{number}.png"
+
+
+def write_rows(dataset, rows):
+    Path(f"{dataset}/rows.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+
+
+def write_photos(numbers, side=64):
+    for number in numbers:
+        save("photos", number, side)
+        Path(f"photos/{number}.txt").write_text(f"Photo number {number}.")
+    return [((f"Photo number {n}.", True), ("target", n), (END, True)) for n in numbers]
+
+
+def write_edits(edits):
+    """Write edits, each a list of inputs and then the output."""
+    rows, documents = [], []
+    for *inputs, output in edits:
+        files = {"in": [save("edits", n) for n in inputs], "out": save("edits", output)}
+        rows.append(files | {"do": f"Make {output}."})
+        conditions = (("condition", n) for n in inputs)
+        documents.append((*conditions, (f"Make {output}.", False), ("target", output), (END, True)))
+    write_rows("edits", rows)
+    return documents
+
+
+def write_talks(talks):
+    """Write conversations, each a list of the images that it is about."""
+    rows, documents = [], []
+    for index, numbers in enumerate(talks):
+        turns = ("user", "<image>" * len(numbers) + "Which?"), ("assistant", f"Answer {index}.")
+        messages = [{"role": role, "content": content} for role, content in turns]
+        rows.append({"images": [save("talks", n) for n in numbers], "messages": messages})
+        question = (
+            (USER, False),
+            *(("condition", n) for n in numbers),
+            ("Which?" + ASSISTANT, False),
+        )
+        documents.append((*question, (f"Answer {index}.<|im_end|>", True), CHAT_END[1]))
+    write_rows("talks", rows)
+    return documents
+
+
+def write_pages(pages):
+    """Write web pages, each a list of two images."""
+    rows = [
+        {
+            "texts": [f"Before {a}.", None, f"Before {b}.", None],
+            "images": [None, save("pages", a), None, save("pages", b)],
+        }
+        for a, b in pages
+    ]
+    write_rows("pages", rows)
+    halves = [[((f"Before {n}.", True), ("target", n)) for n in page] for page in pages]
+    return [(*first, *second, (END, True)) for first, second in halves]
+
+
+def write_clips(numbers, starts=(0,)):
+    """Write videos in which a small patch circles over a picture, and spans of 3 s."""
+    patch = Image.fromarray(np.random.default_rng(0).integers(0, 256, (6, 6, 3), np.uint8))
+    rows = ["video,start,end,caption"]
+    for number in numbers:
+        with av.open(f"clips/{number}.mp4", "w") as video:
+            stream = video.add_stream("libx264", rate=8, width=128, height=128, pix_fmt="yuv420p")
+            for step in range(8 * (max(starts) + 3)):
+                frame, angle = picture(number, 128), step / 5
+                place = round(44 + 35 * np.cos(angle)), round(44 + 35 * np.sin(angle))
+                frame.paste(patch.resize((40, 40)), place)
+                video.mux(stream.encode(av.VideoFrame.from_image(frame)))
+            video.mux(stream.encode())
+        rows += [f"{number}.mp4,{start},{start + 3},Clip {number}." for start in starts]
+    Path("clips/spans.csv").write_text("\n".join(rows) + "\n")
+    return [((f"Clip {n}.", True), ("target", n), ("target", n), (END, True)) for n in numbers]
+
+
+def write_texts(numbers):
+    write_rows("texts", [{"text": f"Text number {n}."} for n in numbers])
+    return [((f"Text number {n}.{END}", True),) for n in numbers]
+
+
+def write_recipe(dataset, **sections):
+    medium, source = SOURCES[dataset]
+    tree = {
+        "media": medium,
+        "dataset": dataset,
+        "workspace": "workspace",
+        "sources": [{"name": dataset, "path": dataset} | source],
+        "tokenize": {},
+        "pack": PACKING,
+    }
+    if medium != "text":
+        tree |= {"documents": {"level": 64}, "tokenize": {"operator": {"level": 64}}}
+    if medium in ("image", "pair", "video"):
+        tree["scores"] = [{"name": "files", "operators": ["clarity"]}]
+    if medium == "video":
+        tree["frames"] = {"every_s": 1, "max_frames": 2, "flow": {"method": "dis"}}
+    Path(f"{dataset}.yaml").write_text(yaml.safe_dump(tree | sections))
+    return f"{dataset}.yaml"
+
+
+def write_mixture(name, *components, size=600, **sections):
+    """Components are names of datasets, or their fields. Each has ``size`` tokens of images."""
+    listed = [{"name": c} if isinstance(c, str) else c for c in components]
+    shares = [0.1 if c["name"] == "texts" else 1 for c in listed]
+    defaults = (
+        {"recipe": f"{c['name']}.yaml", "share": share, "max_epochs": 20}
+        for c, share in zip(listed, shares, strict=True)
+    )
+    tree = {"name": name, "workspace": "workspace", "num_tokens": round(size * sum(shares))}
+    tree["components"] = [default | c for default, c in zip(defaults, listed, strict=True)]
+    Path(f"mixture_{name}.yaml").write_text(yaml.safe_dump(tree | PACKING | sections))
+    return f"mixture_{name}.yaml"
+
+
+@cache
+def network():
+    return Nextscale().load(torch.device("cpu"))
+
+
+@cache
+def miniatures():
+    return np.stack([np.asarray(picture(n).resize((6, 6)), float) for n in range(NUM_PICTURES)])
+
+
+def describe(segment):
+    if segment.kind == "text":
+        return text.load().decode(segment.ids.tolist()), segment.loss
+    assert segment.has_loss == (segment.role == "target")
+    [rgb] = codes.decode(network(), segment.input_codes[None], segment.schedule)
+    distances = np.abs(miniatures() - np.asarray(Image.fromarray(rgb).resize((6, 6))))
+    return segment.role, int(distances.mean(axis=(1, 2, 3)).argmin())
+
+
+def packed(name):
+    """Return the different documents of packs: texts with their loss, and roles with pictures."""
+    packs = nextscale.open_packs(f"workspace/packs/{name}")
+    documents = {d.doc_id: d for i in range(len(packs)) for d in packs[i].documents}
+    return Counter(tuple(map(describe, document.segments)) for document in documents.values())
+
+
+def pictures_in(documents):
+    return {n for document in documents for role, n in document if role in ("target", "condition")}
+
+
+def query(sql):
+    with nextscale.connect("workspace") as con:
+        return con.sql(sql).fetchall()
+
+
+@pytest.fixture
+def encoded(monkeypatch):
+    """The number of images that the tokenizer has encoded, by their side."""
+    counts, extract = Counter(), codes.extract
+
+    def count(network, images, *arguments):
+        counts.update(len(image) for image in images)
+        return extract(network, images, *arguments)
+
+    monkeypatch.setattr(codes, "extract", count)
+    return counts
+
+
+@pytest.mark.slow
+def test_packs_contain_the_current_documents_of_every_medium():
+    expected = {
+        "photos": write_photos(range(4)),
+        "edits": write_edits([(10, 11), (12, 13, 14), (15, 16)]),
+        "talks": write_talks([(20,), (21, 22, 23), (24,)]),
+        "pages": write_pages([(30, 31), (32, 33)]),
+        "clips": write_clips([40, 41]),
+        "texts": write_texts(range(5)),
+    }
+    for dataset, documents in expected.items():
+        result = nextscale.run(nextscale.load_recipe(write_recipe(dataset)))
+        assert packed(Path(result.packs).name) == Counter(documents), dataset
+    mixture = write_mixture("all", *SOURCES, split_at_images=True)
+    mix(mixture)
+    assert packed("all") == Counter(d for documents in expected.values() for d in documents)
+
+    # Each dataset loses a sample, and the text or image of another one changes.
+    Path("photos/0.png").unlink()
+    Path("photos/1.txt").write_text("A corrected caption.")
+    picture(99).save("photos/2.png")
+    current = [
+        (("A corrected caption.", True), ("target", 1), (END, True)),
+        (("Photo number 2.", True), ("target", 99), (END, True)),
+        expected["photos"][3],
+        *write_edits([(10, 17), (12, 13, 14)]),
+        *write_talks([(25,), (21, 22, 23)]),
+        *write_pages([(30, 34)]),
+        *write_clips([42]),
+        *write_texts(range(2, 7)),
+    ]
+    mix(mixture)
+    assert packed("all") == Counter(current)
+    assert main(["verify", "all", "-w", "workspace"]) == 0
+
+
+def test_stored_tokens_are_only_mixed_while_they_match_their_documents():
+    documents = write_photos(range(3))
+    recipe = nextscale.load_recipe(write_recipe("photos"))
+    nextscale.run(recipe, "tokenize")
+    mixture = write_mixture("all", {"name": "photos", "recipe": None, "tokens": "photos-64"})
+    mix(mixture)
+    assert packed("all") == Counter(documents)
+    Path("photos/1.txt").write_text("A corrected caption.")
+    nextscale.run(recipe, "curate")
+    with pytest.raises(ConfigError, match="documents/photos has changed since tokens/photos-64"):
+        mix(mixture)
+    nextscale.run(recipe, "tokenize")
+    mix(mixture)
+    assert documents[1] not in packed("all")
+
+
+def test_a_later_stage_neither_shrinks_an_earlier_one_nor_tokenizes_again(encoded, capsys):
+    write_photos(range(3))
+    write_photos(range(3, 8), side=128)
+    write_recipe("photos")
+    first = write_mixture("first", "photos")
+    before = mix(first).packs
+    mix(write_mixture("large", {"name": "photos", "level": 128}, size=1_200))
+    assert encoded == {64: 8, 128: 5}
+    best = write_mixture("best", {"name": "photos", "level": 128, "where": "key >= '6'"})
+    assert main(["mix", best]) == 0
+    assert (
+        "photos: 8 samples, after the recipe's rules 8 documents - 3 too_small_for_level - 3 where "
+        "= 2 packed"
+    ) in capsys.readouterr().out.splitlines()
+    assert pictures_in(packed("large")) == {3, 4, 5, 6, 7}
+    assert pictures_in(packed("best")) == {6, 7}
+    assert main(["verify", best]) == 0
+    with nextscale.connect("workspace") as con:
+        assert con.sql("FROM component_decisions").columns == ["component", *DECISIONS.names]
+
+    # Weeks later, the documents of the first level still exist.
+    storage = Storage("workspace")
+    versions.remove_unused(storage, "documents/photos", 7, time.time() + 30 * 86_400)
+    runs = storage.names("runs")
+    assert mix(first).packs == before
+    assert storage.names("runs") == runs
+    assert encoded == {64: 8, 128: 5}
+    assert query("SELECT DISTINCT status FROM ledger") == [("kept",)]
+
+
+def test_chats_have_loss_on_the_response_only_and_reuse_the_codes(encoded):
+    write_photos(range(6))
+    write_edits([(10, 11, 12)])
+    write_recipe("photos", documents={"level": 64, "inversion": 0.5})
+    write_recipe("edits")
+    mix(write_mixture("plain", "photos", "edits"))
+    inverted = {n for document in packed("plain") for role, n in document if role == "condition"}
+    assert {10, 11} < inverted < {*range(6), 10, 11}
+    mix(write_mixture("sft", *({"name": name, "chat": True} for name in ("photos", "edits"))))
+    assert encoded == {64: 9}
+    inputs = (USER, False), ("condition", 10), ("condition", 11)
+    expected = [(*inputs, ("Make 12." + ASSISTANT, False), ("target", 12), *CHAT_END)]
+    for n in range(6):
+        caption = f"Photo number {n}."
+        generation = (USER + caption + ASSISTANT, False), ("target", n), *CHAT_END
+        question = (USER, False), ("condition", n), (ASSISTANT, False)
+        captioning = *question, (caption + "<|im_end|>", True), CHAT_END[1]
+        expected.append(captioning if n in inverted else generation)
+    assert packed("sft") == Counter(expected)
+    metadata = [nextscale.open_packs(f"workspace/packs/{n}").metadata for n in ("plain", "sft")]
+    assert [m.chat for m in metadata] == [False, True]
+
+    assert main(["forget", "photos.yaml", "--ids", "3.png"]) == 0
+    assert pictures_in(packed("sft")) == {0, 1, 2, 4, 5, 10, 11, 12}
+    mix("mixture_sft.yaml")
+    assert pictures_in(packed("sft")) == {0, 1, 2, 4, 5, 10, 11, 12}
+
+
+@pytest.mark.slow
+def test_no_held_out_image_is_trained_on_in_any_component():
+    """Pictures 0 to 19 are in all datasets, as files of other names and in all roles."""
+    write_photos(range(20))
+    write_edits([(n % 20, (n + 7) % 20, 20 + n) for n in range(0, 40, 2)])
+    write_talks([(n % 20,) for n in range(30)] + [(60 + n, n) for n in range(0, 20, 3)])
+    write_pages([(80 + n, n) for n in range(20)])
+    write_clips(range(100, 108), starts=(0, 3))
+    write_texts(range(20))
+    shares = {"photos": 0.1, "edits": 0.1, "talks": 0.1, "pages": 0, "clips": 0.4, "texts": 0.3}
+    for dataset, share in shares.items():
+        write_recipe(dataset, hold_out=share)
+    result = mix(write_mixture("all", *SOURCES, size=4_000))
+    training, validation = packed("all"), packed("all-validation")
+    assert pictures_in(training).isdisjoint(pictures_in(validation))
+    assert training.keys().isdisjoint(validation)
+    assert pictures_in(validation) & {*range(20)}
+    for name, counts in result.removals.items():
+        assert counts["packed"] > 0, name
+    assert result.removals["pages"]["related to held out"] > 0
+
+    # Each held-out document is packed once, whatever the shares are.
+    rows = query("""
+        SELECT count(*), count(DISTINCT doc_id) FROM pack_plan WHERE pack_set = 'all-validation'
+    """)
+    num_held_out = sum(counts.get("held out", 0) for counts in result.removals.values())
+    assert rows == [(num_held_out, num_held_out)]
+    assert sum(counts["packed"] for counts in result.removals.values()) == training.total()
+    assert main(["verify", "all-validation", "-w", "workspace"]) == 0
+
+    for dataset in SOURCES:
+        write_recipe(dataset)
+    assert mix("mixture_all.yaml").validation is None
+    assert load_record(Storage("workspace"), "packs/all-validation") is None
+
+
+def held_out_keys(dataset, role="validation", **sections):
+    nextscale.run(nextscale.load_recipe(write_recipe(dataset, **sections)), "curate")
+    rows = query(f"SELECT key FROM held_out JOIN samples USING (sample_id) WHERE role = '{role}'")
+    return {key for (key,) in rows}
+
+
+def test_the_split_stays_when_files_are_renamed_or_added():
+    write_photos(range(20))
+    before = held_out_keys("photos", hold_out=0.3)
+    assert 2 < len(before) < 12
+    shutil.move("photos", "moved")
+    shutil.copytree("moved", "photos/moved")
+    write_photos(range(20, 30))
+    after = held_out_keys("photos", hold_out=0.3)
+    assert {key for key in after if key.startswith("moved/")} == {f"moved/{k}" for k in before}
+
+
+def test_tokenizers_and_decoders_are_not_trained_on_held_out_images():
+    write_photos(range(10))
+    recipe = nextscale.load_recipe(write_recipe("photos", hold_out=0.4))
+    nextscale.run(recipe, "tokenize")
+    rows = query("SELECT sample_id, caption FROM samples ANTI JOIN held_out USING (sample_id)")
+    assert 2 < len(rows) < 9
+    names = open_documents(["workspace/documents/photos"]).names.to_pylist()
+    assert sorted(names) == sorted(dict(rows))
+    images = TokenizedImages(recipe, load_record(recipe.storage, "tokens/photos-64"))
+    rng = np.random.default_rng(0)
+    assert {images.draw(rng, rng, 1).caption for _ in range(100)} == {*dict(rows).values()}
+
+
+def test_a_key_of_the_user_holds_samples_out_together():
+    write_photos(range(10, 90, 2))
+    keys = held_out_keys("photos", hold_out=0.4, hold_out_by="left(key, 1)")
+    assert {*Counter(key[0] for key in keys).values()} == {5}
+    with pytest.raises(ConfigError, match="hold_out_by: unknown column `kye`"):
+        held_out_keys("photos", hold_out=0.4, hold_out_by="kye")
+
+
+def test_a_logo_does_not_take_all_pages_from_training(monkeypatch):
+    write_pages([(0, n) for n in range(1, 13)])
+    related = held_out_keys("pages", "related", hold_out=0.3)
+    assert len(related) + len(held_out_keys("pages", hold_out=0.3)) == 12
+    shutil.rmtree("workspace/held_out")
+    monkeypatch.setattr(held_out, "MAX_ORIGINS", 11)
+    assert not held_out_keys("pages", "related", hold_out=0.3)
+
+
+@pytest.mark.parametrize(
+    ("components", "message"),
+    [
+        ([{"name": "photos", "where": "claritie > 0"}], "component photos: .*mean `clarity`"),
+        ([{"name": "photos", "where": "clarity"}], "component photos: .*FLOAT"),
+        ([{"name": "photos", "level": 300}], "component photos: .*level is 300"),
+        ([{"name": "photos", "recipe": "foto.yaml"}], "recipe foto.yaml does not exist"),
+        ([{"name": "photos", "recipe": "clips"}], "has the workspace workspace/nextflow"),
+        ([{"name": "photos", "tokens": "photos-64"}], "either `recipe` or `tokens`"),
+        ([{"name": "a", "recipe": None, "tokens": "a-64", "where": "true"}], "needs a `recipe`"),
+        (["photos", {"name": "a", "recipe": None, "tokens": "a-64"}], "tokens/a-64 does not exist"),
+        ([{"name": "photos", "tasks": ["ti2"]}], "tasks contains `ti2`"),
+        (["photos", {"name": "texts", "level": 64}], "has only texts"),
+        (["photos", {"name": "texts", "chat": True}], "`chat` is for images and pairs"),
+        (["photos", {"name": "edits", "level": 128}], "edits has level 128, but photos has 64"),
+        (["photos", {"name": "again", "recipe": "photos.yaml"}], "both contain documents of"),
+        (["photos", "talks"], "dataset talks: "),
+    ],
+)
+def test_mistakes_are_reported_before_any_work(components, message):
+    write_photos([0])
+    write_edits([(1, 2)])
+    write_texts([0])
+    for dataset in SOURCES:
+        write_recipe(dataset)
+    with pytest.raises(ConfigError, match=message):
+        mix(write_mixture("all", *components))
+    assert not Path("workspace/samples").exists()
