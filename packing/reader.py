@@ -1,4 +1,4 @@
-"""Stream packs for training in their global order, for any number of ranks and loader workers.
+"""Stream packs for training in the order of an epoch, for any number of ranks and loader workers.
 
     packs = open_packs("workspace/demo/packs/demo-256")
     stream = PackStream(packs, rank=rank, num_ranks=N, micro_steps=M, packs_consumed=consumed)
@@ -6,8 +6,9 @@
         sequence = layout(pack.segments, packs.metadata.vocabulary)
 
 The only state is the epoch and the number of packs consumed in it. It remains valid if N, M or the
-number of workers changes. In a step that starts at pack s, micro-step m of rank r reads pack
-``s + m N + r``, so that all ranks process neighbouring packs at the same time.
+number of workers changes. In a step that starts at position s of the epoch (`packing.epochs`),
+micro-step m of rank r reads position ``s + m N + r``, so that all ranks process neighbouring packs
+at the same time.
 """
 
 from collections import deque
@@ -22,7 +23,8 @@ import numpy as np
 
 from nextscale.infra.errors import PackError
 from nextscale.infra.store.storage import Storage
-from nextscale.packing.packs import Pack, Packs, decode_pack, fetch_pack, read_pack
+from nextscale.packing.epochs import packs_at
+from nextscale.packing.packs import Pack, Packs, decode_pack, fetch_pack
 
 if TYPE_CHECKING or find_spec("torch"):
     import torch
@@ -40,18 +42,19 @@ class _Position(NamedTuple):
 
     epoch: int
     packs_consumed: int  # in the complete steps of this epoch
+    epoch_size: int  # number of packs when this epoch began
     micro_step: int = 0  # the next one of the current step
 
 
 class PackStream(IterableDataset[Pack]):
-    """The packs of one rank, in order. Use it in a DataLoader with ``batch_size=None``.
+    """The packs of one rank. Use it in a DataLoader with ``batch_size=None``.
 
     Each pass over the stream or its DataLoader reads the rest of an epoch, and the next pass reads
     the whole next epoch. A pass that stops early does not count, unless loader workers have already
     read its last pack.
 
-    Only complete steps are read; `num_dropped` packs at the end are not. The ``collate_fn`` of the
-    DataLoader runs on each pack in the loader's workers.
+    Only complete steps are read; `num_dropped` packs at the end are not, but the next epoch reads
+    them. The ``collate_fn`` of the DataLoader runs on each pack in the loader's workers.
     """
 
     def __init__(
@@ -63,10 +66,15 @@ class PackStream(IterableDataset[Pack]):
         micro_steps: int = 1,
         epoch: int = 0,
         packs_consumed: int = 0,
+        epoch_size: int | None = None,
+        seed: int = 0,
         on_error: Literal["raise", "skip"] = "raise",
         prefetch: int | None = None,
     ) -> None:
         """Create a stream that starts after ``packs_consumed`` packs of an ``epoch``.
+
+        The order depends on ``seed`` and the epoch. If packs were appended during the epoch, set
+        ``epoch_size`` to their number at its start.
 
         For a damaged pack, ``on_error="raise"`` raises PackError, and ``"skip"`` yields an empty
         Pack with its ``error``, so that all ranks have the same number of micro-steps. ``prefetch``
@@ -89,16 +97,19 @@ class PackStream(IterableDataset[Pack]):
             raise ValueError(f"epoch is {epoch}: use 0 or more")
         if not 0 <= packs_consumed <= packs.num_packs:
             raise ValueError(f"packs_consumed is {packs_consumed}: use 0 to {packs.num_packs}")
+        epoch_size = packs.num_packs if epoch_size is None else epoch_size
+        if not 1 <= epoch_size <= packs.num_packs:
+            raise ValueError(f"epoch_size is {epoch_size}: use 1 to {packs.num_packs}")
         if on_error not in ("raise", "skip"):
             raise ValueError(f"on_error is {on_error!r}: use 'raise' or 'skip'")
         if prefetch is None:
             prefetch = 0 if packs.storage.is_local else 2
         if prefetch < 0:
             raise ValueError(f"prefetch is {prefetch}: use 0 or more")
-        self.packs = packs
+        self.packs, self.seed = packs, seed
         self.rank, self.num_ranks, self.micro_steps = rank, num_ranks, micro_steps
         self.on_error, self.prefetch = on_error, prefetch
-        self._start = self._position = _Position(epoch, packs_consumed)
+        self._start = self._position = _Position(epoch, packs_consumed, epoch_size)
         self._num_passes = 0
         # [last complete pass and next epoch as one number, whether loader workers read the packs].
         # Workers have copies of the stream, but share this memory.
@@ -147,11 +158,11 @@ class PackStream(IterableDataset[Pack]):
                 "loader workers read the packs: use torchdata's StatefulDataLoader and its state, "
                 "or count `packs_consumed`"
             )
-        split = {"num_ranks": self.num_ranks, "micro_steps": self.micro_steps}
+        split = {"num_ranks": self.num_ranks, "micro_steps": self.micro_steps, "seed": self.seed}
         return self._position._asdict() | split
 
     def load_state_dict(self, state: dict[str, int]) -> None:
-        """Start the next pass at a position. Raises ValueError if the ranks have changed."""
+        """Start the next pass at a position. Raises ValueError for other ranks or seeds."""
         position = dict(state)
         saved = position.pop("num_ranks"), position.pop("micro_steps")
         if saved != (self.num_ranks, self.micro_steps):
@@ -160,8 +171,19 @@ class PackStream(IterableDataset[Pack]):
                 f"stream has {self.num_ranks} and {self.micro_steps}: create the stream with "
                 "`epoch` and `packs_consumed`, which are valid for any number of ranks"
             )
+        if (seed := position.pop("seed")) != self.seed:
+            raise ValueError(f"seed is {self.seed}, but the state was saved with {seed}: use that")
         self._start = self._position = _Position(**position)
         self._progress[0] = self._start.epoch
+
+    def pack_numbers(self) -> list[int]:
+        """Return the numbers of this rank's packs in the current or next pass."""
+        start = self._find_start()
+        return self._numbers_at(start, range(start.micro_step, len(self)))
+
+    def _numbers_at(self, start: _Position, micro_steps: range) -> list[int]:
+        positions = [start.packs_consumed + k * self.num_ranks + self.rank for k in micro_steps]
+        return packs_at(positions, start.epoch_size, start.epoch, self.seed).tolist()
 
     def _count_steps(self, packs_consumed: int) -> int:
         return max(0, self.packs.num_packs - packs_consumed) // self.packs_per_step
@@ -171,7 +193,8 @@ class PackStream(IterableDataset[Pack]):
         finished_pass, epoch = divmod(int(self._progress[0]), _MAX_EPOCHS)
         if finished_pass == pass_key != 0:
             epoch -= 1  # another worker has finished this pass before this worker started
-        return self._start if epoch == self._start.epoch else _Position(epoch, 0)
+        is_first = epoch == self._start.epoch
+        return self._start if is_first else _Position(epoch, 0, self.packs.num_packs)
 
     def __iter__(self) -> Iterator[Pack]:
         worker = get_worker_info()
@@ -189,44 +212,46 @@ class PackStream(IterableDataset[Pack]):
         end = self._count_steps(start.packs_consumed) * self.micro_steps
         last = start.micro_step - 1
         micro_steps = range(start.micro_step + first, end, stride)
-        indices = [start.packs_consumed + k * self.num_ranks + self.rank for k in micro_steps]
+        numbers = self._numbers_at(start, micro_steps)
+        loaded = read_ahead(packs, numbers, self.prefetch, self.on_error)
         try:
-            for last, pack in zip(micro_steps, self._read(packs, indices), strict=True):
+            for last, pack in zip(micro_steps, loaded, strict=True):
                 steps, micro_step = divmod(last - first + stride, self.micro_steps)
                 consumed = start.packs_consumed + steps * self.packs_per_step
-                self._position = _Position(start.epoch, consumed, micro_step)
+                self._position = start._replace(packs_consumed=consumed, micro_step=micro_step)
                 yield pack
         finally:  # also if the caller stops after the last pack
             if last == end - 1:
-                self._position = _Position(start.epoch + 1, 0)
+                self._position = _Position(start.epoch + 1, 0, packs.num_packs)
                 self._progress[0] = pass_key * _MAX_EPOCHS + start.epoch + 1
 
-    def _read(self, packs: Packs, indices: Sequence[int]) -> Iterator[Pack]:
-        """Yield packs, which are read ahead."""
-        if not self.prefetch:
-            yield from (self._handle_error(i, partial(read_pack, packs, i)) for i in indices)
-            return
-        # Threads only fetch and hash. Decoding holds the GIL, so it would not benefit from them.
-        pending: deque[tuple[int, Future[bytes]]] = deque()
-        with ThreadPoolExecutor(self.prefetch) as pool:
-            try:
-                for i in indices:
-                    pending.append((i, pool.submit(fetch_pack, packs, i)))
-                    if len(pending) > self.prefetch:
-                        yield self._decode(packs, *pending.popleft())
-                while pending:
-                    yield self._decode(packs, *pending.popleft())
-            finally:  # also if the caller stops iterating early
-                for _, future in pending:
-                    future.cancel()
 
-    def _decode(self, packs: Packs, i: int, data: Future[bytes]) -> Pack:
-        return self._handle_error(i, lambda: decode_pack(packs, i, data.result()))
+def read_ahead(
+    packs: Packs, numbers: Sequence[int], prefetch: int, on_error: str = "raise"
+) -> Iterator[Pack]:
+    """Yield the packs with these numbers. The other arguments are those of `PackStream`."""
 
-    def _handle_error(self, i: int, read: Callable[[], Pack]) -> Pack:
+    def decode(i: int, fetch: Callable[[], bytes]) -> Pack:
         try:
-            return read()
+            return decode_pack(packs, i, fetch())
         except PackError as error:
-            if self.on_error == "raise":
+            if on_error == "raise":
                 raise
             return Pack(i, error=str(error))
+
+    if not prefetch:
+        yield from (decode(i, partial(fetch_pack, packs, i)) for i in numbers)
+        return
+    # Threads only fetch and hash. Decoding holds the GIL, so it would not benefit from them.
+    pending: deque[tuple[int, Future[bytes]]] = deque()
+    with ThreadPoolExecutor(prefetch) as pool:
+        try:
+            for i in numbers:
+                pending.append((i, pool.submit(fetch_pack, packs, i)))
+                if len(pending) > prefetch:
+                    oldest, data = pending.popleft()
+                    yield decode(oldest, data.result)
+            yield from (decode(i, data.result) for i, data in pending)
+        finally:  # also if the caller stops iterating early
+            for _, future in pending:
+                future.cancel()

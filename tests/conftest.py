@@ -101,7 +101,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         fixtures = getattr(item, "fixturenames", ())
         shared = [name for name in ("ray_session", "qwen", "demo_clips") if name in fixtures]
-        if "two_ranks" in fixtures or hasattr(getattr(item, "module", None), "run_code"):
+        if "table_runs" in fixtures or hasattr(getattr(item, "module", None), "run_code"):
             shared.append("processes")  # their server imports PyTorch and DeepSpeed once
         groups[item] = shared[0] if shared else str(item.path)
         item.add_marker(pytest.mark.xdist_group(groups[item]))

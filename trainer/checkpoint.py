@@ -2,6 +2,7 @@
 
 ``engine/`` contains parameters and optimizer state, partitioned for a number of ranks.
 Before a run with another number of ranks resumes, they are converted once into ``universal/``.
+``state.json`` contains the learning rates and checksums of all weights, which a resume verifies.
 """
 
 import pickle
@@ -16,10 +17,21 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
-from nextscale.infra.training.checkpoint import damaged_checkpoint, save_checkpoint, watch_sigterm
+from nextscale.infra.errors import ConfigError
+from nextscale.infra.training.checkpoint import (
+    checksum,
+    damaged_checkpoint,
+    save_checkpoint,
+    verify_checksums,
+    watch_sigterm,
+)
 from nextscale.infra.training.distributed import Ranks
 from nextscale.infra.training.log import append_entry
 from nextscale.trainer.config import LoopConfig
+from nextscale.trainer.engine import build_engine
+from nextscale.trainer.export import stored_weights
+from nextscale.trainer.model import Decoder
+from nextscale.trainer.partitions import read_master, read_weight, write_weight
 
 _TAG, _UNIVERSAL = "engine", "universal"
 
@@ -62,11 +74,67 @@ def save_engine(
     def write_files(temporary: Path) -> None:
         engine.save_checkpoint(str(temporary), _TAG, save_latest=False)
 
-    state = {**state, "ranks": ranks.size}
+    state = {**state, "ranks": ranks.size, "checksums": _checksums(engine)}
     save_checkpoint(folder, state["step"], state, write_files, ranks, keep)
 
 
-def convert_partitions(checkpoint: Path, state: Mapping[str, Any], ranks: Ranks) -> bool:
+def _checksums(engine: Any) -> dict[str, list[int]]:
+    """Return the checksums of each tensor's master weights, and of the values in the model."""
+    return {
+        name: [checksum(read_master(tensor)), checksum(read_weight(tensor))]
+        for name, tensor in engine.module.state_dict(keep_vars=True).items()
+    }
+
+
+def keep_schedule(config: LoopConfig, steps: int, state: dict[str, Any]) -> None:
+    """Store the learning rates of a run of ``steps`` in its state.
+
+    Raises ConfigError if it resumes with other rates, unless ``reschedule_at`` allows that.
+    """
+    ours = config.rate_schedule(steps)
+    stored = state.get("rate_schedule", ours)
+    if stored != ours and config.reschedule_at != state["step"]:
+        name = next(name for name in ours if ours[name] != stored.get(name))
+        change = f"{name} is {ours[name]} instead of {stored[name]}"
+        remedy = f"set {name} to {stored[name]}"
+        if name == "steps":
+            change = f"the decay ends at step {steps} instead of {stored[name]}"
+            remedy += "" if steps > stored[name] else " with enough epochs"
+        raise ConfigError(
+            f"the run in {config.output} would resume with other learning rates, because {change}: "
+            f"{remedy} to keep them, or reschedule_at to {state['step']} to change them"
+        )
+    state["rate_schedule"] = ours
+
+
+def start_engine(
+    model: Decoder,
+    config: LoopConfig,
+    ranks: Ranks,
+    checkpoint: Path | None,
+    state: Mapping[str, Any],
+) -> Any:
+    """Return the engine, with the weights and the optimizer of ``checkpoint`` if there is one.
+
+    All ranks must call this. Raises ConfigError if any restored tensor has another checksum.
+    """
+    if checkpoint is None:
+        return build_engine(model, config, ranks.device)
+    universal = _convert_partitions(checkpoint, state, ranks)
+    engine = build_engine(model, config, ranks.device, universal)
+    try:
+        _load_engine(checkpoint, engine)
+        if universal:
+            _load_frozen(checkpoint, engine)
+    except (OSError, RuntimeError, EOFError, pickle.UnpicklingError) as error:
+        raise damaged_checkpoint(checkpoint, error) from None
+    restored = _checksums(engine)
+    with ranks.raise_on_all_ranks():
+        verify_checksums(checkpoint, state["checksums"], restored)
+    return engine
+
+
+def _convert_partitions(checkpoint: Path, state: Mapping[str, Any], ranks: Ranks) -> bool:
     """Convert a checkpoint of another number of ranks. Return whether that was necessary.
 
     All ranks must call this. Without ZeRO, every rank has the same state, and any number can load
@@ -94,17 +162,14 @@ def convert_partitions(checkpoint: Path, state: Mapping[str, Any], ranks: Ranks)
     return True
 
 
-def load_engine(checkpoint: Path, engine: Any) -> None:
-    """Restore parameters and optimizer state. Raises ConfigError for damaged files."""
+def _load_engine(checkpoint: Path, engine: Any) -> None:
+    """Restore parameters and optimizer state."""
     groups = engine.optimizer.param_groups
-    names = {"weight_decay", "betas"}
-    settings = [{name: group[name] for name in names & group.keys()} for group in groups]
+    names = ("weight_decay", "betas", "is_muon")
+    settings = [{name: group[name] for name in names} for group in groups]
     universal = engine.load_universal_checkpoint()
     tag = _UNIVERSAL if universal else _TAG
-    try:
-        path, _ = engine.load_checkpoint(str(checkpoint), tag=tag)
-    except (OSError, RuntimeError, EOFError, pickle.UnpicklingError) as error:
-        raise damaged_checkpoint(checkpoint, error) from None
+    path, _ = engine.load_checkpoint(str(checkpoint), tag=tag)
     if path is None:
         raise damaged_checkpoint(checkpoint, "files are missing")
     # The settings of this run apply, not those of the checkpoint. (From a converted checkpoint,
@@ -115,3 +180,12 @@ def load_engine(checkpoint: Path, engine: Any) -> None:
         # DeepSpeed shares one step counter between all parameters, and each would increment it.
         for moments in engine.optimizer.optimizer.state.values():
             moments["step"] = moments["step"].clone()
+
+
+def _load_frozen(checkpoint: Path, engine: Any) -> None:
+    """Restore frozen parameters and buffers, which a converted checkpoint does not contain."""
+    tensors = engine.module.state_dict(keep_vars=True)
+    if frozen := [name for name, tensor in tensors.items() if not tensor.requires_grad]:
+        stored = stored_weights(checkpoint / _TAG, engine.zero_optimization_stage())
+        for name in frozen:
+            write_weight(tensors[name], stored[name].contiguous())

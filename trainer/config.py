@@ -89,6 +89,9 @@ class LoopConfig:
     learning_rate: float = 1e-4
     warmup_steps: int = 0
     decay: Literal["constant", "cosine"] = "constant"
+    # A resumed run must have the learning rates of its checkpoint. To change them, set this to the
+    # step of that checkpoint.
+    reschedule_at: int | None = None
     # "muon": Muon for the matrices of the layers, with the update size of AdamW (arXiv 2502.16982)
     optimizer: Literal["adamw", "muon"] = "adamw"
     betas: tuple[float, float] = (0.9, 0.95)
@@ -96,11 +99,13 @@ class LoopConfig:
     trainable: Literal["all", "new"] = "all"  # new: see `engine.train_new_parts`
     gradient_clip: float = 1.0
     scale_alpha: float = 0.9  # equation 2; 0: uniform; the paper uses 0.9 from level 512
-    zero_stage: Literal[0, 1, 2, 3] = 2
+    zero_stage: Literal[0, 1, 2, 3] = 2  # in bf16 at least 2, which adds gradients in fp32
+    # "auto": bf16 on a GPU, and fp32 on a CPU. Master weights and the optimizer always use fp32.
+    precision: Literal["auto", "bf16", "fp32"] = "auto"
     checkpoint_every: int = 100  # steps; the last step also writes a checkpoint
     keep_checkpoints: int = 2
     recompute: bool = False  # activation checkpointing: less memory, a third more time
-    seed: int = 0
+    seed: int = 0  # of new weights, and of the order of the packs or the sampled images
     num_threads: int | None = None  # CPU threads per rank; null: PyTorch's default
 
     def __post_init__(self) -> None:
@@ -117,6 +122,12 @@ class LoopConfig:
         if not all(0 <= beta < 1 for beta in self.betas):
             raise ValueError(f"betas are {self.betas}: use numbers in [0, 1)")
 
+    def rate_schedule(self, steps: int) -> dict[str, float | str]:
+        """Return all that `learning_rate_at` depends on, for a run of ``steps``."""
+        names = "learning_rate", "warmup_steps", "decay"
+        length = {} if self.decay == "constant" else {"steps": steps}
+        return {name: getattr(self, name) for name in names} | length
+
     def learning_rate_at(self, step: int, steps: int) -> float:
         """Return the rate of a 1-based step: linear warm-up, then constant or a cosine to 0."""
         if step < self.warmup_steps:
@@ -129,7 +140,7 @@ class LoopConfig:
 
 @dataclass(frozen=True, kw_only=True)
 class TrainConfig(LoopConfig):
-    """A training run over the packs of a folder, in their order."""
+    """A training run over the packs of a folder."""
 
     packs: str  # folder with packs.json
     validation_packs: str | None = None  # the log contains their losses at every checkpoint

@@ -4,9 +4,10 @@ import logging
 import math
 import os
 import warnings
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any
+from dataclasses import replace
+from typing import Any, TypeVar
 
 import torch
 from torch import Tensor, nn
@@ -14,15 +15,14 @@ from torch import Tensor, nn
 from nextscale.infra.training.distributed import Ranks, join_ranks
 from nextscale.trainer.config import LoopConfig
 from nextscale.trainer.model import NEW_PARTS, Decoder
+from nextscale.trainer.muon import MuonAndAdamW, muon_matrices, update_matrices
+
+_Config = TypeVar("_Config", bound=LoopConfig)
 
 
 @contextmanager
-def process_group(compile: bool = False) -> Iterator[Ranks]:
-    """Join the launcher's processes, or form a group of one, and set up DeepSpeed for them.
-
-    On a CPU, ``torch.compile`` only has an effect with ``compile``. DeepSpeed would otherwise
-    compile Muon, which needs a C++ compiler.
-    """
+def process_group() -> Iterator[Ranks]:
+    """Join the launcher's processes, or form a group of one, and set up DeepSpeed for them."""
     if not torch.cuda.is_available():
         os.environ.setdefault("DS_ACCELERATOR", "cpu")  # or DeepSpeed warns that it guesses
     # In every step of ZeRO-3, DeepSpeed 0.19 calls functions that torch 2.14 has renamed.
@@ -36,8 +36,7 @@ def process_group(compile: bool = False) -> Iterator[Ranks]:
     # needs a compiler). Without compatible extensions, it uses gloo.
     deepspeed.ops.__compatible_ops__ = {}
     is_new = not torch.distributed.is_initialized()
-    stance: Any = "default" if compile or torch.cuda.is_available() else "force_eager"
-    with _local_rank(), join_ranks() as ranks, torch.compiler.set_stance(stance):
+    with _local_rank(), join_ranks() as ranks:
         backend = torch.distributed.get_backend()
         deepspeed.init_distributed(dist_backend=backend, verbose=False)
         try:
@@ -62,113 +61,88 @@ def _local_rank() -> Iterator[None]:
             del os.environ["LOCAL_RANK"]
 
 
+def for_device(config: _Config, device: torch.device) -> _Config:
+    """Return the settings with the precision and the ZeRO stage that the engine uses."""
+    if config.precision == "fp32" or (config.precision == "auto" and device.type != "cuda"):
+        return replace(config, precision="fp32")
+    # Stages 0 and 1 add micro-batches in bf16, which loses more gradients the more there are.
+    return replace(config, precision="bf16", zero_stage=3 if config.zero_stage == 3 else 2)
+
+
 def build_engine(
-    model: Decoder,
-    config: LoopConfig,
-    device: torch.device,
-    universal: bool = False,
-    bf16: bool | None = None,
+    model: Decoder, config: LoopConfig, device: torch.device, universal: bool = False
 ) -> Any:
     """Return the DeepSpeed engine: ZeRO, the optimizer and gradient clipping.
 
-    It computes in bf16 with fp32 states on a GPU, and in fp32 on a CPU. Set ``universal`` to load a
-    checkpoint of another number of ranks. The learning rate is 0 until `set_learning_rate`.
+    Set ``universal`` to load a checkpoint of another number of ranks. The learning rate is 0 until
+    `set_learning_rate`.
     """
     import deepspeed
 
-    undecayed: list[Tensor] = []
+    config = for_device(config, device)
     if config.trainable == "new":
         train_new_parts(model)
-        undecayed += extended_tables(model)
-    optimizer = _optimizer(model, config, _decayed(model, config.weight_decay, undecayed))
-    bf16 = device.type == "cuda" if bf16 is None else bf16
-    engine, *_ = deepspeed.initialize(
-        model=model.to(device),
-        optimizer=optimizer,
-        config=settings(config, bf16=bf16, universal=universal),
-    )
-    if bf16 and not config.zero_stage:
-        # DeepSpeed's wrapper has taken a step without gradients, to allocate the moments.
-        for moments in optimizer.state.values():
-            if "step" in moments:
-                moments["step"].zero_()
+    # torch's AdamW: DeepSpeed's own CPU Adam compiles for over a minute at its first start.
+    optimizer = MuonAndAdamW(_groups(model, config), lr=0.0, betas=config.betas, fused=True)
+    options = {
+        "train_micro_batch_size_per_gpu": 1,
+        "gradient_accumulation_steps": config.micro_batches,
+        "gradient_clipping": config.gradient_clip,
+        "zero_optimization": {"stage": config.zero_stage},
+        "zero_allow_untested_optimizer": True,  # a subclass of AdamW
+        "bf16": {"enabled": config.precision == "bf16"},
+        # Sums in bf16 would depend on the numbers of micro-batches and ranks.
+        "data_types": {"grad_accum_dtype": "fp32"},
+        "communication_data_type": "fp32",
+        "checkpoint": {"load_universal": universal},
+        "steps_per_print": 10**9,  # the loop writes its own log
+    }
+    engine, *_ = deepspeed.initialize(model=model.to(device), optimizer=optimizer, config=options)
     return engine
 
 
-def _optimizer(model: Decoder, config: LoopConfig, groups: list[dict[str, Any]]) -> Any:
-    # torch's AdamW: DeepSpeed's own CPU Adam compiles for over a minute at its first start.
-    if config.optimizer == "adamw":
-        return torch.optim.AdamW(groups, lr=0.0, betas=config.betas, fused=True)
-    from deepspeed.runtime.zero.muon.muon_optimizer import MuonWithAuxAdam
-
-    for name, parameter in model.named_parameters():  # ZeRO reads this attribute
-        parameter.use_muon = name.startswith("layers.") and parameter.dim() == 2  # type: ignore[attr-defined]
-    matrices = [p for group in groups for p in group["params"] if p.use_muon]
-    for group in groups:
-        others = [p for p in group["params"] if not p.use_muon]
-        group.update(params=others, use_muon=False, betas=config.betas, eps=1e-8)
-    if matrices:
-        decay = config.weight_decay / _muon_factor(model)
-        groups.append({"params": matrices, "use_muon": True, "weight_decay": decay})
-    return MuonWithAuxAdam(groups, torch.optim.AdamW, {"fused": True})
-
-
-def _muon_factor(model: Decoder) -> float:
-    """Return the factor that gives Muon's updates the size of AdamW's (arXiv 2502.16982, 2.2)."""
-    return 0.2 * math.sqrt(model.config.hidden_size)
+def _groups(model: Decoder, config: LoopConfig) -> list[dict[str, Any]]:
+    """Return the parameter groups. Only matrices decay."""
+    matrices = muon_matrices(model) if config.optimizer == "muon" else []
+    of_muon = set(matrices)
+    undecayed = {*extended_tables(model)} if config.trainable == "new" else set()
+    others = [p for p in model.parameters() if p.requires_grad and p not in of_muon]
+    decayed = [p for p in others if p.dim() > 1 and p not in undecayed]
+    constant = [p for p in others if p.dim() == 1 or p in undecayed]
+    return [
+        # First, because ZeRO-1 and 2 can only gather the optimizer states of the first group.
+        {"params": matrices, "weight_decay": config.weight_decay, "is_muon": True},
+        {"params": decayed, "weight_decay": config.weight_decay, "is_muon": False},
+        {"params": constant, "weight_decay": 0.0, "is_muon": False},
+    ]
 
 
 def set_learning_rate(engine: Any, rate: float) -> None:
     """Set the learning rate of the next step."""
     for group in engine.optimizer.param_groups:
-        group["lr"] = rate * _muon_factor(engine.module) if group.get("use_muon") else rate
-
-
-def settings(config: LoopConfig, *, bf16: bool, universal: bool = False) -> dict[str, Any]:
-    """Return the configuration of DeepSpeed."""
-    options: dict[str, Any] = {
-        "train_micro_batch_size_per_gpu": 1,
-        "gradient_accumulation_steps": config.micro_batches,
-        "gradient_clipping": config.gradient_clip,
-        "zero_optimization": {"stage": config.zero_stage},
-        "bf16": {"enabled": bf16},
-        "checkpoint": {"load_universal": universal},
-        "steps_per_print": 10**9,  # the loop writes its own log
-    }
-    if config.optimizer == "muon" and config.zero_stage == 3:
-        options["zero_optimization"]["reduce_scatter"] = False  # Muon needs whole matrices
-    if config.zero_stage >= 2:
-        # Otherwise, DeepSpeed accumulates in bf16 and loses small gradients. Stage 0 does not have
-        # this setting, and stage 1 would switch to another optimizer with other files.
-        options["data_types"] = {"grad_accum_dtype": "fp32"}
-    return options
+        group["lr"] = rate
 
 
 def finish_pass(engine: Any) -> float:
     """Update the weights after the last backward pass of a step.
 
-    Return the gradient norm before clipping, and 0 after the other passes.
+    Return the gradient norm before clipping, and 0 after the other passes. If the norm is not
+    finite, the run must stop: ZeRO has skipped the step, and without it the weights are NaN.
     """
-    norm: Any = None
-    is_last = engine.is_gradient_accumulation_boundary()
-    if is_last and not engine.zero_optimization_stage() and not engine.bfloat16_enabled():
-        # In this case, DeepSpeed does not report it.
-        norm = nn.utils.get_total_norm(p.grad for p in engine.parameters() if p.grad is not None)
-    engine.step()
-    return float(engine.get_global_grad_norm() if norm is None else norm) if is_last else 0.0
-
-
-def _decayed(
-    model: nn.Module, weight_decay: float, undecayed: Sequence[Tensor]
-) -> list[dict[str, Any]]:
-    """Return parameter groups that decay only matrices, except those in ``undecayed``."""
-    parameters = [p for p in model.parameters() if p.requires_grad]
-    decayed = [p for p in parameters if p.dim() > 1 and all(p is not other for other in undecayed)]
-    rest = [p for p in parameters if all(p is not other for other in decayed)]
-    return [
-        {"params": decayed, "weight_decay": weight_decay},
-        {"params": rest, "weight_decay": 0.0},
-    ]
+    if not engine.is_gradient_accumulation_boundary():
+        engine.step()
+        return 0.0
+    if engine.zero_optimization_stage():
+        engine.step()
+        # After a skipped step, ZeRO-3 still reports the norm of the previous one.
+        norm = math.inf if engine.optimizer.overflow else float(engine.get_global_grad_norm())
+    else:
+        gradients = [p.grad for p in engine.parameters() if p.grad is not None]
+        norm = float(nn.utils.get_total_norm(gradients))
+        engine.step()
+    if math.isfinite(norm):
+        update_matrices(engine)
+    return norm
 
 
 def train_new_parts(model: Decoder) -> None:

@@ -23,7 +23,12 @@ from safetensors.torch import save_file
 from nextscale.infra.config import build
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.sequence.layout import Vocabulary
-from nextscale.infra.training.checkpoint import damaged_checkpoint, read_state
+from nextscale.infra.training.checkpoint import (
+    checksum,
+    damaged_checkpoint,
+    read_state,
+    verify_checksums,
+)
 from nextscale.trainer.config import ModelConfig
 from nextscale.trainer.model import Decoder
 
@@ -76,12 +81,15 @@ def export(checkpoint: str | Path, folder: str | Path, dtype: torch.dtype = torc
         settings = state["settings"]
         shape = dict(settings["model"])
         code_dim = shape.pop("code_dim")
-        weights = _weights(checkpoint / "engine", settings["zero_stage"])
+        weights = stored_weights(checkpoint / "engine", settings["zero_stage"])
+        masters = {name: master for name, (master, _) in state["checksums"].items()}
+        found = {name: checksum(values.contiguous()) for name, values in weights.items()}
         num_rows, bitwise = weights["vision.codebook"].shape[0], state["bitwise"]
         num_codes = 2**num_rows if bitwise else num_rows
         vocabulary = Vocabulary(num_codes, settings["text_vocab_size"], bitwise)
     except (OSError, RuntimeError, ValueError, KeyError, TypeError) as error:
         raise damaged_checkpoint(checkpoint, error) from None
+    verify_checksums(checkpoint, masters, found)
     metadata = ModelMetadata(
         build(ModelConfig, shape),
         num_codes,
@@ -213,11 +221,15 @@ def stored_tensors(folder: str | Path) -> dict[str, Any]:
     return readers
 
 
-def _weights(engine: Path, zero_stage: int) -> dict[str, Any]:
-    """Return the parameters in DeepSpeed's files, in fp32 under ZeRO.
+def stored_weights(engine: Path, zero_stage: int) -> dict[str, Any]:
+    """Return the parameters in DeepSpeed's files, the trainable ones in fp32.
 
     Each has a shape. Call ``contiguous()`` to get the tensor, which ZeRO-3 gathers only then.
     """
+    weights: dict[str, Any] = {}
+    if zero_stage < 3:  # with the frozen parameters, which the function below misses at stage 1
+        file = engine / "mp_rank_00_model_states.pt"
+        weights |= torch.load(file, map_location="cpu", mmap=True, weights_only=False)["module"]
     if zero_stage:
         if not torch.cuda.is_available():
             os.environ.setdefault("DS_ACCELERATOR", "cpu")  # or DeepSpeed warns that it guesses
@@ -225,11 +237,7 @@ def _weights(engine: Path, zero_stage: int) -> dict[str, Any]:
 
         # DeepSpeed prints its progress.
         with redirect_stdout(io.StringIO()), redirect_stderr(io.StringIO()):
-            gathered: dict[str, Any] = get_fp32_state_dict_from_zero_checkpoint(
+            weights |= get_fp32_state_dict_from_zero_checkpoint(
                 str(engine.parent), tag=engine.name, lazy_mode=True
             )
-        return gathered
-    file = engine / "mp_rank_00_model_states.pt"
-    states = torch.load(file, map_location="cpu", mmap=True, weights_only=False)
-    weights: dict[str, Any] = states["module"]
     return weights

@@ -2,7 +2,6 @@
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from itertools import islice
 
 import numpy as np
 import torch
@@ -12,7 +11,7 @@ from nextscale.infra.errors import PackError
 from nextscale.infra.sequence.segments import is_in_range
 from nextscale.infra.training.distributed import Ranks
 from nextscale.packing.packs import Pack, Packs, read_pack
-from nextscale.packing.reader import PackStream
+from nextscale.packing.reader import PackStream, read_ahead
 
 _REMOTE_FETCHES = 16  # in parallel, from a remote store; a single thread reads local disks fastest
 
@@ -30,25 +29,19 @@ def check_shards(packs: Packs) -> None:
             )
 
 
-def check_packs(
-    packs: Packs, ranks: Ranks, micro_steps: int, packs_consumed: int, steps: int
-) -> None:
-    """Read the packs of the next ``steps`` once, and check their checksums and ids.
+def check_packs(stream: PackStream, ranks: Ranks, steps: int) -> None:
+    """Read the packs of the stream's next ``steps`` once, and check their checksums and ids.
 
     All ranks must call this. Raises PackError on all ranks if any rank finds a damaged pack, or ids
     outside the vocabulary of the packs.
     """
-    one_epoch = steps <= (packs.num_packs - packs_consumed) // (ranks.size * micro_steps)
-    stream = PackStream(
-        packs,
-        rank=ranks.rank,
-        num_ranks=ranks.size,
-        micro_steps=micro_steps,
-        packs_consumed=packs_consumed if one_epoch else 0,  # the next epoch starts at pack 0
-        prefetch=0 if packs.storage.is_local else _REMOTE_FETCHES,
-    )
+    packs, limit = stream.packs, steps * stream.micro_steps
+    numbers = stream.pack_numbers()[:limit]
+    if steps > stream.num_steps:  # later epochs also read the packs that this one skips
+        numbers = list(range(ranks.rank, packs.num_packs, ranks.size))
+    prefetch = 0 if packs.storage.is_local else _REMOTE_FETCHES
     with _report_damage(packs, ranks):
-        for pack in islice(stream, steps * micro_steps if one_epoch else None):
+        for pack in read_ahead(packs, numbers, prefetch):
             _read_text_ids(packs, pack)
 
 

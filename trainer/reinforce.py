@@ -19,15 +19,16 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.schema import digest
 from nextscale.infra.sequence.layout import Text
 from nextscale.infra.sequence.schedules import Schedule
-from nextscale.infra.training.checkpoint import list_checkpoints, lock_folder, read_state
+from nextscale.infra.training.checkpoint import checksum, list_checkpoints, lock_folder, read_state
 from nextscale.infra.training.distributed import Ranks
 from nextscale.infra.training.log import truncate_log
 from nextscale.trainer.batch import PackTensors, pack_tensors
-from nextscale.trainer.checkpoint import convert_partitions, finish_steps, load_engine
+from nextscale.trainer.checkpoint import finish_steps, keep_schedule, start_engine
 from nextscale.trainer.config import ReinforceConfig
-from nextscale.trainer.engine import build_engine, finish_pass, process_group, set_learning_rate
+from nextscale.trainer.engine import finish_pass, for_device, process_group, set_learning_rate
 from nextscale.trainer.export import export, load_for_sampling, load_model, read_model_metadata
 from nextscale.trainer.model import Decoder
 from nextscale.trainer.policy import CodeLoss, cross_entropy_weights, normalise_rewards
@@ -103,6 +104,7 @@ def reinforce(
         torch.set_num_threads(config.num_threads)
     output = Path(config.output)
     with process_group() as ranks, lock_folder(output, ranks):
+        config = for_device(config, ranks.device)
         engine, reference, later, state = _prepare(config, schedule, ranks)
         run = _Run(
             *(config, ranks, engine, reference, later),
@@ -114,7 +116,8 @@ def reinforce(
                 if not math.isfinite(entry.gradient_norm):  # before a checkpoint stores it
                     raise FloatingPointError(
                         f"step {entry.step} has gradient norm {entry.gradient_norm}: resume from "
-                        "the last checkpoint with a lower learning_rate"
+                        "the last checkpoint with a lower learning_rate, and its step as "
+                        "reschedule_at"
                     )
                 _check_progress(run, entry)
                 finish_step(entry)
@@ -154,14 +157,17 @@ def _prepare(
             f"trained_scales is {config.trained_scales}, but {config.model} was trained with "
             f"{metadata.trained_scales}: use the same number"
         )
+    model = load_model(config.model).float().train()
     settings = {
         "tokenizer": metadata.tokenizer_id,
         "vocabulary": metadata.vocabulary_id,
         "text_vocab_size": metadata.text_vocab_size,
         "model": asdict(metadata.model) | {"code_dim": metadata.code_dim},
+        "precision": config.precision,
         "zero_stage": config.zero_stage,
         "trainable": config.trainable,
         "reference": config.model,
+        "reference checksum": digest(*(str(checksum(t)) for t in model.state_dict().values())),
         "micro_batches x ranks": ranks.size * config.micro_batches,
         "schedule": str(schedule),
         **{
@@ -177,12 +183,9 @@ def _prepare(
     state = {"is_trained": False} | state | {"lost_steps": 0}
     if state["step"] > config.steps:
         raise ConfigError(f"steps is {config.steps}, but {newest} has more: choose another output")
-    model = load_model(config.model).float().train()
+    keep_schedule(config, config.steps, state)
     model.recompute = config.recompute
-    universal = newest is not None and convert_partitions(newest, state, ranks)
-    engine = build_engine(model, config, ranks.device, universal)
-    if newest:
-        load_engine(newest, engine)
+    engine = start_engine(model, config, ranks, newest, state)
     if ranks.is_first:
         truncate_log(output / "log.jsonl", lambda entry: entry["step"] <= state["step"])
     reference, later = load_for_sampling(config.model, ranks.device)
@@ -286,7 +289,8 @@ def _whole_model(run: _Run) -> Decoder:
 def _sample_group(run: _Run, model: Decoder, number: int) -> ImageGroup:
     """Return the group with this number since the start of the run, always with the same seeds."""
     config, prompt = run.config, number % len(run.prompts)
-    sampling = sampling_of(config, (config.seed << 40) + number * config.group_size)
+    # A hash, because PyTorch's generator reads only the lowest 32 bits of a seed.
+    sampling = sampling_of(config, int(digest(str(config.seed), str(number))[:8], 16))
     segments, later = _segments(run, prompt), {config.trained_scales: run.later}
     codes = sample_images(model, [segments] * config.group_size, run.schedule, sampling, later)
     return ImageGroup(prompt, codes)

@@ -1,4 +1,4 @@
-"""The training loop of the decoder, over packs in their order.
+"""The training loop of the decoder, over packs in the order of `packing.epochs`.
 
 A run resumes from the newest checkpoint in its output folder. On the CPU, a resumed run computes
 the same weights as an uninterrupted run, bit for bit.
@@ -25,13 +25,14 @@ from nextscale.infra.training.checkpoint import list_checkpoints, lock_folder, r
 from nextscale.infra.training.distributed import Ranks
 from nextscale.infra.training.log import truncate_log
 from nextscale.packing.cost import cost, flop_coefficients
+from nextscale.packing.epochs import packs_at
 from nextscale.packing.packs import Pack, PackMetadata, Packs, open_packs, read_pack
 from nextscale.packing.reader import PackStream
 from nextscale.trainer import codebook
 from nextscale.trainer.batch import PackTensors, pack_tensors
-from nextscale.trainer.checkpoint import convert_partitions, finish_steps, load_engine
+from nextscale.trainer.checkpoint import finish_steps, keep_schedule, start_engine
 from nextscale.trainer.config import TrainConfig
-from nextscale.trainer.engine import build_engine, finish_pass, process_group, set_learning_rate
+from nextscale.trainer.engine import finish_pass, for_device, process_group, set_learning_rate
 from nextscale.trainer.intact import check_packs, check_shards, find_text_ids
 from nextscale.trainer.log import StepLog, StepTotals
 from nextscale.trainer.model import Decoder
@@ -55,8 +56,8 @@ class Run:
     engine: Any  # DeepSpeed's, around the decoder
     to_tensors: Callable[[Any], PackTensors]  # of a Pack
     steps: int  # of the whole run
-    # As in a checkpoint: step, packs_consumed, packs_per_step, epoch, epoch_start, settings,
-    # text_ids, shards, level, schedules, bitwise.
+    # As in a checkpoint: step, packs_consumed, packs_per_step, epoch, epoch_start, epoch_size,
+    # settings, rate_schedule, text_ids, shards, level, schedules, bitwise.
     state: dict[str, Any]
 
 
@@ -93,7 +94,7 @@ def train(
     if config.num_threads:
         torch.set_num_threads(config.num_threads)
     output = Path(config.output)
-    with process_group(config.compile) as ranks, lock_folder(output, ranks):
+    with process_group() as ranks, lock_folder(output, ranks):
         run = prepare_run(config, packs, vectors, ranks, print_line)
         resumed_from = run.state["step"]
         last = _run_steps(run, on_step, on_checkpoint)
@@ -136,7 +137,8 @@ def _run_steps(
             if not math.isfinite(entry.loss + norm):  # before a checkpoint stores it
                 raise FloatingPointError(
                     f"step {entry.step} has loss {entry.loss} and gradient norm {norm}: resume "
-                    "from the last checkpoint with a lower learning_rate"
+                    "from the last checkpoint with a lower learning_rate, and its step as "
+                    "reschedule_at"
                 )
             finish_step(entry)
             if is_saved and on_checkpoint and run.ranks.is_first:
@@ -184,13 +186,7 @@ def _batches(run: Run) -> Iterator[list[PackTensors]]:
     """
     packs, state = run.packs, run.state
     while True:
-        stream = PackStream(
-            packs,
-            rank=run.ranks.rank,
-            num_ranks=run.ranks.size,
-            micro_steps=run.config.micro_batches,
-            packs_consumed=state["packs_consumed"] - state["epoch_start"],
-        )
+        stream = _open_stream(run.config, packs, run.ranks, state)
         loader = DataLoader(
             stream,
             batch_size=None,
@@ -204,18 +200,34 @@ def _batches(run: Run) -> Iterator[list[PackTensors]]:
             yield list(islice(tensors, run.config.micro_batches))
         state["epoch"] += 1
         state["epoch_start"] += packs.num_packs
-        state["packs_consumed"] = state["epoch_start"]
+        state["packs_consumed"], state["epoch_size"] = state["epoch_start"], packs.num_packs
+
+
+def _open_stream(
+    config: TrainConfig, packs: Packs, ranks: Ranks, state: dict[str, Any]
+) -> PackStream:
+    """Return this rank's packs in the rest of the current epoch."""
+    return PackStream(
+        packs,
+        rank=ranks.rank,
+        num_ranks=ranks.size,
+        micro_steps=config.micro_batches,
+        epoch=state["epoch"],
+        packs_consumed=state["packs_consumed"] - state["epoch_start"],
+        epoch_size=state["epoch_size"],
+        seed=config.seed,
+    )
 
 
 def _mfu(run: Run, duration_s: float) -> float | None:
     """Return the model FLOPs of the last step as a share of the peak FLOPs of all ranks."""
-    config, packs = run.config, run.packs
+    config, packs, state = run.config, run.packs, run.state
     if config.peak_tflops is None or config.trainable != "all":
         return None  # frozen layers skip a part of the work
     per_step = run.ranks.size * config.micro_batches
-    # Every epoch starts with its first pack, so the packs of a step are always consecutive.
-    first = run.state["packs_consumed"] - run.state["epoch_start"] - per_step
-    step = packs.index.slice(first, per_step)
+    end = state["packs_consumed"] - state["epoch_start"]
+    positions = range(end - per_step, end)
+    step = packs.index.take(packs_at(positions, state["epoch_size"], state["epoch"], config.seed))
     tokens, loss, pairs = (step[f"num_{name}"].to_numpy() for name in ("tokens", "loss", "pairs"))
     shape = config.model.shape(run.engine.module.rows)
     # The cost of packs includes the scores that the backward pass of attention computes again.
@@ -239,10 +251,11 @@ def prepare_run(
     metadata, output = packs.metadata, Path(config.output)
     validation_packs = _open_validation_packs(config, metadata)
     newest = next(reversed(list_checkpoints(output / "checkpoints")), None)
-    config = with_initial_shape(config, newest)
+    config = for_device(with_initial_shape(config, newest), ranks.device)
     code_dim = config.code_dim if codebook is None else codebook.shape[1]
     state = _load_state(config, packs, ranks, newest, code_dim)
     steps, per_step = _num_steps(config, packs, ranks, state), ranks.size * config.micro_batches
+    keep_schedule(config, steps, state)
     if ranks.is_first and print_line:
         for note in _notes(config, packs, state, steps, per_step):
             print_line(note)
@@ -259,16 +272,12 @@ def prepare_run(
         initialise(model, config, metadata)
     # This may take hours for large packs, so it comes after all fast checks.
     if config.verify_packs and state["step"] < steps:
-        consumed = state["packs_consumed"] - state["epoch_start"]
-        check_packs(packs, ranks, config.micro_batches, consumed, steps - state["step"])
+        check_packs(_open_stream(config, packs, ranks, state), ranks, steps - state["step"])
         if validation_packs:
             find_text_ids(validation_packs, ranks)  # checks every pack
-    universal = newest is not None and convert_partitions(newest, state, ranks)
     if config.compile:
         model.compile_layers()
-    engine = build_engine(model, config, ranks.device, universal)
-    if newest:
-        load_engine(newest, engine)
+    engine = start_engine(model, config, ranks, newest, state)
     if ranks.is_first:
         truncate_log(output / "log.jsonl", lambda entry: entry["step"] <= state["step"])
     to_tensors = partial(_to_tensors, metadata.vocabulary, config)
@@ -291,7 +300,7 @@ def _load_state(
         counts = "step", "packs_consumed", "packs_per_step", "epoch", "epoch_start"
         others = {"settings": settings, "text_ids": text_ids, "shards": shards}
         images = {name: getattr(packs.metadata, name) for name in ("level", "schedules", "bitwise")}
-        return dict.fromkeys(counts, 0) | others | images
+        return dict.fromkeys(counts, 0) | {"epoch_size": packs.num_packs} | others | images
     state = read_state(newest, settings)
     if any(shards.get(name) not in (old, "") for name, old in state["shards"].items()):
         raise ConfigError(
@@ -335,7 +344,9 @@ def _settings(config: TrainConfig, packs: Packs, code_dim: int) -> dict[str, Any
         "text_vocab_size": packs.metadata.text_vocab_size,
         "model": asdict(config.model) | {"code_dim": code_dim},
         "restrict_text_vocabulary": config.restrict_text_vocabulary,
+        "precision": config.precision,
         "zero_stage": config.zero_stage,
+        "seed": config.seed,
         "trainable": config.trainable,
         "optimizer": config.optimizer,
     }
@@ -395,7 +406,7 @@ def _notes(
             )
         return
     num_dropped = packs.num_packs % per_step
-    if num_dropped > packs.num_packs / 100:
+    if num_dropped > packs.num_packs / 100 and steps * per_step <= packs.num_packs:
         yield (
             f"micro_batches: the last {num_dropped:,} of {packs.num_packs:,} packs do not fill a "
             f"step of {per_step:,}, and are never read"

@@ -1,6 +1,6 @@
 """Checkpoints of a training run. A process that is killed never leaves a partial checkpoint.
 
-FOLDER/step-00000100/state.json     how far the run was, and the settings that it depends on
+FOLDER/step-00000100/state.json     how far the run was, its settings, and checksums of the weights
 FOLDER/step-00000100/...            weights and optimizer state, written by the training loop
 """
 
@@ -16,10 +16,16 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import IO, Any
 
+import torch
+from torch import Tensor
+
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.training.distributed import Ranks
 
 _LOCK = ".lock"
+_CHUNK = 1 << 22  # values that `checksum` processes at once
+_CPU_CHUNK = 1 << 16  # these stay in the cache of a core, which is 10 times as fast
+_ODD_FACTOR = 0x2545F4914F6CDD1D
 
 
 @contextmanager
@@ -144,6 +150,30 @@ def read_state(checkpoint: Path, settings: Mapping[str, Any] | None = None) -> d
                     f"{ours.get(name)}: restore the old setting, or choose another output"
                 )
     return state
+
+
+def checksum(values: Tensor) -> int:
+    """Return 64 bits that depend on every value in fp32 and on its position.
+
+    It is computed on the tensor's device, because large models take minutes to copy and hash.
+    """
+    total, size = 0, _CPU_CHUNK if values.is_cpu else _CHUNK
+    for number, chunk in enumerate(torch.split(values.detach().flatten(), size)):
+        # Adding 0 replaces -0 by 0, as the sums that gather partitions do.
+        bits = (chunk.float() + 0.0).view(torch.int32).long()
+        positions = torch.arange(len(bits), device=bits.device) + number * size
+        mixed = (bits + (positions << 32)) * _ODD_FACTOR
+        total += int(((mixed ^ (mixed >> 29)) * _ODD_FACTOR).sum())
+    return total % 2**64
+
+
+def verify_checksums(
+    checkpoint: Path, stored: Mapping[str, Any], restored: Mapping[str, Any]
+) -> None:
+    """Raise ConfigError unless the restored weights have the checksums of the checkpoint."""
+    if names := [name for name in {**stored, **restored} if stored.get(name) != restored.get(name)]:
+        others = f" and {len(names) - 1} other tensors" if len(names) > 1 else ""
+        raise damaged_checkpoint(checkpoint, f"wrong checksum of {names[0]}{others}")
 
 
 def damaged_checkpoint(checkpoint: Path, reason: object) -> ConfigError:

@@ -105,7 +105,7 @@ def calibrate(packs: Packs, config: TrainConfig, num_pieces: int, repeats: int) 
     import torch
 
     from nextscale.trainer.batch import pack_tensors
-    from nextscale.trainer.engine import build_engine, process_group, set_learning_rate
+    from nextscale.trainer.engine import build_engine, for_device, process_group, set_learning_rate
     from nextscale.trainer.intact import find_text_ids
     from nextscale.trainer.model import Decoder
     from nextscale.trainer.pretrained import with_initial_shape
@@ -137,7 +137,7 @@ def calibrate(packs: Packs, config: TrainConfig, num_pieces: int, repeats: int) 
         fitted=fitted,
         model=config.model.shape(model.rows),
         device=torch.cuda.get_device_name(device) if is_cuda else "cpu",
-        dtype="bfloat16" if is_cuda else "float32",
+        dtype="bfloat16" if for_device(config, device).precision == "bf16" else "float32",
         num_threads=torch.get_num_threads(),
         num_ranks=ranks.size,
         micro_batches=config.micro_batches,
@@ -185,6 +185,8 @@ def _measure(
     """Return the median seconds of both passes for each piece, and of the optimizer's step."""
     import torch
 
+    from nextscale.trainer.engine import finish_pass
+
     def now() -> float:
         if device.type == "cuda":
             torch.cuda.synchronize(device)
@@ -202,7 +204,7 @@ def _measure(
             try:
                 engine.backward(engine(pack).loss / pack.num_tokens)
                 middle = now()
-                engine.step()
+                finish_pass(engine)
             except torch.OutOfMemoryError:
                 raise ConfigError(
                     f"a pack of {pack.num_tokens:,} tokens does not fit into the memory of the "

@@ -9,6 +9,7 @@ import os
 import subprocess
 import sys
 import weakref
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +25,7 @@ from nextscale.infra.errors import PackError
 from nextscale.infra.sequence.layout import Sequence, Text, layout
 from nextscale.infra.store.storage import Storage
 from nextscale.packing.cost import Coefficients
+from nextscale.packing.epochs import packs_at
 from nextscale.packing.members import Document
 from nextscale.packing.packs import Pack, PackMetadata, Packs, open_packs, read_pack
 from nextscale.packing.reader import PackStream
@@ -69,7 +71,9 @@ def load(stream: PackStream, num_workers: int = 0) -> list[int]:
     return [content(p) for p in DataLoader(stream, batch_size=None, num_workers=num_workers)]
 
 
-def in_order(packs: Packs, num_ranks: int, micro_steps: int, consumed: int) -> list[int]:
+def in_order(
+    packs: Packs, num_ranks: int, micro_steps: int, consumed: int, **order: int
+) -> list[int]:
     """What all ranks consume, micro-step by micro-step."""
     ranks = []
     for rank in range(num_ranks):
@@ -79,6 +83,7 @@ def in_order(packs: Packs, num_ranks: int, micro_steps: int, consumed: int) -> l
             num_ranks=num_ranks,
             micro_steps=micro_steps,
             packs_consumed=consumed,
+            **order,
         )
         num_packs = len(stream)
         ranks.append([content(pack) for pack in stream])
@@ -115,7 +120,7 @@ def test_only_the_first_epoch_starts_after_the_consumed_packs(
     for epoch, first in enumerate((consumed, 0, 0), start=3):
         assert (stream.epoch, stream.packs_consumed) == (epoch, first)
         assert len(loader) == stream.num_steps == NUM_PACKS - first
-        assert [content(pack) for pack in loader] == list(range(first, NUM_PACKS))
+        assert [content(pack) for pack in loader] == load(PackStream(packs, epoch=epoch))[first:]
     if num_workers:
         with pytest.raises(RuntimeError, match="loader workers read the packs"):
             stream.state_dict()
@@ -125,7 +130,7 @@ def test_only_the_first_epoch_starts_after_the_consumed_packs(
 def test_a_state_restores_the_position_in_the_epoch(packs: Packs, num_read: int) -> None:
     options = {"rank": 1, "num_ranks": 2, "micro_steps": 3}
     stream = PackStream(packs, epoch=1, packs_consumed=4, **options)
-    expected = load(PackStream(packs, packs_consumed=4, **options))
+    expected = load(PackStream(packs, epoch=1, packs_consumed=4, **options))
     assert len(expected) == 9
     for _ in zip(range(num_read), stream, strict=False):
         pass
@@ -135,7 +140,9 @@ def test_a_state_restores_the_position_in_the_epoch(packs: Packs, num_read: int)
     if num_read < 9:
         assert load(resumed) == expected[num_read:]
     assert resumed.epoch == 2
-    assert load(resumed) == load(PackStream(packs, **options))
+    assert load(resumed) == load(PackStream(packs, epoch=2, **options))
+    with pytest.raises(ValueError, match="seed is 1, but the state was saved with 0"):
+        PackStream(packs, seed=1, **options).load_state_dict(state)
     with pytest.raises(ValueError, match="saved with 2 ranks and 3 micro-steps"):
         PackStream(packs).load_state_dict(state)
 
@@ -147,18 +154,57 @@ def test_micro_step_m_of_rank_r_takes_pack_m_n_plus_r_of_the_step(packs: Packs) 
 
 
 @settings(max_examples=40, deadline=None)
-@given(st.lists(st.tuples(st.integers(1, 4), st.integers(1, 3), st.integers(0, 3)), max_size=5))
+@given(
+    st.lists(st.tuples(st.integers(1, 4), st.integers(1, 3), st.integers(0, 3)), max_size=5),
+    st.integers(0, 3),
+    st.integers(0, 2),
+)
 def test_any_sequence_of_restarts_consumes_the_packs_once_and_in_order(
-    packs: Packs, runs: list[tuple[int, int, int]]
+    packs: Packs, runs: list[tuple[int, int, int]], epoch: int, seed: int
 ) -> None:
     """Each run has its own ranks, micro-steps and number of steps before it stops."""
     consumed, seen = 0, []
     for num_ranks, micro_steps, steps in runs:
-        run = in_order(packs, num_ranks, micro_steps, consumed)
+        run = in_order(packs, num_ranks, micro_steps, consumed, epoch=epoch, seed=seed)
         seen += run[: steps * num_ranks * micro_steps]
         consumed = len(seen)
-    seen += in_order(packs, 1, 1, consumed)
-    assert seen == list(range(NUM_PACKS))
+    seen += in_order(packs, 1, 1, consumed, epoch=epoch, seed=seed)
+    assert seen == load(PackStream(packs, epoch=epoch, seed=seed))
+    assert sorted(seen) == list(range(NUM_PACKS))
+
+
+def test_each_epoch_and_seed_has_its_own_order(packs: Packs) -> None:
+    streams = [PackStream(packs, seed=seed) for seed in (0, 1, 2**32, -1)]
+    assert len({tuple(load(stream)) for stream in streams for _ in range(3)}) == 12
+
+
+@given(st.integers(1, 3000), st.integers(0, 50), st.integers(0, 3), st.data())
+def test_no_pack_is_skipped_in_two_epochs_in_a_row(
+    size: int, epoch: int, seed: int, data: st.DataObject
+) -> None:
+    num_read = size - size % data.draw(st.integers(1, size), "packs per step")
+    first, second = (packs_at(range(num_read), size, e, seed).tolist() for e in (epoch, epoch + 1))
+    assert len({*first}) == len({*second}) == num_read
+    assert {*first, *second} == {*range(size)}
+
+
+def test_a_shuffled_step_reads_few_shards_and_has_the_shares_of_the_stored_order() -> None:
+    """Every fourth stored pack is of one kind. A random order would give steps 7 to 27 of them."""
+    steps = packs_at(range(200_000), 200_001, epoch=1, seed=0).reshape(-1, 64)
+    assert max(len({*step // 256}) for step in steps) <= 5
+    assert {*(steps % 4 == 0).sum(axis=1)} <= {15, 16, 17}
+    assert np.abs(np.diff(steps[::4, 0])).mean() > 20_000
+
+
+def test_packs_that_are_appended_do_not_change_the_order_of_the_epoch(packs: Packs) -> None:
+    before = PackStream(replace(packs, index=packs.index[:15]), epoch=1)
+    seen = [content(pack) for pack in itertools.islice(before, 6)]
+    restored = PackStream(packs)
+    restored.load_state_dict(before.state_dict())
+    expected = [*load(before), *range(15, NUM_PACKS)]
+    for resumed in (restored, PackStream(packs, epoch=1, packs_consumed=6, epoch_size=15)):
+        assert seen + load(resumed) == expected
+        assert load(resumed) == load(PackStream(packs, epoch=2))
 
 
 @pytest.mark.filterwarnings("ignore:'set_vital' is deprecated")  # torchdata's own
@@ -171,13 +217,16 @@ def test_a_stateful_loader_resumes_without_reading_again(packs: Packs, num_worke
         return torchdata.StatefulDataLoader(stream, batch_size=None, num_workers=num_workers)
 
     loader = create_loader()
-    epoch = [content(pack) for pack in loader]
+    assert [content(pack) for pack in loader] == list(range(1, 20, 2))
+    second, third = (
+        load(PackStream(packs, rank=1, num_ranks=2, micro_steps=2, epoch=e)) for e in (1, 2)
+    )
     first = [content(pack) for pack in itertools.islice(loader, 3)]
     resumed = create_loader()
     resumed.load_state_dict(loader.state_dict())
-    assert first + [content(pack) for pack in resumed] == epoch == list(range(1, 20, 2))
+    assert first + [content(pack) for pack in resumed] == second
     assert resumed.dataset.epoch == 2
-    assert [content(pack) for pack in resumed] == epoch
+    assert [content(pack) for pack in resumed] == third
 
 
 def test_packs_are_a_dataset_that_accelerate_splits_between_ranks(packs: Packs) -> None:
@@ -309,6 +358,8 @@ def test_impossible_streams_are_refused(packs: Packs) -> None:
         PackStream(packs, prefetch=-1)
     with pytest.raises(ValueError, match="on_error is 'ignore'"):
         PackStream(packs, on_error="ignore")  # type: ignore[arg-type]
+    with pytest.raises(ValueError, match="epoch_size is 24: use 1 to 23"):
+        PackStream(packs, epoch_size=24)
     assert load(PackStream(packs, packs_consumed=NUM_PACKS)) == []
 
 

@@ -1,4 +1,4 @@
-"""A tiny decoder, packs of random documents, and tiny runs on one rank and on two."""
+"""A tiny decoder, packs of random documents, and tiny runs."""
 
 import json
 import subprocess
@@ -40,7 +40,7 @@ def model():
     return Decoder(replace(TINY, init_std=0.3), vocabulary, code_dim=6).eval()
 
 
-def _write_packs(folder: Path, num_packs: int = 6, seed: int = 0) -> Path:
+def _write_packs(folder: Path, num_packs: int = 6, seed: int = 0, bitwise: bool = False) -> Path:
     """Write packs with 1/4 of the codes and 1/3 of the text ids. The last has no image."""
     rng = np.random.default_rng(seed)
 
@@ -61,6 +61,8 @@ def _write_packs(folder: Path, num_packs: int = 6, seed: int = 0) -> Path:
     metadata = PackMetadata(
         "tokenizer-a", "text-a", NUM_CODES, TEXT_SIZE, 256, "fixed_compute", 4096, seed
     )
+    if bitwise:
+        metadata = replace(metadata, num_codes=16, bitwise=True)
     (folder / "packs.json").write_bytes(metadata.to_json())
     return folder
 
@@ -140,18 +142,6 @@ def write_recipe():
     return write
 
 
-LAUNCHED = """
-import sys
-from nextscale.infra.config import load
-from nextscale.trainer.config import TrainConfig
-from nextscale.trainer.engine import process_group
-from nextscale.trainer.train import train
-with process_group():  # shared, because starting it takes longer than a run
-    for recipe in sys.argv[1:]:
-        train(load(TrainConfig, recipe))
-"""
-
-
 CONVERSION = """
 import runpy, sys
 runpy.run_module("deepspeed.checkpoint.ds_to_universal", run_name="__main__", alter_sys=True)
@@ -169,33 +159,3 @@ def fast_conversions() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(checkpoint, "subprocess", SimpleNamespace(run=run))
         yield
-
-
-@pytest.fixture(scope="session")
-def launch(write_recipe):
-    """Trains each config on two ranks, in one launch."""
-
-    def run(folder: Path, *configs: TrainConfig) -> None:
-        recipes = [write_recipe(of, folder / f"{i}.yaml") for i, of in enumerate(configs)]
-        run_code(LAUNCHED, *recipes, num_ranks=2)
-
-    return run
-
-
-@pytest.fixture(scope="session")
-def two_ranks(run_config, launch, tmp_path_factory) -> dict[str, TrainConfig]:
-    """Runs of 6 steps on two ranks. Copy their output before you resume them."""
-    folder = tmp_path_factory.mktemp("two")
-    held_out = str(_write_packs(folder / "held-out", num_packs=3, seed=1))  # not divisible by 2
-    made = run_config(folder, micro_batches=1, validation_packs=held_out)
-    variants = {
-        "zero 2": {"zero_stage": 2},
-        "zero 3": {"zero_stage": 3},
-        "alignment": {"zero_stage": 2, "trainable": "new", "weight_decay": 0.5},
-    }
-    runs = {
-        name: replace(made, output=str(folder / name.replace(" ", "-")), **settings)
-        for name, settings in variants.items()
-    }
-    launch(folder, *runs.values())
-    return runs

@@ -1,4 +1,4 @@
-"""A killed run resumes bit for bit. For other numbers of ranks, see test_train."""
+"""A killed run resumes bit for bit. For other numbers of ranks, see test_combinations."""
 
 import shutil
 import signal
@@ -34,6 +34,31 @@ def test_a_damaged_checkpoint_is_reported(config):
         train(replace(short, steps=3))
     shutil.rmtree(newest)
     assert train(replace(short, steps=3)).last.step == 3
+
+
+@pytest.mark.parametrize(
+    ("zero_stage", "file", "name"),
+    [
+        (0, "*model_states.pt", "norm.weight"),
+        (2, "*model_states.pt", "layers.1.mlp.up_proj.weight"),
+        (2, "*optim_states.pt", "length_gain"),
+        (3, "*model_states.pt", "layers.1.mlp.up_proj.weight"),
+    ],
+)
+def test_one_changed_weight_stops_a_resume_and_an_export(
+    config, weights_of, zero_stage, file, name
+):
+    """The files remain readable. Only ``length_gain`` is not frozen."""
+    config = replace(config, steps=1, trainable="new", zero_stage=zero_stage)
+    checkpoint = train(config).checkpoint
+    values, [path] = weights_of(checkpoint)[name].flatten(), checkpoint.rglob(file)
+    changed = torch.cat([values[:1].nextafter(torch.tensor(9.0)), values[1:]])
+    old, new = (tensor.numpy().tobytes() for tensor in (values, changed))
+    path.write_bytes(path.read_bytes().replace(old, new))
+    with pytest.raises(ConfigError, match=r"is damaged \(wrong checksum of"):
+        weights_of(checkpoint)
+    with pytest.raises(ConfigError, match=r"is damaged \(wrong checksum of"):
+        train(replace(config, steps=2))
 
 
 KILLED = """
@@ -142,9 +167,10 @@ def test_sigterm_ends_a_run_with_a_checkpoint(uninterrupted, log_of, tmp_path):
 
 
 @pytest.mark.slow
-def test_a_conversion_that_was_killed_is_repeated(two_ranks, killed, log_of, tmp_path):
+def test_a_conversion_that_was_killed_is_repeated(config, write_recipe, killed, log_of, tmp_path):
     """A run of two ranks resumes on one rank, which converts its checkpoint."""
-    two = two_ranks["zero 2"]
+    two = replace(config, micro_batches=1)
+    run_code(KILLED, write_recipe(two, tmp_path / "two.yaml"), "never", num_ranks=2)
     runs = [
         replace(two, micro_batches=2, steps=8, output=str(tmp_path / name))
         for name in ("killed", "not")

@@ -9,6 +9,7 @@ import pytest
 
 from nextscale.infra.errors import PackError
 from nextscale.packing.packs import open_packs
+from nextscale.packing.reader import PackStream
 from nextscale.packing.shards import shard_name
 from nextscale.trainer.engine import process_group
 from nextscale.trainer.intact import check_packs
@@ -63,7 +64,19 @@ def test_only_packs_that_the_run_will_read_are_checked(config, consumed, steps, 
     damage(config.packs, 4)
     expected = pytest.raises(PackError, match=f"pack {found}:") if found else nullcontext()
     with process_group() as ranks, expected:
-        check_packs(packs, ranks, micro_steps=2, packs_consumed=consumed, steps=steps)
+        check_packs(PackStream(packs, micro_steps=2, packs_consumed=consumed), ranks, steps)
+
+
+def test_the_check_follows_the_order_of_the_seed_and_of_later_epochs(config):
+    """A step has four of the six packs."""
+    config = replace(config, micro_batches=4, seed=1, steps=1)
+    read = {pack.index for pack in PackStream(open_packs(config.packs), micro_steps=4, seed=1)}
+    assert read != {0, 1, 2, 3}
+    for skipped in set(range(6)) - read:
+        damage(config.packs, skipped)
+    train(config)
+    with pytest.raises(PackError, match="pack again"):
+        train(replace(config, steps=2))
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,7 @@
 """GRPO with prefix tuning: what a run trains, lost rewards, and how it resumes."""
 
 import json
+import shutil
 from dataclasses import replace
 from pathlib import Path
 
@@ -71,6 +72,32 @@ def test_a_resumed_run_has_the_same_weights_and_exports_them(config, tmp_path, w
     assert torch.equal(found, expected["lm_head.weight"].bfloat16())
     with pytest.raises(ConfigError, match="has group_size 4, this run has 5: restore"):
         run(replace(config, group_size=5))
+
+
+def test_each_seed_samples_other_images(config, tmp_path):
+    images = []
+
+    def keep(groups):
+        images.extend(codes.tobytes() for group in groups for codes in group.codes)
+        return few(groups)
+
+    for seed in (0, 1, 2**32):
+        run(replace(config, steps=1, seed=seed, output=str(tmp_path / str(seed))), keep)
+    assert len(set(images)) == len(images) == 3 * 2 * 4
+
+
+def test_a_run_does_not_resume_with_other_rates_or_another_reference(config, model, tmp_path):
+    reference = shutil.copytree(model, tmp_path / "reference")
+    config = replace(config, steps=1, decay="cosine", model=str(reference))
+    run(config)
+    with pytest.raises(ConfigError, match="the decay ends at step 2 instead of 1"):
+        run(replace(config, steps=2))
+    checkpoint, log = run(replace(config, steps=2, reschedule_at=1))
+    assert [entry["learning_rate"] for entry in log] == pytest.approx([0.005, 0.0025])
+    export(checkpoint, tmp_path / "other")
+    (tmp_path / "other/model.safetensors").replace(reference / "model.safetensors")
+    with pytest.raises(ConfigError, match="has reference checksum"):
+        run(replace(config, steps=2))
 
 
 def test_only_the_first_scales_are_trained(config, model, weights_of):

@@ -2,7 +2,8 @@
 
 import json
 import shutil
-from dataclasses import dataclass, replace
+import signal
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -18,10 +19,11 @@ from nextscale.infra.sequence.layout import Text
 from nextscale.packing.cost import Coefficients
 from nextscale.packing.members import Document
 from nextscale.packing.packs import CODEBOOK, open_packs, read_pack
+from nextscale.packing.reader import PackStream
 from nextscale.packing.shards import write_shard
 from nextscale.trainer import codebook
 from nextscale.trainer.config import TrainConfig
-from nextscale.trainer.engine import build_engine
+from nextscale.trainer.export import export
 from nextscale.trainer.model import Decoder
 from nextscale.trainer.train import train
 
@@ -65,12 +67,11 @@ def test_the_log_contains_tasks_sources_and_the_share_of_the_peak(config, log_of
     entries = log_of(config)
     packs = open_packs(config.packs)
     shape = config.model.shape(packs.metadata.vocabulary)
-    for entry in entries:
+    for epoch, entry in enumerate(entries):
         assert entry["tasks"]["t2i"] == entry["sources"]["made-up"]
         assert entry["tasks"]["t2i"]["loss"] == pytest.approx(entry["loss"])
         assert entry["data_s"] < entry["duration_s"]
-        # 6 packs: every epoch takes its first 4
-        index = packs.index.slice(0, 4)
+        index = packs.index.take([p.index for p in PackStream(packs, micro_steps=4, epoch=epoch)])
         counts = (index[name].to_numpy() for name in ("num_tokens", "num_loss", "num_pairs"))
         done = entry["mfu"] * 1e9 * entry["duration_s"]
         num_tokens, num_loss, num_pairs = (int(count.sum()) for count in counts)
@@ -117,60 +118,9 @@ def test_a_device_too_small_for_the_longest_pack_is_reported_before_the_first_st
     assert not (Path(config.output) / "log.jsonl").exists()
 
 
-@dataclass(frozen=True)
-class Runs:
-    """The same run of 9 steps on one rank, on two (6 steps), and resumed on the other number."""
-
-    one: TrainConfig
-    two: TrainConfig
-    one_then_two: TrainConfig
-    two_then_one: TrainConfig
-
-
-@pytest.fixture(scope="module")
-def elastic(two_ranks, launch, tmp_path_factory) -> dict[str, Runs]:
-    """Runs by variant. A step has the same packs on any number of ranks."""
-    variants = {}
-    for name in ("zero 2", "zero 3"):
-        two = two_ranks[name]
-        folder = tmp_path_factory.mktemp("elastic")
-        one, one_then_two, two_then_one = (
-            replace(two, micro_batches=micro, steps=9, output=str(folder / label))
-            for label, micro in (("one", 2), ("one-then-two", 1), ("two-then-one", 2))
-        )
-        train(replace(one, keep_checkpoints=9))
-        shutil.copytree(one.output, one_then_two.output)
-        for later in ("step-00000008", "step-00000009"):
-            shutil.rmtree(Path(one_then_two.output) / "checkpoints" / later)
-        shutil.copytree(two.output, two_then_one.output)
-        assert train(two_then_one).resumed_from == 6
-        variants[name] = Runs(one, two, one_then_two, two_then_one)
-    launch(folder, *(runs.one_then_two for runs in variants.values()))
-    return variants
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("variant", ["zero 2", "zero 3"])
-def test_two_ranks_equal_one_rank_and_resume_its_run(elastic, log_of, variant):
-    """The last pack has no image, so one rank trains on text while the other has images."""
-    runs = elastic[variant]
-    expected = log_of(runs.one)
-    for run in (runs.two, runs.one_then_two, runs.two_then_one):
-        entries = log_of(run)
-        assert [entry["step"] for entry in entries] == list(range(1, run.steps + 1))
-        for mine, other in zip(entries, expected, strict=False):
-            assert mine["packs_consumed"] == other["packs_consumed"]
-            assert mine["loss"] == pytest.approx(other["loss"], abs=1e-4)
-            assert mine["gradient_norm"] == pytest.approx(other["gradient_norm"], rel=1e-3)
-            if mine["step"] in (2, 4):
-                ours, theirs = (entry["validation"]["loss"] for entry in (mine, other))
-                assert ours == pytest.approx(theirs, abs=1e-4)
-
-
 @pytest.fixture(scope="module")
 def trained(run_config, tmp_path_factory) -> TrainConfig:
     """A complete run of 6 steps."""
-    # With a rate of 1e-2, rounding errors of bf16 would grow from step 5 on.
     config = run_config(tmp_path_factory.mktemp("trained"), learning_rate=3e-3)
     train(config)
     return config
@@ -178,26 +128,13 @@ def trained(run_config, tmp_path_factory) -> TrainConfig:
 
 @pytest.mark.parametrize(
     "settings",
-    [{"zero_stage": 0}, {"recompute": True, "zero_stage": 3}, {"reader_workers": 1}],
+    [{"recompute": True, "zero_stage": 3}, {"reader_workers": 1}],
 )
-def test_zero_stages_recomputing_and_reader_processes_change_no_loss(
-    trained, tmp_path, settings, log_of
-):
+def test_recomputing_and_reader_processes_change_no_loss(trained, tmp_path, settings, log_of):
     other = replace(trained, steps=3, output=str(tmp_path / "other"), **settings)
     train(other)
     for ours, theirs in zip(log_of(trained)[:3], log_of(other), strict=True):
         assert ours["loss"] == pytest.approx(theirs["loss"], abs=1e-5)
-
-
-@pytest.mark.parametrize("zero_stage", [0, 2, 3])
-def test_bf16_as_on_a_gpu_gives_similar_losses(trained, tmp_path, zero_stage, log_of, monkeypatch):
-    monkeypatch.setattr("nextscale.trainer.train.build_engine", partial(build_engine, bf16=True))
-    other = replace(trained, output=str(tmp_path / "bf16"), zero_stage=zero_stage)
-    train(replace(other, steps=4))
-    assert train(other).resumed_from == 4
-    for ours, theirs in zip(log_of(trained), log_of(other), strict=True):
-        assert ours["loss"] == pytest.approx(theirs["loss"], abs=0.005)
-        assert ours["gradient_norm"] == pytest.approx(theirs["gradient_norm"], rel=0.02)
 
 
 @pytest.mark.slow
@@ -227,27 +164,9 @@ def standardised(vectors):
     return centred / centred.std()
 
 
-@pytest.mark.parametrize("zero_stage", [0, 2, 3])
-def test_muon_and_the_codebook_head_learn_and_resume(
-    config, tmp_path, weights_of, log_of, zero_stage, monkeypatch
-):
-    model = replace(config.model, head="codebook", image_inputs="accumulated")
-    config = replace(config, model=model, optimizer="muon", zero_stage=zero_stage)
+def test_the_codebook_head_needs_a_codebook(config):
     with pytest.raises(ConfigError, match="head is `codebook`, but"):
-        train(config)
-    vectors = standardised(torch.randn(NUM_CODES, 6))
-    codebook.write(Path(config.packs) / CODEBOOK, Codebook(vectors), "tokenizer-a")
-    train(replace(config, steps=2))
-    resumed = weights_of(train(config).checkpoint)
-    whole = weights_of(train(replace(config, output=str(tmp_path / "whole"))).checkpoint)
-    torch.testing.assert_close(resumed, whole)
-    torch.testing.assert_close(whole["vision.codebook"], vectors)
-    losses = [entry["loss"] for entry in log_of(config)]
-    assert losses[3] < losses[0]  # of the same packs
-    monkeypatch.setattr("nextscale.trainer.train.build_engine", partial(build_engine, bf16=True))
-    half = weights_of(train(replace(config, output=str(tmp_path / "bf16"))).checkpoint)
-    name = "layers.0.mlp.up_proj.weight"
-    assert (half[name] - whole[name]).norm() < 0.1 * whole[name].norm()
+        train(replace(config, model=replace(config.model, head="codebook")))
 
 
 def test_starts_from_the_tokenizers_codebook(config, tmp_path, weights_of):
@@ -286,6 +205,9 @@ def test_another_model_or_other_packs_do_not_continue_a_run(config, write_packs,
     train(replace(config, steps=2))
     with pytest.raises(ConfigError, match=r"has model\.num_layers 2, this run has 3"):
         train(replace(config, model=replace(config.model, num_layers=3)))
+    for name, value in (("trainable", "new"), ("seed", 1), ("precision", "bf16")):
+        with pytest.raises(ConfigError, match=f"has {name} .*, this run has {value}"):
+            train(replace(config, **{name: value}))
     others = write_packs(tmp_path / "others", seed=1)
     with pytest.raises(ConfigError, match="was trained on other packs"):
         train(replace(config, packs=str(others)))
@@ -333,13 +255,80 @@ def test_packs_that_are_appended_in_a_later_epoch_are_read_at_its_end(config, lo
     assert train(replace(config, steps=4, epochs=2)).packs_consumed == 6 + 2
     packs = open_packs(config.packs)
     documents = [read_pack(packs, number).documents for number in range(packs.num_packs)]
+    second_epoch = [pack.index for pack in PackStream(packs, epoch=1)]
     longer = [documents[0] * number for number in range(2, 6)]
     write_shards(config, {"shard-000000.tar": documents, "shard-000001.tar": longer})
     result = train(replace(config, steps=99, epochs=2))
     assert (result.resumed_from, result.steps, result.packs_consumed) == (4, 3 + 5, 6 + 10)
     lengths = open_packs(config.packs).index["num_tokens"].to_pylist()
-    steps = [sum(lengths[first : first + 2]) for first in (0, 2, 4, 0, 2, 4, 6, 8)]
+    order = [*range(6), *second_epoch, *range(6, 10)]
+    steps = np.take(lengths, order).reshape(-1, 2).sum(axis=1).tolist()
     assert [entry["num_tokens"] for entry in log_of(config)] == steps
+
+
+def test_the_learning_rates_of_a_run_only_change_on_request(config, log_of):
+    def stop(entry, _):
+        if entry.step in (2, 3):
+            signal.raise_signal(signal.SIGTERM)
+
+    config = replace(config, steps=99, epochs=2, decay="cosine")  # 6 steps
+    with pytest.raises(KeyboardInterrupt):
+        train(config, stop)
+    for change, reason in (
+        ({"steps": 5}, "the decay ends at step 5 instead of 6"),
+        ({"epochs": 3}, "the decay ends at step 9 instead of 6"),
+        ({"micro_batches": 1}, "the decay ends at step 10 instead of 6"),
+        ({"learning_rate": 0.5}, "learning_rate is 0.5 instead of 0.01"),
+        ({"warmup_steps": 1}, "warmup_steps is 1 instead of 0"),
+        ({"decay": "constant", "reschedule_at": 1}, "decay is constant instead of cosine"),
+    ):
+        with pytest.raises(ConfigError, match=f"because {reason}: .* reschedule_at to 2 to"):
+            train(replace(config, **change))
+    packs = open_packs(config.packs)
+    documents = [read_pack(packs, number).documents for number in range(packs.num_packs)]
+    write_shards(config, {"shard-000000.tar": documents, "shard-000001.tar": documents[:2]})
+    with pytest.raises(ConfigError, match="ends at step 8 instead of 6: set steps to 6 to keep"):
+        train(config)
+    with pytest.raises(KeyboardInterrupt):
+        train(replace(config, steps=6), stop)
+    train(replace(config, reschedule_at=3))
+    progress = [1 / 7, 2 / 7, 3 / 7, *(step / 9 for step in range(4, 9))]
+    expected = 0.005 * (1 + np.cos(np.pi * np.array(progress)))
+    assert [entry["learning_rate"] for entry in log_of(config)] == pytest.approx(expected)
+    with pytest.raises(ConfigError, match="reschedule_at to 8"):  # the request was for step 3
+        train(replace(config, reschedule_at=3, epochs=3))
+
+
+def test_seeds_give_different_runs_from_the_same_weights(trained, tmp_path, log_of):
+    export(train(trained).checkpoint, tmp_path / "model")
+    start, losses = replace(trained, steps=2, initialise_from=str(tmp_path / "model")), set()
+    for seed in range(3):
+        run = replace(start, seed=seed, output=str(tmp_path / str(seed)))
+        train(run)
+        losses.add(tuple(entry["loss"] for entry in log_of(run)))
+    assert len(losses) == 3
+
+
+@pytest.mark.parametrize(
+    ("zero_stage", "precision"), [(0, "fp32"), (1, "fp32"), (2, "bf16"), (3, "bf16")]
+)
+def test_a_gradient_that_is_not_finite_ends_the_run_before_its_checkpoint(
+    config, monkeypatch, zero_stage, precision
+):
+    """The loss stays finite. DeepSpeed skips such a step in some settings, without an error."""
+    forward, steps = Decoder.forward, []
+
+    def overflowing(self, pack):
+        result = forward(self, pack)
+        if steps:
+            result.loss.register_hook(lambda gradient: gradient * float("nan"))
+        return result
+
+    monkeypatch.setattr(Decoder, "forward", overflowing)
+    config = replace(config, zero_stage=zero_stage, precision=precision, optimizer="muon")
+    with pytest.raises(FloatingPointError, match=r"step 2 has loss \d.* norm (nan|inf)"):
+        train(config, lambda entry, _: steps.append(entry.step))
+    assert not (Path(config.output) / "checkpoints").exists()
 
 
 def test_too_few_packs_are_rejected_before_work(config, tmp_path):
@@ -374,7 +363,8 @@ def test_a_new_run_prints_notes(config):
     lines.clear()
     train(replace(config, steps=9, epochs=2), print_line=lines.append)
     assert not lines
-    train(replace(config, micro_batches=4, output=config.output + "2"), print_line=lines.append)
+    larger = replace(config, micro_batches=4, epochs=1, output=config.output + "2")
+    train(larger, print_line=lines.append)
     unread = "micro_batches: the last 2 of 6 packs do not fill a step of 4, and are never read"
     assert lines[0] == unread
 

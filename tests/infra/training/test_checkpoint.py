@@ -9,6 +9,7 @@ import torch
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.training.checkpoint import (
+    checksum,
     damaged_checkpoint,
     list_checkpoints,
     lock_folder,
@@ -99,3 +100,14 @@ def test_a_folder_that_is_not_writable_is_reported() -> None:
         lock_folder(Path("/dev/null/x"), ALONE),
     ):
         pytest.fail("locked")
+
+
+def test_a_checksum_depends_on_all_values_and_their_order(monkeypatch: pytest.MonkeyPatch) -> None:
+    values = torch.arange(10.0)
+    swapped, negated = values[[0, 1, 2, 3, 8, 5, 6, 7, 4, 9]], values * (-1) ** values.ge(8)
+    variants = values, swapped, negated, values[:9], values.nextafter(values + values.eq(9))
+    expected = [checksum(variant) for variant in variants]
+    assert len(set(expected)) == len(variants)
+    monkeypatch.setattr("nextscale.infra.training.checkpoint._CPU_CHUNK", 4)
+    assert [checksum(variant) for variant in variants] == expected
+    assert checksum(values.bfloat16().reshape(2, 5)) == expected[0]

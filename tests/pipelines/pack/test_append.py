@@ -138,7 +138,8 @@ def test_a_trainer_reads_1000_steps_during_two_updates_and_gc(storage, pack):
                 pack(0, 90 if len(seen) == 2 else 120)
             elif len(seen) == 700:
                 assert main(["gc", "-w", storage.root, "--days", "0"]) == 0
-    assert all(ids == expected[step % len(expected)] for step, ids in enumerate(seen))
+    for start in range(0, len(seen), len(expected)):
+        assert sorted(seen[start : start + len(expected)]) == sorted(expected)
     record = load_record(storage, "packs/photos-256")
     assert len(record.parts) == 3
     card = storage.read("packs/photos-256/README.md").decode()
