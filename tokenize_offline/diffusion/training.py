@@ -7,7 +7,7 @@ step, so that training resumes exactly.
 
 import logging
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -20,9 +20,11 @@ from torch import Tensor
 from nextscale.infra import config
 from nextscale.infra.config import check_range
 from nextscale.infra.image.pixels import Pixels
+from nextscale.infra.networks.weight_files import content
+from nextscale.infra.schema import digest
 from nextscale.infra.sequence.paper_schedules import ROWS
 from nextscale.infra.sequence.schedules import PIXELS_PER_CELL, Schedule
-from nextscale.infra.training.checkpoint import lock_folder
+from nextscale.infra.training.checkpoint import checksum, lock_folder
 from nextscale.infra.training.distributed import Ranks, join_ranks, num_processes
 from nextscale.tokenize_offline import checkpoint
 from nextscale.tokenize_offline.codes import to_unit
@@ -118,12 +120,13 @@ class DecoderBatch:
     corners: Sequence[tuple[int, int]]  # top and left cell of each part
     pixels: Tensor  # [B, 3, S, S] in [-1, 1]
     rngs: Sequence[np.random.Generator]  # for the noise of each image
+    shift: tuple[int, int]  # pixels at the top and the left that the perceptual loss leaves out
 
     def __len__(self) -> int:
         return len(self.images)
 
     def to(self, device: torch.device) -> "DecoderBatch":
-        return DecoderBatch(self.images, self.corners, self.pixels.to(device), self.rngs)
+        return replace(self, pixels=self.pixels.to(device))
 
 
 @dataclass(frozen=True, eq=False)
@@ -164,11 +167,15 @@ class DecoderTask:
         draws = StepDraws(learning, stage, step)
         groups = StepDraws(learning, stage, step // _STEPS_PER_GROUP)
         first = part * self.recipe.batch_size
-        rngs = [draws.rng("image", first + i) for i in range(self.recipe.batch_size)]
-        images: list[TrainingImage] = []
-        for i, rng in enumerate(rngs):
-            is_new = i % self.recipe.parts_per_image == 0
-            images.append(self.draw(rng, groups.rng("row group"), factor) if is_new else images[-1])
+        numbers = range(first, first + self.recipe.batch_size)
+        rngs = [draws.rng("part", number) for number in numbers]
+        # By the number in the step, so that the images do not depend on the size of a batch.
+        owners = [number // self.recipe.parts_per_image for number in numbers]
+        drawn = {
+            owner: self.draw(draws.rng("image", owner), groups.rng("row group"), factor)
+            for owner in dict.fromkeys(owners)
+        }
+        images = [drawn[owner] for owner in owners]
         side = self._side(images[0].schedule.num_scales)
         corners, parts = [], []
         for image, rng in zip(images, rngs, strict=True):
@@ -178,7 +185,8 @@ class DecoderTask:
             scale = PIXELS_PER_CELL * factor
             rows, columns = (slice(scale * i, scale * (i + side)) for i in (top, left))
             parts.append(image.rgb[rows, columns])
-        return DecoderBatch(images, corners, to_unit(parts), rngs)
+        top, left = draws.rng("shift").integers(PIXELS_PER_CELL, size=2).tolist()
+        return DecoderBatch(images, corners, to_unit(parts), rngs, (top, left))
 
     def _side(self, num_scales: int) -> int:
         """Return the side of the parts in cells, at most of the smallest side of all schedules."""
@@ -204,7 +212,7 @@ class DecoderTask:
         losses = {"image": F.mse_loss(predicted, target)}
         if self.perceptual:
             # At a fixed position, the decoder learns artefacts that the network's strides skip.
-            top, left = batch.rngs[0].integers(PIXELS_PER_CELL, size=2)
+            top, left = batch.shift
             drawn = decoder.network.decode(predicted)[..., top:, left:]
             distances = self.perceptual(drawn, batch.pixels[..., top:, left:])
             losses["perceptual"] = self.recipe.perceptual.weight * distances.mean()
@@ -263,6 +271,9 @@ def train_decoder(
         say = log if ranks.is_first else lambda line: None
         tokenizer_id = checkpoint.identity(tokenizer)
         task = DecoderTask(recipe, decoder, draw, ranks, perceptual)
-        Loop(recipe, task, say).train(recipe.identity(images, tokenizer_id))
+        # A checkpoint does not contain the frozen networks, whose files may have been replaced.
+        frozen = [str(checksum(p)) for p in decoder.parameters() if not p.requires_grad]
+        weights = {"frozen": digest(*frozen), "perceptual": content(perceptual)}
+        Loop(recipe, task, say).train(recipe.identity(images, tokenizer_id) | {"weights": weights})
         if ranks.is_first:
             save(decoder, recipe.folder, tokenizer_id)

@@ -18,10 +18,12 @@ from torch import Tensor, nn
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.networks.weight_files import read_weights
 from nextscale.infra.training.checkpoint import (
+    checksum,
     damaged_checkpoint,
     list_checkpoints,
     read_state,
     save_checkpoint,
+    verify_checksums,
     watch_sigterm,
 )
 from nextscale.infra.training.distributed import Ranks
@@ -136,7 +138,8 @@ class Loop:
     def train(self, settings: Mapping[str, Any]) -> nn.Module:
         """Train all stages, or resume from the newest checkpoint in the recipe's folder.
 
-        Raises ConfigError for a checkpoint with other ``settings``, and if a loss is not finite.
+        Raises ConfigError for a checkpoint with other ``settings`` or wrong checksums, and if a
+        loss is not finite.
         """
         self._settings, stages = settings, list(self.task.steps)
         checkpoint = next(reversed(list_checkpoints(self._checkpoints)), None)
@@ -156,6 +159,9 @@ class Loop:
             self.log(f"resuming after step {step} of {stage}")
         for name in stages[stages.index(stage) :]:
             self._optimizer = self._begin(name, networks)
+            if checkpoint and state and networks:
+                with self.ranks.raise_on_all_ranks():
+                    verify_checksums(checkpoint, state.get("checksums", {}), self._checksums())
             networks = None  # free its memory, which is large
             self._stage(name, step)
             step = 0
@@ -194,11 +200,15 @@ class Loop:
                 if report:
                     means = StepMeans()  # after `on_step`, whose time does not count
 
+    def _checksums(self) -> dict[str, int]:
+        return {name: checksum(values) for name, values in self.task.network.state_dict().items()}
+
     def _save(self, stage: str, step: int) -> None:
         state = {"settings": self._settings, "stage": stage, "step": step, "seconds": self.seconds}
         steps = self.task.steps
         steps_before = sum(list(steps.values())[: list(steps).index(stage)])
         networks = self.task.state_dict()
+        state["checksums"] = self._checksums()
 
         def write_networks(folder: Path) -> None:
             if self.ranks.is_first:

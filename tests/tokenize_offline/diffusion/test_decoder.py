@@ -1,17 +1,20 @@
 """The diffusion decoder on real photographs: the flow, exact resume, and a pretrained network."""
 
 import dataclasses
+import shutil
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import pytest
 import torch
-from safetensors.torch import load_file
+from safetensors.torch import load_file, save_file
 from torch import Tensor
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import Pixels, resize_crop
 from nextscale.infra.sequence.paper_schedules import PAPER
+from nextscale.infra.training.log import read_log
 from nextscale.tokenize_offline import checkpoint
 from nextscale.tokenize_offline.codes import decode, extract, to_unit
 from nextscale.tokenize_offline.correction import Correction
@@ -56,13 +59,16 @@ def draw(tokenizer: Tokenizer, sample_images: list[NamedImage]) -> Draw:
     return choose
 
 
-def train(folder: Path, draw: Draw, settings: DecoderSettings = TINY) -> dict[str, Tensor]:
+def train(
+    folder: Path, draw: Draw, settings: DecoderSettings = TINY, **changes: Any
+) -> dict[str, Tensor]:
     """Train two steps at each size."""
     recipe = TrainDecoder(
         tokenized_dataset="", output=str(folder), steps=2, double_steps=2, batch_size=2,
         warmup_steps=0, save_every=1, log_every=1, read_ahead=1, device="cpu", decoder=settings,
         part_size=64, perceptual=PERCEPTUAL,
     )  # fmt: skip
+    recipe = dataclasses.replace(recipe, **changes)
     train_decoder(recipe, "", draw, "two photographs", lambda line: None)
     return load_file(folder / "decoder.safetensors")
 
@@ -92,6 +98,18 @@ def test_a_killed_run_resumes_exactly(tmp_path: Path, draw: Draw) -> None:
     assert first.shape == image.rgb.shape  # of twice the size
     assert (first == same).all()
     assert (first != other).any()
+
+
+def test_the_seed_changes_a_run_and_the_size_of_a_batch_does_not(
+    tmp_path: Path, draw: Draw
+) -> None:
+    def norms(name: str, **changes: Any) -> list[float]:
+        train(tmp_path / name, draw, double_steps=0, **changes)
+        return [entry["gradient_norm"] for entry in read_log(str(tmp_path / name / "log.jsonl"))]
+
+    whole = norms("whole")
+    assert norms("split", batch_size=1, gradient_accumulation=2) == pytest.approx(whole, rel=1e-3)
+    assert norms("other", seed=1) != pytest.approx(whole, rel=1e-2)
 
 
 @pytest.mark.parametrize("factor", [1, 2])
@@ -175,6 +193,7 @@ def pipeline(tmp_path_factory: pytest.TempPathFactory) -> str:
 def test_a_pretrained_network_learns_with_lora(
     tmp_path: Path, draw: Draw, pipeline: str, tokenizer: Tokenizer
 ) -> None:
+    pipeline = shutil.copytree(pipeline, str(tmp_path / "pipeline"))
     settings = dataclasses.replace(TINY, pretrained=pipeline, lora_rank=2)
     weights = train(tmp_path, draw, settings)
     assert all("lora_" in name or "condition" in name or "projection" in name for name in weights)
@@ -187,3 +206,7 @@ def test_a_pretrained_network_learns_with_lora(
     ]
     assert images[0].shape == image.rgb.shape
     assert (images[0] != images[1]).any()  # the text branch is in use
+    [file] = Path(pipeline).glob("transformer/*.safetensors")
+    save_file({name: 2 * values for name, values in load_file(file).items()}, file)
+    with pytest.raises(ConfigError, match=r"has weights\.frozen"):
+        train(tmp_path, draw, settings)

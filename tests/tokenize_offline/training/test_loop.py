@@ -158,6 +158,20 @@ def log_of(folder: Path) -> list[dict[str, Any]]:
     return [json.loads(line) for line in lines]
 
 
+def test_seeds_give_different_weights_and_a_changed_weight_stops_a_resume(
+    tiny_training: Tree, tmp_path: Path
+) -> None:
+    first, second = (train(tiny_training, tmp_path / str(s), seed=s, **SHORT) for s in (0, 1))
+    name = next(name for name in first if first[name].dim() > 1)
+    assert not torch.allclose(first[name], second[name], atol=1e-2)
+    [path] = (tmp_path / "0").rglob("networks.pt")
+    stored = torch.load(path, weights_only=True)
+    stored["networks"]["tokenizer"][name] = second[name]
+    torch.save(stored, path)
+    with pytest.raises(ConfigError, match=rf"is damaged \(wrong checksum of {name}\)"):
+        train(tiny_training, tmp_path / "0", seed=0, **SHORT)
+
+
 ADVERSARIAL = {"weight": 0.5, "start_step": 2, "channels": 8, "layers": 2}
 
 
