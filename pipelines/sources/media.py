@@ -60,11 +60,11 @@ def read_files(
 def outside_error(source: Source, uri: str) -> dict[str, str] | None:
     """Return the error of a name that leads out of the source's `readable_folders`, or None."""
     path = path_of(source.storage, uri)
-    if path is None or f"{(real := real_path(path))}/".startswith(source.readable_folders):
+    if path is None or f"{real_path(path)}/".startswith(source.readable_folders):
         return None
-    message = (
-        f"{uri[:80]!r} is outside the source: if you trust it, add "
-        f"{posixpath.dirname(real)[:120]!r} to `allowed_folders` of the source"
+    message = (  # without the resolved path, so that tables do not depend on the source's place
+        f"{uri[:150]!r} leads outside the source: if you trust it, add the folder of the real file "
+        "to `allowed_folders` of the source"
     )
     return failure("load", "outside_source", message)
 

@@ -99,15 +99,15 @@ def test_an_image_table_with_urls(
     with catalog.connect(recipe.storage) as con:
         assert con.execute("SELECT count(*) FROM ledger WHERE status = 'kept'").fetchall() == [(3,)]
 
-    recipe.storage.write("media/old.bin", b"of an earlier version")
+    recipe.storage.write(f"media/{1:032x}.bin", b"of an earlier version")
     record = recipe.storage.read("samples/laion/_table.json")
     recipe.storage.remove("samples/laion/_table.json")  # as if the run were not finished
     unused = unused_media(recipe.storage, 0, time.time() + 1)
-    assert [file.path for file in unused] == ["media/old.bin"]
+    assert [file.path for file in unused] == [f"media/{1:032x}.bin"]
     recipe.storage.write("samples/laion/_table.json", record)
 
     # A removed image is overwritten, although it shares a file with others, and so are copies.
-    recipe.storage.write("media/earlier.bin", (photos / "chelsea.png").read_bytes())
+    recipe.storage.write(f"media/{2:032x}.bin", (photos / "chelsea.png").read_bytes())
     forget(recipe, select_samples(recipe.storage, "caption = 'A cat.'", [], False))
     media = b"".join(recipe.storage.read(f"media/{n}") for n in recipe.storage.names("media"))
     cup, cat = ((photos / name).read_bytes() for name in ("coffee.png", "chelsea.png"))

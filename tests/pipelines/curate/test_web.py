@@ -165,7 +165,7 @@ def test_every_line_ends_once_and_documents_keep_order(storage: Storage) -> None
     assert dict(removed) == {
         "missing": 2,
         "unknown_format": 1,
-        "bad_uri": 1,
+        "outside_source": 1,
         "repeated": 1 + 98,
         "too_many_images": 9_901,
     }

@@ -120,7 +120,7 @@ class TestReaders:
         forget = ["forget", "photos.yaml", "--where", "key = '03.jpg'"]
         assert main([*forget, "--dry-run"]) == 0
         last_line = capsys.readouterr().out.splitlines()[-1]
-        assert last_line.split() == [f"exports/{folder.name}", "1", "shards"]
+        assert last_line.split()[:4] == [f"exports/{folder.name}", "1", "shards,", "4"]
         assert "A cup, number 3." in captions(folder)
         assert main(forget) == 0
         assert f"{folder} is incomplete" in capsys.readouterr().out

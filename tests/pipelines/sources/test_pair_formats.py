@@ -389,7 +389,7 @@ def test_published_layouts(name, put, workspace, run_alone):
 
 
 def test_damaged_records_fail_alone(put, workspace, run_alone, kinds):
-    """Only their own samples fail, and the path of an image may be outside the source."""
+    """Only their own samples fail."""
     good = {"before": "a.png", "after": "b.png", "text": "Add a hat.", "region": "b.png"}
     broken = {
         "a.jsonl": lines(

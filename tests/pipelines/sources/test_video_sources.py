@@ -171,6 +171,7 @@ def test_files_in_another_folder_of_the_storage(put, workspace, index):
         name="s",
         kind="jsonl",
         path=f"{root}/tables",
+        allowed_folders=(f"{root}/v",),
         media="video",
         video_column="clip",
         start_column="span",
