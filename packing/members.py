@@ -2,8 +2,10 @@
 
 ``text.npy`` contains the text ids of all documents in order (int32). ``input.npy`` and
 ``target.npy`` contain the codes of all images (the smallest of uint16, uint32 and uint64).
-``layout.json`` lists the documents and their segments. Only `infra.sequence.layout` adds vocabulary
-offsets to ids and codes. Nothing is pickled, and no allocation exceeds the size of the data.
+``layout.json`` lists the documents, their segments and their dropped prompts. Only
+`infra.sequence.layout` adds vocabulary offsets to ids and codes.
+
+Nothing is pickled, and no allocation exceeds the size of the data.
 """
 
 import io
@@ -11,7 +13,7 @@ import json
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from itertools import chain
+from itertools import chain, compress
 from typing import Annotated, Any, Literal
 
 import msgspec
@@ -35,7 +37,7 @@ TEXT, INPUT, TARGET, LAYOUT = MEMBERS = ("text.npy", "input.npy", "target.npy", 
 TEXT_DTYPE, CODE_DTYPES = np.dtype("<i4"), [np.dtype(name) for name in ("<u2", "<u4", "<u8")]
 SMALL_CODES = 65_536  # maximum codebook size for which codes are stored as uint16
 
-VERSION = 8  # increase it if equal documents give other packs, so that they are written again
+VERSION = 9  # increase it if equal documents give other packs, so that they are written again
 
 _TEXT_DTYPES = {TEXT_DTYPE.str.encode(): TEXT_DTYPE}
 _CODE_DTYPES = {dtype.str.encode(): dtype for dtype in CODE_DTYPES}
@@ -63,6 +65,13 @@ class _SegmentRecord(msgspec.Struct, gc=False, kw_only=True):
     schedule: str = ""  # the grids, as in `1x1 2x2 3x4`
 
 
+class _TextRecord(msgspec.Struct, gc=False):
+    """A text of a dropped prompt in ``layout.json``."""
+
+    ids: list[_Count]
+    loss: bool
+
+
 class DocumentRecord(msgspec.Struct, gc=False):
     """A document in ``layout.json``."""
 
@@ -72,6 +81,7 @@ class DocumentRecord(msgspec.Struct, gc=False):
     segments: list[_SegmentRecord]
     source: str
     task: str
+    dropped: tuple[_TextRecord, ...] = ()
 
 
 class _Layout(msgspec.Struct, gc=False):
@@ -91,6 +101,7 @@ class Document:
     source: str
     segments: tuple[Segment, ...]
     first_segment: int = 0  # index of the first segment in the whole document
+    dropped: tuple[Text, ...] = ()  # the prompt that it has lost, for `packing.dropped_prompts`
 
     def slice(self, first: int, length: int, without_text: bool = False) -> "Document":
         """Return the document with ``length`` of its segments, from index ``first``.
@@ -98,11 +109,14 @@ class Document:
         ``without_text`` empties the texts that are not predicted, such as instructions.
         """
         segments = self.segments[first : first + length]
+        dropped = self.segments[:first] if self.task == "t2i" else ()
         if without_text:
             is_empty = [isinstance(segment, Text) and not segment.loss for segment in segments]
+            dropped = tuple(compress(segments, is_empty))
             empty = Text(np.zeros(0, np.int32), loss=False)
             segments = tuple(empty if e else s for s, e in zip(segments, is_empty, strict=True))
-        return replace(self, segments=segments, first_segment=first)
+        texts = tuple(segment for segment in dropped if isinstance(segment, Text))
+        return replace(self, segments=segments, first_segment=first, dropped=texts)
 
 
 def documents_from_tokens(tokens: pa.Table, copies: Sequence[int] | None = None) -> list[Document]:
@@ -158,7 +172,9 @@ def encode_documents(
     """
     segments = join_segments([document.segments for document in documents])
     records = [
-        vars(document) | {"segments": list(map(_segment_to_dict, document.segments))}
+        vars(document)
+        | {"segments": list(map(_segment_to_dict, document.segments))}
+        | {"dropped": [{"ids": text.ids.tolist(), "loss": text.loss} for text in document.dropped]}
         for document in documents
     ]
     codes = {INPUT: segments.input_codes, TARGET: segments.target_codes}
@@ -188,9 +204,13 @@ def decode_documents(members: Mapping[str, Any]) -> tuple[Document, ...]:
 def create_documents(records: Sequence[Any], segments: PackSegments) -> tuple[Document, ...]:
     """Return the documents of a pack from the result of `decode_members`."""
     return tuple(
-        Document(r.doc_id, r.copy, r.task, r.source, parts, r.first_segment)
+        Document(r.doc_id, r.copy, r.task, r.source, parts, r.first_segment, _dropped_texts(r))
         for r, parts in zip(records, segments[:], strict=True)
     )
+
+
+def _dropped_texts(record: DocumentRecord) -> tuple[Text, ...]:
+    return tuple(Text(np.array(text.ids, np.int32), text.loss) for text in record.dropped)
 
 
 def decode_members(members: Mapping[str, Any]) -> tuple[list[DocumentRecord], PackSegments]:

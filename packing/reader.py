@@ -20,9 +20,11 @@ from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 import numpy as np
+import pyarrow.compute as pc
 
 from nextscale.infra.errors import PackError
 from nextscale.infra.store.storage import Storage
+from nextscale.packing.dropped_prompts import exchange_prompts
 from nextscale.packing.epochs import packs_at
 from nextscale.packing.packs import Pack, Packs, decode_pack, fetch_pack
 
@@ -214,12 +216,14 @@ class PackStream(IterableDataset[Pack]):
         micro_steps = range(start.micro_step + first, end, stride)
         numbers = self._numbers_at(start, micro_steps)
         loaded = read_ahead(packs, numbers, self.prefetch, self.on_error)
+        # No pack grows beyond the longest one, for which a trainer has checked its memory.
+        max_tokens = pc.max(packs.index["num_tokens"]).as_py() if start.epoch else 0
         try:
             for last, pack in zip(micro_steps, loaded, strict=True):
                 steps, micro_step = divmod(last - first + stride, self.micro_steps)
                 consumed = start.packs_consumed + steps * self.packs_per_step
                 self._position = start._replace(packs_consumed=consumed, micro_step=micro_step)
-                yield pack
+                yield exchange_prompts(pack, start.epoch, self.seed, max_tokens)
         finally:  # also if the caller stops after the last pack
             if last == end - 1:
                 self._position = _Position(start.epoch + 1, 0, packs.num_packs)

@@ -69,14 +69,16 @@ def _report_damage(packs: Packs, ranks: Ranks) -> Iterator[None]:
 def _read_text_ids(packs: Packs, pack: Pack) -> NDArray[np.int32]:
     """Return all text ids of a pack. Raises PackError for codes or ids outside the vocabulary."""
     segments = pack.segments
+    dropped = [text.ids for record in pack.records for text in record.dropped if text.ids]
+    text_ids = np.concatenate([segments.text_ids, *dropped])  # later epochs read dropped prompts
     for name, ids, size in (
         ("codes", segments.input_codes, packs.metadata.num_codes),
         ("codes", segments.target_codes, packs.metadata.num_codes),
-        ("text ids", segments.text_ids, packs.metadata.text_vocab_size),
+        ("text ids", text_ids, packs.metadata.text_vocab_size),
     ):
         if not is_in_range(ids, size):
             raise PackError(
                 f"pack {pack.index} has {name} from {ids.min()} to {ids.max()}, but its vocabulary "
                 f"is 0..{size - 1}"
             )
-    return segments.text_ids
+    return text_ids

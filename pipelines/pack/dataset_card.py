@@ -66,6 +66,8 @@ def _describe(shards: Sequence[str], num_codes: int) -> dict[str, Any]:
     """
     codes = code_dtype(num_codes).name
     documents = [*_columns(_DOCUMENT), {"name": "segments", "list": _columns(_SEGMENT)}]
+    text = [{"name": "ids", "list": "int32"}, *_columns({"loss": "bool"})]
+    documents.append({"name": "dropped", "list": text})
     return {
         "configs": [
             {"config_name": "default", "data_files": [{"split": "train", "path": list(shards)}]}

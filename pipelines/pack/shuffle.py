@@ -35,7 +35,7 @@ RUN_BYTES = 1 << 29  # documents that a worker collects in memory before it writ
 BATCH_ROWS = 256  # rows of tokens that are read at a time: 3 MB at level 256, 30 MB at level 1024
 NUM_READERS = 16  # parallel reads of a worker, because they are short and stores respond slowly
 
-_PLACE = ["pack", "position", "copy", "first_segment"]  # columns that documents keep from the plan
+_PLACE = ["pack", "position", "copy", "first_segment", "without_text"]  # columns of the plan
 _DOCUMENT = ["doc_id", "task", "source"]
 _CODES = ("input_codes", "target_codes")
 _SEGMENT = ("kind", "role", "loss", "text_ids", "schedule", *_CODES)
@@ -87,8 +87,8 @@ def shuffle_documents(
 def read_documents(storage: Storage, folder: str, num_runs: Ints, group: int) -> list[pa.Table]:
     """Return the documents of a group, as one table per run, sorted by pack and position.
 
-    They have the columns of tokens, with only the segments to pack, and ``pack``, ``position``,
-    ``copy`` and ``first_segment``. ``num_runs`` is the result of `shuffle_documents`.
+    They have the columns of tokens, with only the segments to pack and the prompts to drop, and
+    those of `_PLACE`. ``num_runs`` is the result of `shuffle_documents`.
     """
     parts = enumerate(num_runs.tolist())
     paths = [_run_path(folder, part, run) for part, count in parts for run in range(count)]
@@ -109,7 +109,7 @@ def _write_route(
     The parts of all tables are numbered consecutively. ``first_parts`` contains the number of the
     first part of each component's tables.
     """
-    columns = ["component", "part", "token_row", "num_segments", "without_text", *_PLACE]
+    columns = ["component", "part", "token_row", "num_segments", *_PLACE]
     rows = pa.concat_tables([storage.read_table(file, columns) for file in files])
     rows = rows.filter(pc.field("pack").is_valid())
     component, copy = rows["component"].to_numpy(), rows["copy"].to_numpy()
@@ -176,6 +176,10 @@ def _select_segments(batch: pa.RecordBatch, first: int, rows: pa.Table, num_code
         rows[name].to_numpy().astype(np.int64)
         for name in ("token_row", "first_segment", "num_segments")
     )
+    # The pack also stores the prompt before the first segment of such a document.
+    has_prompt = pc.equal(batch.column("task"), "t2i").to_numpy(zero_copy_only=False)[row - first]
+    num_segments += first_segment * has_prompt
+    first_segment *= ~has_prompt
     segments = batch.column("segments")
     offsets = segments.offsets.to_numpy().astype(np.int64)
     start = offsets[row - first] + first_segment
@@ -189,12 +193,6 @@ def _select_segments(batch: pa.RecordBatch, first: int, rows: pa.Table, num_code
     types = {name: TOKEN_SEGMENT.field(name).type for name in _SEGMENT}
     types |= dict.fromkeys(_CODES, pa.list_(code))
     values = segments.values.take(pa.array(index)).cast(pa.struct(list(types.items())))
-    without_text = pc.fill_null(rows["without_text"], False).to_numpy()
-    if without_text.any():
-        columns = dict(zip(types, values.flatten(), strict=True))
-        is_empty = pc.and_not(pa.array(np.repeat(without_text, num_segments)), columns["loss"])
-        columns["text_ids"] = pc.if_else(is_empty, None, columns["text_ids"])
-        values = pa.StructArray.from_arrays(list(columns.values()), list(columns))
     table = pa.Table.from_batches([batch.select(_DOCUMENT).take(pa.array(row - first))])
     lists = pa.ListArray.from_arrays(pa.array(new_offsets, pa.int32()), values)
     table = table.append_column("segments", lists)

@@ -133,12 +133,13 @@ def _collect_packs(
         raise ValueError(f"the plan lacks a pack or a position in the packs {start} to {stop - 1}")
     for number, (first, end) in enumerate(itertools.pairwise(bounds), start):
         documents = rows.take(pa.array(order[first:end]))  # a slice would keep the whole shard
-        first_segments = documents["first_segment"].to_pylist()
         members = documents_from_tokens(documents, documents["copy"].to_pylist())
-        yield (
-            number,
-            [
-                replace(member, first_segment=first)
-                for member, first in zip(members, first_segments, strict=True)
-            ],
-        )
+        planned = (documents[name].to_pylist() for name in ("first_segment", "without_text"))
+        yield number, list(map(_drop_prompt, members, *planned))
+
+
+def _drop_prompt(document: Document, first_segment: int, without_text: bool) -> Document:
+    """Return a document of `read_documents` as it is planned."""
+    start = first_segment if document.task == "t2i" else 0
+    sliced = document.slice(start, len(document.segments), without_text)
+    return replace(sliced, first_segment=first_segment)

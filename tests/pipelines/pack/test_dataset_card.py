@@ -51,6 +51,8 @@ def test_hugging_face_datasets_reads_the_packs(tmp_path: Path, num_codes: int) -
             [Document(f"d{i}", 0, "t2i", "s", (text, image)[: part + 1])] for i in range(8)
         ]
         documents[1] = []
+        if part:
+            documents[6] = [documents[6][0].slice(1, 1)]
         packs = [(part * 8 + i, pack) for i, pack in enumerate(documents)]
         shard = io.BytesIO()
         index = write_shard(shard, shard_name(part), packs, Coefficients(1, 0, 0), num_codes)
@@ -60,5 +62,6 @@ def test_hugging_face_datasets_reads_the_packs(tmp_path: Path, num_codes: int) -
     rows = datasets.load_dataset(str(tmp_path), split="train", cache_dir=str(tmp_path / "cache"))
     assert rows["__key__"] == [f"{i:09d}" for i in range(16)]
     assert rows[15]["target.npy"] == codes[::-1].tolist()
+    assert decode_documents(rows[14])[0].dropped[0].ids.tolist() == [0, 1, 2]
     [document] = decode_documents(rows[15])
     assert [type(segment) for segment in document.segments] == [Text, Image]

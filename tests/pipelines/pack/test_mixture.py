@@ -197,6 +197,7 @@ def test_prompts_are_dropped_and_long_documents_are_split(workspace):
     packs = open_packs(workspace.path("packs/all"))
     found = [d for i in range(packs.num_packs) for d in read_pack(packs, i).documents]
     assert [d.first_segment for d in found] == first.tolist()
+    assert [bool(d.dropped) for d in found] == (photos & (first == 1)).tolist()
     assert [len(d.segments) for d in found] == rows["num_segments"].to_pylist()
     whole = mixture_of(workspace, T2I, VIDEO, packing=packing)
     with pytest.raises(ConfigError, match="component video has no document that fits"):

@@ -84,11 +84,10 @@ def test_each_document_reaches_its_group_once(tmp_path: Path, num_codes: int) ->
                     wanted["copy"],
                     wanted["first_segment"],
                 )
+                assert row["without_text"] == wanted["without_text"]
                 first = wanted["first_segment"]
                 assert [(segment["text_ids"] or [])[:3] for segment in row["segments"]] == [
-                    []
-                    if wanted["without_text"] and (first + i) % 2
-                    else [wanted["part"], wanted["token_row"], first + i]
+                    [wanted["part"], wanted["token_row"], first + i]
                     for i in range(wanted["num_segments"])
                 ]
                 assert row["doc_id"] == f"{wanted['part']}-{wanted['token_row']:03d}"

@@ -128,7 +128,9 @@ def expected_files(
         [document] = documents_from_tokens(table.take([0]), [of["copy"]])
         start = of["first_segment"]
         kept = document.segments[start : start + of["num_segments"]]
-        return dataclasses.replace(document, segments=kept, first_segment=start)
+        before = document.segments[:start] if document.task == "t2i" else ()
+        prompt = tuple(segment for segment in before if segment.kind == "text")
+        return dataclasses.replace(document, segments=kept, first_segment=start, dropped=prompt)
 
     files, index = {}, []
     for start in range(0, len(packs), PACKS_PER_SHARD):

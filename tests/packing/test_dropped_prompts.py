@@ -1,0 +1,72 @@
+"""Later epochs drop as many prompts as the plan, but those of other documents."""
+
+from collections import Counter
+from pathlib import Path
+
+import numpy as np
+import pyarrow.parquet as pq
+import pytest
+
+from nextscale.infra.sequence.layout import Image, Text, layout
+from nextscale.packing.cost import Coefficients
+from nextscale.packing.members import Document
+from nextscale.packing.packs import PackMetadata, Packs, open_packs
+from nextscale.packing.reader import PackStream
+from nextscale.packing.shards import shard_name, write_shard
+from tests.schedules import first_scales
+
+SCHEDULE, EPOCHS = first_scales(0, 2), 200
+
+
+def create_document(task: str, number: int, length: int) -> Document:
+    """All ids of its prompt and all of its codes are ``number``."""
+    codes = np.full(SCHEDULE.num_codes, number)
+    prompt = Text(np.full(length, number), loss=task != "edit")
+    inputs = (Image(SCHEDULE, codes, codes, "condition"),) if task == "edit" else ()
+    return Document(str(number), 0, task, "s", (*inputs, prompt, Image(SCHEDULE, codes, codes)))
+
+
+def write_pack(folder: Path, documents: list[Document]) -> Packs:
+    with (folder / shard_name(0)).open("wb") as file:
+        index = write_shard(file, shard_name(0), [(0, documents)], Coefficients(1.0, 0.0, 0.0))
+    pq.write_table(index, folder / "index.parquet")
+    metadata = PackMetadata("tokenizer", "text", 64, 100, 256, "fixed_length", 2_000, 0)
+    (folder / "packs.json").write_bytes(metadata.to_json())
+    return open_packs(folder)
+
+
+def bare_documents(packs: Packs, whole: list[Document], epoch: int) -> list[int]:
+    """Return the documents without a prompt, after checking that all others have their own."""
+    [pack] = PackStream(packs, epoch=epoch)
+    sequence = layout(pack.segments, packs.metadata.vocabulary)
+    assert sequence.num_tokens <= packs.index["num_tokens"][0].as_py()
+    bare = []
+    for number, (read, expected) in enumerate(zip(pack.documents, whole, strict=True)):
+        ours, theirs = (layout([d.segments], packs.metadata.vocabulary) for d in (read, expected))
+        assert ours.input_codes.tolist() == theirs.input_codes.tolist()
+        if any(segment.kind == "text" and segment.length for segment in read.segments):
+            assert ours.targets.tolist() == theirs.targets.tolist()
+            assert ours.token_ids.tolist() == theirs.token_ids.tolist()
+        else:
+            bare.append(number)
+    return bare
+
+
+def test_all_documents_of_a_task_lose_their_prompt_in_turn(tmp_path: Path) -> None:
+    tasks = ["t2i"] * 4 + ["edit"] * 2 + ["interleaved"]
+    whole = [create_document(task, number, 3) for number, task in enumerate(tasks)]
+    planned = [whole[0].slice(1, 1), *whole[1:4], whole[4].slice(0, 3, True), *whole[5:]]
+    packs = write_pack(tmp_path, planned)
+    epochs = [bare_documents(packs, whole, epoch) for epoch in range(EPOCHS)]
+    assert epochs[0] == [0, 4]
+    assert all([tasks[i] for i in bare] == ["t2i", "edit"] for bare in epochs)
+    counts = Counter(number for bare in epochs for number in bare)
+    shares = [counts[number] / EPOCHS for number in range(len(tasks))]
+    assert shares == pytest.approx([0.25] * 4 + [0.5] * 2 + [0], abs=0.1)
+    assert bare_documents(packs, whole, 7) == epochs[7]
+
+
+def test_a_full_pack_only_exchanges_a_prompt_for_one_that_is_not_shorter(tmp_path: Path) -> None:
+    whole = [create_document("t2i", number, n) for number, n in enumerate((4, 3, 4, 9))]
+    packs = write_pack(tmp_path, [whole[0].slice(1, 1), *whole[1:]])
+    assert {i for epoch in range(30) for i in bare_documents(packs, whole, epoch)} == {0, 2, 3}
