@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 import torch
@@ -20,7 +20,6 @@ from torch import Tensor
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import digest
-from nextscale.infra.sequence.layout import Text
 from nextscale.infra.sequence.schedules import Schedule
 from nextscale.infra.training.checkpoint import checksum, list_checkpoints, lock_folder, read_state
 from nextscale.infra.training.distributed import Ranks
@@ -32,9 +31,24 @@ from nextscale.trainer.engine import finish_pass, for_device, process_group, set
 from nextscale.trainer.export import export, load_for_sampling, load_model, read_model_metadata
 from nextscale.trainer.model import Decoder
 from nextscale.trainer.policy import CodeLoss, cross_entropy_weights, normalise_rewards
-from nextscale.trainer.sampling import Sampling, image_documents, sample_images
+from nextscale.trainer.sampling import Prompt, Sampling, image_documents, sample_images
 
 MAX_LOST_STEPS = 10  # in a row, without the rewards of any group
+
+
+class Condition(NamedTuple):
+    """What the images of a group are sampled for."""
+
+    segments: Prompt  # texts and input images, without loss
+    schedule: Schedule | None = None  # of the images; None: that of the run
+
+
+class Conditions(Protocol):
+    """A list of conditions, which may be tokenized when they are used."""
+
+    def __len__(self) -> int: ...
+
+    def __getitem__(self, number: int, /) -> Condition: ...
 
 
 class ImageGroup(NamedTuple):
@@ -42,10 +56,15 @@ class ImageGroup(NamedTuple):
 
     prompt: int  # index of the prompt
     codes: NDArray[np.int64]  # [G, N]
+    segments: Prompt
+    schedule: Schedule
 
 
 Rewards = Mapping[str, NDArray[np.float64]]
-"""The rewards [G] of a group's images by name. Values that are missing are not finite."""
+"""The rewards [G] of a group's images by name. Values that are missing are not finite.
+
+A reward that does not apply to the prompt is left out.
+"""
 
 GetRewards = Callable[[Sequence[ImageGroup]], Sequence[Rewards]]
 
@@ -73,7 +92,7 @@ class _Run:
     engine: Any  # DeepSpeed's, around the decoder
     reference: Decoder
     later: Decoder  # samples the scales that are not trained
-    prompts: Sequence[NDArray[np.int32]]
+    prompts: Conditions
     schedule: Schedule
     weights: Mapping[str, float]
     get_rewards: GetRewards
@@ -82,7 +101,7 @@ class _Run:
 
 def reinforce(
     config: ReinforceConfig,
-    prompts: Sequence[NDArray[np.int32]],
+    prompts: Conditions,
     schedule: Schedule,
     weights: Mapping[str, float],
     get_rewards: GetRewards,
@@ -90,7 +109,7 @@ def reinforce(
 ) -> Path:
     """Start or resume a run, and return the folder of the exported model.
 
-    ``prompts`` are text ids, which are used in turn. ``weights`` are those of the rewards by name.
+    ``prompts`` are used in turn. ``weights`` are those of the rewards by name.
     Groups without the rewards of all images are not trained. Raises ConfigError if the model or the
     checkpoint does not fit or if the rewards train nothing, and FloatingPointError if the gradient
     is not finite.
@@ -203,7 +222,7 @@ def _take_step(run: _Run) -> ReinforceLog:
     sampled = time.perf_counter()
     rewards = run.get_rewards(groups)
     rewarded = time.perf_counter()
-    totals = [sum(weight * of[name] for name, weight in run.weights.items()) for of in rewards]
+    totals = [sum(w * of[name] for name, w in run.weights.items() if name in of) for of in rewards]
     state["step"] += 1
     rate = config.learning_rate_at(state["step"], config.steps)
     set_learning_rate(run.engine, rate)
@@ -212,7 +231,7 @@ def _take_step(run: _Run) -> ReinforceLog:
         "reward": totals,
         "divergence": [loss.divergence.mean().cpu() for loss in losses],
         "clipped": [loss.is_clipped.double().mean().cpu() for loss in losses],
-        **{f"rewards.{name}": [of[name] for of in rewards] for name in run.weights},
+        **{f"rewards.{name}": [of.get(name, ()) for of in rewards] for name in run.weights},
     }
     everywhere = ranks.gather_objects(values)
     means = {name: _mean(group for rank in everywhere for group in rank[name]) for name in values}
@@ -291,9 +310,10 @@ def _sample_group(run: _Run, model: Decoder, number: int) -> ImageGroup:
     config, prompt = run.config, number % len(run.prompts)
     # A hash, because PyTorch's generator reads only the lowest 32 bits of a seed.
     sampling = sampling_of(config, int(digest(str(config.seed), str(number))[:8], 16))
-    segments, later = _segments(run, prompt), {config.trained_scales: run.later}
-    codes = sample_images(model, [segments] * config.group_size, run.schedule, sampling, later)
-    return ImageGroup(prompt, codes)
+    segments, own_schedule = run.prompts[prompt]
+    schedule, later = own_schedule or run.schedule, {config.trained_scales: run.later}
+    codes = sample_images(model, [segments] * config.group_size, schedule, sampling, later)
+    return ImageGroup(prompt, codes, segments, schedule)
 
 
 def sampling_of(config: ReinforceConfig, seed: int) -> Sampling:
@@ -302,18 +322,14 @@ def sampling_of(config: ReinforceConfig, seed: int) -> Sampling:
     return Sampling(seed=seed, guidance=guidance, temperature=1.0)
 
 
-def _segments(run: _Run, prompt: int) -> list[Text]:
-    ids = run.prompts[prompt]
-    return [Text(ids, loss=False)] if len(ids) else []
-
-
 def _trained_codes(run: _Run, group: ImageGroup) -> PackTensors:
     """Return the images up to the last scale of the loss, in which only the codes have targets."""
     config, model = run.config, run.engine.module
-    end = run.schedule.code_ends[config.trained_scales - 1]
+    # Other aspect ratios may have fewer scales than the run's schedule.
+    end = group.schedule.code_ends[: config.trained_scales][-1]
     sequence = image_documents(
-        [_segments(run, group.prompt)] * len(group.codes),
-        run.schedule,
+        [group.segments] * len(group.codes),
+        group.schedule,
         group.codes[:, :end],
         model.vocabulary,
     )

@@ -9,6 +9,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from numpy.typing import ArrayLike, NDArray
 
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import Pixels, encode_jpeg, to_struct
 from nextscale.infra.plugins import load, wrap_error
 from nextscale.infra.schema import ERROR_TYPE
@@ -45,6 +46,11 @@ class ImageMeasures:
         chosen = default if section.operators is None else section.operators
         operators = tuple(use_encoder(operator, recipe.encoder) for operator in chosen)
         self._raters = RewardOperators(operators=operators) if operators else None
+        if self._raters and len(self._raters.without_inputs) < len(operators):
+            raise ConfigError(
+                "evaluate.operators has an operator that needs input images: remove it, and rate "
+                "edits with `nextscale score-edits`"
+            )
         self._embedding = ImageEmbedding(encoder=section.encoder or recipe.encoder)
         self.encoder_name = self._embedding.encoder.model if self._embedding.encoder else "bundled"
         prepare_operators((*operators, self._embedding))

@@ -5,22 +5,13 @@ torchrun -m nextscale.pipelines.cli reinforce RECIPE starts a process per GPU.
 
 import argparse
 import os
-from collections.abc import Sequence
-from itertools import takewhile
-from pathlib import Path
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 from typing import Any
-
-import numpy as np
-import pyarrow as pa
-from numpy.typing import NDArray
 
 from nextscale.infra.config import load
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.sequence.schedules import Schedule
-from nextscale.infra.sequence.segments import Text
-from nextscale.infra.store.storage import Storage
-from nextscale.infra.tables.records import load_record
-from nextscale.infra.training.distributed import check_device
 from nextscale.infra.training.log import read_log
 from nextscale.pipelines.arguments import add_recipe
 from nextscale.pipelines.engine.progress import Progress
@@ -30,14 +21,20 @@ from nextscale.pipelines.pages.templates import TEMPLATES
 from nextscale.pipelines.pages.thumbnails import thumbnail
 from nextscale.pipelines.recipes.built_in import recipe_path
 from nextscale.pipelines.recipes.reinforce import ReinforceRecipe
-from nextscale.pipelines.reinforce.rewards import check_rewards, rate_images
-from nextscale.pipelines.train.trained_model import match_tokenizers, parse_aspect
-from nextscale.tokenize_offline import text
-from nextscale.tokenize_offline.codes import decode
-from nextscale.tokenize_offline.protocol import Network
+from nextscale.pipelines.reinforce.prompts import Prompts
+from nextscale.pipelines.reinforce.rewards import RatedGroup, check_rewards, rate_images
+from nextscale.pipelines.train.trained_model import PromptEncoder, parse_aspect
+from nextscale.tokenize_offline.codes import decode, read_stored
 from nextscale.trainer.config import ReinforceConfig
-from nextscale.trainer.export import load_for_sampling, read_model_metadata
-from nextscale.trainer.reinforce import ImageGroup, ReinforceLog, Rewards, reinforce, sampling_of
+from nextscale.trainer.export import load_for_sampling
+from nextscale.trainer.reinforce import (
+    Condition,
+    ImageGroup,
+    ReinforceLog,
+    Rewards,
+    reinforce,
+    sampling_of,
+)
 from nextscale.trainer.sampling import sample_images
 
 
@@ -45,24 +42,45 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add_recipe(parser)
 
 
+@dataclass(frozen=True)
+class EncodedPrompts:
+    """Prompts that are tokenized when they are used, as those of ``nextscale sample``."""
+
+    raw: Prompts
+    encoder: PromptEncoder
+    level: int
+    is_chat: bool
+
+    def __len__(self) -> int:
+        return len(self.raw)
+
+    def __getitem__(self, number: int) -> Condition:
+        parts, size = self.raw[number]
+        schedule = self.encoder.schedules.nearest(*size, self.level) if size else None
+        return Condition(self.encoder.encode_prompt(parts, self.level, self.is_chat), schedule)
+
+    def decode_group(self, group: ImageGroup) -> RatedGroup:
+        """Return the pixels of a group's images, with their text and their original inputs."""
+        prompt, encoder = self.raw[group.prompt], self.encoder
+        inputs = [read_stored(file, encoder.schedules, self.level)[1] for file in prompt.files]
+        images = decode(encoder.tokenizer, group.codes, group.schedule)
+        return RatedGroup(list(images), prompt.text, inputs)
+
+
 def run_command(args: argparse.Namespace) -> None:
     recipe = load(ReinforceRecipe, recipe_path(args.recipe), args.overrides)
     aspect = parse_aspect(recipe.aspect)
-    described = match_tokenizers(recipe.model, recipe.tokenizer, recipe.vocabulary)
-    level = recipe.level or read_model_metadata(recipe.model).level
-    schedule = described.schedules.nearest(*aspect, level)
-    prompts = read_prompts(recipe.prompts)
-    weights = check_rewards(recipe.rewards)
-    encode = text.load(recipe.vocabulary).encode
-    tokenizer = described.load(check_device(""))
+    encoder = PromptEncoder(recipe.model, recipe.tokenizer, recipe.vocabulary)
+    level = recipe.level or encoder.metadata.level
+    schedule = encoder.schedules.nearest(*aspect, level)
+    paths = [recipe.prompts] if isinstance(recipe.prompts, str) else recipe.prompts
+    prompts = EncodedPrompts(Prompts(paths, level), encoder, level, recipe.chat)
+    weights = check_rewards(recipe.rewards, prompts.raw.kinds)
     progress = Progress(f"reinforce {recipe.output}", recipe.steps, "steps")
 
     def get_rewards(groups: Sequence[ImageGroup]) -> list[Rewards]:
-        images = [
-            (list(decode(tokenizer, group.codes, schedule)), prompts[group.prompt])
-            for group in groups
-        ]
-        values = [rate_images(source, images) for source in recipe.rewards]
+        decoded = [prompts.decode_group(group) for group in groups]
+        values = [rate_images(source, decoded) for source in recipe.rewards]
         return [
             {k: v for of in group for k, v in of.items()} for group in zip(*values, strict=True)
         ]
@@ -70,55 +88,14 @@ def run_command(args: argparse.Namespace) -> None:
     def show(entry: ReinforceLog, steps: int) -> None:
         progress.add(entry.step - progress.done)
 
-    ids = [np.array(encode(prompt), np.int32) for prompt in prompts]
     try:
-        model = reinforce(recipe, ids, schedule, weights, get_rewards, show)
+        model = reinforce(recipe, prompts, schedule, weights, get_rewards, show)
     except FloatingPointError as error:
         raise ConfigError(str(error)) from None
     if os.environ.get("RANK", "0") == "0":  # only the first rank of a launcher prints and writes
         page = f"{recipe.output}/rewards.html"
-        write_rewards_page(page, recipe, str(model), prompts, ids, schedule, tokenizer)
+        write_rewards_page(page, recipe, str(model), prompts, schedule)
         progress.close(f"{model}, {page}")
-
-
-def read_prompts(path: str) -> list[str]:
-    """Return the lines of a text file, or the texts before the images of a documents table.
-
-    Raises ConfigError if there are none.
-    """
-    if Path(path).is_file():
-        lines = Path(path).read_text(encoding="utf-8").splitlines()
-        prompts = [line.strip() for line in lines if line.strip()]
-    else:
-        workspace, _, dataset = path.rstrip("/").rpartition("/documents/")
-        storage = Storage(workspace or ".")
-        record = load_record(storage, f"documents/{dataset}") if workspace else None
-        if record is None:
-            raise ConfigError(
-                f"prompts {path} is neither a text file nor a table: write "
-                "WORKSPACE/documents/DATASET"
-            )
-        columns = [f"segments.list.element.{name}" for name in ("kind", "text", "role")]
-        prompts = [
-            prompt
-            for part in range(len(record.parts))
-            for prompt in _prompts_of(storage.read_table(record.path(part), columns))
-        ]
-    if not prompts:
-        raise ConfigError(
-            f"prompts {path} does not contain any: add a line, or use other documents"
-        )
-    return prompts
-
-
-def _prompts_of(documents: pa.Table) -> list[str]:
-    """Return the text before the first image of each document, if the image is a target."""
-    prompts = []
-    for segments in documents["segments"].to_pylist():
-        texts = [s["text"] for s in takewhile(lambda s: s["kind"] == "text", segments or [])]
-        if any(texts) and segments[len(texts) :] and segments[len(texts)]["role"] == "target":
-            prompts.append("".join(texts))
-    return prompts
 
 
 PROMPTS, IMAGES = 4, 8  # shown on the page
@@ -128,21 +105,22 @@ def write_rewards_page(
     path: str,
     config: ReinforceConfig,
     exported: str,
-    prompts: Sequence[str],
-    ids: Sequence[NDArray[np.int32]],
+    prompts: EncodedPrompts,
     schedule: Schedule,
-    tokenizer: Network,
 ) -> str:
     """Write the page of a run to ``path``. Both models use the same seeds."""
     before, after = (
-        _sample(folder, config, ids[:PROMPTS], schedule, tokenizer)
-        for folder in (config.model, exported)
+        list(_sample(folder, config, prompts, schedule)) for folder in (config.model, exported)
     )
+    groups = []
+    for old, new in zip(before, after, strict=True):
+        rows = {"input": old.inputs, "before": old.images, "after": new.images}
+        groups.append((old.prompt, {k: [*map(thumbnail, row)] for k, row in rows.items() if row}))
     page = html.render(
         TEMPLATES,
         "reinforce.html",
         charts=reward_charts(read_log(f"{config.output}/log.jsonl")),
-        groups=list(zip(prompts, before, after, strict=False)),
+        groups=groups,
         config=config,
     )
     return html.write_page(path, page)
@@ -169,19 +147,12 @@ def reward_charts(steps: Sequence[dict[str, Any]]) -> list[tuple[str, LineChart]
 
 
 def _sample(
-    folder: str,
-    config: ReinforceConfig,
-    prompts: Sequence[NDArray[np.int32]],
-    schedule: Schedule,
-    tokenizer: Network,
-) -> list[list[str]]:
-    """Return the images for each prompt as data URIs."""
-    model, later = load_for_sampling(folder, check_device(""))
-    groups = []
-    for ids in prompts:
-        prompt = [Text(ids)] if len(ids) else []
-        sampling = sampling_of(config, config.seed)
-        codes = sample_images(model, [prompt] * IMAGES, schedule, sampling, later)
-        images = decode(tokenizer, codes, schedule)
-        groups.append([thumbnail(image) for image in images])
-    return groups
+    folder: str, config: ReinforceConfig, prompts: EncodedPrompts, run_schedule: Schedule
+) -> Iterator[RatedGroup]:
+    """Yield the images of a model for the first prompts."""
+    model, later = load_for_sampling(folder, prompts.encoder.device)
+    for number in range(min(PROMPTS, len(prompts))):
+        segments, own_schedule = prompts[number]
+        schedule, sampling = own_schedule or run_schedule, sampling_of(config, config.seed)
+        codes = sample_images(model, [segments] * IMAGES, schedule, sampling, later)
+        yield prompts.decode_group(ImageGroup(number, codes, segments, schedule))

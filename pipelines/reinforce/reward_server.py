@@ -3,12 +3,15 @@
 FILE lists the operators. Every number that they write is a reward:
 
     operators: [aesthetics, text_in_image, text_rendering]
+
+Operators for pairs, such as `edit_similarity`, compare an image with the first input image of its
+prompt. The answer for a prompt without input images does not contain their rewards.
 """
 
 import argparse
 import base64
 import json
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from threading import Lock
@@ -24,14 +27,17 @@ from nextscale.infra.schema import ERROR_TYPE
 from nextscale.operators.image.probe import Probe
 from nextscale.operators.operator import (
     NamedOperator,
+    Operator,
     apply,
     check_declaration,
     name_of,
     prepare_operators,
     with_encoders,
 )
+from nextscale.operators.pairs.pair_probe import PairProbe
 
 _COLUMNS = ("bytes", "caption", "text", "error")  # the prompt is both the caption and the text
+_PAIR_COLUMNS = ("input_bytes", "mask_bytes", *PairProbe().writes.names)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -41,7 +47,7 @@ class RewardOperators:
     operators: tuple[NamedOperator, ...]
 
     def __post_init__(self) -> None:
-        available = {*_COLUMNS, *Probe.writes.names}
+        available = {*_COLUMNS, *_PAIR_COLUMNS}
         for operator in with_encoders(self.operators):
             check_declaration(operator)
             if missing := set(operator.reads) - available:
@@ -56,13 +62,26 @@ class RewardOperators:
     @property
     def names(self) -> list[str]:
         """The names of the rewards."""
-        fields = [field for operator in self.operators for field in operator.writes]
-        return [
-            f.name for f in fields if pa.types.is_floating(f.type) or pa.types.is_integer(f.type)
-        ]
+        return _number_columns(self.operators)
 
-    def rate(self, images: list[bytes], prompts: list[str]) -> dict[str, list[float | None]]:
-        """Return the rewards of encoded images; null for images that an operator cannot rate."""
+    @property
+    def without_inputs(self) -> list[Operator]:
+        """The operators that can rate an image without input images."""
+        available, operators = {*_COLUMNS, *Probe.writes.names}, []
+        for operator in with_encoders(self.operators):
+            if available.issuperset(operator.reads):
+                available |= {*operator.writes.names}
+                operators += [operator] if operator in self.operators else []
+        return operators
+
+    def rate(
+        self, images: list[bytes], prompts: list[str], inputs: Sequence[list[bytes]] = ()
+    ) -> dict[str, list[float | None]]:
+        """Return the rewards of encoded images; null for images that an operator cannot rate.
+
+        ``inputs`` is empty, or contains at least one input image for each image.
+        """
+        operators = self.operators if inputs else self.without_inputs
         batch = pa.table(
             {
                 "bytes": pa.array(images, pa.large_binary()),
@@ -71,9 +90,20 @@ class RewardOperators:
                 "error": pa.nulls(len(images), ERROR_TYPE),
             }
         )
-        for operator in (Probe(), *with_encoders(self.operators)):
+        if inputs:
+            batch = batch.append_column(
+                "input_bytes", pa.array(inputs, pa.list_(pa.large_binary()))
+            )
+            batch = batch.append_column("mask_bytes", pa.nulls(len(images), pa.large_binary()))
+        probe: Operator = PairProbe() if inputs else Probe()
+        for operator in (probe, *with_encoders(operators)):
             batch = apply(operator, batch)
-        return {name: batch[name].to_pylist() for name in self.names}
+        return {name: batch[name].to_pylist() for name in _number_columns(operators)}
+
+
+def _number_columns(operators: Iterable[Operator]) -> list[str]:
+    fields = [field for operator in operators for field in operator.writes]
+    return [f.name for f in fields if pa.types.is_floating(f.type) or pa.types.is_integer(f.type)]
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -89,7 +119,7 @@ def run_command(args: argparse.Namespace) -> None:
         for operator in with_encoders(operators.operators):
             getattr(operator, "identity", None)  # raises an error if the weights do not exist
         prepare_operators(operators.operators)
-        operators.rate([grey], ["a grey square"])
+        operators.rate([grey], ["a grey square"], [[grey]])
     except (ValueError, RuntimeError) as error:  # open_clip raises the latter for hub models
         message = " ".join(str(error).split())[:300]
         raise ConfigError(f"{args.operators}: {message}") from None
@@ -110,13 +140,13 @@ def create_server(operators: RewardOperators, host: str, port: int) -> Threading
         def do_POST(self) -> None:
             body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
             try:
-                images, prompts = _read(json.loads(body))
+                images, prompts, inputs = _read(json.loads(body))
             except (ValueError, KeyError, TypeError) as error:
                 self._answer(400, {"error": f"expected `images` and `prompts`: {error!r}"})
                 return
             try:
                 with lock:
-                    rewards = operators.rate(images, prompts)
+                    rewards = operators.rate(images, prompts, inputs)
             except Exception as error:
                 self._answer(500, {"error": repr(error)})
                 raise
@@ -136,9 +166,12 @@ def create_server(operators: RewardOperators, host: str, port: int) -> Threading
     return ThreadingHTTPServer((host, port), Handler)
 
 
-def _read(body: Any) -> tuple[list[bytes], list[str]]:
+def _read(body: Any) -> tuple[list[bytes], list[str], list[list[bytes]]]:
     images = [base64.b64decode(image, validate=True) for image in body["images"]]
     prompts = [str(prompt) for prompt in body["prompts"]]
     if len(images) != len(prompts):
         raise ValueError(f"{len(images)} images and {len(prompts)} prompts")
-    return images, prompts
+    inputs = [[base64.b64decode(f, validate=True) for f in row] for row in body.get("inputs", ())]
+    if inputs and (len(inputs) != len(images) or not all(inputs)):
+        raise ValueError("`inputs` needs at least one input image for each image")
+    return images, prompts, inputs

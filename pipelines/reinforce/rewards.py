@@ -4,19 +4,21 @@ The client sends ``POST {base_url}/rewards`` with the images of a group as JPEGs
 
     {"images": ["/9j/4AAQ…", …], "prompts": ["A red fox.", …]}
 
+If the prompt has input images, ``"inputs": [["/9j/4AAQ…", …], …]`` lists them for each image.
 The server returns a number, or null, for each image and reward:
 
     {"aesthetic": [5.1, …], "text_accuracy": [0.8, …]}
 """
 
 import base64
+import inspect
 import json
 import logging
 import math
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -38,42 +40,78 @@ Values = dict[str, NDArray[np.float64]]
 """The rewards [G] of a group of images by name. Missing values are NaN."""
 
 
-def check_rewards(sources: Iterable[RewardSource]) -> dict[str, float]:
-    """Rate a grey image, and return the weights of all rewards. Raises ConfigError."""
+class RatedGroup(NamedTuple):
+    """Images [H, W, 3] for one prompt."""
+
+    images: Sequence[Pixels]
+    prompt: str
+    inputs: Sequence[Pixels] = ()  # the images of the prompt
+
+
+def check_rewards(
+    sources: Sequence[RewardSource], kinds: Collection[bool] = (False,)
+) -> dict[str, float]:
+    """Rate a grey image, and return the weights of all rewards. Raises ConfigError.
+
+    ``kinds`` contains True if some prompts have input images, and False if some have none.
+    """
+    for has_inputs in kinds:
+        if not any(source.rates(has_inputs) for source in sources):
+            raise ConfigError(
+                f"rewards: none applies to the prompts {'with' if has_inputs else 'without'} input "
+                "images: add one, or change `applies_to`"
+            )
     weights: dict[str, float] = {}
-    grey = np.full((256, 256, 3), 128, np.uint8)
     for source in sources:
+        if not (rated := [has_inputs for has_inputs in kinds if source.rates(has_inputs)]):
+            raise ConfigError(
+                f"rewards: {source.name} has applies_to {source.applies_to}, but there are no such "
+                "prompts: add them to `prompts`, or remove this reward"
+            )
         if source.function:
             try:
                 load(source.function)
             except ValueError as error:
                 raise ConfigError(f"rewards: {error}") from None
         else:
-            once = replace(source, max_retries=0)
-            result = _request(once, {"check": _body([grey], "a grey square")})["check"]
-            if isinstance(result, EndpointError):
-                raise ConfigError(f"rewards: {source.name}: {result.message}. Check the server")
-            if missing := source.weights.keys() - result.keys():
-                raise ConfigError(
-                    f"rewards: {source.name} does not return {', '.join(sorted(missing))}: choose "
-                    f"from {', '.join(result)}"
-                )
+            _check_server(source, rated)
         if repeated := weights.keys() & source.weights.keys():
             raise ConfigError(f"rewards: two sources have `{repeated.pop()}`: remove one")
         weights |= source.weights
     return weights
 
 
-def rate_images(
-    source: RewardSource, groups: Sequence[tuple[Sequence[Pixels], str]]
-) -> list[Values]:
+def _check_server(source: RewardSource, kinds: Collection[bool]) -> None:
+    """Raise ConfigError unless a server returns its rewards for these kinds of prompts."""
+    grey, white = (np.full((256, 256, 3), value, np.uint8) for value in (128, 255))
+    for has_inputs in kinds:
+        body = _body(RatedGroup([grey], "a grey square", [white] * has_inputs))
+        result = _request(replace(source, max_retries=0), {"check": body})["check"]
+        if isinstance(result, EndpointError):
+            raise ConfigError(f"rewards: {source.name}: {result.message}. Check the server")
+        if missing := source.weights.keys() - result.keys():
+            advice = " If it needs input images, set applies_to: with_inputs" * (not has_inputs)
+            raise ConfigError(
+                f"rewards: {source.name} does not return {', '.join(sorted(missing))}: choose "
+                f"from {', '.join(result)}.{advice}"
+            )
+
+
+def rate_images(source: RewardSource, groups: Sequence[RatedGroup]) -> list[Values]:
     """Return the rewards of each group, which are NaN for all images if its request fails.
 
-    Waits for a server that cannot be reached. Raises PluginError if a function fails.
+    A group to which the source does not apply has none. Waits for a server that cannot be reached.
+    Raises PluginError if a function fails.
     """
+    rated = {str(n): group for n, group in enumerate(groups) if source.rates(bool(group.inputs))}
     if source.function:
-        return [_call(source, images, prompt) for images, prompt in groups]
-    bodies = {str(number): _body(*group) for number, group in enumerate(groups)}
+        values = {key: _call(source, group) for key, group in rated.items()}
+    else:
+        values = _ask_server(source, {key: _body(group) for key, group in rated.items()})
+    return [values.get(str(number), {}) for number in range(len(groups))]
+
+
+def _ask_server(source: RewardSource, bodies: Mapping[str, Any]) -> dict[str, Values]:
     answers: dict[str, Any] = {}
     give_up = time.monotonic() + source.wait_s
     while missing := {key: body for key, body in bodies.items() if key not in answers}:
@@ -90,12 +128,16 @@ def rate_images(
                 f"rewards: cannot connect to {source.name}. Trying again in {_RETRY_S:.0f} s"
             )
             time.sleep(_RETRY_S)
-    return [_values(source, answers[key], len(body["images"])) for key, body in bodies.items()]
+    return {key: _values(source, answers[key], len(body["images"])) for key, body in bodies.items()}
 
 
-def _call(source: RewardSource, images: Sequence[Pixels], prompt: str) -> Values:
+def _call(source: RewardSource, group: RatedGroup) -> Values:
+    images, prompt, inputs = group
     try:
-        result = load(source.function)(list(images), [prompt] * len(images))
+        function = load(source.function)
+        takes_inputs = "inputs" in inspect.signature(function).parameters
+        more = {"inputs": [list(inputs) for _ in images]} if takes_inputs else {}
+        result = function(list(images), [prompt] * len(images), **more)
         return _values(source, result, len(images))
     except Exception as error:
         raise wrap_error(f"reward {source.function}", error) from error
@@ -106,9 +148,13 @@ def _values(source: RewardSource, result: Mapping[str, Any], num_images: int) ->
     return {name: np.array(result.get(name, missing), np.float64) for name in source.weights}
 
 
-def _body(images: Sequence[Pixels], prompt: str) -> dict[str, Any]:
-    encoded = [base64.b64encode(encode_jpeg(image)).decode() for image in images]
-    return {"images": encoded, "prompts": [prompt] * len(images)}
+def _body(group: RatedGroup) -> dict[str, Any]:
+    images, inputs = (
+        [base64.b64encode(encode_jpeg(image)).decode() for image in pixels]
+        for pixels in (group.images, group.inputs)
+    )
+    body = {"images": images, "prompts": [group.prompt] * len(images)}
+    return body | ({"inputs": [inputs] * len(images)} if inputs else {})
 
 
 def _request(

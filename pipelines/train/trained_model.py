@@ -69,7 +69,70 @@ class _Document:
     parts: list[str | Pixels] = field(default_factory=list)
 
 
-class TrainedModel:
+class PromptEncoder:
+    """Tokenizes the prompts of an exported model. `TrainedModel` describes the arguments."""
+
+    def __init__(
+        self,
+        folder: str | os.PathLike[str],
+        tokenizer: VisualTokenizer | str | None = "",
+        vocabulary: str = "",
+        device: str = "",
+    ) -> None:
+        self.device = check_device(device)
+        self.described = match_tokenizers(os.fspath(folder), tokenizer, vocabulary)
+        self.metadata = read_model_metadata(folder)
+        self.tokenizer, self.schedules = self.described.load(self.device), self.described.schedules
+        self.text = text.load(vocabulary)
+        self._reported: set[int] = set()  # ids that the model does not know
+
+    def encode_prompt(
+        self, parts: Sequence[Part | bytes], level: int, is_chat: bool
+    ) -> list[Segment]:
+        """Return the segments of a prompt, in the format of the packs. Raises ConfigError."""
+        contents = [p if isinstance(p, str) else self.encode_image(p, level) for p in parts]
+        try:
+            return self._encode([content for content in contents if content != ""], is_chat)
+        except DecodeError as error:
+            raise ConfigError(f"{error}: sample without `chat`") from None
+
+    def _encode(self, contents: Sequence[str | Image], is_chat: bool) -> list[Segment]:
+        transcript, role = chats.Transcript(self.text), "user" if is_chat else None
+        for content in contents:
+            if isinstance(content, str):
+                transcript.add_text(content, role, False, None)
+            else:
+                image = {"kind": "image", "loss": False, "sample_id": None, "image": content}
+                transcript.add_image(image, role)
+        if is_chat and contents:
+            transcript.start_answer()
+        return [s.get("image") or self._to_text(s["text_ids"]) for s in transcript.segments]
+
+    def _to_text(self, ids: list[int]) -> Text:
+        if unknown := {*ids} - {*(self.metadata.text_ids or ids)} - self._reported:
+            self._reported |= unknown
+            words = ", ".join(repr(self.text.decode([id_])) for id_ in sorted(unknown))
+            logger.warning(f"note: the model's restricted vocabulary does not contain {words}")
+        return Text(np.array(ids, np.int32), loss=False)
+
+    def encode_image(self, image: Pixels | Path | bytes, level: int | None = None) -> Image:
+        """Return an image as a condition, cropped as in training documents. Raises ConfigError."""
+        level = level or self.metadata.level
+        cropper = LevelImage(level, 95, 0.5, self.schedules.sizes(level))
+        try:
+            file = image.read_bytes() if isinstance(image, Path) else image
+            data = file if isinstance(file, bytes) else encode_jpeg(file, 100)
+            if decode_file(data).rgb.shape[:2] not in self.schedules.level_of_size:
+                data = cropper.of_file(data)["image"]
+            schedule, rgb = read_stored(data, self.schedules, level)
+        except (OSError, DecodeError) as error:
+            name = image if isinstance(image, Path) else "of a prompt"
+            raise ConfigError(f"image {name}: {error}") from None
+        [codes] = extract(self.tokenizer, [rgb], [""], schedule, Correction(rate=0.0)).target_codes
+        return Image(schedule, codes, codes, "condition", loss=False)
+
+
+class TrainedModel(PromptEncoder):
     """A folder of ``nextscale export``, ready for sampling.
 
     Args:
@@ -91,13 +154,11 @@ class TrainedModel:
         decoder: str = "",
         device: str = "",
     ) -> None:
-        folder, chosen = os.fspath(folder), check_device(device)
-        described = match_tokenizers(folder, tokenizer, vocabulary)
-        self.metadata = read_model_metadata(folder)
-        self.network, self._later = load_for_sampling(folder, chosen)
-        self.tokenizer, self.schedules = described.load(chosen), described.schedules
-        self.text = text.load(vocabulary)
-        self._diffusion = load_decoder(decoder, own_weights(described), chosen) if decoder else None
+        super().__init__(folder, tokenizer, vocabulary, device)
+        self.network, self._later = load_for_sampling(folder, self.device)
+        self._diffusion = (
+            load_decoder(decoder, own_weights(self.described), self.device) if decoder else None
+        )
         self._folders = [Path(path).absolute() for path in (folder, decoder) if path]
 
     def hash_weights(self) -> str:
@@ -135,54 +196,16 @@ class TrainedModel:
     def _start(self, prompt: Part | Sequence[Part], settings: Generation, number: int) -> _Document:
         level = settings.level or self.metadata.level
         parts = [prompt] if isinstance(prompt, str | np.ndarray | Path) else prompt
-        contents = [p if isinstance(p, str) else self.encode_image(p, level) for p in parts]
-        images = [content for content in contents if isinstance(content, Image)]
+        segments = self.encode_prompt(parts, level, settings.chat)
+        images = [segment for segment in segments if isinstance(segment, Image)]
         schedule = self.schedules.nearest(*parse_aspect(settings.aspect or "1:1"), level)
         schedule = images[-1].schedule if images and not settings.aspect else schedule
-        try:
-            segments = self._encode([c for c in contents if c != ""], settings.chat)
-        except DecodeError as error:
-            raise ConfigError(f"{error}: sample without `chat`") from None
         if not segments and settings.mode != "image":
             raise ConfigError(
                 f"prompt {number + 1} is empty: a text needs a word or an image first"
             )
         generator = torch.Generator().manual_seed(settings.seed + number)
         return _Document(segments, schedule, generator)
-
-    def _encode(self, contents: Sequence[str | Image], is_chat: bool) -> list[Segment]:
-        """Return the segments of a prompt, in the format of the packs. Raises DecodeError."""
-        transcript, role = chats.Transcript(self.text), "user" if is_chat else None
-        for content in contents:
-            if isinstance(content, str):
-                transcript.add_text(content, role, False, None)
-            else:
-                image = {"kind": "image", "loss": False, "sample_id": None, "image": content}
-                transcript.add_image(image, role)
-        if is_chat and contents:
-            transcript.start_answer()
-        return [s.get("image") or self._to_text(s["text_ids"]) for s in transcript.segments]
-
-    def _to_text(self, ids: list[int]) -> Text:
-        if unknown := {*ids} - {*(self.metadata.text_ids or ids)}:
-            words = ", ".join(repr(self.text.decode([id_])) for id_ in sorted(unknown))
-            logger.warning(f"note: the model's restricted vocabulary does not contain {words}")
-        return Text(np.array(ids, np.int32), loss=False)
-
-    def encode_image(self, image: Pixels | Path, level: int | None = None) -> Image:
-        """Return an image as a condition, cropped as in training documents. Raises ConfigError."""
-        level = level or self.metadata.level
-        cropper = LevelImage(level, 95, 0.5, self.schedules.sizes(level))
-        try:
-            data = image.read_bytes() if isinstance(image, Path) else encode_jpeg(image, 100)
-            if decode_file(data).rgb.shape[:2] not in self.schedules.level_of_size:
-                data = cropper.of_file(data)["image"]
-            schedule, rgb = read_stored(data, self.schedules, level)
-        except (OSError, DecodeError) as error:
-            name = image if isinstance(image, Path) else "of a prompt"
-            raise ConfigError(f"image {name}: {error}") from None
-        [codes] = extract(self.tokenizer, [rgb], [""], schedule, Correction(rate=0.0)).target_codes
-        return Image(schedule, codes, codes, "condition", loss=False)
 
     def decode_image(self, image: Image, caption: str = "", seed: int = 0) -> Pixels:
         """Return the pixels of an image's codes. Only a diffusion decoder uses the caption."""

@@ -34,7 +34,7 @@ from nextscale.tokenize_offline.correction import Correction
 from nextscale.trainer.batch import pack_tensors
 from nextscale.trainer.config import ModelConfig, ReinforceConfig, TrainConfig
 from nextscale.trainer.export import export, load_for_sampling, load_model
-from nextscale.trainer.reinforce import reinforce
+from nextscale.trainer.reinforce import Condition, reinforce
 from nextscale.trainer.sampling import Sampling, image_documents, sample_images
 from nextscale.trainer.train import train
 
@@ -44,6 +44,7 @@ ENDS = SCHEDULE.code_ends
 MODEL = ModelConfig(hidden_size=128, intermediate_size=256, num_layers=2, num_heads=4,
                     num_kv_heads=2, head_dim=32, init_std=0.05)  # fmt: skip
 PROMPTS = [np.array([number], np.int32) for number in range(2)]
+CONDITIONS = [Condition([Text(ids, loss=False)]) for ids in PROMPTS]
 
 
 def main(steps: int = 200, kl_weight: float = 1.0, folder: str = "") -> None:
@@ -71,7 +72,7 @@ def main(steps: int = 200, kl_weight: float = 1.0, folder: str = "") -> None:
             updates=2, learning_rate=3e-4, kl_weight=kl_weight, zero_stage=0, num_threads=1,
             checkpoint_every=steps,
         )  # fmt: skip
-        exported = reinforce(config, PROMPTS, SCHEDULE, {"red": 1.0}, red_share)
+        exported = reinforce(config, CONDITIONS, SCHEDULE, {"red": 1.0}, red_share)
         cpu_s = time.process_time() - began
         model, later = load_for_sampling(exported, torch.device("cpu"))
         after = sample_images(model, [[]] * 16, SCHEDULE, Sampling(seed=1, temperature=1), later)

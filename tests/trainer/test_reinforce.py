@@ -8,20 +8,22 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
+from torch.nn import functional as F
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.sequence.layout import Text
+from nextscale.infra.sequence.layout import Image, Text, layout
+from nextscale.trainer.batch import pack_tensors
 from nextscale.trainer.config import ReinforceConfig
 from nextscale.trainer.export import export, load_for_sampling, load_model, read_model_metadata
-from nextscale.trainer.reinforce import reinforce
+from nextscale.trainer.reinforce import Condition, reinforce
 from nextscale.trainer.sampling import Sampling, sample_images
 from nextscale.trainer.train import train
 from tests.processes import run_code
 from tests.schedules import first_scales
 from tests.trainer.test_sampling import whole_logits
 
-PROMPTS = [np.array([1, 2, 3], np.int32), np.zeros(0, np.int32)]
-PROMPT = [Text(PROMPTS[0])]
+PROMPT = [Text(np.array([1, 2, 3]), loss=False)]
+PROMPTS = [Condition(PROMPT), Condition([])]
 SCHEDULE = first_scales(7, 5)
 
 
@@ -129,6 +131,43 @@ def test_later_scales_keep_their_distributions(config, model, tmp_path, cached_l
         assert difference[:end].max() > 0.1
 
 
+def test_edits_are_sampled_and_trained_with_their_input_images(config, model, cached_logits):
+    """The reference is REINFORCE with a whole forward pass over each document, and autograd."""
+    rng, wide, groups = np.random.default_rng(0), first_scales(20, 5), []
+    inputs = [
+        Image(schedule, *[rng.integers(0, 40, schedule.num_codes)] * 2, "condition", loss=False)
+        for schedule in (wide, SCHEDULE)
+    ]
+    prompts = [Condition([*inputs, *PROMPT], wide), Condition(PROMPT)]
+
+    def rewards(sampled):
+        groups.extend(sampled)
+        return [{"edit": np.array([0.0, 1, 5, 2])}, {"image": np.array([3.0, 0, 1, 1])}]
+
+    config = replace(config, steps=1, updates=1, scale_alpha=0.0, guidance=1.0)
+    reinforce(config, prompts, SCHEDULE, {"edit": 1.0, "image": 2.0}, rewards)
+    entry = json.loads((Path(config.output) / "log.jsonl").read_text())
+    assert (entry["lost_groups"], entry["rewards"]) == (0, {"edit": 2.0, "image": 1.25})
+    start, loss = load_model(model), 0.0
+    sampled_logits = torch.cat(cached_logits[: 4 * wide.num_scales : 4])  # of the first image
+    expected = whole_logits(start, prompts[0].segments, wide, groups[0].codes[0])
+    torch.testing.assert_close(sampled_logits, expected, atol=1e-4, rtol=1e-4)
+    assert (expected - whole_logits(start, PROMPT, wide, groups[0].codes[0])).abs().max() > 1e-3
+    cases = zip(prompts, (wide, SCHEDULE), groups, rewards([]), strict=True)
+    for prompt, schedule, group, reward in cases:
+        [values], end = reward.values(), schedule.code_ends[2]
+        for codes, advantage in zip(
+            group.codes, (values - values.mean()) / values.std(), strict=True
+        ):
+            sequence = layout([[*prompt.segments, Image(schedule, codes, codes)]], start.vocabulary)
+            logits = start.logits(pack_tensors(sequence, start.config, 0.0))
+            logits = logits[sequence.images[-1].start :][:end, start.vocabulary.first_code :]
+            loss += advantage * F.cross_entropy(logits, torch.from_numpy(codes[:end])) / 8
+    loss.backward()
+    norm = torch.nn.utils.get_total_norm([p.grad for p in start.parameters() if p.grad is not None])
+    assert entry["gradient_norm"] == pytest.approx(norm.item(), rel=1e-3)
+
+
 def test_groups_without_all_rewards_are_not_trained(config, tmp_path, weights_of):
     def incomplete(groups):
         rewards = few(groups)
@@ -167,14 +206,15 @@ RANK = """
 import sys
 import numpy as np
 from nextscale.infra.config import load
+from nextscale.infra.sequence.layout import Text
 from nextscale.trainer.config import ReinforceConfig
-from nextscale.trainer.reinforce import reinforce
+from nextscale.trainer.reinforce import Condition, reinforce
 from tests.schedules import first_scales
 
 def few(groups):
     return [{"few": (group.codes < 10).mean(axis=1)} for group in groups]
 
-prompts = [np.array([1, 2, 3], np.int32), np.zeros(0, np.int32)]
+prompts = [Condition([Text(np.array([1, 2, 3]), loss=False)]), Condition([])]
 reinforce(load(ReinforceConfig, sys.argv[1]), prompts, first_scales(7, 5), {"few": 2.0}, few)
 """
 

@@ -1,17 +1,27 @@
 # Reinforcement learning after fine-tuning (paper, section 3.2.5).
-#   nextscale serve-rewards rewards.yaml        # operators: [aesthetics, text_in_image, text_rendering]
+#   nextscale serve-rewards rewards.yaml
 #   torchrun --nproc-per-node 8 -m nextscale.pipelines.cli reinforce reinforce
+# with this rewards.yaml:
+#   operators: [aesthetics, text_in_image, text_rendering,
+#               {use: edit_similarity, encoder: {model: google/siglip2-base-patch16-224}}]
 #
 # The paper specifies the 8 trained scales and the loss. It does not specify learning rate, clipping,
 # weight of the KL divergence and number of images: the values here are starting points.
 
 model: model/sft                            # of `nextscale export`; also the reference of the KL divergence
 output: workspace/nextflow/train/reinforce  # log, checkpoints, the exported model and rewards.html
-prompts: workspace/nextflow/documents/sft   # or a text file with a prompt per line
+prompts:                                    # they take turns; also text files with a prompt per line
+  - workspace/nextflow/documents/photos
+  - workspace/nextflow/documents/edits      # with their input images
+chat: true                                  # as in fine-tuning
 level: 1024
 rewards:
   - base_url: http://localhost:8100
+    applies_to: without_inputs
     weights: {aesthetic: 1.0, text_accuracy: 2.0}   # watch each reward: one may rise at the cost of others
+  - base_url: http://localhost:8100
+    applies_to: with_inputs
+    weights: {edit_direction: 2.0, input_similarity: 1.0}   # follow the instruction, and keep the rest
   # - {function: "my_lab.rewards:sharpness", weights: {sharpness: 0.1}}
 
 steps: 1000

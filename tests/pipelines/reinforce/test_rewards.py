@@ -5,6 +5,7 @@ import math
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from threading import Thread
@@ -15,11 +16,12 @@ import pytest
 
 from nextscale.infra.config import build
 from nextscale.infra.errors import ConfigError, PluginError
+from nextscale.infra.image.pixels import decode
 from nextscale.pipelines.cli import main
 from nextscale.pipelines.recipes.reinforce import RewardSource
 from nextscale.pipelines.reinforce import rewards
 from nextscale.pipelines.reinforce.reward_server import RewardOperators, create_server
-from nextscale.pipelines.reinforce.rewards import check_rewards, rate_images
+from nextscale.pipelines.reinforce.rewards import RatedGroup, check_rewards, rate_images
 
 IMAGES = [np.full((32, 32, 3), value, np.uint8) for value in (0, 250)]
 
@@ -64,7 +66,7 @@ def test_only_the_groups_of_failed_requests_lose_their_rewards(
     with running(ThreadingHTTPServer(("127.0.0.1", 0), Unreliable)) as url:
         source = RewardSource(base_url=url, weights={"a": 1.0}, max_retries=0, wait_s=0.1)
         assert check_rewards([source]) == {"a": 1.0}
-        groups = [(IMAGES, prompt) for prompt in prompts]
+        groups = [RatedGroup(IMAGES, prompt) for prompt in prompts]
         values = [list(group["a"]) for group in rate_images(source, groups)]
         assert values[0] == [0.5, 0.5]
         assert values[2][0] == 1.0
@@ -92,7 +94,7 @@ def test_a_run_waits_for_a_server_that_is_restarted(monkeypatch: pytest.MonkeyPa
     source = RewardSource(
         base_url=f"http://127.0.0.1:{address[1]}", weights={"a": 1.0}, max_retries=0
     )
-    [values] = rate_images(source, [(IMAGES, "good")])
+    [values] = rate_images(source, [RatedGroup(IMAGES, "good")])
     assert values["a"].tolist() == [0.5, 0.5]
     [server] = started
     server.shutdown()
@@ -105,11 +107,35 @@ def test_the_server_runs_operators() -> None:
         source = RewardSource(base_url=url, weights={"clarity": 1.0, "grey_share": 1.0})
         check_rewards([source])
         noise = np.random.default_rng(0).integers(0, 255, (64, 64, 3), np.uint8)
-        [values] = rate_images(source, [([IMAGES[0].repeat(2, 0).repeat(2, 1), noise], "noise")])
+        [values] = rate_images(
+            source, [RatedGroup([IMAGES[0].repeat(2, 0).repeat(2, 1), noise], "noise")]
+        )
         assert values["clarity"][0] < values["clarity"][1]
         assert values["grey_share"][0] > values["grey_share"][1]
     with pytest.raises(ConfigError, match="TextRendering reads ocr_text: add the operator"):
         build(RewardOperators, {"operators": ["text_rendering"]})
+
+
+def test_the_server_compares_edits_with_their_input(photos: Path) -> None:
+    cat, cup = (
+        decode((photos / n).read_bytes(), 256).rgb[:256, :256]
+        for n in ("chelsea.png", "coffee.png")
+    )
+    edited = cat.copy()
+    edited[:128, :128] = (0, 0, 255)
+    operators = build(RewardOperators, {"operators": ["clarity", "pair_changes"]})
+    with running(create_server(operators, "127.0.0.1", 0)) as url:
+        source = RewardSource(base_url=url, weights={"changed_share": -1.0})
+        with pytest.raises(ConfigError, match="set applies_to: with_inputs"):
+            check_rewards([source], {False, True})
+        source = replace(source, applies_to="with_inputs")
+        with pytest.raises(ConfigError, match="none applies to the prompts without input images"):
+            check_rewards([source], {False, True})
+        check_rewards([source], {True})
+        groups = [RatedGroup([cat], "A cat."), RatedGroup([cat, edited], "Paint it.", [cat, cup])]
+        of_image, of_edit = rate_images(source, groups)
+    assert of_image == {}
+    assert of_edit["changed_share"] == pytest.approx([0, 0.25], abs=0.02)
 
 
 def test_mistakes_are_reported_before_the_server_starts(
@@ -133,8 +159,10 @@ def test_functions(monkeypatch: pytest.MonkeyPatch) -> None:
     exec(code + "def wrong(images, prompts):\n    return 1 / 0\n", module.__dict__)
     source = RewardSource(function="my_rewards:bright", weights={"bright": 1.0})
     assert check_rewards([source]) == {"bright": 1.0}
-    assert rate_images(source, [(IMAGES, "x")])[0]["bright"].tolist() == [0, 250]
+    assert rate_images(source, [RatedGroup(IMAGES, "x")])[0]["bright"].tolist() == [0, 250]
     with pytest.raises(PluginError, match="my_rewards:wrong failed: ZeroDivisionError"):
-        rate_images(RewardSource(function="my_rewards:wrong", weights={"x": 1.0}), [(IMAGES, "x")])
+        rate_images(
+            RewardSource(function="my_rewards:wrong", weights={"x": 1.0}), [RatedGroup(IMAGES, "x")]
+        )
     with pytest.raises(ConfigError, match="set either `base_url` or `function`"):
         RewardSource(weights={"x": 1.0})
