@@ -5,6 +5,7 @@ settings, so that no other change of the experiment repeats the training.
 """
 
 import math
+import shutil
 import statistics
 import tempfile
 import time
@@ -212,6 +213,7 @@ def _train(config: TrainConfig, folder: Path) -> None:
     last = statistics.mean(losses[-math.ceil(len(losses) / 10) :])
     if last > 1.1 * losses[0]:  # packs differ, so a model that has not learned may be a bit worse
         raise FloatingPointError(f"the loss rose from {losses[0]:.3g} to {last:.3g}")
+    shutil.rmtree(folder / "model", ignore_errors=True)  # of an interrupted upload
     export(result.checkpoint, folder / "model")
 
 
