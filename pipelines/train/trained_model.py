@@ -81,7 +81,7 @@ class PromptEncoder:
     ) -> None:
         self.device = check_device(device)
         self.described = match_tokenizers(os.fspath(folder), tokenizer, vocabulary)
-        self.metadata = read_model_metadata(folder)
+        self.metadata = read_model_metadata(Path(folder))
         self.tokenizer, self.schedules = self.described.load(self.device), self.described.schedules
         self.text = text.load(vocabulary)
         self._reported: set[int] = set()  # ids that the model does not know
@@ -155,7 +155,7 @@ class TrainedModel(PromptEncoder):
         device: str = "",
     ) -> None:
         super().__init__(folder, tokenizer, vocabulary, device)
-        self.network, self._later = load_for_sampling(folder, self.device)
+        self.network, self._later = load_for_sampling(Path(folder), self.device)
         self._diffusion = (
             load_decoder(decoder, own_weights(self.described), self.device) if decoder else None
         )
