@@ -33,6 +33,8 @@ from nextscale.trainer.config import ModelConfig
 from nextscale.trainer.model import Decoder
 
 CONFIG = "config.json"
+OF_PACKS = ("level", "schedules", "bitwise", "chat")
+"""Metadata that a model takes from its packs, by way of the state of its checkpoint."""
 _LATER = "later_scales"  # folder of the model for the scales that `reinforce` has not trained
 
 
@@ -52,6 +54,7 @@ class ModelMetadata:
     trained_scales: int = 0  # of `reinforce`: the model in later_scales/ samples the others
     bitwise: bool = False  # whether the codes consist of bits, and `num_codes` is 2 ** bits
     schedules: tuple[str, ...] = ()  # the grids of `level`, for each aspect ratio
+    chat: bool = False  # whether its prompts were messages in ChatML, and the default of sampling
     model_type: Literal["nextscale"] = "nextscale"
 
     @property
@@ -103,6 +106,7 @@ def export(checkpoint: str | Path, folder: str | Path, dtype: torch.dtype = torc
         settings.get("trained_scales", 0),
         bitwise,
         tuple(state["schedules"]),
+        state.get("chat", False),
     )
     folder.mkdir(parents=True, exist_ok=True)
     temporary.touch()

@@ -28,7 +28,13 @@ from nextscale.trainer.batch import PackTensors, pack_tensors
 from nextscale.trainer.checkpoint import finish_steps, keep_schedule, start_engine
 from nextscale.trainer.config import ReinforceConfig
 from nextscale.trainer.engine import finish_pass, for_device, process_group, set_learning_rate
-from nextscale.trainer.export import export, load_for_sampling, load_model, read_model_metadata
+from nextscale.trainer.export import (
+    OF_PACKS,
+    export,
+    load_for_sampling,
+    load_model,
+    read_model_metadata,
+)
 from nextscale.trainer.model import Decoder
 from nextscale.trainer.policy import CodeLoss, cross_entropy_weights, normalise_rewards
 from nextscale.trainer.sampling import Prompt, Sampling, image_documents, sample_images
@@ -196,7 +202,7 @@ def _prepare(
     }
     newest = next(reversed(list_checkpoints(output / "checkpoints")), None)
     state: dict[str, Any] = {"step": 0, "settings": settings}
-    state |= {key: getattr(metadata, key) for key in ("text_ids", "level", "schedules", "bitwise")}
+    state |= {key: getattr(metadata, key) for key in ("text_ids", *OF_PACKS)}
     if newest:
         state = read_state(newest, settings)
     state = {"is_trained": False} | state | {"lost_steps": 0}

@@ -33,6 +33,7 @@ from nextscale.trainer.batch import PackTensors, pack_tensors
 from nextscale.trainer.checkpoint import finish_steps, keep_schedule, start_engine
 from nextscale.trainer.config import TrainConfig
 from nextscale.trainer.engine import finish_pass, for_device, process_group, set_learning_rate
+from nextscale.trainer.export import OF_PACKS
 from nextscale.trainer.intact import check_packs, check_shards, find_text_ids
 from nextscale.trainer.log import StepLog, StepTotals
 from nextscale.trainer.model import Decoder
@@ -57,7 +58,7 @@ class Run:
     to_tensors: Callable[[Any], PackTensors]  # of a Pack
     steps: int  # of the whole run
     # As in a checkpoint: step, packs_consumed, packs_per_step, epoch, epoch_start, epoch_size,
-    # settings, rate_schedule, text_ids, shards, level, schedules, bitwise.
+    # settings, rate_schedule, text_ids, shards, and `OF_PACKS`.
     state: dict[str, Any]
 
 
@@ -299,7 +300,7 @@ def _load_state(
         text_ids = find_text_ids(packs, ranks) if config.restrict_text_vocabulary else None
         counts = "step", "packs_consumed", "packs_per_step", "epoch", "epoch_start"
         others = {"settings": settings, "text_ids": text_ids, "shards": shards}
-        images = {name: getattr(packs.metadata, name) for name in ("level", "schedules", "bitwise")}
+        images = {name: getattr(packs.metadata, name) for name in OF_PACKS}
         return dict.fromkeys(counts, 0) | {"epoch_size": packs.num_packs} | others | images
     state = read_state(newest, settings)
     if any(shards.get(name) not in (old, "") for name, old in state["shards"].items()):

@@ -49,7 +49,8 @@ class ReinforceRecipe(ReinforceConfig):
     # which take turns. A document's prompt is the texts and images before its first target.
     prompts: str | tuple[str, ...]
     rewards: tuple[RewardSource, ...]  # servers or functions; the sum of their rewards is trained
-    chat: bool = False  # whether a prompt, with its images, is a message of the user in ChatML
+    # Whether a prompt, with its images, is a message of the user in ChatML; null: as in training.
+    chat: bool | None = None
     aspect: str = "1:1"  # width:height; prompts with input images have that of their target
     level: int | None = None  # of the images; null: that of the model's training
     tokenizer: NamedTokenizer | None = None  # null: the built-in one that the model names

@@ -74,7 +74,8 @@ def run_command(args: argparse.Namespace) -> None:
     level = recipe.level or encoder.metadata.level
     schedule = encoder.schedules.nearest(*aspect, level)
     paths = [recipe.prompts] if isinstance(recipe.prompts, str) else recipe.prompts
-    prompts = EncodedPrompts(Prompts(paths, level), encoder, level, recipe.chat)
+    is_chat = encoder.metadata.chat if recipe.chat is None else recipe.chat
+    prompts = EncodedPrompts(Prompts(paths, level), encoder, level, is_chat)
     weights = check_rewards(recipe.rewards, prompts.raw.kinds)
     progress = Progress(f"reinforce {recipe.output}", recipe.steps, "steps")
 

@@ -35,6 +35,7 @@ from nextscale.operators.operator import (
     with_encoders,
 )
 from nextscale.operators.pairs.pair_probe import PairProbe
+from nextscale.pipelines.recipes.built_in import recipe_path
 
 _COLUMNS = ("bytes", "caption", "text", "error")  # the prompt is both the caption and the text
 _PAIR_COLUMNS = ("input_bytes", "mask_bytes", *PairProbe().writes.names)
@@ -107,13 +108,15 @@ def _number_columns(operators: Iterable[Operator]) -> list[str]:
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("operators", metavar="file", help="a YAML file with `operators`")
+    parser.add_argument(
+        "operators", metavar="file", help="a YAML file with `operators`, or the built-in `rewards`"
+    )
     parser.add_argument("--host", default="127.0.0.1", help="default: only this machine")
     parser.add_argument("--port", type=int, default=8100, help="default: %(default)s")
 
 
 def run_command(args: argparse.Namespace) -> None:
-    operators = load_config(RewardOperators, args.operators)
+    operators = load_config(RewardOperators, recipe_path(args.operators))
     grey = encode_jpeg(np.full((256, 256, 3), 128, np.uint8))
     try:  # loads all models, so that mistakes are found now and the first request is fast
         for operator in with_encoders(operators.operators):

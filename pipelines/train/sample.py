@@ -36,7 +36,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "model ends the document. Default: text after an --image without a prompt, else image",
     )
     parser.add_argument("--images", type=int, default=1, help="results per prompt (default: 1)")
-    parser.add_argument("--chat", action="store_true", help="the prompt is a message in ChatML")
+    parser.add_argument(
+        "--chat",
+        action=argparse.BooleanOptionalAction,
+        help="whether the prompt is a message in ChatML (default: as for the images in training)",
+    )
     parser.add_argument("--text-temperature", type=float, help="default: 0, the most likely words")
     parser.add_argument("--max-tokens", type=int, help=f"of a text ({Generation.max_tokens})")
     parser.add_argument("--max-images", type=int, help=f"of a document ({Generation.max_images})")
@@ -95,6 +99,7 @@ def run_command(args: argparse.Namespace) -> None:
     lines = read_lines(args.prompts) if args.prompts else [args.prompt or ""]
     texts = [line for line in lines for _ in range(args.images)]
     model = TrainedModel(args.model, args.tokenizer, args.vocabulary, args.decoder, args.device)
+    settings = model.complete(settings)
     level, files = settings.level or model.metadata.level, [Path(path) for path in args.image]
     model.schedules.at(level)  # raises ConfigError
     for file in files:

@@ -45,7 +45,8 @@ class Generation(Sampling):
     # "image": one image. "text": a caption, an answer or a continuation. "reason": a text, and then
     # an image. "interleaved": texts and images, until the model ends the document.
     mode: Mode = "image"
-    chat: bool = False  # whether a prompt, with its images, is a message of the user in ChatML
+    # Whether a prompt, with its images, is a message of the user in ChatML; null: as in training.
+    chat: bool | None = None
     level: int | None = None  # null: that of the model's training
     aspect: str = ""  # width:height; "": that of the last image of the prompt, or 1:1
     max_images: int = 8  # of an interleaved document
@@ -183,11 +184,16 @@ class TrainedModel(PromptEncoder):
         results = self.generate(prompts, **settings)
         return [part for parts in results for part in parts if not isinstance(part, str)]
 
+    def complete(self, settings: Generation) -> Generation:
+        """Return the settings with the level and the form of prompts of the training as default."""
+        chat = self.metadata.chat if settings.chat is None else settings.chat
+        return replace(settings, level=settings.level or self.metadata.level, chat=chat)
+
     def stream(
         self, prompts: Sequence[Part | Sequence[Part]], settings: Generation
     ) -> Iterator[list[str | Pixels]]:
         """Yield the results of `generate`, batch by batch."""
-        settings = replace(settings, level=settings.level or self.metadata.level)
+        settings = self.complete(settings)
         documents = (self._start(prompt, settings, i) for i, prompt in enumerate(prompts))
         while batch := list(islice(documents, settings.batch_size)):
             self._continue(batch, settings)
@@ -196,7 +202,7 @@ class TrainedModel(PromptEncoder):
     def _start(self, prompt: Part | Sequence[Part], settings: Generation, number: int) -> _Document:
         level = settings.level or self.metadata.level
         parts = [prompt] if isinstance(prompt, str | np.ndarray | Path) else prompt
-        segments = self.encode_prompt(parts, level, settings.chat)
+        segments = self.encode_prompt(parts, level, bool(settings.chat))
         images = [segment for segment in segments if isinstance(segment, Image)]
         schedule = self.schedules.nearest(*parse_aspect(settings.aspect or "1:1"), level)
         schedule = images[-1].schedule if images and not settings.aspect else schedule

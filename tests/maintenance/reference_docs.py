@@ -61,7 +61,8 @@ def commands() -> Iterator[str]:
 
 def _argument(action: argparse.Action) -> tuple[str, str]:
     value = action.metavar or action.dest.upper()
-    name = " ".join([*action.option_strings[-1:], *([] if action.nargs == 0 else [str(value)])])
+    options = ", ".join(option for option in action.option_strings if option.startswith("--"))
+    name = options if action.nargs == 0 else f"{options} {value}".strip()
     choices = f"({', '.join(map(str, action.choices))})" if action.choices else ""
     return f"`{name}`", f"{(action.help or '') % vars(action)} {choices}"
 

@@ -1,9 +1,6 @@
 # Reinforcement learning after fine-tuning (paper, section 3.2.5).
-#   nextscale serve-rewards rewards.yaml
+#   nextscale serve-rewards rewards
 #   torchrun --nproc-per-node 8 -m nextscale.pipelines.cli reinforce reinforce
-# with this rewards.yaml:
-#   operators: [aesthetics, text_in_image, text_rendering,
-#               {use: edit_similarity, encoder: {model: google/siglip2-base-patch16-224}}]
 #
 # The paper specifies the 8 trained scales and the loss. It does not specify learning rate, clipping,
 # weight of the KL divergence and number of images: the values here are starting points.
@@ -13,7 +10,7 @@ output: workspace/nextflow/train/reinforce  # log, checkpoints, the exported mod
 prompts:                                    # they take turns; also text files with a prompt per line
   - workspace/nextflow/documents/photos
   - workspace/nextflow/documents/edits      # with their input images
-chat: true                                  # as in fine-tuning
+tokenizer: {use: nextscale, weights: model/tokenizer.safetensors}
 level: 1024
 rewards:
   - base_url: http://localhost:8100
