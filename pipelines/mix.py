@@ -176,6 +176,8 @@ def _write_packs(mixture: Mixture, recipes: Mapping[str, Recipe]) -> MixResult:
     if held_out := held_out_of(mixture, list(_datasets(mixture, recipes).values())):
         record = materialize(storage, held_out)
         components = [replace(component, held_out=(record,)) for component in components]
+    else:
+        hide_table(storage, mixture.held_out_table)
     tokenizer = next((recipe.tokenizer for recipe in recipes.values() if recipe.level), None)
     table = mixture_table(mixture, components, tokenizer)
     packs, validation = materialize(storage, table), None

@@ -73,6 +73,11 @@ class Mixture(PackOptions):
     def storage(self) -> Storage:
         return Storage(self.workspace)
 
+    @property
+    def held_out_table(self) -> str:
+        """The table of the samples that any dataset holds out, and of their relatives."""
+        return f"held_out/mixture-{self.name}"
+
 
 def load_component_recipe(mixture: Mixture, component: MixtureComponent, path: Path) -> Recipe:
     """Return the recipe in a file as a component uses it. Raises ConfigError.
