@@ -14,10 +14,10 @@ TEST_OPTIONS ?= -n 3 --dist loadgroup --no-loadscope-reorder
 FAST := packing infra/sequence infra/sql infra/tables operators/text operators/pairs pipelines/decisions pipelines/recipes pipelines/pages
 PACKAGES := __init__.py __init__.pyi docs infra operators tokenize_offline packing trainer pipelines
 
-.PHONY: help setup lint check test test-fast test-gpu demo demo-model demo-compare site docs bench peers clean
+.PHONY: help setup lint check test test-integration test-fast test-gpu demo demo-model demo-compare demo-paper site docs bench peers clean
 
 help:  ## list the targets
-	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 14
+	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 18
 
 setup: $(READY)  ## make .venv with everything, at the versions of constraints.txt
 
@@ -59,11 +59,14 @@ check: setup  ## formatting, lint and types; changes nothing
 	$(BIN)/ruff check $(PACKAGES) tests
 	$(BIN)/mypy
 
-test: setup  ## all tests, or those of one package: make test PACKAGE=packing
-	$(BIN)/pytest $(TEST_OPTIONS) tests/$(PACKAGE)
+test: setup  ## the tests, or those of one package: make test PACKAGE=packing
+	$(BIN)/pytest $(TEST_OPTIONS) -m 'not integration' tests/$(PACKAGE)
+
+test-integration: setup  ## the long tests: all stages of the paper in a row
+	$(BIN)/pytest -m integration tests/pipelines/demo
 
 test-fast: setup  ## the quick tests of the core, or of one package
-	$(BIN)/pytest $(TEST_OPTIONS) -m 'not slow' $(addprefix tests/,$(or $(PACKAGE),$(FAST)))
+	$(BIN)/pytest $(TEST_OPTIONS) -m 'not slow and not integration' $(addprefix tests/,$(or $(PACKAGE),$(FAST)))
 
 test-gpu: setup  ## compare all GPU code with the CPU on your GPU, and measure how busy it is
 	$(BIN)/python -c "import sys, torch; torch.cuda.is_available() or sys.exit('make: PyTorch finds no GPU: make test uses a simulated one')"
@@ -80,6 +83,9 @@ demo-model: .venv/.demo  ## train a model that draws coloured shapes and describ
 
 demo-compare: .venv/.demo  ## train models with and without a rule for captions, and compare them
 	$(BIN)/python -m nextscale.pipelines.demo.compare
+
+demo-paper: setup  ## run all stages of the paper with its built-in recipes, at a small size
+	$(BIN)/python -m nextscale.pipelines.demo.paper
 
 site: setup  ## build the documentation: build/site/index.html
 	$(BIN)/python -m tests.maintenance.reference_docs
@@ -111,5 +117,5 @@ peers: setup  ## compare the speed with other tools, which are installed first: 
 	$(BIN)/python -m tests.benchmarks.peers $(ROWS)
 
 clean:  ## remove the demo's workspace and all caches, keep .venv
-	rm -rf workspace/demo workspace/demo-first-look workspace/demo-photos workspace/demo-clips workspace/demo-photos-clips workspace/shapes workspace/shapes-images workspace/shuffled workspace/shuffled-images .mypy_cache .ruff_cache .pytest_cache .hypothesis build
+	rm -rf workspace/demo workspace/demo-first-look workspace/demo-photos workspace/demo-clips workspace/demo-photos-clips workspace/shapes workspace/shapes-images workspace/shuffled workspace/shuffled-images workspace/paper .mypy_cache .ruff_cache .pytest_cache .hypothesis build
 	find . -name __pycache__ -not -path './.venv/*' -prune -exec rm -rf {} +
