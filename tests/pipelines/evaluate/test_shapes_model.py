@@ -66,11 +66,12 @@ def model(folder):
 
 
 def test_images_have_the_colour_and_the_position_of_their_prompt(model):
-    prompts = [scene.caption for scene in SCENES]
+    scenes = [*SCENES] * 4  # one image of each would give a share with an error of 7 points
+    prompts = [scene.caption for scene in scenes]
     right = shapes.check(model.draw(prompts), prompts)
     assert np.mean(right["colour"]) >= 0.85
     for axis in ("left", "right"), ("top", "bottom"):
-        on_axis = [scene.position in axis for scene in SCENES]
+        on_axis = [scene.position in axis for scene in scenes]
         assert np.mean(np.array(right["position"])[on_axis]) >= 0.85
 
 
