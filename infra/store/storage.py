@@ -30,9 +30,7 @@ from nextscale.infra.store.part_files import encode, encode_part, has_media, wit
 MAX_GAP_BYTES = 64 << 10
 MAX_FETCH_BYTES = 16 << 20
 MAX_JSON_BYTES = 1 << 40
-TEMPORARY = re.compile(
-    r"\.tmp-[0-9a-f]{32}$"
-)  # the end of the name of a file that is being written
+TEMPORARY = re.compile(r"\.tmp-[0-9a-f]{32}$")  # ends the name of a file that is being written
 _ESCAPED = re.compile(rb"\\x([89a-f][0-9a-f])")  # bytes that are not UTF-8
 # A run sets this variable: how often its S3 clients try a request. 12 attempts need a minute.
 # Other commands must report an address that does not answer within seconds.

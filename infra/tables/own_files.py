@@ -10,17 +10,20 @@ from nextscale.infra.store.storage import TEMPORARY
 
 _NAMES = (
     r"_(table|index)\.json",
-    r"_(files|pairs|settings|units|versions|without_media)/.+",
+    r"_(files|pairs|units|without_media)/.+",
+    r"_settings/[0-9a-f]{12}\.json",
+    r"_versions/[0-9]{13}\.json",
     r"v-[0-9a-f]{12}/.+",  # a version of packs
-    r"[^/]+-[0-9a-f]{12}\.(parquet|rows)",  # a part
+    # A part starts with its origin, unlike names that end with a UUID or a time.
+    r"(all|[^/]+-[0-9]{5,6}(-[0-9]+of[0-9]+)?)-[0-9a-f]{12}\.(parquet|rows)",
     r"(all|new)-[0-9a-f]{32}\.parquet",  # answers of a model
-    r"[0-9a-f]{32}\.bin",  # downloaded images
     r"[0-9a-f]{12}\.faiss",
-    rf"[^/]+{TEMPORARY.pattern}",
 )
 _OWN = re.compile(rf"/({'|'.join(_NAMES)})$")
+_DOWNLOADS = re.compile(r"/[0-9a-f]{32}\.bin$")
 
 
 def is_own_file(path: str) -> bool:
     """Return whether a file in a table, ``media``, ``responses`` or ``indexes`` is ours."""
-    return _OWN.search(path) is not None
+    names = _DOWNLOADS if path.startswith("media/") else _OWN
+    return bool(names.search(path) or TEMPORARY.search(path))

@@ -40,20 +40,24 @@ def test_versions_are_kept_for_some_days(tmp_path: Path) -> None:
     storage = Storage(str(tmp_path))
     write(
         storage,
-        "a-0123456789ab.parquet",
-        "a-0123456789ab.rows",
-        "b-0123456789ab.parquet",
-        "b-0123456789ab.rows",
+        "a-00000-0123456789ab.parquet",
+        "a-00000-0123456789ab.rows",
+        "b-00000-0123456789ab.parquet",
+        "b-00000-0123456789ab.rows",
         "_files/1.parquet",
     )
-    write(storage, "_without_media/a-0123456789ab.parquet", "_without_media/b-0123456789ab.parquet")
-    write(storage, "_settings/1.json.tmp-1")
-    records.save_record(
-        storage, record("a-0123456789ab.parquet", files=["samples/s/_files/1.parquet"])
+    write(
+        storage,
+        "_without_media/a-00000-0123456789ab.parquet",
+        "_without_media/b-00000-0123456789ab.parquet",
     )
-    write(storage, "c-0123456789ab.parquet", "_units/x/0.parquet", "_files/2.parquet")
+    write(storage, f"_settings/1.json.tmp-{1:032x}")
     records.save_record(
-        storage, record("b-0123456789ab.parquet", files=["samples/s/_files/2.parquet"])
+        storage, record("a-00000-0123456789ab.parquet", files=["samples/s/_files/1.parquet"])
+    )
+    write(storage, "c-00000-0123456789ab.parquet", "_units/x/0.parquet", "_files/2.parquet")
+    records.save_record(
+        storage, record("b-00000-0123456789ab.parquet", files=["samples/s/_files/2.parquet"])
     )
     now_s = time.time()
     everything = names(storage)
@@ -61,26 +65,31 @@ def test_versions_are_kept_for_some_days(tmp_path: Path) -> None:
     # The first version was replaced more than 7 days ago, and a run was killed before that.
     assert remove_unused(storage, "samples/s", 7, now_s + 8 * DAY_S) > 5 * 5  # with a record
     gone = {
-        "a-0123456789ab.parquet",
-        "a-0123456789ab.rows",
+        "a-00000-0123456789ab.parquet",
+        "a-00000-0123456789ab.rows",
         "_files/1.parquet",
-        "c-0123456789ab.parquet",
+        "c-00000-0123456789ab.parquet",
         "_units/x/0.parquet",
     }
-    gone |= {"_without_media/a-0123456789ab.parquet", "_settings/1.json.tmp-1"}
+    gone |= {"_without_media/a-00000-0123456789ab.parquet", f"_settings/1.json.tmp-{1:032x}"}
     assert names(storage) == everything - gone
     assert not storage.names("samples/s/_versions")
 
 
 def test_new_files_of_a_run_in_progress_stay(tmp_path: Path) -> None:
     storage = Storage(str(tmp_path))
-    write(storage, "a-0123456789ab.parquet", "old-0123456789ab.parquet", "new-0123456789ab.parquet")
-    records.save_record(storage, record("a-0123456789ab.parquet"))
+    write(
+        storage,
+        "a-00000-0123456789ab.parquet",
+        "old-00000-0123456789ab.parquet",
+        "new-00000-0123456789ab.parquet",
+    )
+    records.save_record(storage, record("a-00000-0123456789ab.parquet"))
     past_s = time.time() - 9 * DAY_S
-    for name in ("a-0123456789ab.parquet", "old-0123456789ab.parquet"):
+    for name in ("a-00000-0123456789ab.parquet", "old-00000-0123456789ab.parquet"):
         os.utime(tmp_path / "samples/s" / name, (past_s, past_s))
     assert [file.path for file in unused_files(storage, "samples/s", 7, time.time())] == [
-        "samples/s/old-0123456789ab.parquet"
+        "samples/s/old-00000-0123456789ab.parquet"
     ]
 
 
@@ -92,7 +101,7 @@ def test_answers_stay_as_long_as_their_part(tmp_path: Path) -> None:
             b"12345",
         )
     parts = tuple(
-        Part("a-0123456789ab.parquet", 1, origin=f"s/0000{number}") for number in range(2)
+        Part("a-00000-0123456789ab.parquet", 1, origin=f"s/0000{number}") for number in range(2)
     )
     records.save_record(storage, TableRecord("scores/s/judge", "", "", "sample_id", parts))
     tables, now_s = ["scores/s/judge"], time.time()
@@ -120,17 +129,17 @@ def test_the_command_reports_sizes_first(
 ) -> None:
     for root in (str(tmp_path), s3):
         storage = Storage(root)
-        write(storage, "a-0123456789ab.parquet", "b-0123456789ab.parquet")
-        records.save_record(storage, record("a-0123456789ab.parquet"))
+        write(storage, "a-00000-0123456789ab.parquet", "b-00000-0123456789ab.parquet")
+        records.save_record(storage, record("a-00000-0123456789ab.parquet"))
         time.sleep(1.1)  # S3 stores whole seconds
         command = ["gc", "--workspace", root, "--days", "0"]
         assert main([*command, "--dry-run"]) == 0
         assert "can be removed" in capsys.readouterr().out
-        assert storage.exists("samples/s/b-0123456789ab.parquet")
+        assert storage.exists("samples/s/b-00000-0123456789ab.parquet")
         assert main(command) == 0
         output = capsys.readouterr().out
         assert output.split()[:3] == ["samples/s", "1", "files"]
-        assert names(storage) == {"_table.json", "a-0123456789ab.parquet"}
+        assert names(storage) == {"_table.json", "a-00000-0123456789ab.parquet"}
     assert main(["gc", "-w", str(tmp_path / "nothing")]) == 2
 
 
@@ -140,9 +149,9 @@ def test_gc_keeps_versions_as_long_as_any_dataset(tmp_path: Path, capsys) -> Non
         f"{{dataset: a, workspace: {storage.root}, keep_versions_days: 90, "
         "sources: [{name: s, kind: folder, path: photos}]}"
     )
-    write(storage, "old-0123456789ab.parquet")
+    write(storage, "old-00000-0123456789ab.parquet")
     past_s = time.time() - 30 * DAY_S
-    os.utime(storage.path("samples/s/old-0123456789ab.parquet"), (past_s, past_s))
+    os.utime(storage.path("samples/s/old-00000-0123456789ab.parquet"), (past_s, past_s))
     assert main(["gc", "-w", str(recipe)]) == 0
     save_keep_days(storage, "a", 90)  # as its run does
     save_keep_days(storage, "b", 0)
@@ -153,6 +162,6 @@ def test_gc_keeps_versions_as_long_as_any_dataset(tmp_path: Path, capsys) -> Non
         remove_expired(storage, ["samples/s"])
         assert main(["gc", "-w", storage.root, "--days", "0"]) == 2
     assert "is being updated by" in capsys.readouterr().err
-    assert names(storage) == {"old-0123456789ab.parquet"}
+    assert names(storage) == {"old-00000-0123456789ab.parquet"}
     remove_expired(storage, ["samples/s"])
     assert not names(storage)

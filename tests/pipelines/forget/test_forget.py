@@ -2,6 +2,7 @@
 
 import json
 import shutil
+import uuid
 from collections import Counter
 from dataclasses import replace
 from pathlib import Path
@@ -165,6 +166,8 @@ def test_a_project_as_the_workspace(recipe_file, update, images, tmp_path, capsy
     for name in (
         *("my_notes.html", "draft.tmp-1.txt", "media/intro.mp4", "indexes/photos/books.txt"),
         *("videos/cats/1.mp4", "samples/a/notes.txt", "documents/tax/2025.parquet"),
+        *("media/lance/_versions/1.manifest", "videos/cats/export-202612011200.parquet"),
+        *(f"{folder}/{uuid.uuid4()}.parquet" for folder in ("media", "documents/tax")),
         *("responses/survey.csv", f"other/tokens/x/1.parquet.tmp-{0:032x}"),
     ):
         storage.write(name, b"of the user")
