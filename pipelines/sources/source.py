@@ -203,6 +203,7 @@ class Source:
     def readable_folders(self) -> tuple[str, ...]:
         """The folders whose files a table may name, without links and with a final slash."""
         roots = self.pair_columns.roots if self.kind == "pairs" else ()
+        roots = tuple(root for root in roots if not self._is_link(root))
         names = (*(place.folder for place in self.places), *roots, self.image_folder or None)
         paths = [
             name if "://" in name else posixpath.join(self.storage.root, name)
@@ -213,6 +214,11 @@ class Source:
         # In the cache of Hugging Face, the files of a snapshot are links to `blobs`.
         folders += [f"{match[1]}/blobs" for match in map(_SNAPSHOT.match, folders) if match]
         return tuple(f"{folder.rstrip('/')}/" for folder in folders)
+
+    def _is_link(self, root: str) -> bool:
+        """Return whether a folder is reached by a link, which a dataset may have brought along."""
+        path = posixpath.normpath(posixpath.join(real_path(self.storage.root), root))
+        return self.storage.is_local and root[:1] != "/" and real_path(path) != path
 
     @property
     def names_images(self) -> bool:

@@ -108,6 +108,14 @@ def test_links_behind_dots_and_ids_of_videos(folders, workspace, run_alone):
     assert [error and error["type"] for error in errors] == ["outside_source"] * 2 + [None]
 
 
+def test_a_root_of_the_dataset_that_is_a_link_allows_nothing(folders):
+    root, private = folders
+    columns = PairColumns(images=("a", "b"), instruction="text", roots=("linked",))
+    source = Source(name="s", kind="pairs", path=str(root), columns=columns)
+    assert source.readable_folders == (f"{root}/",)
+    assert outside_error(source, str(private / "secret.mp4"))
+
+
 def test_buckets_several_paths_and_the_cache_of_hugging_face(tmp_path):
     def is_allowed(name: str, **options) -> bool:
         return outside_error(Source(name="s", kind="parquet", **options), name) is None
