@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from itertools import takewhile
+from itertools import islice, takewhile
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -17,6 +17,7 @@ from nextscale.infra.tables.records import TableRecord, load_record
 from nextscale.pipelines.train.sample import read_lines
 
 _ORDER_SEED = 3_517
+MAX_PROMPTS = 1 << 20  # of a table, because each rank reads them before the first step
 _COLUMNS = ["sample_ids", *(f"segments.list.element.{name}" for name in ("kind", "text", "role"))]
 
 
@@ -99,25 +100,28 @@ def _open_table(path: str) -> _Documents:
             f"prompts {path} is neither a text file nor a table: write WORKSPACE/documents/DATASET"
         )
     forgotten.require_finished(storage)
-    places = np.fromiter(_find_prompts(storage, record), np.dtype((np.int32, 3)))
+    first = islice(_find_prompts(storage, record), MAX_PROMPTS)
+    places = np.fromiter(first, np.dtype((np.int32, 3)))
     if not len(places):
         raise ConfigError(
             f"prompts {path} has no training document with a text before a target image: use "
             "documents of images or of pairs"
         )
-    # The parts are sorted by source, and a run may only reach the first of them.
     return _Documents(storage, record, np.random.default_rng(_ORDER_SEED).permutation(places))
 
 
 def _find_prompts(storage: Storage, documents: TableRecord) -> Iterator[tuple[int, int, bool]]:
-    """Yield the `places` of all documents with a prompt, without those of held-out samples."""
+    """Yield the `places` of the documents with a prompt, without those of held-out samples.
+
+    The parts have a random order, because they are sorted by source.
+    """
     held_out = {  # also those of mixtures and of other datasets with the same sources
         sample_id
         for record in catalog.records(storage, {"held_out"})
         for part in range(len(record.parts))
         for sample_id in storage.read_table(record.path(part), ["sample_id"])[0].to_pylist()
     }
-    for part in range(len(documents.parts)):
+    for part in np.random.default_rng(_ORDER_SEED).permutation(len(documents.parts)).tolist():
         for row, document in enumerate(
             storage.read_table(documents.path(part), _COLUMNS).to_pylist()
         ):
