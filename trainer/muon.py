@@ -56,7 +56,8 @@ def update_matrices(engine: Any) -> None:
     for matrix in muon_matrices(engine.module):
         update = _orthogonalise(read_moment(engine, matrix, _DIRECTION), matrix.dtype)
         rows, columns = update.shape
-        # This gives the update about the size of AdamW's, so that both use the same rate.
+        # This gives square and tall matrices updates of AdamW's size, so that both use the same
+        # rate. Wide ones (`down_proj`) get smaller updates than in arXiv 2502.16982.
         size = 0.2 * math.sqrt(engine.module.config.hidden_size * max(1, rows / columns))
         decayed = read_master(matrix) * (1 - group["lr"] * group["weight_decay"])
         write_weight(matrix, decayed.sub_(update, alpha=group["lr"] * size))
