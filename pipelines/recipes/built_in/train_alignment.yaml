@@ -11,7 +11,7 @@ validation_packs: workspace/nextflow/packs/alignment-validation
 output: workspace/nextflow/train/alignment
 initialise_from: Qwen/Qwen2.5-VL-7B-Instruct
 trainable: new
-steps: 1_000_000               # at most: one epoch ends it
+steps: 1_000_000_000           # at most: one epoch ends it
 epochs: 1
 learning_rate: 1e-3
 warmup_steps: 500

@@ -11,7 +11,7 @@ validation_packs: workspace/nextflow/packs/ct-validation
 output: workspace/nextflow/train/ct
 initialise_from: model/pretrain_1024
 trainable: all
-steps: 1_000_000               # at most: one epoch ends it
+steps: 1_000_000_000           # at most: one epoch ends it
 epochs: 1
 learning_rate: 5e-5
 warmup_steps: 500

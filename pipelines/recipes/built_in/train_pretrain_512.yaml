@@ -11,7 +11,7 @@ validation_packs: workspace/nextflow/packs/pretrain-512-validation
 output: workspace/nextflow/train/pretrain-512
 initialise_from: model/pretrain_256
 trainable: all
-steps: 1_000_000               # at most: one epoch ends it
+steps: 1_000_000_000           # at most: one epoch ends it
 epochs: 1
 learning_rate: 1e-4
 warmup_steps: 500

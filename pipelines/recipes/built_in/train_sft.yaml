@@ -11,7 +11,7 @@ validation_packs: workspace/nextflow/packs/sft-validation
 output: workspace/nextflow/train/sft
 initialise_from: model/ct
 trainable: all
-steps: 1_000_000               # at most: one epoch ends it
+steps: 1_000_000_000           # at most: one epoch ends it
 epochs: 1
 learning_rate: 1e-5
 warmup_steps: 500
