@@ -8,6 +8,7 @@ recipes/built_in/mixture_*.yaml.
 
 import argparse
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -17,7 +18,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import catalog
 from nextscale.infra.tables import forgotten, leases
 from nextscale.infra.tables.accounting import Account, charge_to
-from nextscale.infra.tables.records import TableRecord, hide_table
+from nextscale.infra.tables.records import TableRecord, hide_table, save_record
 from nextscale.infra.user_errors import explain_errors
 from nextscale.pipelines.arguments import add_recipe, add_session, add_yes, run_confirmed
 from nextscale.pipelines.curate.expensive_results import protect_results
@@ -38,10 +39,15 @@ from nextscale.pipelines.pack.removals import count_removals, format_removals
 from nextscale.pipelines.pack.spec import PackComponent
 from nextscale.pipelines.pack.write_packs import PackTable
 from nextscale.pipelines.recipes.built_in import recipe_path
-from nextscale.pipelines.recipes.mixture import Mixture, MixtureComponent, load_component_recipe
+from nextscale.pipelines.recipes.mixture import (
+    Mixture,
+    MixtureComponent,
+    load_component_recipe,
+    load_dataset_recipe,
+)
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.reports.losses import count_kept
-from nextscale.pipelines.run import check, run
+from nextscale.pipelines.run import check, compare_recipe, run
 from nextscale.pipelines.tokenize.phases import chat_phases, chat_recipe
 
 
@@ -87,12 +93,14 @@ def mix(
     mixture = config.load(Mixture, path, overrides)
     storage = mixture.storage
     with explain_errors():
-        recipes = check_mixture(mixture, path.parent, yes)
+        recipes, later = check_mixture(mixture, path.parent, yes)
         datasets = list({recipe.dataset: recipe for recipe in recipes.values()}.values())
-        secrets = tuple({secret for recipe in datasets for secret in recipe.secrets})
-        modules = tuple({module for recipe in datasets for module in recipe.modules})
+        secrets = tuple({secret for recipe in (*datasets, *later) for secret in recipe.secrets})
+        modules = tuple({module for recipe in (*datasets, *later) for module in recipe.modules})
         wait_s = max((recipe.cluster.wait_s for recipe in datasets), default=WAIT_S)
         with session(ray_address, num_cpus, secrets, modules, wait_s):
+            for recipe in later:
+                run(recipe, "curate", yes=True)
             for recipe in datasets:
                 run(recipe, "tokenize", yes=True)
                 if not count_kept(recipe):
@@ -102,42 +110,51 @@ def mix(
                     )
             with leases.use_workspace(storage), charge_to(Account(str(name), mixture.name)):
                 forgotten.require_finished(storage)
-                result = _write_packs(mixture, recipes)
+                result = _write_packs(mixture, recipes, later)
+                _show_own_levels(mixture, path.parent, recipes)
                 catalog.write_catalog(storage)
     return result
 
 
-def check_mixture(mixture: Mixture, folder: Path, yes: bool) -> dict[str, Recipe]:
-    """Check all that can be known before work starts, and return the recipes by component.
+def check_mixture(
+    mixture: Mixture, folder: Path, yes: bool
+) -> tuple[dict[str, Recipe], list[Recipe]]:
+    """Check all that can be known before work starts.
 
-    ``folder`` is that of the mixture's file. Raises ConfigError, and ConfirmationError unless
-    ``yes``.
+    Returns the recipes by component, and the ``later_recipes``. ``folder`` is that of the mixture's
+    file. Raises ConfigError, and ConfirmationError unless ``yes``.
     """
     recipes: dict[str, Recipe] = {}
     for component in mixture.components:
-        try:
-            if component.recipe is None:
-                load_existing(mixture.storage, f"tokens/{component.tokens}")
-                continue
-            path = recipe_path(component.recipe, folder)
-            recipe = recipes[component.name] = load_component_recipe(mixture, component, path)
-            if component.where is not None:
-                check_rule(Rule(name="where", keep=component.where), check_scores(recipe))
-            if component.chat:
-                chat_recipe(recipe)
-        except ConfigError as error:
-            raise ConfigError(f"component {component.name}: {error}") from None
+        if component.recipe is not None:
+            with _errors_of(f"component {component.name}"):
+                path = recipe_path(component.recipe, folder)
+                recipe = recipes[component.name] = load_component_recipe(mixture, component, path)
+                if component.where is not None:
+                    check_rule(Rule(name="where", keep=component.where), check_scores(recipe))
+                if component.chat:
+                    chat_recipe(recipe)
+    with _errors_of("later_recipes"):
+        later = [
+            load_dataset_recipe(mixture, recipe_path(n, folder)) for n in mixture.later_recipes
+        ]
     check_names(mixture, _datasets(mixture, recipes))
     _check_matching(recipes)
-    outdated = []
-    for recipe in {recipe.dataset: recipe for recipe in recipes.values()}.values():
-        try:
-            outdated += check(recipe).outdated
-        except ConfigError as error:
-            raise ConfigError(f"dataset {recipe.dataset}: {error}") from None
+    outdated, tokenized = [], {recipe.dataset: recipe for recipe in recipes.values()}
+    for recipe in (*tokenized.values(), *later):
+        with _errors_of(f"dataset {recipe.dataset}"):
+            outdated += check(recipe, with_tokens=recipe not in later).outdated
     if not yes:
         protect_results(mixture.storage, outdated)
-    return recipes
+    return recipes, later
+
+
+@contextmanager
+def _errors_of(place: str) -> Iterator[None]:
+    try:
+        yield
+    except ConfigError as error:
+        raise ConfigError(f"{place}: {error}") from None
 
 
 def _check_matching(recipes: Mapping[str, Recipe]) -> None:
@@ -164,16 +181,19 @@ def _check_matching(recipes: Mapping[str, Recipe]) -> None:
 def _datasets(mixture: Mixture, recipes: Mapping[str, Recipe]) -> dict[str, str]:
     """Return the dataset of each component."""
     return {
-        c.name: dataset_of(c.tokens) if c.tokens else recipes[c.name].dataset
+        c.name: dataset_of(mixture.storage, c.tokens) if c.tokens else recipes[c.name].dataset
         for c in mixture.components
     }
 
 
-def _write_packs(mixture: Mixture, recipes: Mapping[str, Recipe]) -> MixResult:
+def _write_packs(
+    mixture: Mixture, recipes: Mapping[str, Recipe], later: Sequence[Recipe]
+) -> MixResult:
     """Write the training and the validation packs from tokens that are up to date."""
     storage = mixture.storage
     components = [_prepare_component(mixture, c, recipes.get(c.name)) for c in mixture.components]
-    if held_out := held_out_of(mixture, list(_datasets(mixture, recipes).values())):
+    datasets = [*_datasets(mixture, recipes).values(), *(recipe.dataset for recipe in later)]
+    if held_out := held_out_of(mixture, datasets):
         record = materialize(storage, held_out)
         components = [replace(component, held_out=(record,)) for component in components]
     else:
@@ -196,7 +216,8 @@ def _prepare_component(
     storage = mixture.storage
     if recipe is None:
         assert component.tokens is not None
-        return load_component(storage, component, component.tokens, dataset_of(component.tokens))
+        dataset = dataset_of(storage, component.tokens)
+        return load_component(storage, component, component.tokens, dataset)
     loaded = load_component(storage, component, recipe.tokens_name, recipe.dataset)
     if component.chat:
         documents = load_existing(storage, f"documents/{recipe.dataset}")
@@ -212,6 +233,20 @@ def _prepare_component(
         selection = Decision(name, scored, rules, "component_decisions")
         loaded = replace(loaded, where=(materialize(storage, selection),))
     return loaded
+
+
+def _show_own_levels(mixture: Mixture, folder: Path, recipes: Mapping[str, Recipe]) -> None:
+    """Let ``documents/<dataset>`` mean those of its recipe's level again, if they are up to date.
+
+    Views, reports and the training of tokenizers read the table by its name.
+    """
+    for component in mixture.components:
+        if component.recipe is not None:
+            own = load_dataset_recipe(mixture, recipe_path(component.recipe, folder))
+            if own.level != recipes[component.name].level:
+                documents = compare_recipe(own, with_tokens=False)[-1]
+                if documents.record is not None and not documents.is_outdated:
+                    save_record(mixture.storage, documents.record)
 
 
 def result_lines(result: MixResult, workspace: str) -> Iterator[str]:

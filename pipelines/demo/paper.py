@@ -29,7 +29,8 @@ from nextscale.pipelines import cli
 from nextscale.pipelines.demo.paper_sources import write_paper_sources
 from nextscale.pipelines.engine.table import load_existing
 from nextscale.pipelines.recipes.built_in import recipe_path
-from nextscale.pipelines.reinforce.reward_server import RewardOperators, create_server
+from nextscale.pipelines.recipes.rewards import RewardOperators
+from nextscale.pipelines.reinforce.reward_server import create_server
 
 STAGES = ("alignment", "pretrain_256", "pretrain_512", "pretrain_1024", "ct", "sft")
 SIZES = Path(__file__).with_name("paper_sizes.yaml")

@@ -2,12 +2,13 @@
 
 A hash of its *origin* decides whether a sample is held out: of its file, its video, the first input
 of an edit, or the first image of a conversation. The split therefore stays the same when rules
-change, a dataset grows or a file is renamed, and it is the same in all datasets with equal shares.
+change, a dataset grows or an image is renamed, and datasets with equal shares choose equal files.
 
 Samples that share a file or a group of duplicates with a held-out sample are in neither kind of
 packs.
 """
 
+import logging
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
@@ -29,6 +30,8 @@ from nextscale.pipelines.engine.table import load_existing, load_input
 from nextscale.pipelines.engine.whole_table import WholeTable
 from nextscale.pipelines.pack.write_packs import PackTable
 from nextscale.pipelines.recipes.recipe import Recipe
+
+logger = logging.getLogger(__name__)
 
 _SEED = 6_271  # unlike the seeds of balancing and inversion, whose choices must be independent
 MAX_ORIGINS = 100
@@ -91,7 +94,7 @@ class HeldOutTable:
     def materialize(
         self, storage: Storage, retry: Retry | None = None, costs: RunCosts | None = None
     ) -> TableRecord:
-        """Write the table if it is outdated. Raises ConfigError if a dataset has no scores."""
+        """Write the table if it is outdated. Raises ConfigError if ``by`` is always null."""
         old, started = records.load_record(storage, self.table), time.time()
         if old is not None and old.fingerprint == self.fingerprint:
             return old
@@ -117,6 +120,7 @@ def _create_links(
         CREATE TEMP TABLE links (sample_id VARCHAR, origin UBIGINT, link UBIGINT, is_chosen BOOLEAN)
     """)
     for split in splits:
+        _check_key(con, storage, split)
         is_chosen = f"{uniform_sql('origin', _SEED)} < {split.share}"
         for decisions in split.of_kind("decisions"):
             kept = f"SELECT sample_id FROM {scan(storage, decisions)} WHERE status = 'kept'"
@@ -137,6 +141,19 @@ def _create_links(
             )
 
 
+def _check_key(con: duckdb.DuckDBPyConnection, storage: Storage, split: Split) -> None:
+    """Raise ConfigError if no sample has a value for ``by``, as after a typo in a field's name."""
+    if split.by is None:
+        return
+    has_key = f"{value_sql(split.by)} IS NOT NULL"
+    queries = (f"FROM {scan(storage, r)} WHERE {has_key} LIMIT 1" for r in split.of_kind("samples"))
+    if not any(con.sql(query).fetchall() for query in queries):
+        raise ConfigError(
+            f"hold_out_by is `{split.by}`, which is null for all samples of {split.dataset}: use a "
+            "field of their `metadata`, which the view `samples` shows"
+        )
+
+
 def _select_origins(
     con: duckdb.DuckDBPyConnection, storage: Storage, split: Split
 ) -> Iterator[str]:
@@ -145,10 +162,11 @@ def _select_origins(
         groups = split.of_kind(samples.table.replace("samples/", "scores/", 1))
         hashes = next((group for group in groups if _has_hashes(group)), None)
         if hashes is None:
-            raise ConfigError(
-                f"dataset {split.dataset} has no scores, so its copies of held-out files cannot be "
-                "found: add a score group to its recipe, or remove `scores`"
+            logger.warning(
+                f"  note: dataset {split.dataset} has no scores, so its copies of held-out files "
+                "are not found: add a score group to its recipe"
             )
+            continue
         [(medium,)] = con.sql(f"SELECT media FROM {scan(storage, samples)} LIMIT 1").fetchall()
         origin, files = _ORIGINS[medium]
         chosen = f"{value_sql(split.by)}::VARCHAR" if split.by else "NULL"

@@ -5,7 +5,6 @@ from dataclasses import replace
 from itertools import combinations
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord, load_record
 from nextscale.packing.cost_model import cost_coefficients
@@ -36,20 +35,23 @@ def check_names(mixture: Mixture, datasets: Mapping[str, str]) -> None:
             f"name {mixture.name} is the name of a tokens table, whose packs the mixture would "
             "replace: choose another name"
         )
+    if mixture.name.endswith("-validation"):
+        raise ConfigError(f"name {mixture.name} is that of validation packs: choose another name")
     for first, second in combinations(mixture.components, 2):
         has_common_task = not (first.tasks and second.tasks) or set(first.tasks) & set(second.tasks)
-        is_selected = first.where and second.where and first.where != second.where
-        if datasets[first.name] == datasets[second.name] and has_common_task and not is_selected:
+        if datasets[first.name] == datasets[second.name] and has_common_task:
             raise ConfigError(
                 f"components {first.name} and {second.name} both contain documents of "
-                f"{datasets[first.name]}: give both other `tasks`, or another `where`"
+                f"{datasets[first.name]}: set `tasks` so that they do not have a task in common"
             )
 
 
-def dataset_of(tokens: str) -> str:
-    """Return the dataset of a tokens table, ``<dataset>-<level>``."""
-    name, _ = catalog.tokens_name(tokens)
-    return name.rpartition("-")[0]
+def dataset_of(storage: Storage, tokens: str) -> str:
+    """Return the dataset of a tokens table. Raises ConfigError if the table does not exist."""
+    inputs = load_existing(storage, f"tokens/{tokens}").inputs
+    # The name of the table is not always `<dataset>-<level>`, as for chats.
+    datasets = (name.removeprefix("documents/") for name in inputs if name.startswith("documents/"))
+    return next(datasets, tokens.rpartition("-")[0])
 
 
 def load_component(
@@ -63,7 +65,8 @@ def load_component(
         if documents is not None and not _is_computed_from(table, documents):
             raise ConfigError(
                 f"component {component.name}: {documents.table} has changed since {table.table} "
-                "was computed. Name its `recipe` instead of `tokens`, or run `nextscale tokenize`"
+                "was computed, or has another level now. Name its `recipe` instead of `tokens`, or "
+                "run `nextscale tokenize`"
             )
     decisions = (load_record(storage, f"{k}/{dataset}") for k in ("decisions", "caption_decisions"))
     return PackComponent(

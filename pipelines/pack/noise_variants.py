@@ -20,8 +20,8 @@ from nextscale.packing.slices import COUNTS
 SHARED = ("tokenizer_id", "vocabulary_id", "num_codes", "text_vocab_size", "level")
 """Metadata that must be equal in all tokens tables of a set of packs."""
 
-OF_LEADING = ("bitwise", "schedules", "chat")
-"""Further metadata of packs, which are those of their first table with images."""
+OF_TOKENIZER = ("bitwise", "schedules")
+"""Metadata that `tokenizer_id` and `level` determine."""
 
 IMAGE_METADATA = ("tokenizer_id", "num_codes", "level")
 """Metadata that may differ in tables without images."""

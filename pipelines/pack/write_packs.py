@@ -18,7 +18,7 @@ from nextscale.packing.packs import CODEBOOK, INDEX, METADATA, PackMetadata
 from nextscale.packing.shards import PACKS_PER_SHARD
 from nextscale.pipelines.engine.pool import Retry, RunCosts
 from nextscale.pipelines.pack.dataset_card import write_card
-from nextscale.pipelines.pack.noise_variants import OF_LEADING, SHARED
+from nextscale.pipelines.pack.noise_variants import OF_TOKENIZER, SHARED
 from nextscale.pipelines.pack.packed_versions import find_outdated, write_versions
 from nextscale.pipelines.pack.plan import plan_packs
 from nextscale.pipelines.pack.purge_packs import purge_packs
@@ -147,7 +147,8 @@ class PackTable(PackPhase):
             write_versions(storage, self.folder, plan["plan"], self.components[0].tokens)
         self._write_codebook(storage.path(f"{self.folder}/{CODEBOOK}"))
         metadata = PackMetadata(
-            **{name: tokens[name] for name in (*SHARED, *OF_LEADING) if name in tokens},
+            **{name: tokens[name] for name in (*SHARED, *OF_TOKENIZER) if name in tokens},
+            chat=any(component.tokens.metadata.get("chat") for component in self.components),
             strategy=self.packing.strategy,
             token_cap=self.packing.token_cap,
             seed=self.packing.seed,

@@ -30,6 +30,11 @@ def load_recipe(name: str | Path, overrides: config.Overrides = ()) -> Recipe:
 
 def build_recipe(tree: dict[str, object]) -> Recipe:
     """Return the recipe of a parsed YAML file. Raises ConfigError."""
+    if "components" in tree:
+        raise ConfigError(
+            f"{tree.get('name')} is a mixture, which this command does not take: name the recipe "
+            "of one of its datasets"
+        )
     media = str(tree.get("media", "image"))
     if media not in RECIPES:
         raise ConfigError(f"`media` is {media!r}: choose one of {', '.join(RECIPES)}")

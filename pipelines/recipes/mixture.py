@@ -10,10 +10,13 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import TASKS
 from nextscale.infra.store.storage import Storage
 from nextscale.packing.cost_model import TRAINED
+from nextscale.pipelines.recipes.built_in import BUILT_IN
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.recipes.recipe import PackOptions, Recipe, check_unique
 from nextscale.pipelines.sources.source import check_name
 from nextscale.tokenize_offline.protocol import NamedTokenizer
+
+_UNUSED: dict[str, Any] = {"pack": None, "train": None}  # sections of a dataset's recipe
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -56,6 +59,9 @@ class Mixture(PackOptions):
     workspace: str  # a folder or an s3:// prefix
     components: tuple[MixtureComponent, ...]
     num_tokens: int | None = None  # of all packs; null: as many as shares and max_epochs allow
+    # Recipes of datasets that only later stages use. The mixture curates them, and leaves out the
+    # files of their held-out samples, too.
+    later_recipes: tuple[str, ...] = ()
     # The visual tokenizer of all components, instead of that of their recipes.
     tokenizer: NamedTokenizer | None = None
 
@@ -79,19 +85,29 @@ class Mixture(PackOptions):
         return f"held_out/mixture-{self.name}"
 
 
+def load_dataset_recipe(mixture: Mixture, path: Path) -> Recipe:
+    """Return a recipe without packs and training. Raises ConfigError for another workspace."""
+    recipe = build_recipe(config.read(path, _UNUSED))
+    if recipe.storage.root != mixture.storage.root:
+        fix = (
+            f"copy it to ./{path.name}, and change it"
+            if path.parent == BUILT_IN
+            else "change either"
+        )
+        raise ConfigError(
+            f"{path} has the workspace {recipe.workspace}, the mixture has {mixture.workspace}: "
+            f"{fix}"
+        )
+    return recipe
+
+
 def load_component_recipe(mixture: Mixture, component: MixtureComponent, path: Path) -> Recipe:
     """Return the recipe in a file as a component uses it. Raises ConfigError.
 
     The documents of another level are cropped from the sources again, so that a high level does
-    not take small images or frames from a lower one. Scores, decisions and captions are shared.
+    not take small images or frames from a lower one. Scores and decisions are shared.
     """
-    changes: dict[str, Any] = {"pack": None, "train": None}
-    own = build_recipe(config.read(path, changes))
-    if own.storage.root != mixture.storage.root:
-        raise ConfigError(
-            f"{path} has the workspace {own.workspace}, the mixture has {mixture.workspace}: use "
-            "the same in both"
-        )
+    own, changes = load_dataset_recipe(mixture, path), dict(_UNUSED)
     if own.tokenize is None:
         changes["tokenize"] = {"operator": {"level": own.level}} if own.level else {}
     changes["tokenize.noise_variants"] = component.noise_variants

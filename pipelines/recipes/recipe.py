@@ -351,6 +351,8 @@ class Recipe:
                 "be found: add a score group, or remove `scores`"
             )
         if self.hold_out_by is not None:
+            if not self.hold_out:
+                raise ConfigError("hold_out_by is set, but hold_out is 0: raise hold_out")
             check_expression(self.hold_out_by, rule_columns(), "hold_out_by")
 
     def _check_noise_variants(self) -> None:

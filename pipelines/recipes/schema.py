@@ -14,6 +14,7 @@ from nextscale.pipelines.recipes.experiment import Experiment
 from nextscale.pipelines.recipes.load import RECIPES
 from nextscale.pipelines.recipes.mixture import Mixture
 from nextscale.pipelines.recipes.reinforce import ReinforceRecipe
+from nextscale.pipelines.recipes.rewards import RewardOperators
 from nextscale.tokenize_offline.diffusion.training import TrainDecoder
 from nextscale.tokenize_offline.training.recipe import TrainTokenizer
 from nextscale.trainer.config import TrainConfig
@@ -24,6 +25,7 @@ OTHER_RECIPES: dict[str, type] = {
     "variants": Experiment,
     "packs": TrainConfig,
     "rewards": ReinforceRecipe,
+    "operators": RewardOperators,
     "teacher": TrainTokenizer,
     "tokenized_dataset": TrainDecoder,
 }

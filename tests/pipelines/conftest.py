@@ -95,9 +95,9 @@ def run_here(storage: Storage, table: Table, retry: Retry | None = None) -> Tabl
 
 def stored_mixture(mixture: Mixture) -> PackTable:
     """Return the training packs of a mixture whose components name tokens."""
-    assert not check_mixture(mixture, Path(), yes=True)
+    check_mixture(mixture, Path(), yes=True)
     components = [
-        load_component(mixture.storage, c, c.tokens, dataset_of(c.tokens))
+        load_component(mixture.storage, c, c.tokens, dataset_of(mixture.storage, c.tokens))
         for c in mixture.components
     ]
     return mixture_table(mixture, components)

@@ -267,10 +267,14 @@ def test_stored_tokens_are_only_mixed_while_they_match_their_documents():
     mixture = write_mixture("all", {"name": "photos", "recipe": None, "tokens": "photos-64"})
     mix(mixture)
     assert packed("all") == Counter(documents)
+    mix(write_mixture("sft", {"name": "photos", "chat": True}))
     Path("photos/1.txt").write_text("A corrected caption.")
     nextscale.run(recipe, "curate")
-    with pytest.raises(ConfigError, match="documents/photos has changed since tokens/photos-64"):
-        mix(mixture)
+    for tokens in ("photos-64", "photos-chat-64"):
+        with pytest.raises(
+            ConfigError, match=f"documents/photos has changed since tokens/{tokens}"
+        ):
+            mix(mixture, {"components.photos.tokens": tokens})
     nextscale.run(recipe, "tokenize")
     mix(mixture)
     assert documents[1] not in packed("all")
@@ -293,6 +297,7 @@ def test_a_later_stage_neither_shrinks_an_earlier_one_nor_tokenizes_again(encode
     assert pictures_in(packed("large")) == {3, 4, 5, 6, 7}
     assert pictures_in(packed("best")) == {6, 7}
     assert main(["verify", best]) == 0
+    assert len(open_documents(["workspace/documents/photos"]).names) == 8  # as the recipe says
     with nextscale.connect("workspace") as con:
         assert con.sql("FROM component_decisions").columns == ["component", *DECISIONS.names]
 
@@ -325,10 +330,11 @@ def test_chats_have_loss_on_the_response_only_and_reuse_the_codes(encoded):
         captioning = *question, (caption + "<|im_end|>", True), CHAT_END[1]
         expected.append(captioning if n in inverted else generation)
     assert packed("sft") == Counter(expected)
-    metadata = [nextscale.open_packs(f"workspace/packs/{n}").metadata for n in ("plain", "sft")]
-    assert [m.chat for m in metadata] == [False, True]
+    mix(write_mixture("half", "photos", {"name": "edits", "chat": True}))
+    for name, is_chat in ("plain", False), ("half", True), ("sft", True):
+        assert nextscale.open_packs(f"workspace/packs/{name}").metadata.chat == is_chat
 
-    assert main(["forget", "photos.yaml", "--ids", "3.png"]) == 0
+    assert main(["forget", "photos.yaml", "--where", "key = '3.png'"]) == 0
     assert pictures_in(packed("sft")) == {0, 1, 2, 4, 5, 10, 11, 12}
     mix("mixture_sft.yaml")
     assert pictures_in(packed("sft")) == {0, 1, 2, 4, 5, 10, 11, 12}
@@ -370,6 +376,28 @@ def test_no_held_out_image_is_trained_on_in_any_component():
     assert load_record(Storage("workspace"), "packs/all-validation") is None
 
 
+def test_an_earlier_stage_leaves_out_the_held_out_targets_of_a_later_one():
+    write_photos(range(10))
+    write_edits([(20 + n, n) for n in range(10)])
+    write_recipe("photos")
+    write_recipe("edits", hold_out=0.4)
+    mix(write_mixture("first", "photos", later_recipes=["edits.yaml"]))
+    mix(write_mixture("second", "edits"))
+    targets = pictures_in(packed("second-validation")) & {*range(10)}
+    assert targets
+    assert pictures_in(packed("first")) == {*range(10)} - targets
+
+
+def test_edits_and_conversations_that_exceed_a_pack_are_rejected_whole():
+    short = [*write_edits([(10, 11), (12, 13, 14)])[:1], *write_talks([(20,), (21, 22, 23)])[:1]]
+    for dataset in ("edits", "talks"):
+        write_recipe(dataset)
+    options = {"packing": {"tokens_per_pack": 70}, "split_at_images": True}
+    result = mix(write_mixture("all", "edits", "talks", size=200, **options))
+    assert packed("all") == Counter(short)
+    assert [*result.removals.values()] == [{"cannot_be_cut": 1, "packed": 1}] * 2
+
+
 def held_out_keys(dataset, role="validation", **sections):
     nextscale.run(nextscale.load_recipe(write_recipe(dataset, **sections)), "curate")
     rows = query(f"SELECT key FROM held_out JOIN samples USING (sample_id) WHERE role = '{role}'")
@@ -406,6 +434,8 @@ def test_a_key_of_the_user_holds_samples_out_together():
     assert {*Counter(key[0] for key in keys).values()} == {5}
     with pytest.raises(ConfigError, match="hold_out_by: unknown column `kye`"):
         held_out_keys("photos", hold_out=0.4, hold_out_by="kye")
+    with pytest.raises(ConfigError, match="null for all samples of photos"):
+        held_out_keys("photos", hold_out=0.4, hold_out_by="metadata->>'vidoe_id'")
 
 
 def test_a_logo_does_not_take_all_pages_from_training(monkeypatch):
@@ -424,7 +454,7 @@ def test_a_logo_does_not_take_all_pages_from_training(monkeypatch):
         ([{"name": "photos", "where": "clarity"}], "component photos: .*FLOAT"),
         ([{"name": "photos", "level": 300}], "component photos: .*level is 300"),
         ([{"name": "photos", "recipe": "foto.yaml"}], "recipe foto.yaml does not exist"),
-        ([{"name": "photos", "recipe": "clips"}], "has the workspace workspace/nextflow"),
+        ([{"name": "photos", "recipe": "clips"}], "nextflow, .*: copy it to ./clips.yaml"),
         ([{"name": "photos", "tokens": "photos-64"}], "either `recipe` or `tokens`"),
         ([{"name": "a", "recipe": None, "tokens": "a-64", "where": "true"}], "needs a `recipe`"),
         (["photos", {"name": "a", "recipe": None, "tokens": "a-64"}], "tokens/a-64 does not exist"),

@@ -2,11 +2,15 @@
 
 from pathlib import Path
 
+BUILT_IN = Path(__file__).parent
+
 
 def recipe_path(name: str | Path, folder: Path = Path()) -> Path:
     """Return the file in ``folder``, the path itself, or a built-in recipe: ``demo`` is demo.yaml.
 
-    ``folder`` is that of a recipe which names this one.
+    ``folder`` is that of a recipe which names this one. For a built-in recipe, a user's copy in the
+    current folder has precedence.
     """
-    paths = folder / name, Path(name), Path(__file__).parent / f"{name}.yaml"
+    given = (Path(name), folder / name) if folder == BUILT_IN else (folder / name, Path(name))
+    paths = *given, BUILT_IN / f"{name}.yaml"
     return next((path for path in paths if path.exists() and not path.is_dir()), Path(name))

@@ -1,5 +1,5 @@
 # Instructions and chats without images, for fine-tuning (paper, 3.2.4).
-#   nextscale curate chats sources.chats.path=...
+# For your own paths and rules, copy this file to the current folder: the mixtures then use the copy.
 
 media: text
 dataset: chats

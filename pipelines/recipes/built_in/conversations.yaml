@@ -1,6 +1,6 @@
 # Questions and answers about images (paper, 5.1), in the format of LLaVA or ShareGPT. Only the
 # answers have loss.
-#   nextscale curate conversations sources.conversations.path=...
+# For your own paths and rules, copy this file to the current folder: the mixtures then use the copy.
 
 media: conversation
 dataset: conversations

@@ -16,6 +16,9 @@ components:
   - {name: t2i, recipe: photos.yaml, level: 256, share: 0.4997, tasks: [t2i]}
   - {name: i2t, recipe: understanding.yaml, level: 256, share: 0.5003}
 
+# The files of their held-out samples must not be trained on here either.
+later_recipes: [conversations.yaml, web_documents.yaml, edits.yaml, subjects.yaml]
+
 num_tokens: 9_600_000_000      # a random part of the data of pre-training
 packing:
   tokens_per_pack: 20480

@@ -25,6 +25,9 @@ components:
   - {name: interleaved-clips, recipe: clips.yaml, level: 256, share: 0.0096}
   - {name: interleaved-pages, recipe: web_documents.yaml, level: 256, share: 0.1673}
 
+# The files of their held-out samples must not be trained on here either.
+later_recipes: [edits.yaml, subjects.yaml]
+
 num_tokens: null               # as many as possible if each document is used once
 packing:
   tokens_per_pack: 20480

@@ -1,6 +1,6 @@
 # Images for generation (paper, 5.2), with captions by a VLM. All mixtures of the paper use them, each
 # at its level, and the later stages select the best with a `where`.
-#   nextscale curate photos sources.photos.path=...
+# For your own paths and rules, copy this file to the current folder: the mixtures then use the copy.
 
 dataset: photos
 workspace: workspace/nextflow
@@ -31,7 +31,7 @@ decide:
     - {name: aesthetic, keep: "aesthetic > 4.3"}
   balance: {share: 0.9}        # the largest topics lose a tenth of all images
 
-hold_out: 0.0001               # equal in all datasets, so that equal files are on the same side
+hold_out: 0.0001               # equal in all datasets, so that they choose the same images
 
 captions:
   operator:

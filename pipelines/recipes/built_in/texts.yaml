@@ -1,5 +1,5 @@
 # Texts without images (paper, 5.5), which keep the abilities of the language model.
-#   nextscale curate texts sources.texts.path=...
+# For your own paths and rules, copy this file to the current folder: the mixtures then use the copy.
 
 media: text
 dataset: texts

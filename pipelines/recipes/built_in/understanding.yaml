@@ -1,6 +1,6 @@
 # Images for captioning (paper, 5.1): also documents, charts and scene text, whose captions a VLM
 # rewrites. Their looks do not matter, so there is no aesthetic rule.
-#   nextscale curate understanding sources.captioned.path=...
+# For your own paths and rules, copy this file to the current folder: the mixtures then use the copy.
 
 dataset: understanding
 workspace: workspace/nextflow

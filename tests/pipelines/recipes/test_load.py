@@ -47,6 +47,16 @@ def test_a_path_has_precedence_over_a_built_in_name(tmp_path, monkeypatch):
     assert str(recipe_path("demo")) == "demo"
 
 
+def test_a_built_in_mixture_uses_the_copy_of_a_recipe_in_the_current_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    folder = recipe_path("mixture_sft").parent
+    assert recipe_path("photos.yaml", folder) == folder / "photos.yaml"
+    (tmp_path / "photos.yaml").write_text("")
+    assert str(recipe_path("photos.yaml", folder)) == "photos.yaml"
+    with pytest.raises(ConfigError, match="sft is a mixture"):
+        load_recipe("mixture_sft")
+
+
 def test_the_stages_of_table_2_continue_each_other():
     previous = "Qwen/Qwen2.5-VL-7B-Instruct"
     for stage, rate in LEARNING_RATES.items():

@@ -19,8 +19,9 @@ from nextscale.infra.errors import ConfigError, PluginError
 from nextscale.infra.image.pixels import decode
 from nextscale.pipelines.cli import main
 from nextscale.pipelines.recipes.reinforce import RewardSource
+from nextscale.pipelines.recipes.rewards import RewardOperators
 from nextscale.pipelines.reinforce import rewards
-from nextscale.pipelines.reinforce.reward_server import RewardOperators, create_server
+from nextscale.pipelines.reinforce.reward_server import create_server
 from nextscale.pipelines.reinforce.rewards import RatedGroup, check_rewards, rate_images
 
 IMAGES = [np.full((32, 32, 3), value, np.uint8) for value in (0, 250)]
