@@ -314,6 +314,7 @@ def test_identity_and_facts(operator: ExtractCodes) -> None:
         "level": 256,
         "bitwise": False,
         "schedules": [str(row.at(256)) for row in ROWS],
+        "chat": False,
     }
     assert operator.identity != ExtractCodes(vocabulary="other/hub").identity
 

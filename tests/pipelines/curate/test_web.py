@@ -265,6 +265,7 @@ def test_real_pages_with_defects(assets: Path, tmp_path: Path, run_alone: Run) -
     (tmp_path / "web/images").symlink_to(assets / "images")
     (tmp_path / "web/pages.jsonl").write_text("\n".join(lines))
     source = {"name": "a", "kind": "jsonl", "path": f"{tmp_path}/web"}
+    source["allowed_folders"] = [str(assets / "images")]
     recipe = make_recipe(tmp_path / "ws", "", sources=[source])
     curate(recipe, run=run_alone)
     assert ledger(recipe.storage) == [("kept", None)] * len(lines)

@@ -67,7 +67,7 @@ def test_the_index_grows_and_forgets(monkeypatch, ray_session):
     assert recipe.storage.read_json("indexes/scenes/_index.json")["fitted_rows"] == 50
 
     assert main(["forget", "scenes.yaml", "--where", "key = '060.png'"]) == 0
-    assert not recipe.storage.exists("indexes")
+    assert not list(recipe.storage.find("indexes"))
     assert "060.png" not in keys(recipe, Path("old.png"))
 
 

@@ -122,7 +122,8 @@ def test_each_copy_has_the_codes_of_its_noise_variant(
         assert np.array_equal(text.ids, expected_text.ids)
         assert np.array_equal(image.target_codes, expected_image.target_codes)
         assert np.array_equal(image.input_codes, (expected_image.input_codes + noise) % 64)
-    num_copies = {f"d{i:02d}": 2 * (i % 3 if i < 60 else 1) for i in range(70) if i != 7}
+    # The last ten samples have no decision, as after their files were deleted.
+    num_copies = {f"d{i:02d}": 2 * (i % 3) for i in range(60) if i != 7}
     assert sorted((d.doc_id, d.copy) for d in documents) == [
         (doc_id, copy) for doc_id, copies in num_copies.items() for copy in range(copies)
     ]

@@ -155,7 +155,7 @@ def test_data_cannot_inject_scripts(extended: Recipe, tmp_path: Path) -> None:
     [data] = re.findall(r'<script type="application/json" id="data">(.*?)</script>', text)
     assert not set(data) & set("<>&'")
     assert any("alert(3)" in preview["credit"] for preview in json.loads(data)["previews"])
-    policy = unescape(text.partition('content="')[2].partition('"')[0])
+    policy = unescape(text.partition('Content-Security-Policy" content="')[2].partition('"')[0])
     assert re.fullmatch(r"default-src 'none'; .*; script-src 'sha256-[\w+/=]{44}'", policy)
     second = write_what_if(extended, made, str(tmp_path / "q.html"))
     assert Path(second).read_text(encoding="utf-8") == text

@@ -83,11 +83,11 @@ def test_a_huge_file_needs_no_memory(tmp_path):
         file.truncate(1 << 30)
     code = f"""
 from pathlib import Path
-from nextscale.infra.store.storage import Storage
-from nextscale.pipelines.sources.media import read_ranges
+from nextscale.pipelines.sources.media import read_files
+from nextscale.pipelines.sources.source import Source
 data, errors = [None] * 2, [None] * 2
 files = [(0, "huge.jpg", 0, 1 << 30), (1, "huge.jpg", 0, None)]
-read_ranges(Storage({str(tmp_path)!r}), files, data, errors)
+read_files(Source(name="s", kind="folder", path={str(tmp_path)!r}), files, data, errors)
 assert data == [None] * 2 and [error["type"] for error in errors] == ["too_large"] * 2, errors
 # `getrusage` would return the memory of the process that has started this one.
 print(Path("/proc/self/status").read_text().split("VmHWM:")[1].split()[0])
