@@ -46,6 +46,8 @@ edits:
       model: HuggingFaceTB/SmolVLM-256M-Instruct
       prompt: judge_edit.txt
       images: [input_image, image]
+  # SmolVLM cannot judge: it gives all edits about 3 of 5. So its thresholds are lower here.
+  decide.rules.bad_edit.keep: least(edit_followed, edit_preserved) >= 2.5
   decide.rules.small.keep: &small least(width, height, input_width, input_height) >= 256
   documents.level: 256
   tokenize.operator: *level
@@ -58,6 +60,7 @@ subjects:
       prompt: judge_same_subject.txt
       images: [input_bytes, image]
       max_tokens: 32
+  decide.rules.other_subject.keep: same_subject >= 0.1
   decide.rules.small.keep: *small
   documents.level: 256
   tokenize.operator: *level
@@ -82,8 +85,14 @@ mixture_alignment: {num_tokens: 8_000, packing.tokens_per_pack: 512}
 mixture_pretrain_256: {num_tokens: 40_000, packing.tokens_per_pack: 512}
 mixture_pretrain_512: {num_tokens: 30_000, packing.tokens_per_pack: 1024}
 mixture_pretrain_1024: {num_tokens: 36_000, packing.tokens_per_pack: 2304}
-mixture_ct: {num_tokens: 16_000, packing.tokens_per_pack: 2304}
-mixture_sft: {num_tokens: 16_000, packing.tokens_per_pack: 2304}
+mixture_ct:
+  num_tokens: 16_000
+  packing.tokens_per_pack: 2304
+  components.edit.where: edit_preserved >= 2.9
+mixture_sft:
+  num_tokens: 16_000
+  packing.tokens_per_pack: 2304
+  components.edit.where: edit_preserved >= 3
 
 train_alignment:
   initialise_from: model/language        # the first layers of SmolLM2-135M

@@ -27,7 +27,7 @@ scores:
 decide:
   rules:
     - {name: small, keep: "least(width, height, input_width, input_height) >= 512"}
-    - {name: other_subject, keep: "same_subject = 1"}
+    - {name: other_subject, keep: "same_subject >= 0.5"}     # a local judge gives a probability
 
 hold_out: 0.0001
 
