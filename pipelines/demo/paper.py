@@ -103,9 +103,9 @@ def prepare_data() -> None:
 def train_models() -> None:
     """Train each stage from the export of the previous one, reinforce the last, and sample it."""
     for stage in STAGES:
-        run_command("train", recipe := f"recipes/train_{stage}.yaml")
+        run_command("train", path := f"recipes/train_{stage}.yaml")
         if not Path(f"model/{stage}/config.json").exists():
-            checkpoints = Path(config.read(recipe)["output"]) / "checkpoints"
+            checkpoints = Path(config.read(path)["output"]) / "checkpoints"
             run_command("export", str(list_checkpoints(checkpoints)[-1]), f"model/{stage}")
     recipe = config.read("recipes/reinforce.yaml")
     with serve_rewards() as url:

@@ -23,7 +23,7 @@ from nextscale.operators.image.similarity import CaptionSimilarity
 from nextscale.operators.operator import apply, prepare_operators, use_encoder, with_encoders
 from nextscale.pipelines.engine.table import load_input
 from nextscale.pipelines.recipes.recipe import Recipe
-from nextscale.pipelines.reinforce.reward_server import RewardOperators
+from nextscale.pipelines.recipes.rewards import RewardOperators
 from nextscale.tokenize_offline.codes import read_stored
 
 Features = NDArray[np.float32]
