@@ -47,13 +47,14 @@ from nextscale.pipelines.recipes.mixture import (
 )
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.reports.losses import count_kept
-from nextscale.pipelines.run import check, compare_recipe, run
+from nextscale.pipelines.run import check, compare_recipe, open_session, run
 from nextscale.pipelines.tokenize.phases import chat_phases, chat_recipe
 
 
 class MixResult(NamedTuple):
     """The packs of a mixture."""
 
+    workspace: str
     table: PackTable
     packs: TableRecord
     validation: TableRecord | None  # None: no documents are held out
@@ -69,8 +70,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run_command(args: argparse.Namespace) -> None:
     def pack(yes: bool) -> None:
         result = mix(args.recipe, args.overrides, args.ray, args.num_cpus, yes)
-        workspace = config.read(recipe_path(args.recipe), args.overrides)["workspace"]
-        print("\n".join(result_lines(result, workspace)))
+        print("\n".join(result_lines(result)))
 
     run_confirmed(pack, args.yes)
 
@@ -87,18 +87,13 @@ def mix(
     The arguments and errors are those of `load_recipe` and `run`. All recipes are checked before
     any work starts.
     """
-    from nextscale.infra.cluster import WAIT_S, session  # imports Ray
-
     path = recipe_path(name)
     mixture = config.load(Mixture, path, overrides)
     storage = mixture.storage
     with explain_errors():
         recipes, later = check_mixture(mixture, path.parent, yes)
         datasets = list({recipe.dataset: recipe for recipe in recipes.values()}.values())
-        secrets = tuple({secret for recipe in (*datasets, *later) for secret in recipe.secrets})
-        modules = tuple({module for recipe in (*datasets, *later) for module in recipe.modules})
-        wait_s = max((recipe.cluster.wait_s for recipe in datasets), default=WAIT_S)
-        with session(ray_address, num_cpus, secrets, modules, wait_s):
+        with open_session([*datasets, *later], ray_address, num_cpus):
             for recipe in later:
                 run(recipe, "curate", yes=True)
             for recipe in datasets:
@@ -206,7 +201,7 @@ def _write_packs(
     else:  # earlier ones may contain documents that are trained on by now
         hide_table(storage, f"{table.table}-validation")
     removals = {c.name: count_removals(storage, c, n, packs) for n, c in enumerate(components)}
-    return MixResult(table, packs, validation, removals)
+    return MixResult(mixture.workspace, table, packs, validation, removals)
 
 
 def _prepare_component(
@@ -249,14 +244,14 @@ def _show_own_levels(mixture: Mixture, folder: Path, recipes: Mapping[str, Recip
                     save_record(mixture.storage, documents.record)
 
 
-def result_lines(result: MixResult, workspace: str) -> Iterator[str]:
+def result_lines(result: MixResult) -> Iterator[str]:
     """Yield the shares of the components, their removed documents, and the paths of the packs."""
     metadata = result.packs.metadata
     yield from _share_lines(metadata["components"])
     yield from format_removals(result.table.components, result.removals)
     yield f"{metadata['dropped_captions']:,} prompts dropped, {metadata['cut']:,} documents cut"
     for record in filter(None, (result.packs, result.validation)):
-        yield f"{record.num_rows:,} packs in {workspace}/{record.table}"
+        yield f"{record.num_rows:,} packs in {result.workspace}/{record.table}"
     if result.validation is None:
         yield "no validation packs: set or raise `hold_out` in the recipes of the datasets"
 

@@ -8,7 +8,7 @@ All Ray phases share one session. Training starts after it is closed, so that it
 import argparse
 import logging
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import replace
 from typing import Any, Literal, NamedTuple, get_args
 
@@ -197,6 +197,18 @@ def update_packs(recipe: Recipe, tokens: Sequence[TableRecord], run: Run) -> Non
         run(recipe.storage, validation_packs(recipe.validation_name, packs))
 
 
+def open_session(
+    recipes: Sequence[Recipe], ray_address: str | None, num_cpus: int | None
+) -> AbstractContextManager[None]:
+    """Return a Ray session whose workers have the keys and the custom code of all these recipes."""
+    from nextscale.infra.cluster import WAIT_S, session  # imports Ray
+
+    secrets = tuple(dict.fromkeys(name for recipe in recipes for name in recipe.secrets))
+    modules = tuple(dict.fromkeys(module for recipe in recipes for module in recipe.modules))
+    wait_s = max((recipe.cluster.wait_s for recipe in recipes), default=WAIT_S)
+    return session(ray_address, num_cpus, secrets, modules, wait_s)
+
+
 @contextmanager
 def open_run(
     recipe: Recipe, name: str, ray_address: str | None, num_cpus: int | None
@@ -205,15 +217,13 @@ def open_run(
 
     Yields the function of `leases.hold`. The block must update all tables up to the documents.
     """
-    from nextscale.infra.cluster import session  # imports Ray
-
     storage = recipe.storage
     with (
         leases.use_workspace(storage) as confirm_lease,
         charge_to(Account(name or recipe.dataset, recipe.dataset, recipe.prices)),
     ):
         forgotten.require_finished(storage)  # after the lease, which waits for a running removal
-        with session(ray_address, num_cpus, recipe.secrets, recipe.modules, recipe.cluster.wait_s):
+        with open_session([recipe], ray_address, num_cpus):
             versions.save_keep_days(storage, recipe.dataset, recipe.keep_versions_days)
             yield confirm_lease
         storage.remove(f"{SPENT}/{recipe.dataset}")  # the next run has the full budget

@@ -17,7 +17,7 @@ from typing import Any
 
 import ray
 
-from nextscale.infra.cluster import default_gpus, session, wait_for_workers
+from nextscale.infra.cluster import default_gpus, wait_for_workers
 from nextscale.infra.config import Overrides
 from nextscale.infra.errors import ConfigError, ConfirmationError, NextscaleError
 from nextscale.infra.tables.accounting import USES
@@ -41,7 +41,7 @@ from nextscale.pipelines.curate.expensive_results import protect_results
 from nextscale.pipelines.engine.progress import MAX_SILENCE_S, Progress, clock
 from nextscale.pipelines.recipes.experiment import Experiment
 from nextscale.pipelines.recipes.recipe import Recipe
-from nextscale.pipelines.run import check, open_run, pipeline_of, require_pools, run
+from nextscale.pipelines.run import check, open_run, open_session, pipeline_of, require_pools, run
 
 logger = logging.getLogger(__name__)
 
@@ -148,9 +148,7 @@ def _prepare_run(
         "and a random subset for each variant that removes data"
     )
     recipes: list[Recipe] = [*(variant.recipe for variant in variants), *mixed.values()]
-    secrets = tuple({name for recipe in recipes for name in recipe.secrets})
-    modules = tuple({module for recipe in recipes for module in recipe.modules})
-    with session(ray_address, num_cpus, secrets, modules, first.cluster.wait_s):
+    with open_session(recipes, ray_address, num_cpus):
         for recipe in mixed.values():
             run(recipe, "tokenize", yes=True)
         with open_run(first, experiment.name, ray_address, num_cpus):
