@@ -35,7 +35,7 @@ def add_yes(parser: argparse.ArgumentParser, action: str) -> None:
 def run_confirmed(command: Callable[[bool], object], yes: bool) -> None:
     """Call ``command(yes)``, and again with True if it needs a confirmation that the user gives.
 
-    Raises ConfigError if the user declines, or if there is no terminal.
+    Raises ConfigError if the user declines, or if the input is not a terminal.
     """
     try:
         command(yes)

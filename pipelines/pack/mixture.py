@@ -8,7 +8,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord, load_record
 from nextscale.packing.cost_model import cost_coefficients
-from nextscale.pipelines.engine.phase_spec import InputPart
+from nextscale.pipelines.curate.inputs import DocumentInput
 from nextscale.pipelines.engine.table import load_existing
 from nextscale.pipelines.pack.held_out import HeldOutTable, load_split, validation_packs
 from nextscale.pipelines.pack.noise_variants import (
@@ -81,7 +81,7 @@ def load_component(
 
 
 def _is_computed_from(tokens: TableRecord, documents: TableRecord) -> bool:
-    inputs = (InputPart(part.origin, (part.version,)) for part in documents.parts)
+    inputs = map(DocumentInput(documents).part, range(len(documents.parts)))
     expected = [part.fingerprint(tokens.row_spec) for part in inputs]
     return expected == [part.fingerprint for part in tokens.parts]
 
@@ -126,7 +126,7 @@ def mixture_table(
 def validation_table(storage: Storage, training: PackTable) -> PackTable | None:
     """Return the validation packs of the components that have held-out documents.
 
-    Returns None if there are no such documents, or only texts of a mixture with images.
+    Returns None without such documents, and if a mixture with images only holds out texts.
     """
     packs = validation_packs(f"{training.name}-validation", training)
     components = tuple(

@@ -10,9 +10,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten
+from nextscale.infra.tables.held_out import read_held_out
 from nextscale.infra.tables.records import TableRecord, load_record
 from nextscale.pipelines.train.sample import read_lines
 
@@ -117,9 +117,8 @@ def _find_prompts(storage: Storage, documents: TableRecord) -> Iterator[tuple[in
     """
     held_out = {  # also those of mixtures and of other datasets with the same sources
         sample_id
-        for record in catalog.records(storage, {"held_out"})
-        for part in range(len(record.parts))
-        for sample_id in storage.read_table(record.path(part), ["sample_id"])[0].to_pylist()
+        for name in storage.names("held_out")
+        for sample_id in read_held_out(storage, name).to_pylist()
     }
     for part in np.random.default_rng(_ORDER_SEED).permutation(len(documents.parts)).tolist():
         for row, document in enumerate(

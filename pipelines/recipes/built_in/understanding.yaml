@@ -1,5 +1,5 @@
 # Images for captioning (paper, 5.1): also documents, charts and scene text, whose captions a VLM
-# rewrites. Their looks do not matter, so there is no aesthetic rule.
+# rewrites. Their looks do not matter, so no rule uses the aesthetic score.
 # For your own paths and rules, copy this file to the current folder: the mixtures then use the copy.
 
 dataset: understanding
