@@ -63,7 +63,7 @@ test: setup  ## the tests, or those of one package: make test PACKAGE=packing
 	$(BIN)/pytest $(TEST_OPTIONS) -m 'not integration' tests/$(PACKAGE)
 
 test-integration: setup  ## the long tests: all stages of the paper in a row
-	$(BIN)/pytest -m integration tests/pipelines/demo
+	$(BIN)/pytest -m integration tests/demo
 
 test-fast: setup  ## the quick tests of the core, or of one package
 	$(BIN)/pytest $(TEST_OPTIONS) -m 'not slow and not integration' $(addprefix tests/,$(or $(PACKAGE),$(FAST)))
@@ -74,18 +74,18 @@ test-gpu: setup  ## compare all GPU code with the CPU on your GPU, and measure h
 	$(BIN)/python -m tests.benchmarks.gpu_stages real
 
 demo: .venv/.curate  ## curate, tokenize, pack and train on real photographs and clips
-	@$(BIN)/python -m nextscale.pipelines.demo.first_look
+	@$(BIN)/python -m nextscale.docs.examples.demo.first_look
 	@$(MAKE) --no-print-directory --silent .venv/.demo
-	@$(BIN)/python -m nextscale.pipelines.demo
+	@$(BIN)/python -m nextscale.docs.examples.demo
 
 demo-model: .venv/.demo  ## train a model that draws coloured shapes and describes them, and evaluate it
-	$(BIN)/python -m nextscale.pipelines.demo.model
+	$(BIN)/python -m nextscale.docs.examples.demo.model
 
 demo-compare: .venv/.demo  ## train models with and without a rule for captions, and compare them
-	$(BIN)/python -m nextscale.pipelines.demo.compare
+	$(BIN)/python -m nextscale.docs.examples.demo.compare
 
 demo-paper: setup  ## run all stages of the paper with its built-in recipes, at a small size
-	$(BIN)/python -m nextscale.pipelines.demo.paper
+	$(BIN)/python -m nextscale.docs.examples.demo.paper
 
 site: setup  ## build the documentation: build/site/index.html
 	$(BIN)/python -m tests.maintenance.reference_docs
@@ -96,7 +96,7 @@ docs: site  ## build the documentation, and run the commands of its tutorial and
 	$(BIN)/python -m tests.maintenance.run_docs build/tutorial
 
 bench: setup  ## a selection of the measurements of BENCHMARKS.md
-	$(BIN)/python -c "from nextscale.pipelines.demo.images import write_demo_source; write_demo_source('workspace/demo-photos')"
+	$(BIN)/python -c "from nextscale.docs.examples.demo.images import write_demo_source; write_demo_source('workspace/demo-photos')"
 	$(BIN)/python tests/benchmarks/scoring.py workspace/demo-photos 5
 	$(BIN)/python tests/benchmarks/models.py workspace/demo-photos 3
 	$(BIN)/python tests/benchmarks/ray_overhead.py

@@ -23,14 +23,15 @@ from .packing.strategies import Packing as Packing
 from .pipelines.api import connect as connect
 from .pipelines.api import score_images as score_images
 from .pipelines.api import score_texts as score_texts
-from .pipelines.compare.compare import compare as compare
 from .pipelines.decisions.balance import Balance as Balance
 from .pipelines.decisions.decide import Decide as Decide
+from .pipelines.decisions.duplicates.find import Duplicates as Duplicates
+from .pipelines.decisions.duplicates.find import TextDuplicates as TextDuplicates
 from .pipelines.decisions.rules import Rule as Rule
-from .pipelines.duplicates.find import Duplicates as Duplicates
-from .pipelines.duplicates.find import TextDuplicates as TextDuplicates
-from .pipelines.embeddings.search import search as search
 from .pipelines.engine.pool import Pool as Pool
+from .pipelines.experiments.compare.compare import compare as compare
+from .pipelines.phases.summary.result import RunResult as RunResult
+from .pipelines.phases.train.trained_model import TrainedModel as TrainedModel
 from .pipelines.recipes.images import Captions as Captions
 from .pipelines.recipes.images import ImageDocuments as ImageDocuments
 from .pipelines.recipes.images import ImageRecipe as ImageRecipe
@@ -47,10 +48,9 @@ from .pipelines.recipes.texts import TextRecipe as TextRecipe
 from .pipelines.recipes.videos import VideoRecipe as VideoRecipe
 from .pipelines.recipes.web import ConversationRecipe as ConversationRecipe
 from .pipelines.recipes.web import WebRecipe as WebRecipe
-from .pipelines.reports.result import RunResult as RunResult
+from .pipelines.reports.search.search import search as search
 from .pipelines.run import run as run
 from .pipelines.sources.source import Source as Source
-from .pipelines.train.trained_model import TrainedModel as TrainedModel
 from .trainer.codebook import load_codebook as load_codebook
 
 __version__: str

@@ -21,9 +21,9 @@ from nextscale.infra.user_errors import explain_errors
 from nextscale.operators.image.probe import Probe
 from nextscale.operators.operator import Operator, apply, prepare_operators
 from nextscale.operators.text.text_probe import TextProbe
-from nextscale.pipelines.arguments import open_workspace
 from nextscale.pipelines.engine.phase_spec import check_reads, check_weights, is_transient
 from nextscale.pipelines.recipes.images import image_operators
+from nextscale.pipelines.recipes.locate import open_workspace
 from nextscale.pipelines.recipes.recipe import Recipe, ScoreGroup
 
 if TYPE_CHECKING:

@@ -4,11 +4,7 @@ import argparse
 import sys
 from collections.abc import Callable
 
-from nextscale.infra import config
 from nextscale.infra.errors import ConfigError, ConfirmationError
-from nextscale.infra.store.storage import Storage
-
-RECIPE_SUFFIXES = (".yaml", ".yml")
 
 
 def add_recipe(parser: argparse.ArgumentParser) -> None:
@@ -52,32 +48,3 @@ def run_confirmed(command: Callable[[bool], object], yes: bool) -> None:
 def add_workspace(parser: argparse.ArgumentParser) -> None:
     help_ = "a folder, an s3:// prefix, or your recipe (default: %(default)s)"
     parser.add_argument("-w", "--workspace", default="workspace/demo", help=help_)
-
-
-def open_workspace(place: str) -> Storage:
-    """Return the workspace in a folder or prefix, or that of a recipe. Raises ConfigError."""
-    storage = Storage(workspace_path(place))
-    if not storage.exists():
-        raise ConfigError(
-            f"workspace {storage.root} does not exist: name its folder or your recipe, such as "
-            "`-w images.yaml`"
-        )
-    return storage
-
-
-def find_packs(name: str, workspace: str) -> tuple[str, str]:
-    """Return the name of packs and their workspace. ``name`` may be the recipe that wrote them."""
-    if not name.endswith(RECIPE_SUFFIXES):
-        return name, workspace_path(workspace)
-    tree = config.read(name)
-    if "components" in tree:  # a mixture
-        return str(tree["name"]), str(tree["workspace"])
-    from nextscale.pipelines.recipes.load import build_recipe  # imports operators
-
-    recipe = build_recipe(tree)
-    return recipe.tokens_name, recipe.workspace
-
-
-def workspace_path(place: str) -> str:
-    """Return the workspace of a recipe's file, or else ``place`` itself."""
-    return str(config.read(place)["workspace"]) if place.endswith(RECIPE_SUFFIXES) else place

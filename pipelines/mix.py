@@ -21,12 +21,12 @@ from nextscale.infra.tables.accounting import Account, charge_to
 from nextscale.infra.tables.records import TableRecord, hide_table, save_record
 from nextscale.infra.user_errors import explain_errors
 from nextscale.pipelines.arguments import add_recipe, add_session, add_yes, run_confirmed
-from nextscale.pipelines.curate.expensive_results import protect_results
-from nextscale.pipelines.curate.flow import check_scores, judge
 from nextscale.pipelines.decisions.decide import Decide, Decision
 from nextscale.pipelines.decisions.rules import Rule, check_rule
 from nextscale.pipelines.engine.table import load_existing, load_input, load_stored, materialize
-from nextscale.pipelines.pack.mixture import (
+from nextscale.pipelines.phases.curate.expensive_results import protect_results
+from nextscale.pipelines.phases.curate.flow import check_scores, judge
+from nextscale.pipelines.phases.pack.mixture import (
     check_names,
     dataset_of,
     held_out_of,
@@ -34,10 +34,12 @@ from nextscale.pipelines.pack.mixture import (
     mixture_table,
     validation_table,
 )
-from nextscale.pipelines.pack.noise_variants import IMAGE_METADATA, SHARED
-from nextscale.pipelines.pack.removals import count_removals, format_removals
-from nextscale.pipelines.pack.spec import PackComponent
-from nextscale.pipelines.pack.write_packs import PackTable
+from nextscale.pipelines.phases.pack.noise_variants import IMAGE_METADATA, SHARED
+from nextscale.pipelines.phases.pack.removals import count_removals, format_removals
+from nextscale.pipelines.phases.pack.spec import PackComponent
+from nextscale.pipelines.phases.pack.write_packs import PackTable
+from nextscale.pipelines.phases.summary.rejections import count_kept
+from nextscale.pipelines.phases.tokenize import chat_phases, chat_recipe
 from nextscale.pipelines.recipes.built_in import recipe_path
 from nextscale.pipelines.recipes.mixture import (
     Mixture,
@@ -46,9 +48,7 @@ from nextscale.pipelines.recipes.mixture import (
     load_dataset_recipe,
 )
 from nextscale.pipelines.recipes.recipe import Recipe
-from nextscale.pipelines.reports.losses import count_kept
 from nextscale.pipelines.run import check, compare_recipe, open_session, run
-from nextscale.pipelines.tokenize.phases import chat_phases, chat_recipe
 
 
 class MixResult(NamedTuple):

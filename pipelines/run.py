@@ -27,26 +27,30 @@ from nextscale.pipelines.arguments import (
     add_yes,
     run_confirmed,
 )
-from nextscale.pipelines.curate import clips, images, pairs, texts, web
-from nextscale.pipelines.curate.endpoints import check_endpoints, prepare_models, wait_for_engines
-from nextscale.pipelines.curate.expensive_results import protect_results
-from nextscale.pipelines.curate.flow import Pipeline
 from nextscale.pipelines.engine.phase_spec import check_weights
 from nextscale.pipelines.engine.pool import SPENT
 from nextscale.pipelines.engine.status import Comparison, compare_tables
 from nextscale.pipelines.engine.table import Run, Table, materialize
-from nextscale.pipelines.pack.held_out import held_out_table, validation_packs
-from nextscale.pipelines.pack.noise_variants import vocabulary_of
-from nextscale.pipelines.pack.spec import PackComponent, count_text_ids
-from nextscale.pipelines.pack.write_packs import PackTable
+from nextscale.pipelines.phases.curate import clips, images, pairs, texts, web
+from nextscale.pipelines.phases.curate.endpoints import (
+    check_endpoints,
+    prepare_models,
+    wait_for_engines,
+)
+from nextscale.pipelines.phases.curate.expensive_results import protect_results
+from nextscale.pipelines.phases.curate.flow import Pipeline
+from nextscale.pipelines.phases.pack.held_out import held_out_table, validation_packs
+from nextscale.pipelines.phases.pack.noise_variants import vocabulary_of
+from nextscale.pipelines.phases.pack.spec import PackComponent, count_text_ids
+from nextscale.pipelines.phases.pack.write_packs import PackTable
+from nextscale.pipelines.phases.summary.funnel import funnel
+from nextscale.pipelines.phases.summary.rejections import NOTHING_KEPT, count_kept, loss_lines
+from nextscale.pipelines.phases.summary.result import RunResult
+from nextscale.pipelines.phases.tokenize import token_phases
+from nextscale.pipelines.phases.train.train import train_config, train_packs
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
-from nextscale.pipelines.reports.funnel import funnel
-from nextscale.pipelines.reports.losses import NOTHING_KEPT, count_kept, loss_lines
-from nextscale.pipelines.reports.result import RunResult
 from nextscale.pipelines.sources.index import Listings, list_sources
-from nextscale.pipelines.tokenize.phases import token_phases
-from nextscale.pipelines.train.train import train_config, train_packs
 
 logger = logging.getLogger(__name__)
 

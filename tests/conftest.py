@@ -23,7 +23,7 @@ import pytest
 
 from nextscale.infra.networks.downloads import HubOfflineError
 from nextscale.operators.models.hub import find_checkpoint
-from nextscale.pipelines.cli import show_messages
+from nextscale.pipelines.commands.cli import show_messages
 
 CAPTIONS = {
     "skimage/data/astronaut.png": "An astronaut in an orange suit before a flag and a shuttle.",

@@ -8,7 +8,7 @@ import yaml
 from PIL import Image
 
 import nextscale
-from nextscale.pipelines.demo import shapes
+from nextscale.docs.examples.demo import shapes
 from nextscale.pipelines.run import curate, pipeline_of
 from tests.pipelines.conftest import run_here
 

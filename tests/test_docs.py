@@ -25,7 +25,7 @@ from nextscale.packing.cost import Coefficients
 from nextscale.packing.members import Document
 from nextscale.packing.packs import PackMetadata
 from nextscale.packing.shards import PACK_INDEX, shard_name, write_shard
-from nextscale.pipelines.cli import COMMANDS, parse
+from nextscale.pipelines.commands.cli import COMMANDS, parse
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.recipes.schema import OTHER_RECIPES
 from nextscale.pipelines.run import pipeline_of

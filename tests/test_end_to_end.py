@@ -1,7 +1,7 @@
 """The demo's recipe from files to trained steps.
 
 `tests/pipelines/test_changing_cluster.py` interrupts runs and compares their bytes, and
-`tests/pipelines/curate/test_real_models.py` runs the demo's encoder.
+`tests/pipelines/phases/curate/test_real_models.py` runs the demo's encoder.
 """
 
 import hashlib
@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
+from nextscale.docs.examples.demo.__main__ import OFFLINE, print_results
+from nextscale.docs.examples.demo.images import write_demo_source
 from nextscale.infra.sql import catalog
-from nextscale.pipelines.demo.__main__ import OFFLINE, print_results
-from nextscale.pipelines.demo.images import write_demo_source
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.run import run
 

@@ -26,9 +26,9 @@ LIGHT = {
     "trainer.train": ("torch",),
     "infra.sequence.layout": (),
     "infra.sequence.schedules": (),
-    "pipelines.cli": (),
-    "pipelines.train.train": (),  # `nextscale train` only needs the extra `train`
-    "pipelines.train.page": (),
+    "pipelines.commands.cli": (),
+    "pipelines.phases.train.train": (),  # `nextscale train` only needs the extra `train`
+    "pipelines.phases.train.page": (),
 }
 
 
@@ -130,18 +130,19 @@ def test_only_pipelines_and_the_cluster_start_ray() -> None:
     assert "ray" not in loaded_packages(f"import {', '.join(names)}")
 
 
-# Folders of pipelines/ from the lowest to the highest; all others are commands, above these.
+# Folders of pipelines/ from the lowest to the highest.
 LEVELS = {
     "pages": 0,
     "engine": 0,
     "sources": 1,
     "decisions": 2,
-    "duplicates": 2,
     "recipes": 3,
-    "embeddings": 4,
-    "curate": 5,
+    "phases": 4,
+    "reports": 5,
+    "workspace": 6,
+    "experiments": 7,
+    "commands": 8,
 }
-COMMANDS = 6
 
 
 def imports_of(package: str) -> dict[str, set[str]]:
@@ -194,7 +195,7 @@ def test_pipelines_import_downwards() -> None:
     for module, imported in imports_of("pipelines").items():
         for other in imported:
             if module.count(".") > 2 and other.count(".") > 2:
-                level, below = (LEVELS.get(folder_of(name), COMMANDS) for name in (module, other))
+                level, below = (LEVELS[folder_of(name)] for name in (module, other))
                 assert below <= level, f"{module} imports {other}, which is in a higher folder"
 
 

@@ -1,4 +1,4 @@
-"""Read which samples a dataset keeps from training (see `pipelines.pack.held_out`)."""
+"""Read which samples a dataset keeps from training (see `pipelines.phases.pack.held_out`)."""
 
 import pyarrow as pa
 

@@ -19,7 +19,7 @@ MAX_CLUSTERS = 20_000  # merging them needs memory for all of their pairs, about
 class Clusters:
     """Write ``cluster``, the path to the nearest of the finest clusters, such as ``3.12``.
 
-    The first run fits the clusters (`pipelines.embeddings.fit_clusters`). They then keep their
+    The first run fits the clusters (`pipelines.phases.fitted.fit_clusters`). They then keep their
     numbers until a parameter or the encoder changes. Raises ConfigError for invalid parameters.
     """
 

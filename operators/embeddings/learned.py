@@ -21,9 +21,9 @@ _RESERVED = ("status", "reason", "copies", "similarity", "place", "cluster", "cl
 class Learned:
     """Write the column ``name``, 0..1: the result of a linear head on the embedding.
 
-    Each run fits it to the current labels (`pipelines.embeddings.fit_filter`). These are the marks
-    of this name from ``nextscale explore``, and else the values of ``labels``. With too few labels,
-    the score is null. Raises ConfigError for invalid parameters.
+    Each run fits it to the current labels (`pipelines.phases.fitted.fit_filter`). These are the
+    marks of this name from ``nextscale explore``, and else the values of ``labels``. With too few
+    labels, the score is null. Raises ConfigError for invalid parameters.
     """
 
     reads: ClassVar[tuple[str, ...]] = ("embedding", "error")

@@ -45,8 +45,8 @@ from nextscale.packing.slices import Slicing
 from nextscale.packing.strategies import Packing
 from nextscale.pipelines.decisions.columns import rule_columns, score_schema
 from nextscale.pipelines.decisions.decide import Decide
+from nextscale.pipelines.decisions.duplicates.find import Duplicates
 from nextscale.pipelines.decisions.rules import Rule, check_expression
-from nextscale.pipelines.duplicates.find import Duplicates
 from nextscale.pipelines.engine.pool import Pool
 from nextscale.pipelines.sources.source import Source, check_name
 from nextscale.tokenize_offline.extract_codes import ExtractCodes

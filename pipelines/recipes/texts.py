@@ -7,7 +7,7 @@ from nextscale.operators.operator import Operator
 from nextscale.operators.text.language import Language
 from nextscale.operators.text.minhash import Minhash
 from nextscale.operators.text.text_probe import TextProbe
-from nextscale.pipelines.duplicates.find import TextDuplicates
+from nextscale.pipelines.decisions.duplicates.find import TextDuplicates
 from nextscale.pipelines.engine.pool import Pool
 from nextscale.pipelines.recipes.recipe import Recipe, ScoreGroup
 

@@ -9,7 +9,7 @@ from nextscale.operators.web.conversation_document import ConversationDocument
 from nextscale.operators.web.web_document import WebDocument
 from nextscale.operators.web.web_images import WebImages
 from nextscale.operators.web.web_text import WebText
-from nextscale.pipelines.duplicates.find import TextDuplicates
+from nextscale.pipelines.decisions.duplicates.find import TextDuplicates
 from nextscale.pipelines.engine.pool import Pool
 from nextscale.pipelines.recipes.recipe import LevelDocuments, Recipe, ScoreGroup
 

@@ -20,8 +20,8 @@ from nextscale.pipelines.arguments import add_recipe
 from nextscale.pipelines.decisions import snapshot
 from nextscale.pipelines.decisions.rules import check_expression
 from nextscale.pipelines.decisions.snapshot import Decided
-from nextscale.pipelines.embeddings.marks import load_marks
 from nextscale.pipelines.pages import html
+from nextscale.pipelines.phases.fitted.marks import load_marks
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.reports.contact_sheets import PICK_ORDER
 

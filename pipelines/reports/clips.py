@@ -6,7 +6,6 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 import pyarrow as pa
-import pyarrow.compute as pc
 
 from nextscale.infra.image.pixels import DecodeError, Pixels
 from nextscale.infra.schema import uniform
@@ -16,12 +15,11 @@ from nextscale.infra.video.decode import probe, read_frames, span_in_file
 from nextscale.infra.video.file import VideoFile
 from nextscale.infra.video.frames import Frame
 from nextscale.infra.video.process import VideoProcess
+from nextscale.pipelines.phases.summary.motion_classes import CLASS
 
 MAX_PARTS = 16  # parts of a table that are searched for clips, evenly spread
 SHORT_SIDE = 112  # pixels of a decoded frame
 LIMIT_S = 20.0  # a clip that takes longer to decode is shown without frames
-CLASS = "candidates.list.element.class"
-KEPT = "candidates.list.element.kept"
 
 
 class Clip(NamedTuple):
@@ -31,14 +29,6 @@ class Clip(NamedTuple):
     sample_id: str
     part: int
     row: int
-
-
-class ClassCount(NamedTuple):
-    """Candidates of a motion class ("" if they have none), and how many of them are kept."""
-
-    class_: str
-    candidates: int
-    kept: int
 
 
 def choose_clips(storage: Storage, record: TableRecord, limit: int) -> list[Clip]:
@@ -71,21 +61,6 @@ def _by_mix(table: pa.Table, part: int) -> dict[str, list[Clip]]:
             mix = f"{error['stage']}:{error['type']}"
         clips[mix].append(Clip(uniform(sample_id, 0), sample_id, part, row))
     return clips
-
-
-def class_counts(storage: Storage, record: TableRecord) -> list[ClassCount]:
-    """Count the candidates of each class, the most frequent first, without reading images."""
-    # DuckDB would read the images, too: it always reads complete structs.
-    candidates: Counter[str] = Counter()
-    kept: Counter[str] = Counter()
-    for part in range(len(record.parts)):
-        lists = storage.read_table(record.path(part), [CLASS, KEPT])["candidates"]
-        frames = lists.combine_chunks().flatten()
-        for counts, rows in ((candidates, frames), (kept, frames.filter(frames.field("kept")))):
-            for entry in pc.value_counts(rows.field("class")).to_pylist():
-                counts[entry["values"] or ""] += entry["counts"]
-    order = sorted(candidates, key=lambda name: (-candidates[name], name))
-    return [ClassCount(name, candidates[name], kept[name]) for name in order]
 
 
 def frames_at(

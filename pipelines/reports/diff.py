@@ -12,7 +12,8 @@ from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import scan
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord, load_record, record_at
-from nextscale.pipelines.arguments import add_workspace, open_workspace
+from nextscale.pipelines.arguments import add_workspace
+from nextscale.pipelines.recipes.locate import open_workspace
 
 MAX_ROWS = 5  # examples of each change
 # What a sample's row is compared by, for each kind of table.

@@ -11,9 +11,10 @@ from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import quote, scan, scan_files
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
-from nextscale.pipelines.arguments import add_workspace, open_workspace
+from nextscale.pipelines.arguments import add_workspace
 from nextscale.pipelines.decisions import snapshot
 from nextscale.pipelines.decisions.decide import Stage
+from nextscale.pipelines.recipes.locate import open_workspace
 
 MAX_CHARACTERS = 200  # of a value
 MAX_MATCHES = 5  # samples that an error message lists

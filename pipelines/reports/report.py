@@ -24,15 +24,16 @@ from nextscale.pipelines.decisions import snapshot
 from nextscale.pipelines.decisions.snapshot import Decided
 from nextscale.pipelines.pages import html
 from nextscale.pipelines.pages.templates import TEMPLATES
+from nextscale.pipelines.phases.summary import funnel
+from nextscale.pipelines.phases.train.page import training_charts
+from nextscale.pipelines.phases.train.train import train_config
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
-from nextscale.pipelines.reports import coverage, funnel, sections
+from nextscale.pipelines.reports import coverage, sections
 from nextscale.pipelines.reports.contact_sheets import PICK_ORDER, Choice, Preview, previews
 from nextscale.pipelines.reports.filmstrip import write_filmstrip
 from nextscale.pipelines.reports.sections import Show
 from nextscale.pipelines.reports.what_if_page import write_what_if
-from nextscale.pipelines.train.page import training_charts
-from nextscale.pipelines.train.train import train_config
 
 HEADINGS = {
     "image": "Images",

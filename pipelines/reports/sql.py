@@ -13,7 +13,8 @@ import duckdb
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import literal, quote
-from nextscale.pipelines.arguments import add_workspace, open_workspace
+from nextscale.pipelines.arguments import add_workspace
+from nextscale.pipelines.recipes.locate import open_workspace
 from nextscale.pipelines.reports.diff import parse_time
 
 FORMATS = ("table", "csv", "json", "markdown", "parquet")

@@ -3,8 +3,8 @@
 import argparse
 
 from nextscale.pipelines.arguments import add_recipe
+from nextscale.pipelines.phases.summary.funnel import stats_lines
 from nextscale.pipelines.recipes.load import load_recipe
-from nextscale.pipelines.reports.funnel import stats_lines
 from nextscale.pipelines.reports.what_if import what_if_lines
 
 

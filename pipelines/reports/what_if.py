@@ -22,8 +22,8 @@ from nextscale.infra.sql import catalog
 from nextscale.pipelines.decisions.decide import Decide, decisions_sql, prepare_cuts
 from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.decisions.snapshot import Decided, decided
+from nextscale.pipelines.phases.summary import funnel
 from nextscale.pipelines.recipes.recipe import Recipe
-from nextscale.pipelines.reports import funnel
 
 MAX_TOPICS = 100
 _NAME = re.compile(r"[\w .-]+")  # of a new rule

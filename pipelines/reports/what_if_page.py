@@ -29,8 +29,8 @@ from nextscale.pipelines.pages import html
 from nextscale.pipelines.pages.charts import value_axis
 from nextscale.pipelines.pages.html import clean
 from nextscale.pipelines.pages.templates import TEMPLATES
+from nextscale.pipelines.phases.summary import funnel
 from nextscale.pipelines.recipes.recipe import Recipe
-from nextscale.pipelines.reports import funnel
 from nextscale.pipelines.reports.contact_sheets import Choice, previews
 from nextscale.pipelines.reports.thresholds import Condition, Side, conditions
 

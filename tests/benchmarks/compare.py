@@ -16,10 +16,10 @@ import psutil
 import yaml
 
 import nextscale
+from nextscale.docs.examples.demo import shapes
 from nextscale.infra.cluster import session
-from nextscale.pipelines.cli import show_messages
-from nextscale.pipelines.compare.verdicts import judge_difference
-from nextscale.pipelines.demo import shapes
+from nextscale.pipelines.commands.cli import show_messages
+from nextscale.pipelines.experiments.compare.verdicts import judge_difference
 
 ROOT = Path(__file__).parents[2]
 SHAPES = {"workspace": "workspace/experiments", "sources.shapes.path": "workspace/shapes-images"}

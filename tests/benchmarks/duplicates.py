@@ -36,8 +36,8 @@ from nextscale.operators.image.perceptual_hash import (
 )
 from nextscale.operators.image.probe import Probe
 from nextscale.pipelines.decisions.columns import ScoredPart
-from nextscale.pipelines.duplicates.find import Duplicates, DuplicatesPhase, Perceptual
-from nextscale.pipelines.duplicates.hashes import (
+from nextscale.pipelines.decisions.duplicates.find import Duplicates, DuplicatesPhase, Perceptual
+from nextscale.pipelines.decisions.duplicates.hashes import (
     Hashes,
     choose_bands,
     create_keys,

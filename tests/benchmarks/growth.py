@@ -18,16 +18,16 @@ from pathlib import Path
 import numpy as np
 from PIL import Image
 
+from nextscale.docs.examples.demo.photographs import read_photographs
 from nextscale.infra.cluster import session
 from nextscale.infra.store.storage import Storage
-from nextscale.pipelines.demo.photographs import read_photographs
 from nextscale.pipelines.engine.table import materialize
+from nextscale.pipelines.phases.tokenize import token_phases
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.run import curate, pack_table
 from nextscale.pipelines.sources.index import index_phase, list_source
 from nextscale.pipelines.sources.source import Source
-from nextscale.pipelines.tokenize.phases import token_phases
 from nextscale.tokenize_offline import checkpoint
 from nextscale.tokenize_offline.model.settings import TokenizerSettings
 from nextscale.tokenize_offline.model.tokenizer import Tokenizer

@@ -19,17 +19,17 @@ import numpy as np
 import pyarrow.parquet as pq
 import torch
 
+from nextscale.docs.examples.demo import shapes
 from nextscale.infra.sequence.layout import Image, Text
 from nextscale.infra.sequence.paper_schedules import nearest_row
 from nextscale.packing.cost import Coefficients
 from nextscale.packing.members import Document
 from nextscale.packing.packs import CODEBOOK, PackMetadata
 from nextscale.packing.shards import shard_name, write_shard
-from nextscale.pipelines.demo import shapes
-from nextscale.pipelines.pack.write_packs import write_codebook
+from nextscale.pipelines.phases.pack.write_packs import write_codebook
+from nextscale.pipelines.phases.train.train import train_config
+from nextscale.pipelines.phases.train.trained_model import TrainedModel
 from nextscale.pipelines.recipes.load import load_recipe
-from nextscale.pipelines.train.train import train_config
-from nextscale.pipelines.train.trained_model import TrainedModel
 from nextscale.tokenize_offline import checkpoint, codes, text
 from nextscale.tokenize_offline.correction import Correction
 from nextscale.tokenize_offline.protocol import tokenizer_id

@@ -26,7 +26,7 @@ from nextscale.infra.store.storage import Storage
 from nextscale.packing.members import MEMBERS, decode_documents
 from nextscale.packing.packs import open_packs
 from nextscale.packing.reader import PackStream
-from nextscale.pipelines.pack.dataset_card import write_card
+from nextscale.pipelines.phases.pack.dataset_card import write_card
 from tests.benchmarks.reader import NUM_CODES, write
 from tests.packing.test_webdataset_recipe import read_example
 

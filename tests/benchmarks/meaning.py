@@ -32,14 +32,14 @@ from nextscale.operators.image import defects
 from nextscale.operators.image.image_embedding import ImageEmbedding
 from nextscale.operators.image.probe import Probe
 from nextscale.operators.vectors import to_matrix
-from nextscale.pipelines.curate import flow
 from nextscale.pipelines.decisions.balance import divide
-from nextscale.pipelines.embeddings.fit_clusters import default_levels, fit_hierarchy
-from nextscale.pipelines.embeddings.fit_filter import fit_head
-from nextscale.pipelines.embeddings.search import Searcher
-from nextscale.pipelines.embeddings.stored import choose_ids, part_paths, vectors_of
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.engine.whole_table import WholeTable
+from nextscale.pipelines.phases.curate import flow
+from nextscale.pipelines.phases.fitted.fit_clusters import default_levels, fit_hierarchy
+from nextscale.pipelines.phases.fitted.fit_filter import fit_head
+from nextscale.pipelines.phases.fitted.stored import choose_ids, part_paths, vectors_of
+from nextscale.pipelines.reports.search.search import Searcher
 
 PART_ROWS = 100_000
 TEXTS = (

@@ -32,9 +32,9 @@ from nextscale.infra.schema import digest
 from nextscale.infra.sql.catalog import records
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import save_record
-from nextscale.pipelines.cli import main as nextscale
-from nextscale.pipelines.curate.flow import score
+from nextscale.pipelines.commands.cli import main as nextscale
 from nextscale.pipelines.engine.table import materialize
+from nextscale.pipelines.phases.curate.flow import score
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.run import curate
 from nextscale.pipelines.sources.index import (

@@ -34,8 +34,8 @@ from nextscale.packing.cost import flop_coefficients, qwen2_5
 from nextscale.packing.simulate import Lengths
 from nextscale.packing.slices import Slicing
 from nextscale.packing.strategies import Packing
-from nextscale.pipelines.pack import plan as plan_packs
-from nextscale.pipelines.pack.spec import PackComponent, PackPhase
+from nextscale.pipelines.phases.pack import plan as plan_packs
+from nextscale.pipelines.phases.pack.spec import PackComponent, PackPhase
 from tests.benchmarks.packing_strategies import mixture
 from tests.benchmarks.planner import peak_kib
 

@@ -4,8 +4,8 @@
 
 Two processes (gloo, ZeRO-2, one thread each) train a small decoder on packs on disk, as
 `trainer.train` does anywhere; the strategies take turns, and the median run counts. Before, the
-same two processes measure the coefficients (`pipelines.train.calibrate`), with which fixed_compute
-plans and the simulator predicts.
+same two processes measure the coefficients (`pipelines.phases.train.calibrate`), with which
+fixed_compute plans and the simulator predicts.
 
 Documents are of the paper's 512-level mixture (see packing_strategies.py) at a fifth of its size:
 images of 11 scales (some 620 tokens), texts around 50 tokens, captions around 18, packs of 4,096
@@ -39,7 +39,7 @@ from nextscale.packing.packs import INDEX, METADATA, PackMetadata, open_packs
 from nextscale.packing.shards import shard_name, write_shard
 from nextscale.packing.simulate import Lengths, PackStatistics, plan_lengths, simulate, sum_packs
 from nextscale.packing.strategies import Packing, Strategy
-from nextscale.pipelines.train.calibrate import calibrate, describe
+from nextscale.pipelines.phases.train.calibrate import calibrate, describe
 from nextscale.trainer.config import ModelConfig, TrainConfig
 from nextscale.trainer.train import train
 from tests.schedules import first_scales

@@ -17,6 +17,7 @@ import pyarrow.parquet as pq
 import torch
 from PIL import Image as Png
 
+from nextscale.docs.examples.demo.images import write_demo_source
 from nextscale.infra.image.pixels import DecodeError, resize_crop
 from nextscale.infra.image.pixels import decode as decode_image
 from nextscale.infra.sequence.layout import Image, Text
@@ -27,7 +28,6 @@ from nextscale.packing.cost import Coefficients
 from nextscale.packing.members import Document
 from nextscale.packing.packs import PackMetadata
 from nextscale.packing.shards import shard_name, write_shard
-from nextscale.pipelines.demo.images import write_demo_source
 from nextscale.tokenize_offline import checkpoint
 from nextscale.tokenize_offline.codes import decode, extract
 from nextscale.tokenize_offline.correction import Correction

@@ -30,8 +30,8 @@ from nextscale.infra.image.pixels import Pixels, decode, to_struct
 from nextscale.infra.schema import ERROR_TYPE, digest
 from nextscale.infra.store.storage import Storage
 from nextscale.operators.image.image_embedding import ImageEmbedding
-from nextscale.pipelines.duplicates import embeddings
-from nextscale.pipelines.duplicates.embeddings import Semantic, find_pairs
+from nextscale.pipelines.decisions.duplicates import embeddings
+from nextscale.pipelines.decisions.duplicates.embeddings import Semantic, find_pairs
 
 SAME = {"exif_portrait_8": "exif_portrait_1"}  # the same image with different numbers on it
 PART_ROWS = 16_384

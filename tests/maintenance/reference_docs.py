@@ -15,7 +15,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from nextscale.infra.config_schema import field_comments
-from nextscale.pipelines.cli import GROUPS
+from nextscale.pipelines.commands.cli import GROUPS
 from nextscale.pipelines.recipes.load import RECIPES
 from nextscale.pipelines.recipes.schema import OTHER_RECIPES
 from tests.maintenance import tables_doc

@@ -19,6 +19,8 @@ import pyarrow as pa
 import pytest
 from PIL import Image, ImageFilter
 
+from nextscale.docs.examples.demo.clips import make_clips
+from nextscale.docs.examples.demo.images import DemoFile
 from nextscale.infra.schema import FRAMES, TOKENS
 from nextscale.infra.sequence.segments import Segment, Text, count
 from nextscale.infra.sql import catalog
@@ -27,12 +29,9 @@ from nextscale.infra.tables import records
 from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.packing.plan import PLAN
 from nextscale.packing.shards import PACK_INDEX
-from nextscale.pipelines.curate.flow import score
 from nextscale.pipelines.decisions.balance import Balance
 from nextscale.pipelines.decisions.decide import Decide
 from nextscale.pipelines.decisions.rules import Rule
-from nextscale.pipelines.demo.clips import make_clips
-from nextscale.pipelines.demo.images import DemoFile
 from nextscale.pipelines.engine import workers
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.pool import Retry, RunCosts
@@ -41,8 +40,9 @@ from nextscale.pipelines.engine.sizing import SizedPool
 from nextscale.pipelines.engine.table import Table, materialize, stored
 from nextscale.pipelines.engine.workers import UnitWorker
 from nextscale.pipelines.mix import check_mixture
-from nextscale.pipelines.pack.mixture import dataset_of, load_component, mixture_table
-from nextscale.pipelines.pack.write_packs import PackTable
+from nextscale.pipelines.phases.curate.flow import score
+from nextscale.pipelines.phases.pack.mixture import dataset_of, load_component, mixture_table
+from nextscale.pipelines.phases.pack.write_packs import PackTable
 from nextscale.pipelines.recipes.images import ImageRecipe, default_scores
 from nextscale.pipelines.recipes.mixture import Mixture
 from nextscale.pipelines.recipes.recipe import Recipe

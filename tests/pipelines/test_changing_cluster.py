@@ -22,9 +22,9 @@ from werkzeug.serving import make_server
 
 from nextscale.infra.sql.catalog import records
 from nextscale.infra.store.storage import Storage
+from nextscale.pipelines.phases.tokenize import token_phases
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.run import pack_table
-from nextscale.pipelines.tokenize.phases import token_phases
 
 START = [sys.executable, "-m", "ray.scripts.scripts", "start", "--block"]
 START += ["--disable-usage-stats", f"--object-store-memory={100 << 20}"]
@@ -131,7 +131,7 @@ def test_nodes_and_the_driver_die_in_each_phase(
         folder = tmp_path / f"machine{len(drivers)}"
         folder.mkdir()
         (folder / "recipe.yaml").write_text(json.dumps(recipe))  # JSON is YAML
-        command = [sys.executable, "-m", "nextscale.pipelines.cli", "pack", "recipe.yaml"]
+        command = [sys.executable, "-m", "nextscale.pipelines.commands.cli", "pack", "recipe.yaml"]
         with (folder / "log").open("w") as log:
             driver = subprocess.Popen(
                 [*command, "--ray", cluster.address],

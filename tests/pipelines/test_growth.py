@@ -11,14 +11,14 @@ import pyarrow.parquet as pq
 import pytest
 from PIL import Image
 
+from nextscale.docs.examples.demo.clips import encode_clip
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
-from nextscale.pipelines.cli import main
-from nextscale.pipelines.demo.clips import encode_clip
+from nextscale.pipelines.commands.cli import main
+from nextscale.pipelines.phases.tokenize import token_phases
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.run import curate
 from nextscale.pipelines.sources import index
-from nextscale.pipelines.tokenize.phases import token_phases
 
 WORDS = "These words describe a harbour in the early morning, before the first boats leave."
 

@@ -15,7 +15,7 @@ def write_data(folder: Path, scale: float) -> int:
     """Write crops of the demo's photographs. Every tenth is a copy of the one before it."""
     from PIL import Image
 
-    from nextscale.pipelines.demo.photographs import read_photographs
+    from nextscale.docs.examples.demo.photographs import read_photographs
 
     draw, originals = random.Random(0), []
     for photograph in read_photographs():
@@ -68,12 +68,12 @@ def nextscale_default(folder: str) -> Work:
 def curate_with(folder: str, *operators: Any) -> Work:
     """Index, scores, duplicates and decisions as tables on disk, computed by phases on Ray."""
     from nextscale.infra.cluster import session
-    from nextscale.pipelines.curate.images import curate
     from nextscale.pipelines.decisions.decide import Decide, Decision
+    from nextscale.pipelines.decisions.duplicates.find import Duplicates, Perceptual
     from nextscale.pipelines.decisions.rules import Rule
-    from nextscale.pipelines.duplicates.find import Duplicates, Perceptual
     from nextscale.pipelines.engine.pool import Pool
     from nextscale.pipelines.engine.table import materialize
+    from nextscale.pipelines.phases.curate.images import curate
     from nextscale.pipelines.recipes.images import ImageRecipe
     from nextscale.pipelines.recipes.recipe import ScoreGroup
     from nextscale.pipelines.sources.source import Source

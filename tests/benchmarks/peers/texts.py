@@ -106,8 +106,8 @@ def find_copies(folder: str) -> tuple[int, set[int]]:
     from nextscale.infra.sql.queries import literal
     from nextscale.infra.store.storage import Storage
     from nextscale.operators.text.minhash import Minhash
-    from nextscale.pipelines.duplicates import groups
-    from nextscale.pipelines.duplicates.signatures import NearText, find_pairs
+    from nextscale.pipelines.decisions.duplicates import groups
+    from nextscale.pipelines.decisions.duplicates.signatures import NearText, find_pairs
 
     rows = _read(folder)
     batches = [rows[start : start + BATCH_ROWS] for start in range(0, len(rows), BATCH_ROWS)]

@@ -12,10 +12,10 @@ import pytest
 from huggingface_hub import constants
 from safetensors.numpy import save
 
+from nextscale.docs.examples.demo.__main__ import choose_models
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.networks.downloads import HubOfflineError
 from nextscale.operators.models.hub import Checkpoint, find_checkpoint
-from nextscale.pipelines.demo.__main__ import choose_models
 
 COMMIT = "0123456789abcdef0123456789abcdef01234567"
 WEIGHTS = save({"weight": np.ones(100, np.float32)})

@@ -12,7 +12,7 @@ import yaml
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.accounting import USES, Account, Prices, charge_to
-from nextscale.pipelines.cli import main
+from nextscale.pipelines.commands.cli import main
 from nextscale.pipelines.engine.budget import Allowance
 from nextscale.pipelines.engine.pool import Pool, RunCosts
 from tests.chat_server import chat_server, completion

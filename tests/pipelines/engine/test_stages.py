@@ -22,14 +22,14 @@ from nextscale.operators.operator import FunctionOperator, with_encoders
 from nextscale.operators.video.clip_probe import ClipProbe
 from nextscale.operators.vlm.caption import Caption
 from nextscale.operators.web.web_images import WebImages
-from nextscale.pipelines.curate import flow
 from nextscale.pipelines.engine.bottleneck import advise, busy_shares
 from nextscale.pipelines.engine.pool import Pool
 from nextscale.pipelines.engine.sizing import size_pool
 from nextscale.pipelines.engine.stages import split_stages
 from nextscale.pipelines.engine.table import materialize
-from nextscale.pipelines.manage.status import print_runs
+from nextscale.pipelines.phases.curate import flow
 from nextscale.pipelines.recipes.recipe import ScoreGroup
+from nextscale.pipelines.workspace.status import print_runs
 from nextscale.tokenize_offline.extract_codes import ExtractCodes
 from tests.pipelines.conftest import run_here
 

@@ -11,13 +11,13 @@ from scipy.stats import binomtest
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import catalog
-from nextscale.pipelines import cli
+from nextscale.pipelines.commands import cli
 from nextscale.pipelines.decisions.decide import Decide
 from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.decisions.snapshot import decided
-from nextscale.pipelines.explore.views import Explorer, Selection
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.reports import audit
+from nextscale.pipelines.reports.explore.views import Explorer, Selection
 
 
 def test_confidence_intervals() -> None:

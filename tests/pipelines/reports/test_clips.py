@@ -9,18 +9,17 @@ import pyarrow as pa
 import pytest
 from PIL import Image
 
+from nextscale.docs.examples.demo.clips import encode_clip
 from nextscale.infra.image.pixels import DecodeError, Pixels
 from nextscale.infra.schema import FRAMES, digest, uniform
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.infra.video.process import VideoProcess
-from nextscale.pipelines.demo.clips import encode_clip
+from nextscale.pipelines.phases.summary.motion_classes import ClassCount, class_counts
 from nextscale.pipelines.reports.clips import (
     MAX_PARTS,
     SHORT_SIDE,
-    ClassCount,
     choose_clips,
-    class_counts,
     frames_at,
     middle_frame,
 )

@@ -10,12 +10,12 @@ import pyarrow as pa
 import pytest
 from PIL import Image
 
+from nextscale.docs.examples.demo.clips import encode_clip, slides
 from nextscale.infra.schema import SAMPLES
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import Part, TableRecord, save_record
 from nextscale.operators.text.text_probe import TextError
-from nextscale.pipelines.demo.clips import encode_clip, slides
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.reports.contact_sheets import (
     EXCERPT,

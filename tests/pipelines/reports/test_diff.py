@@ -9,7 +9,7 @@ import pytest
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import catalog
 from nextscale.infra.tables.records import load_record, record_at
-from nextscale.pipelines.cli import main
+from nextscale.pipelines.commands.cli import main
 from nextscale.pipelines.decisions.decide import Decide
 from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.reports.diff import diff, parse_time

@@ -13,13 +13,13 @@ import pyarrow as pa
 import pytest
 from PIL import Image
 
+from nextscale.docs.examples.demo.clips import encode_clip, slides
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import DECISIONS, FRAMES, SAMPLES
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
 from nextscale.infra.tables.records import Part, TableRecord
-from nextscale.pipelines.curate.transitions import CLIP_CAPTIONS
-from nextscale.pipelines.demo.clips import encode_clip, slides
+from nextscale.pipelines.phases.curate.transitions import CLIP_CAPTIONS
 from nextscale.pipelines.recipes.videos import VideoRecipe
 from nextscale.pipelines.reports.filmstrip import write_filmstrip
 from nextscale.pipelines.sources.source import Source

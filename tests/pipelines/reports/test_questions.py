@@ -10,7 +10,7 @@ import numpy as np
 from nbclient import NotebookClient
 from PIL import Image
 
-from nextscale.pipelines.duplicates.find import Duplicates
+from nextscale.pipelines.decisions.duplicates.find import Duplicates
 
 NOTEBOOK = Path(__file__).parents[3] / "infra/questions.ipynb"
 

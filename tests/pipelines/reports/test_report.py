@@ -17,12 +17,12 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import catalog
 from nextscale.infra.tables.records import TableRecord, load_record, save_record
 from nextscale.pipelines.decisions.decide import Decide
+from nextscale.pipelines.decisions.duplicates.find import Duplicates
 from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.decisions.snapshot import decided
-from nextscale.pipelines.duplicates.find import Duplicates
+from nextscale.pipelines.phases.summary import funnel
 from nextscale.pipelines.recipes.images import Captions
 from nextscale.pipelines.recipes.recipe import Recipe
-from nextscale.pipelines.reports import funnel
 from nextscale.pipelines.reports import report as reporting
 from nextscale.pipelines.reports.report import funnel_bars, write_report
 

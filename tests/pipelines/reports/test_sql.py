@@ -6,7 +6,7 @@ import json
 import pyarrow.parquet as pq
 import pytest
 
-from nextscale.pipelines.cli import main
+from nextscale.pipelines.commands.cli import main
 
 QUERY = "SELECT 1 AS number, 'a|b, \"c\"\nd' AS text, [1, 2] AS list, {'x': NULL} AS struct"
 

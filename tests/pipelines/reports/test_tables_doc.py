@@ -15,8 +15,8 @@ from nextscale.operators.video.shots import Shots
 from nextscale.operators.web.download_images import DOWNLOAD
 from nextscale.pipelines.decisions.columns import score_schema
 from nextscale.pipelines.decisions.decide import Decide
+from nextscale.pipelines.decisions.duplicates.find import Duplicates
 from nextscale.pipelines.decisions.rules import Rule
-from nextscale.pipelines.duplicates.find import Duplicates
 from nextscale.pipelines.recipes.images import Captions
 from nextscale.pipelines.recipes.recipe import Recipe
 from tests.maintenance.tables_doc import (
@@ -106,7 +106,7 @@ def test_views_have_the_columns_that_the_document_names(con: duckdb.DuckDBPyConn
         if name == "component_decisions":
             continue  # it needs a mixture, and is tested in tests/pipelines/test_mix.py
         if name.startswith(("clusters", "marks", "filters")):
-            continue  # they need embeddings, and are tested in tests/pipelines/embeddings
+            continue  # they need embeddings, and are tested in tests/pipelines/phases/fitted
         view = name.replace("<kind>", "exact")
         assert (
             set(con.sql(f"SELECT * FROM {view}").columns) - labels

@@ -14,7 +14,7 @@ from nextscale.operators.image.clarity import Clarity
 from nextscale.operators.image.similarity import CaptionSimilarity
 from nextscale.operators.models.image_features import ImageFeatures
 from nextscale.operators.vlm.caption import Caption
-from nextscale.pipelines.curate.images import reads_given_captions
+from nextscale.pipelines.phases.curate.images import reads_given_captions
 from nextscale.pipelines.recipes.images import Captions, ImageDocuments, ImageRecipe
 from nextscale.pipelines.recipes.recipe import ScoreGroup
 from nextscale.pipelines.sources import first_samples as sources

@@ -10,7 +10,7 @@ import pytest
 
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
-from nextscale.pipelines.curate.web import WebInput
+from nextscale.pipelines.phases.curate.web import WebInput
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.run import curate
 from nextscale.pipelines.sources.index import index_phase, list_source

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
-from nextscale.pipelines.curate.inputs import KeptInput, SampleInput
+from nextscale.pipelines.phases.curate.inputs import KeptInput, SampleInput
 from nextscale.pipelines.sources.index import (
     index_phase,
     list_source,

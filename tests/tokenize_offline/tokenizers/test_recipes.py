@@ -9,12 +9,12 @@ import torch
 from PIL import Image
 
 import nextscale
+from nextscale.docs.examples.demo import shapes
+from nextscale.docs.examples.demo.model import export_model
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.sequence.segments import Image as Codes
-from nextscale.pipelines.cli import main
-from nextscale.pipelines.demo import shapes
-from nextscale.pipelines.demo.model import export_model
-from nextscale.pipelines.inspect.codes import inspect_codes
+from nextscale.pipelines.commands.cli import main
+from nextscale.pipelines.experiments.compare_tokenizers import compare_tokenizers
 from nextscale.pipelines.recipes.mixture import Mixture, MixtureComponent
 from nextscale.tokenize_offline.protocol import parse_tokenizer, tokenizer_id
 from tests.pipelines.conftest import stored_mixture
@@ -121,7 +121,7 @@ def test_a_model_learns_colours_and_positions_as_bits(tmp_path, capsys):
 def test_comparison_of_tokenizers(narrow, tmp_path, photos, siglip2):
     recipe, _ = run_recipe(tmp_path, photos, "nextscale", 256, "curate")
     others = [parse_tokenizer(narrow("var")), parse_tokenizer(MOSAIC)]
-    lines = inspect_codes(recipe, others=others)
+    lines = compare_tokenizers(recipe, others, (), 12, 0, recipe.storage.path("inspect-codes.html"))
     rows = {line.split("-")[0]: line.replace(",", "").split()[1:] for line in lines[2:5]}
     counts = {name: row[:3] for name, row in rows.items()}
     assert counts["nextscale"] == ["256", "900", "10800"]

@@ -1,0 +1,99 @@
+"""``make demo``: all phases on photographs and clips, then their results.
+
+python -m nextscale.docs.examples.demo [key=value ...]
+"""
+
+import sys
+from collections.abc import Sequence
+
+from nextscale.docs.examples.demo.clips import write_demo_clips
+from nextscale.docs.examples.demo.images import write_demo_source
+from nextscale.infra.errors import NextscaleError
+from nextscale.infra.networks.downloads import HubOfflineError
+from nextscale.infra.sql import catalog
+from nextscale.infra.tables.records import load_record
+from nextscale.pipelines.commands.cli import show_messages
+from nextscale.pipelines.phases.summary.funnel import funnel, funnel_lines
+from nextscale.pipelines.phases.train.train import losses
+from nextscale.pipelines.recipes.load import load_recipe
+from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.reports.report import write_report
+from nextscale.pipelines.run import run
+
+OFFLINE = ("encoder=null", "scores.models.operators=[aesthetics, topics]")
+QUERIES = (
+    "SELECT topic, status, count(*) FROM ledger GROUP BY ALL ORDER BY ALL",
+    "SELECT key, aesthetic, clarity FROM scores ORDER BY aesthetic DESC NULLS LAST LIMIT 5",
+    "SELECT reason, failed_message FROM ledger WHERE status = 'failed'",
+)
+NEXT_STEPS = """next
+  docs/tutorial.md                          from a folder to a trained model, step by step
+  .venv/bin/nextscale init images FOLDER    write a recipe for your own images"""
+
+
+def main(overrides: Sequence[str]) -> int:
+    show_messages()
+    try:
+        recipe = choose_models(overrides)
+        write_demo_source(recipe.sources[0].storage.root)
+        run(recipe)
+        page = write_report(recipe)
+        clips = run_clips(recipe)
+    except NextscaleError as error:
+        print(f"demo: {error}", file=sys.stderr)
+        return 2
+    print_results(recipe)
+    print(f"\nopen in a browser\n  {page}\n  {write_report(clips)}\n\n{NEXT_STEPS}")
+    return 0
+
+
+def choose_models(overrides: Sequence[str]) -> Recipe:
+    """Return the demo's recipe, with the bundled models if its encoder cannot be downloaded."""
+    recipe = load_recipe("demo", overrides)
+    try:
+        if recipe.encoder is not None and recipe.encoder.checkpoint is not None:
+            recipe.encoder.checkpoint.download()
+    except HubOfflineError:
+        print("Hugging Face is not reachable: the demo uses the small bundled models instead")
+        return load_recipe("demo", [*overrides, *OFFLINE])
+    return recipe
+
+
+def run_clips(images: Recipe) -> Recipe:
+    """Run the demo's clips up to packs, in a workspace next to that of the images."""
+    path = f"{images.sources[0].storage.root}-clips"
+    write_demo_clips(path)
+    overrides = [f"workspace={images.workspace}-clips", f"sources.clips.path={path}"]
+    recipe = load_recipe("demo_clips", overrides)
+    run(recipe, until="pack")
+    return recipe
+
+
+def print_results(recipe: Recipe) -> None:
+    """Print the funnel, tokens, packs, losses and queries to try."""
+    print("\n".join(funnel_lines(funnel(recipe.storage, recipe.dataset))))
+    con = catalog.connect(recipe.storage)
+    [(documents, tokens)] = con.sql(
+        "SELECT count(*), sum(num_tokens) FROM tokens WHERE error IS NULL"
+    ).fetchall()
+    print(f"\ntokens    {tokens:,} in {documents:,} documents")
+    packs = load_record(recipe.storage, f"packs/{recipe.tokens_name}")
+    assert packs is not None
+    summary = packs.metadata
+    [(count, mean, shards)] = con.sql(
+        "SELECT count(*), avg(num_tokens), count(DISTINCT shard) FROM packs"
+    ).fetchall()
+    print(
+        f"packs     {count} (lower bound {summary['lower_bound']}) in {shards} shards, "
+        f"{mean / summary['token_cap']:.1%} of the token cap filled, cost max/mean "
+        f"{summary['imbalance']:.3f}"
+    )
+    for line in losses(recipe, packs):
+        print(line)
+    print("\ntry")
+    for query in QUERIES:
+        print(f'  .venv/bin/nextscale sql "{query}"')
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

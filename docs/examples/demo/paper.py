@@ -1,0 +1,160 @@
+"""``make demo-paper``: all stages of the paper with its built-in recipes, at the size of a laptop.
+
+The demo copies the recipes with the changes of paper_sizes.yaml, and runs the commands that it
+prints. It shows that the stages fit together. Its model is far too small to draw anything.
+
+python -m nextscale.docs.examples.demo.paper [FOLDER]
+"""
+
+import json
+import os
+import shlex
+import sys
+from collections.abc import Iterator, Mapping
+from contextlib import chdir, contextmanager
+from pathlib import Path
+from threading import Thread
+from typing import Any
+
+import yaml
+
+from nextscale.docs.examples.demo.paper_sources import write_paper_sources
+from nextscale.infra import config
+from nextscale.infra.cluster import session
+from nextscale.infra.errors import NextscaleError
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.training.checkpoint import list_checkpoints
+from nextscale.infra.training.log import read_log
+from nextscale.operators.models.model_files import EFFICIENTNET
+from nextscale.pipelines.commands import cli
+from nextscale.pipelines.engine.table import load_existing
+from nextscale.pipelines.experiments.reinforce.reward_server import create_server
+from nextscale.pipelines.recipes.built_in import recipe_path
+from nextscale.pipelines.recipes.rewards import RewardOperators
+
+STAGES = ("alignment", "pretrain_256", "pretrain_512", "pretrain_1024", "ct", "sft")
+SIZES = Path(__file__).with_name("paper_sizes.yaml")
+LANGUAGE_MODEL, NUM_LAYERS = "HuggingFaceTB/SmolLM2-135M", 2
+EVERY = 4  # the dataset of photographs has one of this number of crops
+MAX_EPOCHS = 50  # of every component, because the datasets are small
+PROMPT, INSTRUCTION = "An orange flower.", "Make the image darker."
+
+Changes = Mapping[str, Mapping[str, Any]]
+"""The overrides of each recipe, by its name."""
+
+
+def main(folder: str = "workspace/paper") -> int:
+    cli.show_messages()
+    Path(folder).mkdir(parents=True, exist_ok=True)
+    try:
+        with chdir(folder):  # the recipes name paths below the current folder
+            write_paper_sources(Path("workspace"), EVERY)
+            write_recipes(config.read(SIZES))
+            write_first_layers(LANGUAGE_MODEL, NUM_LAYERS, Path("model/language"))
+            prepare_data()
+            train_models()
+            print("", *stage_lines(), sep="\n")
+    except NextscaleError as error:
+        print(f"demo-paper: {error}", file=sys.stderr)
+        return 2
+    print(f"\nThe recipes, models and samples are in {folder}")
+    return 0
+
+
+def write_recipes(changes: Changes) -> None:
+    """Copy these built-in recipes with their changes to ``recipes/``, at a quarter of the level."""
+    Path("recipes").mkdir(exist_ok=True)
+    for name, overrides in changes.items():
+        tree = config.read(recipe_path(name), overrides)
+        if "teacher" in tree:
+            tree["teacher"] = str(EFFICIENTNET)
+        for component in tree.get("components", ()):
+            tree["tokenizer"]["weights"] = os.path.abspath(tree["tokenizer"]["weights"])
+            component["max_epochs"] = MAX_EPOCHS
+            if "level" in component:
+                component["level"] //= 4
+        Path(f"recipes/{name}.yaml").write_text(yaml.safe_dump(tree, sort_keys=False))
+
+
+def write_first_layers(model: str, num_layers: int, folder: Path) -> None:
+    """Write a language model of the hub without its later layers, unless it exists."""
+    from transformers import AutoModelForCausalLM
+
+    from nextscale.operators.models.transformers_encoder import quiet_transformers
+
+    if not (folder / "model.safetensors").exists():
+        with quiet_transformers():
+            network = AutoModelForCausalLM.from_pretrained(model, num_hidden_layers=num_layers)
+            network.save_pretrained(folder)
+
+
+def prepare_data() -> None:
+    """Curate all datasets, train the tokenizer, and write the packs of all stages."""
+    with session():
+        run_command("curate", "recipes/photos.yaml")
+        run_command("train-tokenizer", "recipes/train_tokenizer_full.yaml")
+        if not Path(found := "workspace/found-subjects").exists():
+            options = "--by", "metadata->>'original'", "--inputs", "1", "--outputs", "1"
+            run_command("find-subjects", "recipes/photos.yaml", *options, "--output", found)
+        for stage in STAGES:
+            run_command("mix", f"recipes/mixture_{stage}.yaml")
+
+
+def train_models() -> None:
+    """Train each stage from the export of the previous one, reinforce the last, and sample it."""
+    for stage in STAGES:
+        run_command("train", path := f"recipes/train_{stage}.yaml")
+        if not Path(f"model/{stage}/config.json").exists():
+            checkpoints = Path(config.read(path)["output"]) / "checkpoints"
+            run_command("export", str(list_checkpoints(checkpoints)[-1]), f"model/{stage}")
+    recipe = config.read("recipes/reinforce.yaml")
+    with serve_rewards() as url:
+        rewards = [source | {"base_url": url} for source in recipe["rewards"]]
+        run_command("reinforce", "recipes/reinforce.yaml", f"rewards={json.dumps(rewards)}")
+    model = f"{recipe['output']}/model-{recipe['steps']:08d}"
+    options = "--tokenizer", json.dumps(recipe["tokenizer"]), "--vocabulary", recipe["vocabulary"]
+    run_command("sample", model, PROMPT, *options)
+    run_command("sample", model, INSTRUCTION, "--image", "workspace/photos/flower.jpg", *options)
+
+
+@contextmanager
+def serve_rewards() -> Iterator[str]:
+    """Run the built-in reward server on a free port in a thread, and yield its address."""
+    operators = config.load(RewardOperators, recipe_path("rewards"))
+    with create_server(operators, "127.0.0.1", 0) as server:
+        Thread(target=server.serve_forever, daemon=True).start()
+        try:
+            yield f"http://127.0.0.1:{server.server_port}"
+        finally:
+            server.shutdown()
+
+
+def run_command(*arguments: str) -> None:
+    """Print and run a command of nextscale. Raises NextscaleError if it fails."""
+    print(f"\n$ nextscale {shlex.join(arguments)}", flush=True)
+    if status := cli.main(list(arguments)):
+        raise NextscaleError(f"`nextscale {arguments[0]}` has ended with the status {status}")
+
+
+def stage_lines() -> Iterator[str]:
+    """Yield a table of the stages: shares as planned and as packed, and the losses."""
+    yield (
+        f"{'stage':<14}{'level':>5}{'tokens':>9}{'steps':>6}{'first loss':>11}{'held out':>9}  "
+        f"{'component':<18}{'planned':>8}{'packed':>8}"
+    )
+    for stage in STAGES:
+        mixture, training = (config.read(f"recipes/{k}_{stage}.yaml") for k in ("mixture", "train"))
+        packs = load_existing(Storage(mixture["workspace"]), f"packs/{mixture['name']}").metadata
+        log = read_log(f"{training['output']}/log.jsonl")
+        start = (
+            f"{stage:<14}{packs['level']:>5}{sum(c['num_tokens'] for c in packs['components']):>9,}"
+            f"{len(log):>6}{log[0]['loss']:>11.2f}{log[-1]['validation']['loss']:>9.2f}"
+        )
+        for component in packs["components"]:
+            shares = f"{component['quota']:>8.1%}{component['share']:>8.1%}"
+            yield f"{start}  {component['name']:<18}{shares}"
+            start = " " * len(start)
+
+
+if __name__ == "__main__":
+    sys.exit(main(*sys.argv[1:]))

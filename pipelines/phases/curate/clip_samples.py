@@ -1,0 +1,114 @@
+"""Videos cut into clips: one sample per shot.
+
+    videos/<source>  ─► shots/<source> ─► samples/<source>
+
+A clip has the caption and the metadata of its video. A video that cannot be read or does not
+contain a clip becomes one failed sample.
+"""
+
+from dataclasses import dataclass
+from typing import Any
+
+import pyarrow as pa
+
+from nextscale.infra.schema import ERROR, SAMPLES, sample_id
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables import forgotten
+from nextscale.infra.tables.records import TableRecord
+from nextscale.operators.video.shots import Shots
+from nextscale.pipelines.decisions.columns import score_schema
+from nextscale.pipelines.engine.phase import Phase
+from nextscale.pipelines.engine.phase_spec import InputPart
+from nextscale.pipelines.engine.pool import Pool
+from nextscale.pipelines.engine.row_inputs import LISTED, VERSION, read_digests, row_versions
+from nextscale.pipelines.phases.curate.inputs import SampleInput
+from nextscale.pipelines.sources.formats.video_rows import clip_key, fragment
+from nextscale.pipelines.sources.source import Source
+
+FILE = "_file"
+"""Column with the version of a video's file."""
+
+
+def shot_phase(source: Source, videos: TableRecord, shots: Shots, pool: Pool) -> Phase:
+    """Return the phase that writes ``shots/<source>``, the clips of each video."""
+    return Phase(
+        table=f"shots/{source.name}",
+        key="sample_id",
+        schema=score_schema((shots,)),
+        input=SampleInput(source, videos),
+        num_parts=len(videos.parts),
+        operators=(shots,),
+        pool=pool,
+        inputs=(videos,),
+    )
+
+
+def clip_phase(source: Source, videos: TableRecord, shots: TableRecord) -> Phase:
+    """Return the phase that writes ``samples/<source>``, one row per clip."""
+    return Phase(
+        table=f"samples/{source.name}",
+        key="sample_id",
+        schema=SAMPLES,
+        input=ClipInput(source, videos, shots),
+        num_parts=len(videos.parts),
+        operators=(),
+        pool=Pool(batch_rows=1024, unit_rows=4096),
+        inputs=(videos, shots),
+        spec={"clips_of": source.name, "stream": source.video_stream},
+        metadata=dict(videos.metadata),
+    )
+
+
+@dataclass(frozen=True)
+class ClipInput:
+    """Videos with their spans, converted to one row of `samples` per span."""
+
+    source: Source
+    videos: TableRecord
+    shots: TableRecord
+    columns = tuple(SAMPLES.names)
+    is_remote = False  # both tables are in the workspace
+
+    def part(self, number: int) -> InputPart:
+        read = (self.videos.parts[number], self.shots.parts[number])
+        return InputPart(read[0].origin, tuple(part.version for part in read))
+
+    def rows(self, storage: Storage, part: int) -> pa.Table:
+        """Return the videos of a part, ordered by id, with their ``spans``.
+
+        The column of their ids is ``video_id``, because each clip gets a new ``sample_id``.
+        """
+        videos = storage.read_table(self.videos.path(part))
+        shots = storage.read_table(self.shots.path(part), ["sample_id", "spans", "error"])
+        # Both parts are sorted by the id.
+        assert videos["sample_id"].equals(shots["sample_id"]), "the tables contain different videos"
+        place = videos.column_names.index("error")
+        videos = videos.set_column(place, ERROR.remove_metadata(), shots["error"])
+        videos = videos.append_column("spans", shots["spans"])
+        names = {"sample_id": "video_id"}
+        videos = videos.rename_columns([names.get(name, name) for name in videos.column_names])
+        videos = videos.append_column(FILE, row_versions(storage, self.videos, part))
+        return videos.append_column(VERSION, read_digests(videos, videos.column_names))
+
+    def load(self, storage: Storage, rows: pa.Table) -> pa.Table:
+        """Return the clips, with LISTED of their video, and VERSION of its file."""
+        clips = [clip for video in rows.to_pylist() for clip in _clips(self.source, video)]
+        schema = pa.schema([field.remove_metadata() for field in SAMPLES])
+        schema = schema.append(pa.field(LISTED, pa.uint64())).append(pa.field(FILE, pa.uint64()))
+        table = forgotten.drop(storage, pa.Table.from_pylist(clips, schema=schema))
+        return table.rename_columns([*SAMPLES.names, LISTED, VERSION])
+
+
+def _clips(source: Source, video: dict[str, Any]) -> list[dict[str, Any]]:
+    """Return the samples of one video: its clips, or the video itself if it failed."""
+    spans, id_ = video.pop("spans"), video.pop("video_id")
+    if video["error"] is not None:
+        return [video | {"sample_id": id_}]
+    # A row may be a span of a longer video. The key of a clip contains only its own span.
+    span_suffix = fragment(source.video_stream, video["start_s"], video["end_s"])
+    file = video["key"][: -len(span_suffix) - 1] if span_suffix else video["key"]
+    clips = []
+    for span in spans:
+        key = clip_key(file, source.video_stream, span["start_s"], span["end_s"])
+        clips.append(video | span | {"key": key, "sample_id": sample_id(source.name, key)})
+    return clips

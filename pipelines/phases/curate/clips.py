@@ -1,0 +1,116 @@
+"""Videos -> clips -> scores -> decisions -> frames -> transitions -> documents (paper, 5.4).
+
+nextscale curate RECIPE [key=value ...]     # a recipe with `media: video`
+"""
+
+from nextscale.infra.errors import ConfigError
+from nextscale.infra.schema import FRAMES
+from nextscale.infra.tables.records import TableRecord
+from nextscale.operators.operator import Operator
+from nextscale.operators.video.clip_probe import ClipProbe
+from nextscale.operators.video.frame_selection import FrameSelection
+from nextscale.pipelines.engine.phase import Phase
+from nextscale.pipelines.engine.table import Run, materialize
+from nextscale.pipelines.phases.curate import flow, transitions
+from nextscale.pipelines.phases.curate.clip_samples import clip_phase, shot_phase
+from nextscale.pipelines.phases.curate.inputs import KeptInput
+from nextscale.pipelines.recipes.videos import VideoRecipe
+from nextscale.pipelines.sources.index import Listings, index_phase, list_sources
+from nextscale.pipelines.sources.parts import SAMPLES_PER_MEDIA_PART, DatasetPart, dataset_parts
+
+
+def curate(
+    recipe: VideoRecipe, run: Run = materialize, listings: Listings | None = None
+) -> TableRecord:
+    """Update all tables up to the documents, and return the record of the documents."""
+    storage = recipe.storage
+    samples = index_clips(recipe, run, listings)
+    curated = flow.judge(recipe, samples, run)
+    parts = dataset_parts(recipe.sources, samples, SAMPLES_PER_MEDIA_PART)
+    frames = run(storage, frame_phase(recipe, parts, curated.decisions))
+    captions = run(storage, transitions.transition_phase(recipe, parts, frames))
+    decisions = flow.judge_captions(recipe, curated, captions, run)
+    return run(storage, transitions.clip_document_phase(recipe, parts, frames, captions, decisions))
+
+
+def index_clips(
+    recipe: VideoRecipe, run: Run, listings: Listings | None
+) -> tuple[TableRecord, ...]:
+    """Create one sample per clip. The recipe may cut the videos into shots first."""
+    shots, storage = recipe.clips.shots, recipe.storage
+    if shots is None:
+        return flow.index_sources(recipe, run, listings)
+    listings = listings or list_sources(recipe.sources)
+    samples = []
+    for source in recipe.sources:
+        table = f"videos/{source.name}"
+        videos = run(storage, index_phase(storage, source, listings[source.name], table))
+        cuts = run(storage, shot_phase(source, videos, shots, recipe.clips.pool))
+        samples.append(run(storage, clip_phase(source, videos, cuts)))
+    return tuple(samples)
+
+
+def check_inputs(recipe: VideoRecipe) -> Listings:
+    """Check weights, workspace and sources, and return their files. Raises ConfigError."""
+    shots = () if recipe.clips.shots is None else (recipe.clips.shots,)
+    needs_captions = recipe.transitions.operator.engine == "given"
+    return flow.check_workspace(recipe, (*frame_operators(recipe), *shots), needs_captions)
+
+
+def check_rules(recipe: VideoRecipe) -> None:
+    """Check that gates and rules name known columns. Raises ConfigError."""
+    flow.check_caption_rules(recipe, flow.check_scores(recipe), transitions.CLIP_CAPTIONS)
+
+
+def frame_operators(recipe: VideoRecipe) -> tuple[Operator, ...]:
+    """Return the operators that decode candidate frames of a clip and select some of them.
+
+    Raises ConfigError for settings that contradict each other.
+    """
+    section, documents = recipe.frames, recipe.documents
+    try:
+        probe = ClipProbe(
+            crop_bars=recipe.clips.probe.crop_bars,
+            # At 1.5 times the level's size, the reduction to its exact size is a true area mean.
+            short_side=documents.level * 3 // 2,
+            every_s=section.every_s,
+            partner_gap_s=section.partner_gap_s,
+            partner_short_side=section.flow.short_side,
+            limit_s=section.limit_s,
+            max_candidates=section.max_candidates,
+        )
+        selection = FrameSelection(
+            level=documents.level,
+            max_frames=section.max_frames,
+            min_frames=section.min_frames,
+            flow=section.flow,
+            dis_first=section.dis_first,
+            rule=section.rule,
+            jpeg_quality=documents.jpeg_quality,
+            max_cropped=documents.max_cropped,
+            sizes=recipe.image_sizes,
+        )
+    except ValueError as error:
+        raise ConfigError(f"`frames`: {error}") from None
+    return probe, selection
+
+
+def frame_phase(
+    recipe: VideoRecipe, parts: tuple[DatasetPart, ...], decisions: TableRecord
+) -> Phase:
+    """Candidates of the kept clips with their motion, and the images of the chosen frames."""
+    section, level = recipe.frames, recipe.documents.level
+    return Phase(
+        table=f"frames/{recipe.dataset}-{level}",
+        key="sample_id",
+        schema=FRAMES,
+        input=KeptInput(parts, decisions),
+        num_parts=len(parts),
+        operators=frame_operators(recipe),
+        pool=section.pool,
+        inputs=(*{part.samples.table: part.samples for part in parts}.values(), decisions),
+        metadata={"level": level, "dataset": recipe.dataset},
+    )
+
+
+PIPELINE = flow.Pipeline(VideoRecipe, check_rules, check_inputs, curate)

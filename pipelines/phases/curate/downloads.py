@@ -1,0 +1,96 @@
+"""Sources whose images are URLs or do not exist yet: download or generate them first.
+
+    links/<source>  ─► samples/<source>
+
+The phase commits its rows in units, so that an interrupted run resumes, and ``nextscale retry``
+requests only the images that have failed.
+"""
+
+from contextlib import suppress
+from dataclasses import dataclass, replace
+
+import pyarrow as pa
+
+from nextscale.infra.errors import ConfigError
+from nextscale.infra.schema import SAMPLES
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import TableRecord
+from nextscale.infra.user_errors import require_packages
+from nextscale.operators.text.text_probe import TextError
+from nextscale.operators.web.download_images import is_url
+from nextscale.operators.web.web_page import parse
+from nextscale.pipelines.engine.phase import Phase
+from nextscale.pipelines.phases.curate.inputs import SampleInput, read_samples
+from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.sources.archives import split_archives
+from nextscale.pipelines.sources.first_samples import first_samples
+from nextscale.pipelines.sources.index import Listings
+from nextscale.pipelines.sources.read import read_media
+from nextscale.pipelines.sources.source import INTERLEAVED, Entry, Source
+
+CHECKED_ROWS = 20  # of each source
+
+
+@dataclass(frozen=True)
+class LinkInput(SampleInput):
+    """Samples whose images are not downloaded yet, with the ``bytes`` of web documents."""
+
+    def rows(self, storage: Storage, part: int) -> pa.Table:
+        # The order of random ids distributes the requests over all hosts.
+        return read_samples(storage, self.samples, part).sort_by("sample_id")
+
+    def load(self, storage: Storage, rows: pa.Table) -> pa.Table:
+        if self.source.media in INTERLEAVED:
+            return read_media(self.source, rows)
+        return rows.append_column("bytes", pa.nulls(len(rows), pa.large_binary()))
+
+
+def download_phase(recipe: Recipe, source: Source, links: TableRecord) -> Phase:
+    """Return the phase that writes the images, and ``samples/<source>`` with their locations."""
+    section = recipe.media_phase
+    assert section is not None
+    operator = replace(section.operator, workspace=recipe.storage.path())
+    return Phase(
+        table=f"samples/{source.name}",
+        key="sample_id",
+        schema=pa.schema([*SAMPLES, *operator.writes]),
+        input=LinkInput(source, links),
+        num_parts=len(links.parts),
+        # Slow servers delay the end of each batch, so that large batches are faster.
+        operators=(operator,),
+        pool=replace(section.pool, batch_rows=section.pool.unit_rows),
+        inputs=(links,),
+        metadata=links.metadata | {"downloads": True},
+    )
+
+
+def check_downloads(recipe: Recipe, listings: Listings) -> None:
+    """Raise ConfigError if images are URLs that would not be downloaded."""
+    if recipe.downloads is not None:
+        require_packages("aiohttp", "protego", "cachetools")
+    if recipe.media_phase is not None:
+        return
+    for source in recipe.sources:
+        is_table = source.kind in ("parquet", "jsonl", "csv", "pairs")
+        if not is_table or source.media in ("text", "video"):
+            continue
+        if url := find_url(source, listings[source.name]):
+            raise ConfigError(
+                f"source `{source.name}`: the images are URLs, such as {url[:200]}: add "
+                "`downloads: {}` to the recipe, which downloads them first"
+            )
+
+
+def find_url(source: Source, entries: list[Entry]) -> str | None:
+    """Return a URL of an image in the first rows of a source, or None."""
+    entries, _ = split_archives(source, entries)
+    rows = first_samples(source, entries, CHECKED_ROWS)
+    names = rows["uri"].to_pylist()
+    if source.media == "pair":
+        names = [file["uri"] for files in rows["files"].to_pylist() for file in files or ()]
+    elif source.media in INTERLEAVED:
+        names = []
+        for page in read_media(source, rows)["bytes"].to_pylist():
+            with suppress(TextError):
+                names += [part.image for part in parse(page)]
+    return next((name for name in names if name and is_url(name)), None)

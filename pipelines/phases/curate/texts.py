@@ -1,0 +1,62 @@
+"""Texts, instructions and chats -> samples -> scores -> decisions -> documents (paper, 5.5).
+
+nextscale curate RECIPE [key=value ...]     # a recipe with `media: text`
+"""
+
+from nextscale.infra.errors import ConfigError
+from nextscale.infra.schema import DOCUMENTS
+from nextscale.infra.tables.records import TableRecord
+from nextscale.operators.text.text_document import TextDocument
+from nextscale.pipelines.engine.phase import Phase
+from nextscale.pipelines.engine.table import Run, materialize
+from nextscale.pipelines.phases.curate import flow
+from nextscale.pipelines.phases.curate.inputs import KeptInput
+from nextscale.pipelines.recipes.texts import TextRecipe
+from nextscale.pipelines.sources.first_samples import first_media
+from nextscale.pipelines.sources.index import Listings
+from nextscale.pipelines.sources.parts import SAMPLES_PER_TEXT_PART, dataset_parts
+from nextscale.tokenize_offline import text
+
+
+def curate(
+    recipe: TextRecipe, run: Run = materialize, listings: Listings | None = None
+) -> TableRecord:
+    """Update all tables up to the documents, and return the record of the documents."""
+    samples = flow.index_sources(recipe, run, listings)
+    return run(recipe.storage, document_phase(recipe, flow.judge(recipe, samples, run)))
+
+
+def check_inputs(recipe: TextRecipe) -> Listings:
+    """Check weights, workspace and sources, and return their files. Raises ConfigError."""
+    listings = flow.check_workspace(recipe)
+    if recipe.tokenize is None or text.load(recipe.tokenize.operator.vocabulary).marks is not None:
+        return listings
+    for source in recipe.sources:
+        first = first_media(source, listings[source.name])
+        if first is not None and first.startswith(b'{"messages"'):
+            raise ConfigError(
+                f"source `{source.name}` contains chats, but the vocabulary of tokenize.operator "
+                f"has no {text.TURN_START}: use another vocabulary, or the default, Qwen2.5's"
+            )
+    return listings
+
+
+def document_phase(recipe: TextRecipe, curated: flow.Curated) -> Phase:
+    """One document per kept sample."""
+    section = recipe.documents
+    parts = dataset_parts(recipe.sources, curated.samples, SAMPLES_PER_TEXT_PART)
+    return Phase(
+        table=f"documents/{recipe.dataset}",
+        key="doc_id",
+        schema=DOCUMENTS,
+        input=KeptInput(parts, curated.decisions, document=(recipe.dataset, "text")),
+        num_parts=len(parts),
+        operators=(TextDocument(section.loss_on),),
+        pool=section.pool,
+        inputs=(*curated.samples, curated.decisions),
+        spec={"dataset": recipe.dataset},
+        metadata={"dataset": recipe.dataset},
+    )
+
+
+PIPELINE = flow.Pipeline(TextRecipe, flow.check_scores, check_inputs, curate)

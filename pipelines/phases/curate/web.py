@@ -1,0 +1,119 @@
+"""Web documents or conversations -> samples -> scores -> decisions -> documents (paper, 5.1, 5.4).
+
+nextscale curate RECIPE [key=value ...]     # a recipe with `media: web` or `conversation`
+"""
+
+from dataclasses import dataclass
+from functools import cached_property, partial
+
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from nextscale.infra.schema import DOCUMENTS
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import TableRecord
+from nextscale.operators.web.web_images import WebImages
+from nextscale.operators.web.web_page import PAGE_IMAGE_TYPE
+from nextscale.pipelines.engine.phase import Phase
+from nextscale.pipelines.engine.table import Run, materialize
+from nextscale.pipelines.phases.curate import flow
+from nextscale.pipelines.phases.curate.inputs import KeptInput, SampleInput, ScoreColumns
+from nextscale.pipelines.recipes.web import WebRecipe
+from nextscale.pipelines.sources.index import Listings
+from nextscale.pipelines.sources.page_images import read_page_images, stored_archives, wanted_names
+from nextscale.pipelines.sources.parts import dataset_parts
+
+SAMPLES_PER_PART = 512  # with 4 images of 100 kB per page, about 200 MB per file
+
+
+def curate(
+    recipe: WebRecipe, run: Run = materialize, listings: Listings | None = None
+) -> TableRecord:
+    """Update all tables up to the documents, and return the record of the documents."""
+    samples = flow.index_sources(recipe, run, listings)
+    [selection] = [o for o in recipe.images_group.operators if isinstance(o, WebImages)]
+    curated = flow.judge(recipe, samples, run, partial(WebInput, max_images=selection.max_images))
+    return run(recipe.storage, document_phase(recipe, curated))
+
+
+def document_phase(recipe: WebRecipe, curated: flow.Curated) -> Phase:
+    """One document per kept page. Its kept images are cropped to their schedules."""
+    section = recipe.documents
+    parts = dataset_parts(recipe.sources, curated.samples, SAMPLES_PER_PART)
+    number = recipe.scores.index(recipe.images_group)
+    verdicts = tuple(groups[number] for groups in curated.groups.values())
+    return Phase(
+        table=f"documents/{recipe.dataset}",
+        key="doc_id",
+        schema=DOCUMENTS,
+        input=KeptWebInput(
+            parts,
+            curated.decisions,
+            document=(recipe.dataset, recipe.document_class.task),
+            scores=ScoreColumns(groups=verdicts),
+        ),
+        num_parts=len(parts),
+        operators=(recipe.document_class(section.level, section.jpeg_quality, recipe.image_sizes),),
+        pool=section.pool,
+        inputs=(*curated.samples, *verdicts, curated.decisions),
+        spec={"dataset": recipe.dataset},
+        metadata={"level": section.level, "dataset": recipe.dataset},
+    )
+
+
+@dataclass(frozen=True)
+class WebInput(SampleInput):
+    """Samples of a source with ``page_images``, the files that `WebImages` scores."""
+
+    max_images: int = 0
+
+    @property
+    def columns(self) -> tuple[str, ...]:
+        return (*super().columns, "page_images")
+
+    @cached_property
+    def _places(self) -> str:
+        archives = stored_archives(self.source)
+        return super()._places + self.source.image_folder + (archives.version if archives else "")
+
+    def load(self, storage: Storage, rows: pa.Table) -> pa.Table:
+        rows = super().load(storage, rows)
+        wanted = [wanted_names(data.as_py(), self.max_images) for data in rows["bytes"]]
+        return rows.append_column("page_images", read_page_images(self.source, rows, wanted))
+
+
+@dataclass(frozen=True)
+class KeptWebInput(KeptInput):
+    """Kept samples with ``images``, the results of `WebImages`, and the files of kept images.
+
+    ``scores`` are the tables with these results.
+    """
+
+    @property
+    def columns(self) -> tuple[str, ...]:
+        return (*super().columns, "images", "page_images")
+
+    def rows(self, storage: Storage, part: int) -> pa.Table:
+        rows = super().rows(storage, part)
+        place = self.parts[part]
+        [record] = self.scores.of(place.source)
+        scores = storage.read_table(record.path(place.part), ["sample_id", "images"])
+        indices = pc.index_in(rows["sample_id"], scores["sample_id"].combine_chunks())
+        return rows.append_column("images", scores["images"].take(indices))
+
+    def load(self, storage: Storage, rows: pa.Table) -> pa.Table:
+        if not len(rows):
+            rows = super().load(storage, rows)
+            rows = rows.append_column("bytes", pa.array([], pa.large_binary()))
+            return rows.append_column("page_images", pa.array([], pa.list_(PAGE_IMAGE_TYPE)))
+        source = self.parts[rows["_part"][0].as_py()].source
+        rows = super().load(storage, rows)
+        wanted = []
+        for data, images in zip(rows["bytes"], rows["images"].to_pylist(), strict=True):
+            kept = {image["place"] for image in images or () if image["kept"]}
+            names = wanted_names(data.as_py(), len(images or ()))
+            wanted.append([(place, name) for place, name in names if place in kept])
+        return rows.append_column("page_images", read_page_images(source, rows, wanted))
+
+
+PIPELINE = flow.Pipeline(WebRecipe, flow.check_scores, flow.check_workspace, curate)

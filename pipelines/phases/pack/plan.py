@@ -1,0 +1,245 @@
+"""Write the plan of a set of packs: which document is in which pack, in the order of the packs.
+
+    <packs>/plan/part-000000.parquet …  rows of `packing.plan.PLAN`, rejected rows last
+    <packs>/_plan/                      the manifest, which is removed when the packs are complete
+
+Memory does not grow with the number of documents, because DuckDB sorts them on disk. The bytes of
+the plan depend only on the tokens and the settings.
+"""
+
+import math
+import os
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+import duckdb
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from nextscale.infra.errors import ConfigError
+from nextscale.infra.sql import catalog
+from nextscale.infra.store.storage import Storage
+from nextscale.packing.blend import blend, quotas
+from nextscale.packing.plan import PLAN, plan_windows
+from nextscale.packing.summary import PlanSummary
+from nextscale.pipelines.engine.progress import Progress
+from nextscale.pipelines.engine.temporary_folder import temporary_folder
+from nextscale.pipelines.phases.pack import selection
+from nextscale.pipelines.phases.pack.manifest import EpochSize, Limits, Manifest, take_tokens
+from nextscale.pipelines.phases.pack.noise_variants import check_metadata
+from nextscale.pipelines.phases.pack.spec import PackPhase
+
+MEMORY = "1GiB"  # of DuckDB; larger tables are sorted in the temporary folder (TMPDIR)
+MAX_THREADS = 4  # of DuckDB, because each thread needs a part of this memory
+PLAN_PART_ROWS = 1 << 18  # minimum number of rows in a part of the plan; packs are not split
+
+
+def plan_packs(storage: Storage, phase: PackPhase) -> dict[str, Any]:
+    """Write the plan if it does not exist, and return its metadata.
+
+    Raises ConfigError if there is nothing to pack, or if tables or shares do not match.
+    """
+    done = f"{phase.folder}/_plan/planned.json"
+    if not storage.exists(done):
+        for component in phase.components:
+            for variant in component.noise_variants:
+                check_metadata(storage, variant, component.tokens)
+        with temporary_folder("plan") as folder:
+            threads = min(os.cpu_count() or 1, MAX_THREADS)
+            with catalog.connect(storage, MEMORY, threads, False, f"{folder}/plan.duckdb") as con:
+                storage.write_json(done, _write_plan(con, storage, phase))
+    metadata: dict[str, Any] = storage.read_json(done)
+    return metadata
+
+
+def _write_plan(
+    con: duckdb.DuckDBPyConnection, storage: Storage, phase: PackPhase
+) -> dict[str, Any]:
+    packing, components, earlier = phase.packing, phase.components, phase.earlier
+    totals = []
+    for number, component in enumerate(components):
+        selection.count_copies(con, storage, component, number)
+        if earlier is not None and not selection.leave_out_packed(con, storage, component, earlier):
+            return {"plan": [], "num_packs": 0}
+        totals.append(
+            selection.add_up(con, storage, component, number, packing, phase.coefficients)
+        )
+    _check_copies(phase, totals)
+    budget = selection.mixture_budget(components, totals, packing, phase.coefficients)
+    if earlier is not None and earlier.metadata["budget"] is not None:
+        # New packs cost as much as the others, unless a document does not fit into them.
+        budget = max(earlier.metadata["budget"], *(total.max_cost for total in totals))
+    limits = Limits(phase.slicing, packing, phase.coefficients, budget)
+    manifest = Manifest(con, storage, f"{phase.folder}/_plan", components, limits)
+    manifest.write([1] * len(components))
+    first_epochs = [manifest.measure(number, 0) for number in range(len(components))]
+    epochs = _count_epochs(phase, first_epochs)
+    manifest.write(epochs)
+
+    # Later epochs drop other prompts than the first, so they may have slightly fewer tokens.
+    available = [
+        sum(manifest.measure(number, epoch).num_tokens for epoch in range(count))
+        for number, count in enumerate(epochs)
+    ]
+    num_tokens = _count_tokens(phase, available)
+    shares = [count / sum(num_tokens) for count in num_tokens]
+    streams = [
+        take_tokens(manifest.read(number, epochs[number]), count)
+        for number, count in enumerate(num_tokens)
+    ]
+    writer = _PlanWriter(storage, f"{phase.folder}/plan", PlanSummary(packing, budget, shares))
+    if earlier is not None:
+        writer.first_pack, writer.num_rows = (
+            earlier.metadata[name] for name in ("num_packs", "num_rows")
+        )
+    num_rows = sum(
+        round(epoch.num_rows * count / epoch.num_tokens)
+        for epoch, count in zip(first_epochs, num_tokens, strict=True)
+    )
+    progress = Progress(f"plan of {phase.table}", num_rows, "documents")
+    for table in plan_windows(blend(streams, shares), packing, budget):
+        writer.add(table)
+        progress.add(len(table))
+    for number, count in enumerate(epochs):
+        for table in manifest.read(number, count, rejected=True):
+            table = table.append_column("pack", pa.nulls(len(table), pa.int64()))
+            writer.add(table.append_column("position", pa.nulls(len(table), pa.int32())))
+    writer.close()
+    progress.close()
+    return _metadata(phase, writer, first_epochs, shares)
+
+
+def _check_copies(phase: PackPhase, totals: Sequence[selection.Totals]) -> None:
+    """Raise ConfigError if a noise variant would never be used."""
+    for component, total in zip(phase.components, totals, strict=True):
+        max_copies = total.max_copies * component.max_epochs
+        if max_copies < len(component.tables):
+            raise ConfigError(
+                f"{component.tokens.table}: noise_variants is {len(component.tables)}, but no "
+                f"document is packed more than {max_copies} times: lower noise_variants, or raise "
+                "`copies` or `max_epochs`"
+            )
+
+
+def _count_epochs(phase: PackPhase, sizes: Sequence[EpochSize]) -> list[int]:
+    """Return the number of epochs that each component needs to reach its share.
+
+    ``sizes`` are those of the first epochs. Raises ConfigError if ``max_epochs`` is too low.
+    """
+    for component, size in zip(phase.components, sizes, strict=True):
+        if not size.num_tokens:
+            raise ConfigError(
+                f"component {component.name} has no document that fits into a pack: raise "
+                "packing.tokens_per_pack, or remove the component"
+            )
+    available = [
+        component.max_epochs * size.num_tokens
+        for component, size in zip(phase.components, sizes, strict=True)
+    ]
+    shares = [component.share for component in phase.components]
+    num_tokens = quotas(shares, available, phase.num_tokens)
+    for component, count, limit in zip(phase.components, num_tokens, available, strict=True):
+        if count > limit:
+            raise ConfigError(
+                f"component {component.name}: its share is {count:,} tokens, but max_epochs "
+                f"{component.max_epochs} allows only {limit:,}. Raise max_epochs, or lower the "
+                "share or num_tokens"
+            )
+    return [
+        max(1, -(-count // size.num_tokens)) for count, size in zip(num_tokens, sizes, strict=True)
+    ]
+
+
+def _count_tokens(phase: PackPhase, available: Sequence[int]) -> list[int]:
+    """Return the number of tokens to pack from each component, at most ``available``."""
+    if phase.components[0].is_validation:  # every held-out document counts, whatever the shares
+        return list(available)
+    shares = [component.share for component in phase.components]
+    num_tokens = quotas(shares, available, None)
+    if phase.num_tokens is not None and sum(num_tokens) > phase.num_tokens:
+        num_tokens = quotas(shares, available, phase.num_tokens)
+    for component, count in zip(phase.components, num_tokens, strict=True):
+        if not count:
+            raise ConfigError(
+                f"component {component.name}: its share is less than 1 token. Raise its share or "
+                "num_tokens, or remove the component"
+            )
+    return num_tokens
+
+
+@dataclass
+class _PlanWriter:
+    """Writes the tables of a plan in their order, and counts what they contain."""
+
+    storage: Storage
+    folder: str
+    summary: PlanSummary
+    files: list[str] = field(default_factory=list)
+    num_rows: int = 0
+    first_pack: int = 0  # number of the earlier packs
+    num_dropped_captions: int = 0
+    num_cut: int = 0  # copies of documents that are cut into several pieces
+    pending: list[pa.Table] = field(default_factory=list)
+
+    def add(self, table: pa.Table) -> None:
+        rows = pa.array(np.arange(self.num_rows, self.num_rows + len(table)))
+        numbers = pc.add(table["pack"], self.first_pack)
+        numbered = table.set_column(table.column_names.index("pack"), "pack", numbers)
+        self.pending.append(numbered.append_column("row", rows).select(PLAN.names))
+        self.num_rows += len(table)
+        self.summary.add(table)
+        piece, first_segment = table["piece"].to_numpy(), table["first_segment"].to_numpy()
+        loses_text = (first_segment > 0) | table["without_text"].to_numpy()
+        is_packed = table["pack"].is_valid().to_numpy()
+        self.num_dropped_captions += int((is_packed & (piece == 0) & loses_text).sum())
+        self.num_cut += int((is_packed & (piece == 1)).sum())
+        if sum(map(len, self.pending)) >= PLAN_PART_ROWS:
+            self.close()
+
+    def close(self) -> None:
+        """Write the pending rows, if there are any, as the next part."""
+        if self.pending:
+            self.files.append(f"{self.folder}/part-{len(self.files):06d}.parquet")
+            self.storage.write_part(self.files[-1], pa.concat_tables(self.pending), PLAN, "row")
+            self.pending = []
+
+
+def _metadata(
+    phase: PackPhase, writer: _PlanWriter, first_epochs: Sequence[EpochSize], quota: Sequence[float]
+) -> dict[str, Any]:
+    """Return the metadata of the plan for the record of the packs."""
+    summary = writer.summary
+    shares, deviations = summary.mixture.tolist(), summary.deviation.tolist()
+    components = []
+    for number, (component, epoch) in enumerate(zip(phase.components, first_epochs, strict=True)):
+        num_tokens, num_documents = int(summary.tokens[number]), int(summary.num_documents[number])
+        components.append(
+            {
+                "name": component.name,
+                "tables": [record.table for record in component.tables],
+                "versions": [record.version for record in component.tables],
+                "tasks": list(component.tasks),
+                "quota": quota[number],  # share of the tokens that the recipe asks for
+                "share": shares[number],
+                "deviation": deviations[number],  # see `PlanSummary.deviation`
+                "num_tokens": num_tokens,
+                "epochs": num_tokens / epoch.num_tokens,
+                "left_out_tokens": max(epoch.num_tokens - num_tokens, 0),
+                "left_out_documents": max(epoch.num_rows - num_documents, 0),
+            }
+        )
+    return {
+        "plan": writer.files,
+        "num_rows": writer.num_rows,
+        "num_packs": summary.num_packs,
+        "rejected": summary.rejected,
+        "lower_bound": summary.lower_bound,
+        "imbalance": summary.imbalance,
+        "token_fill": summary.token_fill,
+        "budget": None if math.isinf(summary.budget) else summary.budget,
+        "dropped_captions": writer.num_dropped_captions,
+        "cut": writer.num_cut,
+        "components": components,
+    }

@@ -1,0 +1,199 @@
+"""Write packs from tokens: first the plan, then the shards with their index and metadata.
+
+A resumed run keeps everything that is complete.
+"""
+
+import logging
+import time
+from collections import Counter
+from dataclasses import dataclass, replace
+from typing import Any
+
+from nextscale.infra.config import as_dict
+from nextscale.infra.errors import ConfigError
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables import records
+from nextscale.infra.tables.records import Part, TableRecord
+from nextscale.packing.packs import CODEBOOK, INDEX, METADATA, PackMetadata
+from nextscale.packing.shards import PACKS_PER_SHARD
+from nextscale.pipelines.engine.pool import Retry, RunCosts
+from nextscale.pipelines.phases.pack.dataset_card import write_card
+from nextscale.pipelines.phases.pack.noise_variants import OF_TOKENIZER, SHARED
+from nextscale.pipelines.phases.pack.packed_versions import find_outdated, write_versions
+from nextscale.pipelines.phases.pack.plan import plan_packs
+from nextscale.pipelines.phases.pack.purge_packs import purge_packs
+from nextscale.pipelines.phases.pack.spec import PackPhase
+from nextscale.tokenize_offline.protocol import VisualTokenizer, tokenizer_id
+
+logger = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True)
+class PackTable(PackPhase):
+    """The table ``packs/<name>`` of the workspace."""
+
+    def materialize(
+        self, storage: Storage, retry: Retry | None = None, costs: RunCosts | None = None
+    ) -> TableRecord:
+        """Write the packs if they are outdated, and return their record.
+
+        Raises ConfigError if there is nothing to pack, if tables or shares do not match, or if
+        existing packs contain outdated documents and ``outdated`` is `stop`.
+        """
+        old = records.load_record(storage, self.table)
+        if old is not None and self.is_current(old):
+            logger.info(f"  {self.table:<28} up to date ({old.num_rows:,} packs)")
+            folder = old.path(-1).rpartition("/")[0]
+            storage.remove(f"{folder}/_plan")  # if the last run was killed before it did this
+            _write_card(storage, old)
+            codebook = f"{old.path(0).rpartition('/')[0]}/{CODEBOOK}"
+            if not storage.exists(codebook):
+                self._write_codebook(storage.path(codebook))
+            return old
+        started = time.time()
+        tokenizer_id(self.tokenizer)  # fails if the file does not exist
+        new, num_outdated = self._prepare(storage, old)
+        plan = plan_packs(storage, new)
+        parts = () if new.earlier is None else new.earlier.parts
+        metadata = plan if new.earlier is None else _add_up(new.earlier.metadata, plan)
+        metadata |= {"num_outdated": num_outdated, "num_purges": new.num_purges}
+        if plan["num_packs"]:
+            metadata |= as_dict(new.write(storage, plan))
+            parts = (*parts, Part(f"{new.folder.rpartition('/')[2]}/{INDEX}", plan["num_packs"]))
+        record = TableRecord(self.table, self.fingerprint, self.row_spec, "pack", parts, metadata)
+        record = records.finish(storage, record, self.spec, self.inputs, started)
+        storage.remove(f"{new.folder}/_plan")
+        _write_card(storage, record)
+        if rejected := plan.get("rejected"):
+            counts = ", ".join(f"{count:,} {reason}" for reason, count in sorted(rejected.items()))
+            logger.warning(
+                f"  note: {self.table} lacks documents that do not fit into a pack ({counts}): "
+                "raise packing.tokens_per_pack to include them"
+            )
+        if new.earlier is not None:
+            added, total = plan["num_packs"], new.earlier.num_rows
+            logger.info(f"  {self.table:<28} {added:,} packs added to {total:,}")
+        return record
+
+    def is_current(self, old: TableRecord) -> bool:
+        """Return whether stored packs are up to date."""
+        keeps_outdated = self.append and self.outdated == "keep"
+        return (
+            old.fingerprint == self.fingerprint
+            and (self.append or len(old.parts) == 1)
+            and (keeps_outdated or not old.metadata.get("num_outdated"))
+        )
+
+    def _prepare(self, storage: Storage, old: TableRecord | None) -> tuple["PackTable", int]:
+        """Apply the choice ``outdated`` to the stored packs.
+
+        Returns this table with the packs that it continues, and their outdated documents' number.
+        """
+        fresh = replace(self, num_purges=old.metadata.get("num_purges", 0) if old else 0)
+        if old is None or not self._continues(old):
+            return fresh, 0
+        folders = [old.path(number).rpartition("/")[0] for number in range(len(old.parts))]
+        component = self.components[0]
+        documents = find_outdated(storage, folders, component.tokens, component.held_out)
+        if not documents:
+            return replace(fresh, earlier=old), 0
+        problem = f"{len(documents):,} packed documents were since rejected, deleted or changed"
+        if self.outdated == "stop":
+            raise ConfigError(
+                f"{self.table}: {problem}. Set pack.outdated=remove to take them out of their "
+                "packs (training can continue), pack.outdated=rebuild to write all packs again, or "
+                "pack.outdated=keep to train on them"
+            )
+        logger.warning(f"  {self.table:<28} {problem} (pack.outdated: {self.outdated})")
+        if self.outdated == "rebuild":
+            return fresh, 0
+        if self.outdated == "keep":
+            return replace(fresh, earlier=old), len(documents)
+        # First, so that half of a removal is never up to date
+        metadata = old.metadata | {"num_purges": fresh.num_purges + 1, "purged": True}
+        old = replace(old, metadata=metadata | {"num_outdated": len(documents)})
+        records.save_record(storage, old)
+        purge_packs(storage, self.table, folders, documents)
+        return replace(self, earlier=old, num_purges=fresh.num_purges + 1), 0
+
+    def _continues(self, old: TableRecord) -> bool:
+        """Return whether new packs can be added to existing ones."""
+        tokens = self.components[self.leading].tokens.metadata
+        return (
+            self.append
+            and old.row_spec == self.row_spec
+            and all(old.metadata[name] == tokens[name] for name in SHARED)
+        )
+
+    def write(self, storage: Storage, plan: dict[str, Any]) -> PackMetadata:
+        """Write the planned packs with their metadata and, if it is known, their codebook."""
+        from nextscale.pipelines.phases.pack.write_shards import ShardJob, write_shards
+
+        tokens = self.components[self.leading].tokens.metadata
+        parts = () if self.earlier is None else self.earlier.parts
+        job = ShardJob(
+            folder=self.folder,
+            plan=tuple(plan["plan"]),
+            tables=tuple(component.tables for component in self.components),
+            num_packs=plan["num_packs"],
+            token_cap=self.packing.token_cap,
+            coefficients=self.coefficients,
+            num_codes=tokens["num_codes"],
+            first_pack=sum(part.num_rows for part in parts),
+            first_shard=sum(-(-part.num_rows // PACKS_PER_SHARD) for part in parts),
+        )
+        write_shards(storage, job)
+        if len(self.components) == 1:  # later runs may append to these packs
+            write_versions(storage, self.folder, plan["plan"], self.components[0].tokens)
+        self._write_codebook(storage.path(f"{self.folder}/{CODEBOOK}"))
+        metadata = PackMetadata(
+            **{name: tokens[name] for name in (*SHARED, *OF_TOKENIZER) if name in tokens},
+            chat=any(component.tokens.metadata.get("chat") for component in self.components),
+            strategy=self.packing.strategy,
+            token_cap=self.packing.token_cap,
+            seed=self.packing.seed,
+            budget=plan["budget"],
+            cost_unit=self.coefficients.unit,
+        )
+        storage.write(f"{self.folder}/{METADATA}", metadata.to_json())
+        write_card(storage, self.folder, ["shard-*.tar"], metadata.num_codes)
+        return metadata
+
+    def _write_codebook(self, path: str) -> None:
+        expected = self.components[self.leading].tokens.metadata["tokenizer_id"]
+        if (given := tokenizer_id(self.tokenizer)) == expected:
+            write_codebook(path, self.tokenizer)
+        else:
+            logger.warning(
+                f"  note: {self.table} has no codebook, because its tokenizer is {expected}, not "
+                f"{given}: set `tokenizer` as in the datasets, and run the command again"
+            )
+
+
+def _write_card(storage: Storage, record: TableRecord) -> None:
+    folders = [part.file.rpartition("/")[0] for part in record.parts]
+    shards = [f"{folder}/shard-*.tar" for folder in folders]
+    write_card(storage, record.table, shards, record.metadata["num_codes"])
+
+
+def _add_up(earlier: dict[str, Any], new: dict[str, Any]) -> dict[str, Any]:
+    """Return the metadata of earlier and new packs together."""
+    if not new["num_packs"]:
+        return dict(earlier)
+    total = earlier | new
+    for name in ("plan", "num_packs", "lower_bound", "dropped_captions", "cut"):
+        total[name] = earlier[name] + new[name]
+    total["rejected"] = dict(Counter(earlier["rejected"]) + Counter(new["rejected"]))
+    for name in ("imbalance", "token_fill"):  # means over all packs
+        weighted = (metadata[name] * metadata["num_packs"] for metadata in (earlier, new))
+        total[name] = sum(weighted) / total["num_packs"]
+    return total
+
+
+def write_codebook(path: str, tokenizer: VisualTokenizer) -> None:
+    """Write the codebook of a tokenizer, from which a trainer computes its inputs."""
+    import torch
+
+    from nextscale.trainer import codebook
+
+    codebook.write(path, tokenizer.load(torch.device("cpu")).codebook, tokenizer_id(tokenizer))

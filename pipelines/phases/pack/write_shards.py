@@ -1,0 +1,145 @@
+"""Write the shards of a plan and their index, with one Ray task per group of shards.
+
+The bytes of a shard depend only on the plan and the tokens, not on groups or workers.
+"""
+
+import io
+import itertools
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+
+import numpy as np
+import pyarrow as pa
+
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import TableRecord
+from nextscale.packing.cost import Coefficients
+from nextscale.packing.members import Document, documents_from_tokens
+from nextscale.packing.packs import INDEX
+from nextscale.packing.shards import PACK_INDEX, PACKS_PER_SHARD, shard_name, write_shard
+from nextscale.pipelines.engine.progress import Progress
+from nextscale.pipelines.engine.tasks import each
+from nextscale.pipelines.phases.pack.shuffle import Ints, read_documents, shuffle_documents
+
+GROUP_BYTES = 1 << 30  # maximum size of a group's codes and ids; a single shard may exceed it
+MIN_GROUPS = 1024  # smaller groups if there are fewer, so that all workers are busy
+TOKEN_BYTES = 4  # an input and a target code, or a text id
+
+
+@dataclass(frozen=True)
+class ShardJob:
+    """The shards to write."""
+
+    folder: str  # of the shards and the index
+    plan: tuple[str, ...]  # files with rows of `packing.plan.PLAN`
+    tables: tuple[tuple[TableRecord, ...], ...]  # tokens and noise variants of each component
+    num_packs: int
+    token_cap: int  # maximum number of tokens in a pack
+    coefficients: Coefficients
+    num_codes: int  # size of the tokenizer's codebook
+    first_pack: int = 0  # number of the first pack
+    first_shard: int = 0  # number of the first shard
+
+
+def write_shards(storage: Storage, job: ShardJob) -> None:
+    """Write the shards that are missing, then the index, then remove all temporary files.
+
+    Uses the Ray session, if there is one. Raises ValueError if the plan does not match the tokens.
+    """
+    units, shuffled = f"{job.folder}/_units", f"{job.folder}/_shuffle"
+    if not storage.exists(f"{job.folder}/{INDEX}"):
+        packs_per_group = _packs_per_group(job)
+        last = job.first_pack + job.num_packs
+        starts = [*range(job.first_pack, last, packs_per_group), last]
+        folder = f"{shuffled}/{packs_per_group}"  # a resumed run may have groups of another size
+        num_runs = shuffle_documents(
+            storage, folder, job.plan, job.tables, np.array(starts), job.num_codes
+        )
+        groups = [
+            _Group(
+                folder,
+                number,
+                start,
+                stop,
+                job.first_shard + (start - job.first_pack) // PACKS_PER_SHARD,
+                f"{units}/{start:09d}-{stop:09d}.parquet",
+            )
+            for number, (start, stop) in enumerate(itertools.pairwise(starts))
+        ]
+        existing = set(storage.names(units))
+        progress = Progress(job.folder.rpartition("/")[0], job.num_packs, "packs")
+        settings = replace(job, plan=(), tables=())  # tasks do not need them, and they may be large
+        missing = (group for group in groups if group.index.rpartition("/")[2] not in existing)
+        tasks = ((storage, settings, group, num_runs, PACKS_PER_SHARD) for group in missing)
+        for num_packs in each(_write_group, tasks):
+            progress.add(num_packs)
+        progress.close()
+        # Readers hold the whole index, too: about 150 bytes per pack.
+        index = pa.concat_tables([storage.read_table(group.index) for group in groups])
+        storage.write_part(f"{job.folder}/{INDEX}", index, PACK_INDEX, "pack")
+    storage.remove(shuffled)
+    storage.remove(units)
+    storage.remove_unfinished(job.folder)
+
+
+def _packs_per_group(job: ShardJob) -> int:
+    shard_bytes = PACKS_PER_SHARD * job.token_cap * TOKEN_BYTES
+    num_shards = -(-job.num_packs // PACKS_PER_SHARD)
+    return PACKS_PER_SHARD * max(1, min(GROUP_BYTES // shard_bytes, num_shards // MIN_GROUPS))
+
+
+@dataclass(frozen=True)
+class _Group:
+    """Consecutive shards that one task writes, with the packs from ``start`` to ``stop`` - 1."""
+
+    shuffled: str  # folder of the documents
+    number: int
+    start: int
+    stop: int
+    first_shard: int
+    index: str  # file for the rows of the index, which is written last
+
+
+def _write_group(
+    storage: Storage, job: ShardJob, group: _Group, num_runs: Ints, packs_per_shard: int
+) -> int:
+    """Write the shards of a group and their rows of the index. Returns the number of packs."""
+    tables = read_documents(storage, group.shuffled, num_runs, group.number)
+    index = []
+    starts = range(group.start, group.stop, packs_per_shard)
+    for shard, start in enumerate(starts, group.first_shard):
+        packs = _collect_packs(tables, start, min(start + packs_per_shard, group.stop))
+        name, buffer = shard_name(shard), io.BytesIO()
+        index.append(write_shard(buffer, name, packs, job.coefficients, job.num_codes))
+        storage.write(f"{job.folder}/{name}", buffer.getvalue())
+    storage.write_part(group.index, pa.concat_tables(index), PACK_INDEX, "pack")
+    return group.stop - group.start
+
+
+def _collect_packs(
+    tables: Sequence[pa.Table], start: int, stop: int
+) -> Iterator[tuple[int, list[Document]]]:
+    """Yield the packs from ``start`` to ``stop`` - 1 from tables that are sorted by pack."""
+    slices = []
+    for table in tables:
+        first, end = np.searchsorted(table["pack"].to_numpy(), (start, stop)).tolist()
+        slices.append(table.slice(first, end - first))
+    rows = pa.concat_tables(slices).combine_chunks()
+    order = np.lexsort((rows["position"].to_numpy(), rows["pack"].to_numpy()))
+    pack, position = rows["pack"].to_numpy()[order], rows["position"].to_numpy()[order]
+    bounds = np.searchsorted(pack, np.arange(start, stop + 1))
+    expected = np.arange(len(rows)) - bounds[pack - start]
+    if (np.diff(bounds) == 0).any() or not np.array_equal(position, expected):
+        raise ValueError(f"the plan lacks a pack or a position in the packs {start} to {stop - 1}")
+    for number, (first, end) in enumerate(itertools.pairwise(bounds), start):
+        documents = rows.take(pa.array(order[first:end]))  # a slice would keep the whole shard
+        members = documents_from_tokens(documents, documents["copy"].to_pylist())
+        planned = (documents[name].to_pylist() for name in ("first_segment", "without_text"))
+        yield number, list(map(_drop_prompt, members, *planned))
+
+
+def _drop_prompt(document: Document, first_segment: int, without_text: bool) -> Document:
+    """Return a document of `read_documents` as it is planned."""
+    start = first_segment if document.task == "t2i" else 0
+    sliced = document.slice(start, len(document.segments), without_text)
+    return replace(sliced, first_segment=first_segment)

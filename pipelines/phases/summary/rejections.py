@@ -1,0 +1,160 @@
+"""The last lines of a run: how many samples are kept, and why most were lost, if they were."""
+
+import re
+from collections.abc import Iterator
+
+from nextscale.infra.sql import catalog
+from nextscale.infra.sql.queries import scan
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import load_record
+from nextscale.pipelines.decisions import snapshot
+from nextscale.pipelines.phases.summary.funnel import funnel, tokens_of
+from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.sources.source import INTERLEAVED
+
+NOTHING_KEPT = 3
+"""Exit status of a command that keeps no sample, unless the user passes --allow-empty."""
+MAX_MESSAGE = 300  # characters
+_LOSS = re.compile(r"(failed|rejected) (?:later |tokens/\S+ )?(.+)", re.DOTALL)
+_PHOTOGRAPHIC = re.compile(r"\b(aesthetic|clarity)\b")
+_DOWNLOAD = "these files are damaged or not what their names say: download them again"
+_FIXES = dict.fromkeys(("corrupt", "truncated", "unknown_format"), _DOWNLOAD) | {
+    "bad_json": "correct this line of the file",
+    "bad_sidecar": "save captions as UTF-8, as plain text or as JSON with a `caption`",
+    "bad_uri": "use names relative to `path` of the source, or `downloads` for URLs",
+    "missing": "check `path` or `image_folder` of the source and its mount, and run "
+    "`nextscale retry`",
+    "rejected_image": "the column `images` of the scores has the reason for each image",
+    "busy_host": "run `nextscale retry` later",
+    "balance": "change decide.balance",
+    "certificate": "install the package ca-certificates, and run `nextscale retry`",
+    "connection": "check the network, and run `nextscale retry`",
+    "no_caption": "set `caption_column` of the source, or create captions (captions.operator), "
+    'or set documents.text, for example to ["{topic}"]',
+    "no_image": "set `image_column` of the source",
+    "outside_source": "if you trust the table, add the folder to `allowed_folders` of the source",
+    "private_address": "set downloads.operator.allow_private, and run `nextscale retry`",
+    "timeout": "if the server is slow, raise `timeout_s` or use fewer workers, and run "
+    "`nextscale retry`",
+    "too_elongated": "raise documents.max_cropped",
+    "too_small_for_level": "use larger images, or lower documents.level",
+    "unknown_host": "check the network, and run `nextscale retry`",
+}
+
+
+def count_kept(recipe: Recipe) -> int:
+    """Return the number of documents of a dataset that did not fail."""
+    documents = load_record(recipe.storage, f"documents/{recipe.dataset}")
+    return documents.num_rows - documents.num_failed if documents else 0
+
+
+def loss_lines(recipe: Recipe) -> list[str]:
+    """Return the numbers of kept samples, and a reason for which most of all or kept ones are lost.
+
+    Without any document, also return the most frequent reason.
+    """
+    storage, dataset = recipe.storage, recipe.dataset
+    steps = funnel(storage, dataset)
+    num_seen, num_kept, num_documents = steps[0][1], dict(steps)["kept"], count_kept(recipe)
+    in_words = f"{num_kept:,} of {num_seen:,} samples kept, documents: {num_documents:,}"
+    lines = [f"{dataset}: {in_words}" if num_documents else f"no sample of {dataset} was kept"]
+    lines += _image_losses(recipe) if recipe.media in INTERLEAVED else []
+    lines += _archive_losses(recipe)
+    decided = steps.index(("kept", num_kept))
+    losses = [
+        (count, (num_seen, "samples") if number < decided else (num_kept, "kept samples"), match)
+        for number, (step, count) in enumerate(steps)
+        if count and (match := _LOSS.fullmatch(step))
+    ]
+    losses.sort(key=lambda loss: loss[0], reverse=True)
+    frequent = [loss for loss in losses if loss[0] > loss[1][0] / 2]
+    for count, (total, samples), match in frequent or losses[: 0 if num_documents else 1]:
+        status, reason = match.groups()
+        key, message = _example(storage, dataset, reason)
+        lines.append(f"{count:,} of {total:,} {samples} of {dataset} {status}: {reason}")
+        lines.append(f"  example: {key}" + (f" ({message[:MAX_MESSAGE]})" if message else ""))
+        lines.append(f"  fix: {_fix(recipe, status, reason, key)}")
+    return lines + _rule_lines(recipe, dict(steps), num_seen)
+
+
+def _rule_lines(recipe: Recipe, steps: dict[str, int], num_seen: int) -> list[str]:
+    """Return which rules reject most samples together, and whether they are for photographs."""
+    counts = {rule: steps.get(f"rejected {rule.name}", 0) for rule in recipe.decide.rules}
+    rules = sorted(filter(counts.__getitem__, counts), key=lambda rule: -counts[rule])
+    if (num_rejected := sum(counts.values())) <= num_seen / 2:
+        return []
+    listed = ", ".join(f"{rule.name} {counts[rule] / num_seen:.0%}" for rule in rules)
+    lines = [f"rules reject {num_rejected / num_seen:.0%} of {recipe.dataset}: {listed}"]
+    lines = lines if len(rules) > 1 else []  # a single rule is named already
+    for_photographs = [rule for rule in rules if _PHOTOGRAPHIC.search(rule.expression)]
+    if sum(counts[rule] for rule in for_photographs) > num_rejected / 2:
+        names = " and ".join(f"`{rule.name}`" for rule in for_photographs)
+        lines.append(
+            f"  the scores of {names} are made for photographs: for drawings, diagrams or "
+            "screenshots, lower their limits or remove these rules"
+        )
+    return lines
+
+
+def _archive_losses(recipe: Recipe) -> Iterator[str]:
+    """Yield the archives whose images cannot be read, because no sample has their error."""
+    for source in recipe.sources:
+        record = load_record(recipe.storage, f"archives/{source.name}")
+        for number, part in enumerate(record.parts if record else ()):
+            if record and part.num_failed:
+                errors = recipe.storage.read_table(record.path(number), ["error"])[0].drop_null()
+                for error in errors.to_pylist():
+                    yield f"images of {source.name} are missing: {error['message'][:MAX_MESSAGE]}"
+
+
+def _image_losses(recipe: Recipe) -> list[str]:
+    """Return why most images of web documents were lost, because this does not fail a document."""
+    with catalog.connect(recipe.storage, query="scores") as con:
+        rows = con.execute(
+            "SELECT i.reason, any_value(i.name), count(*) AS n, sum(n) OVER () FROM "
+            "(SELECT unnest(images) AS i FROM scores WHERE list_contains(?, source)) GROUP BY 1",
+            [[source.name for source in recipe.sources]],
+        ).fetchall()
+    return [
+        f"{count:,} of {total:,} images in documents of {recipe.dataset} rejected: {reason}\n"
+        f"  example: {name[:MAX_MESSAGE]}\n"
+        f"  fix: {_FIXES.get(reason, 'change the limits of `web_images`')}"
+        for reason, name, count, total in rows
+        if reason is not None and count > total / 2
+    ]
+
+
+def _example(storage: Storage, dataset: str, reason: str) -> tuple[str, str | None]:
+    """Return the key of a sample that was lost for a reason, and the message of its error."""
+    decided = "sample_id", "if(starts_with(reason, 'balance:'), 'balance', reason)"
+    error = "error.stage || ':' || error.type"
+    places = {"decisions": decided, "caption_decisions": decided, "captions": ("sample_id", error)}
+    records = [load_record(storage, f"{kind}/{dataset}") for kind in (*places, "documents")]
+    with catalog.connect(storage) as con:
+        for record in (*records, *tokens_of(storage, dataset)):
+            if record is None or not record.parts:
+                continue
+            id_, column = places.get(record.table.partition("/")[0], ("sample_ids[1]", error))
+            samples = con.execute(
+                f"SELECT {id_} FROM {scan(storage, record)} WHERE {column} = ? LIMIT 1", [reason]
+            ).fetchall()
+            if samples:
+                sql = "SELECT key, failed_message FROM ledger WHERE (dataset, sample_id) = (?, ?)"
+                [(key, message)] = con.execute(sql, [dataset, *samples[0]]).fetchall()
+                return key, message
+    raise AssertionError(f"no sample of {dataset} has the reason {reason}")
+
+
+def _fix(recipe: Recipe, status: str, reason: str, key: str) -> str:
+    rules = {rule.name: rule for rule in snapshot.rules(recipe.storage, recipe.dataset)}
+    rules |= {rule.name: rule for rule in recipe.caption_rules}
+    name, _, type_ = reason.partition(":")
+    look = f"`nextscale explain '{key}' -w {recipe.workspace}` shows all of its values"
+    if status == "rejected" and name in rules:
+        rule = rules[name]
+        if type_ == "missing":
+            return f"`{rule.expression}` has no value here, perhaps because of a `gate`; {look}"
+        return (
+            f"{'raise `top` of' if rule.top else 'change'} the rule `{rule.keep or name}`; {look}"
+        )
+    return _FIXES.get(type_ or name, look)

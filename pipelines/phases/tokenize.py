@@ -1,0 +1,68 @@
+"""Documents -> text tokens and multi-scale visual codes."""
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from nextscale.infra.errors import ConfigError
+from nextscale.infra.schema import TOKENS
+from nextscale.infra.tables.records import TableRecord
+from nextscale.pipelines.engine.phase import Phase
+from nextscale.pipelines.phases.curate.inputs import DocumentInput, KnownCodesInput
+from nextscale.pipelines.phases.pack.noise_variants import noise_variant_table
+from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.tokenize_offline import text
+
+
+def token_phases(recipe: Recipe, documents: TableRecord) -> list[Phase]:
+    """Return the phases that tokenize the documents: one for each of ``tokenize.noise_variants``.
+
+    They write ``tokens/<dataset>-<level>``, which differ only in the noise of self-correction.
+    """
+    section = recipe.tokenize
+    assert section is not None
+    phases = []
+    for number in range(section.noise_variants):
+        operator = replace(section.operator, noise_variant=section.operator.noise_variant + number)
+        phase = Phase(
+            table=noise_variant_table(recipe.tokens_name, number),
+            key="doc_id",
+            schema=TOKENS,
+            input=DocumentInput(documents),
+            num_parts=len(documents.parts),
+            operators=(operator,),
+            pool=section.pool if recipe.level else replace(section.pool, num_gpus=0),  # for texts
+            inputs=(documents,),
+            metadata=operator.metadata,
+        )
+        phases.append(phase)
+    return phases
+
+
+def chat_recipe(recipe: Recipe) -> Recipe:
+    """Return the recipe whose tokens are ``tokens/<dataset>-chat-<level>``. Raises ConfigError."""
+    assert recipe.tokenize is not None
+    section = replace(recipe.tokenize, operator=replace(recipe.tokenize.operator, chat=True))
+    chats = replace(recipe, dataset=f"{recipe.dataset}-chat", tokenize=section)
+    if text.load(section.operator.vocabulary).marks is None:
+        raise ConfigError(
+            f"`chat` needs {text.TURN_START}, which the vocabulary {section.operator.vocabulary} "
+            "does not have: remove it, or use another tokenize.operator.vocabulary"
+        )
+    return chats
+
+
+def chat_phases(
+    recipe: Recipe, documents: TableRecord, tokens: Sequence[TableRecord]
+) -> list[Phase]:
+    """Return the phases that write the documents as chats, with the codes of the current tokens.
+
+    ``tokens`` are the tables of `token_phases`. No image is encoded again.
+    """
+    return [
+        replace(
+            phase,
+            input=KnownCodesInput(documents, ((documents, known),)),
+            pool=replace(phase.pool, num_gpus=0),
+        )
+        for phase, known in zip(token_phases(chat_recipe(recipe), documents), tokens, strict=True)
+    ]

@@ -1,0 +1,242 @@
+"""``nextscale calibrate PACKS``: measure the seconds per token, attended pair and target.
+
+    nextscale calibrate demo-256 --workspace workspace/demo --recipe demo
+
+The recipe's model takes training steps on pieces of real packs. The pieces differ in the ratio of
+tokens, pairs and targets, so that their costs can be separated even if all packs are similar. The
+result is a file for ``pack.cost_model``. Under torchrun, all ranks measure the same piece at the
+same time, so that the fixed cost of a step includes their communication.
+"""
+
+import argparse
+import os
+import time
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from itertools import chain
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from nextscale.infra.config import build, load, read
+from nextscale.infra.errors import ConfigError, PackError
+from nextscale.infra.sequence.layout import layout
+from nextscale.infra.sequence.segments import Segment, count
+from nextscale.infra.store.storage import Storage
+from nextscale.packing.calibration import Calibration, fit_coefficients, write_calibration
+from nextscale.packing.packs import Packs, open_packs, read_pack
+from nextscale.pipelines.arguments import add_workspace
+from nextscale.pipelines.recipes.built_in import recipe_path
+from nextscale.pipelines.recipes.load import load_recipe
+from nextscale.pipelines.recipes.locate import find_packs
+from nextscale.trainer.config import TrainConfig
+
+if TYPE_CHECKING:  # torch takes seconds to import
+    import torch
+
+    from nextscale.trainer.batch import PackTensors
+
+WARM_UP = 2  # rounds over all pieces that are not counted
+Piece = tuple[tuple[Segment, ...], ...]  # documents
+Floats = NDArray[np.float64]
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("packs", help="a recipe, packs of the workspace (demo-256), or a folder")
+    parser.add_argument("overrides", nargs="*", metavar="key=value", help="changes of the recipe")
+    add_workspace(parser)
+    parser.add_argument("--recipe", help="one with a train section, or a recipe of the trainer")
+    parser.add_argument("--pieces", type=int, default=32, help="to measure (default: %(default)s)")
+    parser.add_argument("--repeats", type=int, default=5, help="per piece (default: %(default)s)")
+    parser.add_argument("--output", help="default: calibration.json in the workspace")
+
+
+def run_command(args: argparse.Namespace) -> None:
+    if args.overrides and not args.recipe:
+        raise ConfigError(f"{args.overrides[0]} changes a recipe: add --recipe")
+    if args.pieces < 8 or args.repeats < 1:
+        raise ConfigError(
+            f"--pieces is {args.pieces} and --repeats is {args.repeats}: use at least 8 and 1"
+        )
+    name, place = find_packs(args.packs, args.workspace)
+    workspace = Storage(place)
+    output = args.output or workspace.path("calibration.json")
+    folder, file = os.path.split(output)
+    if not file.endswith(".json"):
+        raise ConfigError(f"output is {output}: use a name that ends in .json")
+    table = f"packs/{name.removeprefix('packs/')}"
+    path = workspace.path(table) if workspace.exists(table) else name
+    try:
+        packs = open_packs(path)
+    except PackError as error:
+        raise ConfigError(
+            f"{error}: use a recipe, the name of packs in {place}, or a folder of packs"
+        ) from None
+    config = read_config(path, args.recipe, args.overrides)
+    Storage(folder or ".").check(writable=True)
+    calibration = calibrate(packs, config, args.pieces, args.repeats)
+    print("\n".join(describe(calibration, packs)))
+    write_calibration(output, calibration)
+    print(f"\n{output}: set pack.cost_model to this path")
+
+
+def read_config(packs: str, recipe: str | None, overrides: Sequence[str] = ()) -> TrainConfig:
+    """Return the settings of a trainer's recipe, or of the ``train`` section of a dataset's recipe.
+
+    Without a recipe, these are the defaults. Raises ConfigError.
+    """
+    given: dict[str, Any] = {"packs": packs, "output": "calibration"}  # nothing is written there
+    if recipe is None:
+        return build(TrainConfig, {**given, "steps": 1})
+    path = recipe_path(recipe)
+    if "packs" in read(path):
+        return replace(load(TrainConfig, path, overrides), **given)
+    section = load_recipe(recipe, overrides).train
+    if section is None:
+        raise ConfigError(f"recipe {recipe} does not have a `train` section: add it")
+    return build(TrainConfig, {**section, **given}, "train")
+
+
+def calibrate(packs: Packs, config: TrainConfig, num_pieces: int, repeats: int) -> Calibration:
+    """Measure training steps on this machine and fit their costs.
+
+    Raises ConfigError if the packs are damaged or too similar, or do not fit into memory.
+    """
+    import torch
+
+    from nextscale.trainer.batch import pack_tensors
+    from nextscale.trainer.engine import build_engine, for_device, process_group, set_learning_rate
+    from nextscale.trainer.intact import find_text_ids
+    from nextscale.trainer.model import Decoder
+    from nextscale.trainer.pretrained import with_initial_shape
+
+    config, vocabulary = with_initial_shape(config), packs.metadata.vocabulary
+    try:
+        sequences = [layout(piece, vocabulary) for piece in cut_pieces(packs, num_pieces)]
+    except PackError as error:
+        raise ConfigError(f"{packs.storage.root}: {error}") from None
+    tensors = [pack_tensors(sequence, config.model, config.scale_alpha) for sequence in sequences]
+    if config.num_threads:
+        torch.set_num_threads(config.num_threads)
+    with process_group() as ranks:
+        device = ranks.device
+        text_ids = find_text_ids(packs, ranks) if config.restrict_text_vocabulary else None
+        model = Decoder(config.model, vocabulary, config.code_dim, text_ids)
+        model.recompute = config.recompute
+        engine = build_engine(model, replace(config, micro_batches=1), device)
+        set_learning_rate(engine, 0.0)  # the same weights in every step
+        passes_s, update_s = _measure(engine, tensors, repeats, device)
+        engine.destroy()
+    tokens, loss, pairs = np.array([sequence.counts for sequence in sequences]).T
+    try:
+        fitted = fit_coefficients(tokens, loss, pairs, passes_s + update_s / config.micro_batches)
+    except ValueError as error:
+        raise ConfigError(f"{packs.storage.root}: {error}") from None
+    is_cuda = device.type == "cuda"
+    return Calibration(
+        fitted=fitted,
+        model=config.model.shape(model.rows),
+        device=torch.cuda.get_device_name(device) if is_cuda else "cpu",
+        dtype="bfloat16" if for_device(config, device).precision == "bf16" else "float32",
+        num_threads=torch.get_num_threads(),
+        num_ranks=ranks.size,
+        micro_batches=config.micro_batches,
+        recompute=config.recompute,
+    )
+
+
+def cut_pieces(packs: Packs, num_pieces: int) -> Iterator[Piece]:
+    """Yield pieces of packs with few to many pairs. None is larger than a whole pack."""
+    pairs = packs.index["num_pairs"].to_numpy()
+    by_pairs = np.argsort(pairs, kind="stable")
+    ranks = np.linspace(len(pairs) - 1, 0, num_pieces).round().astype(int)
+    for number, rank in enumerate(ranks):
+        documents = tuple(read_pack(packs, int(by_pairs[rank])).segments)
+        # In turn: the whole pack, the pack with fewer targets, its first documents, and these
+        # joined into one document, which has the same number of tokens but more pairs.
+        kind = number % 4
+        if kind == 1:
+            documents = _predict_first_document(documents)
+        elif kind > 1:
+            documents = documents[: 1 << (number // 4 % len(documents).bit_length())]
+        if kind == 3:
+            documents = _join(documents, int(pairs.max()))
+        yield documents
+
+
+def _predict_first_document(documents: Piece) -> Piece:
+    first, *others = documents
+    return first, *(tuple(replace(segment, loss=False) for segment in rest) for rest in others)
+
+
+def _join(documents: Piece, max_pairs: int) -> Piece:
+    """Join documents into one. Leave out the last ones if it would have too many pairs."""
+    while len(documents) > 1:
+        joined = tuple(chain.from_iterable(documents))
+        if count(joined).num_pairs <= max_pairs:
+            return (joined,)
+        documents = documents[: len(documents) // 2]
+    return documents
+
+
+def _measure(
+    engine: Any, tensors: Sequence["PackTensors"], repeats: int, device: "torch.device"
+) -> tuple[Floats, float]:
+    """Return the median seconds of both passes for each piece, and of the optimizer's step."""
+    import torch
+
+    from nextscale.trainer.engine import finish_pass
+
+    def now() -> float:
+        if device.type == "cuda":
+            torch.cuda.synchronize(device)
+        return time.perf_counter()
+
+    passes, updates = np.zeros((2, WARM_UP + repeats, len(tensors)))
+    # The order changes in every round, equally on all ranks. The first piece is the largest.
+    rng = np.random.default_rng(0)
+    order = np.arange(len(tensors))
+    for turn in range(WARM_UP + repeats):
+        for number in order.tolist():
+            torch.distributed.barrier()
+            start = now()
+            pack = tensors[number].to(device)
+            try:
+                engine.backward(engine(pack).loss / pack.num_tokens)
+                middle = now()
+                finish_pass(engine)
+            except torch.OutOfMemoryError:
+                raise ConfigError(
+                    f"a pack of {pack.num_tokens:,} tokens does not fit into the memory of the "
+                    "device: set train.recompute, or use a smaller model"
+                ) from None
+            passes[turn, number], updates[turn, number] = middle - start, now() - middle
+        order = rng.permutation(len(tensors))
+    return np.median(passes[WARM_UP:], axis=0), float(np.median(updates[WARM_UP:]))
+
+
+def describe(calibration: Calibration, packs: Packs) -> Iterator[str]:
+    """Yield lines of text: the coefficients, and their shares of the time of all packs."""
+    fitted, costs = calibration.fitted, calibration.fitted.coefficients
+    yield (
+        f"{calibration.device}, {calibration.dtype}, {calibration.num_threads} threads, "
+        f"ranks: {calibration.num_ranks}"
+    )
+    yield (
+        f"{fitted.num_packs} pieces of packs; median error {fitted.residual:.1%}, "
+        f"condition {fitted.condition:.0f}"
+    )
+    tokens, pairs, loss = (
+        int(packs.index[name].to_numpy().sum()) for name in ("num_tokens", "num_pairs", "num_loss")
+    )
+    rows = (
+        ("token", costs.per_token, tokens),
+        ("pair", costs.per_pair, pairs),
+        ("target", costs.per_loss, loss),
+        ("pack", costs.per_pack, packs.num_packs),
+    )
+    total_s = sum(seconds * number for _, seconds, number in rows)
+    yield f"\nper          seconds   share of the time of {packs.num_packs:,} packs"
+    for name, seconds, number in rows:
+        yield f"{name:<8} {seconds:>11.3g} {seconds * number / total_s:>8.1%}"

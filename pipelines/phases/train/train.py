@@ -1,0 +1,170 @@
+"""``nextscale train RECIPE``: train the decoder on the packs of a dataset, or on any packs."""
+
+import argparse
+import logging
+import os
+import uuid
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from nextscale.infra.config import build, load, read
+from nextscale.infra.errors import ConfigError, PackError
+from nextscale.infra.tables import forgotten, leases
+from nextscale.infra.tables.records import TableRecord
+from nextscale.infra.training.log import read_log
+from nextscale.pipelines.arguments import add_recipe
+from nextscale.pipelines.engine.progress import Progress, latest_line
+from nextscale.pipelines.engine.status import State
+from nextscale.pipelines.engine.table import load_existing
+from nextscale.pipelines.recipes.built_in import recipe_path
+
+if TYPE_CHECKING:
+    # Most commands import this module, but only few need the trainer's settings, and training on
+    # given packs does not need the packages of recipes.
+    from nextscale.pipelines.recipes.recipe import Recipe
+    from nextscale.tokenize_offline.protocol import VisualTokenizer
+    from nextscale.trainer.config import TrainConfig
+
+logger = logging.getLogger(__name__)
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    add_recipe(parser)
+    parser.epilog = "RECIPE describes a dataset, or the trainer alone; then it contains `packs`."
+
+
+def run_command(args: argparse.Namespace) -> None:
+    from nextscale.trainer.config import TrainConfig
+
+    path = recipe_path(args.recipe)
+    if "packs" in read(path):
+        config = load(TrainConfig, path, args.overrides)
+        _train(config, f"train {config.packs}")
+        return
+    from nextscale.pipelines.recipes.load import load_recipe  # needs the extra `query`
+
+    recipe = load_recipe(args.recipe, args.overrides)
+    for section in ("tokenize", "train"):
+        if getattr(recipe, section) is None:
+            raise ConfigError(f"recipe {args.recipe} does not have a `{section}` section: add it")
+    advice = f"run `nextscale pack {args.recipe}` first"
+    train_packs(recipe, load_existing(recipe.storage, f"packs/{recipe.tokens_name}", advice))
+
+
+def train_config(recipe: "Recipe", packs: TableRecord | None = None) -> "TrainConfig | None":
+    """Return the trainer's settings, or None if the recipe has no ``train`` section.
+
+    Each version of the packs has its own output folder. Without ``packs``, only the section is
+    checked. Raises ConfigError.
+    """
+    if recipe.train is None:
+        return None
+    from nextscale.trainer.config import TrainConfig
+
+    tree = dict(recipe.train)
+    if not recipe.storage.is_local and "output" not in tree:
+        raise ConfigError(
+            f"workspace {recipe.workspace} is not a local folder: set train.output to a local "
+            "folder for the log and the checkpoints"
+        )
+    for key in ("packs", "codebook"):
+        if key in tree:
+            raise ConfigError(
+                f"train.{key} is set by the recipe's own packs and tokenizer: remove it"
+            )
+    version = packs.parts[0].file.partition("/")[0] if packs else "v"
+    output = tree.pop("output", None) or recipe.storage.path(f"train/{recipe.tokens_name}")
+    # The table instead of its first folder, because later folders contain appended packs.
+    table = recipe.storage.path(f"packs/{recipe.tokens_name}")
+    tree |= {"output": f"{output}/{version}", "packs": table}
+    if recipe.hold_out:
+        tree.setdefault("validation_packs", recipe.storage.path(f"packs/{recipe.validation_name}"))
+    return build(TrainConfig, tree, "train")
+
+
+def train_packs(recipe: "Recipe", packs: TableRecord) -> None:
+    """Train on the packs of the recipe, or resume from the last checkpoint.
+
+    Raises ConfigError if the packs have other codes or text ids than the recipe's tokenizer.
+    """
+    config = train_config(recipe, packs)
+    assert config is not None
+    assert recipe.tokenize is not None
+    forgotten.require_finished(recipe.storage)
+    for name, value in recipe.tokenize.operator.metadata.items():
+        if packs.metadata.get(name, value) != value:
+            raise ConfigError(
+                f"{packs.table} has {name} {packs.metadata[name]}, the recipe's tokenizer has "
+                f"{value}: use the tokenizer of the packs, or run `nextscale pack` again"
+            )
+    name, own = leases.trainers_of(packs.table), uuid.uuid4().hex
+    with leases.hold(recipe.storage, name, own, lambda _: None, latest_line):
+        operator = recipe.tokenize.operator
+        _train(config, name, operator.tokenizer, operator.vocabulary)
+
+
+def _train(
+    config: "TrainConfig",
+    name: str,
+    tokenizer: "VisualTokenizer | None" = None,
+    vocabulary: str = "",
+) -> None:
+    from nextscale.pipelines.phases.train.page import write_train_page
+    from nextscale.trainer.log import StepLog
+    from nextscale.trainer.train import train
+
+    progress = Progress(name, config.steps, "steps")
+
+    def show(entry: StepLog, steps: int) -> None:
+        progress.total, progress.note = steps, f"  loss {entry.loss:.4f}"
+        progress.add(entry.step - progress.done)
+
+    try:
+        draw = None
+        if config.prompts:  # only then are the packages of the tokenizers needed
+            from nextscale.pipelines.phases.train.checkpoint_samples import prepare_samples
+
+            draw = prepare_samples(config, tokenizer, vocabulary)
+        result = train(config, show, logger.info, draw)
+    except (PackError, FloatingPointError) as error:
+        raise ConfigError(str(error)) from None
+    if os.environ.get("RANK", "0") != "0":  # only the first rank of a launcher prints and writes
+        return
+    if result.last is None:
+        progress.close("up to date")
+    else:
+        progress.close(f"{result.last.tokens_per_s:,.0f} tokens/s at the end")
+        write_train_page(str(result.log), str(result.log.with_name("training.html")))
+    logger.info(f"  the checkpoints and training.html are in {result.log.parent}")
+
+
+def train_state(recipe: "Recipe", packs: TableRecord) -> State:
+    """Return how many steps the run on these packs has taken."""
+    config = train_config(recipe, packs)
+    assert config is not None
+    name = f"train/{recipe.tokens_name}"
+    log = Path(config.output) / "log.jsonl"
+    if not log.exists():
+        return State(name, "missing", "never run")
+    steps = read_log(str(log))
+    packs_per_step = steps[0]["packs_consumed"] if steps else config.micro_batches
+    total = min(config.steps, config.epochs * (packs.num_rows // packs_per_step))
+    progress = f"{len(steps):,} of {total:,} steps"
+    return State(name, "done" if len(steps) >= total else "partial", progress)
+
+
+def losses(recipe: "Recipe", packs: TableRecord) -> list[str]:
+    """Return lines that compare the first and the last step of the run on these packs."""
+    config = train_config(recipe, packs)
+    steps = read_log(str(Path(config.output) / "log.jsonl")) if config else []
+    if not steps:
+        return []
+    first, last = steps[0], steps[-1]
+    pairs = {"loss": (first["loss"], last["loss"])}
+    pairs[" text"] = first["text_loss"], last["text_loss"]
+    scales = zip(first["scale_losses"], last["scale_losses"], strict=True)
+    pairs |= {f" scale {scale}": pair for scale, pair in enumerate(scales, start=1)}
+    return [
+        f"trained   {last['step']} steps, {last['tokens_per_s']:,.0f} tokens/s",
+        *(f"{name:<10}{a:.3f} -> {b:.3f}" for name, (a, b) in pairs.items() if None not in (a, b)),
+    ]

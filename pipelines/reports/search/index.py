@@ -1,0 +1,138 @@
+"""An approximate index of a dataset's embeddings, in ``indexes/<dataset>``.
+
+It is an inverted file of faiss with a byte per dimension. The id of a vector consists of the slot
+of its Parquet file and its row there, so the index grows by files and contains no id of a sample.
+"""
+
+import logging
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from nextscale.infra.schema import digest
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables import leases
+from nextscale.infra.tables.own_files import is_own_file
+from nextscale.infra.tables.records import TableRecord
+from nextscale.operators.vectors import Matrix
+from nextscale.pipelines.engine.progress import Progress, latest_line
+from nextscale.pipelines.phases.fitted.stored import (
+    choose_ids,
+    part_paths,
+    read_vectors,
+    vectors_of,
+)
+
+logger = logging.getLogger(__name__)
+
+FOLDER = "indexes"
+ROW_BITS = 32
+_POINTS_PER_LIST = 40  # on which the lists are fitted
+_MAX_GROWTH = 8  # after which they are fitted again
+_PROBED_SHARE = 1 / 8  # of the lists; a text is far from all images, and so needs many
+
+
+@dataclass(frozen=True, eq=False)
+class Index:
+    """A loaded index."""
+
+    vectors: Any  # faiss.IndexIVFScalarQuantizer
+    slots: dict[str, int]  # by the path of a file
+
+    def search(
+        self, query: Matrix, count: int, allowed: NDArray[np.int64] | None = None
+    ) -> list[tuple[float, str, int]]:
+        """Return the cosine, file and row of the ``count`` best vectors with an ``allowed`` id."""
+        import faiss
+
+        share = 1.0 if allowed is None else max(len(allowed), 1) / max(self.vectors.ntotal, 1)
+        # The fewer vectors are allowed, the farther away are the best of them.
+        probes = min(self.vectors.nlist, math.ceil(self.vectors.nlist * _PROBED_SHARE / share))
+        selector = None if allowed is None else faiss.IDSelectorBatch(allowed)
+        options: Any = faiss.SearchParametersIVF(nprobe=probes, sel=selector)  # type: ignore[call-arg]
+        [cosines], [ids] = self.vectors.search(query[None], count, params=options)
+        paths = {slot: path for path, slot in self.slots.items()}
+        found = (
+            (float(cosine), divmod(int(id_), 1 << ROW_BITS))
+            for cosine, id_ in zip(cosines, ids, strict=True)
+            if id_ >= 0
+        )
+        return [(cosine, paths[slot], row) for cosine, (slot, row) in found]
+
+
+def open_index(storage: Storage, dataset: str, tables: Sequence[TableRecord], column: str) -> Index:
+    """Return the index of these tables, after adding their new files and removing replaced ones."""
+    folder = f"{FOLDER}/{dataset}"
+    state = _read_state(storage, folder)
+    if state.get("slots", {}).keys() != {*part_paths(tables)}:
+        with leases.use_workspace(storage), leases.hold(storage, folder, "", _wait, latest_line):
+            state = _update(storage, folder, tables, column)
+    return Index(_load(storage, f"{folder}/{state['file']}", is_changed=False), state["slots"])
+
+
+def _wait(lease: leases.Lease) -> None:
+    logger.info(f"  {lease.table:<28} waiting: it is being updated by {lease}")
+
+
+def _read_state(storage: Storage, folder: str) -> dict[str, Any]:
+    path = f"{folder}/_index.json"
+    return storage.read_json(path) if storage.exists(path) else {}
+
+
+def _load(storage: Storage, path: str, is_changed: bool) -> Any:
+    import faiss
+
+    if storage.is_local:  # with a memory map, a search only reads the lists that it probes
+        return faiss.read_index(storage.path(path), 0 if is_changed else faiss.IO_FLAG_MMAP)
+    return faiss.deserialize_index(np.frombuffer(storage.read(path), np.uint8))
+
+
+def _update(
+    storage: Storage, folder: str, tables: Sequence[TableRecord], column: str
+) -> dict[str, Any]:
+    """Write the index of the tables' current files, and return its state."""
+    import faiss
+
+    state, paths = _read_state(storage, folder), part_paths(tables)
+    num_rows, row_spec = sum(table.num_rows for table in tables), tables[0].row_spec
+    if state.get("row_spec") == row_spec and num_rows <= _MAX_GROWTH * state["fitted_rows"]:
+        index = _load(storage, f"{folder}/{state['file']}", is_changed=True)
+    else:
+        index = _create(storage, tables, column)
+        state = {"row_spec": row_spec, "fitted_rows": num_rows, "slots": {}}
+    slots: dict[str, int] = state["slots"]
+    for path in slots.keys() - {*paths}:
+        first = slots.pop(path) << ROW_BITS
+        index.remove_ids(faiss.IDSelectorRange(first, first + (1 << ROW_BITS)))
+    progress = Progress(folder, len(paths) - len(slots), "parts")
+    for path in [path for path in paths if path not in slots]:
+        slots[path] = max(slots.values(), default=-1) + 1
+        for rows, matrix in read_vectors(storage, path, column):
+            index.add_with_ids(matrix, rows + (slots[path] << ROW_BITS))
+        progress.add(1)
+    state["file"] = f"{digest(repr(sorted(slots.items())))[:12]}.faiss"
+    storage.write(f"{folder}/{state['file']}", faiss.serialize_index(index).tobytes())
+    storage.write_json(f"{folder}/_index.json", state)
+    for name in {*storage.names(folder)} - {state["file"], "_index.json"}:
+        if is_own_file(path := f"{folder}/{name}"):
+            storage.remove(path)
+    progress.close()
+    return state
+
+
+def _create(storage: Storage, tables: Sequence[TableRecord], column: str) -> Any:
+    """Return an empty index, whose lists are fitted to a sample."""
+    import faiss
+
+    num_lists = math.isqrt(sum(table.num_rows for table in tables))
+    ids = choose_ids(storage, tables, _POINTS_PER_LIST * num_lists, seed=0)
+    _, sample = vectors_of(storage, tables, ids, column)
+    name = f"IVF{min(num_lists, len(sample))},SQ8"
+    index: Any = faiss.index_factory(sample.shape[1], name, faiss.METRIC_INNER_PRODUCT)
+    index.cp.min_points_per_centroid = 1  # or it prints a warning
+    index.train(sample)
+    return index

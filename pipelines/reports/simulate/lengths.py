@@ -1,0 +1,103 @@
+"""Read the lengths of documents for ``nextscale simulate``: from packs, or from a table."""
+
+import os
+from dataclasses import dataclass
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.csv
+import pyarrow.parquet as pq
+
+from nextscale.infra.errors import ConfigError
+from nextscale.infra.store.storage import Storage
+from nextscale.packing.simulate import Lengths
+from nextscale.packing.slices import COUNTS
+from nextscale.packing.strategies import Int64, Packing
+from nextscale.pipelines.engine.table import build_described, load_run
+from nextscale.pipelines.phases.pack.noise_variants import vocabulary_of
+
+TABLES = (".parquet", ".csv")
+
+
+@dataclass(frozen=True, eq=False)
+class ExistingPacks:
+    """The packs in the workspace that contain the documents."""
+
+    table: str
+    pack: Int64  # [documents]: the pack of each document, or -1 if it was rejected
+    packing: Packing
+    lower_bound: int  # on the number of packs, for the cost model that balanced them
+    rejected: dict[str, int]  # number of documents by reason
+    code_rows: int  # of the model's head
+
+
+@dataclass(frozen=True, eq=False)
+class Documents:
+    """The documents to simulate."""
+
+    name: str
+    lengths: Lengths
+    existing: ExistingPacks | None = None
+    assumption: str = ""  # about missing columns
+
+
+def read_table(path: str) -> Documents:
+    """Read a Parquet or CSV file with the column ``num_tokens`` and one row per document.
+
+    The columns ``num_loss`` and ``num_pairs`` are optional. Without them, documents are causal text
+    with a loss on all tokens except the first. Raises ConfigError for an invalid table.
+    """
+    folder, name = os.path.split(path)
+    try:
+        with Storage(folder or ".").open(name) as file:
+            if path.endswith(".parquet"):
+                table = pq.ParquetFile(file).read(columns=list(COUNTS))
+            else:
+                table = pa.csv.read_csv(file)
+        names = [name for name in COUNTS if name == "num_tokens" or name in table.column_names]
+        columns = {name: table[name].cast(pa.int64()) for name in names}
+    except FileNotFoundError:
+        raise ConfigError(f"table {path} does not exist: check the path") from None
+    except (pa.ArrowException, OSError, KeyError) as error:
+        reason = " ".join(str(error).split())
+        raise ConfigError(
+            f"cannot read table {path}: {reason}. It needs the integer column `num_tokens`"
+        ) from None
+    if not len(table) or any(column.null_count for column in columns.values()):
+        raise ConfigError(f"table {path} is empty or has nulls in {', '.join(names)}: remove them")
+    counts = {name: column.to_numpy() for name, column in columns.items()}
+    tokens = counts["num_tokens"]
+    loss = counts.get("num_loss", tokens - 1)
+    pairs = counts.get("num_pairs", tokens * (tokens + 1) // 2)
+    is_valid = (tokens > 0) & (tokens < 2**31) & (loss >= 0) & (loss <= tokens)
+    is_valid &= (pairs >= tokens) & (pairs <= tokens.astype(np.float64) ** 2)
+    if not is_valid.all():
+        i = int(np.argmin(is_valid))
+        raise ConfigError(
+            f"table {path}, row {i}: invalid lengths with {tokens[i]} tokens, {loss[i]} with loss "
+            f"and {pairs[i]} pairs. Use at most one loss per token and tokens² pairs"
+        )
+    missing = " and ".join(name for name in COUNTS if name not in counts)
+    assumption = f"no {missing}: documents are simulated as causal text" if missing else ""
+    return Documents(path, Lengths(tokens, loss, pairs), assumption=assumption)
+
+
+def read_packs(storage: Storage, name: str) -> Documents:
+    """Read the documents of ``packs/<name>`` from its plan, where each copy is a document.
+
+    Raises ConfigError if the packs or the record of their run do not exist.
+    """
+    record, run = load_run(storage, f"packs/{name}")
+    metadata = record.metadata
+    parts = [storage.read_table(file, ["pack", *COUNTS]) for file in metadata["plan"]]
+    rows = pa.concat_tables(parts)
+    existing = ExistingPacks(
+        table=record.table,
+        pack=rows["pack"].fill_null(-1).to_numpy(),
+        packing=build_described(Packing, run["config"]["packing"]),
+        lower_bound=metadata["lower_bound"],
+        rejected=metadata["rejected"],
+        code_rows=vocabulary_of(record).code_rows,
+    )
+    lengths = Lengths(*(rows[column].to_numpy() for column in COUNTS))
+    return Documents(storage.path(record.table), lengths, existing)

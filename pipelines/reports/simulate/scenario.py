@@ -1,0 +1,149 @@
+"""Pack the same documents with each strategy, and simulate the packs on different ranks."""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+
+import numpy as np
+
+from nextscale.infra.errors import ConfigError
+from nextscale.packing.cost import PRESETS, flop_coefficients, qwen2_5
+from nextscale.packing.simulate import (
+    Barrier,
+    PackStatistics,
+    Simulation,
+    find_rejected,
+    pack_lengths,
+    simulate,
+    sum_packs,
+)
+from nextscale.packing.strategies import Packing
+from nextscale.pipelines.reports.simulate.lengths import Documents
+
+TOKENS_PER_PACK = 20_480  # in the paper, according to the memory that packing saves (section 4)
+BASELINE = "fixed_length"
+
+
+@dataclass(frozen=True, kw_only=True)
+class Scenario:
+    """The settings of a simulation."""
+
+    ranks: Sequence[int] = (8, 64, 256, 1024)  # numbers of ranks to compare
+    micro_steps: int = 1  # per step
+    zero: int = 2  # stage of ZeRO; with 3, ranks wait for each other in every micro-step
+    token_cap_ratios: Sequence[float] = (1.0, 1.1, 1.25)  # values of Packing.token_slack
+    tokens_per_pack: int | None = None  # None: as in the existing packs, or TOKENS_PER_PACK
+    batch_size: int = 4  # maximum number of documents per pack, for batch_padding
+    preset: str = "qwen2.5-7b"
+    checkpointing: bool = True  # whether training computes activations twice
+    tflops: float = 0.0  # sustained 10^12 FLOP/s per rank, to report tokens/s; 0: do not report
+    seed: int = 0  # for the order of the documents
+
+    def __post_init__(self) -> None:
+        if not self.ranks or min(self.ranks) < 1 or self.micro_steps < 1:
+            raise ConfigError(
+                f"ranks are {list(self.ranks)} and micro-steps {self.micro_steps}: use 1 or more"
+            )
+        if not 0 <= self.tflops < float("inf"):
+            raise ConfigError(f"tflops is {self.tflops}: use 0 or more")
+
+    @property
+    def barrier(self) -> Barrier:
+        return "micro_step" if self.zero == 3 else "step"
+
+
+@dataclass(frozen=True, eq=False)
+class Outcome:
+    """The packs of one strategy, and their simulation for each number of ranks."""
+
+    name: str
+    packs: PackStatistics
+    runs: dict[int, Simulation | None]  # by number of ranks; None if the packs do not fill a step
+
+
+@dataclass(frozen=True, eq=False)
+class Result:
+    """The outcomes of all strategies for the same documents."""
+
+    documents: Documents
+    scenario: Scenario
+    tokens_per_pack: int
+    outcomes: list[Outcome]
+    num_excluded: int  # documents that a strategy rejects, and that no strategy packs
+
+    def baseline(self, ranks: int) -> Simulation | None:
+        """Return the simulation of `BASELINE`, to which throughputs are relative."""
+        return next(outcome.runs[ranks] for outcome in self.outcomes if outcome.name == BASELINE)
+
+    def relative_throughput(self, outcome: Outcome, ranks: int) -> float | None:
+        """Return None without a complete step, and for existing packs with other documents."""
+        run, baseline = outcome.runs[ranks], self.baseline(ranks)
+        num_documents = len(self.documents.lengths) - self.num_excluded
+        if run is None or baseline is None or outcome.packs.num_documents.sum() != num_documents:
+            return None
+        return run.throughput / baseline.throughput
+
+    def tokens_per_s(self, run: Simulation) -> float:
+        """Return the throughput of one rank."""
+        return run.throughput * self.scenario.tflops * 1e12
+
+
+def simulate_strategies(documents: Documents, scenario: Scenario) -> Result:
+    """Pack documents with each strategy, and simulate the packs on each number of ranks.
+
+    All strategies pack the same documents: those that fit into the packs of each of them. Raises
+    ConfigError for invalid settings, and if no packs fill a step.
+    """
+    existing = documents.existing
+    shape = qwen2_5(PRESETS[scenario.preset], existing.code_rows if existing else 16_384)
+    coefficients = flop_coefficients(shape, checkpointing=scenario.checkpointing)
+    tokens = scenario.tokens_per_pack
+    if tokens is None:
+        tokens = existing.packing.tokens_per_pack if existing else TOKENS_PER_PACK
+    packs: dict[str, PackStatistics] = {}
+    excluded = np.zeros(len(documents.lengths), np.bool_)
+    if existing:
+        excluded |= existing.pack < 0
+        packed = np.flatnonzero(~excluded)
+        packs[f"{existing.table} as packed"] = sum_packs(
+            existing.pack[packed],
+            documents.lengths.take(packed),
+            existing.packing,
+            coefficients,
+            existing.lower_bound,
+            existing.rejected,
+        )
+    try:
+        strategies = dict(_strategies(scenario, tokens))
+        for packing in strategies.values():
+            excluded |= find_rejected(documents.lengths, packing, coefficients)
+        for name, packing in strategies.items():
+            packs[name] = pack_lengths(documents.lengths, packing, coefficients, excluded)
+    except ValueError as error:
+        raise ConfigError(f"{documents.name}: {error}") from None
+    max_packs = max(statistics.num_packs for statistics in packs.values())
+    if max_packs < min(scenario.ranks) * scenario.micro_steps:
+        raise ConfigError(
+            f"{documents.name}: {max_packs} packs do not fill a step of {min(scenario.ranks)} "
+            f"ranks and {scenario.micro_steps} micro-steps: use fewer ranks or more documents"
+        )
+    outcomes = [
+        Outcome(name, statistics, {n: _simulate(statistics, n, scenario) for n in scenario.ranks})
+        for name, statistics in packs.items()
+    ]
+    return Result(documents, scenario, tokens, outcomes, int(excluded.sum()))
+
+
+def _strategies(scenario: Scenario, tokens: int) -> Iterator[tuple[str, Packing]]:
+    batch_size, seed = scenario.batch_size, scenario.seed
+    yield "batch_padding", Packing("batch_padding", tokens, batch_size=batch_size, seed=seed)
+    yield BASELINE, Packing("fixed_length", tokens, seed=seed)
+    for ratio in scenario.token_cap_ratios:
+        yield f"fixed_compute {ratio}", Packing("fixed_compute", tokens, ratio, seed=seed)
+
+
+def _simulate(packs: PackStatistics, ranks: int, scenario: Scenario) -> Simulation | None:
+    if packs.num_packs < ranks * scenario.micro_steps:
+        return None
+    return simulate(
+        packs, num_ranks=ranks, micro_steps=scenario.micro_steps, barrier=scenario.barrier
+    )

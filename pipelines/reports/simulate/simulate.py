@@ -1,0 +1,132 @@
+"""Compare packing strategies on the same documents: ``nextscale simulate SOURCE``.
+
+    nextscale simulate demo-256 --workspace workspace/demo --ranks 8 64
+    nextscale simulate lengths.parquet --ranks 1024 --token-cap-ratio 1.0 1.1 1.25 --tflops 400
+
+The simulation (`packing.simulate`) counts the FLOPs of a model. It does not include kernels,
+communication and data loading.
+"""
+
+import argparse
+import os
+from collections.abc import Iterator
+from dataclasses import fields
+
+from nextscale.infra.store.storage import Storage
+from nextscale.packing.cost import PRESETS
+from nextscale.pipelines.arguments import add_workspace
+from nextscale.pipelines.pages import html
+from nextscale.pipelines.recipes.locate import find_packs
+from nextscale.pipelines.reports.simulate.lengths import TABLES, read_packs, read_table
+from nextscale.pipelines.reports.simulate.page import write_simulation
+from nextscale.pipelines.reports.simulate.scenario import (
+    BASELINE,
+    Result,
+    Scenario,
+    simulate_strategies,
+)
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the arguments; options have the names and defaults of the fields of `Scenario`."""
+    parser.add_argument(
+        "source", help="a recipe, packs (demo-256), or a .parquet or .csv file of lengths"
+    )
+    add_workspace(parser)
+    parser.add_argument("--ranks", type=int, nargs="+", metavar="N", help="numbers of ranks")
+    parser.add_argument("--micro-steps", type=int, metavar="M", help="per step")
+    parser.add_argument("--zero", type=int, choices=(1, 2, 3), help="stage of ZeRO")
+    parser.add_argument(
+        "--token-cap-ratio",
+        dest="token_cap_ratios",
+        type=float,
+        nargs="+",
+        metavar="R",
+        help="maximum over average tokens of a pack, for fixed_compute",
+    )
+    parser.add_argument("--tokens-per-pack", type=int, help="default: as in the packs, or 20480")
+    parser.add_argument("--batch-size", type=int, help="documents per pack, for batch_padding")
+    parser.add_argument("--preset", choices=PRESETS, help="model whose FLOPs are counted")
+    parser.add_argument(
+        "--no-checkpointing",
+        dest="checkpointing",
+        action="store_false",
+        help="training does not compute activations twice",
+    )
+    parser.add_argument("--tflops", type=float, help="per rank, to report tokens/s")
+    parser.add_argument("--seed", type=int, help="for the order of the documents")
+    parser.add_argument("--output", help="the page (default: simulation.html in the workspace)")
+    parser.set_defaults(**{field.name: field.default for field in fields(Scenario)})
+
+
+def run_command(args: argparse.Namespace) -> None:
+    scenario = Scenario(**{field.name: getattr(args, field.name) for field in fields(Scenario)})
+    main(*find_packs(args.source, args.workspace), scenario, args.output)
+
+
+def main(source: str, workspace: str, scenario: Scenario, output: str | None = None) -> Result:
+    """Simulate, print the tables and write the page.
+
+    By default, the page is in the workspace, or next to the table of lengths. Raises ConfigError if
+    the source or the settings are invalid, or if the page cannot be written.
+    """
+    if source.endswith(TABLES):
+        documents, page = read_table(source), f"{os.path.splitext(source)[0]}-simulation.html"
+    else:
+        storage = Storage(workspace)
+        documents = read_packs(storage, source.removeprefix("packs/"))
+        page = storage.path("simulation.html")
+    html.check_page(output or page)
+    result = simulate_strategies(documents, scenario)
+    for line in format_result(result):
+        print(line)
+    print(f"\n{write_simulation(result, output or page)}")
+    return result
+
+
+def format_result(result: Result) -> Iterator[str]:
+    """Yield the lines of the tables."""
+    documents, scenario = result.documents, result.scenario
+    num_tokens = documents.lengths.num_tokens
+    yield documents.name
+    yield f"documents: {len(num_tokens):,}, mean length: {num_tokens.mean():,.0f} tokens"
+    if documents.assumption:
+        yield documents.assumption
+    if result.num_excluded:
+        yield (
+            f"excluded: {result.num_excluded:,} documents, which at least one strategy rejects. A "
+            "higher --tokens-per-pack or --token-cap-ratio includes them"
+        )
+    yield f"Cost: training FLOPs of {scenario.preset}, ZeRO-{scenario.zero}"
+    width = max(len(outcome.name) for outcome in result.outcomes)
+    yield (
+        f"\n{'packs':<{width}} {'number':>10} {'over bound':>11} {'fill':>7} {'max/mean':>9} "
+        f"{'mean tokens':>12} {'max':>8}  rejected"
+    )
+    for outcome in result.outcomes:
+        packs = outcome.packs
+        rejected = ", ".join(f"{n:,} {reason}" for reason, n in packs.left_out.items())
+        yield (
+            f"{outcome.name:<{width}} {packs.num_packs:>10,} "
+            f"{packs.num_packs / packs.lower_bound - 1:>11.2%} {packs.fill:>7.1%} "
+            f"{packs.imbalance:>9.4f} {packs.padded_tokens.mean():>12,.0f} "
+            f"{packs.padded_tokens.max():>8,}  {rejected or '-'}"
+        )
+    if documents.existing:
+        yield "The bound of existing packs is for the cost model that balanced them."
+    for ranks in scenario.ranks:
+        speed = f" {'tokens/s per rank':>18}" if scenario.tflops else ""
+        label = f"ranks: {ranks:,}"
+        yield f"\n{label:<{width}} {'throughput':>11} {'max/mean':>9} {'efficiency':>11}{speed}"
+        for outcome in result.outcomes:
+            run, relative = outcome.runs[ranks], result.relative_throughput(outcome, ranks)
+            if run is None:
+                yield f"{outcome.name:<{width}} {'-':>11}  the packs do not fill a step"
+                continue
+            speed = f" {result.tokens_per_s(run):>18,.0f}" if scenario.tflops else ""
+            throughput = "-" if relative is None else f"{relative:.3f}"
+            yield (
+                f"{outcome.name:<{width}} {throughput:>11} {run.imbalance:>9.4f} "
+                f"{run.efficiency:>11.1%}{speed}"
+            )
+    yield f"\nThroughput is in tokens per rank and FLOP, relative to {BASELINE}."

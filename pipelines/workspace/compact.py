@@ -1,0 +1,38 @@
+"""``nextscale compact RECIPE``: merge the small parts of a dataset that has grown in many steps.
+
+No row is computed again. Afterwards, the tables have the same parts as those of a dataset that was
+created at once.
+"""
+
+import argparse
+
+from nextscale.infra.errors import ConfigError, ConfirmationError
+from nextscale.infra.tables import leases
+from nextscale.pipelines.arguments import add_recipe, add_session
+from nextscale.pipelines.engine.table import load_existing
+from nextscale.pipelines.phases.curate.expensive_results import protect_results
+from nextscale.pipelines.recipes.load import load_recipe
+from nextscale.pipelines.run import Step, check, run
+from nextscale.pipelines.sources.index import compact
+
+INDEXED = ("samples", "videos", "links", "archives")  # samples may be created from the others
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    add_recipe(parser)
+    add_session(parser)
+
+
+def run_command(args: argparse.Namespace) -> None:
+    recipe = load_recipe(args.recipe, args.overrides)
+    load_existing(recipe.storage, f"documents/{recipe.dataset}", "run `nextscale curate` first")
+    last: Step = "curate" if recipe.tokenize is None else "pack" if recipe.pack else "tokenize"
+    try:
+        protect_results(recipe.storage, check(recipe).outdated)  # before the parts change
+    except ConfirmationError as error:
+        raise ConfigError(f"{error.problem}. Run `nextscale {last}` first") from None
+    with leases.use_workspace(recipe.storage):
+        for source in recipe.sources:
+            for kind in INDEXED:
+                compact(recipe.storage, source, f"{kind}/{source.name}")
+    run(recipe, last, ray_address=args.ray, num_cpus=args.num_cpus, name=args.recipe)

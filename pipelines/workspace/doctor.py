@@ -1,0 +1,200 @@
+"""``nextscale doctor``: check the installation, the machine, the store and the cluster."""
+
+import argparse
+import importlib.metadata
+import importlib.util
+import os
+import re
+import shutil
+import subprocess
+import uuid
+from collections import defaultdict
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from tempfile import gettempdir
+
+from nextscale.infra.errors import ConfigError, NextscaleError
+from nextscale.infra.networks.downloads import explain_download
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.user_errors import explain_errors
+from nextscale.pipelines.recipes.locate import RECIPE_SUFFIXES, workspace_path
+
+MIN_MEMORY_GB = 8  # the driver, Ray, and two workers with SigLIP 2
+MIN_DISK_GB = 5  # the default models, and the tables of a small dataset
+MEMORY_LIMIT = Path("/sys/fs/cgroup/memory.max")  # of a container
+HUB_MODEL = "google/siglip2-base-patch16-224"
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("recipe", nargs="?", help="a YAML file: also check it and its workspace")
+    parser.add_argument("--ray", metavar="ADDRESS", help="check a Ray cluster: auto or host:port")
+
+
+def run_command(args: argparse.Namespace) -> int:
+    """Print a line for each check. The exit status is 1 if one of them has found a problem."""
+    if args.recipe and not args.recipe.endswith(RECIPE_SUFFIXES):
+        raise ConfigError(f"`{args.recipe}` is not a recipe: name a file such as images.yaml")
+    storage = Storage(workspace_path(args.recipe or "."))
+    checks: dict[str, Callable[[], str]] = {
+        "extras": check_extras,
+        "devices": check_devices,
+        "memory": check_memory,
+        "disk": partial(check_disk, storage),
+        "hub": check_hub,
+        "store": partial(check_store, storage),
+        **({"recipe": partial(check_recipe, args.recipe)} if args.recipe else {}),
+        "cluster": partial(check_cluster, args.ray, storage),
+    }
+    status = 0
+    for name, check in checks.items():
+        try:
+            with explain_errors():
+                print(f"ok       {name:<8} {check()}", flush=True)
+        except NextscaleError as error:
+            print(f"PROBLEM  {name:<8} {error}", flush=True)
+            status = 1
+    return status
+
+
+def check_extras() -> str:
+    """Name the extras whose packages are installed. Most users do not need all of them."""
+    needs = defaultdict(list)
+    for requirement in importlib.metadata.requires("nextscale") or ():
+        # Requirements with other conditions, such as a version of Python, do not match.
+        if parts := re.fullmatch(r"([\w.-]+)(?:\[(.*)\])?[^;]*; extra == .(\w+).", requirement):
+            needs[parts[3]].append((parts[1], parts[2]))
+
+    def is_complete(extra: str) -> bool:
+        return all(
+            all(map(is_complete, extras.split(","))) if name == "nextscale" else _has(name)
+            for name, extras in needs[extra]
+        )
+
+    names = [extra for extra in needs if extra not in ("all", "dev", "docs")]
+    missing = [extra for extra in names if not is_complete(extra)]
+    installed = ", ".join(extra for extra in names if extra not in missing) or "none"
+    advice = f". For the others: pip install 'nextscale[{','.join(missing)}]'"
+    return installed + advice * bool(missing)
+
+
+def _has(distribution: str) -> bool:
+    return any(importlib.metadata.distributions(name=distribution))
+
+
+def check_devices() -> str:
+    cores = f"{os.cpu_count()} cores"
+    if importlib.util.find_spec("torch") is None:
+        return f"{cores}; PyTorch is not installed"
+    import torch
+
+    names = [torch.cuda.get_device_name(number) for number in range(torch.cuda.device_count())]
+    if not names and _driver_lists_gpus():
+        fix = "install a build with CUDA (https://pytorch.org/get-started/locally)"
+        if torch.version.cuda:
+            fix = f"check CUDA_VISIBLE_DEVICES, or install a driver for CUDA {torch.version.cuda}"
+        raise ConfigError(
+            f"nvidia-smi lists a GPU, but PyTorch {torch.__version__} has none: {fix}"
+        )
+    return f"{cores}, {', '.join(names) or 'no GPU'}; PyTorch {torch.__version__}"
+
+
+def _driver_lists_gpus() -> bool:
+    program = shutil.which("nvidia-smi")
+    return bool(program and b"GPU 0" in subprocess.run([program, "-L"], capture_output=True).stdout)
+
+
+def check_memory() -> str:
+    size = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    if MEMORY_LIMIT.exists() and (limit := MEMORY_LIMIT.read_text().strip()).isdigit():
+        size = min(size, int(limit))
+    if size < MIN_MEMORY_GB * 1e9:
+        raise ConfigError(
+            f"{size / 1e9:.1f} GB are less than the {MIN_MEMORY_GB} GB that the default models "
+            "need: add `--num-cpus 1` to your commands, or use `nextscale init --offline`"
+        )
+    return f"{size / 1e9:.0f} GB"
+
+
+def check_disk(storage: Storage) -> str:
+    models = os.environ.get("HF_HOME", Path.home() / ".cache/huggingface")
+    folders = {"models": (models, "HF_HOME"), "temporary files": (gettempdir(), "TMPDIR")}
+    if storage.is_local:
+        folders["tables"] = (storage.root, "`workspace`")
+    sizes = []
+    for content, (folder, setting) in folders.items():
+        free_gb = shutil.disk_usage(_existing_parent(folder)).free / 1e9
+        if free_gb < MIN_DISK_GB:
+            raise ConfigError(
+                f"{folder} has {free_gb:.1f} GB for {content}: free {MIN_DISK_GB} GB, or set "
+                f"{setting} to another disk"
+            )
+        sizes.append(f"{free_gb:.0f} GB for {content}")
+    return ", ".join(sizes)
+
+
+def _existing_parent(folder: str | Path) -> Path:
+    path = Path(folder).absolute()
+    return next(parent for parent in (path, *path.parents) if parent.exists())
+
+
+def check_hub() -> str:
+    if importlib.util.find_spec("huggingface_hub") is None:
+        return "not needed without the extra `models`"
+    from huggingface_hub import constants, get_hf_file_metadata, hf_hub_url
+
+    if constants.HF_HUB_OFFLINE:
+        return "HF_HUB_OFFLINE is set: only downloaded models can be used"
+    with explain_download(HUB_MODEL):
+        get_hf_file_metadata(hf_hub_url(HUB_MODEL, "config.json"), timeout=20)
+    return f"{constants.ENDPOINT} answers"
+
+
+def check_store(storage: Storage) -> str:
+    """Check that the workspace can be written, and refuses to create a file twice."""
+    name = f".doctor-{uuid.uuid4().hex}"
+    storage.check(writable=True)
+    storage.create(name, b"")
+    try:
+        storage.create(name, b"")
+    except FileExistsError:
+        return f"{storage.root} is writable, and supports leases"
+    finally:
+        storage.remove(name)
+    raise ConfigError(
+        f"{storage.root} ignores conditional writes (If-None-Match), so that two runs would damage "
+        "each other's tables: update the server, or use another store"
+    )
+
+
+def check_recipe(name: str) -> str:
+    from nextscale.pipelines.recipes.load import load_recipe  # needs the extra `query`
+    from nextscale.pipelines.run import check
+
+    outdated = check(load_recipe(name), with_tokens=False).outdated
+    return f"valid, and its sources are readable; `curate` would update {len(outdated)} tables"
+
+
+def check_cluster(address: str | None, storage: Storage) -> str:
+    """Start or join a Ray session, and check that all of its nodes see the same workspace."""
+    if address is None and importlib.util.find_spec("ray") is None:
+        return "not needed without the extra `curate`"
+    from nextscale.infra import cluster
+
+    with cluster.session(address):
+        if address is not None:
+            name = f".doctor-{uuid.uuid4().hex}"
+            storage.write(name, b"")
+            try:
+                cluster.run_on_other_nodes(partial(_require_file, storage, name))
+            finally:
+                storage.remove(name)
+        return cluster.describe_session()
+
+
+def _require_file(storage: Storage, name: str) -> None:
+    if not storage.exists(name):
+        raise ConfigError(
+            f"the node {os.uname().nodename} does not see the files of {storage.root}: set "
+            "`workspace` to an s3:// prefix or a shared file system"
+        )

@@ -1,0 +1,158 @@
+"""``nextscale export-dataset``: the kept images with their captions, for any trainer."""
+
+import argparse
+from collections import Counter
+from collections.abc import Iterator
+from dataclasses import asdict
+
+from nextscale.infra.errors import ConfigError, ConfirmationError
+from nextscale.infra.schema import digest
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables import forgotten, leases
+from nextscale.infra.tables.records import TableRecord, canonical
+from nextscale.pipelines.arguments import add_recipe, add_session, add_yes, run_confirmed
+from nextscale.pipelines.engine.progress import Progress
+from nextscale.pipelines.engine.table import Table, load_existing, load_stored, materialize
+from nextscale.pipelines.engine.tasks import each
+from nextscale.pipelines.phases.pack.held_out import held_out_table
+from nextscale.pipelines.phases.summary.rejections import count_kept
+from nextscale.pipelines.recipes.load import load_recipe
+from nextscale.pipelines.recipes.recipe import Recipe, score_schemas
+from nextscale.pipelines.run import check, curate
+from nextscale.pipelines.sources.index import Listings
+from nextscale.pipelines.sources.parts import SAMPLES_PER_MEDIA_PART, dataset_parts
+from nextscale.pipelines.workspace.export.card import write_card
+from nextscale.pipelines.workspace.export.formats import WRITERS, write_lists
+from nextscale.pipelines.workspace.export.shards import (
+    EXPORTS,
+    LISTS,
+    MARKER,
+    Settings,
+    ShardJob,
+    files_except,
+    write_shard,
+)
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    add_recipe(parser)
+    parser.add_argument("--format", choices=WRITERS, default="webdataset", help="(%(default)s)")
+    parser.add_argument(
+        "--images",
+        choices=("original", "level"),
+        default="original",
+        help="the files of the sources (default), or the JPEGs of the documents",
+    )
+    parser.add_argument("--by-size", action="store_true", help="a folder for each size of `level`")
+    parser.add_argument("--scores", default="", metavar="A,B", help="columns to add")
+    parser.add_argument("--seed", type=int, default=0, help="of the order (default: 0)")
+    add_session(parser)
+    add_yes(parser, "an export with other options is replaced")
+
+
+def run_command(args: argparse.Namespace) -> None:
+    run_confirmed(lambda yes: _export(args, yes), args.yes)
+
+
+def _export(args: argparse.Namespace, yes: bool) -> None:
+    from nextscale.infra.cluster import session  # imports Ray
+
+    recipe = load_recipe(args.recipe, args.overrides)
+    scores = tuple(dict.fromkeys(filter(None, args.scores.split(","))))
+    settings = Settings(args.format, args.images, args.by_size, scores, args.seed)
+    listings = _check(recipe, settings, args.recipe)
+    storage, name = recipe.storage, f"{EXPORTS}/{recipe.dataset}-{settings.format}"
+    export = Storage(storage.path(name))
+    with leases.use_workspace(storage):
+        forgotten.require_finished(storage)
+        jobs = list(_plan(recipe, settings, listings, export))
+        if export.names() and not export.exists(MARKER):
+            raise ConfigError(f"{export.root} contains other files than an export: move them")
+        if not yes:
+            _protect_export(export, settings)
+        export.write_json(MARKER, asdict(settings))
+        for path in files_except(export, {job.list_name for job in jobs}):
+            export.remove(path)
+        written = {*export.names(LISTS)}
+        if missing := [job for job in jobs if job.list_name not in written]:
+            with session(args.ray, args.num_cpus, (), recipe.modules, recipe.cluster.wait_s):
+                progress = Progress(name, len(missing), "shards")
+                for _ in each(write_shard, ((storage, export, settings, job) for job in missing)):
+                    progress.add(1)
+                progress.close()
+        counts: Counter[str] = Counter()
+        for job in jobs:
+            stems = export.read_table(f"{LISTS}/{job.list_name}", ["stem"])["stem"].to_pylist()
+            is_empty_tar = settings.format == "webdataset" and not settings.by_size and not stems
+            counts.update({f"data/{job.number:06d}": 0} if is_empty_tar else stems)
+        write_lists(export, settings.format, counts)
+        write_card(recipe, export, settings, counts.total())
+    print(f"{counts.total():,} images in {len(counts):,} shards: {export.root}")
+    if num_failed := load_existing(storage, f"documents/{recipe.dataset}").num_failed:
+        print(
+            f"{num_failed:,} more pass the rules, but have no document: see `nextscale stats`. "
+            "documents.level, documents.max_cropped and the tokenizer limit size and shape"
+        )
+
+
+def _protect_export(export: Storage, settings: Settings) -> None:
+    """Raise ConfirmationError if the export has shards that were written with other options."""
+    stored = export.read_json(MARKER) if export.names(LISTS) else {}
+    changes = [
+        f"--{name.replace('_', '-')} {stored[name]} instead of {value}"
+        for name, value in (asdict(settings) | {"scores": [*settings.scores]}).items()
+        if stored.get(name, value) != value
+    ]
+    if changes:
+        raise ConfirmationError(
+            f"this would replace {export.root}, which was written with {', '.join(changes)}"
+        )
+
+
+def _check(recipe: Recipe, settings: Settings, name: str) -> Listings:
+    """Return the files of the sources. Raises ConfigError."""
+    if recipe.media != "image":
+        raise ConfigError(f"the recipe contains media `{recipe.media}`: only images are exported")
+    if settings.by_size and settings.images != "level":
+        raise ConfigError("--by-size needs the few sizes of a level: add --images level")
+    if settings.images == "original" and not recipe.scores:
+        raise ConfigError("the sizes of the originals are unknown: add scores, or --images level")
+    always = {"sample_id", "width", "height", "error"}
+    fields = [f for schema in score_schemas(recipe) for f in schema if f.name not in always]
+    known = [field.name for field in fields if "binary" not in str(field.type)]
+    for score in settings.scores:
+        if score not in known:
+            raise ConfigError(f"--scores has `{score}`: choose from {', '.join(known)}")
+    listings, outdated = check(recipe, with_tokens=False)
+    if outdated:
+        raise ConfigError(f"the dataset is not up to date: run `nextscale curate {name}` first")
+    if not count_kept(recipe):
+        raise ConfigError(f"the dataset has no images: see `nextscale stats {name}`")
+    return listings
+
+
+def _plan(
+    recipe: Recipe, settings: Settings, listings: Listings, export: Storage
+) -> Iterator[ShardJob]:
+    storage, tables = recipe.storage, dict[str, TableRecord]()
+
+    def load(storage: Storage, table: Table) -> TableRecord:
+        return tables.setdefault(table.table, load_stored(storage, table))
+
+    documents = curate(recipe, load, listings)
+    samples = tuple(tables[f"samples/{source.name}"] for source in recipe.sources)
+    held_out = [materialize(storage, held_out_table(recipe))] if recipe.hold_out else []
+    for number, part in enumerate(dataset_parts(recipe.sources, samples, SAMPLES_PER_MEDIA_PART)):
+        groups = (tables[f"scores/{part.source.name}/{group.name}"] for group in recipe.scores)
+        read = [
+            (documents, number),
+            (part.samples, part.part),
+            (tables[f"decisions/{recipe.dataset}"], part.index),
+            *((group, part.part) for group in groups),
+        ]
+        versions = [record.parts[index].version for record, index in read]
+        versions += [record.version for record in held_out]
+        version = digest(canonical(settings), export.root, *versions)
+        first, second, third, *scores = (record.path(index) for record, index in read)
+        held = tuple(record.path(0) for record in held_out)
+        yield ShardJob(number, version, part.source, first, second, third, tuple(scores), held)

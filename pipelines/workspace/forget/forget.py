@@ -1,0 +1,212 @@
+"""``nextscale forget``: remove samples on request from all files of a workspace.
+
+First, salted hashes of their ids are stored, so that no run adds the samples again. Then, their
+rows are removed from the tables, and their documents from the packs. An interrupted removal
+resumes when the command runs again. No other sample is computed again.
+"""
+
+import argparse
+import os
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+from nextscale.infra.errors import ConfigError
+from nextscale.infra.sql import catalog
+from nextscale.infra.store.storage import TEMPORARY, Storage
+from nextscale.infra.tables import forgotten, leases
+from nextscale.infra.tables.records import load_record
+from nextscale.operators.vlm.stored_answers import ANSWERS
+from nextscale.pipelines.arguments import add_recipe
+from nextscale.pipelines.pages.html import is_own_page
+from nextscale.pipelines.phases.pack.purge_packs import affected_packs, pack_folders, purge_packs
+from nextscale.pipelines.recipes.load import load_recipe
+from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.reports.search import index
+from nextscale.pipelines.sources.selection import is_in_source
+from nextscale.pipelines.workspace.export.shards import EXPORTS, affected_exports, outdated_files
+from nextscale.pipelines.workspace.forget.proof import find_remains
+from nextscale.pipelines.workspace.forget.purge_clusters import purge_clusters
+from nextscale.pipelines.workspace.forget.purge_tables import (
+    affected_downloads,
+    affected_files,
+    purge_downloads,
+    purge_rows,
+    purge_table,
+)
+from nextscale.pipelines.workspace.forget.removal import (
+    Removal,
+    load_pending,
+    own_files,
+    select_samples,
+)
+
+NOT_REACHED = (
+    "the sources, the file of --ids, hidden folders, reference images, trained models and their "
+    "checkpoints, the weights of learned scores until the next `curate`, and copies, pages or "
+    "exports outside of the workspace"
+)
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    add_recipe(parser)
+    parser.add_argument(
+        "--where", metavar="SQL", help="a condition over the columns of `samples` and `scores`"
+    )
+    parser.add_argument(
+        "--ids", metavar="FILE", help="a text file with a sample_id or key per line"
+    )
+    parser.add_argument(
+        "--with-copies", action="store_true", help="include equal files and all found duplicates"
+    )
+    parser.add_argument("--dry-run", action="store_true", help="only show what would be removed")
+
+
+def run_command(args: argparse.Namespace) -> int:
+    recipe = load_recipe(args.recipe, args.overrides)
+    if args.dry_run:
+        return _remove(recipe, args)
+    with leases.lock_workspace(recipe.storage):
+        return _remove(recipe, args)
+
+
+def _remove(recipe: Recipe, args: argparse.Namespace) -> int:
+    """Finish an earlier request, and then the new one. Returns 0 if all their samples are gone."""
+    storage, earlier = recipe.storage, load_pending(recipe.storage)
+    names = _read_names(args.ids) if args.ids else []
+    has_request = args.where is not None or args.ids is not None
+    if args.where is None and not names and (has_request or earlier is None):
+        raise ConfigError("which samples? Use --where 'SQL condition' or --ids FILE")
+    status = 0
+    if earlier is not None:
+        print("an earlier request is not finished:")
+        status = _carry_out(recipe, earlier, args)
+    if not has_request:
+        return status
+    # The same command may run again, although its samples have left the tables.
+    is_repeated = earlier is not None and args.where in earlier.conditions
+    removal = select_samples(
+        storage, args.where, names, args.with_copies, is_repeated, recipe.dataset
+    )
+    if not removal.samples:
+        print("this request names only samples of earlier requests")
+        return status
+    if earlier is not None:
+        print("this request:")
+    return _carry_out(recipe, removal, args)
+
+
+def _carry_out(recipe: Recipe, removal: Removal, args: argparse.Namespace) -> int:
+    """Remove samples and search for remains, also of an unfinished request. Returns the status."""
+    storage = recipe.storage
+    for line in describe(storage, removal):
+        print(line)
+    if args.dry_run:
+        return 0
+    if unfinished := load_pending(storage):
+        removal |= unfinished
+    forget(recipe, removal)
+    for export, shards in affected_exports(storage, removal.samples):
+        if outdated := outdated_files(export, shards):
+            for path in outdated:
+                export.remove(path)
+            advice = "run `nextscale curate`, and `nextscale export-dataset`"
+            print(f"{export.root} is incomplete now: {advice}")
+    remains = list(find_remains(storage, removal, _input_test(recipe, args.ids)))
+    for path in remains:
+        print(f"still contains a removed sample: {storage.path(path)}")
+    if remains:
+        print("not finished: delete these files or their samples, and run the command again")
+        return 1
+    storage.remove(forgotten.PENDING)  # which contains the ids
+    print("removed: no file of the workspace contains an id, a key or a hash of the samples")
+    print(f"not reached: {NOT_REACHED}")
+    return 0
+
+
+def _input_test(recipe: Recipe, ids_file: str | None) -> Callable[[str], bool]:
+    """Return a test whether a full path is the file of the request, or belongs to a source."""
+    tests = [is_in_source(source) for source in recipe.sources if not source.is_custom]
+    request = os.path.abspath(ids_file) if ids_file else None
+    return lambda path: path == request or any(test(path) for test in tests)
+
+
+def _read_names(path: str) -> list[str]:
+    try:
+        lines = Path(path).read_text(encoding="utf-8-sig").splitlines()
+    except OSError as error:
+        raise ConfigError(f"--ids {path}: {error.strerror}") from None
+    return [line.strip() for line in lines if line.strip()]
+
+
+def describe(storage: Storage, removal: Removal) -> Iterator[str]:
+    """Yield all that a removal deletes: the rows and packs of each table, and other files."""
+    yield f"{len(removal.samples):,} samples"
+    if removal.orphans:
+        yield (
+            f"{len(removal.orphans):,} documents that left the dataset long ago, because no table "
+            "shows any more whether they contain these samples"
+        )
+    for table in catalog.table_paths(storage):
+        counts: dict[str, int] = {}
+        if table.startswith("packs/"):
+            packs = (
+                affected_packs(storage, f, removal.documents) for f in pack_folders(storage, table)
+            )
+            counts["packs"] = sum(map(len, packs))
+        else:
+            record = load_record(storage, table)
+            current = {record.path(n) for n in range(len(record.parts))} if record else set()
+            files = dict(affected_files(storage, table, removal))
+            counts["rows"] = sum(files.pop(path, 0) for path in current)
+            counts["other files, such as earlier versions"] = len(files)
+        if any(counts.values()):
+            yield f"  {table:<30} " + ", ".join(f"{n:,} {unit}" for unit, n in counts.items() if n)
+    if num_answers := sum(count for _, count in affected_files(storage, ANSWERS, removal)):
+        yield f"  {ANSWERS:<30} {num_answers:,} stored answers"
+    if num_files := sum(1 for _ in affected_downloads(storage, removal)):
+        yield f"  {'media':<30} downloaded images in {num_files:,} files"
+    for export, shards in affected_exports(storage, removal.samples):
+        if outdated := outdated_files(export, shards):
+            name = f"{EXPORTS}/{export.root.rpartition('/')[2]}"
+            files_text = f"{len(outdated):,} files with its lists and README.md"
+            yield f"  {name:<30} {len(shards):,} shards, {files_text}"
+    for path, kind in _derived_files(storage):
+        yield f"  {path:<30} {kind}"
+
+
+def _derived_files(storage: Storage) -> Iterator[tuple[str, str]]:
+    """Yield path and kind of our files that may show samples without naming them."""
+    for path in own_files(storage, index.FOLDER):
+        yield path, "index, which the next search writes again"
+    in_root = [path for path, _, _ in storage.find(is_deep=False)]
+    for path in in_root:
+        if path.endswith(".html") and is_own_page(storage, path):
+            yield path, "page, which its command can write again"
+    # Not in all folders, because another workspace may be below this one.
+    kinds = {table.partition("/")[0] for table in catalog.table_paths(storage)}
+    folders = (*sorted(kinds), "media", ANSWERS, EXPORTS)
+    paths = (path for folder in folders for path, _, _ in storage.find(folder))
+    for path in filter(TEMPORARY.search, (*in_root, *paths)):
+        yield path, "temporary file of a killed run"
+
+
+def forget(recipe: Recipe, removal: Removal) -> None:
+    """Remove the samples from all files of the workspace. Needs `leases.lock_workspace`."""
+    storage = recipe.storage
+    tables = catalog.table_paths(storage)
+    removal.save(storage)
+    forgotten.add(storage, removal.samples)
+    purge_clusters(storage, removal)  # first, because it needs the embeddings
+    unused: list[str] = []
+    for table in tables:
+        if table.startswith("packs/"):
+            purge_packs(storage, table, pack_folders(storage, table), removal.documents)
+        else:
+            unused += purge_table(storage, table, removal)
+    catalog.write_catalog(storage)  # before the files are removed, because it names them
+    for path in unused:
+        storage.remove(path)
+    purge_rows(storage, ANSWERS, removal)
+    purge_downloads(storage, removal)
+    for path, _ in _derived_files(storage):
+        storage.remove(path)

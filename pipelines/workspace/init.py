@@ -1,0 +1,195 @@
+"""``nextscale init KIND PATH``: write a commented recipe for a folder of your data."""
+
+import argparse
+import json
+import re
+import shlex
+from contextlib import suppress
+from pathlib import Path
+
+import yaml
+
+from nextscale.infra.config import build
+from nextscale.infra.errors import ConfigError
+from nextscale.infra.networks.downloads import HubOfflineError
+from nextscale.operators.models.hub import find_checkpoint
+from nextscale.pipelines.phases.curate.downloads import find_url
+from nextscale.pipelines.recipes.load import load_recipe
+from nextscale.pipelines.run import check
+from nextscale.pipelines.sources.archives import split_archives
+from nextscale.pipelines.sources.first_samples import samples_to_check
+from nextscale.pipelines.sources.index import files_table, index_files, list_source
+from nextscale.pipelines.sources.pair_columns import PRESETS, PairColumns
+from nextscale.pipelines.sources.source import Source
+from nextscale.pipelines.workspace.layouts import detect_layout
+
+STARTERS = {
+    "images": "image",
+    "videos": "video",
+    "texts": "text",
+    "web": "web",
+    "conversations": "conversation",
+    "pairs": "pair",
+}
+# What a recipe contains for pairs without a published layout, by the pattern of their files.
+OTHER_PAIRS = {
+    "": "columns: {images: [before, after], instruction: text}",
+    "*.tar": 'columns: {tables: "*.tar", images: [input, output], instruction: json.instruction}',
+}
+CAPTIONER = """\
+  operator:                        # seconds per image on a CPU; larger models write better captions
+    engine: transformers
+    model: HuggingFaceTB/SmolVLM-256M-Instruct
+    prompt: Describe this image in one sentence.
+    max_tokens: 80
+  similarity: {}                   # of the new caption and the image
+  rules:
+    - {name: bad_caption, keep: "len(checks) = 0"}             # no loops, refusals or markup
+    - {name: wrong_caption, keep: "text_similarity > $caption_threshold"}
+  pool: {unit_rows: 16}
+"""
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("media", choices=STARTERS, help="what your data consists of")
+    parser.add_argument(
+        "path", help="a folder, a file or a pattern; local, or a URL such as s3://…"
+    )
+    parser.add_argument("--output", help="the recipe to write (default: images.yaml, for example)")
+    parser.add_argument(
+        "--offline", action="store_true", help="use the small bundled models instead of SigLIP 2"
+    )
+    parser.add_argument(
+        "--captions", action="store_true", help="let a small local model write captions of images"
+    )
+
+
+def run_command(args: argparse.Namespace) -> None:
+    output = Path(args.output or f"{args.media}.yaml")
+    if output.exists():
+        raise ConfigError(f"{output} exists: choose another name with --output")
+    if args.captions and (args.offline or args.media != "images"):
+        raise ConfigError("--captions is for `init images` without --offline: remove an option")
+    if args.media == "pairs":
+        starter, kind, columns = "pairs", detect_format(args.path), dict[str, str]()
+    else:
+        media, kind, columns = detect_layout(args.path, STARTERS[args.media])
+        [starter] = [name for name in STARTERS if STARTERS[name] == media]
+    if starter != args.media:
+        print(f"{args.path} has tables of texts with images: using `init {starter}`")
+    file = Path(__file__).parents[1] / f"recipes/starters/{starter}.yaml"
+    text = file.read_text(encoding="utf-8")
+    lines = "".join(f"\n    {option}: {column}" for option, column in columns.items())
+    text = re.sub(r"path: PATH.*", lambda line: line[0] + lines, text)
+    # Recipes with one name would replace each other's tables.
+    name = re.sub(r"[^a-zA-Z0-9]+", "-", output.stem).strip("-") or args.media
+    path = yaml.safe_dump(args.path, allow_unicode=True, width=1e9).partition("\n")[0]
+    values = {
+        "format: KIND": kind,
+        "KIND": kind,
+        "PATH": path,
+        "RECIPE": str(output),
+        "DATASET": name,
+    }
+    text = re.sub("|".join(values), lambda word: values[word[0]], text)
+    if starter == "images":
+        is_captioned = kind in ("parquet", "csv") or has_texts(args.path, kind)
+        note_other_captions(args.path, kind)
+        text = adapt_images(text, is_captioned, args.captions, args.offline)
+    text = re.sub(r"encoder:.*\n.*\n\n", "", text) if args.offline else pin_models(text)
+    is_table = starter in ("images", "web", "conversations") and kind in ("parquet", "jsonl", "csv")
+    if is_table and has_urls(args.path, kind, STARTERS[starter]):
+        section = "downloads: {}                      # downloads the images, which are URLs"
+        text = text.replace("\nscores:", f"\n{section}\n\nscores:", 1)
+    output.write_text(text, encoding="utf-8")
+    print(f"{output}: a recipe for {args.path} ({kind})")
+    try:
+        check(load_recipe(str(output)))
+    except ConfigError as error:
+        print(f"First, change {output}: {error}")
+    print(f"Next: nextscale curate {shlex.quote(str(output))}")
+
+
+def adapt_images(text: str, is_captioned: bool, writes_captions: bool, is_offline: bool) -> str:
+    """Return the starter for images with the chosen models and source of texts."""
+    if is_offline:
+        text = re.sub(r".*- image_embedding.*\n| +# this and the next.*", "", text)
+    if is_offline or writes_captions or not is_captioned:
+        text = re.sub(r".*(- similarity|caption_similarity).*\n", "", text)
+    if writes_captions:
+        return re.sub(r"  operator: \{engine: given.*\n.*\n", CAPTIONER, text)
+    if not is_captioned:
+        print(
+            "no captions found: the text of each image is its topic. To let a local model write "
+            "captions, create the recipe with --captions"
+        )
+        text = re.sub(r"\n  (rules: \[\{name: bad_caption.*)", r"\n  # \1", text)
+        return text.replace("{level: 256}            #", '{level: 256, text: ["{topic}"]}  #', 1)
+    return text
+
+
+def pin_models(text: str) -> str:
+    """Return a starter with the commits of its models, so that all machines use the same."""
+
+    def pin(line: re.Match[str]) -> str:
+        return f"{line[0]}\n{line[1]}revision: {find_checkpoint(line[2]).commit}"
+
+    try:
+        return re.sub(r"(?m)^( +)model: (\S+).*", pin, text)
+    except HubOfflineError:
+        raise ConfigError(
+            "Hugging Face is not reachable: try again, or add --offline to use the bundled models"
+        ) from None
+
+
+def has_texts(path: str, kind: str) -> bool:
+    """Return whether one of the first images has a caption, or metadata that may contain one."""
+    source = Source(name="mine", kind=kind, path=path)
+    first = [*samples_to_check(source, list_source(source))]
+    if all(sample.get("error") for sample in first):
+        return True  # unknown until the recipe names other columns
+    return any(sample.get("caption") or sample.get("metadata") for sample in first)
+
+
+def note_other_captions(path: str, kind: str) -> None:
+    """Name the columns that may have better captions than the one that is used."""
+    source = Source(name="mine", kind=kind, path=path)
+    with suppress(ConfigError):  # `check` prints it
+        first = next(samples_to_check(source, list_source(source)), {})
+        names = [name for name in json.loads(first.get("metadata") or "{}") if "caption" in name]
+        if names and first.get("caption"):
+            print(f"other captions: {', '.join(names)}. To use one, set `caption_column` to it")
+
+
+def has_urls(path: str, kind: str, media: str) -> bool:
+    """Return whether the images of a table have to be downloaded."""
+    source = build(Source, {"name": "mine", "kind": kind, "path": path, "media": media})
+    try:
+        return find_url(source, list_source(source)) is not None
+    except ConfigError:  # the recipe has to state the columns
+        return False
+
+
+def detect_format(path: str) -> str:
+    """Return the line of a recipe that describes the pairs under ``path``.
+
+    It names a published dataset, or columns that the user has to change. Raises ConfigError if
+    the path does not contain any tables.
+    """
+    for name in PRESETS:
+        source = Source(name="mine", kind="pairs", format=name, path=path)
+        try:
+            tables, _ = split_archives(source, list_source(source))
+        except ConfigError:
+            continue
+        samples = index_files(source, files_table(tables[:1]))
+        if not next(samples, {"error": "empty"}).get("error"):
+            return f"format: {name}"
+    for pattern, line in OTHER_PAIRS.items():
+        columns = PairColumns(images=("?",), tables=pattern)
+        try:
+            list_source(Source(name="mine", kind="pairs", columns=columns, path=path))
+        except ConfigError:
+            continue
+        return line
+    raise ConfigError(f"{path} does not contain any tables or tars of pairs: check the path")

@@ -1,0 +1,159 @@
+"""``nextscale retry RECIPE``: compute failed rows again, and update the tables that depend on them.
+
+    nextscale retry web.yaml --stage load --type missing
+
+A retry runs the recipe, and every table also computes its failed rows again. All other rows are
+reused, and parts without a failed row keep their files. An interrupted retry leaves each table
+either unchanged or complete, and the same command resumes it.
+"""
+
+import argparse
+import logging
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from nextscale.infra.errors import ConfigError
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import TableRecord, load_record
+from nextscale.pipelines.arguments import add_allow_empty, add_recipe, add_session
+from nextscale.pipelines.engine.phase_spec import PhaseSpec
+from nextscale.pipelines.engine.pool import Retry, RunCosts
+from nextscale.pipelines.engine.table import Table, materialize
+from nextscale.pipelines.phases.tokenize import token_phases
+from nextscale.pipelines.recipes.load import load_recipe
+from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.run import (
+    check,
+    compare_recipe,
+    curate,
+    exit_status,
+    log_losses,
+    open_run,
+    require_pools,
+    update_held_out,
+    update_packs,
+)
+
+logger = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True)
+class Outcome:
+    """Failed rows of a table that were computed again, and how many succeeded."""
+
+    table: str
+    num_tried: int
+    num_recovered: int
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    add_recipe(parser)
+    parser.add_argument("--stage", help="only rows that failed at this stage, for example: caption")
+    parser.add_argument("--type", help="only rows with this type of error, for example: missing")
+    add_session(parser)
+    add_allow_empty(parser)
+
+
+def run_command(args: argparse.Namespace) -> int:
+    recipe, choice = load_recipe(args.recipe, args.overrides), Retry(args.stage, args.type)
+    plan = check(recipe)
+    check_choice(recipe, choice)
+    with open_run(recipe, args.recipe, args.ray, args.num_cpus):
+        require_pools(recipe, plan.outdated)
+        outcomes = retry(recipe, choice)
+    for outcome in outcomes:
+        failing = outcome.num_tried - outcome.num_recovered
+        print(f"{outcome.table:<30} {outcome.num_recovered:,} recovered, {failing:,} still failing")
+    if not outcomes:
+        print("no failed rows found")
+    log_losses(recipe)
+    return exit_status(recipe, args.allow_empty)
+
+
+def retry(recipe: Recipe, choice: Retry) -> list[Outcome]:
+    """Compute failed rows again, and update the existing tables that depend on them.
+
+    Needs a Ray session, and `check_choice` before it.
+    """
+    outcomes: list[Outcome] = []
+
+    def run(storage: Storage, table: Table) -> TableRecord:
+        costs = RunCosts()
+        record = materialize(storage, table, choice, costs)
+        tried = int(costs.amounts["rows_retried"])
+        recovered = int(costs.amounts["rows_recovered"])
+        if tried:
+            outcomes.append(Outcome(table.table, tried, recovered))
+            logger.info(
+                f"  {table.table:<28} {recovered:,} recovered, {tried - recovered:,} still failing"
+            )
+        return record
+
+    documents = curate(recipe, run)
+    update_held_out(recipe, documents, run)
+    if _stored(recipe, "tokens") is not None:
+        tokens = [run(recipe.storage, phase) for phase in token_phases(recipe, documents)]
+        if _stored(recipe, "packs") is not None and recipe.pack is not None:
+            update_packs(recipe, tokens, run)
+    return outcomes
+
+
+def check_choice(recipe: Recipe, choice: Retry) -> None:
+    """Check that all tables are complete and some failed row matches. Raises ConfigError.
+
+    A retry computes failed rows only. `nextscale curate` computes missing and outdated tables.
+    """
+    tables: list[TableRecord] = []
+    for comparison in compare_recipe(recipe, with_tokens=_stored(recipe, "tokens") is not None):
+        table, record = comparison.table, comparison.record
+        command = "tokenize" if table.table.startswith("tokens/") else "curate"
+        if record is None:
+            raise ConfigError(f"{table.table} does not exist: run `nextscale {command}` first")
+        if comparison.has_new_parameters:
+            raise ConfigError(
+                f"the parameters of {table.table} have changed, so that all of its rows would be "
+                f"computed: run `nextscale {command}` instead"
+            )
+        if isinstance(table, PhaseSpec):
+            tables.append(record)
+    failed = failed_rows(recipe.storage, tables)
+    if not any(choice.stage in (None, s) and choice.type in (None, t) for s, t in failed):
+        if choice == Retry() or _was_tried(recipe.storage, choice):
+            return  # an earlier retry was interrupted before it updated the dependent tables
+        existing = ", ".join(f"{s}:{t} ({n:,})" for (s, t), n in sorted(failed.items())) or "none"
+        raise ConfigError(f"no failed row matches {choice} (stage:type). Failed rows: {existing}")
+
+
+def failed_rows(storage: Storage, tables: Sequence[TableRecord]) -> Counter[tuple[str, str]]:
+    """Count failed rows by stage and type of their error.
+
+    A failed row also fails in later tables and in other noise variants, but is counted once.
+    Rejections (`infra.schema.REJECTIONS`) are not failures.
+    """
+    kinds: dict[str, Counter[tuple[str, str]]] = {}
+    for record in tables:
+        kind, _, name = record.table.partition("/")
+        # The rows of several sources differ. Noise variants and later tables repeat the same rows.
+        group = name if kind == "tokens" else name.partition("/")[2]
+        counts = kinds.setdefault(f"{kind}/{group}", Counter())
+        for number, part in enumerate(record.parts):
+            if part.num_failed:
+                errors = storage.read_table(record.path(number), ["error"])["error"]
+                for error in errors.filter(Retry().mask(errors)).to_pylist():
+                    counts[error["stage"], error["type"]] += 1
+    largest: Counter[tuple[str, str]] = Counter()
+    for counts in kinds.values():
+        largest |= counts
+    return largest
+
+
+def _stored(recipe: Recipe, kind: str) -> TableRecord | None:
+    if recipe.tokenize is None:
+        return None
+    return load_record(recipe.storage, f"{kind}/{recipe.tokens_name}")
+
+
+def _was_tried(storage: Storage, choice: Retry) -> bool:
+    names = reversed(storage.names("runs"))
+    return any(storage.read_json(f"runs/{name}").get("retry") == str(choice) for name in names)

@@ -1,0 +1,117 @@
+"""``nextscale status RECIPE``: the state of every table of a recipe."""
+
+import argparse
+import time
+from collections import Counter
+from collections.abc import Mapping
+from typing import Any
+
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables import forgotten
+from nextscale.infra.tables.leases import BEAT_S, RUN, Lease, list_leases
+from nextscale.pipelines.arguments import add_recipe
+from nextscale.pipelines.engine.bottleneck import advise, busy_shares
+from nextscale.pipelines.engine.progress import clock
+from nextscale.pipelines.engine.status import Comparison, State, state_of
+from nextscale.pipelines.engine.table import stored
+from nextscale.pipelines.phases.pack.held_out import held_out_table, validation_packs
+from nextscale.pipelines.phases.train.train import train_state
+from nextscale.pipelines.recipes.load import load_recipe
+from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.run import compare_recipe, pack_table
+from nextscale.tokenize_offline.published.weights import PublishedWeights
+
+RUN_LINE = "{:<16}  {:>8}  {:>11}  {:>8}  {:>8}  {:>10}  {:<30}  {}".format
+NO_COSTS = {"cpu_s": 0.0, "gpu_s": 0.0, "cost": 0.0}  # of tables that no operator computes
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    add_recipe(parser)
+    parser.add_argument(
+        "--watch", action="store_true", help="show the progress of a run, from any machine"
+    )
+    parser.add_argument(
+        "--runs", action="store_true", help="list who computed the tables, and what they cost"
+    )
+
+
+def run_command(args: argparse.Namespace) -> None:
+    recipe = load_recipe(args.recipe, args.overrides)
+    storage = recipe.storage
+    if args.runs:
+        print_runs(storage, recipe.dataset)
+        return
+    num_seen = Counter[Lease]()  # an owner that is alive changes its lease
+    while leases := list_leases(storage):
+        # The lease of the whole run has no progress, so it is only shown between two tables.
+        for run in [lease for lease in leases if lease.table != RUN] or leases:
+            num_seen[run] += 1
+            silence = f" (silent for {num_seen[run] * BEAT_S:.0f} s)" if num_seen[run] > 3 else ""
+            print(
+                f"running  {run.table:<28} by {run}{silence}. {run.progress}".rstrip(), flush=True
+            )
+        if not args.watch:
+            break
+        time.sleep(BEAT_S)
+    if storage.exists(forgotten.PENDING):
+        print(forgotten.UNFINISHED)
+    for state in status(recipe):
+        print(f"{state.state:<8} {state.table:<28} {state.reason}")
+
+
+def print_runs(storage: Storage, dataset: str) -> None:
+    """Print which phases of a dataset have run, by whom, and what they have cost."""
+    total: Counter[str] = Counter()
+    print(RUN_LINE("started", "time", "rows", "CPU h", "GPU h", "cost", "table", "by"))
+    for name in storage.names("runs"):
+        run = {"dataset": "", **NO_COSTS, **storage.read_json(f"runs/{name}")}
+        if run["dataset"] == dataset:
+            total.update({name: run[name] for name in NO_COSTS})
+            started = time.strftime("%Y-%m-%d %H:%M", time.localtime(run["started_unix_s"]))
+            rows = f"{run.get('rows_computed', run['rows_out']):,.0f}"
+            by = f"{run['user']}@{run['host']}"
+            numbers = (started, clock(run["duration_s"]), rows, *_format_costs(run))
+            print(RUN_LINE(*numbers, run["table"], by))
+            if notes := [
+                *filter(None, (f(run, run.get("pool", {})) for f in (busy_shares, advise)))
+            ]:
+                print(RUN_LINE(*[""] * 6, ". ".join(notes), "").rstrip())
+    print(RUN_LINE("total", "", "", *_format_costs(total), "", "").rstrip())
+
+
+def _format_costs(run: Mapping[str, Any]) -> tuple[str, ...]:
+    return f"{run['cpu_s'] / 3600:,.2f}", f"{run['gpu_s'] / 3600:,.2f}", f"{run['cost']:,.2f}"
+
+
+def status(recipe: Recipe) -> list[State]:
+    """Return the state of every table, and of the training run."""
+    storage, name = recipe.storage, f"tokens/{recipe.tokens_name}"
+    # The fingerprint of tokens needs the weights, which may not be downloaded yet.
+    is_unused = isinstance(recipe.tokenizer, PublishedWeights) and not storage.names(name)
+    tables = compare_recipe(recipe, with_tokens=not is_unused)
+    states = [state_of(storage, table) for table in tables]
+    if is_unused and recipe.tokenize is not None:
+        return [*states, State(name, "missing", "never computed")]
+    if recipe.tokenize is None or recipe.pack is None:
+        return states
+    tokens = tables[-recipe.tokenize.noise_variants :]
+    if outdated := [table.table.table for table in tokens if table.is_outdated]:
+        return [*states, State(f"packs/{recipe.tokens_name}", "waiting", f"for {outdated[0]}")]
+    if recipe.hold_out:
+        held_out = held_out_table(recipe)
+        states.append(state_of(storage, Comparison(held_out, stored(storage, held_out))))
+        if states[-1].state != "done":
+            waiting = State(f"packs/{recipe.tokens_name}", "waiting", f"for {held_out.table}")
+            return [*states, waiting]
+    table = pack_table(recipe, *(table.record for table in tokens if table.record is not None))
+    packs = stored(storage, table)
+    state = state_of(storage, Comparison(table, packs))
+    if packs is not None and state.state == "done" and not table.is_current(packs):
+        state = State(table.table, "stale", "`pack.mode` or `pack.outdated` has changed")
+    states.append(state)
+    if recipe.hold_out:
+        validation = validation_packs(recipe.validation_name, table)
+        states.append(state_of(storage, Comparison(validation, stored(storage, validation))))
+    if recipe.train is not None and packs is not None:
+        states.append(train_state(recipe, packs))
+    return states

@@ -1,0 +1,373 @@
+"""``nextscale verify PACKS``: find damaged, missing and wrong packs.
+
+The checks read every shard once and join the plan with the index and with the tokens. A seeded
+sample of documents is then compared with the tokens in full.
+"""
+
+import argparse
+import itertools
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from operator import itemgetter
+from typing import Any
+
+import duckdb
+import pyarrow as pa
+
+from nextscale.infra.cluster import session
+from nextscale.infra.errors import ConfigError, PackError
+from nextscale.infra.schema import uniform_sql
+from nextscale.infra.sql import catalog
+from nextscale.infra.sql.queries import scan_files
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables import records
+from nextscale.packing.cost import Coefficients
+from nextscale.packing.members import decode_documents, documents_from_tokens, encode_documents
+from nextscale.packing.packs import PackMetadata, Packs, open_packs
+from nextscale.packing.shards import SHARD_NAME, create_checksum, split_members
+from nextscale.packing.slices import Slicing
+from nextscale.packing.strategies import Packing
+from nextscale.pipelines.arguments import add_session, add_workspace
+from nextscale.pipelines.engine.progress import Progress
+from nextscale.pipelines.engine.table import build_described, load_existing, load_run
+from nextscale.pipelines.engine.tasks import each
+from nextscale.pipelines.phases.pack.noise_variants import find_differences
+from nextscale.pipelines.phases.pack.selection import count_copies, scan_documents
+from nextscale.pipelines.phases.pack.spec import PackComponent, PackPhase
+from nextscale.pipelines.recipes.locate import find_packs
+from nextscale.pipelines.workspace.verify import compare_tables
+
+MAX_ERRORS_SHOWN = 20
+SAMPLE_SIZE = 1_000  # documents that are compared in full
+COMPARE_WITH_INDEX = """
+    WITH planned AS (
+        SELECT
+            pack,
+            {'documents': count(*), 'tokens': sum(num_tokens)::BIGINT,
+                'loss': sum(num_loss)::BIGINT, 'pairs': sum(num_pairs)::BIGINT} AS counts
+        FROM plan
+        WHERE pack IS NOT NULL
+        GROUP BY pack
+    ),
+    indexed AS (
+        SELECT
+            pack,
+            {'documents': num_documents::BIGINT, 'tokens': num_tokens,
+                'loss': num_loss, 'pairs': num_pairs} AS counts
+        FROM packs
+    )
+    SELECT format(
+        'pack {}: the plan has {}, the index has {}',
+        pack,
+        coalesce(planned.counts::VARCHAR, 'no documents'),
+        coalesce(indexed.counts::VARCHAR, 'no such pack')
+    )
+    FROM planned
+    FULL JOIN indexed USING (pack)
+    WHERE planned.counts IS DISTINCT FROM indexed.counts
+        -- `forget` may have removed all documents of a pack
+        AND (planned.counts IS NOT NULL OR indexed.counts.documents > 0)
+    ORDER BY pack
+"""
+
+# A quota may leave out documents, so that only surplus copies are errors there.
+COMPARE_WITH_TOKENS = """
+    WITH planned AS (
+        SELECT component, part, token_row, doc_id, count(*) FILTER (piece = 0) AS copies
+        FROM plan
+        WHERE pack IS NOT NULL OR reason IS NOT NULL
+        GROUP BY ALL
+    )
+    SELECT if(
+        documents.copies IS NULL,
+        format('document {}: in the plan, but missing or failed in the tokens', doc_id),
+        format(
+            'document {}: the plan has {} copies, expected {}',
+            doc_id, coalesce(planned.copies, 0), documents.copies
+        )
+    )
+    FROM planned
+    FULL JOIN documents USING (component, part, token_row, doc_id)
+    WHERE documents.copies IS NULL
+        OR planned.copies > documents.copies
+        OR (NOT $has_quota AND coalesce(planned.copies, 0) < documents.copies)
+    ORDER BY doc_id
+"""
+
+FIND_UNPACKED = """
+    SELECT format('document {}: it is not in any pack', doc_id)
+    FROM documents
+    ANTI JOIN plan USING (doc_id)
+    WHERE copies > 0 AND NOT $has_quota
+    ORDER BY doc_id
+"""
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.usage = "nextscale verify [options] RECIPE | PACKS | TABLE TABLE"
+    parser.add_argument(
+        "names", nargs="+", metavar="NAME", help="a recipe, packs (demo-256), or two tables"
+    )
+    add_workspace(parser)
+    add_session(parser)
+
+
+def run_command(args: argparse.Namespace) -> int:
+    if len(args.names) > 2:
+        raise ConfigError(f"{len(args.names)} names are given: name packs, or two tables")
+    name, workspace = find_packs(args.names[0], args.workspace)
+    if len(args.names) == 2:
+        return compare_tables.main(name, args.names[1], workspace)
+    packs = compare_tables.find_table(name, workspace)
+    if not packs.record.table.startswith("packs/"):
+        raise ConfigError(
+            f"{args.names[0]} does not contain packs: name a second table to compare it with"
+        )
+    return main(packs.record.table, packs.storage.root, args.ray, args.num_cpus)
+
+
+def main(
+    name: str, workspace: str, ray_address: str | None = None, num_cpus: int | None = None
+) -> int:
+    """Print the errors of ``packs/<name>`` and return the exit status: 1 if there are any, else 0.
+
+    Raises ConfigError if the packs do not exist or if their inputs have changed since.
+    """
+    storage = Storage(workspace)
+    phase = load_phase(storage, name)
+    checked: Counter[str] = Counter()
+    with session(ray_address, num_cpus):
+        errors = find_errors(storage, phase, checked)
+        shown = list(itertools.islice(errors, MAX_ERRORS_SHOWN))
+        num_hidden = sum(1 for _ in errors)
+    if not shown:
+        shards = "1 shard" if checked["shards"] == 1 else f"{checked['shards']:,} shards"
+        print(f"{phase.table}: no errors found")
+        print(f"  the checksums of {checked['packs']:,} packs in {shards} match the index")
+        print("  the plan matches the index and the tokens")
+        if checked["documents"]:
+            print(f"  {checked['documents']:,} packed documents are equal to their tokens")
+        else:
+            print("  the documents of appended or purged packs were not compared with their tokens")
+        return 0
+    print(f"{phase.table}: {len(shown) + num_hidden:,} errors")
+    for error in shown:
+        print(f"  {error}")
+    if num_hidden:
+        print(f"  … and {num_hidden:,} more")
+    return 1
+
+
+def load_phase(storage: Storage, name: str) -> PackPhase:
+    """Rebuild the phase that wrote ``packs/<name>`` from the record of its run.
+
+    Raises ConfigError if the packs, the record or an input is missing, or if an input has changed.
+    """
+    table = f"packs/{name.removeprefix('packs/')}"
+    record, run = load_run(storage, table)
+    config, components = run["config"], []
+    for component in config["components"]:
+        tokens, *variants = (load_existing(storage, path) for path in component.pop("tables"))
+        decisions = tuple(load_existing(storage, path) for path in component.pop("decisions"))
+        settings = component | {"tasks": tuple(component["tasks"]), "decisions": decisions}
+        for key in ("held_out", "where"):
+            settings[key] = tuple(load_existing(storage, t) for t in component.get(key, ()))
+        components.append(PackComponent(tokens=tokens, noise_variants=tuple(variants), **settings))
+    phase = PackPhase(
+        table.removeprefix("packs/"),
+        tuple(components),
+        build_described(Packing, config["packing"]),
+        build_described(Coefficients, config["coefficients"]),
+        build_described(Slicing, config["slicing"]),
+        config["num_tokens"],
+    )
+    if phase.fingerprint != record.fingerprint and not record.metadata.get("purged"):
+        inputs = ", ".join(sorted({record.table for record in phase.inputs}))
+        raise ConfigError(
+            f"{table} is out of date: at least one of its inputs has changed ({inputs}). Run "
+            "`nextscale pack` or `nextscale mix`"
+        )
+    return phase
+
+
+def find_errors(storage: Storage, phase: PackPhase, checked: Counter[str]) -> Iterator[str]:
+    """Yield a message for each error in the packs of ``phase``.
+
+    Adds the numbers of shards, packs and documents to ``checked``. Documents are compared only if
+    all other checks pass, because damaged packs cannot be decoded.
+    """
+    try:
+        packs = open_packs(storage.path(phase.table))
+    except PackError as error:
+        yield str(error)
+        return
+    is_intact = True
+    for message in itertools.chain(
+        check_tokenizer(storage, packs.metadata, phase), check_shards(packs, checked)
+    ):
+        is_intact = False
+        yield message
+    try:
+        with catalog.connect(storage, views=False) as con:
+            is_appended = create_views(con, storage, phase, packs.index)
+            for message in compare_plan(con, phase, is_appended):
+                is_intact = False
+                yield message
+            # The tokens of appended and purged packs may have changed since.
+            is_compared = is_intact and not is_appended
+            sample = sample_plan(con, SAMPLE_SIZE, phase.packing.seed) if is_compared else []
+    except duckdb.Error as error:  # DuckDB 2.0.1 raises this base class for a damaged footer
+        reason = " ".join(str(error).split())
+        yield f"{phase.table}: cannot read the plan or the tokens: {reason}"
+        return
+    checked["documents"] += len(sample)
+    num_codes = packs.metadata.num_codes
+    groups = _group_by_file(phase, sample)
+    arguments = ((storage, packs.storage, num_codes, file, rows) for file, rows in groups)
+    for errors in each(compare_documents, arguments):
+        yield from errors
+
+
+def check_tokenizer(storage: Storage, metadata: PackMetadata, phase: PackPhase) -> Iterator[str]:
+    """Yield an error for each tokens table of another tokenizer, vocabulary or level."""
+    for table in (table for component in phase.components for table in component.tables):
+        for name in find_differences(storage, table, vars(metadata)):
+            yield (
+                f"{phase.table} has {name} {getattr(metadata, name)}, but {table.table} has "
+                f"{table.metadata[name]}"
+            )
+
+
+def check_shards(packs: Packs, checked: Counter[str]) -> Iterator[str]:
+    """Yield the errors of all shards; each is read once, in its own task."""
+    num_shards = len(packs.index["shard"].unique())
+    checked.update(shards=num_shards, packs=packs.num_packs)
+    progress = Progress("verify", num_shards, "shards")
+    rows = (row for batch in packs.index.to_batches(10_000) for row in batch.to_pylist())
+    shards = itertools.groupby(rows, key=itemgetter("shard"))
+    arguments = ((packs.storage, shard, list(index)) for shard, index in shards)
+    for errors in each(check_shard, arguments):
+        yield from errors
+        progress.add(1)
+    progress.close()
+
+
+def check_shard(storage: Storage, shard: str, index: Sequence[dict[str, Any]]) -> list[str]:
+    """Return an error for each pack of a shard whose checksum differs from its row of the index."""
+    if not SHARD_NAME.fullmatch(shard) or not storage.exists(shard):
+        return [f"shard {shard}: missing"]
+    data = storage.read(shard)
+    errors = []
+    for row in index:
+        pack = data[row["offset"] : row["offset"] + row["length"]]
+        if len(pack) < row["length"]:
+            errors.append(f"shard {shard}, pack {row['pack']}: truncated")
+        elif create_checksum(pack) != row["checksum"]:
+            errors.append(f"shard {shard}, pack {row['pack']}: the checksum differs from the index")
+    return errors
+
+
+def compare_documents(
+    storage: Storage, folder: Storage, num_codes: int, tokens: str, rows: Sequence[dict[str, Any]]
+) -> list[str]:
+    """Compare packed documents with their rows of the file ``tokens``; return the differences.
+
+    ``rows`` are rows of the plan with the shard, offset and length of their pack in ``folder``;
+    ``num_codes`` is the size of the tokenizer's codebook, which no code may exceed.
+    """
+    errors = []
+    try:
+        token_rows = storage.read_rows(tokens, [row["token_row"] for row in rows])
+        documents = documents_from_tokens(token_rows, [row["copy"] for row in rows])
+        for row, document in zip(rows, documents, strict=True):
+            data = folder.read(row["shard"], row["offset"], row["length"])
+            packed = decode_documents(split_members(data, row["pack"]))[row["position"]]
+            selection = row["first_segment"], row["num_segments"], row["without_text"]
+            selected = document.slice(*selection)
+            actual, expected = (
+                encode_documents([each_document], num_codes) for each_document in (packed, selected)
+            )
+            different = [name for name in expected if actual[name] != expected[name]]
+            if different:
+                errors.append(
+                    f"pack {row['pack']}, document {row['doc_id']}: {', '.join(different)} "
+                    f"differs from row {row['token_row']} of {tokens}"
+                )
+    except (OSError, ValueError, IndexError) as error:
+        errors.append(f"cannot compare documents with {tokens}: {error}")
+    return errors
+
+
+def _group_by_file(
+    phase: PackPhase, rows: list[dict[str, Any]]
+) -> Iterator[tuple[str, list[dict[str, Any]]]]:
+    """Group rows of the plan by the file that contains their tokens."""
+
+    def tokens_file(row: dict[str, Any]) -> str:
+        tables = phase.components[row["component"]].tables
+        return tables[row["copy"] % len(tables)].path(row["part"])
+
+    for file, group in itertools.groupby(sorted(rows, key=tokens_file), key=tokens_file):
+        yield file, list(group)
+
+
+def create_views(
+    con: duckdb.DuckDBPyConnection, storage: Storage, phase: PackPhase, index: pa.Table
+) -> bool:
+    """Create the views ``plan``, ``packs`` (the index) and ``documents`` (see `_documents`).
+
+    Returns whether the packs were written from several versions of the tokens.
+    """
+    record = records.load_record(storage, phase.table)
+    assert record is not None
+    con.execute(f"CREATE VIEW plan AS FROM {scan_files(storage, record.metadata['plan'])}")
+    con.register("packs", index)
+    selects = [_documents(con, storage, *item) for item in enumerate(phase.components)]
+    con.execute(f"CREATE VIEW documents AS {' UNION ALL '.join(selects)}")
+    planned = [component["versions"] for component in record.metadata["components"]]
+    current = [[table.version for table in component.tables] for component in phase.components]
+    return len(record.parts) > 1 or planned != current
+
+
+def compare_plan(
+    con: duckdb.DuckDBPyConnection, phase: PackPhase, is_appended: bool
+) -> Iterator[str]:
+    """Yield an error for each difference between the plan and the index, or the tokens.
+
+    If packs were written from several versions of the tokens, only missing documents are errors.
+    """
+    has_quota = len(phase.components) > 1 or phase.num_tokens is not None
+    compare_with_tokens = FIND_UNPACKED if is_appended else COMPARE_WITH_TOKENS
+    for query, parameters in (
+        (COMPARE_WITH_INDEX, {}),
+        (compare_with_tokens, {"has_quota": has_quota}),
+    ):
+        result = con.execute(query, parameters)
+        while row := result.fetchone():
+            yield row[0]
+
+
+def sample_plan(con: duckdb.DuckDBPyConnection, size: int, seed: int) -> list[dict[str, Any]]:
+    """Return ``size`` packed rows of the plan with the shard, offset and length of their packs."""
+    rows = con.sql(f"""
+        SELECT plan.*, packs.shard, packs."offset", packs.length
+        FROM plan
+        JOIN packs ON packs.pack = plan.pack
+        ORDER BY {uniform_sql("doc_id", seed)}, copy, piece
+        LIMIT {size}
+    """)
+    return rows.to_arrow_table().to_pylist()
+
+
+def _documents(
+    con: duckdb.DuckDBPyConnection, storage: Storage, number: int, component: PackComponent
+) -> str:
+    """Return SQL for the documents of a component, with the number of copies over all epochs."""
+    count_copies(con, storage, component, number)
+    return f"""
+        SELECT
+            {number} AS component, part, token_row, doc_id,
+            coalesce(copies, 1) * {component.copies * component.max_epochs} AS copies
+        FROM ({scan_documents(storage, component, "doc_id")})
+        LEFT JOIN copies_{number} USING (part, token_row)
+    """

@@ -1,0 +1,34 @@
+"""Intervals contain the true value as often as they claim."""
+
+import numpy as np
+import pytest
+
+from nextscale.infra.intervals import estimate_mean, estimate_mmd
+
+
+def unit_vectors(rng, count, shift=0.0):
+    vectors = rng.normal(size=(count, 16)) + shift
+    return vectors / np.linalg.norm(vectors, axis=1, keepdims=True)
+
+
+def test_shares_have_wilsons_interval_also_if_all_are_right():
+    assert estimate_mean([True] * 10) == pytest.approx((1.0, 0.7225, 1.0, 10), abs=1e-4)
+    assert estimate_mean([np.nan]) is None
+    assert estimate_mean([0.5, np.nan]) == (0.5, None, None, 1)
+
+
+def test_the_interval_of_a_mean_has_its_coverage():
+    estimates = map(estimate_mean, np.random.default_rng(0).normal(3, 2, (1000, 5)))
+    assert np.mean([e.low < 3 < e.high for e in estimates]) == pytest.approx(0.95, abs=0.02)
+
+
+def test_the_mmd_of_small_sets_is_unbiased_and_its_interval_has_its_coverage():
+    rng = np.random.default_rng(0)
+    equal = [estimate_mmd(unit_vectors(rng, 20), unit_vectors(rng, 30)).value for _ in range(300)]
+    assert abs(np.mean(equal)) < 1.5  # 50 with the diagonal
+    different = [
+        estimate_mmd(unit_vectors(rng, 40, 0.5), unit_vectors(rng, 60)) for _ in range(300)
+    ]
+    truth = np.mean([estimate.value for estimate in different])
+    assert truth > 50
+    assert 0.92 < np.mean([e.low < truth < e.high for e in different]) < 0.995

@@ -1,0 +1,299 @@
+"""The command line: a mistake is one line with the remedy, before any work."""
+
+import errno
+import getpass
+import json
+import re
+import socket
+import subprocess
+import sys
+import time
+import tomllib
+from importlib.metadata import packages_distributions
+from pathlib import Path
+
+import duckdb
+import pytest
+import s3fs
+import yaml
+from fsspec import AbstractFileSystem
+
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.accounting import Account, Prices, charge_to
+from nextscale.infra.tables.leases import Lease
+from nextscale.infra.user_errors import EXTRAS
+from nextscale.pipelines import run
+from nextscale.pipelines.commands.cli import COMMANDS, main, parse
+from nextscale.pipelines.recipes.load import load_recipe
+from nextscale.pipelines.recipes.locate import find_packs
+from nextscale.pipelines.reports import sql
+from nextscale.pipelines.workspace import status as status_command
+
+
+@pytest.fixture
+def recipe(tmp_path, photos):
+    """Writes a recipe with some keys changed and returns its path."""
+
+    def write(**changes):
+        tree = {
+            "dataset": "photos",
+            "workspace": str(tmp_path / "workspace"),
+            "sources": [{"name": "p", "kind": "folder", "path": str(photos)}],
+        }
+        path = tmp_path / "recipe.yaml"
+        path.write_text(yaml.safe_dump(tree | changes))
+        return str(path)
+
+    return write
+
+
+def error_of(capsys, *arguments):
+    """Run a command that must fail, and return its message."""
+    assert main(arguments) == 2
+    message = capsys.readouterr().err.strip()
+    assert "\n" not in message
+    return message
+
+
+def test_overrides_may_come_before_or_after_options():
+    args = parse(run, "curate", ["demo", "a=1", "--num-cpus", "2", "b=[x, y]"])
+    assert (args.overrides, args.num_cpus) == (["a=1", "b=[x, y]"], 2)
+    for module, wrong in ((run, ["demo", "--nmu-cpus=2"]), (sql, ["SELECT 1", "a=1"])):
+        with pytest.raises(SystemExit):
+            parse(module, "curate", wrong)
+
+
+def test_help_and_unknown_commands(capsys):
+    for arguments, status, text in ((["--help"], 0, "train-tokenizer"), (["crate"], 2, "curate")):
+        with pytest.raises(SystemExit) as stop:
+            main(arguments)
+        assert stop.value.code == status
+        output = capsys.readouterr()
+        assert text in output.out + output.err
+
+
+def test_negative_numbers_are_rejected(capsys, recipe):
+    for changes in ({"keep_versions_days": -1}, {"cluster": {"wait_s": -1.0}}):
+        assert "use at least 0" in error_of(capsys, "status", recipe(**changes))
+    for arguments in (
+        ["curate", "demo", "--num-cpus", "-3"],
+        ["simulate", "x", "--ranks", "8", "-1"],
+        ["gc", "--days", "-1"],
+    ):
+        with pytest.raises(SystemExit):
+            main(arguments)
+        assert "use at least 0" in capsys.readouterr().err
+
+
+def test_a_full_disk_and_an_unreachable_store_are_one_line(capsys, monkeypatch, tmp_path):
+    with open("/dev/full", "wb", buffering=0) as full:
+        monkeypatch.setattr("builtins.open", lambda *_, **__: full)
+        with pytest.raises(OSError, match=r"No space left on device: .*/a$") as raised:
+            Storage(str(tmp_path)).write("a", b"x")
+    monkeypatch.undo()
+    for name in ("ACCESS_KEY_ID", "SECRET_ACCESS_KEY"):
+        monkeypatch.setenv(f"AWS_{name}", "x")
+    monkeypatch.setenv("AWS_ENDPOINT_URL", "http://127.0.0.1:9")
+    monkeypatch.setenv("AWS_MAX_ATTEMPTS", "1")
+    s3fs.S3FileSystem.clear_instance_cache()  # clients of the tests' server
+    assert "127.0.0.1:9" in error_of(capsys, "sql", "SELECT 1", "-w", "s3://bucket/x")
+    assert "s3://bucket/x" in error_of(capsys, "init", "images", "s3://bucket/x")
+    s3fs.S3FileSystem.clear_instance_cache()
+
+    errors = [raised.value]
+
+    def fail(_):
+        raise errors[-1]
+
+    monkeypatch.setattr(sql, "run_command", fail)
+    assert "No space left" in error_of(capsys, "sql", "SELECT 1")
+    # Ray appends this to the arguments, and pickles the exception.
+    errors.append(OSError(*raised.value.args, "Failed to apply UDF transform after\n1 attempts"))
+    assert f"{tmp_path}/a: check the path" in error_of(capsys, "sql", "SELECT 1")
+    errors.append(OSError(errno.ENOTCONN, "Transport endpoint is not connected", "/mnt/a"))
+    assert "'/mnt/a': check the path" in error_of(capsys, "sql", "SELECT 1")
+    errors.append(errors[0])
+    errors[-1].errno = errno.EINVAL  # may be our mistake
+    with pytest.raises(OSError, match="No space"):
+        main(["sql", "SELECT 1"])
+
+
+def test_an_interrupt_is_one_line_while_duckdb_reads_from_a_store(capsys, monkeypatch, tmp_path):
+    class Interrupted(AbstractFileSystem):
+        protocol = "interrupted"
+
+        def _open(self, *_, **__):
+            raise KeyboardInterrupt
+
+        def info(self, path, **_):
+            return {"name": path, "size": 9, "type": "file"}
+
+    def query(_):
+        with duckdb.connect() as con:
+            con.register_filesystem(Interrupted())
+            con.sql("FROM read_parquet('interrupted://a.parquet')").fetchall()
+
+    monkeypatch.setattr(sql, "run_command", query)
+    assert main(["sql", "SELECT 1"]) == 130
+    assert capsys.readouterr().err == "\ninterrupted: run the same command again to resume\n"
+
+
+def test_the_help_lists_the_commands_in_five_groups(capsys):
+    with pytest.raises(SystemExit):
+        main(["--help"])
+    groups = [block.splitlines() for block in capsys.readouterr().out.split("\n\n")[-6:-1]]
+    assert [line.split()[0] for group in groups for line in group[1:]] == list(COMMANDS)
+    assert max(len(line) for group in groups for line in group) <= 80
+
+
+def test_a_missing_package_is_reported_with_its_extra():
+    code = "import sys; sys.modules['{}'] = None\n"
+    code += "from nextscale.pipelines.commands.cli import main; main()"
+    for package, command, extra in (("duckdb", "run", "query"), ("torch", "export", "models")):
+        arguments = [sys.executable, "-c", code.format(package), command, "demo", "folder"]
+        run_ = subprocess.run(arguments, capture_output=True, text=True)
+        [message] = run_.stderr.splitlines()
+        assert f"{package} is not installed: pip install 'nextscale[{extra}]'" in message
+
+
+def test_the_extras_contain_the_packages_that_messages_name():
+    project = tomllib.loads((Path(__file__).parents[3] / "pyproject.toml").read_text())
+    distributions = packages_distributions()
+    for extra, packages in EXTRAS.items():
+        requirements = project["project"]["optional-dependencies"][extra]
+        names = {re.split(r"[<>=\[]", requirement)[0] for requirement in requirements}
+        for package in packages.split():
+            found = {name.lower().replace("_", "-") for name in distributions[package]}
+            assert found & names, package
+
+
+def test_mistakes_in_a_recipe(capsys, recipe, tmp_path):
+    assert "nothing.yaml does not exist" in error_of(capsys, "curate", "nothing.yaml")
+    assert "did you mean `decide`" in error_of(capsys, "curate", recipe(decied={}))
+    assert "use up to 100 letters" in error_of(capsys, "curate", recipe(dataset="x" * 101))
+    sources = [{"name": "p", "kind": "folder", "path": str(tmp_path / "gone")}]
+    assert "gone does not exist" in error_of(capsys, "curate", recipe(sources=sources))
+    (tmp_path / "empty").mkdir()
+    sources[0]["path"] = str(tmp_path / "empty")
+    assert "source `p`" in error_of(capsys, "curate", recipe(sources=sources))
+
+
+@pytest.mark.parametrize(
+    ("rule", "cause"),
+    [
+        ("1) ok from s; copy s to 'stolen.csv'; select (1", "is invalid SQL"),
+        ("(SELECT 1) = 1", "subquery"),
+        ("sharpness > 3", "unknown column `sharpness`"),
+        ("clarity > 'sharp'", "sharp"),
+        ("clarity + 1", "expected a condition"),
+    ],
+)
+def test_an_invalid_rule_is_rejected_before_any_work(
+    capsys, recipe, tmp_path, monkeypatch, rule, cause
+):
+    monkeypatch.chdir(tmp_path)
+    path = recipe(decide={"rules": [{"name": "attack", "keep": rule}]})
+    message = error_of(capsys, "curate", path)
+    assert "rule `attack`" in message
+    assert cause in message
+    assert not (tmp_path / "workspace").exists()
+    assert not (tmp_path / "stolen.csv").exists()
+
+
+def test_too_few_resources_stop_the_run_at_once(capsys, recipe, ray_session):
+    scores = [{"name": "heuristics", "operators": ["clarity"], "pool": {"num_cpus": 64}}]
+    message = error_of(capsys, "curate", recipe(scores=scores))
+    assert "scores.heuristics.pool needs 1 worker with 64 CPUs" in message
+    assert "lower `num_cpus`" in message
+
+
+def test_an_endpoint_that_does_not_answer_stops_the_run(capsys, recipe):
+    operator = {"engine": "openai", "base_url": "http://127.0.0.1:9/v1", "model": "vlm"}
+    message = error_of(capsys, "curate", recipe(captions={"operator": operator}))
+    assert "http://127.0.0.1:9/v1" in message
+
+
+def test_a_step_without_its_section(capsys, recipe):
+    assert "does not have a `tokenize` section" in error_of(capsys, "pack", recipe())
+    assert "run `nextscale curate` first" in error_of(capsys, "compact", recipe())
+
+
+def test_missing_weights(capsys, recipe, tmp_path):
+    head = str(tmp_path / "no.pth")
+    aesthetics = {"use": "aesthetics", "encoder": {"model": "ViT-B-32"}, "head": head}
+    scores = [{"name": "models", "operators": [aesthetics]}]
+    assert "Aesthetics" in error_of(capsys, "curate", recipe(scores=scores))
+    assert not (tmp_path / "workspace").exists()
+
+
+def test_a_train_section_is_checked_before_the_work(capsys, recipe):
+    assert "steps" in error_of(capsys, "run", recipe(train={"steps": "many"}))
+
+
+def test_sql_needs_a_workspace_and_a_valid_query(capsys, tmp_path):
+    missing = str(tmp_path / "nowhere")
+    assert "nowhere" in error_of(capsys, "sql", "SELECT 1", "--workspace", missing)
+    assert main(["sql", "SELECT 1 FORM x", "--workspace", str(tmp_path)]) == 2
+    assert "syntax error" in capsys.readouterr().err
+
+
+def test_a_recipe_names_its_workspace_and_packs(capsys, recipe, tmp_path):
+    path = recipe()
+    assert str(tmp_path / "workspace") in error_of(capsys, "sql", "SELECT 1", "-w", path)
+    (tmp_path / "workspace").mkdir()
+    assert main(["sql", "SELECT 1", "-w", path]) == 0
+    assert find_packs(path, "elsewhere") == ("photos-256", str(tmp_path / "workspace"))
+    assert find_packs("a", path) == ("a", str(tmp_path / "workspace"))
+    mixture = tmp_path / "mixture.yaml"
+    mixture.write_text("{name: m, workspace: shared, components: []}")
+    assert find_packs(str(mixture), "elsewhere") == ("m", "shared")
+    assert "packs/photos-256 does not exist" in error_of(capsys, "inspect", path)
+
+
+def test_sql_reads_nothing_outside_the_workspace(capsys, tmp_path):
+    (tmp_path / "secret.csv").write_text("a\n1\n")
+    workspace = tmp_path / "workspace"
+    workspace.mkdir()
+    query = f"SELECT * FROM '{tmp_path}/secret.csv'"
+    assert main(["sql", query, "--workspace", str(workspace)]) == 2
+    assert "Permission" in capsys.readouterr().err
+
+
+def test_watch_continues_between_two_tables(monkeypatch, capsys, recipe):
+    lease = Lease("scores/p/models", "ada", "laptop", 1, 0.0)
+    run = Lease("run", "ada", "laptop", 1, 0.0)
+    leases = [[run, lease], [run], [run, lease], [run, lease], [run, lease], []]
+    monkeypatch.setattr(status_command, "list_leases", lambda _: leases.pop(0))
+    monkeypatch.setattr(time, "sleep", lambda _: None)
+    assert main(["status", recipe(), "--watch"]) == 0
+    lines = [line for line in capsys.readouterr().out.splitlines() if "running  scores/p" in line]
+    assert ["(silent for 40 s)" in line for line in lines] == [False, False, False, True]
+
+
+def test_status_follows_a_dataset_from_missing_to_stale(capsys, recipe, curate_here, tmp_path):
+    def states(path, *overrides):
+        assert main(["status", path, *overrides]) == 0
+        return [line.split()[:2] for line in capsys.readouterr().out.splitlines()]
+
+    path = recipe(scores=[{"name": "heuristics", "operators": ["clarity"]}])
+    assert states(path)[0] == ["missing", "samples/p"]
+    with charge_to(Account(path, "photos", Prices(cpu_hour=36e6))):
+        curate_here(load_recipe(path))
+    assert {state for state, _ in states(path)} == {"done"}
+    assert main(["status", path, "--runs"]) == 0
+    _, *runs, total = capsys.readouterr().out.splitlines()
+    assert len([line for line in runs if not line.startswith(" ")]) == 5
+    assert re.search(r"load \d+%, operators \d+%, write \d+%", "".join(runs))
+    records = [json.loads(file.read_text()) for file in (tmp_path / "workspace/runs").iterdir()]
+    assert {(run["recipe"], run["user"], run["host"]) for run in records} == {
+        (path, getpass.getuser(), socket.gethostname())
+    }
+    cpu_s = sum(run.get("reserved_cpu_s", 0) for run in records)
+    assert cpu_s > 0
+    assert float(total.split()[-1].replace(",", "")) == pytest.approx(cpu_s * 10_000, abs=0.01)
+    rule = json.dumps([{"name": "sharp", "keep": "clarity > 0.9"}])
+    assert states(path, f"decide.rules={rule}")[-3:] == [
+        ["stale", "decisions/photos"],
+        ["waiting", "captions/photos"],
+        ["waiting", "documents/photos"],
+    ]

@@ -1,0 +1,383 @@
+"""The kinds of duplicates: groups, interrupted runs, fingerprints and settings."""
+
+import math
+import random
+from dataclasses import replace
+
+import numpy as np
+import pyarrow as pa
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from nextscale.infra.config import build
+from nextscale.infra.errors import ConfigError
+from nextscale.infra.schema import ERROR, SAMPLES, sample_id
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import Part, TableRecord, load_record
+from nextscale.pipelines.decisions.columns import ScoredPart
+from nextscale.pipelines.decisions.duplicates import hashes
+from nextscale.pipelines.decisions.duplicates.embeddings import Semantic
+from nextscale.pipelines.decisions.duplicates.find import (
+    Duplicates,
+    DuplicatesPhase,
+    Perceptual,
+    TextDuplicates,
+)
+from nextscale.pipelines.decisions.duplicates.signatures import NearText
+from nextscale.pipelines.engine.status import Comparison
+from nextscale.pipelines.engine.table import stored
+from nextscale.pipelines.sources.parts import dataset_parts
+from nextscale.pipelines.sources.source import Source
+
+HEURISTICS = pa.schema(
+    [
+        ("sample_id", pa.string()),
+        ("width", pa.int32()),
+        ("height", pa.int32()),
+        ("sha256", pa.string()),
+        ("phash", pa.uint64()),
+        ("minhash", pa.binary()),
+        ERROR,
+    ]
+)
+MODELS = pa.schema([("sample_id", pa.string()), ("aesthetic", pa.float32()), ERROR])
+EMBEDDINGS = pa.schema([("sample_id", pa.string()), ("embedding", pa.list_(pa.float32())), ERROR])
+CONFIG = Duplicates(
+    gate="height > 0 AND source <> 'closed'",
+    near_text=NearText(),
+    semantic=Semantic(threshold=0.9),
+    memory_gb=0.5,
+)
+
+
+def make_rows(seed, count, source):
+    """Return rows of three images: copies, similar versions, failed and unscored rows."""
+    draw = random.Random(f"{seed} {source}")
+    image_hashes = [random.Random(f"{seed} {i}").getrandbits(64) for i in range(3)]
+    rows = []
+    for number in range(count):
+        image = draw.randrange(3)
+        flips = draw.sample(range(64), draw.choice([0, 1, 2, 3]))
+        # Different in up to 56 of 112 values, and equal in half of the bands.
+        signature = bytes([image]) * 112 + draw.randbytes(2 * draw.choice([0, 10, 30, 56]))
+        angle = image * 0.9 + draw.choice([0.0, 0.1, 0.3, 0.5])
+        row = {
+            "sample_id": sample_id(source, str(number)),
+            "source": source,
+            "width": draw.choice([100, 200, None]),
+            "height": draw.choice([100, 100, 100, 0]),
+            "sha256": draw.choice([f"{image}{flips}", f"{image}", f"{number} {source}"]),
+            "phash": image_hashes[image] ^ sum(1 << bit for bit in flips),
+            "minhash": signature.ljust(224, b"\0"),
+            "aesthetic": draw.choice([4.0, 5.0, math.nan, None]),
+            "embedding": [math.cos(angle), math.sin(angle), 0.0],
+            "failed": draw.choices(["", "samples", "heuristics", "models"], [20, 1, 1, 1])[0],
+        }
+        if row["failed"] in ("samples", "heuristics"):
+            row |= dict.fromkeys(("width", "height", "sha256", "phash", "minhash"))
+            row["aesthetic"] = None
+        if row["failed"] == "models" or draw.random() < 0.1:
+            row["embedding"] = None
+        if row["failed"] == "models":
+            row["aesthetic"] = None
+        rows.append(row)
+    return rows
+
+
+def write_tables(storage, sources, part_rows):
+    """Write the samples, scores and embeddings of the rows of each source."""
+    records = []
+    for source, rows in sources.items():
+        for table, schema, stage in (
+            (f"samples/{source}", SAMPLES, "samples"),
+            (f"scores/{source}/heuristics", HEURISTICS, "heuristics"),
+            (f"scores/{source}/models", MODELS, "models"),
+            (f"scores/{source}/embeddings", EMBEDDINGS, "models"),
+        ):
+            parts = []
+            bare = pa.schema([field.remove_metadata() for field in schema])
+            for number, start in enumerate(range(0, len(rows), part_rows)):
+                data = pa.Table.from_pylist(
+                    [
+                        {name: row.get(name) for name in schema.names if name != "error"}
+                        | {"error": get_error(row, stage)}
+                        for row in rows[start : start + part_rows]
+                    ],
+                    schema=bare,
+                )
+                file = f"v-1/part-{number:05d}.parquet"
+                version = storage.write_part(f"{table}/{file}", data, schema, "sample_id")
+                parts.append(Part(file, len(data), version=version))
+            records.append(TableRecord(table, table, "spec", "sample_id", tuple(parts)))
+    return records
+
+
+def get_error(row, stage):
+    return {"stage": stage, "type": "bad", "message": "m"} if row["failed"] == stage else None
+
+
+def make_phase(records, kind, config=CONFIG):
+    by_table = {record.table: record for record in records}
+    names = [table.split("/")[1] for table in by_table if table.startswith("samples/")]
+    sources = tuple(Source(name=name, kind="folder", path="x") for name in names)
+    samples = tuple(by_table[f"samples/{name}"] for name in names)
+    groups = {
+        name: (by_table[f"scores/{name}/heuristics"], by_table[f"scores/{name}/models"])
+        for name in names
+    }
+    parts = tuple(
+        ScoredPart(part, groups[part.source.name]) for part in dataset_parts(sources, samples)
+    )
+    embeddings = tuple(by_table[f"scores/{name}/embeddings"] for name in names)
+    return DuplicatesPhase("d", kind, parts, config, embeddings)
+
+
+def read_groups(storage, record):
+    """Return the group of each row."""
+    tables = [storage.read_table(record.path(part)) for part in range(len(record.parts))]
+    assert [len(table) for table in tables] == [part.num_rows for part in record.parts]
+    groups = {}
+    for row in pa.concat_tables(tables).to_pylist():
+        assert row["representative"] == (row["group"] == row["sample_id"])
+        groups[row["sample_id"]] = row["group"]
+    assert len(groups) == record.num_rows
+    return groups
+
+
+def group_in_a_loop(rows, kind, radius=4):
+    """Compare the rows, in the order of preference, with the representatives so far."""
+    members = [
+        row
+        for row in rows
+        if row["failed"] == ""
+        and (row["height"] or 0) > 0
+        and row["source"] != "closed"
+        and (kind != "semantic" or row["embedding"] is not None)
+    ]
+
+    def preference(row):
+        values = [row["width"] and row["width"] * row["height"], row["aesthetic"]]
+        values = [None if value is None or math.isnan(value) else value for value in values]
+        return (*((value is None, -(value or 0)) for value in values), row["sample_id"])
+
+    def is_similar(a, b):
+        if kind == "exact":
+            return a["sha256"] == b["sha256"]
+        if kind == "perceptual":
+            return (a["phash"] ^ b["phash"]).bit_count() <= radius
+        if kind == "near_text":
+            a_values, b_values = (np.frombuffer(row["minhash"], np.uint16) for row in (a, b))
+            return (a_values == b_values).mean() >= 0.8 - 2 * (0.8 * 0.2 / 112) ** 0.5
+        return np.dot(a["embedding"], b["embedding"]) >= 0.9
+
+    groups, representatives = {}, []
+    for row in sorted(members, key=preference):
+        group = next((other for other in representatives if is_similar(other, row)), row)
+        groups[row["sample_id"]] = group["sample_id"]
+        if group is row:
+            representatives.append(row)
+    return groups
+
+
+@pytest.mark.parametrize("kind", ["exact", "near_text", "perceptual", "semantic"])
+@given(st.integers(0, 10**6), st.integers(1, 40), st.sampled_from([3, 17, 100]))
+@settings(max_examples=4, deadline=None)
+def test_groups_equal_those_of_a_loop(tmp_path_factory, kind, seed, count, part_rows):
+    sources = {"a": count, "b": count // 2 + 1, "closed": 3}
+    rows = {name: make_rows(seed, number, name) for name, number in sources.items()}
+    storage = Storage(str(tmp_path_factory.mktemp("duplicates")))
+    phase = make_phase(write_tables(storage, rows, part_rows), kind)
+    record = phase.materialize(storage)
+    assert load_record(storage, f"duplicates/d/{kind}") == record
+    groups = read_groups(storage, record)
+    assert groups == group_in_a_loop([row for some in rows.values() for row in some], kind)
+    # The parts correspond to those of the dataset, so that scores and duplicates can be joined.
+    for number, part in enumerate(phase.parts):
+        ids = set(storage.read_table(part.place.samples.path(part.place.part))["sample_id"])
+        assert set(storage.read_table(record.path(number))["sample_id"]) <= ids
+    assert record.metadata["copies"] == len(groups) - len(set(groups.values()))
+    sizes = sorted((list(groups.values()).count(g) for g in set(groups.values())), reverse=True)
+    assert [size for _, size in record.metadata["largest"]] == [n for n in sizes if n > 1][:20]
+
+
+class Killed(BaseException):
+    """Simulates the end of the process, so product code must not catch it."""
+
+
+@pytest.mark.parametrize("kind", ["exact", "near_text", "perceptual", "semantic"])
+def test_a_run_that_is_killed_after_every_write(tmp_path, kind, monkeypatch):
+    rows = {"a": make_rows(2, 30, "a"), "b": make_rows(2, 10, "b")}
+    whole, storage = Storage(str(tmp_path / "whole")), Storage(str(tmp_path / "killed"))
+    config = replace(CONFIG, perceptual=Perceptual(radius=1))
+    phase = make_phase(write_tables(whole, rows, 15), kind, config)
+    record = phase.materialize(whole)
+    files = {path: whole.read(path) for path, *_ in whole.find("duplicates")}
+    write_tables(storage, rows, 15)
+    write, written = Storage.write, []
+
+    def write_once(self, relative, data):
+        if written and written[-1] is not None:
+            written.append(None)
+            raise Killed
+        written.append(relative)
+        write(self, relative, data)
+
+    monkeypatch.setattr(Storage, "write", write_once)
+    for _ in range(30):
+        try:
+            assert phase.materialize(storage) == record
+            break
+        except Killed:
+            continue
+    paths = [path for path in written if path is not None]
+    assert len(paths) > len(phase.parts)
+    assert len(paths) == len(set(paths)), "a finished step was repeated"
+    assert {path: storage.read(path) for path, *_ in storage.find("duplicates")} == files
+    assert not any("_units" in path for path in files)
+
+
+@pytest.mark.parametrize("kind", ["near_text", "perceptual", "semantic"])
+def test_only_new_rows_are_compared_with_all_others(tmp_path, kind):
+    """Add, remove and change rows at random, and compare the groups with those of a new table."""
+    storage, draw = Storage(str(tmp_path / "grown")), random.Random(1)
+    unused = [row | {"aesthetic": draw.random()} for row in make_rows(3, 150, "a")]  # no ties
+    rows, known = [], set()
+    other = {"perceptual": Perceptual(radius=2), "semantic": Semantic(threshold=0.95)}
+    for step in range(5):
+        rows = draw.sample(rows, len(rows) * 3 // 4) + [unused.pop() for _ in range(15)]
+        for row in draw.sample(rows, 2):  # the file of a sample was replaced
+            row.update(unused.pop() | {"sample_id": row["sample_id"]})
+        is_changed = step >= 3  # another threshold
+        config = replace(CONFIG, near_text=NearText(threshold=0.9), **other)
+        config = config if is_changed else CONFIG
+        phase = make_phase(write_tables(storage, {"a": rows}, 20), kind, config)
+        record = phase.materialize(storage)
+        fresh = Storage(str(tmp_path / f"fresh-{step}"))
+        write_tables(fresh, {"a": rows}, 20)
+        expected = phase.materialize(fresh)
+        assert read_groups(storage, record) == read_groups(fresh, expected)
+        column = {"near_text": "minhash", "perceptual": "phash", "semantic": "embedding"}[kind]
+        ids = read_groups(storage, record).keys()
+        keys = {str(row[column]) for row in rows if row["sample_id"] in ids}
+        assert expected.metadata["searched"] == len(keys)
+        if step == 3:
+            assert record.metadata["searched"] == len(keys)
+        elif kind != "near_text":  # crowds of similar texts are compared again
+            assert record.metadata["searched"] == len(keys - known)
+        known = keys
+
+
+@pytest.mark.parametrize("kind", ["exact", "near_text", "perceptual", "semantic"])
+def test_a_new_copy_does_not_replace_the_sample_that_is_kept(tmp_path, kind):
+    storage = Storage(str(tmp_path))
+    rows = make_rows(4, 12, "a")
+    old = make_phase(write_tables(storage, {"a": rows}, 20), kind).materialize(storage)
+    copies = [row | {"sample_id": sample_id("new", row["sample_id"])} for row in rows]
+    new = make_phase(write_tables(storage, {"a": rows + copies}, 40), kind).materialize(storage)
+    groups, before = read_groups(storage, new), read_groups(storage, old)
+    assert len(groups) == 2 * len(before) > 12
+    for row, copy in zip(rows, copies, strict=True):
+        group = before.get(row["sample_id"])
+        assert groups.get(row["sample_id"]) == groups.get(copy["sample_id"]) == group
+
+
+def test_a_table_that_is_up_to_date(tmp_path, capsys):
+    storage = Storage(str(tmp_path))
+    phase = make_phase(write_tables(storage, {"a": make_rows(1, 20, "a")}, 7), "perceptual")
+    assert stored(storage, phase) is None
+    record = phase.materialize(storage)
+    capsys.readouterr()
+    assert phase.materialize(storage) == record
+    assert "up to date" in capsys.readouterr().err
+    assert not Comparison(phase, stored(storage, phase)).is_outdated
+
+
+def test_fingerprints_depend_only_on_the_settings_of_the_kind(tmp_path):
+    records = write_tables(Storage(str(tmp_path)), {"a": make_rows(1, 20, "a")}, 7)
+
+    def fingerprints(config):
+        return {kind: make_phase(records, kind, config).fingerprint for kind in CONFIG.kinds}
+
+    first = fingerprints(CONFIG)
+
+    def changed_by(**values):
+        other = fingerprints(replace(CONFIG, **values))
+        return {kind for kind in CONFIG.kinds if first[kind] != other[kind]}
+
+    assert len(set(first.values())) == 4
+    assert changed_by(memory_gb=8.0) == set()
+    assert changed_by(perceptual=Perceptual(radius=3)) == {"perceptual"}
+    assert changed_by(near_text=NearText(threshold=0.7)) == {"near_text"}
+    assert changed_by(semantic=Semantic(threshold=0.8)) == {"semantic"}
+    for kind in CONFIG.kinds:
+        without = replace(make_phase(records, kind), embeddings=())
+        assert (without.fingerprint == first[kind]) == (kind != "semantic")
+    assert changed_by(gate="height > 1") == changed_by(prefer=("height",)) == set(CONFIG.kinds)
+
+
+def test_radius(tmp_path):
+    storage = Storage(str(tmp_path))
+    rows = make_rows(5, 60, "a")
+    records = write_tables(storage, {"a": rows}, 20)
+    for radius in (0, 1, 6):
+        phase = make_phase(
+            records,
+            "perceptual",
+            Duplicates(gate=CONFIG.gate, perceptual=Perceptual(radius=radius)),
+        )
+        groups = read_groups(storage, phase.materialize(storage))
+        assert groups == group_in_a_loop(rows, "perceptual", radius)
+
+
+def test_metadata_counts_hashes_that_may_lack_pairs(tmp_path, monkeypatch):
+    monkeypatch.setattr(hashes.compare, "__defaults__", (1, None))
+    storage = Storage(str(tmp_path))
+    records = write_tables(storage, {"a": make_rows(5, 90, "a")}, 40)
+    assert make_phase(records, "perceptual").materialize(storage).metadata["crowded"] > 0
+
+
+def test_a_gate_that_rejects_all_rows(tmp_path):
+    storage = Storage(str(tmp_path))
+    records = write_tables(storage, {"closed": make_rows(1, 20, "closed")}, 7)
+    for kind in CONFIG.kinds:
+        record = make_phase(records, kind).materialize(storage)
+        assert record.num_rows == 0
+        assert len(record.parts) == 3
+
+
+def make_schema(*names):
+    types = {"sample_id": pa.string(), "sha256": pa.string(), "format": pa.string()}
+    return pa.schema([(name, types.get(name, pa.int32())) for name in names])
+
+
+def test_settings_are_checked():
+    names = ("sample_id", "sha256", "phash", "width", "height", "format")
+    Duplicates(gate="width > 3", prefer=("width", "height - width")).check(make_schema(*names))
+    # The default preferences skip scores that do not exist.
+    assert Duplicates().preferences(make_schema(*names)) == ("width * height",)
+    assert Duplicates().preferences(make_schema(*names, "aesthetic")) == Duplicates().prefer[:2]
+    texts = TextDuplicates()
+    texts.check(make_schema("sample_id", "sha256"))
+    assert texts.preferences(make_schema("sample_id", "sha256")) == ()
+    assert texts.preferences(make_schema("num_chars")) == ("num_chars",)
+    assert texts.kinds == ("exact",)
+    assert build(TextDuplicates, {"near_text": {}}).kinds == ("exact", "near_text")
+    assert build(Duplicates, {"perceptual": {"radius": 2}}).perceptual == Perceptual(radius=2)
+    for config, message in (
+        (Duplicates(gate="width"), "duplicates.gate`: `width` is INTEGER, expected a condition"),
+        (Duplicates(gate="widht > 3"), "duplicates.gate`: unknown column `widht`"),
+        (Duplicates(prefer=("aesthetic",)), "duplicates.prefer`: unknown column `aesthetic`"),
+        (Duplicates(prefer=("format",)), "duplicates.prefer`: `format` is VARCHAR, expected"),
+    ):
+        with pytest.raises(ConfigError, match=message):
+            config.check(make_schema(*names))
+    with pytest.raises(ConfigError, match=r"compares `phash`, .* set `perceptual: null`"):
+        Duplicates().check(make_schema("sample_id", "sha256"))
+
+
+def test_invalid_values():
+    with pytest.raises(ValueError, match="radius is 9"):
+        Perceptual(radius=9)
+    with pytest.raises(ValueError, match=r"memory_gb is 0\.1"):
+        Duplicates(memory_gb=0.1)

@@ -1,0 +1,86 @@
+"""Pairs of similar texts: recall, precision, crowds of copies, and batches."""
+
+import itertools
+import random
+
+import numpy as np
+import pyarrow as pa
+import pytest
+
+from nextscale.infra.store.storage import Storage
+from nextscale.operators.text.minhash import VALUES
+from nextscale.operators.text.minhash_signature import sign
+from nextscale.pipelines.decisions.duplicates import groups, signatures
+from nextscale.pipelines.decisions.duplicates.signatures import LEADERS, NearText, find_pairs
+from tests.operators.text.test_minhash import ngrams
+
+
+def search(folder, keys, near_text=NearText()):  # noqa: B008
+    """Return the pairs among signatures, as positions in ``keys``, and how many were written."""
+    folder.mkdir()
+    storage = Storage(str(folder))
+    con = groups.open_database(storage, str(folder), 1 << 29)
+    table = pa.table({"sample_id": [f"{i:06}" for i in range(len(keys))], "key": keys})
+    con.register("signatures", table)
+    groups.create_members(con, ["FROM signatures"], 0)
+    paths = find_pairs(con, storage, "d/_units/f", near_text)
+    table = pa.concat_tables([storage.read_table(path) for path in paths])
+    con.close()
+    pairs = zip(*table.to_pydict().values(), strict=True)
+    return {(a - 1, b - 1) for a, b in pairs if a != b}, len(table)
+
+
+def test_recall_and_precision(tmp_path):
+    """Compared with the exact similarity of all pairs of versions of a text."""
+    draw = random.Random(3)
+    vocabulary = [f"{number:x}" for number in range(5000)]
+    texts = []
+    for _ in range(250):
+        words = draw.choices(vocabulary, k=draw.choice([60, 200, 600]))
+        for rate in (0.0, 0.005, 0.01, 0.02, 0.04):
+            texts.append([draw.choice(vocabulary) if draw.random() < rate else w for w in words])
+    keys = [sign(" ".join(text), VALUES) for text in texts]
+    pairs, _ = search(tmp_path / "a", keys)
+    first_rows = [keys.index(key) for key in keys]  # equal signatures are one node
+    similarities = {}
+    for first in range(0, len(texts), 5):
+        for a, b in itertools.combinations(range(first, first + 5), 2):
+            ours, theirs = ngrams(texts[a]), ngrams(texts[b])
+            similarities[a, b] = len(ours & theirs) / len(ours | theirs)
+
+    def found_share(low, high):
+        """Return the share of pairs that are found, among those with a similarity in a range."""
+        between = [pair for pair, value in similarities.items() if low <= value < high]
+        assert len(between) > 100
+        nodes = [sorted([first_rows[a], first_rows[b]]) for a, b in between]
+        return np.mean([a == b or (a, b) in pairs for a, b in nodes])
+
+    assert pairs <= similarities.keys()
+    assert found_share(0.9, 1) > 0.99
+    assert found_share(0.8, 0.9) > 0.95
+    assert found_share(0.6, 0.7) < 0.15
+    assert found_share(0, 0.6) < 0.001
+
+
+@pytest.mark.parametrize("threshold", [0.5, 0.7, 0.8, 0.95, 1.0])
+def test_bands_find_most_pairs_at_the_threshold(threshold):
+    near_text = NearText(threshold=threshold)
+    size = near_text.band_values
+    assert 1 - (1 - threshold**size) ** (VALUES // size) >= 0.97
+    assert size == {0.5: 3, 0.7: 5, 0.8: 7, 0.95: 16, 1.0: 112}[threshold]
+    with pytest.raises(ValueError, match=r"threshold is 0\.4"):
+        NearText(threshold=0.4)
+
+
+def test_crowds_cost_linear_time_and_batches_do_not_matter(tmp_path, monkeypatch):
+    draw = np.random.default_rng(1)
+    rows = draw.integers(0, 1 << 16, (900, VALUES), np.uint16)
+    rows[100:, 8:] = np.where(draw.random((800, VALUES - 8)) < 0.97, rows[0, 8:], rows[100:, 8:])
+    rows[100:, :8], rows[100:, 8] = 7, range(800)  # all are distinct
+    keys = [row.tobytes() for row in rows]
+    pairs, num_written = search(tmp_path / "whole", keys)
+    # Every copy is similar to the first one, although a band has at most 16 pairs per row.
+    assert {(100, row) for row in range(101, 900)} <= pairs
+    assert num_written <= 800 * LEADERS * 16
+    monkeypatch.setattr(signatures, "BATCH_ROWS", 50)
+    assert search(tmp_path / "batches", keys) == (pairs, num_written)

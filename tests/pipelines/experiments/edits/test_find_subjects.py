@@ -1,0 +1,145 @@
+"""Images that occur together become candidates, and the judge's instructions become documents."""
+
+import json
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pyarrow.parquet as pq
+import pytest
+from PIL import Image, ImageOps
+
+from nextscale.infra.sql import catalog
+from nextscale.infra.tables.records import TableRecord
+from nextscale.pipelines.commands.cli import main
+from nextscale.pipelines.phases.curate.pairs import curate
+from nextscale.pipelines.phases.curate.web import curate as curate_web
+from nextscale.pipelines.recipes.load import load_recipe
+from nextscale.pipelines.run import check
+
+
+def write_pages(folder: Path, photos: Path) -> None:
+    """Two pages: one shows a subject three times and another image, the other has a duplicate."""
+    cat, cup = (Image.open(photos / name).convert("RGB") for name in ("chelsea.png", "coffee.png"))
+    width, height = cat.size
+    series = {
+        "wide": cat,
+        "face": cat.crop((0, 0, width * 2 // 3, height)),
+        "warm": ImageOps.colorize(
+            cat.crop((width // 4, 0, width, height)).convert("L"), "#200", "#fec"
+        ),
+        "cup": cup,
+    }
+    for page, images in (("cats", series), ("cups", {"cup": cup, "copy": cup.resize((560, 374))})):
+        (folder / page).mkdir(parents=True)
+        for name, image in images.items():
+            image.save(folder / page / f"{name}.png")
+
+
+def test_from_pages_to_documents(
+    photos: Path,
+    tmp_path: Path,
+    curate_here: Callable[..., TableRecord],
+    run_alone: Callable[..., TableRecord],
+    endpoint: tuple[str, list[Any]],
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    write_pages(tmp_path / "pages", photos)
+    recipe = tmp_path / "pages.yaml"
+    source = {"name": "pages", "kind": "folder", "path": str(tmp_path / "pages")}
+    tree = {
+        "dataset": "pages",
+        "workspace": str(tmp_path / "workspace"),
+        "sources": [source],
+        "scores": [{"name": "models", "operators": ["image_embedding"]}],
+    }
+    recipe.write_text(json.dumps(tree))
+    curate_here(load_recipe(str(recipe)))
+    found = tmp_path / "found"
+    by = ["--by", "regexp_extract(key, '^[^/]+')"]
+    arguments = ["find-subjects", str(recipe), *by, "--output", str(found)]
+    assert main([*arguments, "--similarity", "0.94", "0.95"]) == 2
+    assert "similarity in this range" in capsys.readouterr().err
+    assert main([*arguments, "--similarity", "0.5", "0.95", "--outputs", "9"]) == 0
+    rows = pq.read_table(found).to_pylist()
+    assert {len(row["inputs"]) for row in rows} == {1, 2}
+    assert all(key.startswith("cats/") and "cup" not in key for row in rows for key in row["keys"])
+    for row in rows:
+        *_, output = row["keys"]
+        assert row["output"] == (tmp_path / "pages" / output).read_bytes()
+
+    url, answers = endpoint
+    judge = "{use: judge, prompt: judge_same_subject.txt, images: [input_bytes, image]"
+    for model, text in (("first", "Show the cat's face."), ("second", "Draw the cat.")):
+        changes = [
+            f"workspace={tmp_path / 'workspace'}",
+            f"sources.found.path={found}",
+            f"scores.judge.operators=[{judge}, model: {model}, base_url: '{url}'}}]",
+            "documents.level=256",
+            "decide.rules=[{name: other_subject, keep: same_subject = 1}]",
+            "tokenize.operator.level=256",
+        ]
+        yes = {"reasons": "A cat.", "same_subject": 1, "subject_instruction": text}
+        answers[:] = [json.dumps(yes)]
+        subjects: Any = load_recipe("subjects", changes)
+        check(subjects)
+        curate(subjects, run_alone)
+        with catalog.connect(subjects.storage) as con:
+            documents = con.execute(
+                "SELECT task, segments FROM documents WHERE dataset = 'subjects'"
+            ).fetchall()
+        assert len(documents) == len(rows)
+        for task, segments in documents:
+            assert task == "subject"
+            assert [s["text"] or s["role"] for s in segments][-2:] == [text, "target"]
+            assert {s["role"] for s in segments[:-2]} == {"condition"}
+
+
+def test_images_of_a_document_belong_together(
+    photos: Path,
+    tmp_path: Path,
+    run_alone: Callable[..., TableRecord],
+    ray_session: None,
+    capsys: Any,
+) -> None:
+    """Documents of web pages and of clips have the same table."""
+    write_pages(tmp_path / "pages", photos)
+    names = ["cats/wide.png", "cats/face.png", "cats/cup.png"]
+    pages = [
+        {"texts": ["Our cat.", None, None, None], "images": [None, *names]},
+        {"texts": ["A cup.", None], "images": [None, "cups/cup.png"]},
+    ]
+    (tmp_path / "pages/pages.jsonl").write_text("\n".join(map(json.dumps, pages)))
+    tree = {
+        "media": "web",
+        "dataset": "pages",
+        "workspace": str(tmp_path / "workspace"),
+        "sources": [{"name": "pages", "kind": "jsonl", "path": str(tmp_path / "pages")}],
+    }
+    recipe, found = tmp_path / "pages.yaml", tmp_path / "found"
+    recipe.write_text(json.dumps(tree))
+    arguments = [
+        "find-subjects",
+        str(recipe),
+        "--output",
+        str(found),
+        "--similarity",
+        "0.5",
+        "0.95",
+    ]
+    assert main(arguments) == 2
+    assert "there are no documents: run `nextscale curate" in capsys.readouterr().err
+    web: Any = load_recipe(str(recipe))
+    curate_web(web, run=run_alone)
+    assert main([*arguments, "--by", "key"]) == 2
+    assert main(arguments) == 0
+    with catalog.connect(web.storage) as con:
+        documents = con.execute("SELECT doc_id, segments FROM documents").fetchall()
+    images = {
+        f"{id_}/{n}": s["image"] for id_, segments in documents for n, s in enumerate(segments)
+    }
+    rows = pq.read_table(found).to_pylist()
+    assert len(rows) == 2
+    for row in rows:
+        assert {key.partition("/")[2] for key in row["keys"]} == {"1", "2"}  # the cat, not the cup
+        assert [*row["inputs"], row["output"]] == [images[key] for key in row["keys"]]

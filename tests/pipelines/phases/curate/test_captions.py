@@ -1,0 +1,268 @@
+"""Captions by a hostile endpoint, and rules for captions, from sources to the report."""
+
+import base64
+import dataclasses
+import hashlib
+import json
+from collections import Counter
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, ClassVar
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+
+from nextscale.infra.errors import ConfigError
+from nextscale.infra.schema import column
+from nextscale.infra.sql import catalog
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import TableRecord, load_record
+from nextscale.operators.vlm.caption import Caption
+from nextscale.operators.vlm.judge import Judge
+from nextscale.pipelines.decisions.decide import Decide
+from nextscale.pipelines.decisions.rules import Rule
+from nextscale.pipelines.engine.phase import Phase
+from nextscale.pipelines.phases.curate.flow import Curated
+from nextscale.pipelines.phases.curate.images import caption_phase, check_rules, curate
+from nextscale.pipelines.recipes.images import Captions, ImageRecipe
+from nextscale.pipelines.recipes.load import build_recipe
+from nextscale.pipelines.recipes.recipe import ScoreGroup
+from nextscale.pipelines.reports.report import write_report
+from nextscale.pipelines.run import check
+from nextscale.pipelines.workspace.forget.forget import forget
+from nextscale.pipelines.workspace.forget.removal import select_samples
+
+Run = Callable[[Storage, Phase], TableRecord]
+SCRIPT = "<script>document.title='owned'</script>\"'><img src=x onerror=alert(1)>"
+HOSTILE = [
+    SCRIPT,
+    '\'; DROP TABLE captions; --\n\n\t"quoted" \\ {caption} {metadata} %s {{ 7 * 7 }} {% x %}',
+    "nul \x00 bell \x07 \x1b[31m in the middle of a harbour",
+    "half \ud83d a pair, and \udfff another, over a harbour",
+    "\u202eturned round\u202c, \ufeff\u2028\u2029 \U0001f469‍\U0001f680 over a harbour",
+    "]]></caption><!-- " + "a very long harbour, " * 50_000,
+    "",
+    "x" * 1_000_000,
+]
+
+
+@dataclasses.dataclass(frozen=True)
+class TextSimilarity:
+    """Replaces a model: the score depends on the length of the text."""
+
+    reads: ClassVar[tuple[str, ...]] = ("image", "text", "error")
+    writes: ClassVar[pa.Schema] = pa.schema(
+        [column("text_similarity", pa.float32(), "0..1", "a score of the new text")]
+    )
+    version: ClassVar[int] = 1
+
+    of: str = "caption"
+
+    def __call__(self, batch: pa.Table) -> pa.Table:
+        pairs = zip(batch["image"].to_pylist(), batch["text"].to_pylist(), strict=True)
+        scores = [None if i is None or t is None else len(t) % 97 / 97 for i, t in pairs]
+        return batch.append_column(self.writes.field(0), pa.array(scores, pa.float32()))
+
+
+def caption_all(recipe: ImageRecipe, run: Run, **captions: Any) -> TableRecord:
+    """Create all tables up to the documents, and return the record of the captions."""
+    rules = Decide(rules=(Rule(name="small", keep="least(width, height) >= 128"),))
+    curate(dataclasses.replace(recipe, decide=rules, captions=Captions(**captions)), run=run)
+    record = load_record(recipe.storage, "captions/mixed")
+    assert record is not None
+    return record
+
+
+def openai(url: str, **settings: Any) -> Caption:
+    values = {"model": "m", "concurrency": 1, **settings}
+    return Caption(engine="openai", base_url=url, **values)
+
+
+def test_hostile_answers_are_only_text(
+    recipe: ImageRecipe, run_alone: Run, endpoint: tuple[str, list[Any]]
+) -> None:
+    url, answers = endpoint
+    answers += [*HOSTILE, (400, SCRIPT.encode()), (200, b'{"choices": ' + b"[" * 100_000)]
+    caption = openai(url, max_retries=0)
+    captions = caption_all(recipe, run_alone, operator=caption)
+    con = catalog.connect(recipe.storage)
+    texts = con.execute("SELECT text FROM captions WHERE error IS NULL").fetchall()
+    expected = {text.encode("utf-8", "replace").decode().strip() for text in HOSTILE}
+    assert {text for (text,) in texts} == expected
+    checks = dict(con.execute("SELECT text, checks FROM captions WHERE error IS NULL").fetchall())
+    assert checks[""] == ["empty"]
+    assert "markup" in checks[SCRIPT]
+    assert "too_long" in checks["x" * 1_000_000]
+    errors = Counter(
+        con.execute("SELECT error.type FROM captions WHERE error IS NOT NULL").fetchall()
+    )
+    assert errors.keys() >= {("http_400",), ("bad_response",)}
+    # Stored answers are used again, and are not requested.
+    before = recipe.storage.read(captions.path(0))
+    recipe.storage.remove("captions")
+    answers[:] = [answer for answer in answers if isinstance(answer, tuple)]
+    again = caption_all(recipe, run_alone, operator=caption)
+    assert recipe.storage.read(again.path(0)) == before
+    # Documents contain the same texts, and the report escapes them.
+    segments = catalog.connect(recipe.storage).execute(
+        "SELECT list_filter(segments, lambda s: s.kind = 'text')[1].text FROM documents "
+        "WHERE error IS NULL"
+    )
+    assert {text for (text,) in segments.fetchall()} <= expected
+    page = Path(write_report(recipe)).read_text(encoding="utf-8")
+    assert "&lt;script&gt;document.title" in page
+    assert "<script>document" not in page
+    assert "onerror=alert(1)>" not in page
+    assert "\x00" not in page
+    assert "\u202e" not in page
+    assert len(page) < 4_000_000
+
+
+RULES = (
+    Rule(name="checked", keep="len(checks) = 0"),
+    Rule(name="fits", keep="text_similarity >= 0.25"),
+    Rule(name="best", top=0.5, by="text_similarity"),
+)
+
+
+def test_rules_for_captions(
+    recipe: ImageRecipe, run_alone: Run, endpoint: tuple[str, list[Any]]
+) -> None:
+    url, answers = endpoint
+    answers += [f"A quiet grey harbour{' by night' * n}." for n in range(4)]
+    answers += ["I'm sorry, but I can't help with that.", (400, b"no")]
+    captions: Any = {"operator": openai(url), "similarity": TextSimilarity(), "rules": RULES}
+    check_rules(dataclasses.replace(recipe, captions=Captions(**captions)))
+    caption_all(recipe, run_alone, **captions)
+
+    con = catalog.connect(recipe.storage)
+    rows = con.execute(
+        "SELECT sample_id, c.checks, c.text_similarity, c.error IS NOT NULL, cd.status, cd.reason "
+        "FROM captions AS c JOIN caption_decisions AS cd USING (sample_id)"
+    ).fetchall()
+    passed = sorted(
+        (
+            (score, id_)
+            for id_, checks, score, failed, *_ in rows
+            if not failed and not checks and score >= 0.25
+        ),
+        key=lambda pair: (-pair[0], pair[1]),
+    )
+    best = {id_ for _, id_ in passed[: -(-len(passed) // 2)]}
+    for id_, checks, value, failed, status, reason in rows:
+        if failed:
+            expected = ("failed", "caption:http_400")
+        elif checks:
+            expected = ("rejected", "checked")
+        elif value < 0.25:
+            expected = ("rejected", "fits")
+        else:
+            expected = ("kept", None) if id_ in best else ("rejected", "best")
+        assert (status, reason) == expected
+    reasons = {None, "checked", "fits", "best", "caption:http_400"}
+    assert {reason for *_, reason in rows} == reasons
+    [(kept,)] = con.execute("SELECT count(*) FROM decisions WHERE status = 'kept'").fetchall()
+    assert len(rows) == kept
+
+    # Every sample is in the ledger once, with the same result as in the tables.
+    ledger = con.execute("SELECT sample_id, status, reason FROM ledger").fetchall()
+    [(samples,)] = con.execute("SELECT count(*) FROM samples").fetchall()
+    assert len(ledger) == len({id_ for id_, *_ in ledger}) == samples
+    ends = {id_: (status, reason) for id_, status, reason in ledger}
+    for id_, *_, status, reason in rows:
+        if status != "kept":
+            assert ends[id_] == (status, reason)
+    documents = con.execute("SELECT unnest(sample_ids) FROM documents").fetchall()
+    assert {id_ for (id_,) in documents} == best
+
+
+def test_given_captions_need_images_only_for_scores(recipe: ImageRecipe) -> None:
+    samples = TableRecord("samples/some", "f", "r", "sample_id", ())
+    curated = Curated((samples,), {}, (), TableRecord("decisions/mixed", "f", "r", "sample_id", ()))
+
+    def phase(**captions: Any) -> Phase:
+        return caption_phase(dataclasses.replace(recipe, captions=Captions(**captions)), curated)
+
+    given, scored = phase(), phase(similarity=TextSimilarity())
+    assert "bytes" not in given.input.columns
+    assert [type(operator).__name__ for operator in given.operators] == ["Caption"]
+    assert "bytes" in scored.input.columns
+    assert scored.schema.names[-2:] == ["text_similarity", "error"]
+
+
+def test_judges_are_checked_before_the_scores_and_their_columns_are_in_rules(
+    recipe: ImageRecipe, run_alone: Run, endpoint: tuple[str, list[Any]]
+) -> None:
+    url, answers = endpoint
+    rubric = "clear (1 to 5): Is {key} clear?"
+    settings = {"base_url": url, "model": "m", "concurrency": 1, "max_retries": 0}
+    judge = Judge(prompt=rubric, **settings)
+    group = ScoreGroup(name="judge", operators=(judge,))
+    rules = Decide(rules=(Rule(name="clear", keep="clear >= 3"),))
+    recipe = dataclasses.replace(recipe, scores=(*recipe.scores, group), decide=rules)
+
+    answers[:] = [(404, b"unknown model")]
+    with pytest.raises(ConfigError, match="does not answer for model `m`"):
+        check(recipe)
+    answers[:] = ['{"reasons": "sharp", "clear": 5}', '{"reasons": "dark", "clear": 2}', "I refuse"]
+    curate(recipe, run=run_alone)
+    con = catalog.connect(recipe.storage)
+    ledger = {*con.execute("SELECT status, reason FROM ledger").fetchall()}
+    unreadable = ("failed", "judge:unreadable_answer")
+    assert ledger >= {("kept", None), ("rejected", "clear"), unreadable}
+    answers.clear()  # the server would fail now
+    check(recipe)
+
+    def stored_answers() -> str:
+        paths = [path for path, _, _ in recipe.storage.find("responses")]
+        return str([recipe.storage.read_table(path)["text"].to_pylist() for path in paths])
+
+    assert "sharp" in stored_answers()
+    forget(recipe, select_samples(recipe.storage, "clear = 5", [], False))
+    assert "sharp" not in stored_answers()
+    assert "dark" in stored_answers()
+
+
+def test_images_are_generated_from_a_table_of_captions(
+    photos: Path, tmp_path: Path, run_alone: Run, endpoint: tuple[str, list[Any]]
+) -> None:
+    url, answers = endpoint
+    images = [(photos / name).read_bytes() for name in ("coffee.png", "chelsea.png")]
+    for image in images:
+        encoded = base64.b64encode(image).decode()
+        answers.append((200, json.dumps({"data": [{"b64_json": encoded}]}).encode()))
+    (tmp_path / "prompts").mkdir()
+    prompts = pa.table({"text": ["a cup", "a cat"], "topic": ["food", "animals"]})
+    pq.write_table(prompts, tmp_path / "prompts/0.parquet")
+    source = {"name": "made", "kind": "parquet", "path": str(tmp_path / "prompts")}
+    tree = {
+        "dataset": "synthetic",
+        "workspace": str(tmp_path / "workspace"),
+        "sources": [source | {"caption_column": "text"}],
+        "generate": {"operator": {"base_url": url, "model": "painter", "concurrency": 1}},
+        "scores": [{"name": "heuristics", "operators": ["clarity"]}],
+    }
+    recipe: Any = build_recipe(tree)
+    check(recipe)
+    curate(recipe, run=run_alone)
+    con = catalog.connect(recipe.storage)
+    query = "SELECT caption, sha256 FROM samples JOIN scores_heuristics USING (sample_id)"
+    hashes = dict(con.execute(query).fetchall())
+    assert hashes.keys() == {"a cup", "a cat"}
+    assert {*hashes.values()} == {hashlib.sha256(image).hexdigest() for image in images}
+    con.close()
+
+    answers.clear()  # the server would fail now
+    check(recipe)
+    curate(recipe, run=run_alone)
+    forget(recipe, select_samples(recipe.storage, "caption = 'a cat'", [], False))
+    media = b"".join(recipe.storage.read(f"media/{n}") for n in recipe.storage.names("media"))
+    is_cup = [hashlib.sha256(image).hexdigest() == hashes["a cup"] for image in images]
+    assert [image[:1000] in media for image in images] == is_cup
+    with pytest.raises(ConfigError, match=r"cannot have both `downloads` and `generate`"):
+        build_recipe(tree | {"downloads": {}})
+    unreachable = tree | {"workspace": str(tmp_path / "new")}
+    unreachable["generate"] = {"operator": {"base_url": "http://127.0.0.1:9/v1", "model": "m"}}
+    with pytest.raises(ConfigError, match=r"endpoint http://127.0.0.1:9/v1: cannot connect"):
+        check(build_recipe(unreachable))  # type: ignore[arg-type]

@@ -1,0 +1,169 @@
+"""Videos become clips: one row each, with new ids, and failed videos are reported."""
+
+import json
+import shutil
+from collections.abc import Callable
+from fractions import Fraction
+from functools import partial
+from pathlib import Path
+
+import av
+import numpy as np
+import pyarrow as pa
+import pytest
+
+from nextscale.infra.schema import sample_id
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables import records
+from nextscale.infra.tables.records import TableRecord
+from nextscale.operators.video.shots import Shots
+from nextscale.pipelines.engine.phase import Phase
+from nextscale.pipelines.engine.pool import Pool, Retry
+from nextscale.pipelines.phases.curate.clip_samples import clip_phase, shot_phase
+from nextscale.pipelines.phases.curate.inputs import SampleInput
+from nextscale.pipelines.sources.index import index_phase, list_source
+from nextscale.pipelines.sources.source import Source
+
+FPS = 10
+Run = Callable[[Storage, Phase], TableRecord]
+
+
+def write_video(path: Path, lengths_s: tuple[int, ...], num_streams: int = 1) -> None:
+    """Write a video whose shots have these lengths and one colour each, for each stream."""
+    colours = [(200, 30, 30), (20, 20, 180), (240, 240, 240), (10, 90, 10)]
+    with av.open(str(path), "w") as container:
+        streams = []
+        for _ in range(num_streams):
+            stream = container.add_stream("h264", rate=FPS)
+            stream.width, stream.height, stream.pix_fmt = 64, 48, "yuv420p"
+            stream.codec_context.time_base = Fraction(1, FPS)
+            streams.append(stream)
+        for shift, stream in enumerate(streams):
+            times = lengths_s if shift == 0 else lengths_s[::-1]
+            for number, length_s in enumerate(times):
+                image = np.full((48, 64, 3), colours[(number + shift) % 4], np.uint8)
+                for _ in range(length_s * FPS):
+                    container.mux(stream.encode(av.VideoFrame.from_ndarray(image)))
+            container.mux(stream.encode(None))
+
+
+@pytest.fixture(scope="session")
+def videos(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Two videos, one with two streams, and a damaged file. Do not write here."""
+    folder = tmp_path_factory.mktemp("videos")
+    write_video(folder / "a.mp4", (3, 4, 1, 5))
+    write_video(folder / "b.mp4", (2, 6), num_streams=2)
+    (folder / "a.txt").write_text("A video.")
+    (folder / "broken.mp4").write_bytes(b"\0\0\0\x18ftypmp42" + bytes(100))
+    rows = [
+        {"video": "a.mp4", "start": 1, "end": 7, "motion": 5.5},
+        {"video": "a.mp4", "start": 1, "end": 7, "motion": 6.5},
+        {"video": "a.mp4", "start": 9, "end": 4},
+        {"video": "gone.mp4"},
+    ]
+    (folder / "t.jsonl").write_text("\n".join(json.dumps(row) for row in rows))
+    return folder
+
+
+def make_samples(storage: Storage, source: Source, shots: Shots, run: Run) -> pa.Table:
+    """Return all samples of a source after its three phases."""
+    videos = run(
+        storage, index_phase(storage, source, list_source(source), f"videos/{source.name}")
+    )
+    cuts = run(storage, shot_phase(source, videos, shots, Pool(unit_rows=1)))
+    samples = run(storage, clip_phase(source, videos, cuts))
+    assert (videos.table, cuts.table, samples.table) == (
+        f"videos/{source.name}",
+        f"shots/{source.name}",
+        f"samples/{source.name}",
+    )
+    assert len(videos.parts) == len(cuts.parts) == len(samples.parts)
+    tables = [storage.read_table(samples.path(part)) for part in range(len(samples.parts))]
+    return pa.concat_tables(tables)
+
+
+def test_a_clip_is_a_sample(videos: Path, tmp_path: Path, run_alone: Run) -> None:
+    source = Source(name="s", kind="folder", path=str(videos), media="video", part_rows=2)
+    samples = make_samples(Storage(str(tmp_path)), source, Shots(), run_alone)
+    rows = {row["key"]: row for row in samples.to_pylist()}
+    fine = {key: (r["start_s"], r["end_s"]) for key, r in rows.items() if r["error"] is None}
+    assert fine == {
+        "a.mp4#t=0.000,3.000": (0.0, 3.0),
+        "a.mp4#t=3.000,7.000": (3.0, 7.0),
+        "a.mp4#t=8.000,13.000": (8.0, 13.0),
+        "b.mp4#t=0.000,2.000": (0.0, 2.0),
+        "b.mp4#t=2.000,8.000": (2.0, 8.0),
+    }
+    for key, row in rows.items():
+        assert row["sample_id"] == sample_id("s", key)
+        assert row["uri"] == key.partition("#")[0]
+        assert row["caption"] == ("A video." if row["uri"] == "a.mp4" else None)
+        assert row["media"] == "video"
+    assert rows["broken.mp4"]["error"]["stage"] == "shots"
+    assert rows["broken.mp4"]["start_s"] is None
+
+
+def test_each_stream_has_its_own_shots(videos: Path, tmp_path: Path, run_alone: Run) -> None:
+    source = Source(name="s", kind="folder", path=str(videos), media="video", video_stream=1)
+    samples = make_samples(Storage(str(tmp_path)), source, Shots(), run_alone)
+    kinds = {row["key"]: row["error"] and row["error"]["stage"] for row in samples.to_pylist()}
+    assert kinds == {
+        "a.mp4#track=1": "shots",  # it has one stream
+        "b.mp4#track=1&t=0.000,6.000": None,
+        "b.mp4#track=1&t=6.000,8.000": None,
+        "broken.mp4#track=1": "shots",
+    }
+
+
+def test_spans_of_a_table_are_cut_further(videos: Path, tmp_path: Path, run_alone: Run) -> None:
+    source = Source(name="s", kind="jsonl", path=str(videos), media="video")
+    storage = Storage(str(tmp_path))
+    samples = make_samples(storage, source, Shots(min_clip_s=1.0), run_alone).to_pylist()
+    second = (videos / "t.jsonl").read_bytes().index(b"\n") + 1
+    fine = {r["key"]: json.loads(r["metadata"])["motion"] for r in samples if not r["error"]}
+    assert fine == {
+        "t.jsonl#0&t=1.000,3.000": 5.5,
+        "t.jsonl#0&t=3.000,7.000": 5.5,
+        f"t.jsonl#{second}&t=1.000,3.000": 6.5,
+        f"t.jsonl#{second}&t=3.000,7.000": 6.5,
+    }
+    assert sorted(r["error"]["type"] for r in samples if r["error"]) == ["bad_span", "missing"]
+    # The media of a clip contain its file and its span.
+    record = records.load_record(storage, "samples/s")
+    assert record is not None
+    rows = SampleInput(source, record)
+    files = rows.load(storage, rows.rows(storage, 0)).to_pylist()
+    assert {(row["file"]["start_s"], row["file"]["end_s"]) for row in files if row["file"]} == {
+        (1.0, 3.0),
+        (3.0, 7.0),
+    }
+
+
+def test_the_fingerprint_follows_the_shots(videos: Path, tmp_path: Path, run_alone: Run) -> None:
+    source = Source(name="s", kind="folder", path=str(videos), media="video")
+    storage = Storage(str(tmp_path))
+    indexed = run_alone(storage, index_phase(storage, source, list_source(source), "videos/s"))
+    seen = set()
+    for shots in (Shots(), Shots(threshold=20.0), Shots(limit_s=5.0), Shots(min_clip_s=1.0)):
+        phase = shot_phase(source, indexed, shots, Pool(workers=3))
+        seen.add(phase.row_spec)
+    assert len(seen) == 3  # the time limit does not affect values
+
+
+def test_a_missing_file_that_arrives_later(videos: Path, tmp_path: Path, run_alone: Run) -> None:
+    root = tmp_path / "videos"
+    shutil.copytree(videos, root)
+    source = Source(name="s", kind="jsonl", path=str(root), media="video")
+    storage = Storage(str(tmp_path / "ws"))
+
+    def keys(run: Run) -> set[tuple[str, bool]]:
+        rows = make_samples(storage, source, Shots(), run).to_pylist()
+        return {(row["key"], row["error"] is None) for row in rows}
+
+    first = keys(run_alone)
+    last = (root / "t.jsonl").read_bytes().rindex(b"\n") + 1
+    gone = f"t.jsonl#{last}"
+    write_video(root / "gone.mp4", (3, 4))
+    after = keys(partial(run_alone, retry=Retry()))
+    assert first - after == {(gone, False)}
+    assert after - first == {(f"{gone}&t={span}", True) for span in ("0.000,3.000", "3.000,7.000")}

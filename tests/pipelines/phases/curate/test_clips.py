@@ -1,0 +1,143 @@
+"""Clips from files to documents: each ends once, and nothing is computed twice."""
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from nextscale.docs.examples.demo.images import DemoFile
+from nextscale.infra.errors import ConfigError
+from nextscale.infra.sql import catalog
+from nextscale.infra.store.storage import Storage
+from nextscale.pipelines.recipes.load import build_recipe
+from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.run import check, curate, outdated_tables
+
+NAMES = (
+    "bigbuckbunny.mp4",
+    "china_pan.mp4",
+    "dahlia_on_grass.mp4",
+    "four_pictures.mp4",
+    "rocket_short.mp4",
+)
+TABLES = ("samples", "scores", "decisions", "frames", "captions", "documents")
+
+
+@pytest.fixture(scope="module")
+def clips(demo_clips: dict[str, DemoFile], tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Some of the demo's clips, and a damaged one."""
+    folder = tmp_path_factory.mktemp("clips")
+    for name in NAMES:
+        (folder / name).write_bytes(demo_clips[name].data)
+        metadata = {"caption": f"about {name}", "motion_score": 7.5}
+        (folder / name).with_suffix(".json").write_text(json.dumps(metadata))
+    whole = (folder / "four_pictures.mp4").read_bytes()
+    (folder / "damaged.mp4").write_bytes(whole[: len(whole) // 3])
+    return folder
+
+
+def make_recipe(workspace: Path, folder: Path, /, **changes: object) -> Recipe:
+    pool = {"unit_rows": 2, "batch_rows": 2}
+    sections = {
+        "media": "video",
+        "dataset": "clips",
+        "workspace": str(workspace),
+        "sources": [{"name": "clips", "kind": "folder", "path": str(folder)}],
+        "clips": {"given": {"motion": "motion_score"}},
+        "scores": [{"name": "heuristics", "operators": ["clarity", "motion"]}],
+        "decide": {"rules": [{"name": "short", "keep": "duration_s >= 2"}]},
+        "frames": {"flow": {"method": "dis"}, "pool": pool},  # a hundred times as fast as RAFT
+    }
+    return build_recipe(sections | changes)
+
+
+def contents(workspace: Path) -> dict[str, list[str]]:
+    """Return the digest of each part of each table."""
+    records = catalog.records(Storage(str(workspace)))
+    return {record.table: [part.version for part in record.parts] for record in records}
+
+
+@pytest.fixture(scope="module")
+def workspace(clips: Path, tmp_path_factory: pytest.TempPathFactory, run_alone: Any) -> Path:
+    folder = tmp_path_factory.mktemp("curated")
+    recipe = make_recipe(folder, clips)
+    curate(recipe, run_alone, check(recipe).listings)
+    return folder
+
+
+def test_every_clip_ends_once(workspace: Path) -> None:
+    con = catalog.connect(Storage(str(workspace)))
+    ends = con.sql("SELECT key, status, reason FROM ledger ORDER BY key").fetchall()
+    assert ends == [
+        ("bigbuckbunny.mp4", "kept", None),
+        ("china_pan.mp4", "rejected", "frames:too_few_frames"),
+        ("dahlia_on_grass.mp4", "kept", None),
+        ("damaged.mp4", "failed", "probe:truncated"),
+        ("four_pictures.mp4", "kept", None),
+        ("rocket_short.mp4", "rejected", "short"),
+    ]
+    [(motion,)] = con.sql("SELECT DISTINCT motion FROM scores WHERE motion IS NOT NULL").fetchall()
+    assert motion == 7.5  # as given
+
+
+def test_documents_contain_the_kept_frames(workspace: Path) -> None:
+    con = catalog.connect(Storage(str(workspace)))
+    rows = con.sql(
+        "SELECT s.key, d.segments, f.candidates FROM documents d "
+        "JOIN samples s ON s.sample_id = d.sample_ids[1] JOIN frames f USING (sample_id) "
+        "WHERE d.error IS NULL ORDER BY ALL"
+    ).fetchall()
+    assert [key for key, *_ in rows] == [
+        "bigbuckbunny.mp4",
+        "dahlia_on_grass.mp4",
+        "four_pictures.mp4",
+    ]
+    for key, segments, candidates in rows:
+        text, *images = segments
+        assert (text["kind"], text["text"], text["loss"]) == ("text", f"about {key}", True)
+        kept = [frame["image"] for frame in candidates if frame["kept"]]
+        assert [image["image"] for image in images] == kept
+        assert candidates[0]["kept"]
+        assert all((frame["image"] is None) != frame["kept"] for frame in candidates)
+        assert [frame["timestamp_s"] for frame in candidates] == pytest.approx(
+            [2.0 * n for n in range(len(candidates))], abs=0.03
+        )
+    classes = {key: [frame["class"] for frame in candidates] for key, _, candidates in rows}
+    assert classes["four_pictures.mp4"][1:] == ["cut"] * 3
+
+
+def test_a_new_threshold_only_computes_decisions(workspace: Path, clips: Path) -> None:
+    assert outdated_tables(make_recipe(workspace, clips), with_tokens=False) == []
+    longer = {"rules": [{"name": "short", "keep": "duration_s >= 6"}]}
+    first, *later = outdated_tables(make_recipe(workspace, clips, decide=longer), with_tokens=False)
+    assert first.table.table.startswith("decisions/")
+    assert all(table.waits_for and not table.has_new_parameters for table in later)
+
+
+@pytest.mark.parametrize(
+    ("change", "message"),
+    [
+        ({"clips": {"given": {"beauty": "b"}}}, "clips.given names `beauty`"),
+        ({"documents": {"level": 300}}, "level is 300"),
+        ({"frames": {"every_s": 0}}, "`frames`: every_s is 0"),
+        ({"frames": {"min_frames": 9}}, "`frames`: min_frames is 9"),
+        ({"clips": {"given": {"motion": ""}}}, "name a key of the metadata"),
+        (
+            {"clips": {}, "scores": [{"name": "a", "operators": ["text_probe"]}]},
+            "TextProbe reads `bytes`",
+        ),
+        ({"frames": {"flow": {"method": "raft_large"}}}, "method raft_large needs `weights`"),
+        (
+            {"clips": {"shots": {"detector": "transnetv2"}}},
+            "`weights` belong to the detector transnetv2",
+        ),
+        ({"decide": {"rules": [{"name": "r", "keep": "ocr_text = ''"}]}}, "ocr_text"),
+        ({"transitions": {"rules": [{"name": "r", "keep": "nothing > 1"}]}}, "nothing"),
+    ],
+)
+def test_mistakes_are_reported_before_any_work(tmp_path: Path, change: dict, message: str) -> None:
+    with pytest.raises(ConfigError) as raised:
+        check(make_recipe(tmp_path, tmp_path / "no_clips", **change))
+    assert message in str(raised.value)
+    assert "\n" not in str(raised.value)

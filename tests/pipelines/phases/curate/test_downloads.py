@@ -1,0 +1,193 @@
+"""Images and web documents whose images are URLs, from the published layouts to documents."""
+
+import asyncio
+import io
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+from PIL import Image
+
+from nextscale.infra.errors import ConfigError
+from nextscale.infra.sql import catalog
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import TableRecord
+from nextscale.infra.tables.versions import unused_media
+from nextscale.operators.web import http_images
+from nextscale.pipelines.engine.phase import Phase
+from nextscale.pipelines.engine.pool import Retry
+from nextscale.pipelines.phases.curate import images, web
+from nextscale.pipelines.phases.curate.flow import index_sources
+from nextscale.pipelines.recipes.load import build_recipe
+from nextscale.pipelines.run import check
+from nextscale.pipelines.workspace.forget.forget import forget
+from nextscale.pipelines.workspace.forget.removal import select_samples
+from tests.misbehaving_server import Server, misbehaving_server
+
+Run = Callable[..., TableRecord]
+DOWNLOADS = {"operator": {"allow_private": True, "retries": 0, "timeout_s": 30}}
+
+
+@pytest.fixture
+def server(photos: Path) -> Iterator[Server]:
+    http_images._ROBOTS.clear()
+    files = {f"/{name}": (photos / name).read_bytes() for name in ("coffee.png", "chelsea.png")}
+    with misbehaving_server(files) as server:
+        yield server
+
+
+def table(folder: Path, **columns: list[Any]) -> str:
+    folder.mkdir()
+    pq.write_table(pa.table(columns), folder / "part-00000.parquet")
+    return str(folder)
+
+
+def test_an_image_table_with_urls(
+    server: Server, photos: Path, tmp_path: Path, run_alone: Run
+) -> None:
+    """LAION: columns URL and TEXT. A retry requests only the images that have failed."""
+    paths = ["coffee.png", "unstable", "gone", "chelsea.png"]
+    source = {
+        "name": "laion",
+        "kind": "parquet",
+        "path": table(
+            tmp_path / "laion",
+            URL=[f"{server.url}/{path}" for path in paths],
+            TEXT=["A cup.", "A cup again.", "Nothing.", "A cat."],
+        ),
+    }
+    tree = {
+        "dataset": "laion",
+        "workspace": str(tmp_path / "workspace"),
+        "sources": [source],
+        "scores": [{"name": "heuristics", "operators": ["clarity"]}],
+    }
+    with pytest.raises(ConfigError, match=r"source `laion`: the images are URLs.*downloads: \{\}"):
+        check(build_recipe(tree))  # type: ignore[arg-type]
+    recipe: Any = build_recipe(tree | {"downloads": DOWNLOADS})
+    check(recipe)
+    images.curate(recipe, run_alone)
+    with catalog.connect(recipe.storage) as con:
+        rows = con.execute("SELECT key, status, reason FROM ledger ORDER BY key").fetchall()
+        assert [row[1:] for row in rows] == [
+            ("kept", None),
+            ("failed", "download:http_503"),
+            ("failed", "download:http_404"),
+            ("kept", None),
+        ]
+        assert con.execute(
+            "SELECT http_status, length > 0, final_url = url FROM downloads ORDER BY url"
+        ).fetchall() == [(200, True, True), (200, True, True), (404, None, None), (503, None, None)]
+        documents = con.execute("SELECT segments FROM documents WHERE error IS NULL").fetchall()
+    sizes = {Image.open(io.BytesIO(s["image"])).size for (d,) in documents for s in d if s["image"]}
+    assert len(documents) == 2
+    assert sizes
+
+    requests = server.requests.copy()
+    images.curate(recipe, run_alone)
+    assert server.requests == requests
+
+    def retry(storage: Storage, phase: Phase) -> TableRecord:
+        return run_alone(storage, phase, Retry("download"))
+
+    images.curate(recipe, retry)
+    assert server.requests - requests == {"/unstable": 1, "/gone": 1}
+    with catalog.connect(recipe.storage) as con:
+        assert con.execute("SELECT count(*) FROM ledger WHERE status = 'kept'").fetchall() == [(3,)]
+
+    recipe.storage.write(f"media/{1:032x}.bin", b"of an earlier version")
+    record = recipe.storage.read("samples/laion/_table.json")
+    recipe.storage.remove("samples/laion/_table.json")  # as if the run were not finished
+    unused = unused_media(recipe.storage, 0, time.time() + 1)
+    assert [file.path for file in unused] == [f"media/{1:032x}.bin"]
+    recipe.storage.write("samples/laion/_table.json", record)
+
+    # A removed image is overwritten, although it shares a file with others, and so are copies.
+    recipe.storage.write(f"media/{2:032x}.bin", (photos / "chelsea.png").read_bytes())
+    forget(recipe, select_samples(recipe.storage, "caption = 'A cat.'", [], False))
+    media = b"".join(recipe.storage.read(f"media/{n}") for n in recipe.storage.names("media"))
+    cup, cat = ((photos / name).read_bytes() for name in ("coffee.png", "chelsea.png"))
+    assert cup in media
+    assert cat[:1000] not in media
+
+
+def test_web_documents_with_urls(server: Server, tmp_path: Path, run_alone: Run) -> None:
+    """OBELICS and OmniCorpus: parallel lists of texts and URLs."""
+    pytest.importorskip("py3langid")
+    text = "The lava lamp stands in the living room, and the bottle contains coloured wax."
+    urls = [f"{server.url}/{path}" for path in ("coffee.png", "reserved", "chelsea.png")]
+    source = {
+        "name": "pages",
+        "kind": "parquet",
+        "path": table(
+            tmp_path / "pages",
+            images=[[urls[0], None, urls[1], None], [None, urls[2], urls[2]]],
+            texts=[[None, text, None, "More."], [text, None, None]],
+        ),
+    }
+    tree = {
+        "media": "web",
+        "dataset": "pages",
+        "workspace": str(tmp_path / "workspace"),
+        "sources": [source],
+    }
+    with pytest.raises(ConfigError, match="source `pages`: the images are URLs"):
+        check(build_recipe(tree))  # type: ignore[arg-type]
+    recipe: Any = build_recipe(tree | {"downloads": DOWNLOADS})
+    check(recipe)
+    web.curate(recipe, run_alone)
+    with catalog.connect(recipe.storage) as con:
+        [(images_of_pages,)] = con.execute(
+            "SELECT list([x.reason for x in images] ORDER BY len(images)) FROM scores_pages"
+        ).fetchall()
+        assert images_of_pages == [[None, "opted_out"], [None, "repeated"]]
+        documents = con.execute("SELECT segments FROM documents ORDER BY len(segments)").fetchall()
+    kinds = [[segment["kind"] for segment in segments] for (segments,) in documents]
+    assert sorted(kinds) == [["image", "text"], ["text", "image"]]
+    assert server.requests["/chelsea.png"] == 1
+
+
+@pytest.mark.parametrize(
+    ("name", "lax", "strict", "path", "reason"),
+    [
+        ("opt_outs", False, True, "reserved", "download:opted_out"),
+        ("robots", False, True, "coffee.png", "download:robots"),
+        ("max_bytes", 10**7, 1000, "coffee.png", "download:too_large"),
+        ("allow_private", True, False, "coffee.png", "download:private_address"),
+    ],
+)
+def test_a_stricter_setting_applies_to_downloaded_images(
+    server: Server, tmp_path: Path, run_alone: Run, name, lax, strict, path, reason
+) -> None:
+    urls = table(tmp_path / "laion", URL=[f"{server.url}/{path}"], TEXT=["A cup."])
+    if name == "robots":
+        server.robots = b"User-agent: *\nDisallow: /\n"
+    for value in (lax, strict):
+        tree = {
+            "dataset": "laion",
+            "workspace": str(tmp_path / "workspace"),
+            "sources": [{"name": "laion", "kind": "parquet", "path": urls}],
+            "downloads": {"operator": DOWNLOADS["operator"] | {name: value}},
+            "scores": [{"name": "heuristics", "operators": ["clarity"]}],
+        }
+        recipe: Any = build_recipe(tree)
+        images.curate(recipe, run_alone)
+        with catalog.connect(recipe.storage) as con:
+            reasons = con.execute("SELECT reason FROM ledger").fetchall()
+        assert reasons == [(None if value == lax else reason,)]
+
+
+def test_downloads_work_inside_of_an_event_loop(server: Server, tmp_path: Path, run_alone: Run):
+    urls = table(tmp_path / "laion", URL=[f"{server.url}/coffee.png"], TEXT=["A cup."])
+    tree = {"dataset": "d", "workspace": str(tmp_path / "workspace"), "downloads": DOWNLOADS}
+    recipe: Any = build_recipe(tree | {"sources": [{"name": "a", "kind": "parquet", "path": urls}]})
+
+    async def cell() -> tuple[TableRecord, ...]:
+        return index_sources(recipe, run_alone, None)
+
+    [samples] = asyncio.run(cell())
+    assert (samples.num_rows, samples.num_failed) == (1, 0)

@@ -1,0 +1,145 @@
+"""A changed recipe or an upgrade does not silently repeat expensive work."""
+
+import io
+import sys
+import time
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+
+from nextscale.infra.errors import ConfirmationError
+from nextscale.infra.tables import records
+from nextscale.infra.tables.records import Part, TableRecord
+from nextscale.operators.image.clarity import Clarity
+from nextscale.pipelines import run as command
+from nextscale.pipelines.commands.cli import main
+from nextscale.pipelines.phases.curate.expensive_results import protect_results
+from nextscale.pipelines.recipes.load import build_recipe
+from nextscale.pipelines.run import compare_recipe, outdated_tables
+
+ENDPOINT = {"base_url": "http://localhost:1/v1", "model": "m"}
+CAPTIONS = ENDPOINT | {"engine": "openai"}
+JUDGE = ENDPOINT | {"use": "judge", "prompt": "judge_caption.txt"}
+
+
+@pytest.fixture
+def recipe(photos, tmp_path):
+    def build(**sections):
+        tree = {
+            "dataset": "photos",
+            "workspace": str(tmp_path),
+            "sources": [{"name": "a", "kind": "folder", "path": str(photos)}],
+            "scores": [{"name": "g", "operators": ["clarity"]}],
+        }
+        return build_recipe(tree | sections)
+
+    return build
+
+
+def store(recipe, table, num_rows=5_000, gpu_s=0.0):
+    """Write the records of a run that has computed a table of the recipe."""
+    [phase] = [c.table for c in compare_recipe(recipe) if c.table.table == table]
+    record = TableRecord(table, str(time.time()), phase.row_spec, "", (Part("a", num_rows),))
+    spec = {"operators": phase.operators}
+    records.finish(recipe.storage, record, spec, (), time.time(), {"gpu_s": gpu_s})
+
+
+def problem(recipe):
+    try:
+        protect_results(recipe.storage, outdated_tables(recipe))
+    except ConfirmationError as error:
+        return str(error)
+    return ""
+
+
+def test_captions_of_a_model(recipe):
+    def with_captions(**changes):
+        return recipe(captions={"operator": CAPTIONS | changes})
+
+    assert not problem(with_captions())  # nothing is stored
+    store(with_captions(), "captions/photos")
+    assert not problem(with_captions(base_url="http://other:1/v1"))
+    assert "would repeat 5,000 answers of a model" in problem(with_captions(max_tokens=99))
+    store(with_captions(), "captions/photos", 50)
+    assert not problem(with_captions(max_tokens=99))
+    store(recipe(), "captions/photos")  # given captions cost nothing
+    assert not problem(with_captions())
+
+
+def test_answers_of_a_judge(recipe):
+    def with_scores(*operators):
+        return recipe(scores=[{"name": "g", "operators": operators}])
+
+    store(with_scores(JUDGE), "scores/a/g")
+    assert not problem(with_scores(JUDGE, "clarity"))  # its answers are stored
+    assert "5,000 answers" in problem(with_scores(JUDGE | {"model": "other"}))
+
+
+@pytest.mark.parametrize(
+    ("section", "operator", "change", "loss"),
+    [
+        ("generate", ENDPOINT, {"model": "other"}, "5,000 answers"),
+        ("downloads", {}, {"robots": False}, "the downloads of 5,000 samples"),
+    ],
+)
+def test_generated_and_downloaded_images(recipe, tmp_path, section, operator, change, loss):
+    (tmp_path / "source").mkdir()
+    pq.write_table(
+        pa.table({"url": ["https://a.b/c"], "caption": ["d"]}), tmp_path / "source/0.parquet"
+    )
+    sources = [{"name": "a", "kind": "parquet", "path": str(tmp_path / "source")}]
+    before = recipe(sources=sources, **{section: {"operator": operator}})
+    store(before, "samples/a")
+    assert not problem(before)
+    assert loss in problem(recipe(sources=sources, **{section: {"operator": operator | change}}))
+
+
+def test_an_upgrade_that_discards_gpu_time(recipe, monkeypatch):
+    store(recipe(), "scores/a/g", gpu_s=200)
+    with monkeypatch.context() as patch:
+        patch.setattr(Clarity, "version", Clarity.version + 1)
+        assert not problem(recipe())
+    store(recipe(), "scores/a/g", gpu_s=200)  # the dataset has grown
+    assert not problem(recipe())
+    monkeypatch.setattr(Clarity, "version", Clarity.version + 1)
+    assert "scores/a/g have changed, so the run would repeat up to 0:06:40" in problem(recipe())
+
+
+def test_other_documents_discard_their_tokens(recipe):
+    store(recipe(tokenize={}), "documents/photos")
+    store(recipe(tokenize={}), "tokens/photos-256", gpu_s=7200)
+    assert not problem(recipe(tokenize={}, decide={"rules": [{"name": "a", "keep": "false"}]}))
+    assert "2:00:00" in problem(recipe(tokenize={}, documents={"jpeg_quality": 80}))
+
+
+@pytest.mark.parametrize(
+    ("answer", "status", "message"),
+    [(None, 2, "Add --yes"), ("", 2, "nothing was changed"), ("y", 0, "")],
+)
+def test_the_command_line_asks(recipe, monkeypatch, capsys, answer, status, message):
+    store(recipe(), "scores/a/g", gpu_s=3600)
+    changed = recipe(scores=[{"name": "g", "operators": ["colour"]}])
+    monkeypatch.setattr(command, "load_recipe", lambda *_: changed)
+    monkeypatch.setattr(command, "open_run", lambda *_: sys.exit(0))  # the work starts
+    monkeypatch.setattr("sys.stdin", io.StringIO(f"{answer}\n"))
+    monkeypatch.setattr("sys.stdin.isatty", lambda: answer is not None)
+    with pytest.raises(SystemExit) as end:
+        sys.exit(main(["curate", "photos.yaml"]))
+    assert end.value.code == status
+    assert message in capsys.readouterr().err
+
+
+def test_transitions_of_other_frames(tmp_path):
+    (tmp_path / "clips").mkdir()
+    (tmp_path / "clips/a.mp4").write_bytes(b"only listed")
+
+    def clips(**frames):
+        source = {"name": "a", "kind": "folder", "path": str(tmp_path / "clips")}
+        tree = {"media": "video", "dataset": "d", "workspace": f"{tmp_path}/w", "sources": [source]}
+        return build_recipe(tree | {"frames": frames, "transitions": {"operator": CAPTIONS}})
+
+    for table in ("frames/d-256", "captions/d"):
+        store(clips(), table)
+    assert not problem(clips())
+    assert "5,000 answers of a model" in problem(clips(every_s=1))

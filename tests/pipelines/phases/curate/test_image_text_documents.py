@@ -1,0 +1,225 @@
+"""From kept samples to tokens: captioning documents, text in images, inversion and copies."""
+
+import shutil
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+import pytest
+
+from nextscale.infra.errors import ConfigError
+from nextscale.infra.schema import DOCUMENTS, ERROR, TOKENS, doc_id, uniform
+from nextscale.infra.sequence import layout
+from nextscale.infra.sequence.schedules import parse_schedule
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables import records
+from nextscale.infra.tables.records import Part, TableRecord
+from nextscale.operators.image.image_document import ImageText
+from nextscale.pipelines.decisions.balance import Balance
+from nextscale.pipelines.decisions.decide import Decide, Decision, decide
+from nextscale.pipelines.decisions.snapshot import decided
+from nextscale.pipelines.engine.phase import Phase
+from nextscale.pipelines.engine.phase_spec import check_columns
+from nextscale.pipelines.engine.pool import Pool
+from nextscale.pipelines.engine.reuse import Job
+from nextscale.pipelines.phases.curate import images
+from nextscale.pipelines.phases.curate.inputs import DocumentInput, KeptInput, ScoreColumns
+from nextscale.pipelines.recipes.load import build_recipe
+from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.run import check
+from nextscale.pipelines.sources.parts import SAMPLES_PER_MEDIA_PART, dataset_parts
+from nextscale.tokenize_offline.extract_codes import ExtractCodes
+
+Run = Callable[[Storage, Phase], TableRecord]
+PROMPTS = ("Describe the image.", "What is in the image?")
+SEED = 4
+
+
+def document_phase(recipe: Recipe, decisions: TableRecord, ocr: TableRecord, share: float) -> Phase:
+    """Return the phase of documents, some of them inverted, with the text in the image."""
+    storage = recipe.storage
+    samples, captions = (
+        records.load_record(storage, table) for table in ("samples/some", "captions/mixed")
+    )
+    assert samples is not None
+    assert captions is not None
+    parts = dataset_parts(recipe.sources, (samples,), SAMPLES_PER_MEDIA_PART)
+    operator = ImageText(prompts=PROMPTS, text=("{text}", " It reads: {ocr_text}"))
+    phase = Phase(
+        table="documents/mixed",
+        key="doc_id",
+        schema=DOCUMENTS,
+        input=KeptInput(
+            parts,
+            decisions,
+            captions,
+            document=("mixed", "t2i"),
+            inversion=share,
+            inversion_seed=SEED,
+            scores=ScoreColumns(("ocr_text",), (ocr,)),
+        ),
+        num_parts=len(parts),
+        operators=(operator,),
+        pool=Pool(),
+        inputs=(samples, captions, ocr, decisions),
+        spec={"dataset": "mixed"},
+        row_filter=f"t2i {share} {SEED}",
+    )
+    check_columns(phase)
+    return phase
+
+
+def token_phase(documents: TableRecord) -> Phase:
+    return Phase(
+        table="tokens/mixed-256",
+        key="doc_id",
+        schema=TOKENS,
+        input=DocumentInput(documents),
+        num_parts=len(documents.parts),
+        operators=(ExtractCodes(),),
+        pool=Pool(),
+        inputs=(documents,),
+    )
+
+
+@pytest.fixture
+def ocr(curated: Recipe) -> TableRecord:
+    """Scores of 4 images per part: three contain text, and the fourth does not."""
+    storage = curated.storage
+    samples = records.load_record(storage, "samples/some")
+    assert samples is not None
+    schema = pa.schema([("sample_id", pa.string()), ("ocr_text", pa.string()), ERROR])
+    parts = []
+    for number in range(len(samples.parts)):
+        ids = storage.read_table(samples.path(number))["sample_id"].to_pylist()[:4]
+        texts = [f"EXIT {{{number}}}" if n < 3 else None for n in range(len(ids))]
+        table = pa.Table.from_pylist(
+            [{"sample_id": i, "ocr_text": t} for i, t in zip(ids, texts, strict=True)],
+            schema=pa.schema([field.remove_metadata() for field in schema]),
+        )
+        file = f"part-{number:05d}.parquet"
+        version = storage.write_part(f"scores/some/ocr/{file}", table, schema, "sample_id")
+        parts.append(Part(file, len(ids), version=version))
+    return TableRecord("scores/some/ocr", "ocr", "ocr", "sample_id", tuple(parts))
+
+
+def rows_of(storage: Storage, record: TableRecord) -> dict[str, dict]:
+    tables = [storage.read_table(record.path(part)) for part in range(len(record.parts))]
+    return {row[record.key]: row for row in pa.concat_tables(tables).to_pylist()}
+
+
+def test_captioning_documents_have_loss_on_their_text_alone(
+    curated: Recipe, ocr: TableRecord, run_alone: Run
+) -> None:
+    storage = curated.storage
+    decisions = records.load_record(storage, "decisions/mixed")
+    assert decisions is not None
+    documents = run_alone(storage, document_phase(curated, decisions, ocr, 0.5))
+    by_id = rows_of(storage, documents)
+    read = {row["sample_id"]: row["ocr_text"] for row in rows_of(storage, ocr).values()}
+    captions = records.load_record(storage, "captions/mixed")
+    assert captions is not None
+    texts = {row["sample_id"]: row["text"] for row in rows_of(storage, captions).values()}
+    for id_, row in by_id.items():
+        [sample] = row["sample_ids"]
+        assert row["task"] == ("i2t" if uniform(sample, SEED) < 0.5 else "t2i")
+        assert id_ == doc_id("mixed", row["task"], [sample])
+        if row["error"] is None:
+            last = f" It reads: {read[sample]}" if read.get(sample) else ""
+            [text] = [s for s in row["segments"] if s["kind"] == "text" and s["loss"]]
+            assert text["text"] == texts[sample] + last
+    tokens = rows_of(storage, run_alone(storage, token_phase(documents)))
+    assert tokens.keys() == by_id.keys()
+    fine = [row for row in tokens.values() if row["error"] is None]
+    assert {row["task"] for row in fine} == {"t2i", "i2t"}
+    vocabulary = layout.Vocabulary(ExtractCodes().metadata["num_codes"])
+    for row in fine:
+        assert row["task"] == by_id[row["doc_id"]]["task"]
+        segments = [as_layout(segment) for segment in row["segments"]]
+        sequence = layout.layout([segments], vocabulary)
+        losses = [isinstance(segment, layout.Text) and segment.loss for segment in segments]
+        counts = (row["num_tokens"], row["num_loss"], row["num_pairs"])
+        assert counts == tuple(layout.count(segments))
+        assert row["num_loss"] == int((sequence.targets >= 0).sum())
+        if row["task"] == "i2t":
+            image, prompt, text = segments
+            assert isinstance(image, layout.Image)
+            assert isinstance(prompt, layout.Text)
+            assert isinstance(text, layout.Text)
+            assert (image.role, image.has_loss, losses) == (
+                "condition",
+                False,
+                [False, False, True],
+            )
+            assert row["num_loss"] == len(text.ids)
+            assert row["num_tokens"] == image.num_codes + 2 + len(prompt.ids) + len(text.ids)
+            # Each text id, with <|endoftext|> last, is predicted by the position before it.
+            assert np.array_equal(sequence.targets[-len(text.ids) - 1 : -1], text.ids)
+            assert (sequence.targets[: -len(text.ids) - 1] < 0).all()
+
+
+def as_layout(segment: dict) -> layout.Text | layout.Image:
+    if segment["kind"] == "text":
+        return layout.Text(np.array(segment["text_ids"], np.int32), segment["loss"])
+    names = ("input_codes", "target_codes", "role", "loss")
+    return layout.Image(parse_schedule(segment["schedule"]), *(segment[name] for name in names))
+
+
+def test_other_shares_only_compute_changed_documents(
+    curated: Recipe, ocr: TableRecord, run_alone: Run
+) -> None:
+    storage = curated.storage
+    parts = decided(storage, "mixed", curated.sources).parts
+
+    def judged(copies: int) -> TableRecord:
+        balance = Balance(by="format", target={"PNG": 0.4}, max_copies=copies)
+        return decide(storage, Decision("mixed", parts, Decide(balance=balance)))
+
+    def to_compute(phase: Phase, previous: TableRecord) -> set[str]:
+        """Return the ids that a run of the phase would compute, given the previous version."""
+        assert phase.row_spec == previous.row_spec
+        assert phase.fingerprint != previous.fingerprint
+        job = Job(storage, phase, previous)
+        fresh = [job.split(part).rows for part in range(phase.num_parts)]
+        return {id_ for rows in fresh for id_ in rows["doc_id"].to_pylist()}
+
+    once = judged(1)
+    kept = {id_ for id_, row in rows_of(storage, once).items() if row["status"] == "kept"}
+    documents = run_alone(storage, document_phase(curated, once, ocr, 0.1))
+    tokens = run_alone(storage, token_phase(documents))
+    inverted = document_phase(curated, once, ocr, 0.6)
+    changed = [id_ for id_ in kept if 0.1 <= uniform(id_, SEED) < 0.6]
+    assert changed
+    assert to_compute(inverted, documents) == {doc_id("mixed", "i2t", [i]) for i in changed}
+    more = judged(3)
+    rows = rows_of(storage, more)
+    assert max(row["copies"] for row in rows.values()) == 3
+    added = {id_ for id_, row in rows.items() if row["status"] == "kept"} - kept
+    phase = document_phase(curated, more, ocr, 0.1)
+    task = {id_: "i2t" if uniform(id_, SEED) < 0.1 else "t2i" for id_ in added}
+    new = {doc_id("mixed", task[i], [i]) for i in added}
+    assert to_compute(phase, documents) == new
+    # Tokens of reused documents are reused as well.
+    assert to_compute(token_phase(run_alone(storage, phase)), tokens) == new
+
+
+def test_images_without_captions_can_have_other_text(
+    photos: Path, tmp_path: Path, run_alone: Run
+) -> None:
+    folder = tmp_path / "images"
+    folder.mkdir()
+    shutil.copy(photos / "rocket.jpg", folder)
+    tree = {
+        "dataset": "d",
+        "workspace": str(tmp_path / "workspace"),
+        "sources": [{"name": "a", "kind": "folder", "path": str(folder)}],
+        "scores": [{"name": "heuristics", "operators": ["clarity"]}],
+    }
+    with pytest.raises(ConfigError, match="or set `documents"):
+        check(build_recipe(tree))  # type: ignore[arg-type]
+    recipe: Any = build_recipe(tree | {"documents": {"text": ["{key}"]}})
+    check(recipe)
+    documents = images.curate(recipe, run_alone)
+    assert documents.num_failed == 0

@@ -1,0 +1,234 @@
+"""The image pipeline on photographs and broken files: every row ends exactly once."""
+
+import dataclasses
+import shutil
+from collections import Counter
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from nextscale.infra.errors import ConfigError
+from nextscale.infra.sql import catalog
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import Part, TableRecord
+from nextscale.operators.image.clarity import Clarity
+from nextscale.operators.image.text_in_image import TextInImage
+from nextscale.operators.vlm.caption import Caption
+from nextscale.pipelines.decisions.balance import Balance
+from nextscale.pipelines.decisions.decide import Decide
+from nextscale.pipelines.decisions.rules import Rule
+from nextscale.pipelines.engine.pool import Pool
+from nextscale.pipelines.phases.curate import images
+from nextscale.pipelines.recipes.images import Captions, ImageDocuments, ImageRecipe
+from nextscale.pipelines.recipes.recipe import ScoreGroup
+from nextscale.pipelines.run import check as check_recipe
+from nextscale.pipelines.sources.source import Source
+
+SMALL = Rule(name="small", keep="least(width, height) >= 256")
+SHARPEST = Rule(name="sharpest", top=0.8, by="clarity")
+POOL = Pool(unit_rows=4, batch_rows=3)
+
+
+def heuristics(clarity: Clarity | None = None, pool: Pool = POOL) -> ScoreGroup:
+    return ScoreGroup(name="heuristics", operators=(clarity or Clarity(),), pool=pool)
+
+
+@pytest.fixture
+def broken(photos: Path, tmp_path: Path) -> Path:
+    """Photographs and damaged files."""
+    folder = tmp_path / "images"
+    shutil.copytree(photos, folder)
+    whole = (photos / "china.jpg").read_bytes()
+    (folder / "empty.jpg").write_bytes(b"")
+    (folder / "cut.jpg").write_bytes(whole[: len(whole) // 2])
+    (folder / "cut.txt").write_text("half a palace")
+    (folder / "text.jpg").write_text("not an image")
+    (folder / "bad_sidecar.jpg").write_bytes(whole)
+    (folder / "bad_sidecar.json").write_text("{")
+    (folder / "no_caption.jpg").write_bytes(whole)
+    (folder / "notes.md").write_text("ignored")
+    return folder
+
+
+def make_recipe(workspace: Path, folder: Path, **changes: Any) -> ImageRecipe:
+    values: dict[str, Any] = {
+        "dataset": "photos",
+        "workspace": str(workspace),
+        "sources": (Source(name="p", kind="folder", path=str(folder), part_rows=5),),
+        "scores": (heuristics(),),
+        "decide": Decide(rules=(SMALL, SHARPEST)),
+        "captions": Captions(pool=POOL),
+        "documents": ImageDocuments(pool=POOL),
+    }
+    return ImageRecipe(**(values | changes))
+
+
+@pytest.fixture
+def curate(run_alone: Any) -> Callable[[ImageRecipe], None]:
+    def check_and_run(recipe: ImageRecipe) -> None:
+        check_recipe(recipe)
+        images.curate(recipe, run=run_alone)
+
+    return check_and_run
+
+
+def fingerprints(workspace: Path) -> dict[str, str]:
+    return {r.table: r.fingerprint for r in catalog.records(Storage(str(workspace)))}
+
+
+def ran(workspace: Path) -> set[str]:
+    """Return the tables that were computed since the last call."""
+    storage = Storage(str(workspace))
+    tables = {storage.read_json(f"runs/{name}")["table"] for name in storage.names("runs")}
+    storage.remove("runs")
+    return tables
+
+
+def versions(workspace: Path) -> dict[str, str]:
+    """Return the digest of each table's content."""
+    return {record.table: record.version for record in catalog.records(Storage(str(workspace)))}
+
+
+def test_every_row_ends_exactly_once(tmp_path: Path, broken: Path, curate: Any) -> None:
+    curate(make_recipe(tmp_path / "ws", broken))
+    con = catalog.connect(Storage(str(tmp_path / "ws")))
+    ledger = con.execute("SELECT key, status, reason, failed_stage, failed_type FROM ledger")
+    rows = {key: rest for key, *rest in ledger.fetchall()}
+    names = {
+        str(file.relative_to(broken))
+        for file in broken.iterdir()
+        if file.suffix in (".jpg", ".png")
+    }
+    [(in_ledger,)] = con.execute("SELECT count(*) FROM ledger").fetchall()
+    assert in_ledger == len(rows) == len(names)
+    assert rows.keys() == names
+    failed = {key: row[2:] for key, row in rows.items() if row[0] == "failed"}
+    assert failed == {
+        "empty.jpg": ["probe", "empty"],
+        "cut.jpg": ["probe", "truncated"],
+        "text.jpg": ["probe", "unknown_format"],
+        "bad_sidecar.jpg": ["index", "bad_sidecar"],
+        "no_caption.jpg": ["caption", "no_caption"],
+    }
+    for status, reason, stage, type_ in rows.values():
+        assert status in ("kept", "rejected", "failed")
+        assert (stage is not None and type_ is not None) == (status == "failed")
+        if status == "rejected":
+            assert reason in ("small", "sharpest")
+    # Of 9 valid images, all are large enough, and the best 80% are kept.
+    counts = Counter(row[0] for row in rows.values())
+    assert counts["rejected"] == 1
+    documents = con.execute("SELECT count(*) FROM documents WHERE error IS NULL").fetchall()
+    assert documents == [(counts["kept"],)]
+
+
+def test_only_what_depends_on_a_change_runs_again(
+    tmp_path: Path, photos: Path, curate: Any
+) -> None:
+    workspace = tmp_path / "ws"
+    first = make_recipe(workspace, photos)
+    curate(first)
+    every = {"samples/p", "scores/p/heuristics", "decisions/photos", "captions/photos"}
+    every.add("documents/photos")
+    assert ran(workspace) == every
+    curate(first)
+    assert ran(workspace) == set()
+
+    # A threshold: scores are unchanged, and captions and documents of kept rows are reused.
+    looser = dataclasses.replace(first, decide=Decide(rules=(SMALL,)))
+    before = fingerprints(workspace)
+    curate(looser)
+    assert ran(workspace) == {"decisions/photos", "captions/photos", "documents/photos"}
+    assert before["scores/p/heuristics"] == fingerprints(workspace)["scores/p/heuristics"]
+    fresh = dataclasses.replace(looser, workspace=str(tmp_path / "looser"))
+    curate(fresh)
+    assert versions(workspace) == versions(tmp_path / "looser")
+
+    # A parameter of an operator: its group and all later tables.
+    other = dataclasses.replace(first, scores=(heuristics(Clarity(short_side=128)),))
+    curate(other)
+    assert ran(workspace) == every - {"samples/p"}
+
+    # The number of workers: nothing.
+    workers = dataclasses.replace(
+        other, scores=(heuristics(Clarity(short_side=128), Pool(workers=2)),)
+    )
+    curate(workers)
+    assert ran(workspace) == set()
+
+    # The level of the documents: only the documents.
+    curate(dataclasses.replace(workers, documents=ImageDocuments(level=512, pool=POOL)))
+    assert ran(workspace) == {"documents/photos"}
+
+
+def test_two_sources_and_balancing(tmp_path: Path, photos: Path, broken: Path, curate: Any) -> None:
+    sources = (
+        Source(name="a", kind="folder", path=str(photos), part_rows=3),
+        Source(name="b", kind="folder", path=str(broken), part_rows=100),
+    )
+    recipe = make_recipe(
+        tmp_path / "ws",
+        photos,
+        sources=sources,
+        decide=Decide(rules=(SMALL,), balance=Balance(by="format", cap=3)),
+    )
+    curate(recipe)
+    con = catalog.connect(recipe.storage)
+    counts = con.execute("SELECT count(*), count(DISTINCT sample_id) FROM ledger").fetchall()
+    assert counts == [(8 + 13, 8 + 13)]
+    kept = con.execute("SELECT topic, count(*) FROM decisions WHERE copies > 0 GROUP BY topic")
+    assert dict(kept.fetchall()) == {"JPEG": 3, "PNG": 3}
+
+
+def error_of(recipe: ImageRecipe) -> str:
+    with pytest.raises(ValueError) as raised:
+        check_recipe(recipe)
+    assert "\n" not in str(raised.value)
+    return str(raised.value)
+
+
+def test_mistakes_are_reported_before_any_work(tmp_path: Path, photos: Path) -> None:
+    workspace = tmp_path / "ws"
+
+    def check(**changes: Any) -> str:
+        return error_of(make_recipe(workspace, photos, **changes))
+
+    def rule(keep: str) -> Decide:
+        return Decide(rules=(Rule(name="mine", keep=keep),))
+
+    gone = Source(name="p", kind="folder", path=str(tmp_path / "gone"))
+    assert "does not exist: check `path`" in check(sources=(gone,))
+    assert "unknown column `clarty`: did you mean `clarity`" in check(decide=rule("clarty > 1"))
+    assert "rule `mine`" in check(decide=rule("1) ok from s; copy s to 'x'; select (1"))
+    unreachable = Caption(engine="openai", base_url="http://127.0.0.1:9/v1", model="m")
+    assert "127.0.0.1:9" in check(captions=Captions(operator=unreachable))
+    assert "balance.by" in check(decide=Decide(balance=Balance(by="width")))
+    (tmp_path / "file").write_text("")
+    assert "cannot access" in error_of(make_recipe(tmp_path / "file/ws", photos))
+    assert not (workspace / "samples").exists()
+
+
+def test_prompts_name_existing_scores(tmp_path: Path, photos: Path) -> None:
+    caption = Caption(engine="vllm", model="m", prompt="It reads {ocr_text}.")
+    recipe = make_recipe(tmp_path, photos, captions=Captions(operator=caption))
+    with pytest.raises(
+        ConfigError, match="a prompt names `ocr_text`, which no operator of `scores`"
+    ):
+        images.check_rules(recipe)
+    ocr = ScoreGroup(name="ocr", operators=(TextInImage(),))
+    images.check_rules(dataclasses.replace(recipe, scores=(heuristics(), ocr)))
+
+
+def planned(recipe: ImageRecipe) -> dict[str, TableRecord]:
+    """Return what the records of a run would be, without computing anything."""
+    records: dict[str, TableRecord] = {}
+
+    def plan(storage: Storage, table: Any) -> TableRecord:
+        parts = (Part("v-0/part-00000.parquet", 1),)
+        record = TableRecord(table.table, table.fingerprint, table.row_spec, "sample_id", parts)
+        return records.setdefault(table.table, record)
+
+    images.curate(recipe, run=plan)
+    return records

@@ -1,0 +1,134 @@
+"""Any built-in operators of a medium can share a score group."""
+
+import itertools
+import json
+import re
+import shutil
+from pathlib import Path
+
+import pytest
+import yaml
+
+from nextscale.infra.sql import catalog
+from nextscale.pipelines.commands.cli import main
+from nextscale.pipelines.recipes.load import build_recipe
+from nextscale.pipelines.run import check, curate, pipeline_of
+from tests.chat_server import chat_server, completion
+from tests.operators.conftest import model, save_clip
+
+__all__ = ["model", "save_clip"]
+
+IMAGE = (
+    "perceptual_hash clarity borders colour aesthetics topics image_embedding similarity "
+    "image_classifier text_in_image text_rendering judge"
+).split()
+WITH_CAPTION = ("similarity", "text_rendering", "judge")  # frames have none
+OPERATORS = {
+    "image": [*IMAGE, "defects", "generated"],
+    "video": [*(name for name in IMAGE if name not in WITH_CAPTION), "motion"],
+    "pair": [*IMAGE, "pair_changes", "edit_types", "edit_similarity"],
+    "text": ["language", "minhash"],
+    "web": ["web_text", "web_images"],
+}
+# They need an earlier group or files of references: see tests/pipelines/phases/fitted.
+WITH_OTHER_INPUTS = "clusters learned reference_images reference_texts inner_embeddings".split()
+# A measure of the file, which rules know with any operators
+MEASURES = {"text": "num_chars", "web": "num_images"}
+
+
+@pytest.fixture(scope="module")
+def parameters(model, tmp_path_factory):
+    """The parameters that operators require."""
+    from transformers import ViTConfig, ViTForImageClassification, ViTImageProcessor
+
+    folder = tmp_path_factory.mktemp("classifier")
+    sizes = {"hidden_size": 8, "intermediate_size": 8, "num_attention_heads": 1, "image_size": 32}
+    config = ViTConfig(num_hidden_layers=1, id2label={0: "safe", 1: "unsafe"}, **sizes)
+    ViTForImageClassification(config).save_pretrained(folder)
+    ViTImageProcessor(size={"height": 32, "width": 32}).save_pretrained(folder)
+    answer = json.dumps({"reasons": "It fits.", "caption_correct": 5, "caption_complete": 4})
+    with chat_server(lambda _: (200, completion(answer))) as url:
+        yield {
+            **{name: {"batch_rows": 1} for name in ("aesthetics", "topics", "image_embedding")},
+            "similarity": {"encoder": {"model": model}},
+            "edit_similarity": {"encoder": {"model": model}},
+            "image_classifier": {"model": str(folder), "columns": {"unsafe": "unsafe"}},
+            "judge": {"base_url": url, "model": "m", "prompt": "judge_caption.txt"},
+            "motion": {"flow": {"method": "dis"}},
+        }
+
+
+@pytest.fixture
+def make_tree(parameters, photos, demo_clips, tmp_path):
+    """Return a recipe with these operators in one group, and a source with one sample."""
+    folder = tmp_path / "source"
+    folder.mkdir()
+    caption = 'A cat that says "hello" to everyone in the room.'
+    shutil.copy(photos / "chelsea.png", folder / "a.png")
+    (folder / "b.mp4").write_bytes(demo_clips["china_pan.mp4"].data)
+    for name in ("a.txt", "b.txt"):
+        (folder / name).write_text(caption)
+    row = {"text": caption, "texts": [caption, None], "images": [None, "a.png"]}
+    (folder / "rows.jsonl").write_text(json.dumps(row | {"before": "a.png", "after": "a.png"}))
+    columns = {"images": ["before", "after"], "instruction": "text"}
+    kinds = {"text": "jsonl", "web": "jsonl", "pair": "pairs"}
+
+    def make(media, names):
+        source = {"name": "s", "kind": kinds.get(media, "folder"), "path": str(folder)}
+        operators = [{"use": name, **parameters.get(name, {})} for name in names]
+        return {
+            "media": media,
+            "dataset": "d",
+            "workspace": str(tmp_path / "workspace"),
+            "sources": [source | ({"columns": columns} if media == "pair" else {})],
+            "scores": [{"name": "embeddings", "operators": operators}],
+            "decide": {"rules": [{"name": "a", "keep": f"{MEASURES.get(media, 'width')} > 0"}]},
+        }
+
+    return make
+
+
+def test_the_lists_contain_all_documented_operators():
+    page = (Path(__file__).parents[4] / "docs/guides/operators.md").read_text(encoding="utf-8")
+    table = page.partition("| name | columns | cost |")[2].partition("\n\n")[0]
+    assert {*re.findall(r"^\| `(\w+)`", table, re.MULTILINE)} == {
+        *itertools.chain(*OPERATORS.values(), WITH_OTHER_INPUTS)
+    }
+
+
+@pytest.mark.parametrize("media", OPERATORS)
+def test_every_pair_is_a_valid_group(make_tree, media):
+    for names in itertools.product(OPERATORS[media], repeat=2):  # also each one alone
+        required = ["web_images"] * (media == "web") + ["text_in_image"] * (
+            "text_rendering" in names
+        )
+        recipe = build_recipe(make_tree(media, dict.fromkeys([*required, *names])))
+        pipeline_of(recipe).check_rules(recipe)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("media", "names"),
+    [*OPERATORS.items(), ("image", ["image_embedding"])],
+    ids=[*OPERATORS, "one"],
+)
+def test_all_operators_run_together(make_tree, media, names, run_alone, tmp_path, capsys):
+    tree = make_tree(media, names)
+    measure = MEASURES.get(media, "width")
+    later = {"use": f"{__name__}:count", "reads": ["key"], "columns": {"number": "int64"}}
+    tree["scores"].append({"name": "later", "gate": f"{measure} > 0", "operators": [later]})
+    recipe = build_recipe(tree)
+    curate(recipe, run_alone, check(recipe).listings)
+    with catalog.connect(recipe.storage) as con:
+        assert con.sql("SELECT status, reason FROM decisions").fetchall() == [("kept", None)]
+        assert con.sql(f"SELECT {measure} > 0, number FROM scores").fetchall() == [(True, 0)]
+        [(key,)] = con.sql("SELECT key FROM samples").fetchall()
+    path = tmp_path / "recipe.yaml"
+    path.write_text(yaml.safe_dump(tree))
+    for command in (["stats"], ["report"], ["explain", key, "-w"]):
+        assert main([*command, str(path)]) == 0
+    assert max(map(len, capsys.readouterr().out.splitlines())) < 1000  # without the embedding
+
+
+def count(batch):
+    return batch.append_column("number", [range(len(batch))])

@@ -1,0 +1,62 @@
+"""`nextscale init` and `curate` with published SigLIP 2 and SmolVLM."""
+
+import shutil
+
+import pytest
+
+from nextscale.infra.sql import catalog
+from nextscale.pipelines.commands.cli import main
+from nextscale.pipelines.recipes.load import load_recipe
+
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("ray_session", "siglip2")]
+TOPICS = {"astronaut.png": "human", "chelsea.png": "animal", "coffee.png": "food"}
+
+
+@pytest.fixture
+def curate(photos, tmp_path, monkeypatch):
+    """Returns a function that curates the folder `photos`, and returns the database."""
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "photos").mkdir()
+
+    def run(options, overrides):
+        assert main(["init", "images", "photos", *options]) == 0
+        cheap = ["scores.models.pool.workers=1", "encoder.batch_rows=1"]
+        assert main(["curate", "images.yaml", *cheap, *overrides]) == 0
+        return catalog.connect(load_recipe("images.yaml").storage)
+
+    return run
+
+
+def test_topics_captions_and_copies(curate, photos, tmp_path):
+    captions = ["AN ASTRONAUT IN AN ORANGE SUIT", "A tabby cat.", "A red bus in a street."]
+    for name, caption in zip(TOPICS, captions, strict=True):
+        shutil.copy(photos / name, "photos")
+        (tmp_path / "photos" / name).with_suffix(".txt").write_text(caption)
+    con = curate([], ["duplicates.semantic={}"])
+    sql = "SELECT key, topic, topic_human > 0.6, caption_similarity > 0.08 FROM scores ORDER BY key"
+    assert con.sql(sql).fetchall() == [
+        ("astronaut.png", "human", True, True),
+        ("chelsea.png", "animal", False, True),
+        ("coffee.png", "food", False, False),
+    ]
+    sql = "SELECT key FROM ledger WHERE list_contains(failed_rules, 'wrong_caption')"
+    assert con.sql(sql).fetchall() == [("coffee.png",)]
+    assert con.sql('SELECT count(DISTINCT "group") FROM duplicates_semantic').fetchall() == [(3,)]
+
+
+def test_a_local_captioner_and_judge(curate, photos, smolvlm):
+    for name in ("chelsea.png", "coffee.png"):
+        shutil.copy(photos / name, "photos")
+    rubric = "kind (a bus | a cat | a cup): What does the image show?"
+    judge = f"{{use: judge, engine: transformers, model: {smolvlm}, prompt: '{rubric}'}}"
+    overrides = [f"scores.models.operators=[{judge}]", "decide.rules=[]", "captions.pool.workers=1"]
+    con = curate(["--captions"], overrides)
+    assert con.sql("SELECT kind FROM scores ORDER BY key").fetchall() == [("a cat",), ("a cup",)]
+    sql = "SELECT lower(text) FROM captions JOIN samples USING (sample_id) ORDER BY key"
+    [(cat,), (cup,)] = con.sql(sql).fetchall()
+    assert "cat" in cat
+    assert "cup" in cup
+    assert con.sql("SELECT DISTINCT status FROM ledger").fetchall() == [("kept",)]
+    sql = "SELECT cpu_s, duration_s FROM runs WHERE \"table\" LIKE 'captions/%'"
+    [(cpu_s, duration_s)] = con.sql(sql).fetchall()
+    assert 0 < cpu_s < duration_s

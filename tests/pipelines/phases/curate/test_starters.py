@@ -1,0 +1,240 @@
+"""The recipes of `nextscale init` on data as they are published, from the files to documents."""
+
+import csv
+import io
+import json
+import tarfile
+import textwrap
+from pathlib import Path
+
+import av
+import numpy as np
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+from PIL import Image, ImageDraw, ImageFont, ImageOps
+
+import nextscale
+from nextscale.infra.errors import ConfigError
+from nextscale.infra.image.pixels import decode
+from nextscale.operators.image.borders import border_scores
+from nextscale.pipelines.commands.cli import main
+from nextscale.pipelines.phases.summary.rejections import loss_lines
+from nextscale.pipelines.run import check
+
+COPY = {"name": "copy", "keep": "NOT (exact_duplicate OR perceptual_duplicate)"}
+NO_MODELS = {"scores": [{"name": "files", "operators": ["perceptual_hash", "clarity"]}]}
+
+
+@pytest.fixture(autouse=True)
+def data(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("data").mkdir()
+
+
+@pytest.fixture
+def photo(photos):
+    return Image.fromarray(decode((photos / "coffee.png").read_bytes()).rgb)  # 600 x 400
+
+
+@pytest.fixture
+def curate(curate_here, rows_of):
+    """Returns the starter with changes, the reason of each key, and the documents' segments."""
+
+    def run(media, changes=None):
+        if not Path("mine.yaml").exists():
+            assert main(["init", media, "data", "--offline", "--output", "mine.yaml"]) == 0
+        recipe = nextscale.load_recipe("mine.yaml", changes or {})
+        check(recipe)
+        curate_here(recipe)
+        reasons = dict(nextscale.connect(recipe).sql("SELECT key, reason FROM ledger").fetchall())
+        return recipe, reasons, rows_of(recipe.storage)["documents/mine"]["segments"].to_pylist()
+
+    return run
+
+
+def save(name, image, caption="A cup of coffee.", quality=92, **metadata):
+    image.save(f"data/{name}.jpg", quality=quality)
+    Path(f"data/{name}.json").write_text(json.dumps({"caption": caption, **metadata}))
+
+
+def images_of(segments):
+    return [decode(segment["image"]).rgb for segment in segments if segment["image"]]
+
+
+@pytest.mark.parametrize(
+    "rule",
+    [
+        {"name": "quality", "keep": "bytes_per_pixel > 0.15"},
+        {"name": "quality", "top": 0.5, "by": "bytes_per_pixel"},
+    ],
+)
+def test_a_larger_copy_that_a_rule_rejects_does_not_remove_the_original(curate, photo, rule):
+    save("original", photo)
+    save("larger", photo.resize((660, 440)), quality=20)
+    _, reasons, _ = curate("images", NO_MODELS | {"decide.rules": [COPY]})
+    assert reasons == {"original.jpg": "copy", "larger.jpg": None}
+    _, reasons, _ = curate("images", NO_MODELS | {"decide.rules": [COPY, rule]})
+    assert reasons == {"original.jpg": None, "larger.jpg": "copy"}
+
+
+def templates(photo):
+    """Yield memes, colours of a product, and pages with one layout."""
+    for number, line in enumerate(["TOO EARLY FOR THIS", "ONE MORE AND I GO", "WHO DRANK MY TEA"]):
+        meme = photo.copy()
+        ImageDraw.Draw(meme).text((300, 370), line, "white", ImageFont.load_default(26), "mm")
+        yield f"meme{number}", meme
+        page = Image.new("RGB", (600, 800), "white")
+        ImageDraw.Draw(page).rectangle((60, 40, 540, 300), "navy")
+        text = textwrap.fill(f"{line.lower()}, said number {number}. " * 20, 60)
+        ImageDraw.Draw(page).text((60, 330), text, "black", ImageFont.load_default(16))
+        yield f"page{number}", page
+    for colour in "#b02020", "#207020", "#3040d0":
+        product = Image.new("RGB", (500, 500), "white")
+        ImageDraw.Draw(product).polygon([(90, 70), (420, 130), (330, 440), (150, 390)], colour)
+        yield colour[1:], product
+
+
+def test_images_of_one_template_are_no_duplicates_but_their_copies_are(curate, photo):
+    for name, image in templates(photo):
+        save(name, image)
+        save(
+            f"{name}-copy", image.resize((image.width * 3 // 4, image.height * 3 // 4)), quality=50
+        )
+    changes = NO_MODELS | {"decide.rules": [COPY], "duplicates.perceptual.radius": 8}
+    _, reasons, _ = curate("images", changes)
+    assert reasons == {key: "copy" if "copy" in key else None for key in reasons}
+    _, reasons, _ = curate("images", changes | {"duplicates.perceptual.max_difference": None})
+    assert [*reasons.values()].count(None) == 3
+
+
+def test_a_notice_with_many_captions_is_not_kept_once(curate, photo):
+    for number in range(3):
+        save(
+            f"notice{number}", ImageOps.flip(photo), f"A lost image, number {number}.", 90 + number
+        )
+        save(f"popular{number}", photo, quality=90 + number)
+    rules = [{"name": "notice", "keep": "perceptual_group_captions < 3"}, COPY]
+    recipe, reasons, _ = curate("images", NO_MODELS | {"decide.rules": rules})
+    assert [reasons[key] for key in sorted(reasons)][:3] == ["notice"] * 3
+    assert [key[:7] for key, reason in reasons.items() if reason is None] == ["popular"]
+    sizes = "SELECT DISTINCT group_size FROM duplicates_perceptual"
+    assert nextscale.connect(recipe).sql(sizes).fetchall() == [(3,)]
+
+
+def test_padding_is_cropped_and_enlarged_images_are_small(curate, photo):
+    save("padded", ImageOps.pad(photo, (900, 900), color="white"))  # as img2dataset does
+    enlarged = ImageOps.flip(photo)
+    save("enlarged", enlarged, original_width=150, original_height=100)
+    recipe, reasons, [segments] = curate("images")
+    assert reasons == {"padded.jpg": None, "enlarged.jpg": "small"}
+    [image] = images_of(segments)
+    assert image.shape == (208, 304, 3)
+    assert border_scores(image).border_share == 0
+    query = "SELECT crop, height FROM scores WHERE crop IS NOT NULL"
+    assert nextscale.connect(recipe).sql(query).fetchall() == [("900x598+0+151", 598)]
+
+
+def test_the_last_lines_name_the_rules_for_photographs(curate):
+    for number in range(6):
+        drawing = Image.new("RGB", (400, 400), "white")
+        ImageDraw.Draw(drawing).regular_polygon(
+            (200, 200, 60 + 20 * number), 3 + number, 0, None, "black"
+        )
+        save(str(number), drawing)
+    recipe, *_ = curate("images", {"decide.rules.aesthetic.keep": "aesthetic > 5"})
+    assert "are made for photographs" in loss_lines(recipe)[-1]
+
+
+def test_a_prompt_its_reasoning_and_the_image(curate, photo):
+    save("cup", photo, "What Italians drink.", why="That is espresso.")
+    changes = NO_MODELS | {"decide.rules": []}
+    with pytest.raises(ConfigError, match=r"write \{metadata.why\}"):
+        curate("images", changes | {"documents.reasoning": ["{why}"]})
+    with pytest.raises(ConfigError, match=r"no `metadata\.wyh`: choose one of why"):
+        curate("images", changes | {"documents.reasoning": ["{metadata.wyh}"]})
+    *_, [segments] = curate("images", changes | {"documents.reasoning": ["{metadata.why}"]})
+    texts = [(segment["text"], segment["loss"]) for segment in segments]
+    assert texts == [("What Italians drink.", False), ("That is espresso.", True), (None, True)]
+
+
+def test_commoncatalog_has_encoded_titles_and_better_captions(curate, photo, capsys):
+    photo.save(file := io.BytesIO(), "JPEG")
+    row = {
+        "jpg": file.getvalue(),
+        "caption": "At+the+caf%C3%A9",
+        "blip2_caption": "a cup of coffee",
+    }
+    pq.write_table(pa.Table.from_pylist([row]), "data/part-0.parquet")
+    changes = NO_MODELS | {"decide.rules": []}
+    assert curate("images", changes)[2] == []
+    assert "other captions: blip2_caption" in capsys.readouterr().out
+    *_, [segments] = curate("images", changes | {"sources.mine.caption_column": "blip2_caption"})
+    assert segments[0]["text"] == "a cup of coffee"
+
+
+def write_video(name, photo, start_s, end_s, bar=0):
+    """Write a pan. The brightness of its top left corner is ten times the time in seconds."""
+    with av.open(f"data/{name}.mp4", "w") as video:
+        stream = video.add_stream("libx264", rate=4, width=384, height=256 + 2 * bar)
+        for number in range(4 * start_s, 4 * end_s):
+            frame = photo.resize((1200, 800)).crop((8 * number, 300, 8 * number + 384, 556))
+            frame.paste((round(2.5 * number),) * 3, (0, 0, 64, 64))
+            frame = ImageOps.expand(frame, (0, bar))
+            video.mux(stream.encode(av.VideoFrame.from_image(frame)))
+        video.mux(stream.encode())
+
+
+def time_s(rgb):
+    return round(rgb[8:24, 8:24].mean() / 10)
+
+
+@pytest.mark.parametrize("shots", [None, {}])
+@pytest.mark.parametrize("is_cut", [False, True])
+def test_koala_with_whole_videos_and_with_cut_clips(curate, photo, is_cut, shots):
+    spans = [(2, 8), (12, 16)]
+    with open("data/Koala_36M_1.csv", "w", newline="") as file:
+        rows = [
+            (f"ab_{n}", [f"0:00:{s:02}.000" for s in span], "A pan over a cup.")
+            for n, span in enumerate(spans)
+        ]
+        csv.writer(file).writerows([("videoID", "timestamp", "caption"), *rows])
+    for name, span in zip(["ab_0", "ab_1"], spans, strict=True) if is_cut else [("ab", (0, 18))]:
+        write_video(name, photo, *span, bar=48)
+    changes = {"clips.shots": shots, "scores": [{"name": "s", "operators": ["clarity"]}]}
+    changes |= {"decide.rules": [], "frames.flow.method": "dis"}
+    recipe, _, documents = curate("videos", changes)
+    frames = [images_of(segments) for segments in documents]
+    assert sorted([*map(time_s, clip)] for clip in frames) == [[2, 4], [12, 14]]
+    assert all(border_scores(rgb).border_share == 0 for clip in frames for rgb in clip)
+    durations = nextscale.connect(recipe).sql("SELECT duration_s FROM scores ORDER BY 1").fetchall()
+    assert np.ravel(durations) == pytest.approx([4, 6])
+
+
+@pytest.mark.parametrize("encode", [list, lambda values: json.dumps(values).encode()])
+def test_the_images_of_omnicorpus_yt_are_times(curate, photo, encode):
+    write_video("ab", photo, 0, 6)
+    text = (
+        "After I have fed the cat, I make a small cup of strong coffee and drink it at the table."
+    )
+    row = {
+        "id": "ab",
+        "images": encode(["1.0", None, "5", None]),
+        "texts": encode([None, text] * 2),
+    }
+    pq.write_table(pa.Table.from_pylist([row]), "data/shard_0.parquet")
+    *_, [segments] = curate("videos", {"scores.pages.operators": ["web_text", "web_images"]})
+    assert [segment["text"] for segment in segments] == [None, text] * 2
+    assert [*map(time_s, images_of(segments))] == [1, 5]
+
+
+def test_init_chooses_by_bytes(photo):
+    save("0", photo)
+    with tarfile.open("data/0.tar.gz", "w:gz") as tar:
+        for name in "0.jpg", "0.json":
+            tar.add(f"data/{name}", name)
+            Path(f"data/{name}").unlink()
+    for name in "banner", "logo":
+        photo.resize((60, 40)).save(f"data/{name}.jpg")
+    assert main(["init", "images", "data", "--offline"]) == 0
+    assert nextscale.load_recipe("images.yaml").sources[0].kind == "webdataset"

@@ -1,0 +1,445 @@
+"""From frames to captions and documents of clips: parts, errors, retries and inputs."""
+
+import dataclasses
+import threading
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+import pytest
+
+from nextscale.infra.image.pixels import encode_jpeg
+from nextscale.infra.schema import DECISIONS, FRAMES, SAMPLES, doc_id, sample_id
+from nextscale.infra.sequence.paper_schedules import nearest_row
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables import records
+from nextscale.infra.tables.records import Part, TableRecord
+from nextscale.operators.vlm.transitions import Transitions
+from nextscale.pipelines.decisions.columns import ScoredPart, rule_columns
+from nextscale.pipelines.decisions.decide import Decide, Decision, decide
+from nextscale.pipelines.decisions.rules import Rule
+from nextscale.pipelines.engine.execution import run_phase
+from nextscale.pipelines.engine.phase import Phase
+from nextscale.pipelines.engine.phase_spec import check_columns
+from nextscale.pipelines.engine.pool import Pool, Retry
+from nextscale.pipelines.engine.reuse import Job
+from nextscale.pipelines.engine.row_inputs import VERSION
+from nextscale.pipelines.phases.curate.inputs import DocumentInput, KeptInput
+from nextscale.pipelines.phases.curate.transitions import (
+    CLIP_CAPTIONS,
+    FramesInput,
+    clip_document_phase,
+    transition_phase,
+)
+from nextscale.pipelines.recipes.videos import LevelDocuments, TransitionTexts, VideoRecipe
+from nextscale.pipelines.sources.parts import DatasetPart, dataset_parts
+from nextscale.pipelines.sources.source import Source
+from nextscale.tokenize_offline.extract_codes import ExtractCodes
+from tests.chat_server import chat_server, completion
+from tests.pipelines.phases.curate.test_captions import HOSTILE
+
+Run = Callable[[Storage, Phase], TableRecord]
+ANSWER = "The cup slides to the left."
+FAILED = {"stage": "frames", "type": "timeout", "message": "the decoder hangs"}
+LEVEL = 256
+
+
+@dataclasses.dataclass
+class Clips:
+    """Kept clips of two sources, with their frames in slices."""
+
+    storage: Storage
+    sources: tuple[Source, ...]
+    samples: tuple[TableRecord, ...]
+    decisions: TableRecord
+    parts: tuple[DatasetPart, ...]
+    frames: TableRecord
+
+    def recipe(self, operator: Transitions | None = None) -> VideoRecipe:
+        pools = Pool(batch_rows=4, unit_rows=5), Pool(batch_rows=3, unit_rows=4)
+        return VideoRecipe(
+            dataset="clips",
+            workspace=self.storage.path(),
+            sources=self.sources,
+            transitions=TransitionTexts(operator=operator or Transitions(), pool=pools[0]),
+            documents=LevelDocuments(level=LEVEL, pool=pools[1]),
+        )
+
+    def transitions(self, **settings: Any) -> Phase:
+        return transition_phase(self.recipe(Transitions(**settings)), self.parts, self.frames)
+
+    def documents(self, captions: TableRecord, decisions: TableRecord | None = None) -> Phase:
+        return clip_document_phase(self.recipe(), self.parts, self.frames, captions, decisions)
+
+
+@pytest.fixture
+def clips(tmp_path: Path) -> Clips:
+    return make_clips(Storage(str(tmp_path / "workspace")))
+
+
+def make_clips(storage: Storage, num_kept: int = 100) -> Clips:
+    """Write 25 clips per source. Some are rejected, and some frames failed."""
+    sources = tuple(
+        Source(name=name, kind="folder", path="/clips", media="video") for name in ("old", "new")
+    )
+    samples, judged = [], []
+    for source in sources:
+        rows = [
+            {
+                "sample_id": sample_id(source.name, f"{number}.mp4"),
+                "source": source.name,
+                "key": f"{number}.mp4",
+                "uri": f"{number % 3}.mp4",
+                "start_s": 10.0 * number,
+                "media": "video",
+                "caption": f"Clip {number} of a cup." if number % 3 else None,
+                "metadata": "{}",
+            }
+            for number in range(25)
+        ]
+        samples.append(write(storage, f"samples/{source.name}", SAMPLES, [rows[:15], rows[15:]]))
+        judged += [rows[:15], rows[15:]]
+    decisions = [
+        [
+            {
+                "sample_id": row["sample_id"],
+                "status": "kept" if number % 5 and number < num_kept else "rejected",
+            }
+            for number, row in enumerate(part)
+        ]
+        for part in judged
+    ]
+    decided = write(storage, "decisions/clips", DECISIONS, decisions)
+    parts = dataset_parts(sources, tuple(samples), slice_rows=8)
+    assert [part.slices for part in parts] == [2, 2] * 4
+    chosen = KeptInput(parts, decided, media=False)
+    frames = [
+        [frames_of(row) for row in chosen.rows(storage, number).to_pylist()]
+        for number in range(len(parts))
+    ]
+    record = write(storage, f"frames/clips-{LEVEL}", FRAMES, frames)
+    return Clips(storage, sources, tuple(samples), decided, parts, record)
+
+
+def frames_of(sample: dict[str, Any]) -> dict[str, Any]:
+    number = int(sample["key"].partition(".")[0])
+    if number % 7 == 1:
+        return {"sample_id": sample["sample_id"], "error": FAILED}
+    candidates = []
+    for place in range(2 + 2 * (number % 4)):
+        image = jpeg(sample["source"], number, place) if place % 2 == 0 else None
+        candidates.append(
+            {
+                "timestamp_s": sample["start_s"] + 2.0 * place,
+                "kept": image is not None,
+                "flow": [1.0] * 128,
+                "width": LEVEL,
+                "height": LEVEL,
+                "cropped": 0.0,
+                "image": image,
+            }
+        )
+    return {"sample_id": sample["sample_id"], "candidates": candidates}
+
+
+def jpeg(source: str, number: int, place: int) -> bytes:
+    """Return a frame of the level, in one colour."""
+    height, width = nearest_row(1, 1).image_size(LEVEL)
+    colour = np.array([200 if source == "old" else 50, 10 * number, 20 * place], np.uint8)
+    return encode_jpeg(np.broadcast_to(colour, (height, width, 3)).copy(), 90)
+
+
+def write(
+    storage: Storage, table: str, schema: pa.Schema, parts: list[list[dict[str, Any]]]
+) -> TableRecord:
+    """Write a table of these rows, as a phase does."""
+    files = []
+    for number, rows in enumerate(parts):
+        plain = pa.schema([field.remove_metadata() for field in schema])
+        made = pa.Table.from_pylist(rows, schema=plain)
+        file = f"part-{number:05d}.parquet"
+        version = storage.write_part(f"{table}/{file}", made, schema, "sample_id")
+        failed = sum(row.get("error") is not None for row in rows)
+        files.append(
+            Part(
+                file, len(rows), failed, f"{table.rpartition('/')[2]}/{number:05d}", version=version
+            )
+        )
+    record = TableRecord(table, table, table, "sample_id", tuple(files))
+    records.save_record(storage, record)
+    return record
+
+
+def rows_of(storage: Storage, record: TableRecord) -> list[list[dict[str, Any]]]:
+    """Return the rows of each part."""
+    return [storage.read_table(record.path(n)).to_pylist() for n in range(len(record.parts))]
+
+
+@pytest.fixture
+def endpoint(monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[dict[str, Any], list[Any]]]:
+    """Yield the settings for a server, and its first answers: texts or (status, body)."""
+    monkeypatch.setenv("NO_PROXY", "127.0.0.1")
+    answers: list[Any] = []
+    lock = threading.Lock()
+
+    def respond(request: Any) -> tuple[int, bytes]:
+        kinds = [part["type"] for part in request["messages"][0]["content"]]
+        assert kinds == ["text", "image_url", "text", "image_url", "text"]
+        with lock:
+            answer = answers.pop(0) if answers else ANSWER
+        return answer if isinstance(answer, tuple) else (200, completion(answer))
+
+    with chat_server(respond) as url:
+        yield {"engine": "openai", "base_url": url, "model": "m"}, answers
+
+
+@pytest.mark.parametrize("whole", [True, False])
+def test_every_clip_has_its_own_frames(clips: Clips, whole: bool) -> None:
+    clip_input = FramesInput(clips.parts, clips.frames, whole=whole)
+    assert clip_input.num_parts == (4 if whole else 8)
+    frames = rows_of(clips.storage, clips.frames)
+    samples = {
+        row["sample_id"]: row
+        for record in clips.samples
+        for part in rows_of(clips.storage, record)
+        for row in part
+    }
+    if whole:
+        frames = [frames[n] + frames[n + 1] for n in range(0, 8, 2)]
+    for number, expected in enumerate(frames):
+        rows = clip_input.rows(clips.storage, number)
+        assert rows.nbytes < 20_000  # without images
+        loaded = clip_input.load(clips.storage, rows)
+        assert loaded.column_names == list(clip_input.columns)
+        assert loaded.schema.field("candidates").type == FRAMES.field("candidates").type
+        for row, frame in zip(loaded.to_pylist(), expected, strict=True):
+            assert row.pop("candidates") == frame["candidates"]
+            assert row.pop("error") == frame["error"]
+            assert row.pop(VERSION) == 0  # the frames were not computed by a phase
+            assert row == {k: v for k, v in samples[row["sample_id"]].items() if k != "error"}
+        # Any subset of the rows, such as a batch or a retry, gets the same frames.
+        some = pa.array([0, len(rows) // 2, len(rows) - 1])
+        assert clip_input.load(clips.storage, rows.take(some)).equals(loaded.take(some))
+        nothing = clip_input.load(clips.storage, rows.slice(0, 0))
+        assert (len(nothing), nothing.schema) == (0, loaded.schema)
+
+
+def test_images_are_read_only_for_requests(clips: Clips, endpoint: Any) -> None:
+    settings, _ = endpoint
+    assert "candidates" not in clips.transitions().input.columns
+    assert "candidates" not in clips.transitions(engine="given").input.columns
+    assert "candidates" in clips.transitions(**settings).input.columns
+
+
+@pytest.mark.parametrize("engine", ["none", "given"])
+def test_without_a_model(clips: Clips, run_alone: Run, engine: str) -> None:
+    phase = clips.transitions(engine=engine)
+    check_columns(phase)
+    captions = run_alone(clips.storage, phase)
+    rows = rows_of(clips.storage, captions)
+    # Captions have the parts of the decisions and the rows of the frames.
+    decisions = rows_of(clips.storage, clips.decisions)
+    for part, judged in zip(rows, decisions, strict=True):
+        kept = {row["sample_id"] for row in judged if row["status"] == "kept"}
+        assert {row["sample_id"] for row in part} == kept
+    failed = [row for part in rows for row in part if row["error"]]
+    types = {row["error"]["type"] for row in failed}
+    assert types == ({"timeout"} if engine == "none" else {"timeout", "no_caption"})
+    documents = clips.documents(captions)
+    check_columns(documents)
+    made = run_alone(clips.storage, documents)
+    assert made.metadata == {"level": LEVEL, "dataset": "clips"}
+    by_sample = {row["sample_id"]: row for part in rows for row in part}
+    count = 0
+    for row in [row for part in rows_of(clips.storage, made) for row in part]:
+        [sample] = row["sample_ids"]
+        assert row["doc_id"] == doc_id("clips", "interleaved", [sample])
+        assert row["task"] == "interleaved"
+        assert row["error"] == by_sample[sample]["error"]
+        count += 1
+        if row["error"] is None:
+            kinds = [segment["kind"] for segment in row["segments"]]
+            texts = [by_sample[sample]["text"]] if by_sample[sample]["text"] else []
+            assert kinds == ["text"] * len(texts) + ["image"] * (len(kinds) - len(texts))
+            assert [segment["text"] for segment in row["segments"][: len(texts)]] == texts
+    assert count == len(by_sample)
+
+
+def test_from_frames_to_tokens(clips: Clips, run_alone: Run, endpoint: Any) -> None:
+    settings, _ = endpoint
+    captions = run_alone(clips.storage, clips.transitions(**settings))
+    documents = run_alone(clips.storage, clips.documents(captions))
+    # Documents have the parts of the frames.
+    sizes = [part.num_rows for part in clips.frames.parts]
+    assert [part.num_rows for part in documents.parts] == sizes
+    rows = {row["doc_id"]: row for part in rows_of(clips.storage, documents) for row in part}
+    assert any(row["source"] == "new" for row in rows.values())
+    fine = [row for row in rows.values() if row["error"] is None]
+    for row in fine:
+        segments = row["segments"]
+        if segments[0]["kind"] == "text":
+            assert segments[0]["text"].startswith("Clip ")
+            segments = segments[1:]
+        assert [one["kind"] for one in segments[::2]] == ["image"] * len(segments[::2])
+        assert [one["text"] for one in segments[1::2]] == [ANSWER] * len(segments[1::2])
+        assert all(one["loss"] for one in segments)
+    two = DocumentInput(documents).rows(clips.storage, 0).filter(pc.field("error").is_null())[:2]
+    batch = DocumentInput(documents).load(clips.storage, two)
+    for row in ExtractCodes()(batch).to_pylist():
+        assert row["error"] is None
+        # The end of the document is a separate text if its last segment is an image.
+        kinds = [one["kind"] for one in rows[row["doc_id"]]["segments"]]
+        assert [one["kind"] for one in row["segments"]] == [*kinds, "text"]
+        # Every position except the first is predicted.
+        assert row["num_loss"] == row["num_tokens"] - 1
+
+
+def test_a_retry_only_requests_failed_clips(clips: Clips, run_alone: Run, endpoint: Any) -> None:
+    settings, answers = endpoint
+    settings |= {"concurrency": 1, "max_retries": 0}
+    answers += [ANSWER, ANSWER, ANSWER, (503, b"down"), (400, b"refused")]
+    phase = clips.transitions(**settings)
+    first = run_alone(clips.storage, phase)
+    before = rows_of(clips.storage, first)
+    failed = {
+        row["sample_id"]: row["error"]["type"] for part in before for row in part if row["error"]
+    }
+    own = {id_ for id_, type_ in failed.items() if type_ != "timeout"}
+    assert sorted(failed[id_] for id_ in own) == ["http_400", "http_503"]
+    documents = clips.documents(first)
+    made = run_alone(clips.storage, documents)
+    assert sum(part.num_failed for part in made.parts) == len(failed)
+    # A retry does not compute clips whose frames failed.
+    job = Job(clips.storage, phase, first, Retry())
+    tried = {id_ for part in range(4) for id_ in job.split(part).rows["sample_id"].to_pylist()}
+    assert tried == own
+    answers += ["An answer to the retry."] * 2
+    second = run_alone(clips.storage, phase, Retry())
+    assert not answers  # two requests were sent
+    for old, new in zip(before, rows_of(clips.storage, second), strict=True):
+        for one, other in zip(old, new, strict=True):
+            if one["sample_id"] not in own:
+                assert other == one
+            else:
+                assert other["error"] is None
+                texts = [transition["text"] for transition in other["transitions"]]
+                assert sorted(set(texts) - {ANSWER}) == ["An answer to the retry."]
+    # Documents of the other clips are reused.
+    newer = clips.documents(second)
+    assert newer.row_spec == documents.row_spec
+    job = Job(clips.storage, newer, made)
+    tried = {id_ for part in range(8) for id_ in job.split(part).rows["sample_id"].to_pylist()}
+    assert tried == own
+
+
+def test_new_clips_do_not_change_the_others(tmp_path: Path, run_alone: Run) -> None:
+    storage = Storage(str(tmp_path / "workspace"))
+    few = make_clips(storage, num_kept=8)
+    captions = run_alone(storage, few.transitions())
+    documents = run_alone(storage, few.documents(captions))
+    all_ = make_clips(storage)
+    ids = [
+        {row["sample_id"] for part in rows_of(storage, record) for row in part}
+        for record in (captions, all_.frames)
+    ]
+    job = Job(storage, all_.transitions(), captions)
+    tried = {id_ for part in range(4) for id_ in job.split(part).rows["sample_id"].to_pylist()}
+    assert tried == ids[1] - ids[0]
+    more = run_alone(storage, all_.transitions())
+    job = Job(storage, all_.documents(more), documents)
+    tried = {id_ for part in range(8) for id_ in job.split(part).rows["sample_id"].to_pylist()}
+    assert tried == ids[1] - ids[0]
+
+
+def test_captions_depend_on_the_frames(clips: Clips) -> None:
+    """This is also true without an engine, because captions inherit the errors of the frames."""
+    first, *parts = clips.frames.parts
+    parts = (dataclasses.replace(first, version="other"), *parts)
+    other = dataclasses.replace(clips, frames=dataclasses.replace(clips.frames, parts=parts))
+    assert other.transitions().fingerprint != clips.transitions().fingerprint
+    settings: Any = {"engine": "openai", "base_url": "http://localhost/v1", "model": "m"}
+    specs = {
+        clips.transitions(**changed).row_spec
+        for changed in ({}, settings, settings | {"prompt": "?"}, settings | {"language": "en"})
+    }
+    assert len(specs) == 4
+    same = clips.transitions(**settings | {"concurrency": 3, "base_url": "http://there/v1"})
+    assert same.row_spec in specs
+
+
+def test_rules_for_captions_of_clips(clips: Clips, run_alone: Run, endpoint: Any) -> None:
+    settings, answers = endpoint
+    refusal = "I'm sorry, but I can't help with that."
+    answers += [refusal] * 3
+    captions = run_alone(clips.storage, clips.transitions(**settings, concurrency=1))
+    rules = (
+        Rule(name="checked", keep="len(checks) = 0"),
+        Rule(name="long", keep="len(transitions) >= 2"),
+    )
+    Decide(rules=rules).check(rule_columns(CLIP_CAPTIONS))
+    places = dataset_parts(clips.sources, clips.samples)
+    scored = tuple(ScoredPart(place, (), captions=captions) for place in places)
+    decision = Decision("clips", scored, Decide(rules=rules), "caption_decisions")
+    judged = decide(clips.storage, decision)
+    documents = run_alone(clips.storage, clips.documents(captions, judged))
+    kept = {
+        row["sample_id"]
+        for part in rows_of(clips.storage, captions)
+        for row in part
+        if not row["error"] and not row["checks"] and len(row["transitions"]) >= 2
+    }
+    made = [row for part in rows_of(clips.storage, documents) for row in part]
+    assert {sample for row in made for sample in row["sample_ids"]} == kept
+    assert not any(row["error"] for row in made)
+    segments = [segment for row in made for segment in row["segments"]]
+    texts = {segment["text"] for segment in segments if segment["kind"] == "text"}
+    assert ANSWER in texts
+    assert refusal not in texts
+
+
+def test_hostile_answers_are_only_text(clips: Clips, run_alone: Run, endpoint: Any) -> None:
+    settings, answers = endpoint
+    answers += HOSTILE
+    captions = run_alone(clips.storage, clips.transitions(**settings))
+    documents = run_alone(clips.storage, clips.documents(captions))
+    made = [row for part in rows_of(clips.storage, documents) for row in part]
+    texts = {s["text"] for row in made for s in row["segments"] or () if s["text"]}
+    expected = {text.encode("utf-8", "replace").decode().strip() for text in HOSTILE}
+    # An empty answer fails the document.
+    [empty] = [row for row in made if row["error"] and row["error"]["type"] == "no_text"]
+    [caption] = [
+        row
+        for part in rows_of(clips.storage, captions)
+        for row in part
+        if row["sample_id"] == empty["sample_ids"][0]
+    ]
+    assert caption["error"] is None
+    assert "empty" in caption["checks"]
+    lost = {transition["text"] for transition in caption["transitions"]}
+    assert expected - lost <= texts
+    assert len(expected & texts) >= len(HOSTILE) - 4
+
+
+def test_captions_of_different_clips_are_a_bug(clips: Clips, run_alone: Run) -> None:
+    captions = run_alone(clips.storage, clips.transitions())
+    part = rows_of(clips.storage, captions)[0]
+    write(clips.storage, "captions/clips", CLIP_CAPTIONS, [part[1:]] * 4)
+    [record] = [records.load_record(clips.storage, "captions/clips")]
+    assert record is not None
+    with pytest.raises(AssertionError, match="different clips"):
+        clips.documents(record).input.rows(clips.storage, 0)
+
+
+def test_tables_do_not_depend_on_ray(
+    clips: Clips, run_alone: Run, endpoint: Any, ray_session: None
+) -> None:
+    settings, _ = endpoint
+    storage = clips.storage
+    captions = run_alone(storage, clips.transitions(**settings))
+    written = [storage.read(captions.path(n)) for n in range(4)]
+    storage.remove("captions")
+    again = run_phase(storage, clips.transitions(**settings))  # in units and batches
+    assert [storage.read(again.path(n)) for n in range(4)] == written

@@ -1,0 +1,210 @@
+"""Answers through `ray.data.llm`: configuration, processors, resume and failures.
+
+vLLM needs GPUs, so that its engine is replaced. All other stages are Ray's own.
+"""
+
+import base64
+import io
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pyarrow as pa
+import pytest
+from PIL import Image
+
+from nextscale.infra.errors import ConfigError
+from nextscale.infra.sql import catalog
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import TableRecord
+from nextscale.operators.vlm.caption import Caption
+from nextscale.operators.vlm.caption_style import Style
+from nextscale.pipelines.decisions.decide import Decide
+from nextscale.pipelines.decisions.rules import Rule
+from nextscale.pipelines.engine.phase import Phase
+from nextscale.pipelines.engine.pool import Retry
+from nextscale.pipelines.engine.reuse import make_job
+from nextscale.pipelines.engine.workers import UnitWorker
+from nextscale.pipelines.phases.curate import vllm as vllm_module
+from nextscale.pipelines.phases.curate.flow import index_sources, judge
+from nextscale.pipelines.phases.curate.images import caption_phase
+from nextscale.pipelines.phases.curate.vllm import (
+    Questions,
+    answer_with_vllm,
+    fetch_answers,
+    keep_answers,
+)
+from nextscale.pipelines.phases.curate.vllm_engine import ray_llm, vllm_processor
+from nextscale.pipelines.recipes.images import Captions, ImageRecipe, Vllm
+
+Run = Callable[[Storage, Phase], TableRecord]
+STYLES = (
+    Style(name="short", prompt="Say it in one line.", max_tokens=20),
+    Style(name="long", prompt="Say all of it.", max_tokens=90),
+)
+VLLM = Vllm(batch_rows=4, batches=1)
+
+
+def make_phase(recipe: ImageRecipe, run: Run, caption: Caption) -> Phase:
+    """Create all tables that the captions need, and return the phase of the captions."""
+    rules = Decide(rules=(Rule(name="small", keep="least(width, height) >= 300"),))
+    recipe = replace(recipe, decide=rules, captions=Captions(operator=caption, vllm=VLLM))
+    phase = caption_phase(recipe, judge(recipe, index_sources(recipe, run, None), run))
+    return replace(phase, prepare=None)  # the tests fetch the answers themselves
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("ray_session")
+def test_the_processor_of_vllm_without_its_engine(
+    recipe: ImageRecipe, run_alone: Run, tmp_path: Path
+) -> None:
+    with ray_llm():
+        from ray.llm._internal.batch.stages.base import StatefulStage, StatefulStageUDF
+
+    model = tmp_path / "model"
+    model.mkdir()
+    (model / "config.json").write_text('{"model_type": "qwen2_5_vl", "architectures": ["Q"]}')
+    caption = Caption(engine="vllm", model=str(model), styles=STYLES, per_image=2)
+    phase = make_phase(recipe, run_alone, caption)
+    processor = vllm_processor(caption, VLLM)
+    stages = ["PrepareMultimodalStage", "ChatTemplateStage", "TokenizeStage", "vLLMEngineStage"]
+    assert processor.list_stage_names() == stages
+    engine = processor.stages["vLLMEngineStage"].fn_constructor_kwargs
+    assert engine["model"] == str(model)
+    assert engine["should_continue_on_error"]
+    assert engine["engine_kwargs"]["limit_mm_per_prompt"] == {"image": 1}
+
+    log = tmp_path / "requests"
+
+    class Engine(StatefulStageUDF):
+        """Reads and writes the columns of vLLM's stage, and fails for square images."""
+
+        def __init__(self, data_column: str, expected_input_keys: list[str], **rest: Any) -> None:
+            super().__init__(data_column, expected_input_keys)
+
+        async def udf(self, batch: list[dict[str, Any]]) -> Any:
+            with log.open("a") as file:
+                file.write("request\n" * len(batch))
+            for row in batch:
+                image, text = row["messages"][0]["content"]
+                data = base64.b64decode(image["image_url"]["url"].partition(",")[2])
+                width, height = Image.open(io.BytesIO(data)).size
+                max_tokens = row["sampling_params"]["max_tokens"]
+                yield {
+                    self.IDX_IN_BATCH_COLUMN: row[self.IDX_IN_BATCH_COLUMN],
+                    "generated_text": f"{text['text']} It is {width} x {height}.",
+                    "num_generated_tokens": 20,
+                    "num_input_tokens": 300,
+                    "time_taken_llm": 0.25,
+                    "__inference_error__": "" if width != height else f"no squares: {max_tokens}",
+                }
+
+    # The other stages load vLLM or the model's files, and the engine needs a GPU.
+    processor.stages.clear()
+    processor.stages["Engine"] = StatefulStage(fn=Engine)
+    fetch_answers(recipe.storage, phase, processor)
+    run_alone(recipe.storage, phase)
+    con = catalog.connect(recipe.storage)
+    rows = con.execute(
+        "SELECT style, text, checks, num_tokens, num_prompt_tokens, latency_s, error.type, "
+        "variants FROM captions"
+    ).fetchall()
+    answered = [row for row in rows if row[-2] is None]
+    assert {row[-2] for row in rows} == {None, "not_answered"}
+    assert len(answered) > 3
+    for style, text, checks, *counts, _, variants in answered:
+        # `short` was truncated after 20 tokens, so that `long` is selected.
+        assert (style, checks, counts) == ("long", [], [20, 300, 0.25])
+        assert text.startswith("Say all of it. It is ")
+        assert {v["style"]: v["checks"] for v in variants} == {"long": [], "short": ["truncated"]}
+
+    def num_requests() -> int:
+        count = len(log.read_text().splitlines())
+        log.write_text("")
+        return count
+
+    assert num_requests() == 2 * len(rows)
+    # The answers of each part are one file. A retry only asks open questions.
+    job = make_job(recipe.storage, phase)
+    for part in range(phase.num_parts):
+        assert len(recipe.storage.names(job.answers(part).folder)) <= 1
+    fetch_answers(recipe.storage, phase, processor)
+    assert num_requests() == 0  # the table is up to date
+    fetch_answers(recipe.storage, phase, processor, retry=Retry())
+    assert num_requests() == 2 * (len(rows) - len(answered))
+
+
+@pytest.mark.usefixtures("ray_session")
+def test_too_few_gpus_are_reported_at_once(recipe: ImageRecipe, run_alone: Run) -> None:
+    caption = Caption(engine="vllm", model="m", engine_kwargs={"tensor_parallel_size": 4})
+    phase = make_phase(recipe, run_alone, caption)
+    with pytest.raises(ConfigError, match="needs 2 workers with 0 CPUs and 4 GPUs, but only 0 fit"):
+        answer_with_vllm(Vllm(engines=2), recipe.storage, phase)
+
+
+def test_duplicate_images_have_their_own_answers(recipe: ImageRecipe, run_alone: Run) -> None:
+    recipe = replace(recipe, sources=(replace(recipe.sources[0], part_rows=100),))
+    caption = Caption(engine="vllm", model="m", prompt="Say it.")
+    phase = make_phase(recipe, run_alone, caption)
+
+    def questions() -> list[dict[str, Any]]:
+        worker = Questions(make_job(recipe.storage, phase))
+        parts = range(phase.num_parts)
+        tasks = [pa.table({"part": [p], "share": [0], "shares": [1]}) for p in parts]
+        return pa.concat_tables([table for task in tasks for table in worker(task)]).to_pylist()
+
+    # The part contains copies of `coffee.png` and `astronaut.png` with other names.
+    asked = questions()
+    assert len({(q["folder"], q["key"]) for q in asked}) < len(asked)
+    tokens = {"num_tokens": 3, "num_prompt_tokens": 7}
+    answered = [q | tokens | {"text": f"It is {q['sample_id']}."} for q in asked]
+    # If one copy has an answer, the others still need theirs.
+    first = list({q["key"]: q for q in answered}.values())
+    keep_answers(pa.Table.from_pylist(first), recipe.storage)
+    rest = {q["sample_id"] for q in asked} - {q["sample_id"] for q in first}
+    assert {q["sample_id"] for q in questions()} == rest != set()
+
+    def captions(batch_rows: int) -> list[dict[str, Any]]:
+        pool = replace(phase.pool, batch_rows=batch_rows)
+        worker = UnitWorker(make_job(recipe.storage, replace(phase, pool=pool)))
+        units = ({"part": n, "start": 0, "batch_rows": batch_rows} for n in range(phase.num_parts))
+        tables = [table for unit in units for table in worker.compute(unit).computed]
+        return pa.concat_tables(tables).select(["sample_id", "text", "error"]).to_pylist()
+
+    alone = captions(1)
+    assert {row["sample_id"] for row in alone if row["error"]} == rest
+    assert captions(64) == alone
+    keep_answers(pa.Table.from_pylist(answered), recipe.storage)
+    assert questions() == []
+    assert {row["text"] for row in captions(64)} == {q["text"] for q in answered}
+
+
+def test_only_matching_failed_rows_start_the_engine(
+    recipe: ImageRecipe, run_alone: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    started: list[Caption] = []
+    monkeypatch.setattr(vllm_module, "require_vllm", lambda caption, vllm: None)
+    monkeypatch.setattr(vllm_module, "vllm_processor", lambda c, vllm: started.append(c))
+    monkeypatch.setattr(vllm_module, "fetch_answers", lambda *rest: None)
+    phase = make_phase(recipe, run_alone, Caption(engine="vllm", model="m"))
+    answer_with_vllm(VLLM, recipe.storage, phase, Retry(stage="load"))
+    assert len(started) == 1  # the table does not exist
+    record = run_alone(recipe.storage, phase)
+    assert record.num_failed  # not_answered
+    for retry in (None, Retry(stage="load"), Retry(type="timeout")):
+        answer_with_vllm(VLLM, recipe.storage, phase, retry)
+    assert len(started) == 1
+    for retry in (Retry(), Retry(stage="caption"), Retry(type="not_answered")):
+        answer_with_vllm(VLLM, recipe.storage, phase, retry)
+    assert len(started) == 4
+    changed = replace(phase, row_filter="others")
+    answer_with_vllm(VLLM, recipe.storage, changed, Retry(stage="load"))
+    assert len(started) == 5
+
+
+def test_failures_are_counted_and_not_stored(tmp_path: Path) -> None:
+    failed = pa.table({"__inference_error__": ["out of memory " * 99, ""], "key": ["k", None]})
+    counts = keep_answers(failed, Storage(str(tmp_path))).to_pylist()
+    assert [(row["kept"], row["failed"], len(row["message"])) for row in counts] == [(0, 1, 300)]
+    assert not list(tmp_path.iterdir())

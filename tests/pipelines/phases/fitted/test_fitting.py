@@ -1,0 +1,240 @@
+"""Score groups that read stored columns: clusters, learned scores and references."""
+
+import logging
+import shutil
+from collections import Counter
+from dataclasses import dataclass
+from pathlib import Path
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+import pytest
+from PIL import Image
+
+from nextscale.infra.errors import ConfigError
+from nextscale.pipelines.commands.cli import main
+from nextscale.pipelines.decisions.balance import divide
+from nextscale.pipelines.phases.curate import inputs
+from nextscale.pipelines.phases.fitted.fit_clusters import fit_hierarchy
+from nextscale.pipelines.phases.fitted.fit_filter import cross_validate, group_copies
+from nextscale.pipelines.phases.fitted.marks import save_marks
+from nextscale.pipelines.reports.report import write_report
+from tests.scenes import EMBEDDINGS, add_photos, add_shapes, curate_scenes, query
+
+
+def group(*operators, **settings):
+    return {"name": "meaning", "operators": list(operators), **settings}
+
+
+@dataclass(frozen=True)
+class Area:
+    reads = ("width", "height", "caption")
+    writes = pa.schema([("area", pa.int32())])
+    version = 1
+
+    def __call__(self, batch):
+        return batch.append_column("area", pc.multiply(batch["width"], batch["height"]))
+
+
+def test_a_group_of_stored_columns_opens_no_file_and_follows_changes(monkeypatch):
+    add_shapes(range(50))
+    curate_scenes()
+    area = group(
+        f"{__name__}:Area", gate="key <> '003.png'", pool={"batch_rows": 7, "unit_rows": 16}
+    )
+    with monkeypatch.context() as patch:
+        patch.setattr(inputs, "read_media", None)
+        recipe = curate_scenes(area)
+    assert query(recipe, "SELECT area, count(*) FROM scores GROUP BY 1 ORDER BY 1") == [
+        (128 * 128, 49),
+        (None, 1),
+    ]
+    Image.new("RGB", (100, 200), "red").save("images/007.png")
+    curate_scenes(area)
+    assert query(recipe, "SELECT area FROM scores WHERE key = '007.png'") == [(20_000,)]
+
+
+@pytest.mark.slow
+def test_topics_from_stored_embeddings_equal_those_from_images(photos, siglip2):
+    add_photos(photos)
+    embedding = {"name": "a", "operators": ["image_embedding"]}
+    encoder = {"model": siglip2, "batch_rows": 3}  # nine images need no padding
+    sql = "SELECT topic, topic_score, topic_food FROM scores_meaning ORDER BY sample_id"
+    stored = curate_scenes(encoder=encoder, scores=[embedding, group("topics")])
+    from_stored = query(stored, sql)
+    direct = curate_scenes(encoder=encoder, scores=[group("topics")])
+    assert stored.reads_stored(stored.scores[1])
+    for ours, expected in zip(from_stored, query(direct, sql), strict=True):
+        assert ours == pytest.approx(expected, abs=0.005)
+
+
+def test_clusters_keep_their_numbers_until_they_are_fitted_again():
+    add_shapes(range(60))
+    clusters = {"use": "clusters", "levels": [3, 12]}
+    sql = "SELECT key, cluster FROM scores"
+    recipe = curate_scenes(group(clusters))
+    first, fitted = dict(query(recipe, sql)), query(recipe, "FROM clusters")
+    assert len({*first.values()}) == 12
+    assert len({path.partition(".")[0] for path in first.values()}) == 3
+    for cluster, name in query(recipe, "SELECT cluster, name FROM clusters WHERE level = 2"):
+        captions = query(recipe, f"SELECT caption FROM scores WHERE cluster = '{cluster}'")
+        assert all(str(captions).count(word) >= 2 for word in (name or "").split(", ") if word)
+
+    shutil.rmtree("workspace")
+    assert dict(query(curate_scenes(group(clusters)), sql)) == first  # reproducible
+    add_shapes(range(60, 90))
+    grown = dict(query(curate_scenes(group(clusters)), sql))
+    assert (len(grown), grown | first, query(recipe, "FROM clusters")) == (90, grown, fitted)
+    curate_scenes(group(clusters | {"seed": 1}))
+    assert query(recipe, "SELECT sum(num_fitted) FROM clusters WHERE level = 1") == [(90,)]
+
+
+def test_equal_caps_from_the_top_down():
+    counts = {"0.0": 100, "0.1": 100, "0.2": 2, "1.0": 30, "2.0": 5}
+    assert divide(55, counts) == {"2.0": 5, "1.0": 25, "0.2": 2, "0.0": 11, "0.1": 12}
+    assert all(sum(divide(total, counts).values()) == total for total in range(238))
+    assert divide(3, {"a": 5, "a.b": 5}) == {"a": 1, "a.b": 2}
+
+
+def test_a_frequent_subject_does_not_get_more_clusters_at_the_top():
+    rng, sizes = np.random.default_rng(0), [400, *[40] * 9]
+    subject = np.repeat(np.arange(10), sizes)
+    vectors = rng.normal(size=(10, 32))[subject] + 0.6 * rng.normal(size=(len(subject), 32))
+    vectors = (vectors / np.linalg.norm(vectors, axis=1, keepdims=True)).astype(np.float32)
+    centres, paths = fit_hierarchy(vectors, (12, 100), seed=0)
+    clusters = np.array(paths)[(vectors @ centres.T).argmax(axis=1)]
+    counts = Counter(clusters.tolist())
+    kept = divide(420, counts)
+    shares = np.array([kept[cluster] / counts[cluster] for cluster in clusters])
+    assert shares[subject == 0].sum() <= 2 * 40
+    assert shares[subject > 0].mean() >= 0.9
+
+
+def test_the_report_warns_about_what_the_rules_remove():
+    add_shapes(range(90))
+    rules = [{"name": "colour", "keep": "NOT contains(caption, 'red')"}]
+    decide = {"rules": rules, "balance": {"by": "cluster", "share": 0.8}}
+    recipe = curate_scenes(group("clusters"), decide=decide)
+    assert query(recipe, "SELECT count(*) FROM decisions WHERE status = 'kept'") == [(60,)]
+    page = " ".join(Path(write_report(recipe)).read_text().split())
+    assert "words of the captions: <b>red</b> (0 of 15 pass)." in page
+    assert "The clusters of the top level" in page
+    assert main(["explain", "007.png", "-w", "workspace"]) == 0
+
+
+def test_a_learned_score_from_sql_and_marks_forgets_a_sample(caplog, ray_session):
+    caplog.set_level(logging.INFO, "nextscale")
+    add_shapes(range(120))
+    labels = "CASE WHEN key < '080' THEN contains(caption, 'triangle') END"
+    learned = {"use": "learned", "name": "pointed"}
+    recipe = curate_scenes(group(learned))
+    assert query(recipe, "SELECT count(pointed) FROM scores") == [(0,)]
+    assert "`pointed` is null, because its labels are 0 yes and 0 no" in caplog.text
+
+    curate_scenes(group(learned | {"labels": labels}))
+    right = "avg(((pointed >= 0.5) = contains(caption, 'triangle'))::INT)"
+    assert query(recipe, f"SELECT {right} FROM scores WHERE key >= '080'")[0][0] >= 0.9
+    assert "not measured, because too few different images" in caplog.text  # all are similar
+
+    [(id_, label)] = query(recipe, "SELECT sample_id, label FROM filters_pointed LIMIT 1")
+    save_marks(recipe.storage, "scenes", "pointed", {id_: not label})
+    curate_scenes(group(learned | {"labels": labels}))
+    of_sample = f"SELECT label FROM filters_pointed WHERE sample_id = '{id_}'"
+    assert query(recipe, of_sample) == [(not label,)]
+
+    assert main(["forget", "scenes.yaml", "--where", f"sample_id = '{id_}'"]) == 0
+    assert query(recipe, of_sample) == query(recipe, "FROM marks") == []
+    before = query(recipe, "SELECT pointed FROM scores ORDER BY key")
+    assert main(["curate", "scenes.yaml"]) == 0
+    assert query(recipe, "SELECT pointed FROM scores ORDER BY key") != before
+
+
+def test_copies_do_not_raise_the_results_of_cross_validation():
+    rng = np.random.default_rng(0)
+    vectors = np.repeat(rng.normal(size=(60, 200)), 4, axis=0) + 0.1 * rng.normal(size=(240, 200))
+    vectors = (vectors / np.linalg.norm(vectors, axis=1, keepdims=True)).astype(np.float32)
+    labels = np.repeat(np.arange(60) % 2 == 0, 4)  # cannot be learned
+
+    def accuracy(groups):
+        return ((cross_validate(vectors, labels, groups) >= 0.5) == labels).mean()
+
+    assert accuracy(group_copies(vectors, 0.95)) < 0.7
+    assert accuracy(rng.permutation(240)) > 0.9
+
+
+def test_the_ledger_names_the_reference_image(photos):
+    add_photos(photos)
+    Path("benchmark").mkdir()
+    shutil.copy(photos / "astronaut.png", "benchmark/same.png")
+    with Image.open(photos / "chelsea.png") as cat:
+        cat.resize((300, 200)).save("benchmark/small.jpg")
+    with Image.open(photos / "rocket.jpg") as rocket:
+        rocket.transpose(Image.Transpose.FLIP_LEFT_RIGHT).save("benchmark/mirrored.png")
+    reference = group({"use": "reference_images", "paths": ["benchmark"]})
+    decide = {"rules": [{"name": "benchmark", "keep": "reference IS NULL"}]}
+    recipe = curate_scenes(reference, decide=decide)
+    sql = "SELECT l.key, l.reference, reference_by FROM ledger l JOIN scores USING (sample_id)"
+    assert query(recipe, f"{sql} WHERE reason = 'benchmark' ORDER BY 1") == [
+        ("astronaut.png", "same.png", "file"),
+        ("chelsea.png", "small.jpg", "hash"),
+        ("rocket.jpg", "mirrored.png", "embedding"),
+    ]
+    Path("benchmark/same.png").write_text("no image")
+    with pytest.raises(ConfigError, match=r"same\.png: .* replace or remove it"):
+        curate_scenes(reference)
+
+
+@pytest.mark.parametrize(
+    ("scores", "message"),
+    [
+        ([group("image_embedding", "clusters")], "move it to a later group"),
+        ([EMBEDDINGS, group("clarity", "clusters")], "either media or the columns of earlier"),
+        ([group("clusters")], "reads `embedding`, which no earlier operator writes"),
+        ([EMBEDDINGS, group({"use": "clusters", "levels": [9, 3]})], "use growing numbers"),
+        ([EMBEDDINGS, group({"use": "learned", "name": "x", "labels": "width"})], "a condition"),
+        ([EMBEDDINGS, group({"use": "reference_images", "paths": ["none"]})], "no images found"),
+    ],
+)
+def test_mistakes(scores, message):
+    add_shapes(range(2))
+    with pytest.raises(ConfigError, match=message):
+        curate_scenes(scores=scores)
+
+
+def test_forget_removes_names_and_centres_but_not_the_blocklist():
+    add_shapes(range(40))
+    for name in "003", "004":
+        Image.effect_noise((64, 64), 80).save(f"images/{name}.png")
+        Path(f"images/{name}.txt").write_text("annabelle")
+    for folder, name in ("blocked", "003"), ("benchmark", "020"):
+        Path(folder).mkdir()
+        shutil.copy(f"images/{name}.png", folder)
+    references = {"use": "reference_images", "paths": ["blocked", "benchmark"], "by": ["file"]}
+    meaning = group("clusters", references)
+    recipe = curate_scenes(meaning)
+    assert query(recipe, "SELECT reference FROM scores WHERE reference > '' ORDER BY key") == [
+        ("blocked/003.png",),
+        ("benchmark/020.png",),
+    ]
+    [(own,)] = query(recipe, "SELECT cluster FROM scores WHERE key = '003.png'")
+    sql = f"SELECT name, centre IS NULL FROM clusters WHERE cluster = '{own}'"
+    assert query(recipe, sql) == [("annabelle", False)]
+    assert main(["forget", "scenes.yaml", "--where", "caption = 'annabelle'"]) == 0
+    add_shapes(range(40, 45))
+    curate_scenes(meaning)
+    assert query(recipe, sql) == [(None, True)]
+    assert "annabelle" not in str(query(recipe, "SELECT name FROM clusters"))
+    assert query(recipe, "SELECT count(cluster) FROM scores") == [(43,)]
+
+
+def test_forget_uses_the_scores_of_its_own_dataset():
+    add_shapes(range(60))
+    for colour in "red", "blue":
+        learned = {"use": "learned", "name": "bad", "labels": f"contains(caption, '{colour} ')"}
+        recipe = curate_scenes(group(learned), dataset=colour)
+        shutil.copy("scenes.yaml", f"{colour}.yaml")
+    sql = "SELECT count(*) FROM samples WHERE contains(caption, '{} ')"
+    blue = query(recipe, sql.format("blue"))
+    assert main(["forget", "red.yaml", "--where", "bad > 0.5"]) == 0
+    assert (query(recipe, sql.format("red")), query(recipe, sql.format("blue"))) == ([(0,)], blue)

@@ -1,0 +1,115 @@
+"""Search by text and image, with the exact scan and with the index."""
+
+import json
+import shutil
+from pathlib import Path
+
+import numpy as np
+import pytest
+from PIL import Image
+
+import nextscale
+from nextscale.infra.errors import ConfigError
+from nextscale.pipelines.commands.cli import main
+from nextscale.pipelines.reports.search import index, search
+from nextscale.pipelines.run import curate
+from tests.pipelines.conftest import run_here
+from tests.scenes import add_photos, add_shapes, curate_scenes, query
+
+
+def keys(recipe, *arguments, **options):
+    return nextscale.search(recipe, *arguments, **options)["key"].to_pylist()
+
+
+def test_results_are_those_of_sql(capsys):
+    add_shapes(range(60))
+    recipe = curate_scenes(decide={"rules": [{"name": "red", "keep": "caption NOT LIKE '%red%'"}]})
+    expected = query(
+        recipe,
+        "SELECT key FROM ledger JOIN scores_embeddings e USING (sample_id) "
+        "WHERE status = 'rejected' "
+        "ORDER BY list_dot_product(e.embedding::FLOAT[], (SELECT embedding::FLOAT[] FROM scores "
+        "WHERE key = '007.png')) DESC LIMIT 5",
+    )
+    found = keys(recipe, Path("images/007.png"), "status = 'rejected'", 5)
+    assert found == [key for (key,) in expected]
+    assert keys(recipe, Path("images/007.png"), "width = 1") == []
+    assert main(["search", "--image", "images/007.png", "-w", "scenes.yaml", "--limit", "1"]) == 0
+    assert capsys.readouterr().out.split()[::3] == ["1.000", "007.png"]
+    for arguments, message in (
+        (("a red bus",), "no encoder for texts"),
+        ((Path("missing.png"),), "image missing.png"),
+        ((Path("images/007.png"), "colour > 1"), "colour"),
+    ):
+        with pytest.raises(ConfigError, match=message):
+            nextscale.search(recipe, *arguments)
+    other = nextscale.load_recipe("scenes.yaml", {"probe.short_side": 64})
+    with pytest.raises(ConfigError, match="has other parameters: run `nextscale curate`"):
+        nextscale.search(other, Path("images/007.png"))
+
+
+def test_the_index_grows_and_forgets(monkeypatch, ray_session):
+    monkeypatch.setattr(search, "MIN_INDEXED_ROWS", 10)
+    monkeypatch.setattr(index, "_PROBED_SHARE", 0.5)
+    add_shapes(range(50))
+    recipe, image = curate_scenes(), Path("images/007.png")
+    for where in ("", "caption LIKE '%blue%'", "key = '033.png'"):
+        found, exact = (keys(recipe, image, where, 3, exact) for exact in (False, True))
+        assert (found[0], {*found}) == (exact[0], {*exact})
+
+    add_shapes(range(50, 70))
+    shutil.copy("images/060.png", "old.png")
+    Path("images/007.png").rename("removed.png")
+    curate_scenes()
+    assert keys(recipe, Path("old.png"))[0] == "060.png"
+    assert "007.png" not in keys(recipe, Path("removed.png"))
+    assert search.Searcher(recipe)._index.vectors.ntotal == 69
+    assert recipe.storage.read_json("indexes/scenes/_index.json")["fitted_rows"] == 50
+
+    assert main(["forget", "scenes.yaml", "--where", "key = '060.png'"]) == 0
+    assert not list(recipe.storage.find("indexes"))
+    assert "060.png" not in keys(recipe, Path("old.png"))
+
+
+@pytest.mark.slow
+def test_texts_find_photographs_frames_and_images_of_documents(photos, siglip2):
+    add_photos(photos)
+    encoder = {"model": siglip2, "batch_rows": 1}
+    assert keys(curate_scenes(encoder=encoder), "a cat")[0] == "chelsea.png"
+
+    pages = [("astronaut.png", "chelsea.png"), ("rocket.jpg", "missing.png", "coffee.png")]
+    rows = [{"texts": ["Look.", *[None] * len(p)], "images": [None, *p]} for p in pages]
+    Path("images/pages.jsonl").write_text("\n".join(map(json.dumps, rows)))
+    web = nextscale.WebRecipe(
+        dataset="pages",
+        workspace="workspace",
+        encoder=encoder,
+        sources=[{"name": "pages", "kind": "jsonl", "path": "images/pages.jsonl"}],
+        scores=[{"name": "images", "operators": ["web_images", "inner_embeddings"]}],
+    )
+    curate(web, run_here)
+    cat, cup = (nextscale.search(web, text).to_pylist()[0] for text in ("a cat", "a cup of coffee"))
+    assert (cat["num_images"], cat["place"], cup["num_images"], cup["place"]) == (2, 2, 3, 3)
+
+    import av
+
+    Path("clips").mkdir()
+    with av.open("clips/two.mp4", "w") as file:
+        stream = file.add_stream("mpeg4", 4, width=320, height=240, bit_rate=2_000_000)
+        for name in ["coffee.png"] * 16 + ["chelsea.png"] * 16:
+            with Image.open(photos / name) as image:
+                pixels = np.asarray(image.convert("RGB").resize((320, 240)))
+            file.mux(stream.encode(av.VideoFrame.from_ndarray(pixels)))
+        file.mux(stream.encode())
+    clips = nextscale.VideoRecipe(
+        dataset="clips",
+        workspace="workspace",
+        encoder=encoder,
+        sources=[{"name": "clips", "kind": "folder", "path": "clips"}],
+        scores=[{"name": "frames", "operators": ["inner_embeddings"]}],
+    )
+    curate(clips, run_here)
+    cup_s, cat_s = (
+        nextscale.search(clips, text)["place"][0].as_py() for text in ("a cup", "a cat")
+    )
+    assert cup_s < 4 <= cat_s

@@ -1,0 +1,203 @@
+"""New documents are appended as new packs: finished shards never change, and readers continue."""
+
+import time
+from collections import Counter
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from nextscale.infra.errors import ConfigError, PackError
+from nextscale.infra.sequence.layout import Image, Text
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import load_record
+from nextscale.infra.tables.versions import remove_unused
+from nextscale.packing.cost import Coefficients
+from nextscale.packing.packs import open_packs, read_pack
+from nextscale.packing.reader import PackStream
+from nextscale.packing.strategies import Packing
+from nextscale.pipelines.commands.cli import main
+from nextscale.pipelines.phases.pack.spec import PackComponent
+from nextscale.pipelines.phases.pack.write_packs import PackTable
+from nextscale.pipelines.phases.train.train import train_packs
+from nextscale.pipelines.recipes.images import ImageRecipe
+from nextscale.pipelines.recipes.recipe import Tokenize
+from nextscale.pipelines.sources.source import Source
+from nextscale.pipelines.workspace.verify.verify import find_errors
+from nextscale.tokenize_offline.extract_codes import ExtractCodes
+from tests.schedules import first_scales
+
+
+def documents(first, last):
+    def image(number):
+        codes = np.full(first_scales(0, 5).num_codes, number % 60, np.int32)
+        return Image(first_scales(0, 5), codes, codes)
+
+    return {
+        f"d{number:03d}": ("t2i", [Text(np.arange(number % 9 + 1)), image(number)])
+        for number in range(first, last)
+    }
+
+
+@pytest.fixture
+def storage(tmp_path):
+    return Storage(str(tmp_path))
+
+
+@pytest.fixture
+def pack(storage, token_table):
+    """Packs the documents from ``first`` to ``last`` - 1."""
+
+    def run(first, last, **changes):
+        tokens = token_table(storage, "photos-256", documents(first, last), part_rows=25)
+        packing = Packing(tokens_per_pack=400, window=16)
+        settings = {"coefficients": Coefficients(1.0, 0.0, 0.0), "append": True} | changes
+        component = PackComponent("photos-256", tokens)
+        table = PackTable("photos-256", (component,), packing, **settings)
+        return table, table.materialize(storage)
+
+    return run
+
+
+def ids_of(packs, numbers):
+    return [[d.doc_id for d in read_pack(packs, number).documents] for number in numbers]
+
+
+def test_new_documents_are_new_packs(storage, pack):
+    pack(0, 60)
+    before = open_packs(storage.path("packs/photos-256"))
+    files = {path: storage.read(path) for path, *_ in storage.find("packs") if "/v-" in path}
+    stream = iter(PackStream(before))
+    started = [next(stream).index for _ in range(2)]
+
+    phase, second = pack(0, 90)
+    assert len(second.parts) == 2
+    assert {path: storage.read(path) for path in files} == files
+    after = open_packs(storage.path("packs/photos-256"))
+    assert after.num_packs == second.num_rows == second.metadata["num_packs"] > before.num_packs
+    assert after.index["pack"].to_pylist() == list(range(after.num_packs))
+    old = range(before.num_packs)
+    assert ids_of(after, old) == ids_of(before, old)
+    added = [id_ for ids in ids_of(after, range(before.num_packs, after.num_packs)) for id_ in ids]
+    assert sorted(added) == [f"d{number:03d}" for number in range(60, 90)]
+    assert list(find_errors(storage, phase, Counter())) == []
+    # A reader that was open continues, and a new one starts at the same position.
+    assert started + [pack.index for pack in stream] == list(old)
+    resumed = PackStream(after, packs_consumed=before.num_packs)
+    assert [pack.index for pack in resumed] == list(range(before.num_packs, after.num_packs))
+
+    # Nothing is new, although a document is missing now.
+    _, third = pack(1, 90, outdated="keep")
+    assert third.parts == second.parts
+    assert pack(1, 90, outdated="keep")[1] == third
+
+
+def packed_ids(storage):
+    packs = open_packs(storage.path("packs/photos-256"))
+    return [id_ for some in ids_of(packs, range(packs.num_packs)) for id_ in some]
+
+
+@pytest.mark.parametrize("was_kept", [False, True])
+@pytest.mark.parametrize(
+    "choice", [{"outdated": "remove"}, {"outdated": "rebuild"}, {"append": False}], ids=str
+)
+def test_rejected_documents_need_a_choice(storage, pack, choice, was_kept):
+    _, first = pack(0, 60)
+    before = packed_ids(storage)
+    if was_kept:
+        pack(10, 60, outdated="keep")
+    with pytest.raises(ConfigError, match=r"10 packed documents .*=remove.*=rebuild.*=keep"):
+        pack(10, 60)
+    assert packed_ids(storage) == before
+    phase, second = pack(10, 60, **choice)
+    assert sorted(packed_ids(storage)) == list(documents(10, 60))
+    assert list(find_errors(storage, phase, Counter())) == []
+    if choice == {"outdated": "remove"}:  # a trainer can continue
+        assert second.num_rows == first.num_rows
+        assert packed_ids(storage) == [id_ for id_ in before if id_ >= "d010"]
+    assert pack(10, 60)[1] == second
+
+
+@pytest.mark.parametrize("append", [False, True])
+def test_removed_documents_can_return(storage, pack, append):
+    pack(0, 60)
+    pack(10, 60, outdated="remove")
+    pack(0, 60, append=append)
+    assert sorted(packed_ids(storage)) == list(documents(0, 60))
+
+
+def test_a_trainer_reads_1000_steps_during_two_updates_and_gc(storage, pack):
+    pack(0, 60)
+    packs = open_packs(storage.path("packs/photos-256"))
+    expected = ids_of(packs, range(packs.num_packs))
+    stream, seen = PackStream(packs, prefetch=0), []
+    while len(seen) < 1000:
+        for pack_ in stream:  # an epoch
+            seen.append([document.doc_id for document in pack_.documents])
+            if len(seen) in (2, 500):
+                pack(0, 90 if len(seen) == 2 else 120)
+            elif len(seen) == 700:
+                assert main(["gc", "-w", storage.root, "--days", "0"]) == 0
+    for start in range(0, len(seen), len(expected)):
+        assert sorted(seen[start : start + len(expected)]) == sorted(expected)
+    record = load_record(storage, "packs/photos-256")
+    assert len(record.parts) == 3
+    card = storage.read("packs/photos-256/README.md").decode()
+    assert all(f"- {part.file.rpartition('/')[0]}/shard-*.tar\n" in card for part in record.parts)
+
+
+def test_a_recipe_trains_on_all_packs_and_keeps_them(storage, pack, monkeypatch):
+    pack(0, 60)
+    _, record = pack(0, 90)
+    source = Source(name="some", kind="folder", path=storage.root)
+    operator = ExtractCodes(device="cpu")
+    recipe = ImageRecipe(
+        dataset="photos",
+        workspace=storage.root,
+        sources=(source,),
+        tokenize=Tokenize(operator=operator),
+        train={"steps": 1},
+    )
+    seen = []
+
+    def train(config, *_):
+        packs = open_packs(config.packs)
+        assert packs.num_packs == record.num_rows
+        pack(0, 90, append=False)
+        remove_unused(storage, record.table, 0, time.time() + 1)
+        seen.extend(ids_of(packs, range(packs.num_packs)))
+
+    monkeypatch.setattr("nextscale.pipelines.phases.train.train._train", train)
+    train_packs(recipe, replace(record, metadata=record.metadata | operator.metadata))
+    assert len(seen) == record.num_rows
+    remove_unused(storage, record.table, 0, time.time() + 1)
+    assert not storage.exists(record.path(0))
+
+
+def test_a_rebuild_mixes_all_documents(storage, pack):
+    _, first = pack(0, 60)
+    pack(0, 90)
+    _, rebuilt = pack(0, 90, append=False)
+    assert len(rebuilt.parts) == 1
+    packs = open_packs(storage.path("packs/photos-256"))
+    ids = [id_ for some in ids_of(packs, range(packs.num_packs)) for id_ in some]
+    assert sorted(ids) == [f"d{number:03d}" for number in range(90)]
+    assert ids[:60] != sorted(ids)[:60]
+    assert storage.exists(first.path(0))  # for trainers that still read them
+
+
+def test_other_settings_write_new_packs(storage, pack):
+    pack(0, 60)
+    _, changed = pack(0, 90, coefficients=Coefficients(1.0, 0.0, 1.0))
+    assert len(changed.parts) == 1
+
+
+def test_a_damaged_generation_is_reported(storage, pack):
+    pack(0, 60)
+    _, second = pack(0, 90)
+    folder = second.path(1).rpartition("/")[0]
+    [shard] = [name for name in storage.names(folder) if name.endswith(".tar")]
+    storage.remove(f"{folder}/{shard}")
+    packs = open_packs(storage.path("packs/photos-256"))
+    with pytest.raises(PackError, match=rf"shard v-\w+/{shard}, pack {packs.num_packs - 1}: "):
+        read_pack(packs, packs.num_packs - 1)

@@ -1,0 +1,94 @@
+"""Runs that are killed and resumed write the same bytes as one run."""
+
+import os
+import pickle
+import subprocess
+import sys
+
+import numpy as np
+import pytest
+
+from nextscale.infra.sequence.segments import Text
+from nextscale.infra.store.storage import Storage
+from nextscale.packing.cost import Coefficients
+from nextscale.packing.strategies import Packing
+from nextscale.pipelines.phases.pack.spec import PackComponent
+from nextscale.pipelines.phases.pack.write_packs import PackTable
+
+RUN = """
+import os, pickle, signal, sys
+from nextscale.infra.store.storage import Storage
+from nextscale.pipelines.phases.pack import manifest
+from nextscale.pipelines.phases.pack import plan as plan_packs
+from nextscale.pipelines.phases.pack import write_shards
+from nextscale.tokenize_offline import checkpoint  # imports torch once, not in every child
+
+manifest.FILE_ROWS, plan_packs.PLAN_PART_ROWS, write_shards.PACKS_PER_SHARD = 30, 64, 8
+storage, packs = pickle.load(open(sys.argv[1], "rb"))
+write, left = Storage.write, [0]
+
+def dies(self, relative, data):
+    left[0] -= 1
+    if not left[0]:
+        os.kill(os.getpid(), signal.SIGKILL)
+    write(self, relative, data)
+
+Storage.write, status, runs = dies, signal.SIGKILL, 0
+while status == signal.SIGKILL:
+    runs += 1
+    child = os.fork()  # before any threads start
+    if not child:
+        left[0] = 4 * runs
+        packs.materialize(storage)
+        os._exit(0)
+    status = os.waitpid(child, 0)[1]
+print(status, runs)
+"""
+
+
+@pytest.mark.slow
+def test_repeatedly_killed_runs_write_the_same_bytes(tmp_path, token_table, monkeypatch):
+    """Run n is killed before its write 4n, until a run completes."""
+
+    def packs_in(folder):
+        storage, rng = Storage(str(tmp_path / folder)), np.random.default_rng(0)
+        components = []
+        for name, size, share in (("a-256", 150, 2.0), ("b-256", 80, 3.0)):
+            texts = {
+                f"{name}{i:03d}": ("text", [Text(rng.integers(0, 100, int(rng.integers(1, 60))))])
+                for i in range(size)
+            }
+            tokens = token_table(storage, name, texts, part_rows=20)
+            components.append(PackComponent(name, tokens, share=share, max_epochs=2))
+        packing = Packing(tokens_per_pack=100, window=50)
+        return storage, PackTable("all", tuple(components), packing, Coefficients(1, 0.01, 0.5))
+
+    def content(storage, packs):
+        found = [path for path, _, _ in storage.find(packs.folder)]
+        return {path: storage.read(path) for path in [*found, f"{packs.table}/_table.json"]}
+
+    storage, packs = packs_in("whole")
+    monkeypatch.setattr("nextscale.pipelines.phases.pack.manifest.FILE_ROWS", 30)
+    monkeypatch.setattr("nextscale.pipelines.phases.pack.plan.PLAN_PART_ROWS", 64)
+    monkeypatch.setattr("nextscale.pipelines.phases.pack.write_shards.PACKS_PER_SHARD", 8)
+    packs.materialize(storage)
+    whole = content(storage, packs)
+    names = [path.rpartition("/")[2] for path in whole]
+    assert sum(name.startswith("part-") for name in names) > 2
+    assert sum(name.startswith("shard-") for name in names) > 5
+    assert len(names) == sum(name.startswith(("part-", "shard-")) for name in names) + 4
+
+    killed, packs = packs_in("killed")
+    job, script = tmp_path / "job", tmp_path / "run.py"
+    job.write_bytes(pickle.dumps((killed, packs)))
+    script.write_text(RUN)
+    done = subprocess.run(
+        [sys.executable, str(script), str(job)],
+        env=os.environ,
+        capture_output=True,
+        text=True,
+    )
+    assert done.returncode == 0, done.stderr
+    status, runs = map(int, done.stdout.split())
+    assert (status, runs > 3) == (0, True)
+    assert content(killed, packs) == whole

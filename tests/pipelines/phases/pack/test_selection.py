@@ -1,0 +1,131 @@
+"""Copies, totals and the budget, compared with a computation over the rows in Python."""
+
+import hashlib
+import math
+
+import numpy as np
+import pyarrow as pa
+import pytest
+
+from nextscale.infra.errors import ConfigError
+from nextscale.infra.schema import DECISIONS, TOKENS
+from nextscale.infra.sql import catalog
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import Part, TableRecord, save_record
+from nextscale.packing.cost import Coefficients, cost
+from nextscale.packing.slices import COUNTS
+from nextscale.packing.strategies import Packing, default_budget
+from nextscale.pipelines.phases.pack.selection import (
+    add_up,
+    count_copies,
+    mixture_budget,
+    read_copies,
+)
+from nextscale.pipelines.phases.pack.spec import PackComponent
+
+COST = Coefficients(0.1234567890123456, 3e-5, 1.7)
+
+
+def write(storage, table, rows, schema, key, per_part=17):
+    bare, parts = pa.schema([field.remove_metadata() for field in schema]), []
+    for number, start in enumerate(range(0, len(rows), per_part)):
+        here = pa.Table.from_pylist(rows[start : start + per_part], schema=bare)
+        storage.write_part(f"{table}/v/part-{number:05d}.parquet", here, schema, key)
+        parts.append(Part(f"v/part-{number:05d}.parquet", len(here)))
+    spec = hashlib.md5(table.encode()).hexdigest()
+    record = TableRecord(table, spec, spec, key, tuple(parts))
+    save_record(storage, record)
+    return record
+
+
+def tokens_of(storage, rng, name="photos-256", size=60, samples=()):
+    rows = [
+        {
+            "doc_id": f"{name}-{i:03d}",
+            "task": "t2i" if rng.random() < 0.7 else "text",
+            "sample_ids": rng.choice(samples, rng.integers(4)).tolist() if samples else [],
+            "num_tokens": int(rng.integers(1, 400)),
+            "num_loss": int(rng.integers(0, 300)),
+            "num_pairs": int(rng.integers(400, 90_000)),
+            "error": {"stage": "codes"} if rng.random() < 0.1 else None,
+        }
+        for i in range(size)
+    ]
+    return rows, write(storage, f"tokens/{name}", rows, TOKENS, "doc_id")
+
+
+def _totals(con, storage, number, component, packing):
+    count_copies(con, storage, component, number)
+    return add_up(con, storage, component, number, packing, COST)
+
+
+@pytest.mark.parametrize(("num_stages", "grouped_rows"), [(0, 25), (1, 25), (2, 25), (2, 1 << 21)])
+def test_copies_and_totals_are_those_of_the_rows(tmp_path, monkeypatch, num_stages, grouped_rows):
+    """A document has the minimum of its samples' copies, a sample the product of its stages.
+
+    A sample without any decision was deleted.
+    """
+    seed = num_stages
+    monkeypatch.setattr("nextscale.pipelines.phases.pack.selection.GROUPED_ROWS", grouped_rows)
+    storage, rng = Storage(str(tmp_path)), np.random.default_rng(seed)
+    samples = [hashlib.md5(f"s{n}".encode()).hexdigest() for n in range(60)]
+    rows, tokens = tokens_of(storage, rng, samples=samples)
+    stages, records = [], []
+    for name, share in (("decisions", 0.8), ("caption_decisions", 0.4))[:num_stages]:
+        stage = {id_: int(rng.integers(4)) for id_ in samples if rng.random() < share}
+        decided = [{"sample_id": id_, "copies": n} for id_, n in stage.items()]
+        records.append(write(storage, f"{name}/photos", decided, DECISIONS, "sample_id"))
+        stages.append(stage)
+
+    def copies_of(id_):
+        is_deleted = stages and not any(id_ in stage for stage in stages)
+        return 0 if is_deleted else math.prod(stage.get(id_, 1) for stage in stages)
+
+    packing = Packing(tokens_per_pack=300, token_slack=1.1)
+    for tasks in ((), ("t2i",)):
+        component = PackComponent("p", tokens, (), tuple(records), copies=3, tasks=tasks)
+        due = [3 * min(map(copies_of, row["sample_ids"]), default=1) for row in rows]
+        fine = [row["error"] is None and row["task"] in (tasks or (row["task"],)) for row in rows]
+        with catalog.connect(storage, views=False) as con:
+            count_copies(con, storage, component, 0)
+            totals = add_up(con, storage, component, 0, packing, COST)
+            parts = range(len(tokens.parts))
+            copies = np.concatenate([read_copies(con, component, 0, part) for part in parts])
+        assert copies[fine].tolist() == np.array(due)[fine].tolist()
+        chosen = [(row, n) for row, n, is_fine in zip(rows, due, fine, strict=True) if is_fine]
+        assert totals.max_copies == max(n for _, n in chosen)
+        for name in COUNTS:
+            assert getattr(totals, name) == sum(row[name] * n for row, n in chosen)
+        repeated = [row for row, n in chosen for _ in range(n)]
+        counts = [np.array([r[name] for r in repeated]) for name in COUNTS]
+        costs = cost(*counts, COST)
+        within = costs[counts[0] <= packing.token_cap]
+        assert totals.max_cost == within.max()
+        mine = mixture_budget([component], [totals], packing, COST)
+        assert math.isclose(mine, default_budget(counts[0], costs, packing), rel_tol=1e-12)
+
+
+def test_the_budget_of_a_mixture_is_that_of_its_shares(tmp_path):
+    storage, rng = Storage(str(tmp_path)), np.random.default_rng(0)
+    components = [
+        PackComponent(name, tokens_of(storage, rng, name, size)[1], share=share)
+        for name, size, share in (("a-256", 50, 3.0), ("b-256", 20, 1.0))
+    ]
+    packing = Packing(tokens_per_pack=5_000, token_slack=1.5)
+    with catalog.connect(storage, views=False) as con:
+        a, b = (_totals(con, storage, *item, packing) for item in enumerate(components))
+    means = [
+        float(cost(t.num_tokens, t.num_loss, t.num_pairs, COST)) / t.num_tokens for t in (a, b)
+    ]
+    wanted = 5_000 * (0.75 * means[0] + 0.25 * means[1])
+    assert math.isclose(mixture_budget(components, [a, b], packing, COST), wanted)
+    assert mixture_budget(components, [a, b], Packing("fixed_length"), COST) == math.inf
+
+
+def test_missing_documents_are_reported_with_the_task(tmp_path):
+    storage, rng = Storage(str(tmp_path)), np.random.default_rng(0)
+    _, tokens = tokens_of(storage, rng)
+    with catalog.connect(storage, views=False) as con:
+        component = PackComponent("p", tokens, tasks=("edit", "i2t"))
+        with pytest.raises(ConfigError, match=r"has no documents of task edit or i2t to pack"):
+            _totals(con, storage, 0, component, Packing(tokens_per_pack=9))

@@ -1,0 +1,130 @@
+"""Each document of the plan reaches its group once, and each part of the tokens is read once."""
+
+from pathlib import Path
+from typing import BinaryIO
+
+import numpy as np
+import pyarrow as pa
+import pytest
+
+from nextscale.infra.schema import TOKENS
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import Part, TableRecord
+from nextscale.packing.plan import PLAN
+from nextscale.pipelines.phases.pack import shuffle
+from nextscale.pipelines.phases.pack.shuffle import read_documents, shuffle_documents
+
+ROWS, SEGMENTS = 40, 3
+
+
+@pytest.fixture(autouse=True)
+def small(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("ray.is_initialized", lambda: False)
+    monkeypatch.setattr("nextscale.infra.store.part_files.ROW_GROUP_ROWS", 16)
+    monkeypatch.setattr(shuffle, "BATCH_ROWS", 5)
+    monkeypatch.setattr(shuffle, "RUN_BYTES", 4_000)
+
+
+def make(storage: Storage, used: range = range(ROWS)) -> tuple[TableRecord, list[dict[str, int]]]:
+    """Write texts that start with their part, row and segment, and a plan with slices of them."""
+    schema = pa.schema([field.remove_metadata() for field in TOKENS])
+    rng, planned, parts = np.random.default_rng(1), [], []
+    for part in range(2):
+        rows = [
+            {
+                "doc_id": f"{part}-{row:03d}",
+                "task": "text",
+                "source": "s",
+                "segments": [
+                    {
+                        "kind": "text",
+                        "loss": i % 2 == 0,
+                        "text_ids": [part, row, i] + [0] * (row % 7),
+                    }
+                    for i in range(SEGMENTS)
+                ],
+            }
+            for row in range(ROWS)
+        ]
+        file = f"part-{part}.parquet"
+        storage.write_part(f"t/{file}", pa.Table.from_pylist(rows, schema=schema), TOKENS, "doc_id")
+        parts.append(Part(file, ROWS))
+        for row in used:
+            for copy in range(row % 3):
+                first = int(rng.integers(SEGMENTS))
+                where = {"component": 0, "part": part, "token_row": row, "copy": copy}
+                length = int(rng.integers(1, SEGMENTS - first + 1))
+                place = {"first_segment": first, "num_segments": length}
+                planned.append(where | place | {"without_text": row % 5 == 1})
+    order = rng.permutation(len(planned))
+    planned = [
+        planned[i] | {"row": n, "pack": n // 3, "position": n % 3} for n, i in enumerate(order)
+    ]
+    storage.write_part("plan", pa.Table.from_pylist(planned, schema=PLAN), PLAN, "row")
+    return TableRecord("t", "", "", "doc_id", tuple(parts)), planned
+
+
+@pytest.mark.parametrize("num_codes", [64, 100_000])
+def test_each_document_reaches_its_group_once(tmp_path: Path, num_codes: int) -> None:
+    storage = Storage(str(tmp_path))
+    table, planned = make(storage)
+    num_packs = planned[-1]["pack"] + 1
+    groups = np.array([0, 4, 5, 12, num_packs])
+    num_runs = shuffle_documents(storage, "x", ["plan"], [[table]], groups, num_codes)
+    assert (num_runs > 1).all()
+    seen = []
+    for group in range(len(groups) - 1):
+        for rows in read_documents(storage, "x", num_runs, group):
+            places = list(zip(rows["pack"].to_pylist(), rows["position"].to_pylist(), strict=True))
+            assert places == sorted(places)
+            for (pack, position), row in zip(places, rows.to_pylist(), strict=True):
+                assert groups[group] <= pack < groups[group + 1]
+                wanted = planned[3 * pack + position]
+                assert (row["copy"], row["first_segment"]) == (
+                    wanted["copy"],
+                    wanted["first_segment"],
+                )
+                assert row["without_text"] == wanted["without_text"]
+                first = wanted["first_segment"]
+                assert [(segment["text_ids"] or [])[:3] for segment in row["segments"]] == [
+                    [wanted["part"], wanted["token_row"], first + i]
+                    for i in range(wanted["num_segments"])
+                ]
+                assert row["doc_id"] == f"{wanted['part']}-{wanted['token_row']:03d}"
+                seen.append((pack, position))
+    assert sorted(seen) == [(row["pack"], row["position"]) for row in planned]
+
+
+def test_a_resumed_run_reads_only_unfinished_parts(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    storage = Storage(str(tmp_path))
+    table, planned = make(storage)
+    groups = np.array([0, 9, planned[-1]["pack"] + 1])
+    num_runs = shuffle_documents(storage, "x", ["plan"], [[table]], groups, 64)
+    runs = {path: storage.read(path) for path, *_ in storage.find("x")}
+    storage.remove(f"x/finished/000001-{num_runs[1]}")
+    storage.remove("x/runs/000001-0000")
+    opened, plain = [], Storage.open
+
+    def watched(self: Storage, path: str) -> BinaryIO:
+        opened.append(path)
+        return plain(self, path)
+
+    monkeypatch.setattr(Storage, "open", watched)
+    assert (
+        shuffle_documents(storage, "x", ["plan"], [[table]], groups, 64).tolist()
+        == num_runs.tolist()
+    )
+    assert opened == ["t/part-1.parquet"]
+    assert {path: storage.read(path) for path, *_ in storage.find("x")} == runs
+
+
+def test_parts_without_packed_documents_have_no_runs(tmp_path: Path) -> None:
+    storage = Storage(str(tmp_path))
+    table, planned = make(storage, range(17, 18))
+    groups = np.array([0, planned[-1]["pack"] + 1])
+    assert shuffle_documents(storage, "x", ["plan"], [[table]], groups, 64).tolist() == [1, 1]
+    one = [row | {"row": 0, "pack": 0, "position": 0} for row in planned if row["part"]][:1]
+    storage.write_part("plan", pa.Table.from_pylist(one, schema=PLAN), PLAN, "row")
+    assert shuffle_documents(storage, "y", ["plan"], [[table]], groups, 64).tolist() == [0, 1]

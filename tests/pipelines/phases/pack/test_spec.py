@@ -1,0 +1,79 @@
+"""Ranges of parts, the fingerprint of packs, and the number of text ids."""
+
+import dataclasses
+
+import numpy as np
+import pytest
+
+from nextscale.infra.sequence.segments import Image, Text
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import Part, TableRecord
+from nextscale.packing.cost import Coefficients
+from nextscale.packing.slices import Slicing
+from nextscale.packing.strategies import Packing
+from nextscale.pipelines.phases.pack.spec import (
+    PackComponent,
+    PackPhase,
+    count_text_ids,
+    group_parts,
+)
+from tests.schedules import first_scales
+
+TOKENS = TableRecord("tokens/a-256", "f" * 32, "r" * 32, "doc_id", (Part("v/0", 9),))
+COMPONENT = PackComponent("a", TOKENS)
+PHASE = PackPhase("p", (COMPONENT,), Packing(), Coefficients(1.0, 1.0, 1.0))
+
+
+@pytest.mark.parametrize(
+    ("sizes", "num_rows", "expected"),
+    [
+        ([10] * 5, 25, [range(3), range(3, 5)]),
+        ([10] * 5, 1000, [range(5)]),
+        ([10] * 3, 1, [range(1), range(1, 2), range(2, 3)]),
+        ([0, 0, 7], 5, [range(3)]),
+        ([7, 0, 0], 5, [range(1), range(1, 3)]),
+        ([], 5, []),
+    ],
+)
+def test_ranges_of_parts_have_a_minimum_number_of_rows(sizes, num_rows, expected):
+    parts = tuple(Part(f"v/{number}", size) for number, size in enumerate(sizes))
+    assert group_parts(dataclasses.replace(TOKENS, parts=parts), num_rows) == expected
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"packing": Packing(seed=1)},
+        {"coefficients": Coefficients(1.0, 1.0, 2.0)},
+        {"slicing": Slicing(drop_captions=0.2)},
+        {"slicing": Slicing(split_at_images=True)},
+        {"num_tokens": 100},
+        *(
+            {"components": (dataclasses.replace(COMPONENT, **one),)}
+            for one in (
+                {"copies": 2},
+                {"tasks": ("t2i",)},
+                {"max_epochs": 2},
+                {"share": 2.0},
+                {"tokens": dataclasses.replace(TOKENS, parts=(Part("v/0", 9, version="e"),))},
+                {"noise_variants": (dataclasses.replace(TOKENS, table="tokens/a-256-r1"),)},
+                {"decisions": (dataclasses.replace(TOKENS, table="decisions/a"),)},
+            )
+        ),
+    ],
+)
+def test_every_setting_changes_the_fingerprint(change):
+    assert dataclasses.replace(PHASE, **change).fingerprint != PHASE.fingerprint
+    assert dataclasses.replace(PHASE, name="q").fingerprint == PHASE.fingerprint
+
+
+def test_different_text_ids_are_counted(tmp_path, token_table):
+    storage, code = Storage(str(tmp_path)), np.zeros(1, np.int32)
+    documents = {
+        "a": ("t2i", [Text(np.array([3, 5, 3])), Image(first_scales(0, 1), code, code)]),
+        "b": ("text", [Text(np.array([5, 99])), Text(np.array([0]))]),
+        "c": ("text", [Text(np.array([7]))]),
+    }
+    assert count_text_ids(storage, token_table(storage, "a-256", documents, part_rows=2)) == 5
+    image = {"a": ("i2t", [Image(first_scales(0, 1), code, code)])}
+    assert count_text_ids(storage, token_table(storage, "b-256", image)) == 1

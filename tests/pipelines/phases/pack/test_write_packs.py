@@ -1,0 +1,219 @@
+"""Tokens that are packed and read again: every copy of every document, with its codes."""
+
+import dataclasses
+import math
+from collections.abc import Callable
+from pathlib import Path
+
+import numpy as np
+import pyarrow as pa
+import pytest
+import torch
+
+from nextscale.infra.errors import ConfigError
+from nextscale.infra.schema import DECISIONS, TOKENS
+from nextscale.infra.sequence.paper_schedules import ROWS
+from nextscale.infra.sequence.segments import Image, Segment, Text, count
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables import records
+from nextscale.infra.tables.records import Part, TableRecord
+from nextscale.packing.cost import cost, flop_coefficients, qwen2_5
+from nextscale.packing.order import order_keys
+from nextscale.packing.packs import CODEBOOK, Document, open_packs, read_pack
+from nextscale.packing.slices import Slicing
+from nextscale.packing.strategies import Packing, default_budget
+from nextscale.pipelines.phases.pack.spec import PackComponent
+from nextscale.pipelines.phases.pack.write_packs import PackTable, write_codebook
+from nextscale.tokenize_offline import checkpoint
+from nextscale.tokenize_offline.protocol import tokenizer_id
+from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
+from nextscale.trainer import codebook
+from tests.packing.manifests import make_plan, manifest
+from tests.schedules import first_scales
+
+NUM_SCALES = 4
+Documents = dict[str, tuple[str, list[Segment]]]
+
+
+def make_documents(noise: int = 0) -> Documents:
+    """Return 70 captioned images; ``noise`` is added to all input codes."""
+    rng, documents = np.random.default_rng(0), {}
+    for number in range(70):
+        schedule = int(rng.integers(len(ROWS)))
+        inputs, targets = rng.integers(0, 64, (2, first_scales(schedule, NUM_SCALES).num_codes))
+        text = Text(rng.integers(0, 100, int(rng.integers(1, 30))))
+        image = Image(first_scales(schedule, NUM_SCALES), (inputs + noise) % 64, targets)
+        documents[f"d{number:02d}"] = ("t2i", [text, image])
+    return documents
+
+
+def fail_document(storage: Storage, tokens: TableRecord, row: int) -> None:
+    """Replace a row of the first part with a failed row."""
+    rows = storage.read_table(tokens.path(0)).to_pylist()
+    error = {"stage": "codes", "type": "corrupt", "message": "bad"}
+    rows[row] |= {"segments": None, "num_tokens": None, "error": error}
+    schema = pa.schema([field.remove_metadata() for field in TOKENS])
+    storage.write_part(tokens.path(0), pa.Table.from_pylist(rows, schema), TOKENS, "doc_id")
+
+
+@pytest.fixture
+def storage(tmp_path: Path) -> Storage:
+    return Storage(str(tmp_path))
+
+
+@pytest.fixture
+def tokens(storage: Storage, token_table: Callable[..., TableRecord]) -> TableRecord:
+    """70 documents in two parts; document d07 failed."""
+    tokens = token_table(storage, "photos-256", make_documents())
+    fail_document(storage, tokens, 7)
+    return tokens
+
+
+def pack_table(
+    tokens: TableRecord,
+    noise_variants: tuple[TableRecord, ...] = (),
+    decisions: tuple[TableRecord, ...] = (),
+    copies: int = 1,
+    **packing: object,
+) -> PackTable:
+    component = PackComponent("photos-256", tokens, noise_variants, decisions, copies)
+    settings = Packing(**({"tokens_per_pack": 200} | packing))  # type: ignore[arg-type]
+    coefficients = flop_coefficients(qwen2_5("7b", 64))
+    slicing = Slicing(drop_captions=0.0)
+    return PackTable("photos-256", (component,), settings, coefficients, slicing)
+
+
+def read_all(storage: Storage, table: PackTable) -> list[Document]:
+    packs = open_packs(storage.path(table.table))
+    documents = [read_pack(packs, i).documents for i in range(packs.num_packs)]
+    lengths = [sum(count(d.segments).num_tokens for d in pack) for pack in documents]
+    assert len(documents) > 10
+    assert max(lengths) <= packs.metadata.token_cap
+    return [document for pack in documents for document in pack]
+
+
+@pytest.mark.parametrize("num_variants", [1, 3])
+def test_each_copy_has_the_codes_of_its_noise_variant(
+    storage: Storage,
+    tokens: TableRecord,
+    token_table: Callable[..., TableRecord],
+    num_variants: int,
+) -> None:
+    variants = []
+    for number in range(1, num_variants):
+        documents = make_documents(noise=number)
+        variants.append(token_table(storage, f"photos-256-r{number}", documents))
+        fail_document(storage, variants[-1], 7)
+    rows = [{"sample_id": f"d{i:02d}", "status": "kept", "copies": i % 3} for i in range(60)]
+    schema = pa.schema([field.remove_metadata() for field in DECISIONS])
+    file = "v/part-00000.parquet"
+    table = pa.Table.from_pylist(rows, schema)
+    storage.write_part(f"decisions/photos/{file}", table, DECISIONS, "sample_id")
+    decisions = TableRecord("decisions/photos", "d", "d", "sample_id", (Part(file, len(rows)),))
+
+    packs = pack_table(tokens, tuple(variants), (decisions,), copies=2)
+    packs.materialize(storage)
+    documents = read_all(storage, packs)
+    expected = make_documents()
+    for document in documents:
+        text, image = document.segments
+        expected_text, expected_image = expected[document.doc_id][1]
+        noise = document.copy % num_variants
+        assert np.array_equal(text.ids, expected_text.ids)
+        assert np.array_equal(image.target_codes, expected_image.target_codes)
+        assert np.array_equal(image.input_codes, (expected_image.input_codes + noise) % 64)
+    # The last ten samples have no decision, as after their files were deleted.
+    num_copies = {f"d{i:02d}": 2 * (i % 3) for i in range(60) if i != 7}
+    assert sorted((d.doc_id, d.copy) for d in documents) == [
+        (doc_id, copy) for doc_id, copies in num_copies.items() for copy in range(copies)
+    ]
+
+
+def test_packs_are_written_again_only_if_settings_or_tokens_change(
+    storage: Storage, tokens: TableRecord
+) -> None:
+    first = pack_table(tokens).materialize(storage)
+    files = storage.find("packs")
+    assert pack_table(tokens).materialize(storage) == first
+    assert storage.find("packs") == files
+    assert pack_table(tokens, seed=1).materialize(storage).fingerprint != first.fingerprint
+    [component] = first.metadata["components"]
+    assert component["versions"] == [tokens.version]
+    part = dataclasses.replace(tokens.parts[0], version="other")
+    retried = dataclasses.replace(tokens, parts=(part, *tokens.parts[1:]))
+    assert pack_table(retried).fingerprint != first.fingerprint
+
+
+def test_the_plan_equals_a_plan_in_memory(
+    storage: Storage, tokens: TableRecord, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("nextscale.pipelines.phases.pack.plan.PLAN_PART_ROWS", 20)
+    monkeypatch.setattr("nextscale.pipelines.phases.pack.manifest.FILE_ROWS", 30)
+    monkeypatch.setattr("nextscale.pipelines.phases.pack.manifest.BATCH_ROWS", 7)
+    packs = pack_table(tokens, copies=2, window=16, token_slack=1.1)
+    metadata = packs.materialize(storage).metadata
+    assert len(metadata["plan"]) > 2
+    rows = pa.concat_tables([storage.read_table(path) for path in metadata["plan"]])
+
+    segments = {doc_id: s for doc_id, (_, s) in make_documents().items() if doc_id != "d07"}
+    doc_ids, copies = np.repeat(sorted(segments), 2), np.tile([0, 1], len(segments))
+    order = np.argsort(order_keys(doc_ids, copies, 0, packs.packing.seed))
+    doc_ids, copies = doc_ids[order], copies[order]
+    counts = np.array([count(segments[doc_id]) for doc_id in doc_ids])
+    costs = cost(*counts.T, packs.coefficients)
+    budget = default_budget(counts[:, 0], costs, packs.packing)
+    assert math.isclose(metadata["budget"], budget, rel_tol=1e-12)
+    documents = manifest(counts[:, 0], costs, doc_id=doc_ids, copy=copies)
+    plan = make_plan(documents, packs.packing, metadata["budget"])
+    for name in ("row", "doc_id", "copy", "pack", "position", "reason"):
+        assert rows[name].to_pylist() == plan[name].to_pylist()
+
+
+def test_the_codebook_is_stored_if_the_tokenizer_matches(
+    storage: Storage, tokens: TableRecord
+) -> None:
+    other = pack_table(tokens)
+    other.materialize(storage)
+    assert not storage.exists(f"{other.folder}/{CODEBOOK}")
+    identity, num_codes = tokenizer_id(Nextscale()), checkpoint.read_settings().num_codes
+    metadata = tokens.metadata | {"tokenizer_id": identity, "num_codes": num_codes}
+    own = pack_table(dataclasses.replace(tokens, metadata=metadata, fingerprint="e" * 32))
+    own.materialize(storage)
+    path = codebook.of_packs(open_packs(storage.path(own.table)))
+    assert path == storage.path(f"{own.folder}/{CODEBOOK}")
+    assert len(codebook.read(path, num_codes, identity).vectors) == num_codes
+    missing = dataclasses.replace(own, name="other", tokenizer=Nextscale("nowhere.safetensors"))
+    with pytest.raises(ConfigError, match=r"nowhere\.safetensors does not exist"):
+        missing.materialize(storage)
+    assert not storage.exists(missing.table)
+
+
+def test_the_codebook_contains_the_vectors_and_the_search_keys(tmp_path: Path) -> None:
+    write_codebook(str(tmp_path / CODEBOOK), Nextscale())
+    num_codes = checkpoint.read_settings().num_codes
+    stored = codebook.read(tmp_path / CODEBOOK, num_codes, tokenizer_id(Nextscale()))
+    quantizer = checkpoint.load().quantizer
+    own, keys = stored.embeddings.tensor_split([sum(quantizer.dims)], dim=1)
+    assert torch.equal(own, torch.cat([quantizer.semantic, quantizer.pixel], dim=1))
+    assert torch.equal(own, stored.vectors)
+    assert torch.equal(keys, quantizer.search_keys().T)
+
+
+def test_impossible_packs_are_reported_before_any_work(
+    storage: Storage, tokens: TableRecord, token_table: Callable[..., TableRecord]
+) -> None:
+    variant = token_table(storage, "photos-256-r1", make_documents())
+    empty = dataclasses.replace(tokens, parts=())
+    for packs, message in (
+        (pack_table(empty), "tokens/photos-256 has no documents to pack"),
+        (pack_table(tokens, (variant,)), "noise_variants is 2, but .* more than 1 times"),
+        (
+            pack_table(tokens, (variant,), copies=2),
+            "have different documents or failures in part 0",
+        ),
+    ):
+        with pytest.raises(ConfigError, match=message):
+            packs.materialize(storage)
+    assert records.load_record(storage, "packs/photos-256") is None
+    with pytest.raises(ConfigError, match=r"no document that fits into a pack: raise packing\."):
+        pack_table(tokens, tokens_per_pack=5).materialize(storage)

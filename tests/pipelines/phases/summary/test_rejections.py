@@ -1,0 +1,103 @@
+"""The last lines of a run, and its exit status."""
+
+import json
+import re
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from nextscale.pipelines.decisions.decide import Decide
+from nextscale.pipelines.decisions.rules import Rule
+from nextscale.pipelines.engine.table import Run
+from nextscale.pipelines.phases.summary.rejections import NOTHING_KEPT, loss_lines
+from nextscale.pipelines.recipes.images import ImageDocuments, ImageRecipe
+from nextscale.pipelines.recipes.load import build_recipe
+from nextscale.pipelines.run import curate, exit_status, log_losses
+
+
+def keep(condition: str) -> Decide:
+    return Decide(rules=(Rule(name="mine", keep=condition),))
+
+
+@pytest.mark.parametrize(
+    ("changes", "expected"),
+    [
+        ({"decide": keep("width > 9000")}, ["rejected: mine", "change the rule `width > 9000`"]),
+        (
+            {"decide": keep("(metadata->>'clip')::DOUBLE > 0.3")},
+            ["rejected: mine:missing", "`(metadata->>'clip')::DOUBLE > 0.3` has no value here"],
+        ),
+        (
+            {"decide": Decide(rules=(Rule(name="best", top=0.1, by="clarity"),))},
+            ["rejected: best", "raise `top` of the rule `best`"],
+        ),
+        (
+            {"decide": Decide(), "documents": ImageDocuments(level=1024)},
+            ["rejected: documents:too_small_for_level", "lower documents.level"],
+        ),
+        (
+            {"decide": keep("width < 600"), "documents": ImageDocuments(level=1024)},
+            [" of 7 kept samples of mixed rejected: documents:too_small_for_level"],
+        ),
+    ],
+)
+def test_a_frequent_reason_is_explained(
+    curated: ImageRecipe,
+    curate_here: Callable[[ImageRecipe], None],
+    changes: dict[str, object],
+    expected: list[str],
+) -> None:
+    recipe = replace(curated, **changes)  # type: ignore[arg-type]
+    curate_here(recipe)
+    text = "\n".join(loss_lines(recipe))
+    for part in expected:
+        assert part in text
+
+
+def test_lost_images_of_web_documents(tmp_path: Path, run_alone: Run) -> None:
+    """The documents are kept with their texts, so that the lost images would not be noticed."""
+    page = {"texts": ["A cat.", None, None], "images": [None, "a.jpg", "b.jpg"]}
+    (tmp_path / "pages.jsonl").write_text(json.dumps(page))
+    source = {"name": "s", "kind": "jsonl", "path": str(tmp_path)}
+    recipe = build_recipe(
+        {"dataset": "d", "media": "web", "workspace": f"{tmp_path}/w", "sources": [source]}
+    )
+    curate(recipe, run_alone)
+    first, lost, example, fix = "\n".join(loss_lines(recipe)).splitlines()
+    assert first == "d: 1 of 1 samples kept, documents: 1"
+    assert lost == "2 of 2 images in documents of d rejected: missing"
+    assert example in ("  example: a.jpg", "  example: b.jpg")
+    assert "check `path`" in fix
+
+
+def test_a_damaged_line_is_located(tmp_path: Path, run_alone: Run) -> None:
+    (tmp_path / "a.jsonl").write_text('{"text": "Hello."}\n{"text": "Hel\n[]\n')
+    source = {"name": "s", "kind": "jsonl", "path": str(tmp_path)}
+    recipe = build_recipe(
+        {"dataset": "d", "media": "text", "workspace": f"{tmp_path}/w", "sources": [source]}
+    )
+    curate(recipe, run_alone)
+    *_, example, fix = loss_lines(recipe)
+    assert (
+        "a.jsonl#19 (byte 19: the line is not JSON" in example or "a.jsonl#33 (byte 33" in example
+    )
+    assert fix == "  fix: correct this line of the file"
+
+
+def test_the_exit_status_without_kept_samples(
+    curated: ImageRecipe,
+    curate_here: Callable[[ImageRecipe], None],
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    log_losses(curated)
+    assert exit_status(curated, allow_empty=False) == 0
+    [line] = capsys.readouterr().err.splitlines()
+    assert re.fullmatch(r"mixed: \d+ of \d+ samples kept, documents: \d+", line)
+    recipe = replace(curated, decide=keep("width > 9000"))
+    curate_here(recipe)
+    log_losses(recipe)
+    assert exit_status(recipe, allow_empty=False) == NOTHING_KEPT
+    assert exit_status(recipe, allow_empty=True) == 0
+    assert "\nno sample of mixed was kept\n" in capsys.readouterr().err

@@ -1,0 +1,72 @@
+"""A calibration of a tiny model, and the pieces of packs that it measures."""
+
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from nextscale.infra.sequence.segments import count
+from nextscale.packing.calibration import read_calibration
+from nextscale.packing.packs import open_packs
+from nextscale.pipelines.commands.cli import main
+from nextscale.pipelines.phases.train.calibrate import calibrate, cut_pieces, read_config
+
+
+def test_pieces_separate_tokens_pairs_and_targets(workspace: Path) -> None:
+    packs = open_packs(workspace / "packs/small")
+    pieces = cut_pieces(packs, 32)
+    counts = np.array([np.sum([count(document) for document in p], axis=0) for p in pieces])
+    assert len(counts) == 32
+    scaled = np.column_stack([counts, np.ones(32)]) / (counts[:, :1] + 50)
+    assert np.linalg.cond(scaled / np.linalg.norm(scaled, axis=0)) < 30
+    assert counts[:, 0].max() == packs.index["num_tokens"][0].as_py()
+    assert counts[:, 2].max() <= packs.index["num_pairs"][0].as_py()
+
+
+def test_the_command_writes_costs_in_seconds(
+    workspace: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    output = tmp_path / "calibration.json"
+    arguments = ["--recipe", str(workspace / "train.yaml"), "--output", str(output)]
+    sizes = ["--pieces", "16", "--repeats", "2"]
+    assert main(["calibrate", "small", "-w", str(workspace), *arguments, *sizes]) == 0
+    assert read_calibration(str(output)).unit == "s"
+    printed = capsys.readouterr().out
+    for word in ("cpu", "token", "pair", "target", "pack", "condition", "calibration.json"):
+        assert word in printed
+
+
+def test_a_restricted_vocabulary_is_measured_as_it_is_trained(workspace: Path) -> None:
+    """The rows of the head decide the cost of a target. These packs have 30 of 152,064 text ids."""
+    packs = open_packs(workspace / "packs/full")
+    config = read_config("p", str(workspace / "train.yaml"), ["restrict_text_vocabulary=true"])
+    rows = calibrate(packs, config, num_pieces=16, repeats=1).model.vocabulary
+    assert rows == packs.metadata.vocabulary.size - 152_064 + 30 + 1  # all others share a row
+
+
+def test_the_model_comes_from_any_recipe(workspace: Path) -> None:
+    config = read_config("p", str(workspace / "train.yaml"), ["micro_batches=2"])
+    assert (config.packs, config.model.hidden_size, config.micro_batches) == ("p", 32, 2)
+    assert read_config("p", None).model.hidden_size == 256
+    assert read_config("p", "demo").model.hidden_size == 128
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        (["none"], "use a recipe, the name of packs in"),
+        (["small", "--output", "calibration.yaml"], "ends in .json"),
+        (["small", "--recipe", "none.yaml"], "none.yaml does not exist"),
+        (["small", "model.hidden_size=0"], "add --recipe"),
+        (["small", "--recipe", "demo", "train.model.hidden_size=0"], "hidden_size is 0"),
+        (["small", "--pieces", "4"], "use at least 8 and 1"),
+    ],
+)
+def test_errors_are_reported_before_work(
+    workspace: Path, capsys: pytest.CaptureFixture[str], arguments: list[str], message: str
+) -> None:
+    assert main(["calibrate", *arguments, "-w", str(workspace)]) == 2
+    error = capsys.readouterr().err
+    assert message in error
+    assert error.count("\n") == 1
+    assert not (workspace / "calibration.json").exists()

@@ -1,0 +1,116 @@
+"""Estimates compared with complete tables, and a recipe that runs through all phases."""
+
+from collections import Counter
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+import pytest
+import yaml
+
+from nextscale.infra.schema import ERROR_TYPE
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import Part, TableRecord
+from nextscale.pipelines.commands.cli import main
+from nextscale.pipelines.recipes.load import load_recipe
+from nextscale.pipelines.run import curate
+from nextscale.pipelines.sources.source import Source
+from nextscale.pipelines.workspace.estimate.estimate import scale_table, value_range
+from nextscale.pipelines.workspace.estimate.sample import sample_sources
+
+
+def test_ranges_contain_the_truth_as_often_as_they_claim(tmp_path: Path) -> None:
+    """Scales 100 samples of a table of 250 rows, and counts how often each range is right."""
+    (tmp_path / "images").mkdir()
+    for number in range(250):
+        (tmp_path / f"images/{number}.jpg").write_bytes(b"not decoded")
+    source = Source(name="photos", kind="folder", path=str(tmp_path / "images"))
+    ids = sample_sources([source], 250, 0).ids
+    rng = np.random.default_rng(0)
+    errors = [{"stage": "probe", "type": "damaged"} if rng.random() < 0.2 else None for _ in ids]
+    images = [rng.bytes(int(size)) for size in rng.lognormal(8, 0.5, len(ids))]
+    schema = pa.schema([("sample_id", pa.string()), ("error", ERROR_TYPE), ("image", pa.binary())])
+    table = pa.table({"sample_id": ids, "error": errors, "image": images}, schema)
+    storage = Storage(str(tmp_path / "workspace"))
+    storage.write_part("all/part", table, schema, "sample_id")
+    failed = len(ids) - errors.count(None)
+    truth = {"rows": len(ids), "kept": len(ids) - failed, "failed": failed}
+    truth["size_bytes"] = len(storage.read("all/part"))
+    hits: Counter[str] = Counter()
+    for seed in range(100):
+        sample = sample_sources([source], 60, seed)
+        rows = table.filter(pc.is_in(table["sample_id"], pa.array(sample.ids)))
+        storage.write_part("sampled/part", rows, schema, "sample_id")
+        record = TableRecord("sampled", "f", "r", "sample_id", (Part("part", len(rows)),))
+        scaled = scale_table(storage, record, sample)
+        for field, value in truth.items():
+            _, low, high = value_range(getattr(scaled, field))
+            hits[field] += low - 1e-6 <= value <= high + 1e-6
+    assert min(hits[field] for field in truth) >= 90, hits
+
+
+@pytest.fixture
+def recipe(tmp_path: Path, photos: Path) -> str:
+    """A recipe from photos to packs, with limits that a sample can reach."""
+    path = tmp_path / "recipe.yaml"
+    pool = {"batch_rows": 4}
+    scores = {"name": "heuristics", "operators": ["perceptual_hash", "clarity"], "pool": pool}
+    tree = {
+        "dataset": "photos",
+        "workspace": str(tmp_path / "workspace"),
+        "sources": [{"name": "photos", "kind": "folder", "path": str(photos)}],
+        "scores": [scores],
+        "decide": {
+            "rules": [{"name": "best", "top": 0.9, "by": "clarity"}],
+            "balance": {"by": "source", "cap": 6},
+        },
+        "tokenize": {"pool": pool},
+        "pack": {"packing": {"tokens_per_pack": 2816}},
+    }
+    path.write_text(yaml.safe_dump(tree))
+    return str(path)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("ray_session")
+def test_a_sample_runs_through_all_phases_up_to_the_packs(
+    recipe: str,
+    tmp_path: Path,
+    capsys: pytest.CaptureFixture[str],
+    endpoint: tuple[str, list[Any]],
+    run_alone: Any,
+) -> None:
+    url, answers = endpoint
+    answers += [f"Boat number {number} leaves the harbour at night." for number in range(90)]
+    operator = f"captions.operator={{engine: openai, model: m, base_url: '{url}'}}"
+    assert main(["estimate", recipe, "--rows", "60", "--cpu-hour-price", "1000", operator]) == 0
+    lines = [line.split() for line in capsys.readouterr().out.splitlines()]
+    rows = {line[0]: line[1:] for line in lines}
+    tables = ["samples/photos", "scores/photos/heuristics", "decisions/photos", "captions/photos"]
+    tables += ["documents/photos", "tokens/photos-256", "packs/photos-256"]
+    assert [name for name in rows if "/" in name] == tables
+    assert rows["decisions/photos"][:2] == ["8", "6"]
+    assert rows["tokens/photos-256"][:2] == ["6", "6"]
+    assert "price:" in rows
+    # The run does not ask again.
+    assert [path.name for path in (tmp_path / "workspace").iterdir()] == ["leases", "responses"]
+    [next_answer, *_] = answers
+    assert next_answer != "Boat number 0 leaves the harbour at night."
+    assert curate(load_recipe(recipe, [operator]), run_alone).num_rows == 6
+    assert answers[0] == next_answer
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        (["--rows", "5"], "--rows is 5: use at least 20"),
+        (["decide.rules=[{name: a, keep: sharp > 1}]"], "`sharp`"),
+    ],
+)
+def test_invalid_arguments_are_rejected(
+    recipe: str, capsys: pytest.CaptureFixture[str], arguments: list[str], message: str
+) -> None:
+    assert main(["estimate", recipe, *arguments]) == 2
+    assert message in capsys.readouterr().err

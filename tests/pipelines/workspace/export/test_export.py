@@ -1,0 +1,212 @@
+"""Other trainers' libraries read an export, and find each kept image as often as decided."""
+
+import json
+import shutil
+from collections import Counter
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+import yaml
+from PIL import Image
+
+import nextscale
+from nextscale.pipelines.commands.cli import main
+from nextscale.pipelines.run import update_held_out
+from tests.pipelines.conftest import run_here
+
+SIZES = [(120, 80), (80, 120), (90, 90)]
+RECIPE = {
+    "dataset": "photos",
+    "workspace": "workspace",
+    "sources": [{"name": "mine", "kind": "folder", "path": "images", "part_rows": 8}],
+    "scores": [{"name": "files", "operators": ["clarity"]}],
+    "duplicates": {"perceptual": None},
+    "decide": {
+        "rules": [{"name": "named", "keep": "NOT contains(caption, 'number 1')"}],
+        "balance": {"by": "format", "target": {"JPEG": 0.5, "PNG": 0.5}, "max_copies": 3},
+    },
+    "documents": {"level": 64, "inversion": 0.5, "prompts": ["What is this?"]},
+}
+
+pytestmark = pytest.mark.usefixtures("ray_session")
+
+
+@pytest.fixture
+def curate(tmp_path, monkeypatch, photos, curate_here):
+    """Adds images, curates them, and returns how often each caption should be exported."""
+    monkeypatch.chdir(tmp_path)
+    Path("images").mkdir()
+
+    def add(numbers, **changes):
+        Path("photos.yaml").write_text(yaml.safe_dump(RECIPE | changes))
+        with Image.open(photos / "coffee.png") as photo:
+            for n in numbers:
+                image = photo.convert("RGB").rotate(n).resize(SIZES[n % 3])
+                image.save(f"images/{n:02}.{'jpg' if n % 4 else 'png'}")
+                values = {"caption": f"A cup, number {n}.", "license": "CC0"}
+                Path(f"images/{n:02}.json").write_text(json.dumps(values))
+        recipe = nextscale.load_recipe("photos.yaml")
+        update_held_out(recipe, curate_here(recipe), run_here)
+        query = "SELECT caption, copies FROM decisions JOIN samples USING (sample_id)"
+        return +Counter(dict(nextscale.connect(recipe).sql(query).fetchall()))
+
+    return add
+
+
+def export(format_, *options):
+    assert main(["export-dataset", "photos.yaml", "--format", format_, *options]) == 0
+    return Path(f"workspace/exports/photos-{format_}").absolute()
+
+
+def load(folder, tmp_path):
+    import datasets
+
+    shutil.rmtree(tmp_path / "cache", ignore_errors=True)
+    return datasets.load_dataset(str(folder), split="train", cache_dir=tmp_path / "cache")
+
+
+def captions(folder):
+    import webdataset
+
+    tars = sorted(map(str, folder.rglob("*.tar")))
+    return [s["txt"].decode() for s in webdataset.WebDataset(tars, shardshuffle=False)]
+
+
+@pytest.mark.filterwarnings(
+    "ignore::ResourceWarning", "ignore::pytest.PytestUnraisableExceptionWarning"
+)
+class TestReaders:
+    """The libraries do not close all of their files."""
+
+    @pytest.mark.parametrize("format_", ["webdataset", "parquet", "imagefolder"])
+    def test_datasets(self, curate, tmp_path, format_):
+        expected = curate(range(24))
+        assert max(expected.values()) > 1
+        rows = list(load(export(format_, "--scores", "clarity"), tmp_path))
+        if format_ == "webdataset":
+            rows = [row["json"] | {"image": row["jpg"], "caption": row["txt"]} for row in rows]
+        assert Counter(row["caption"] for row in rows) == expected
+        for row in rows:
+            with Image.open(f"images/{row['key']}") as original:
+                assert row["image"].tobytes() == original.tobytes()
+                assert (row["width"], row["height"]) == original.size
+            assert 0 <= row["clarity"] <= 1
+
+    def test_open_clip(self, curate):
+        from open_clip_train.data import get_wds_dataset
+
+        expected, folder = curate(range(24)), export("webdataset")
+        shards = f"{folder}/data/{{000000..000002}}.tar"
+        settings = SimpleNamespace(
+            val_data=shards, val_num_samples=expected.total(), batch_size=4, workers=0, world_size=1
+        )
+        traits = SimpleNamespace(naflex_text_in_token_budget=False, variable_text=False)
+        options = {"tokenizer": lambda text: [text], "model_traits": traits}
+        batches = get_wds_dataset(settings, lambda image: 0, False, **options).dataloader
+        assert Counter(text for batch in batches for text in batch["text"]) == expected
+        sizes = json.loads((folder / "data/sizes.json").read_text())
+        assert (len(sizes), sum(sizes.values())) == (3, expected.total())
+
+    def test_only_changed_shards_are_written_and_forget_reaches_them(self, curate, capsys):
+        curate(range(24), decide={})
+        folder = export("webdataset")
+        before = {path: path.stat().st_mtime_ns for path in folder.rglob("*.tar")}
+        Path("images/23.json").write_text('{"caption": "Another cup."}')
+        expected = curate([], decide={})
+        export("webdataset")
+        changed = [path.name for path, time in before.items() if path.stat().st_mtime_ns != time]
+        assert changed == ["000002.tar"]
+        forget = ["forget", "photos.yaml", "--where", "key = '03.jpg'"]
+        assert main([*forget, "--dry-run"]) == 0
+        last_line = capsys.readouterr().out.splitlines()[-1]
+        assert last_line.split()[:4] == [f"exports/{folder.name}", "1", "shards,", "4"]
+        assert "A cup, number 3." in captions(folder)
+        assert main(forget) == 0
+        assert f"{folder} is incomplete" in capsys.readouterr().out
+        assert "A cup, number 3." not in captions(folder)
+        grown = curate(range(24, 30), decide={})
+        assert Counter(captions(export("webdataset"))) == grown
+        assert len(grown) == len(expected) + 5
+        assert captions(folder) != sorted(captions(folder))
+
+
+def test_infinity_has_exact_counts_and_no_held_out_images(curate):
+    expected = curate(range(24), hold_out=0.3)
+    query = "SELECT caption FROM held_out JOIN samples USING (sample_id)"
+    held_out = {text for (text,) in nextscale.connect("workspace").sql(query).fetchall()}
+    found = Counter()
+    for path in export("infinity").glob("*.jsonl"):
+        ratio, count = path.stem.split("_")
+        rows = [json.loads(line) for line in path.read_text().splitlines()]
+        assert len(rows) == int(count)
+        found.update(row["long_caption"] for row in rows)
+        for row in rows:
+            with Image.open(row["image_path"]) as image:
+                assert image.height / image.width == pytest.approx(float(ratio), abs=0.01)
+    assert held_out
+    assert found == {text: count for text, count in expected.items() if text not in held_out}
+
+
+def test_images_of_a_level_by_size_and_the_card(curate):
+    expected, folder = curate(range(24)), export("imagefolder", "--images", "level", "--by-size")
+    files = list(folder.rglob("*.jpg"))
+    assert len(files) == len(expected)
+    for path in files:
+        with Image.open(path) as image:
+            assert path.parts[-3] == f"{image.width}x{image.height}"
+    card = (folder / "README.md").read_text()
+    for text in f"{expected.total()} images", f"| mine | CC0 | {len(expected)} |", "| named | `NOT":
+        assert text in card
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        (["--scores", "clarty"], "choose from"),
+        (["--by-size"], "add --images level"),
+        (["documents.level=128"], "run `nextscale curate photos.yaml` first"),
+    ],
+)
+def test_mistakes(curate, capsys, arguments, message):
+    curate(range(8))
+    assert main(["export-dataset", "photos.yaml", *arguments]) == 2
+    assert message in capsys.readouterr().err.splitlines()[-1]
+    assert not Path("workspace/exports").exists()
+
+
+def test_other_files_stay_and_rows_describe_their_file(curate, capsys):
+    upright = Image.new("RGB", (300, 200), "red")
+    exif = Image.Exif()
+    exif[0x0112] = 6  # turned by 90 degrees
+    upright.save("images/turned.jpg", exif=exif)
+    Path("images/turned.txt").write_text("Red.")
+    curate(range(4))
+    folder = export("infinity")
+    others = [folder / "LICENSE", folder.with_name("model") / "config.json"]
+    others += [next(folder.glob("data/*/*.jpg")).with_suffix(".npz"), folder / "notes.tmp-1"]
+    for path in others:
+        path.parent.mkdir(exist_ok=True)
+        path.write_text("mine")
+    files = sorted(folder.rglob("*"))
+    assert main(["export-dataset", "photos.yaml", "--format", "infinity", "--seed", "1"]) == 2
+    assert "--seed 0 instead of 1. Add --yes" in capsys.readouterr().err
+    assert sorted(folder.rglob("*")) == files
+    export("infinity", "--seed", "1", "--yes")
+    lines = [line for file in folder.glob("*.jsonl") for line in file.read_text().splitlines()]
+    rows = [json.loads(line) for line in lines]
+    assert "Red." in {row["long_caption"] for row in rows}
+    for row in rows:
+        with Image.open(row["image_path"]) as image:
+            assert image.size == (row["width"], row["height"])
+        assert row["text"] == ""  # Infinity's loader reads it
+    assert main(["forget", "photos.yaml", "--where", "key = 'turned.jpg'"]) == 0
+    assert all(path.exists() for path in others)
+
+
+def test_curation_does_not_need_the_weights_of_the_tokenizer(curate):
+    tokenizer = {"use": "var", "weights": "missing.pth"}
+    curate(range(3), tokenizer=tokenizer, tokenize={}, documents={"level": 256, "max_cropped": 1})
+    assert main(["status", "photos.yaml"]) == 0
+    assert main(["curate", "photos.yaml", "--allow-empty"]) == 0
+    assert main(["tokenize", "photos.yaml"]) == 2

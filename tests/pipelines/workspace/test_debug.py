@@ -1,0 +1,67 @@
+"""A failed unit is computed again in this process, and the workspace does not change."""
+
+import json
+
+import pytest
+
+from nextscale.infra.errors import PluginError
+from nextscale.pipelines.commands.cli import main
+from nextscale.pipelines.recipes.load import load_recipe
+from nextscale.pipelines.run import curate
+
+RECIPE = """
+media: text
+dataset: notes
+workspace: workspace
+sources: [{name: s, kind: jsonl, path: texts}]
+scores:
+  - name: lengths
+    operators: [{use: measure_notes:add_length, columns: {length: int64}, reads: [bytes]}]
+tokenize: {}
+"""
+OPERATOR = """
+def add_length(batch):
+    lengths = [len(data) for data in batch["text"].to_pylist()]
+    return batch.append_column("length", [lengths])
+"""
+
+
+@pytest.fixture
+def recipe(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(tmp_path)
+    (tmp_path / "notes.yaml").write_text(RECIPE)
+    (tmp_path / "measure_notes.py").write_text(OPERATOR)
+    (tmp_path / "texts").mkdir()
+    lines = [json.dumps({"text": f"This is note {number}."}) for number in range(3)]
+    (tmp_path / "texts/a.jsonl").write_text("\n".join(lines))
+    return "notes.yaml"
+
+
+def files_of(folder):
+    return {str(path) for path in folder.rglob("*") if path.is_file()}
+
+
+def test_the_exception_of_a_custom_operator_is_raised(recipe, tmp_path, run_alone):
+    with pytest.raises(PluginError):
+        curate(load_recipe(recipe), run_alone)
+    before = files_of(tmp_path / "workspace")
+    with pytest.raises(KeyError, match="text") as raised:
+        main(["debug", "scores/s/lengths", "0:0", recipe])
+    assert "add_length" in [entry.name for entry in raised.traceback]
+    assert files_of(tmp_path / "workspace") == before
+
+
+def test_a_unit_of_tokens(recipe, tmp_path, run_alone, capsys):
+    curate(load_recipe(recipe, ["scores=[]"]), run_alone)
+    before = files_of(tmp_path / "workspace")
+    assert main(["debug", "tokens/notes-256", "0:0", recipe, "scores=[]"]) == 0
+    assert "0:0 of tokens/notes-256: 0 rows failed, no exception" in capsys.readouterr().out
+    assert files_of(tmp_path / "workspace") == before
+    for table, unit, message in (
+        ("tokens/notes-256", "0:64", "does not have to compute a unit 0:64"),
+        ("tokens/notes-256", "first", "use PART:START"),
+        ("packs/notes-256", "0:0", "tokens/notes-256 does not exist"),
+    ):
+        assert main(["debug", table, unit, recipe, "scores=[]"]) == 2
+        assert message in capsys.readouterr().err

@@ -1,0 +1,70 @@
+"""`nextscale doctor` finds each problem, and states a fix."""
+
+import os
+from pathlib import Path
+
+import pytest
+from huggingface_hub import constants
+
+from nextscale.infra.errors import ConfigError
+from nextscale.infra.store.storage import Storage
+from nextscale.pipelines.commands.cli import main
+from nextscale.pipelines.workspace import doctor
+
+
+@pytest.mark.usefixtures("ray_session")
+def test_a_problem_does_not_hide_the_other_checks(photos, tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
+    monkeypatch.setattr(doctor, "MIN_DISK_GB", 0)
+    monkeypatch.setattr(doctor, "MIN_MEMORY_GB", 0)
+    recipe = "dataset: d\nworkspace: a/b\nsources: [{name: s, kind: folder, path: %s}]"
+    Path("good.yaml").write_text(recipe % photos)
+    Path("bad.yaml").write_text(recipe % "nowhere")
+    assert main(["doctor", "good.yaml", "--ray", "auto"]) == 0
+    assert "CPUs" in capsys.readouterr().out.splitlines()[-1]
+    assert main(["doctor", "bad.yaml"]) == 1
+    *_, problem, last = capsys.readouterr().out.splitlines()
+    assert problem.startswith("PROBLEM  recipe")
+    assert "nowhere" in problem
+    assert last.startswith("ok       cluster")
+    assert os.listdir("a/b") == []
+
+
+def test_an_extra_is_missing_with_the_extras_that_it_includes(monkeypatch):
+    monkeypatch.setattr(doctor, "_has", lambda name: name != "torchvision")
+    installed, _, advice = doctor.check_extras().partition(". ")
+    assert installed.startswith("query, curate, train")
+    assert advice.endswith("pip install 'nextscale[models,tokenize]'")
+
+
+def test_a_gpu_that_pytorch_cannot_use(tmp_path, monkeypatch):
+    program = tmp_path / "nvidia-smi"
+    program.write_text("#!/bin/sh\necho 'GPU 0: NVIDIA H100'\n")
+    program.chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.setattr("torch.cuda.device_count", lambda: 0)
+    with pytest.raises(ConfigError, match="lists a GPU, but PyTorch"):
+        doctor.check_devices()
+
+
+def test_the_limit_of_a_container_counts(tmp_path, monkeypatch):
+    monkeypatch.setattr(doctor, "MEMORY_LIMIT", tmp_path / "memory.max")
+    doctor.MEMORY_LIMIT.write_text("2000000000\n")
+    with pytest.raises(ConfigError, match=r"^2\.0 GB are less"):
+        doctor.check_memory()
+
+
+def test_a_full_disk_names_its_setting(tmp_path, monkeypatch):
+    monkeypatch.setattr(doctor, "MIN_DISK_GB", 10**9)
+    with pytest.raises(ConfigError, match="set HF_HOME to another disk"):
+        doctor.check_disk(Storage(str(tmp_path)))
+
+
+def test_a_store_must_refuse_to_create_a_file_twice(s3, monkeypatch):
+    storage = Storage(f"{s3}/workspace")
+    assert "supports leases" in doctor.check_store(storage)
+    monkeypatch.setattr(Storage, "create", Storage.write)
+    with pytest.raises(ConfigError, match="ignores conditional writes"):
+        doctor.check_store(storage)
+    assert storage.find() == []

@@ -1,0 +1,124 @@
+"""``nextscale init`` writes recipes that run, for what a folder contains."""
+
+import io
+import json
+import shutil
+import tarfile
+from pathlib import Path
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+
+from nextscale.pipelines.commands.cli import main
+from nextscale.pipelines.recipes.load import load_recipe
+from nextscale.pipelines.run import check
+
+
+def write_tar(folder, name):
+    with tarfile.open(folder / "a.tar", "w") as tar:
+        info = tarfile.TarInfo(name)
+        info.size = 1
+        tar.addfile(info, io.BytesIO(b"x"))
+
+
+def test_the_kind_of_the_source_is_detected(tmp_path, monkeypatch, capsys, photos):
+    monkeypatch.chdir(tmp_path)
+    for name in ("tars", "lines", "pages", "edits"):
+        (tmp_path / name).mkdir()
+    write_tar(tmp_path / "tars", "0001.mp4")
+    (tmp_path / "lines/a.jsonl").write_text(json.dumps({"text": "Hello."}) + "\n")
+    (tmp_path / "pages/a.jsonl").write_text(json.dumps({"texts": ["a"], "images": [None]}) + "\n")
+    pair = {"input_image": ["a.png"], "output_image": "a.png", "input_prompt": "Again."}
+    (tmp_path / "edits/text_and_image_to_image.json").write_text(json.dumps([pair]))
+    shutil.copy(photos / "chelsea.png", tmp_path / "edits/a.png")
+    cases = {
+        "images": (str(photos), "folder"),
+        "videos": ("tars", "webdataset"),
+        "texts": ("lines", "jsonl"),
+        "web": ("pages", "jsonl"),
+        "pairs": ("edits", "pairs"),
+    }
+    for media, (path, kind) in cases.items():
+        assert main(["init", media, path, "--offline"]) == 0
+        assert f"nextscale curate {media}.yaml" in capsys.readouterr().out
+        recipe = load_recipe(f"{media}.yaml")
+        assert (recipe.sources[0].kind, recipe.sources[0].path) == (kind, str(tmp_path / path))
+        assert (recipe.dataset, recipe.workspace) == (media, f"workspace/{media}")
+        assert check(recipe).listings["mine"]
+
+
+def test_images_without_captions_get_a_recipe_that_runs(tmp_path, monkeypatch, capsys, photos):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "PATH #1").mkdir()
+    shutil.copy(photos / "chelsea.png", "PATH #1")
+    assert main(["init", "images", "PATH #1", "--output", "my images.yaml", "--offline"]) == 0
+    text = capsys.readouterr().out
+    assert "no captions found" in text
+    assert "curate 'my images.yaml'" in text
+    recipe = load_recipe("my images.yaml")
+    assert recipe.documents.text == ("{topic}",)
+    assert check(recipe).listings["mine"]
+
+
+def test_images_with_urls_are_downloaded(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    url = "http://a.org/1.jpg"
+    for name, table in {
+        "images": {"SAMPLE_ID": [1], "URL": [url], "TEXT": ["A cat"]},  # LAION
+        "web": {"images": [[url, None]], "texts": [[None, "A cat"]]},  # OBELICS
+    }.items():
+        (tmp_path / name).mkdir()
+        pq.write_table(pa.table(table), f"{name}/a.parquet")
+        assert main(["init", name, name, "--offline"]) == 0
+        assert "First, change" not in capsys.readouterr().out
+        assert load_recipe(f"{name}.yaml").downloads is not None
+    (tmp_path / "lists").mkdir()
+    (tmp_path / "lists/a.tsv").write_text(f"A cat\t{url}\n")  # Conceptual Captions
+    assert main(["init", "images", "lists", "--output", "lists.yaml", "--offline"]) == 0
+    recipe = load_recipe("lists.yaml")
+    assert (recipe.sources[0].kind, recipe.downloads is None) == ("csv", False)
+
+
+def test_other_columns_are_reported(tmp_path, monkeypatch, capsys, photos):
+    monkeypatch.chdir(tmp_path)
+    for name in ("urls", "texts", "edits", "tars"):
+        (tmp_path / name).mkdir()
+    links = pa.table({"links": ["http://a.org/1.jpg"], "TEXT": ["A cat"]})
+    pq.write_table(links, "urls/a.parquet")
+    broken = '{"content": "Hello."}\n{"content": \n'  # a damaged row does not hide the others
+    Path("texts/a.jsonl").write_text(broken)
+    pq.write_table(
+        pa.table({"old": [b"x"], "new": [b"x"], "todo": ["Add a cat"]}), "edits/a.parquet"
+    )
+    with tarfile.open("tars/a.tar", "w") as tar:
+        for name in ("1.source.png", "1.target.png"):
+            tar.add(photos / "chelsea.png", name)
+    cases = {
+        "images urls": "set `image_column` to one of links, TEXT",
+        "texts texts": "`response_column`, to some of content",
+        "pairs edits": "The record has the columns todo, old, new",
+        "pairs tars": "The record has the columns source, target",
+    }
+    for arguments, message in cases.items():
+        output = f"{arguments.replace(' ', '-')}.yaml"
+        assert main(["init", *arguments.split(), "--output", output, "--offline"]) == 0
+        assert message in capsys.readouterr().out
+        assert Path(output).exists()
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        (["images", "nowhere"], "nowhere does not exist"),
+        (["videos", "used.yaml"], "used.yaml does not contain any video files"),
+        (["videos", "."], "(1 other files: 1 .yaml (such as used.yaml)): check `path`"),
+        (["images", ".", "--output", "used.yaml"], "used.yaml exists"),
+        (["pairs", "."], "does not contain any tables or tars of pairs"),
+    ],
+)
+def test_mistakes(tmp_path, monkeypatch, capsys, arguments, message):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "used.yaml").write_text("")
+    assert main(["init", *arguments]) == 2
+    assert message in capsys.readouterr().err

@@ -1,0 +1,369 @@
+"""Retries compute only failed rows, and may be killed.
+
+The driver that is killed is this module, run with a job as JSON. It joins the session of all tests.
+"""
+
+import dataclasses
+import hashlib
+import json
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+import ray
+
+from nextscale.infra.errors import ConfigError
+from nextscale.infra.schema import ERROR, REJECTIONS
+from nextscale.infra.sql import catalog
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import Part, TableRecord, load_record
+from nextscale.operators.vlm.caption import Caption
+from nextscale.pipelines.decisions.decide import Decide
+from nextscale.pipelines.decisions.duplicates.find import Duplicates, Perceptual
+from nextscale.pipelines.decisions.rules import Rule
+from nextscale.pipelines.engine.execution import run_phase
+from nextscale.pipelines.engine.pool import Pool, Retry
+from nextscale.pipelines.recipes.images import (
+    Captions,
+    ImageDocuments,
+    ImageRecipe,
+    default_scores,
+)
+from nextscale.pipelines.run import curate
+from nextscale.pipelines.sources.index import index_phase, list_source
+from nextscale.pipelines.sources.source import Source
+from nextscale.pipelines.workspace.retry import Outcome, check_choice, failed_rows, retry
+from tests.chat_server import chat_server, completion
+
+POOL = Pool(unit_rows=2, batch_rows=2)
+HEURISTICS = dataclasses.replace(default_scores()[0], pool=POOL)
+MISSING = ("china.jpg", "coffee.png", "rocket.jpg")
+
+
+def make_recipe(workspace: Path, images: Path, **changes: Any) -> ImageRecipe:
+    values: dict[str, Any] = {
+        "dataset": "photos",
+        "workspace": str(workspace),
+        "sources": (Source(name="p", kind="parquet", path=str(images), part_files=1),),
+        "scores": (HEURISTICS,),
+        "decide": Decide(rules=(Rule(name="small", keep="width >= 256"),)),
+        "captions": Captions(pool=POOL),
+        "documents": ImageDocuments(pool=POOL),
+    }
+    return ImageRecipe(**(values | changes))
+
+
+def run_retry(recipe: ImageRecipe, choice: Retry) -> list[Outcome]:
+    check_choice(recipe, choice)
+    return retry(recipe, choice)
+
+
+def parts(recipe: ImageRecipe) -> dict[str, list[str]]:
+    """Return the hash of every part of every table."""
+    storage = recipe.storage
+    return {
+        record.table: [
+            hashlib.sha256(storage.read(record.path(part))).hexdigest()
+            for part in range(len(record.parts))
+        ]
+        for record in catalog.records(storage)
+    }
+
+
+def computed(recipe: ImageRecipe) -> dict[str, int]:
+    """Return the number of rows that each phase computed since the last call."""
+    storage = recipe.storage
+    records = [storage.read_json(f"runs/{name}") for name in storage.names("runs")]
+    storage.remove("runs")
+    return {run["table"]: run["rows_computed"] for run in records if "rows_computed" in run}
+
+
+@pytest.fixture
+def linked(photos: Path, tmp_path: Path) -> Path:
+    """Two tables of URIs. Some of the files do not exist yet."""
+    folder = tmp_path / "images"
+    shutil.copytree(photos, folder)
+    (folder / "none.jpg").write_bytes(b"")
+    names = sorted(path.name for path in folder.iterdir() if path.suffix in (".jpg", ".png"))
+    late = sorted({"astronaut.png", "flower.jpg"})
+    for number, some in enumerate((sorted({*names} - {*late}), late)):
+        table = pa.table({"image": some, "caption": [f"An image of {name}." for name in some]})
+        pq.write_table(table, folder / f"{number}.parquet")
+    (folder / "later").mkdir()
+    for name in MISSING:
+        (folder / name).rename(folder / "later" / name)
+    return folder
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("ray_session")
+def test_missing_files_that_arrive_later(tmp_path: Path, linked: Path) -> None:
+    recipe = make_recipe(tmp_path / "ws", linked)
+    curate(recipe)
+    before = {r.table: r for r in catalog.records(recipe.storage)}
+    assert before["scores/p/heuristics"].num_failed == 4
+    computed(recipe)
+    missing = Retry(stage="load", type="missing")
+
+    # The files are still missing: no table changes.
+    assert run_retry(recipe, missing) == [Outcome("scores/p/heuristics", 3, 0)]
+    assert computed(recipe) == {"scores/p/heuristics": 3}
+    assert {r.table: r for r in catalog.records(recipe.storage)} == before
+
+    # One file has arrived: only its row is computed in later tables.
+    (linked / "later" / MISSING[0]).rename(linked / MISSING[0])
+    assert run_retry(recipe, missing) == [Outcome("scores/p/heuristics", 3, 1)]
+    assert computed(recipe) == {
+        "scores/p/heuristics": 3,
+        "captions/photos": 1,
+        "documents/photos": 1,
+    }
+    after = {r.table: r for r in catalog.records(recipe.storage)}
+    for table in ("scores/p/heuristics", "captions/photos", "documents/photos"):
+        # The other part keeps its file.
+        assert after[table].parts[1] == before[table].parts[1]
+    for name in MISSING[1:]:
+        (linked / "later" / name).rename(linked / name)
+    # All failed rows: `none.jpg` is still empty.
+    assert run_retry(recipe, Retry()) == [Outcome("scores/p/heuristics", 3, 2)]
+    curate(recipe)
+    assert computed(recipe) == {
+        "scores/p/heuristics": 3,
+        "captions/photos": 2,
+        "documents/photos": 2,
+    }
+
+    fresh = make_recipe(tmp_path / "fresh", linked)
+    curate(fresh)
+    assert parts(recipe) == parts(fresh)
+    for ours, theirs in zip(
+        catalog.records(recipe.storage), catalog.records(fresh.storage), strict=True
+    ):
+        assert ours.version == theirs.version
+
+
+@pytest.mark.usefixtures("ray_session")
+def test_a_repaired_sidecar(tmp_path: Path, photos: Path) -> None:
+    """Only its file is indexed again."""
+    folder = tmp_path / "images"
+    shutil.copytree(photos, folder)
+    sidecar = folder / "coffee.json"
+    whole, stamp = sidecar.read_bytes(), sidecar.stat().st_mtime_ns
+    sidecar.write_bytes(whole.replace(b"{", b"["))
+    os.utime(sidecar, ns=(stamp, stamp))
+    storage = Storage(str(tmp_path / "ws"))
+    source = Source(name="p", kind="folder", path=str(folder), part_rows=5)
+    phase = index_phase(storage, source, list_source(source))
+    broken = run_phase(storage, phase)
+    assert broken.num_failed == 1
+    sidecar.write_bytes(whole)
+    os.utime(sidecar, ns=(stamp, stamp))
+    assert run_phase(storage, index_phase(storage, source, list_source(source))) == broken
+    repaired = run_phase(storage, index_phase(storage, source, list_source(source)), Retry())
+    assert (repaired.num_failed, repaired.num_rows) == (0, broken.num_rows)
+    assert repaired.fingerprint == broken.fingerprint
+    assert repaired.version != broken.version
+    fresh = run_phase(
+        Storage(str(tmp_path / "fresh")), index_phase(storage, source, list_source(source))
+    )
+    for number in range(len(fresh.parts)):
+        content = storage.read(repaired.path(number))
+        assert content == (tmp_path / "fresh" / fresh.path(number)).read_bytes()
+
+
+def test_a_row_that_failed_in_several_noise_variants_is_counted_once(tmp_path: Path) -> None:
+    storage = Storage(str(tmp_path))
+
+    def table(name: str, types: list[str]) -> TableRecord:
+        rows = [
+            {"doc_id": f"{n}", "error": {"stage": "codes", "type": type_, "message": "m"}}
+            for n, type_ in enumerate(types)
+        ]
+        schema = pa.schema([("doc_id", pa.string()), ERROR.remove_metadata()])
+        made = pa.Table.from_pylist(rows, schema=schema)
+        storage.write_part(f"{name}/v/part-00000.parquet", made, schema, "doc_id")
+        part = Part("v/part-00000.parquet", len(rows), len(rows))
+        return TableRecord(name, "f", "r", "doc_id", (part,))
+
+    tokens = [
+        table("tokens/photos-256", ["corrupt", "corrupt", *REJECTIONS]),
+        table("tokens/photos-256-r1", ["corrupt", "corrupt", *REJECTIONS]),
+        table("tokens/photos-256-r2", ["corrupt", "corrupt", "lost"]),
+    ]
+    assert failed_rows(storage, tokens) == {("codes", "corrupt"): 2, ("codes", "lost"): 1}
+    # The rows of several sources differ.
+    scores = [table(f"scores/{name}/heuristics", ["corrupt"] * 2) for name in ("a", "b")]
+    assert failed_rows(storage, [*scores, *tokens])["codes", "corrupt"] == 4
+
+
+def test_mistakes_are_reported_before_the_work(curated: ImageRecipe) -> None:
+    def error_of(recipe: ImageRecipe, choice: Retry) -> str:
+        with pytest.raises(ConfigError) as raised:
+            check_choice(recipe, choice)
+        assert "\n" not in str(raised.value)
+        return str(raised.value)
+
+    message = error_of(curated, Retry(stage="prob"))
+    assert "no failed row matches prob:*" in message
+    # `half.png` failed in the index and in all later tables, but is one row.
+    for row in ("probe:truncated (1)", "index:bad_sidecar (1)", "probe:unknown_format (1)"):
+        assert row in message
+    assert "no failed row matches probe:lost" in error_of(curated, Retry("probe", "lost"))
+    check_choice(curated, Retry("probe", "truncated"))
+    check_choice(curated, Retry())
+    other = dataclasses.replace(curated, documents=ImageDocuments(level=512))
+    assert "the parameters of documents/mixed have changed" in error_of(other, Retry())
+    new = dataclasses.replace(curated, dataset="other")
+    assert "decisions/other does not exist: run `nextscale curate`" in error_of(new, Retry())
+
+
+def test_a_retry_requires_unchanged_rules(
+    recipe: ImageRecipe, curate_here: Callable[[ImageRecipe], TableRecord]
+) -> None:
+    copies = Duplicates(memory_gb=0.5)
+    made = dataclasses.replace(recipe, duplicates=copies)
+    curate_here(made)
+    check_choice(made, Retry())
+    rules = Decide(rules=(Rule(name="small", keep="width >= 100"),))
+    changes: tuple[tuple[str, dict[str, Any]], ...] = (
+        (
+            "duplicates/mixed/perceptual",
+            {"duplicates": Duplicates(memory_gb=0.5, perceptual=Perceptual(radius=2))},
+        ),
+        ("duplicates/mixed/exact", {"duplicates": dataclasses.replace(copies, gate="width > 99")}),
+        ("decisions/mixed", {"decide": rules}),
+    )
+    for table, change in changes:
+        message = f"the parameters of {table} have changed.*nextscale curate"
+        with pytest.raises(ConfigError, match=message):
+            check_choice(dataclasses.replace(made, **change), Retry())
+
+
+@dataclass
+class Endpoint:
+    """Chat completions whose text contains a hash of the request."""
+
+    url: str = ""
+    num_rejected: int = 5  # requests that always fail
+    pause_s: float = 0.0
+    rejected: set[str] = field(default_factory=set)
+    requests: list[str] = field(default_factory=list)
+
+    def respond(self, request: Any) -> tuple[int, bytes]:
+        if request["max_tokens"] == 1:  # the check before a run
+            return 429, b"{}"
+        name = hashlib.sha256(json.dumps(request).encode()).hexdigest()
+        time.sleep(self.pause_s)
+        self.requests.append(name)
+        if len(self.rejected) < self.num_rejected:
+            self.rejected.add(name)
+        if name in self.rejected:
+            return 400, b'{"error": {"message": "no"}}'
+        return 200, completion(f"An image whose request begins with {name[:12]} is described here.")
+
+
+@pytest.fixture
+def endpoint() -> Iterator[Endpoint]:
+    endpoint = Endpoint()
+    with chat_server(endpoint.respond) as endpoint.url:
+        yield endpoint
+
+
+def captioned_recipe(workspace: Path, photos: Path, url: str) -> ImageRecipe:
+    caption = Caption(engine="openai", base_url=url, model="m", concurrency=1, max_retries=0)
+    return make_recipe(
+        workspace,
+        photos,
+        sources=(Source(name="p", kind="folder", path=str(photos), part_rows=100),),
+        captions=Captions(operator=caption, pool=Pool(unit_rows=1, batch_rows=1)),
+    )
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("ray_session")
+def test_an_interrupted_retry_of_captions(tmp_path: Path, photos: Path, endpoint: Endpoint) -> None:
+    workspace = tmp_path / "ws"
+    recipe = captioned_recipe(workspace, photos, endpoint.url)
+    curate(recipe)
+    before = {r.table: r for r in catalog.records(recipe.storage)}
+    assert before["captions/photos"].num_failed == before["documents/photos"].num_failed == 5
+    assert len(endpoint.requests) == 8
+    failed = set(endpoint.rejected)
+    endpoint.num_rejected, endpoint.pause_s = 0, 0.4
+    endpoint.rejected.clear()
+    endpoint.requests.clear()
+
+    # The retry is killed when at least two of the five answers are stored.
+    job = {"workspace": str(workspace), "photos": str(photos), "url": endpoint.url}
+    job["address"] = ray.get_runtime_context().gcs_address
+    with open(tmp_path / "driver.log", "w") as log:
+        driver = subprocess.Popen(
+            [sys.executable, "-m", "tests.pipelines.workspace.test_retry", json.dumps(job)],
+            stdout=log,
+            stderr=log,
+            cwd=Path(__file__).parents[3],
+        )
+    deadline = time.monotonic() + 120
+    units = "captions/photos/_units/*/*.parquet"
+    while len(list(workspace.glob(units))) < 2:
+        assert driver.poll() is None, (tmp_path / "driver.log").read_text()
+        assert time.monotonic() < deadline, (tmp_path / "driver.log").read_text()
+        time.sleep(0.02)
+    driver.send_signal(signal.SIGKILL)
+    driver.wait()
+    time.sleep(1)  # its workers stop
+
+    # The previous version of the table is still in use.
+    stored = len(list(workspace.glob(units)))
+    assert 2 <= stored < 5
+    curate(recipe)
+    assert {r.table: r for r in catalog.records(recipe.storage)} == before
+    num_requests = len(endpoint.requests)
+    endpoint.pause_s = 0.0
+    outcomes = run_retry(recipe, Retry(stage="caption"))
+    assert outcomes == [Outcome("captions/photos", 5, 5), Outcome("documents/photos", 5, 5)]
+    # Only failed rows were requested, and stored answers were not requested again.
+    assert set(endpoint.requests) == failed
+    assert len(endpoint.requests) - num_requests == 5 - stored
+    assert not list(workspace.glob(units))
+
+    fresh = captioned_recipe(tmp_path / "fresh", photos, endpoint.url)
+    curate(fresh)
+    ours, theirs = parts(recipe), parts(fresh)
+    captions = [
+        pa.concat_tables(
+            each.storage.read_table(record.path(part)) for part in range(len(record.parts))
+        )
+        for each in (recipe, fresh)
+        if (record := load_record(each.storage, "captions/photos")) is not None
+    ]
+    # Everything except the duration of the requests is equal.
+    timed = [name for name in captions[0].column_names if name == "latency_s"]
+    assert captions[0].drop_columns(timed) == captions[1].drop_columns(timed)
+    for table in ours.keys() - ({"captions/photos"} if timed else set()):
+        assert ours[table] == theirs[table]
+
+    # The same command again does not find anything to do.
+    assert run_retry(recipe, Retry(stage="caption")) == []
+
+
+def main(job: dict[str, str]) -> None:
+    from nextscale.infra.cluster import session
+
+    recipe = captioned_recipe(Path(job["workspace"]), Path(job["photos"]), job["url"])
+    with session(job["address"]):
+        run_retry(recipe, Retry(stage="caption"))
+
+
+if __name__ == "__main__":
+    main(json.loads(sys.argv[1]))
