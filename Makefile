@@ -12,7 +12,7 @@ PACKAGE ?=
 TEST_OPTIONS ?= -n 3 --dist loadgroup --no-loadscope-reorder
 # Folders whose tests rarely start Ray or load a network.
 FAST := packing infra/sequence infra/sql infra/tables operators/text operators/pairs pipelines/decisions pipelines/recipes pipelines/pages
-PACKAGES := __init__.py __init__.pyi docs infra operators tokenize_offline packing trainer pipelines
+PACKAGES := __main__.py __init__.py __init__.pyi docs infra operators tokenize_offline packing trainer pipelines
 
 .PHONY: help setup lint check test test-integration test-fast test-gpu demo demo-model demo-compare demo-paper site docs bench peers clean
 

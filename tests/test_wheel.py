@@ -51,7 +51,7 @@ def test_install_and_use_the_wheel(wheel, tmp_path):
         names = {name for name in archive.namelist() if ".dist-info/" not in name}
     files = (path for package in PACKAGES for path in (ROOT / package).rglob("*") if path.is_file())
     expected = {str(path.relative_to(ROOT)) for path in files if "__pycache__" not in path.parts}
-    expected |= {"__init__.py", "__init__.pyi", "py.typed"}
+    expected |= {"__init__.py", "__init__.pyi", "__main__.py", "py.typed"}
     assert names == {f"nextscale/{name}" for name in expected}
 
     folder, programs = tmp_path / "elsewhere", tmp_path / "venv/bin"

@@ -2,7 +2,7 @@
 FROM python:3.11-slim AS build
 
 WORKDIR /source
-COPY pyproject.toml README.md LICENSE __init__.py __init__.pyi py.typed ./
+COPY pyproject.toml README.md LICENSE __init__.py __init__.pyi __main__.py py.typed ./
 COPY infra infra
 COPY operators operators
 COPY tokenize_offline tokenize_offline

@@ -170,7 +170,3 @@ def parse(module: ModuleType, command: str, argv: Sequence[str]) -> argparse.Nam
             parser.error(f"--{name.replace('_', '-')} is {value}: use at least 0")
     args.command = command
     return args
-
-
-if __name__ == "__main__":
-    sys.exit(main())

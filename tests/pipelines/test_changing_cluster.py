@@ -131,7 +131,7 @@ def test_nodes_and_the_driver_die_in_each_phase(
         folder = tmp_path / f"machine{len(drivers)}"
         folder.mkdir()
         (folder / "recipe.yaml").write_text(json.dumps(recipe))  # JSON is YAML
-        command = [sys.executable, "-m", "nextscale.pipelines.commands.cli", "pack", "recipe.yaml"]
+        command = [sys.executable, "-m", "nextscale", "pack", "recipe.yaml"]
         with (folder / "log").open("w") as log:
             driver = subprocess.Popen(
                 [*command, "--ray", cluster.address],

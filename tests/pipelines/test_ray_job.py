@@ -122,7 +122,7 @@ def test_a_second_job_continues_when_the_first_is_stopped(
     }
 
     def submit() -> str | None:
-        command = f"{sys.executable} -m nextscale.pipelines.commands.cli curate recipe.yaml"
+        command = f"{sys.executable} -m nextscale curate recipe.yaml"
         try:
             return client.submit_job(entrypoint=command, runtime_env=environment)
         except RuntimeError:  # the node is still starting

@@ -1,7 +1,7 @@
 """Train a visual tokenizer: ``nextscale train-tokenizer RECIPE``.
 
     nextscale train-tokenizer RECIPE
-    torchrun --nproc-per-node 8 -m nextscale.pipelines.commands.cli train-tokenizer RECIPE
+    torchrun --nproc-per-node 8 -m nextscale train-tokenizer RECIPE
 
 Some images are held out by a hash of their names. They are never trained on, and the reported
 quality is measured on them. After an interruption, the same command resumes the run.

@@ -39,7 +39,7 @@ def main(overrides: Sequence[str]) -> int:
         run(recipe, until="pack")
         # Two processes are faster than two threads, because the matrices are small.
         launcher = [sys.executable, "-m", "torch.distributed.run", "--standalone"]
-        command = ["--nproc-per-node=2", "-m", "nextscale.pipelines.commands.cli", "train", RECIPE]
+        command = ["--nproc-per-node=2", "-m", "nextscale", "train", RECIPE]
         if status := subprocess.run([*launcher, *command, *overrides], check=False).returncode:
             return status
         folder = export_model(recipe)

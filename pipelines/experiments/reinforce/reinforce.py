@@ -1,6 +1,6 @@
 """``nextscale reinforce RECIPE``: train an exported model on rewards of its images.
 
-torchrun -m nextscale.pipelines.commands.cli reinforce RECIPE starts a process per GPU.
+torchrun -m nextscale reinforce RECIPE starts a process per GPU.
 """
 
 import argparse

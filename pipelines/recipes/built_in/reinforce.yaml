@@ -1,6 +1,6 @@
 # Reinforcement learning after fine-tuning (paper, section 3.2.5).
 #   nextscale serve-rewards rewards
-#   torchrun --nproc-per-node 8 -m nextscale.pipelines.commands.cli reinforce reinforce
+#   torchrun --nproc-per-node 8 -m nextscale reinforce reinforce
 #
 # The paper specifies the 8 trained scales and the loss. It does not specify learning rate, clipping,
 # weight of the KL divergence and number of images: the values here are starting points.

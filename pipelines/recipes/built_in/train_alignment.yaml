@@ -1,6 +1,6 @@
 # Stage "alignment" of the paper's Table 2, at level 256: the connector and the new rows alone (paper, 3.2.2).
 #   nextscale mix mixture_alignment
-#   torchrun --nproc-per-node 8 -m nextscale.pipelines.commands.cli train train_alignment
+#   torchrun --nproc-per-node 8 -m nextscale train train_alignment
 #   nextscale export workspace/nextflow/train/alignment/checkpoints/step-… model/alignment
 #
 # The table contains learning rates and epochs. The paper does not specify warm-up, decay, clipping and

@@ -1,6 +1,6 @@
 # Stage "ct" of the paper's Table 2, at level 1024: continued training on what looks best.
 #   nextscale mix mixture_ct
-#   torchrun --nproc-per-node 8 -m nextscale.pipelines.commands.cli train train_ct
+#   torchrun --nproc-per-node 8 -m nextscale train train_ct
 #   nextscale export workspace/nextflow/train/ct/checkpoints/step-… model/ct
 #
 # The table contains learning rates and epochs. The paper does not specify warm-up, decay, clipping and

@@ -1,6 +1,6 @@
 # Stage "pretrain 1024" of the paper's Table 2, at level 1024: all parameters.
 #   nextscale mix mixture_pretrain_1024
-#   torchrun --nproc-per-node 8 -m nextscale.pipelines.commands.cli train train_pretrain_1024
+#   torchrun --nproc-per-node 8 -m nextscale train train_pretrain_1024
 #   nextscale export workspace/nextflow/train/pretrain-1024/checkpoints/step-… model/pretrain_1024
 #
 # The table contains learning rates and epochs. The paper does not specify warm-up, decay, clipping and

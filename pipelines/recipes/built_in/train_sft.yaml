@@ -1,6 +1,6 @@
 # Stage "sft" of the paper's Table 2, at level 1024: fine-tuning.
 #   nextscale mix mixture_sft
-#   torchrun --nproc-per-node 8 -m nextscale.pipelines.commands.cli train train_sft
+#   torchrun --nproc-per-node 8 -m nextscale train train_sft
 #   nextscale export workspace/nextflow/train/sft/checkpoints/step-… model/sft
 #
 # The table contains learning rates and epochs. The paper does not specify warm-up, decay, clipping and

@@ -1,6 +1,6 @@
 # The tokenizer at the size of the paper, for GPUs; one process per GPU:
 #   nextscale curate photos
-#   torchrun --nproc-per-node 8 -m nextscale.pipelines.commands.cli train-tokenizer train_tokenizer_full
+#   torchrun --nproc-per-node 8 -m nextscale train-tokenizer train_tokenizer_full
 # On several nodes, set --nnodes and --rdzv-endpoint, and use an output folder that all nodes share.
 # The paper specifies the architecture, the stages and the scale dropout. Other sizes, steps,
 # learning rates and loss weights follow TokenFlow and VQGAN.

@@ -173,7 +173,7 @@ decide:"""
     command = [
         sys.executable,
         "-m",
-        "nextscale.pipelines.commands.cli",
+        "nextscale",
         "curate",
         str(lab / "recipe.yaml"),
     ]

@@ -1,0 +1,8 @@
+"""``python -m nextscale``, for launchers such as ``torchrun -m nextscale train RECIPE``."""
+
+import sys
+
+from nextscale.pipelines.commands.cli import main
+
+if __name__ == "__main__":
+    sys.exit(main())
