@@ -6,6 +6,7 @@ import re
 import shlex
 from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
 import yaml
 
@@ -65,49 +66,87 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run_command(args: argparse.Namespace) -> None:
-    output = Path(args.output or f"{args.media}.yaml")
+    options = {"offline": args.offline, "captions": args.captions}
+    recipe = create_recipe(args.media, args.path, args.output, **options)
+    print("\n".join([*recipe.notes, f"Next: nextscale curate {shlex.quote(str(recipe.path))}"]))
+
+
+class NewRecipe(NamedTuple):
+    """The file that `create_recipe` has written."""
+
+    path: Path
+    notes: list[str]  # what was found in the data, and what the user has to change
+
+
+def create_recipe(
+    media: str,
+    path: str,
+    output: str | Path | None = None,
+    *,
+    offline: bool = False,
+    captions: bool = False,
+) -> NewRecipe:
+    """Write a commented recipe for your data.
+
+    Args:
+        media: images, videos, texts, web, conversations or pairs.
+        path: a folder, a file or a pattern; local, or a URL such as ``s3://bucket/photos``.
+        output: the file to write. Default: ``images.yaml``, for example.
+        offline: use the small bundled models instead of SigLIP 2.
+        captions: let a small local model write captions of images.
+
+    Raises ConfigError if the file exists, or ``path`` does not contain such data.
+    """
+    if media not in STARTERS:
+        raise ConfigError(f"media is {media!r}: choose one of {', '.join(STARTERS)}")
+    output, notes = Path(output or f"{media}.yaml"), []
     if output.exists():
         raise ConfigError(f"{output} exists: choose another name with --output")
-    if args.captions and (args.offline or args.media != "images"):
+    if captions and (offline or media != "images"):
         raise ConfigError("--captions is for `init images` without --offline: remove an option")
-    if args.media == "pairs":
-        starter, kind, columns = "pairs", detect_format(args.path), dict[str, str]()
+    if media == "pairs":
+        starter, kind, columns = "pairs", detect_format(path), dict[str, str]()
     else:
-        media, kind, columns = detect_layout(args.path, STARTERS[args.media])
-        [starter] = [name for name in STARTERS if STARTERS[name] == media]
-    if starter != args.media:
-        print(f"{args.path} has tables of texts with images: using `init {starter}`")
+        found, kind, columns = detect_layout(path, STARTERS[media])
+        [starter] = [name for name in STARTERS if STARTERS[name] == found]
+    if starter != media:
+        notes.append(f"{path} has tables of texts with images: using `init {starter}`")
     file = Path(__file__).parents[1] / f"recipes/starters/{starter}.yaml"
     text = file.read_text(encoding="utf-8")
     lines = "".join(f"\n    {option}: {column}" for option, column in columns.items())
     text = re.sub(r"path: PATH.*", lambda line: line[0] + lines, text)
     # Recipes with one name would replace each other's tables.
-    name = re.sub(r"[^a-zA-Z0-9]+", "-", output.stem).strip("-") or args.media
-    path = yaml.safe_dump(args.path, allow_unicode=True, width=1e9).partition("\n")[0]
+    name = re.sub(r"[^a-zA-Z0-9]+", "-", output.stem).strip("-") or media
     values = {
         "format: KIND": kind,
         "KIND": kind,
-        "PATH": path,
+        "PATH": yaml.safe_dump(path, allow_unicode=True, width=1e9).partition("\n")[0],
         "RECIPE": str(output),
         "DATASET": name,
     }
     text = re.sub("|".join(values), lambda word: values[word[0]], text)
     if starter == "images":
-        is_captioned = kind in ("parquet", "csv") or has_texts(args.path, kind)
-        note_other_captions(args.path, kind)
-        text = adapt_images(text, is_captioned, args.captions, args.offline)
-    text = re.sub(r"encoder:.*\n.*\n\n", "", text) if args.offline else pin_models(text)
+        is_captioned = kind in ("parquet", "csv") or has_texts(path, kind)
+        if names := other_captions(path, kind):
+            notes.append(f"other captions: {names}. To use one, set `caption_column` to it")
+        if not is_captioned and not captions:
+            notes.append(
+                "no captions found: the text of each image is its topic. To let a local model "
+                "write captions, create the recipe with --captions"
+            )
+        text = adapt_images(text, is_captioned, captions, offline)
+    text = re.sub(r"encoder:.*\n.*\n\n", "", text) if offline else pin_models(text)
     is_table = starter in ("images", "web", "conversations") and kind in ("parquet", "jsonl", "csv")
-    if is_table and has_urls(args.path, kind, STARTERS[starter]):
+    if is_table and has_urls(path, kind, STARTERS[starter]):
         section = "downloads: {}                      # downloads the images, which are URLs"
         text = text.replace("\nscores:", f"\n{section}\n\nscores:", 1)
     output.write_text(text, encoding="utf-8")
-    print(f"{output}: a recipe for {args.path} ({kind})")
+    notes.append(f"{output}: a recipe for {path} ({kind})")
     try:
         check(load_recipe(str(output)))
     except ConfigError as error:
-        print(f"First, change {output}: {error}")
-    print(f"Next: nextscale curate {shlex.quote(str(output))}")
+        notes.append(f"First, change {output}: {error}")
+    return NewRecipe(output, notes)
 
 
 def adapt_images(text: str, is_captioned: bool, writes_captions: bool, is_offline: bool) -> str:
@@ -119,10 +158,6 @@ def adapt_images(text: str, is_captioned: bool, writes_captions: bool, is_offlin
     if writes_captions:
         return re.sub(r"  operator: \{engine: given.*\n.*\n", CAPTIONER, text)
     if not is_captioned:
-        print(
-            "no captions found: the text of each image is its topic. To let a local model write "
-            "captions, create the recipe with --captions"
-        )
         text = re.sub(r"\n  (rules: \[\{name: bad_caption.*)", r"\n  # \1", text)
         return text.replace("{level: 256}            #", '{level: 256, text: ["{topic}"]}  #', 1)
     return text
@@ -151,14 +186,15 @@ def has_texts(path: str, kind: str) -> bool:
     return any(sample.get("caption") or sample.get("metadata") for sample in first)
 
 
-def note_other_captions(path: str, kind: str) -> None:
-    """Name the columns that may have better captions than the one that is used."""
+def other_captions(path: str, kind: str) -> str:
+    """Return the names of the columns that may have better captions than the one that is used."""
     source = Source(name="mine", kind=kind, path=path)
-    with suppress(ConfigError):  # `check` prints it
+    with suppress(ConfigError):  # `check` reports it
         first = next(samples_to_check(source, list_source(source)), {})
         names = [name for name in json.loads(first.get("metadata") or "{}") if "caption" in name]
-        if names and first.get("caption"):
-            print(f"other captions: {', '.join(names)}. To use one, set `caption_column` to it")
+        if first.get("caption"):
+            return ", ".join(names)
+    return ""
 
 
 def has_urls(path: str, kind: str, media: str) -> bool:

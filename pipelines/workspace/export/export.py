@@ -2,9 +2,11 @@
 
 import argparse
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import asdict
+from typing import Literal, NamedTuple
 
+from nextscale.infra.config import convert
 from nextscale.infra.errors import ConfigError, ConfirmationError
 from nextscale.infra.schema import digest
 from nextscale.infra.store.storage import Storage
@@ -55,14 +57,69 @@ def run_command(args: argparse.Namespace) -> None:
 
 
 def _export(args: argparse.Namespace, yes: bool) -> None:
+    export = export_dataset(
+        load_recipe(args.recipe, args.overrides),
+        args.format,
+        images=args.images,
+        by_size=args.by_size,
+        scores=[*filter(None, args.scores.split(","))],
+        seed=args.seed,
+        ray_address=args.ray,
+        num_cpus=args.num_cpus,
+        yes=yes,
+        name=args.recipe,
+    )
+    print(f"{export.num_images:,} images in {export.num_shards:,} shards: {export.path}")
+    if export.num_left_out:
+        print(
+            f"{export.num_left_out:,} more pass the rules, but have no document: see `nextscale "
+            "stats`. documents.level, documents.max_cropped and the tokenizer limit size and shape"
+        )
+
+
+class Export(NamedTuple):
+    """What `export_dataset` has written."""
+
+    path: str  # a folder of the workspace
+    num_images: int
+    num_shards: int
+    num_left_out: int  # samples that pass the rules, but do not have a document
+
+
+def export_dataset(
+    recipe: Recipe,
+    format: str = "webdataset",
+    *,
+    images: str = "original",
+    by_size: bool = False,
+    scores: Sequence[str] = (),
+    seed: int = 0,
+    ray_address: str | None = None,
+    num_cpus: int | None = None,
+    yes: bool = False,
+    name: str = "RECIPE",
+) -> Export:
+    """Write the kept images of a curated dataset with their captions, for any trainer.
+
+    Args:
+        recipe: of a dataset of images, whose documents are up to date.
+        format: webdataset, parquet, imagefolder or infinity.
+        images: "original" for the files of the sources, or "level" for the JPEGs of the documents.
+        by_size: write a folder for each size of ``images="level"``.
+        scores: columns to add.
+        seed: of the order.
+        ray_address, num_cpus: as for `run`.
+        yes: whether to replace an export that has other options.
+        name: the recipe's file, for messages.
+
+    Raises ConfigError, and ConfirmationError if the export needs ``yes``.
+    """
     from nextscale.infra.cluster import session  # imports Ray
 
-    recipe = load_recipe(args.recipe, args.overrides)
-    scores = tuple(dict.fromkeys(filter(None, args.scores.split(","))))
-    settings = Settings(args.format, args.images, args.by_size, scores, args.seed)
-    listings = _check(recipe, settings, args.recipe)
-    storage, name = recipe.storage, f"{EXPORTS}/{recipe.dataset}-{settings.format}"
-    export = Storage(storage.path(name))
+    settings = Settings(format, images, by_size, tuple(dict.fromkeys(scores)), seed)
+    listings = _check(recipe, settings, name)
+    storage, folder = recipe.storage, f"{EXPORTS}/{recipe.dataset}-{settings.format}"
+    export = Storage(storage.path(folder))
     with leases.use_workspace(storage):
         forgotten.require_finished(storage)
         jobs = list(_plan(recipe, settings, listings, export))
@@ -75,8 +132,8 @@ def _export(args: argparse.Namespace, yes: bool) -> None:
             export.remove(path)
         written = {*export.names(LISTS)}
         if missing := [job for job in jobs if job.list_name not in written]:
-            with session(args.ray, args.num_cpus, (), recipe.modules, recipe.cluster.wait_s):
-                progress = Progress(name, len(missing), "shards")
+            with session(ray_address, num_cpus, (), recipe.modules, recipe.cluster.wait_s):
+                progress = Progress(folder, len(missing), "shards")
                 for _ in each(write_shard, ((storage, export, settings, job) for job in missing)):
                     progress.add(1)
                 progress.close()
@@ -87,12 +144,8 @@ def _export(args: argparse.Namespace, yes: bool) -> None:
             counts.update({f"data/{job.number:06d}": 0} if is_empty_tar else stems)
         write_lists(export, settings.format, counts)
         write_card(recipe, export, settings, counts.total())
-    print(f"{counts.total():,} images in {len(counts):,} shards: {export.root}")
-    if num_failed := load_existing(storage, f"documents/{recipe.dataset}").num_failed:
-        print(
-            f"{num_failed:,} more pass the rules, but have no document: see `nextscale stats`. "
-            "documents.level, documents.max_cropped and the tokenizer limit size and shape"
-        )
+    documents = load_existing(storage, f"documents/{recipe.dataset}")
+    return Export(export.root, counts.total(), len(counts), documents.num_failed)
 
 
 def _protect_export(export: Storage, settings: Settings) -> None:
@@ -111,6 +164,8 @@ def _protect_export(export: Storage, settings: Settings) -> None:
 
 def _check(recipe: Recipe, settings: Settings, name: str) -> Listings:
     """Return the files of the sources. Raises ConfigError."""
+    convert(settings.format, Literal[*WRITERS], "format")
+    convert(settings.images, Literal["original", "level"], "images")
     if recipe.media != "image":
         raise ConfigError(f"the recipe contains media `{recipe.media}`: only images are exported")
     if settings.by_size and settings.images != "level":
