@@ -18,6 +18,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import catalog
 from nextscale.infra.tables import forgotten, leases
 from nextscale.infra.tables.accounting import Account, charge_to
+from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord, hide_table, save_record
 from nextscale.infra.user_errors import explain_errors
 from nextscale.pipelines.arguments import add_recipe, add_session, add_yes, run_confirmed
@@ -215,13 +216,15 @@ def _prepare_component(
         return load_component(storage, component, component.tokens, dataset)
     loaded = load_component(storage, component, recipe.tokens_name, recipe.dataset)
     if component.chat:
-        documents = load_existing(storage, f"documents/{recipe.dataset}")
+        documents = load_existing(storage, Tables.DOCUMENTS.of(recipe.dataset))
         phases = chat_phases(recipe, documents, loaded.tables)
         tokens, *noise_variants = (materialize(storage, phase) for phase in phases)
         loaded = replace(loaded, tokens=tokens, noise_variants=tuple(noise_variants))
     if component.where is not None:
         decisions = loaded.decisions[0]
-        samples = (load_input(storage, decisions, f"samples/{s.name}") for s in recipe.sources)
+        samples = (
+            load_input(storage, decisions, Tables.SAMPLES.of(s.name)) for s in recipe.sources
+        )
         scored = judge(recipe, tuple(samples), load_stored).parts
         rules = Decide(rules=(Rule(name="where", keep=component.where),))
         name = f"{mixture.name}-{component.name}"

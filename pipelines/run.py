@@ -17,6 +17,7 @@ from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten, leases, versions
 from nextscale.infra.tables.accounting import Account, charge_to
+from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord, hide_table, load_record
 from nextscale.infra.user_errors import explain_errors
 from nextscale.packing.cost_model import TRAINED, cost_coefficients
@@ -130,7 +131,7 @@ def run(
             require_pools(recipe, plan.outdated, curate_only="tokenize" not in steps)
             tables = _update_tables(recipe, steps, plan.listings, confirm_lease)
         versions.remove_expired(recipe.storage, tables)
-        packs = tables.get(f"packs/{recipe.tokens_name}")
+        packs = tables.get(Tables.PACKS.of(recipe.tokens_name))
         if "train" in steps and packs is not None:
             train_packs(recipe, packs)
         log_losses(recipe)
@@ -169,7 +170,7 @@ def _update_tables(
         tables[table.table] = materialize(storage, table)
         return tables[table.table]
 
-    earlier = load_record(recipe.storage, f"documents/{recipe.dataset}")
+    earlier = load_record(recipe.storage, Tables.DOCUMENTS.of(recipe.dataset))
     documents = curate(recipe, update, listings)
     if "tokenize" in steps and documents != earlier:
         # Files may have changed while they were read.
@@ -177,7 +178,7 @@ def _update_tables(
         documents = documents if current == listings else curate(recipe, update, current)
     update_held_out(recipe, documents, update)
     # If no document is left, those in existing packs are outdated.
-    has_packs = load_record(recipe.storage, f"packs/{recipe.tokens_name}") is not None
+    has_packs = load_record(recipe.storage, Tables.PACKS.of(recipe.tokens_name)) is not None
     if "tokenize" in steps and (has_packs or documents.num_failed < documents.num_rows):
         tokens = [update(recipe.storage, phase) for phase in token_phases(recipe, documents)]
         if "pack" in steps:
@@ -188,7 +189,8 @@ def _update_tables(
 def update_held_out(recipe: Recipe, documents: TableRecord, run: Run) -> None:
     """Select the held-out samples. Call this whenever the documents have changed."""
     if not recipe.hold_out:
-        hide_table(recipe.storage, f"held_out/{recipe.dataset}")  # mixtures would still apply it
+        # Mixtures would still apply it.
+        hide_table(recipe.storage, Tables.HELD_OUT.of(recipe.dataset))
     elif documents.num_failed < documents.num_rows:
         run(recipe.storage, held_out_table(recipe))
 
@@ -232,7 +234,7 @@ def open_run(
             yield confirm_lease
         storage.remove(f"{SPENT}/{recipe.dataset}")  # the next run has the full budget
         if not recipe.caption_rules:  # the ledger would still apply them
-            hide_table(storage, f"caption_decisions/{recipe.dataset}")
+            hide_table(storage, Tables.CAPTION_DECISIONS.of(recipe.dataset))
         catalog.write_catalog(storage)
 
 
@@ -325,7 +327,7 @@ def pack_table(recipe: Recipe, tokens: TableRecord, *noise_variants: TableRecord
     records = (load_record(recipe.storage, f"{table}/{recipe.dataset}") for table in tables)
     decisions = tuple(record for record in records if record is not None)
     name = recipe.tokens_name
-    held = load_record(recipe.storage, f"held_out/{recipe.dataset}")
+    held = load_record(recipe.storage, Tables.HELD_OUT.of(recipe.dataset))
     held_out = (held,) if held is not None and recipe.hold_out else ()
     component = PackComponent(
         name, tokens, noise_variants, decisions, pack.copies, held_out=held_out

@@ -17,34 +17,17 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql.ledger import make_ledger
 from nextscale.infra.sql.queries import KEEP_TRY, View, literal, quote, scan, scan_files
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.records import TableRecord, load_record, record_at, runs_of
 
-# The kinds of tables, in the order of the data flow, and the column that contains a table's name in
-# the view of its kind ("": the rows contain it already).
-_NAME_COLUMNS = {
-    "archives": "",
-    "links": "",
-    "videos": "",
-    "shots": "source",
-    "samples": "",
-    "marks": "dataset",
-    "clusters": "dataset",
-    "filters": "dataset",
-    "reference_images": "dataset",
-    "scores": "source",
-    "duplicates": "dataset",
-    "decisions": "dataset",
-    "frames": "dataset",
-    "captions": "dataset",
-    "caption_decisions": "dataset",
-    "component_decisions": "component",
-    "held_out": "dataset",
-    "documents": "dataset",
-    "tokens": "dataset",
-    "packs": "pack_set",
-    "evaluations": "model",
-    "trainings": "experiment",
-    "comparisons": "experiment",
+# The column that contains a table's name in the view of its kind ("": the rows contain it already).
+_NAME_COLUMNS: dict[str, str] = {kind.value: "dataset" for kind in Tables} | {
+    **dict.fromkeys((Tables.ARCHIVES, Tables.LINKS, Tables.VIDEOS, Tables.SAMPLES), ""),
+    **dict.fromkeys((Tables.SHOTS, Tables.SCORES), "source"),
+    **dict.fromkeys((Tables.TRAININGS, Tables.COMPARISONS), "experiment"),
+    Tables.COMPONENT_DECISIONS: "component",
+    Tables.PACKS: "pack_set",
+    Tables.EVALUATIONS: "model",
 }
 _BY_GROUP = ("filters", "scores", "duplicates")  # <kind>/<name>/<group>: each group has a view
 # The kinds of tables that the other views read.
@@ -141,7 +124,7 @@ def records(
     With ``at_s``, these are the versions at this Unix time. Raises ConfigError if one was removed.
     If recipes with other settings share a table, it is that of ``dataset``, or of the last run.
     """
-    decisions = _load(storage, at_s, f"decisions/{dataset}") if dataset else None
+    decisions = _load(storage, at_s, Tables.DECISIONS.of(dataset)) if dataset else None
 
     def load(table: str) -> TableRecord | None:
         last = _load(storage, at_s, table)
@@ -171,8 +154,8 @@ def table_paths(storage: Storage, kinds: Set[str] = _ALL_KINDS) -> list[str]:
     """Return the paths of all tables, also of those that are not complete."""
     tables: list[str] = []
     existing = kinds & set(storage.names())
-    for kind in filter(existing.__contains__, _NAME_COLUMNS):
-        level = [f"{kind}/{name}" for name in storage.names(kind)]
+    for kind in filter(existing.__contains__, Tables):
+        level = [kind.of(name) for name in storage.names(kind)]
         if kind in _BY_GROUP:
             level = [f"{table}/{group}" for table in level for group in storage.names(table)]
         tables += level
@@ -192,18 +175,18 @@ def make_views(
     tables: dict[str, list[TableRecord]] = {}  # by kind
     groups: dict[tuple[str, str], list[TableRecord]] = {}  # by kind and group
     for record in records(storage, kinds, at_s, dataset):
-        kind, name, *rest = record.table.split("/")
+        kind, name, group = parse_table(record.table)
         if kind == "tokens" and tokens_name(name)[1]:
             kind = "token_noise_variants"  # the same documents, which must not be counted twice
         if record.parts:
             tables.setdefault(kind, []).append(record)
-            if rest:
-                groups.setdefault((kind, rest[0]), []).append(record)
+            if group:
+                groups.setdefault((kind, group), []).append(record)
 
     def union(records: Iterable[TableRecord], name_column: str) -> str:
         selects = []
         for record in records:
-            name = literal(record.table.split("/")[1])
+            name = literal(parse_table(record.table).name)
             columns = f"{name} AS {name_column}, *" if name_column else "*"
             if record.metadata.get("downloads"):
                 columns = "* EXCLUDE (downloads)"  # has its own view
@@ -228,7 +211,7 @@ def make_views(
     if "token_noise_variants" in tables:
         selects = []
         for record in tables["token_noise_variants"]:
-            name, variant = tokens_name(record.table.split("/")[1])
+            name, variant = tokens_name(parse_table(record.table).name)
             values = f"{literal(name)} AS dataset, {variant} AS noise_variant, *"
             selects.append(f"SELECT {values} FROM {scan(storage, record, absolute)}")
         views.append(View("token_noise_variants", "\nUNION ALL BY NAME\n".join(selects)))
@@ -246,7 +229,7 @@ def make_views(
         views += make_ledger(storage, tables, score_groups, absolute, load)
     if "packs" in tables:
         plans = [
-            f"SELECT {literal(record.table.split('/')[1])} AS pack_set, * "
+            f"SELECT {literal(parse_table(record.table).name)} AS pack_set, * "
             f"FROM {scan_files(storage, record.metadata['plan'], absolute)}"
             for record in tables["packs"]
         ]

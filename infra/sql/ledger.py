@@ -5,6 +5,7 @@ from collections.abc import Callable
 from nextscale.infra.schema import REJECTIONS
 from nextscale.infra.sql.queries import View, literal, quote, scan, scan_without_media
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.names import parse_table
 from nextscale.infra.tables.records import TableRecord
 
 
@@ -31,17 +32,17 @@ def make_ledger(
         is_used = record is not None and record.settings == settings
         return record if is_used else load(table, settings)
 
-    def used(kind: str, group: list[str], columns: str, needs: str = "") -> str:
+    def used(kind: str, group: str, columns: str, needs: str = "") -> str:
         """Return the rows of the tables that each dataset was computed from.
 
         ``needs`` is the name of a score that such a table must have.
         """
         # Recipes with other settings may have updated the tables since.
         records = (
-            (literal(dataset.table.split("/")[1]), find(table, settings))
+            (literal(parse_table(dataset.table).name), find(table, settings))
             for dataset in tables["decisions"]
             for table, settings in dataset.inputs.items()
-            if table.split("/")[::2] == [kind, *group]  # without the name of the source
+            if parse_table(table)[::2] == (kind, group)  # without the name of the source
         )
         selects = [
             f"SELECT {dataset} AS dataset, {columns} FROM {scan(storage, record, absolute)}"
@@ -52,16 +53,16 @@ def make_ledger(
         return " UNION ALL ".join(selects)
 
     errors, joins, columns = ["s.error"], [], []
-    samples = used("samples", [], "sample_id, source, key, error")
+    samples = used("samples", "", "sample_id, source, key, error")
     if not samples:
         return []
     joins.append(f"JOIN ({samples}) AS s USING (dataset, sample_id)")
     for group in groups:
-        if scores := used("scores", [group], "sample_id, error"):
+        if scores := used("scores", group, "sample_id, error"):
             name = quote(f"e_{group}")
             errors.append(f"{name}.error")
             joins.append(f"LEFT JOIN ({scores}) AS {name} USING (dataset, sample_id)")
-    matches = [used("scores", [group], "sample_id, reference", "reference") for group in groups]
+    matches = [used("scores", group, "sample_id, reference", "reference") for group in groups]
     if any(matches):
         rows = " UNION ALL ".join(filter(None, matches))
         joins.append(f"LEFT JOIN ({rows}) AS matches USING (dataset, sample_id)")
@@ -77,7 +78,7 @@ def make_ledger(
     def join(kind: str) -> str:
         scan_table = scan if kind == "tokens" else scan_without_media
         rows = " UNION ALL ".join(
-            f"SELECT {literal(record.table.split('/')[1])} AS dataset, {select(kind, record)} "
+            f"SELECT {literal(parse_table(record.table).name)} AS dataset, {select(kind, record)} "
             f"FROM {scan_table(storage, record, absolute)}"
             for record in tables[kind]
         )

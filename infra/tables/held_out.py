@@ -3,12 +3,13 @@
 import pyarrow as pa
 
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import load_record
 
 
 def read_held_out(storage: Storage, dataset: str) -> pa.Array:
     """Return the ids of the held-out samples and of their relatives; none without ``hold_out``."""
-    record = load_record(storage, f"held_out/{dataset}")
+    record = load_record(storage, Tables.HELD_OUT.of(dataset))
     if record is None:
         return pa.array([], pa.string())
     return storage.read_table(record.path(0), ["sample_id"])["sample_id"].combine_chunks()

@@ -11,7 +11,6 @@ import getpass
 import json
 import logging
 import os
-import re
 import socket
 import threading
 import time
@@ -23,6 +22,7 @@ from dataclasses import asdict, dataclass, replace
 from nextscale.infra.errors import StorageError, WorkspaceBusyError
 from nextscale.infra.schema import digest
 from nextscale.infra.store.storage import Storage, client_errors
+from nextscale.infra.tables.names import Tables
 
 logger = logging.getLogger(__name__)
 
@@ -38,7 +38,7 @@ TRAINING = "train/"
 
 def trainers_of(packs: str) -> str:
     """Return the name of the leases of training runs on a table of packs."""
-    return re.sub("^packs/", TRAINING, packs)
+    return TRAINING + Tables.PACKS.name_in(packs) if Tables.PACKS.includes(packs) else packs
 
 
 @dataclass(frozen=True)

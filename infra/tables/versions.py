@@ -21,6 +21,7 @@ from nextscale.infra.schema import WORKSPACE
 from nextscale.infra.store.part_files import WITHOUT_MEDIA
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import leases
+from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.own_files import is_own_file
 from nextscale.infra.tables.records import load_record, load_versions
 
@@ -98,10 +99,8 @@ def _is_in_use(storage: Storage, table: str, name: str) -> bool:
 
     The stages of a training use the documents of one dataset at several levels.
     """
-    kinds = ("decisions", "tokens", "packs")
-    users = (
-        load_record(storage, f"{kind}/{user}") for kind in kinds for user in storage.names(kind)
-    )
+    kinds = (Tables.DECISIONS, Tables.TOKENS, Tables.PACKS)
+    users = (load_record(storage, kind.of(user)) for kind in kinds for user in storage.names(kind))
     settings = (user.inputs.get(table, "") for user in users if user is not None)
     return any(name == f"_settings/{digest[:12]}.json" for digest in settings)
 
@@ -148,7 +147,7 @@ def unused_answers(
 def _used_media(storage: Storage) -> set[str]:
     """Return the files of all samples, also of other versions, recipes and unfinished runs."""
     used: set[str] = set()
-    for path, _, _ in storage.find("samples"):
+    for path, _, _ in storage.find(Tables.SAMPLES):
         if path.endswith(".parquet") and is_own_file(path):
             with storage.open(path) as file:
                 has_downloads = "downloads" in pq.read_schema(file).names

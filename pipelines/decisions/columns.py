@@ -9,6 +9,7 @@ import pyarrow as pa
 from nextscale.infra.schema import ERROR, SAMPLES, column
 from nextscale.infra.sql.queries import literal, quote
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.names import parse_table
 from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.operator import Operator
 from nextscale.pipelines.engine.phase_spec import is_transient
@@ -88,7 +89,7 @@ def _select(storage: Storage, parts: list[ScoredPart]) -> str:
         columns.append(f"{name}.* EXCLUDE (sample_id, error)")
         errors.append(f"{name}.error")
     for number, record in enumerate(first.duplicates):
-        name, kind = f"d{number}", record.table.rpartition("/")[2]
+        name, kind = f"d{number}", parse_table(record.table).group
         tables += f" LEFT JOIN {_scan(storage, record, in_dataset)} AS {name} USING (sample_id)"
         columns.append(f'{name}."group" AS {quote(kind + "_group")}')
         columns.append(f"NOT {name}.representative AS {quote(kind + '_duplicate')}")

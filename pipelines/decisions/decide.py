@@ -22,6 +22,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import DECISIONS, digest
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import (
     Part,
     TableRecord,
@@ -94,7 +95,7 @@ class Decision:
 
     @property
     def table(self) -> str:
-        return f"{self.stage}/{self.dataset}"
+        return Tables(self.stage).of(self.dataset)
 
     @property
     def inputs(self) -> tuple[TableRecord, ...]:

@@ -13,6 +13,7 @@ import pyarrow as pa
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.decisions.balance import Balance
 from nextscale.pipelines.decisions.columns import ScoredPart, scores_sql
@@ -88,31 +89,33 @@ def decided(
 
     They are ``stale`` if their inputs have changed, or if ``current`` contains other rules.
     """
-    record, run = load_run(storage, f"{stage}/{dataset}", ADVICE)
+    record, run = load_run(storage, Tables(stage).of(dataset), ADVICE)
     config = _config(run)
 
     def load_input(table: str) -> TableRecord:
         # If recipes with other settings use the table, the version that the decisions have read
         return load_existing(storage, table, ADVICE, record.inputs.get(table, ""))
 
-    inputs = [table.split("/") for table in run["inputs"]]
-    used = tuple(source for source in sources if ["samples", source.name] in inputs)
+    inputs = run["inputs"]
+    used = tuple(source for source in sources if Tables.SAMPLES.of(source.name) in inputs)
     if not used:
         raise ConfigError(
             f"{record.table} was computed from {', '.join(run['inputs'])}, but not from a source "
             "of this recipe: run `nextscale curate`"
         )
-    samples = tuple(load_input(f"samples/{source.name}") for source in used)
+    samples = tuple(load_input(Tables.SAMPLES.of(source.name)) for source in used)
     groups = {
         source.name: tuple(
-            load_input("/".join(table)) for table in inputs if table[:2] == ["scores", source.name]
+            load_input(table)
+            for table in inputs
+            if parse_table(table)[:2] == (Tables.SCORES, source.name)
         )
         for source in used
     }
     places = dataset_parts(used, samples)
     duplicates, captions = (
-        tuple(load_input("/".join(table)) for table in inputs if table[0] == kind)
-        for kind in ("duplicates", "captions")
+        tuple(load_input(table) for table in inputs if kind.includes(table))
+        for kind in (Tables.DUPLICATES, Tables.CAPTIONS)
     )
     parts = tuple(
         ScoredPart(place, groups[place.source.name], duplicates, captions[0] if captions else None)
@@ -131,7 +134,7 @@ def decided(
 
 def rules(storage: Storage, dataset: str, stage: Stage = "decisions") -> tuple[Rule, ...]:
     """Return the rules that ``<stage>/<dataset>`` was computed with. Raises ConfigError."""
-    return _config(load_run(storage, f"{stage}/{dataset}", ADVICE)[1]).rules
+    return _config(load_run(storage, Tables(stage).of(dataset), ADVICE)[1]).rules
 
 
 def _config(run: dict[str, Any]) -> Decide:

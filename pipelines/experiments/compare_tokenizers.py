@@ -19,6 +19,7 @@ from nextscale.infra.image.pixels import decode as decode_file
 from nextscale.infra.schema import uniform_sql
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import scan
+from nextscale.infra.tables.names import Tables
 from nextscale.infra.training.distributed import check_device
 from nextscale.infra.user_errors import require_packages
 from nextscale.operators.models.image_features import ImageFeatures
@@ -117,7 +118,9 @@ def compare_tokenizers(
 def _read_originals(recipe: Recipe, ids: Sequence[str], limit: int, seed: int) -> dict[str, Pixels]:
     """Return images by the id of their sample. Raises ConfigError if there are none."""
     storage = recipe.storage
-    decisions = load_existing(storage, f"decisions/{recipe.dataset}", "run `nextscale curate`")
+    decisions = load_existing(
+        storage, Tables.DECISIONS.of(recipe.dataset), "run `nextscale curate`"
+    )
     condition = " OR ".join(["starts_with(sample_id, ?)"] * len(ids)) or "status = 'kept'"
     with catalog.connect(storage) as con:
         chosen = con.execute(

@@ -22,6 +22,7 @@ from nextscale.infra.sequence.paper_schedules import PAPER
 from nextscale.infra.sequence.schedules import parse_schedule
 from nextscale.infra.sql import catalog
 from nextscale.infra.tables.held_out import read_held_out
+from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord, load_record
 from nextscale.pipelines.arguments import add_recipe
 from nextscale.pipelines.recipes.built_in import recipe_path
@@ -47,7 +48,7 @@ def run_command(args: argparse.Namespace) -> None:
         raise ConfigError(
             f"tokenized_dataset {name} is not a recipe of images with a `tokenize` section"
         )
-    tokens = load_record(dataset.storage, f"tokens/{dataset.tokens_name}")
+    tokens = load_record(dataset.storage, Tables.TOKENS.of(dataset.tokens_name))
     if tokens is None or not tokens.num_rows:
         raise ConfigError(
             f"tokenized_dataset {name} has no tokens: run `nextscale tokenize {name}`"

@@ -11,6 +11,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import scan
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.records import TableRecord, load_record, record_at
 from nextscale.pipelines.arguments import add_workspace
 from nextscale.pipelines.recipes.locate import open_workspace
@@ -54,9 +55,9 @@ def parse_time(text: str, now_s: float, option: str = "--since") -> float:
 def diff(storage: Storage, since_s: float) -> Iterator[str]:
     """Yield the changes of each table as lines."""
     with catalog.connect(storage, views=False) as con:
-        samples = [r for r in catalog.records(storage) if r.table.startswith("samples/")]
+        samples = [r for r in catalog.records(storage) if Tables.SAMPLES.includes(r.table)]
         for table in catalog.table_paths(storage):
-            kind = table.partition("/")[0]
+            kind = parse_table(table).kind
             new = load_record(storage, table)
             if kind in VALUES and new is not None:
                 old = record_at(storage, table, since_s)
@@ -77,7 +78,7 @@ def _compare(
     if old is None:
         yield f"{new.table}: created since, {new.num_rows:,} rows"
         return
-    value = VALUES[new.table.partition("/")[0]]
+    value = VALUES[parse_table(new.table).kind]
     selects = [
         f"SELECT sample_id, {value} AS value FROM {scan(storage, record)}" for record in (old, new)
     ]

@@ -10,6 +10,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import quote, scan, scan_files
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.arguments import add_workspace
 from nextscale.pipelines.decisions import snapshot
@@ -41,7 +42,7 @@ def explain(storage: Storage, sample: str, dataset: str = "") -> Iterator[str]:
         yield f"{sample_id}  {key}"
         documents: set[str] = set()
         for record in records:
-            if record.table.startswith("packs/"):
+            if Tables.PACKS.includes(record.table):
                 rows = _packs(con, storage, record, documents)
             else:
                 rows = _rows(con, storage, record, sample_id)
@@ -79,7 +80,7 @@ def _match_samples(
     con: duckdb.DuckDBPyConnection, storage: Storage, records: list[TableRecord], sample: str
 ) -> list[tuple[str, str]]:
     """Return sample_id and key of the samples that match, or only of those with this key."""
-    scans = [scan(storage, r) for r in records if r.table.startswith("samples/") and r.parts]
+    scans = [scan(storage, r) for r in records if Tables.SAMPLES.includes(r.table) and r.parts]
     if not scans:
         raise ConfigError(f"{storage.path()} does not contain any samples: check --workspace")
     samples = " UNION ALL ".join(f"SELECT sample_id, key FROM {table_scan}" for table_scan in scans)
@@ -94,7 +95,7 @@ def _match_samples(
 
 def _conditions(storage: Storage, record: TableRecord, failed: list[str]) -> str:
     """Return the rules that a sample fails, with their conditions."""
-    stage, dataset = record.table.split("/")
+    stage, dataset, _ = parse_table(record.table)
     rules = snapshot.rules(storage, dataset, cast(Stage, stage))
     conditions = {rule.name: rule.keep or f"top {rule.top} by {rule.by}" for rule in rules}
     return "; ".join(f"{name} ({conditions[name.partition(':')[0]]})" for name in failed)

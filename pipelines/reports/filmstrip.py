@@ -12,6 +12,7 @@ from nextscale.infra.image.pixels import DecodeError
 from nextscale.infra.schema import REJECTIONS
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.names import parse_table
 from nextscale.infra.tables.records import TableRecord, run_of
 from nextscale.infra.video.process import VideoProcess
 from nextscale.operators.video.flow.optical_flow import Flow
@@ -141,7 +142,7 @@ def _earlier(con: duckdb.DuckDBPyConnection, dataset: str, record: TableRecord) 
         "WHERE dataset = $dataset AND status <> 'kept' QUALIFY row_number() OVER "
         f"(PARTITION BY reason ORDER BY {PICK_ORDER}) <= {MAX_PER_REASON} "
         f"ORDER BY status DESC, reason, {PICK_ORDER} LIMIT {MAX_EARLIER}",
-        {"table": record.table.partition("/")[2], "dataset": dataset},
+        {"table": parse_table(record.table).name, "dataset": dataset},
     ).fetchall()
     return [sample_id for (sample_id,) in rows]
 

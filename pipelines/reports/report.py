@@ -18,6 +18,7 @@ from nextscale.infra.sql import catalog
 from nextscale.infra.sql.ledger import is_rejection
 from nextscale.infra.sql.queries import literal, scan
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.records import TableRecord, load_record
 from nextscale.pipelines.arguments import add_recipe
 from nextscale.pipelines.decisions import snapshot
@@ -124,7 +125,7 @@ def _sections(
     """Return the values of the template."""
     storage, dataset = recipe.storage, recipe.dataset
     steps = funnel.funnel(storage, dataset, con)
-    captions = load_record(storage, f"captions/{dataset}")
+    captions = load_record(storage, Tables.CAPTIONS.of(dataset))
     training = [training_charts(path) for path in _logs(recipe, log)]
 
     def show(choices: list[Choice]) -> list[Preview]:
@@ -211,8 +212,8 @@ def _sheets(
 def _rejected_later(storage: Storage, dataset: str) -> str:
     """Return SQL of the kept samples that captions or documents reject, with the reason."""
     selects = ["SELECT sample_id, reason FROM decisions WHERE false"]
-    judged = load_record(storage, f"caption_decisions/{dataset}")
-    documents = load_record(storage, f"documents/{dataset}")
+    judged = load_record(storage, Tables.CAPTION_DECISIONS.of(dataset))
+    documents = load_record(storage, Tables.DOCUMENTS.of(dataset))
     if judged is not None:
         table_scan = scan(storage, judged)
         selects.append(f"SELECT sample_id, reason FROM {table_scan} WHERE status = 'rejected'")
@@ -247,7 +248,7 @@ def _duplicates(
         [list(sizes)],
     ).fetchall()
     return DuplicateSection(
-        kind=record.table.rpartition("/")[2],
+        kind=parse_table(record.table).group,
         num_rows=record.num_rows,
         num_groups=metadata["groups"],
         num_copies=metadata["copies"],
@@ -264,8 +265,8 @@ def _failures(
 ) -> list[tuple[str, str, str, str, str]]:
     """Return (stage, type, message, source, key) of some rows of every type of failure."""
     tables = [f"SELECT key, source, error, sample_id FROM ({decided.scores})"]
-    captions = load_record(storage, f"captions/{decided.dataset}")
-    documents = load_record(storage, f"documents/{decided.dataset}")
+    captions = load_record(storage, Tables.CAPTIONS.of(decided.dataset))
+    documents = load_record(storage, Tables.DOCUMENTS.of(decided.dataset))
     by_sample = [*funnel.frames_of(storage, decided.dataset)[-1:], captions]
     by_document = [documents, *funnel.tokens_of(storage, decided.dataset)]
     for records, sample_id in ((by_sample, "t.sample_id"), (by_document, "t.sample_ids[1]")):
@@ -293,7 +294,7 @@ def _logs(recipe: Recipe, log: str | None) -> list[str]:
     """Return the given log, or else that of the recipe's packs if it exists."""
     if log is not None:
         return [log]
-    packs = load_record(recipe.storage, f"packs/{recipe.tokens_name}")
+    packs = load_record(recipe.storage, Tables.PACKS.of(recipe.tokens_name))
     config = None if packs is None else train_config(recipe, packs)
     path = None if config is None else Path(config.output) / "log.jsonl"
     return [str(path)] if path is not None and path.exists() else []

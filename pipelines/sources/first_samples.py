@@ -9,6 +9,7 @@ import pyarrow as pa
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.web.download_images import is_url
 from nextscale.pipelines.sources.archives import split_archives
@@ -61,7 +62,7 @@ def check_samples(
 
     Raises ConfigError if none of them can be read, or if none has a caption.
     """
-    record = stored_index(storage, source, f"samples/{source.name}")
+    record = stored_index(storage, source, Tables.SAMPLES.of(source.name))
     if record is not None and not source.is_custom:
         _check_root(storage, source, entries, record)
     if record is not None and record.row_spec == index_spec(source):

@@ -22,6 +22,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import SAMPLES, sample_id
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten, records
+from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord, load_record, save_record
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import InputPart, PhaseSpec
@@ -229,7 +230,7 @@ def index_phase(
     ``videos/<source>`` (`clip_samples.clip_phase`) and ``links/<source>`` (`downloads`).
     ``archives`` contains the images of pairs that are in tars.
     """
-    table = table or f"samples/{source.name}"
+    table = table or Tables.SAMPLES.of(source.name)
     if source.kind == "folder" and forgotten.exist(storage):
         ids = [
             sample_id(source.name, clip_key(entry.uri, source.video_stream)) for entry in entries

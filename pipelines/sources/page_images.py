@@ -14,6 +14,7 @@ import pyarrow as pa
 
 from nextscale.infra.image.pixels import DecodeError, encode_jpeg
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord, load_record
 from nextscale.infra.video.decode import read_frames
 from nextscale.infra.video.file import VideoFile
@@ -49,7 +50,7 @@ def stored_archives(source: Source) -> TableRecord | None:
     """Return the table of the images in the source's archives, if a run has written it."""
     if not source.workspace:
         return None
-    return load_record(Storage(source.workspace), f"archives/{source.name}")
+    return load_record(Storage(source.workspace), Tables.ARCHIVES.of(source.name))
 
 
 def wanted_names(data: bytes | None, max_images: int) -> list[tuple[int, str]]:

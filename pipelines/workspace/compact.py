@@ -8,6 +8,7 @@ import argparse
 
 from nextscale.infra.errors import ConfigError, ConfirmationError
 from nextscale.infra.tables import leases
+from nextscale.infra.tables.names import Tables
 from nextscale.pipelines.arguments import add_recipe, add_session
 from nextscale.pipelines.engine.table import load_existing
 from nextscale.pipelines.phases.curate.expensive_results import protect_results
@@ -15,7 +16,8 @@ from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.run import Step, check, run
 from nextscale.pipelines.sources.index import compact
 
-INDEXED = ("samples", "videos", "links", "archives")  # samples may be created from the others
+# Samples may be created from the others.
+INDEXED = (Tables.SAMPLES, Tables.VIDEOS, Tables.LINKS, Tables.ARCHIVES)
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -25,7 +27,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run_command(args: argparse.Namespace) -> None:
     recipe = load_recipe(args.recipe, args.overrides)
-    load_existing(recipe.storage, f"documents/{recipe.dataset}", "run `nextscale curate` first")
+    load_existing(
+        recipe.storage, Tables.DOCUMENTS.of(recipe.dataset), "run `nextscale curate` first"
+    )
     last: Step = "curate" if recipe.tokenize is None else "pack" if recipe.pack else "tokenize"
     try:
         protect_results(recipe.storage, check(recipe).outdated)  # before the parts change
@@ -34,5 +38,5 @@ def run_command(args: argparse.Namespace) -> None:
     with leases.use_workspace(recipe.storage):
         for source in recipe.sources:
             for kind in INDEXED:
-                compact(recipe.storage, source, f"{kind}/{source.name}")
+                compact(recipe.storage, source, kind.of(source.name))
     run(recipe, last, ray_address=args.ray, num_cpus=args.num_cpus, name=args.recipe)

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.records import TableRecord, load_record
 from nextscale.pipelines.arguments import add_allow_empty, add_recipe, add_session
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
@@ -92,9 +93,9 @@ def retry(recipe: Recipe, choice: Retry) -> list[Outcome]:
 
     documents = curate(recipe, run)
     update_held_out(recipe, documents, run)
-    if _stored(recipe, "tokens") is not None:
+    if _stored(recipe, Tables.TOKENS) is not None:
         tokens = [run(recipe.storage, phase) for phase in token_phases(recipe, documents)]
-        if _stored(recipe, "packs") is not None and recipe.pack is not None:
+        if _stored(recipe, Tables.PACKS) is not None and recipe.pack is not None:
             update_packs(recipe, tokens, run)
     return outcomes
 
@@ -105,9 +106,11 @@ def check_choice(recipe: Recipe, choice: Retry) -> None:
     A retry computes failed rows only. `nextscale curate` computes missing and outdated tables.
     """
     tables: list[TableRecord] = []
-    for comparison in compare_recipe(recipe, with_tokens=_stored(recipe, "tokens") is not None):
+    for comparison in compare_recipe(
+        recipe, with_tokens=_stored(recipe, Tables.TOKENS) is not None
+    ):
         table, record = comparison.table, comparison.record
-        command = "tokenize" if table.table.startswith("tokens/") else "curate"
+        command = "tokenize" if Tables.TOKENS.includes(table.table) else "curate"
         if record is None:
             raise ConfigError(f"{table.table} does not exist: run `nextscale {command}` first")
         if comparison.has_new_parameters:
@@ -131,12 +134,11 @@ def failed_rows(storage: Storage, tables: Sequence[TableRecord]) -> Counter[tupl
     A failed row also fails in later tables and in other noise variants, but is counted once.
     Rejections (`infra.schema.REJECTIONS`) are not failures.
     """
-    kinds: dict[str, Counter[tuple[str, str]]] = {}
+    kinds: dict[tuple[str, str], Counter[tuple[str, str]]] = {}
     for record in tables:
-        kind, _, name = record.table.partition("/")
+        kind, name, group = parse_table(record.table)
         # The rows of several sources differ. Noise variants and later tables repeat the same rows.
-        group = name if kind == "tokens" else name.partition("/")[2]
-        counts = kinds.setdefault(f"{kind}/{group}", Counter())
+        counts = kinds.setdefault((kind, name if kind == Tables.TOKENS else group), Counter())
         for number, part in enumerate(record.parts):
             if part.num_failed:
                 errors = storage.read_table(record.path(number), ["error"])["error"]
@@ -148,10 +150,10 @@ def failed_rows(storage: Storage, tables: Sequence[TableRecord]) -> Counter[tupl
     return largest
 
 
-def _stored(recipe: Recipe, kind: str) -> TableRecord | None:
+def _stored(recipe: Recipe, kind: Tables) -> TableRecord | None:
     if recipe.tokenize is None:
         return None
-    return load_record(recipe.storage, f"{kind}/{recipe.tokens_name}")
+    return load_record(recipe.storage, kind.of(recipe.tokens_name))
 
 
 def _was_tried(storage: Storage, choice: Retry) -> bool:

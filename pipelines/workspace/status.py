@@ -9,6 +9,7 @@ from typing import Any
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten
 from nextscale.infra.tables.leases import BEAT_S, RUN, Lease, list_leases
+from nextscale.infra.tables.names import Tables
 from nextscale.pipelines.arguments import add_recipe
 from nextscale.pipelines.engine.bottleneck import advise, busy_shares
 from nextscale.pipelines.engine.progress import clock
@@ -85,7 +86,7 @@ def _format_costs(run: Mapping[str, Any]) -> tuple[str, ...]:
 
 def status(recipe: Recipe) -> list[State]:
     """Return the state of every table, and of the training run."""
-    storage, name = recipe.storage, f"tokens/{recipe.tokens_name}"
+    storage, name = recipe.storage, Tables.TOKENS.of(recipe.tokens_name)
     # The fingerprint of tokens needs the weights, which may not be downloaded yet.
     is_unused = isinstance(recipe.tokenizer, PublishedWeights) and not storage.names(name)
     tables = compare_recipe(recipe, with_tokens=not is_unused)
@@ -96,12 +97,13 @@ def status(recipe: Recipe) -> list[State]:
         return states
     tokens = tables[-recipe.tokenize.noise_variants :]
     if outdated := [table.table.table for table in tokens if table.is_outdated]:
-        return [*states, State(f"packs/{recipe.tokens_name}", "waiting", f"for {outdated[0]}")]
+        waiting = State(Tables.PACKS.of(recipe.tokens_name), "waiting", f"for {outdated[0]}")
+        return [*states, waiting]
     if recipe.hold_out:
         held_out = held_out_table(recipe)
         states.append(state_of(storage, Comparison(held_out, stored(storage, held_out))))
         if states[-1].state != "done":
-            waiting = State(f"packs/{recipe.tokens_name}", "waiting", f"for {held_out.table}")
+            waiting = State(Tables.PACKS.of(recipe.tokens_name), "waiting", f"for {held_out.table}")
             return [*states, waiting]
     table = pack_table(recipe, *(table.record for table in tokens if table.record is not None))
     packs = stored(storage, table)

@@ -29,6 +29,7 @@ from nextscale.infra.image.pixels import DecodeError
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
 from nextscale.infra.tables.held_out import read_held_out
+from nextscale.infra.tables.names import Tables, parse_table
 
 SUFFIXES = frozenset((".jpg", ".jpeg", ".png", ".webp", ".tif", ".tiff"))
 _SEGMENT = "segments.list.element."
@@ -167,10 +168,11 @@ def open_documents(tables: Sequence[str], cache_bytes: int = 2**30) -> DocumentI
     files, held_out = [], []
     for table in tables:
         storage, record, paths = table_files(table, "documents")
-        if not record.table.startswith("documents/"):
+        if not Tables.DOCUMENTS.includes(record.table):
             raise ConfigError(f"documents: {table} is not a table of documents: check the path")
         files += [(storage, path) for path in paths]
-        workspace, dataset = storage.root.removesuffix("/documents"), record.table.split("/")[1]
+        kind, dataset, _ = parse_table(record.table)
+        workspace = storage.root.removesuffix(f"/{kind}")
         held_out.append(read_held_out(Storage(workspace), dataset))
     with ThreadPoolExecutor(8) as pool:  # most time is spent waiting for remote storage
         scans = list(pool.map(_scan, files))

@@ -23,6 +23,7 @@ from nextscale.infra.schema import DUPLICATES, digest
 from nextscale.infra.sql.queries import literal, scan
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
+from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.operators.image.perceptual_hash import DEFAULT_MAX_DIFFERENCE, DEFAULT_RADIUS
 from nextscale.pipelines.decisions.columns import ScoredPart, duplicate_columns, scores_sql
@@ -153,7 +154,7 @@ class DuplicatesPhase:
 
     @property
     def table(self) -> str:
-        return f"duplicates/{self.dataset}/{self.kind}"
+        return Tables.DUPLICATES.of(self.dataset, self.kind)
 
     @property
     def inputs(self) -> tuple[TableRecord, ...]:
@@ -315,6 +316,6 @@ class DuplicatesPhase:
         known_pairs.write_pairs(con, storage, stem, num_new)
 
     def _embedding_path(self, part: ScoredPart) -> str:
-        table = f"scores/{part.place.source.name}/"
-        [record] = [record for record in self.embeddings if record.table.startswith(table)]
+        source = part.place.source.name
+        [record] = [r for r in self.embeddings if parse_table(r.table).name == source]
         return record.path(part.place.part)

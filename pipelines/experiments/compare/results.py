@@ -7,6 +7,7 @@ from functools import cached_property
 from typing import NamedTuple
 
 from nextscale.infra.schema import COMPARISONS, TRAININGS
+from nextscale.infra.tables.names import Tables
 from nextscale.pipelines.engine.whole_table import write_results
 from nextscale.pipelines.experiments.compare.arms import Arm
 from nextscale.pipelines.experiments.compare.trainings import HeldOut, Result, Training
@@ -85,8 +86,8 @@ class Comparison:
             for row in self.rows
         ]
         origin = {"experiment": self.experiment}, (self.held_out.packs,), started_unix_s
-        write_results(storage, f"trainings/{name}", TRAININGS, trainings, *origin, work)
-        write_results(storage, f"comparisons/{name}", COMPARISONS, verdicts, *origin)
+        write_results(storage, Tables.TRAININGS.of(name), TRAININGS, trainings, *origin, work)
+        write_results(storage, Tables.COMPARISONS.of(name), COMPARISONS, verdicts, *origin)
 
     def lines(self) -> Iterator[str]:
         """Yield the arms and the verdicts of the primary measure as text."""

@@ -16,6 +16,7 @@ from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import scan, scan_files
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
+from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.decisions.decide import Decide, Decision
 from nextscale.pipelines.decisions.duplicates.find import DuplicatesPhase
@@ -116,7 +117,7 @@ def select_documents(name: str, unions: Sequence[Union]) -> dict[str, Selection]
     mixed = {recipe.dataset for union in unions for v in union.variants for recipe, _ in v.mixed}
     others = tuple(load_split(storage, dataset) for dataset in sorted(mixed))
     curated = [_curate_union(name, union, first, others) for union in unions]
-    held_out = load_existing(storage, f"held_out/{first.dataset}")
+    held_out = load_existing(storage, Tables.HELD_OUT.of(first.dataset))
     tokenized: list[tuple[TableRecord, TableRecord]] = []  # documents and their tokens
     selections = {}
     for union, (documents, decisions) in zip(unions, curated, strict=True):
@@ -161,7 +162,7 @@ def _curate_union(
             held_out: tuple[TableRecord, ...] = ()
             if union.recipe is first:
                 split = Split(first.dataset, table.inputs, first.hold_out, first.hold_out_by)
-                chosen = HeldOutTable(f"held_out/{first.dataset}", (split, *others))
+                chosen = HeldOutTable(Tables.HELD_OUT.of(first.dataset), (split, *others))
                 held_out = (materialize(storage, chosen),)
             table = UnionDecision(table.table, tuple(r for _, r in decisions.values()), held_out)
         tables[table.table] = materialize(storage, table)
@@ -173,12 +174,12 @@ def _curate_union(
         decision, record = decisions[variant.name]
         of_variants[variant.name] = (record,)
         if rules := variant.recipe.caption_rules:
-            captions = tables[f"captions/{union.recipe.dataset}"]
+            captions = tables[Tables.CAPTIONS.of(union.recipe.dataset)]
             parts = tuple(replace(part, captions=captions, kept=record) for part in decision.parts)
             second = Decision(decision.dataset, parts, Decide(rules=rules), "caption_decisions")
             of_variants[variant.name] = record, materialize(storage, second)
         else:
-            records.hide_table(storage, f"caption_decisions/{decision.dataset}")
+            records.hide_table(storage, Tables.CAPTION_DECISIONS.of(decision.dataset))
     return documents, of_variants
 
 

@@ -24,6 +24,7 @@ from nextscale.infra.schema import ERROR_TYPE, make_schema, uniform_sql
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import literal, scan
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord, load_record
 from nextscale.operators.image.image_embedding import ImageEmbedding
 from nextscale.operators.models.thresholds import default_threshold
@@ -89,7 +90,7 @@ def run_command(args: argparse.Namespace) -> None:
             list_images(con, decided, find_embeddings(recipe), args.by)
             read = partial(read_samples, con, recipe.sources, recipe.dataset)
         else:
-            documents = load_record(recipe.storage, f"documents/{recipe.dataset}")
+            documents = load_record(recipe.storage, Tables.DOCUMENTS.of(recipe.dataset))
             if documents is None:
                 raise ConfigError(f"there are no documents: run `nextscale curate {args.recipe}`")
             from nextscale.infra.cluster import session  # imports Ray
@@ -110,7 +111,7 @@ def find_embeddings(recipe: Recipe) -> str:
     """Return the query for the embeddings of all samples. Raises ConfigError if there are none."""
     groups = [group.name for group in recipe.scores if "embedding" in group.columns.names]
     records = (
-        load_record(recipe.storage, f"scores/{source.name}/{group}")
+        load_record(recipe.storage, Tables.SCORES.of(source.name, group))
         for source in recipe.sources
         for group in groups
     )

@@ -22,6 +22,7 @@ from nextscale.infra.schema import EVALUATIONS, digest
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import scan
 from nextscale.infra.tables import leases
+from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord, load_record, row_spec
 from nextscale.pipelines.arguments import add_yes, run_confirmed
 from nextscale.pipelines.engine.table import load_existing
@@ -140,7 +141,7 @@ def evaluate(
             "recipe, and pack and train again"
         )
     training, validation = (
-        load_existing(storage, f"packs/{packs}", "run `nextscale pack` first")
+        load_existing(storage, Tables.PACKS.of(packs), "run `nextscale pack` first")
         for packs in (recipe.tokens_name, recipe.validation_name)
     )
     for key in ("tokenizer_id", "vocabulary_id"):
@@ -151,7 +152,7 @@ def evaluate(
             )
     measures = ImageMeasures(recipe)
     settings = replace(settings, level=settings.level or validation.metadata["level"])
-    table = f"evaluations/{name}"
+    table = Tables.EVALUATIONS.of(name)
     spec = {
         "model": model.hash_weights(),
         "sampling": replace(settings, batch_size=Generation.batch_size),
@@ -193,8 +194,8 @@ def _measure_losses(
     storage = recipe.storage
     documents = read_packed(storage.path(validation.table), recipe.evaluate.num_documents)
     stored, decisions = (
-        scan(storage, load_existing(storage, f"{kind}/{recipe.dataset}"))
-        for kind in ("documents", "decisions")
+        scan(storage, load_existing(storage, kind.of(recipe.dataset)))
+        for kind in (Tables.DOCUMENTS, Tables.DECISIONS)
     )
     with catalog.connect(storage, views=False) as con:
         topics = con.execute(

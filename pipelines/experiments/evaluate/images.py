@@ -17,6 +17,7 @@ from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import scan, scan_files
 from nextscale.infra.store.part_files import without_media
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.image.image_embedding import ImageEmbedding
 from nextscale.operators.image.similarity import CaptionSimilarity
@@ -96,7 +97,7 @@ def read_examples(
 ) -> Iterator[Example]:
     """Yield the last image of at most ``limit`` documents of packs, which are chosen by id."""
     storage, level = recipe.storage, packs.metadata["level"]
-    documents = load_input(storage, packs, f"documents/{recipe.dataset}")
+    documents = load_input(storage, packs, Tables.DOCUMENTS.of(recipe.dataset))
     plan = scan_files(storage, packs.metadata["plan"])
     condition = "task = 't2i'" if needs_prompt else "task <> 'text'"
     with catalog.connect(storage, views=False) as con:

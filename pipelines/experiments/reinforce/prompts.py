@@ -13,6 +13,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten
 from nextscale.infra.tables.held_out import read_held_out
+from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord, load_record
 from nextscale.pipelines.experiments.sample import read_lines
 
@@ -90,11 +91,10 @@ class Prompts:
 
 def _open_table(path: str) -> _Documents:
     """Return the prompts of ``WORKSPACE/documents/DATASET`` in a fixed random order."""
-    workspace, _, dataset = path.rstrip("/").rpartition("/documents/")
-    if path.startswith("documents/") and not workspace:
-        workspace, dataset = ".", dataset.removeprefix("documents/")
+    full_path = f"./{path}" if Tables.DOCUMENTS.includes(path) else path
+    workspace, _, dataset = full_path.rstrip("/").rpartition(f"/{Tables.DOCUMENTS}/")
     storage = Storage(workspace or ".")
-    record = load_record(storage, f"documents/{dataset}") if workspace else None
+    record = load_record(storage, Tables.DOCUMENTS.of(dataset)) if workspace else None
     if record is None:
         raise ConfigError(
             f"prompts {path} is neither a text file nor a table: write WORKSPACE/documents/DATASET"
@@ -117,7 +117,7 @@ def _find_prompts(storage: Storage, documents: TableRecord) -> Iterator[tuple[in
     """
     held_out = {  # also those of mixtures and of other datasets with the same sources
         sample_id
-        for name in storage.names("held_out")
+        for name in storage.names(Tables.HELD_OUT)
         for sample_id in read_held_out(storage, name).to_pylist()
     }
     for part in np.random.default_rng(_ORDER_SEED).permutation(len(documents.parts)).tolist():

@@ -14,6 +14,7 @@ import pyarrow as pa
 from nextscale.infra.schema import ERROR, SAMPLES, sample_id
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten
+from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.video.shots import Shots
 from nextscale.pipelines.decisions.columns import score_schema
@@ -32,7 +33,7 @@ FILE = "_file"
 def shot_phase(source: Source, videos: TableRecord, shots: Shots, pool: Pool) -> Phase:
     """Return the phase that writes ``shots/<source>``, the clips of each video."""
     return Phase(
-        table=f"shots/{source.name}",
+        table=Tables.SHOTS.of(source.name),
         key="sample_id",
         schema=score_schema((shots,)),
         input=SampleInput(source, videos),
@@ -46,7 +47,7 @@ def shot_phase(source: Source, videos: TableRecord, shots: Shots, pool: Pool) ->
 def clip_phase(source: Source, videos: TableRecord, shots: TableRecord) -> Phase:
     """Return the phase that writes ``samples/<source>``, one row per clip."""
     return Phase(
-        table=f"samples/{source.name}",
+        table=Tables.SAMPLES.of(source.name),
         key="sample_id",
         schema=SAMPLES,
         input=ClipInput(source, videos, shots),

@@ -5,6 +5,7 @@ nextscale curate RECIPE [key=value ...]     # a recipe with `media: video`
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import FRAMES
+from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.operator import Operator
 from nextscale.operators.video.clip_probe import ClipProbe
@@ -43,7 +44,7 @@ def index_clips(
     listings = listings or list_sources(recipe.sources)
     samples = []
     for source in recipe.sources:
-        table = f"videos/{source.name}"
+        table = Tables.VIDEOS.of(source.name)
         videos = run(storage, index_phase(storage, source, listings[source.name], table))
         cuts = run(storage, shot_phase(source, videos, shots, recipe.clips.pool))
         samples.append(run(storage, clip_phase(source, videos, cuts)))
@@ -101,7 +102,7 @@ def frame_phase(
     """Candidates of the kept clips with their motion, and the images of the chosen frames."""
     section, level = recipe.frames, recipe.documents.level
     return Phase(
-        table=f"frames/{recipe.dataset}-{level}",
+        table=Tables.FRAMES.of(f"{recipe.dataset}-{level}"),
         key="sample_id",
         schema=FRAMES,
         input=KeptInput(parts, decisions),

@@ -14,6 +14,7 @@ import pyarrow as pa
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import SAMPLES
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
 from nextscale.infra.user_errors import require_packages
 from nextscale.operators.text.text_probe import TextError
@@ -51,7 +52,7 @@ def download_phase(recipe: Recipe, source: Source, links: TableRecord) -> Phase:
     assert section is not None
     operator = replace(section.operator, workspace=recipe.storage.path())
     return Phase(
-        table=f"samples/{source.name}",
+        table=Tables.SAMPLES.of(source.name),
         key="sample_id",
         schema=pa.schema([*SAMPLES, *operator.writes]),
         input=LinkInput(source, links),

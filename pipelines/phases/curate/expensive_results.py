@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 
 from nextscale.infra.errors import ConfirmationError
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.records import TableRecord, describe, run_of, runs_of
 from nextscale.operators.vlm.chat_completions import Endpoint
 from nextscale.operators.web.download_images import DownloadImages
@@ -18,13 +19,13 @@ from nextscale.pipelines.engine.status import Comparison
 MAX_GPU_S = 300.0
 MAX_REQUESTS = 100
 # If their parameters change, all rows of the tables that are computed from them may change.
-CONTENT = ("shots/", "frames/", "captions/", "documents/")
+CONTENT = (Tables.SHOTS, Tables.FRAMES, Tables.CAPTIONS, Tables.DOCUMENTS)
 
 
 def protect_results(storage: Storage, outdated: Sequence[Comparison]) -> None:
     """Raise ConfirmationError if updating these tables repeats expensive work."""
     changed = [comparison.table.table for comparison in outdated if comparison.has_new_parameters]
-    new_content = {table for table in changed if table.startswith(CONTENT)}
+    new_content = {table for table in changed if parse_table(table).kind in CONTENT}
     gpu_s, losses = 0.0, list[str]()
     for comparison in outdated:
         table, record = comparison.table, comparison.record

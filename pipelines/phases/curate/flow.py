@@ -9,6 +9,7 @@ import pyarrow as pa
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import SAMPLES, unit_and_meaning
+from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.image.topics import OTHER, Topics
 from nextscale.operators.operator import Operator, name_of
@@ -78,7 +79,7 @@ def index_sources(recipe: Recipe, run: Run, listings: Listings | None) -> tuple[
         entries, tars = split_archives(source, listings[source.name])
         archives = None
         if tars:
-            phase = index_phase(recipe.storage, source, tars, f"archives/{source.name}")
+            phase = index_phase(recipe.storage, source, tars, Tables.ARCHIVES.of(source.name))
             archives = run(recipe.storage, phase)
         table = f"{'links' if recipe.media_phase else 'samples'}/{source.name}"
         phase = index_phase(recipe.storage, source, entries, table, archives)
@@ -152,7 +153,7 @@ def score_sources(
         columns = [[f.name, str(f.type), *unit_and_meaning(f)] for f in list(schema)[1:-1]]
         for source, record in zip(sources, samples, strict=True):
             phase = Phase(
-                table=f"scores/{source.name}/{group.name}",
+                table=Tables.SCORES.of(source.name, group.name),
                 key="sample_id",
                 schema=schema,
                 input=create_input(source, record, tables[source.name], group.gate),

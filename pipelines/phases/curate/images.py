@@ -13,6 +13,7 @@ import pyarrow as pa
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import CAPTIONS, DOCUMENTS
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.operator import Operator, with_encoders
 from nextscale.pipelines.decisions.columns import SAMPLE_COLUMNS
@@ -96,7 +97,7 @@ def document_phase(
     crop_bars = recipe.probe.crop_bars and bool(recipe.scores)
     scores = flow.score_columns(recipe, curated, text_scores(recipe) + ("crop",) * crop_bars)
     return Phase(
-        table=f"documents/{recipe.dataset}",
+        table=Tables.DOCUMENTS.of(recipe.dataset),
         key="doc_id",
         schema=DOCUMENTS,
         input=KeptInput(
@@ -139,7 +140,7 @@ def caption_phase(recipe: ImageRecipe, curated: flow.Curated) -> Phase:
     kept = KeptInput(parts, curated.decisions, media=needs_images, scores=scores)
     probe = (recipe.probe,) if needs_images else ()
     return Phase(
-        table=f"captions/{recipe.dataset}",
+        table=Tables.CAPTIONS.of(recipe.dataset),
         key="sample_id",
         schema=caption_schema(scorers),
         input=kept,

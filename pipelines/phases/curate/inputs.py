@@ -18,6 +18,7 @@ from nextscale.infra.schema import CAPTIONS, DOCUMENTS, SAMPLES, TOKENS, doc_id,
 from nextscale.infra.sql.queries import connect_in_memory
 from nextscale.infra.store.part_files import without_media
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.names import parse_table
 from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.decisions.columns import EMBEDDING
 from nextscale.pipelines.decisions.values import value_sql
@@ -164,8 +165,7 @@ class ScoreColumns:
 
     def of(self, source: Source) -> tuple[TableRecord, ...]:
         """Return the tables of one source."""
-        # They are scores/<source>/<group>.
-        return tuple(r for r in self.groups if r.table.split("/")[1] == source.name)
+        return tuple(r for r in self.groups if parse_table(r.table).name == source.name)
 
 
 @dataclass(frozen=True)

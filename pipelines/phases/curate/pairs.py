@@ -14,6 +14,7 @@ import pyarrow.compute as pc
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import DOCUMENTS, ERROR_TYPE, doc_id
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.pairs.pair_document import PAIR_TURN, PairDocument
 from nextscale.pipelines.engine.phase import Phase
@@ -57,7 +58,7 @@ def document_phase(recipe: PairRecipe, curated: flow.Curated) -> Phase:
     scores = flow.score_columns(recipe, curated, names)
     kept = KeptInput(parts, curated.decisions, media=False, scores=scores)
     return Phase(
-        table=f"documents/{recipe.dataset}",
+        table=Tables.DOCUMENTS.of(recipe.dataset),
         key="doc_id",
         schema=DOCUMENTS,
         input=ConversationInput(

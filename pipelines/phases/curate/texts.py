@@ -5,6 +5,7 @@ nextscale curate RECIPE [key=value ...]     # a recipe with `media: text`
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import DOCUMENTS
+from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.text.text_document import TextDocument
 from nextscale.pipelines.engine.phase import Phase
@@ -46,7 +47,7 @@ def document_phase(recipe: TextRecipe, curated: flow.Curated) -> Phase:
     section = recipe.documents
     parts = dataset_parts(recipe.sources, curated.samples, SAMPLES_PER_TEXT_PART)
     return Phase(
-        table=f"documents/{recipe.dataset}",
+        table=Tables.DOCUMENTS.of(recipe.dataset),
         key="doc_id",
         schema=DOCUMENTS,
         input=KeptInput(parts, curated.decisions, document=(recipe.dataset, "text")),

@@ -15,6 +15,7 @@ import pyarrow.compute as pc
 from nextscale.infra.schema import CAPTIONS, DOCUMENTS, FRAMES, SAMPLES, doc_id
 from nextscale.infra.store.part_files import without_media
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.video.clip_document import TASK, ClipDocument
 from nextscale.operators.vlm.transitions import TRANSITIONS
@@ -139,7 +140,7 @@ def transition_phase(
     section = recipe.transitions
     clips = FramesInput(parts, frames, images="candidates" in section.operator.reads, whole=True)
     return Phase(
-        table=f"captions/{recipe.dataset}",
+        table=Tables.CAPTIONS.of(recipe.dataset),
         key="sample_id",
         schema=CLIP_CAPTIONS,
         input=clips,
@@ -161,7 +162,7 @@ def clip_document_phase(
     pool = recipe.documents.pool
     clips = FramesInput(parts, frames, captions, decisions, documents_of=recipe.dataset)
     return Phase(
-        table=f"documents/{recipe.dataset}",
+        table=Tables.DOCUMENTS.of(recipe.dataset),
         key="doc_id",
         schema=DOCUMENTS,
         input=clips,

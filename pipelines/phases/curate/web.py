@@ -11,6 +11,7 @@ import pyarrow.compute as pc
 
 from nextscale.infra.schema import DOCUMENTS
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.web.web_images import WebImages
 from nextscale.operators.web.web_page import PAGE_IMAGE_TYPE
@@ -43,7 +44,7 @@ def document_phase(recipe: WebRecipe, curated: flow.Curated) -> Phase:
     number = recipe.scores.index(recipe.images_group)
     verdicts = tuple(groups[number] for groups in curated.groups.values())
     return Phase(
-        table=f"documents/{recipe.dataset}",
+        table=Tables.DOCUMENTS.of(recipe.dataset),
         key="doc_id",
         schema=DOCUMENTS,
         input=KeptWebInput(

@@ -21,6 +21,7 @@ from nextscale.infra.schema import CLUSTERS
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import scan
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.embeddings.clusters import Clusters, ancestor
 from nextscale.operators.vectors import Matrix, best_matches
@@ -41,8 +42,10 @@ def clusters_table(
 ) -> FittedTable:
     """Return the table ``clusters/<dataset>``, which new samples do not change."""
     spec = {"clusters": replace(operator, centres=None), "embedding": embeddings[0].row_spec}
-    fit = partial(_fit, f"clusters/{dataset}", operator, embeddings, samples)
-    return FittedTable(f"clusters/{dataset}", spec, tuple(embeddings), fit, follows_inputs=False)
+    fit = partial(_fit, Tables.CLUSTERS.of(dataset), operator, embeddings, samples)
+    return FittedTable(
+        Tables.CLUSTERS.of(dataset), spec, tuple(embeddings), fit, follows_inputs=False
+    )
 
 
 def _fit(

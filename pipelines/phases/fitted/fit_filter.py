@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 from nextscale.infra.schema import FILTERS, digest, uniform_sql
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.embeddings.learned import Learned
 from nextscale.operators.vectors import Mask, Matrix
@@ -42,7 +43,7 @@ def filter_table(
     spec = {"learned": replace(operator, weights=()), "marks": digest(repr(sorted(marks.items())))}
     read = [table for part in parts for table in part.tables] if operator.labels else []
     inputs = {table.table: table for table in (*embeddings, *read)}
-    table = f"filters/{dataset}/{operator.name}"
+    table = Tables.FILTERS.of(dataset, operator.name)
     fit = partial(_fit, table, operator, embeddings, parts, marks, copy_cosine)
     return FittedTable(table, spec, tuple(inputs.values()), fit)
 

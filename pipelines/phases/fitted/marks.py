@@ -8,6 +8,7 @@ import pyarrow.compute as pc
 from nextscale.infra.schema import MARKS, digest
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import leases
+from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord, load_record, save_record
 from nextscale.pipelines.engine.progress import latest_line
 from nextscale.pipelines.engine.whole_table import WholeTable
@@ -23,7 +24,7 @@ def save_marks(
     storage: Storage, dataset: str, name: str, values: Mapping[str, bool | None]
 ) -> None:
     """Add or replace marks by sample. None removes one. Others may mark at the same time."""
-    table = f"marks/{dataset}"
+    table = Tables.MARKS.of(dataset)
     with leases.hold(storage, table, "", lambda _: None, latest_line):
         rows = {row["mark_id"]: row for row in _read(storage, dataset).to_pylist()}
         for id_, value in values.items():
@@ -36,5 +37,5 @@ def save_marks(
 
 
 def _read(storage: Storage, dataset: str) -> pa.Table:
-    record = load_record(storage, f"marks/{dataset}")
+    record = load_record(storage, Tables.MARKS.of(dataset))
     return MARKS.empty_table() if record is None else storage.read_table(record.path(0))

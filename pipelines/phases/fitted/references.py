@@ -11,6 +11,7 @@ import pyarrow.compute as pc
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import ERROR_TYPE, digest
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.names import Tables
 from nextscale.operators.embeddings.reference_images import ReferenceImages
 from nextscale.operators.operator import Operator, apply
 from nextscale.pipelines.engine.progress import Progress
@@ -42,7 +43,7 @@ def references_table(
     dataset: str, operator: ReferenceImages, operators: Sequence[Operator]
 ) -> FittedTable:
     """Return ``reference_images/<dataset>``. ``operators`` also score the dataset."""
-    files, table = list_references(operator), f"reference_images/{dataset}"
+    files, table = list_references(operator), Tables.REFERENCE_IMAGES.of(dataset)
     spec = {"files": digest(repr(files)), "operators": tuple(operators)}
     places = {name: (Storage(folder), path) for name, folder, path, *_ in files}
     return FittedTable(table, spec, (), partial(_score, table, operator, operators, places))

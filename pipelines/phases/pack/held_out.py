@@ -23,6 +23,7 @@ from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import scan
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
+from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.decisions.values import value_sql
 from nextscale.pipelines.engine.pool import Retry, RunCosts
@@ -63,9 +64,9 @@ class Split:
     share: float = 0.0
     by: str | None = None  # SQL expression that replaces the origin of a sample, unless it is null
 
-    def of_kind(self, kind: str) -> list[TableRecord]:
+    def of_kind(self, kind: Tables) -> list[TableRecord]:
         """Return the tables with files whose paths start with this folder."""
-        return [r for r in self.tables if r.table.startswith(f"{kind}/") and r.parts]
+        return [r for r in self.tables if kind.includes(r.table) and r.parts]
 
 
 @dataclass(frozen=True)
@@ -122,7 +123,7 @@ def _create_links(
     for split in splits:
         _check_key(con, storage, split)
         is_chosen = f"{uniform_sql('origin', _SEED)} < {split.share}"
-        for decisions in split.of_kind("decisions"):
+        for decisions in split.of_kind(Tables.DECISIONS):
             kept = f"SELECT sample_id FROM {scan(storage, decisions)} WHERE status = 'kept'"
             is_chosen += f" AND sample_id IN ({kept})"
         for origins in _select_origins(con, storage, split):
@@ -133,7 +134,7 @@ def _create_links(
                     FROM ({origins})
                 )
             """)
-        for duplicates in split.of_kind("duplicates"):
+        for duplicates in split.of_kind(Tables.DUPLICATES):
             con.execute(
                 f"""INSERT INTO links SELECT sample_id, NULL, hash($table || "group"), false
                 FROM {scan(storage, duplicates)} WHERE group_size > 1""",
@@ -146,7 +147,9 @@ def _check_key(con: duckdb.DuckDBPyConnection, storage: Storage, split: Split) -
     if split.by is None:
         return
     has_key = f"{value_sql(split.by)} IS NOT NULL"
-    queries = (f"FROM {scan(storage, r)} WHERE {has_key} LIMIT 1" for r in split.of_kind("samples"))
+    queries = (
+        f"FROM {scan(storage, r)} WHERE {has_key} LIMIT 1" for r in split.of_kind(Tables.SAMPLES)
+    )
     if not any(con.sql(query).fetchall() for query in queries):
         raise ConfigError(
             f"hold_out_by is `{split.by}`, which is null for all samples of {split.dataset}: use a "
@@ -158,8 +161,9 @@ def _select_origins(
     con: duckdb.DuckDBPyConnection, storage: Storage, split: Split
 ) -> Iterator[str]:
     """Yield a query for each source, with the columns sample_id, origin and files."""
-    for samples in (record for record in split.of_kind("samples") if record.num_rows):
-        groups = split.of_kind(samples.table.replace("samples/", "scores/", 1))
+    for samples in (record for record in split.of_kind(Tables.SAMPLES) if record.num_rows):
+        source = parse_table(samples.table).name
+        groups = [r for r in split.of_kind(Tables.SCORES) if parse_table(r.table).name == source]
         hashes = next((group for group in groups if _has_hashes(group)), None)
         if hashes is None:
             logger.warning(
@@ -201,11 +205,11 @@ def _select_roles(con: duckdb.DuckDBPyConnection) -> pa.Table:
 
 def load_split(storage: Storage, dataset: str, share: float = 0.0, by: str | None = None) -> Split:
     """Return the split of a dataset as its decisions were made. Raises ConfigError without them."""
-    decisions = load_existing(storage, f"decisions/{dataset}", "run `nextscale curate` first")
+    decisions = load_existing(storage, Tables.DECISIONS.of(dataset), "run `nextscale curate` first")
     tables = (
         load_input(storage, decisions, table)
         for table in sorted(decisions.inputs)
-        if table.startswith(("samples/", "scores/", "duplicates/"))
+        if parse_table(table).kind in (Tables.SAMPLES, Tables.SCORES, Tables.DUPLICATES)
     )
     return Split(dataset, (*tables, decisions), share, by)
 
@@ -213,7 +217,7 @@ def load_split(storage: Storage, dataset: str, share: float = 0.0, by: str | Non
 def held_out_table(recipe: Recipe) -> HeldOutTable:
     """Return the held-out samples of a recipe whose decisions are up to date."""
     split = load_split(recipe.storage, recipe.dataset, recipe.hold_out, recipe.hold_out_by)
-    return HeldOutTable(f"held_out/{recipe.dataset}", (split,))
+    return HeldOutTable(Tables.HELD_OUT.of(recipe.dataset), (split,))
 
 
 def validation_packs(name: str, training: PackTable) -> PackTable:

@@ -6,6 +6,7 @@ from itertools import combinations
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.records import TableRecord, load_record
 from nextscale.packing.cost_model import cost_coefficients
 from nextscale.pipelines.engine.table import load_existing
@@ -30,7 +31,7 @@ def check_names(mixture: Mixture, datasets: Mapping[str, str]) -> None:
 
     ``datasets`` contains the dataset of each component.
     """
-    if load_record(mixture.storage, f"tokens/{mixture.name}") is not None:
+    if load_record(mixture.storage, Tables.TOKENS.of(mixture.name)) is not None:
         raise ConfigError(
             f"name {mixture.name} is the name of a tokens table, whose packs the mixture would "
             "replace: choose another name"
@@ -48,9 +49,9 @@ def check_names(mixture: Mixture, datasets: Mapping[str, str]) -> None:
 
 def dataset_of(storage: Storage, tokens: str) -> str:
     """Return the dataset of a tokens table. Raises ConfigError if the table does not exist."""
-    inputs = load_existing(storage, f"tokens/{tokens}").inputs
+    inputs = load_existing(storage, Tables.TOKENS.of(tokens)).inputs
     # The name of the table is not always `<dataset>-<level>`, as for chats.
-    datasets = (name.removeprefix("documents/") for name in inputs if name.startswith("documents/"))
+    datasets = (parse_table(name).name for name in inputs if Tables.DOCUMENTS.includes(name))
     return next(datasets, tokens.rpartition("-")[0])
 
 
@@ -60,7 +61,7 @@ def load_component(
     """Return a component with stored tables. Raises ConfigError for missing or outdated tokens."""
     variants = range(component.noise_variants)
     tables = [load_existing(storage, noise_variant_table(tokens, n)) for n in variants]
-    documents = load_record(storage, f"documents/{dataset}")
+    documents = load_record(storage, Tables.DOCUMENTS.of(dataset))
     for table in tables:
         if documents is not None and not _is_computed_from(table, documents):
             raise ConfigError(
@@ -89,7 +90,7 @@ def _is_computed_from(tokens: TableRecord, documents: TableRecord) -> bool:
 def held_out_of(mixture: Mixture, datasets: Sequence[str]) -> HeldOutTable | None:
     """Return the held-out samples of all datasets with their relatives in all of them, if any."""
     storage = mixture.storage
-    own = {name: load_record(storage, f"held_out/{name}") for name in datasets}
+    own = {name: load_record(storage, Tables.HELD_OUT.of(name)) for name in datasets}
     if not any(own.values()):
         return None
     splits = (

@@ -14,6 +14,7 @@ import pyarrow.compute as pc
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.sequence.segments import Vocabulary
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
 from nextscale.packing.slices import COUNTS
 
@@ -35,7 +36,7 @@ def vocabulary_of(tokens: TableRecord) -> Vocabulary:
 
 def noise_variant_table(name: str, noise_variant: int = 0) -> str:
     """Return the table of a noise variant: ``tokens/<name>``, ``tokens/<name>-r1`` and so on."""
-    return f"tokens/{name}-r{noise_variant}" if noise_variant else f"tokens/{name}"
+    return Tables.TOKENS.of(f"{name}-r{noise_variant}") if noise_variant else Tables.TOKENS.of(name)
 
 
 def find_differences(

@@ -10,6 +10,7 @@ from nextscale.infra.schema import digest
 from nextscale.infra.sql.queries import literal
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
+from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
 from nextscale.packing import members
 from nextscale.packing.cost import Coefficients
@@ -97,7 +98,7 @@ class PackPhase:
 
     @property
     def table(self) -> str:
-        return f"packs/{self.name}"
+        return Tables.PACKS.of(self.name)
 
     @property
     def spec(self) -> dict[str, Any]:

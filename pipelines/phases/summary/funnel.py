@@ -15,6 +15,7 @@ from nextscale.infra.sql.ledger import is_rejection
 from nextscale.infra.sql.queries import quote, scan
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
+from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.decisions import snapshot
 from nextscale.pipelines.decisions.snapshot import Decided
@@ -140,7 +141,7 @@ def _later_steps(
 
 
 def _tables(storage: Storage, kind: str, dataset: str) -> list[TableRecord]:
-    record = records.load_record(storage, f"{kind}/{dataset}")
+    record = records.load_record(storage, Tables(kind).of(dataset))
     return [] if record is None else [record]
 
 
@@ -164,7 +165,7 @@ def packs_of(storage: Storage, dataset: str) -> list[TableRecord]:
     """Return the packs that contain tokens of a dataset, by name."""
     tokens = {record.table for record in tokens_of(storage, dataset)}
     packs = [
-        record for name in storage.names("packs") for record in _tables(storage, "packs", name)
+        record for name in storage.names(Tables.PACKS) for record in _tables(storage, "packs", name)
     ]
     inputs = [(records.run_of(storage, record) or {}).get("inputs", ()) for record in packs]
     return [record for record, tables in zip(packs, inputs, strict=True) if tokens & set(tables)]

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import scan
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.records import load_record
 from nextscale.pipelines.decisions import snapshot
 from nextscale.pipelines.phases.summary.funnel import funnel, tokens_of
@@ -44,7 +45,7 @@ _FIXES = dict.fromkeys(("corrupt", "truncated", "unknown_format"), _DOWNLOAD) | 
 
 def count_kept(recipe: Recipe) -> int:
     """Return the number of documents of a dataset that did not fail."""
-    documents = load_record(recipe.storage, f"documents/{recipe.dataset}")
+    documents = load_record(recipe.storage, Tables.DOCUMENTS.of(recipe.dataset))
     return documents.num_rows - documents.num_failed if documents else 0
 
 
@@ -99,7 +100,7 @@ def _rule_lines(recipe: Recipe, steps: dict[str, int], num_seen: int) -> list[st
 def _archive_losses(recipe: Recipe) -> Iterator[str]:
     """Yield the archives whose images cannot be read, because no sample has their error."""
     for source in recipe.sources:
-        record = load_record(recipe.storage, f"archives/{source.name}")
+        record = load_record(recipe.storage, Tables.ARCHIVES.of(source.name))
         for number, part in enumerate(record.parts if record else ()):
             if record and part.num_failed:
                 errors = recipe.storage.read_table(record.path(number), ["error"])[0].drop_null()
@@ -129,12 +130,12 @@ def _example(storage: Storage, dataset: str, reason: str) -> tuple[str, str | No
     decided = "sample_id", "if(starts_with(reason, 'balance:'), 'balance', reason)"
     error = "error.stage || ':' || error.type"
     places = {"decisions": decided, "caption_decisions": decided, "captions": ("sample_id", error)}
-    records = [load_record(storage, f"{kind}/{dataset}") for kind in (*places, "documents")]
+    records = [load_record(storage, Tables(kind).of(dataset)) for kind in (*places, "documents")]
     with catalog.connect(storage) as con:
         for record in (*records, *tokens_of(storage, dataset)):
             if record is None or not record.parts:
                 continue
-            id_, column = places.get(record.table.partition("/")[0], ("sample_ids[1]", error))
+            id_, column = places.get(parse_table(record.table).kind, ("sample_ids[1]", error))
             samples = con.execute(
                 f"SELECT {id_} FROM {scan(storage, record)} WHERE {column} = ? LIMIT 1", [reason]
             ).fetchall()

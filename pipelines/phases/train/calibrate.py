@@ -24,6 +24,7 @@ from nextscale.infra.errors import ConfigError, PackError
 from nextscale.infra.sequence.layout import layout
 from nextscale.infra.sequence.segments import Segment, count
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.names import Tables
 from nextscale.packing.calibration import Calibration, fit_coefficients, write_calibration
 from nextscale.packing.packs import Packs, open_packs, read_pack
 from nextscale.pipelines.arguments import add_workspace
@@ -65,7 +66,7 @@ def run_command(args: argparse.Namespace) -> None:
     folder, file = os.path.split(output)
     if not file.endswith(".json"):
         raise ConfigError(f"output is {output}: use a name that ends in .json")
-    table = f"packs/{name.removeprefix('packs/')}"
+    table = Tables.PACKS.of(Tables.PACKS.name_in(name))
     path = workspace.path(table) if workspace.exists(table) else name
     try:
         packs = open_packs(path)

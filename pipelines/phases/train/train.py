@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 from nextscale.infra.config import build, load, read
 from nextscale.infra.errors import ConfigError, PackError
 from nextscale.infra.tables import forgotten, leases
+from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
 from nextscale.infra.training.log import read_log
 from nextscale.pipelines.arguments import add_recipe
@@ -48,7 +49,7 @@ def run_command(args: argparse.Namespace) -> None:
         if getattr(recipe, section) is None:
             raise ConfigError(f"recipe {args.recipe} does not have a `{section}` section: add it")
     advice = f"run `nextscale pack {args.recipe}` first"
-    train_packs(recipe, load_existing(recipe.storage, f"packs/{recipe.tokens_name}", advice))
+    train_packs(recipe, load_existing(recipe.storage, Tables.PACKS.of(recipe.tokens_name), advice))
 
 
 def train_config(recipe: "Recipe", packs: TableRecord | None = None) -> "TrainConfig | None":
@@ -75,10 +76,12 @@ def train_config(recipe: "Recipe", packs: TableRecord | None = None) -> "TrainCo
     version = packs.parts[0].file.partition("/")[0] if packs else "v"
     output = tree.pop("output", None) or recipe.storage.path(f"train/{recipe.tokens_name}")
     # The table instead of its first folder, because later folders contain appended packs.
-    table = recipe.storage.path(f"packs/{recipe.tokens_name}")
+    table = recipe.storage.path(Tables.PACKS.of(recipe.tokens_name))
     tree |= {"output": f"{output}/{version}", "packs": table}
     if recipe.hold_out:
-        tree.setdefault("validation_packs", recipe.storage.path(f"packs/{recipe.validation_name}"))
+        tree.setdefault(
+            "validation_packs", recipe.storage.path(Tables.PACKS.of(recipe.validation_name))
+        )
     return build(TrainConfig, tree, "train")
 
 

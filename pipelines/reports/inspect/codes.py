@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import Pixels
+from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
 from nextscale.infra.training.distributed import check_device
 from nextscale.pipelines.engine.progress import Progress
@@ -130,7 +131,7 @@ def _tables(recipe: Recipe, noise_variant: int) -> tuple[TableRecord, TableRecor
         )
     table = noise_variant_table(recipe.tokens_name, noise_variant)
     tokens = load_existing(recipe.storage, table, "run `nextscale tokenize`")
-    return tokens, load_input(recipe.storage, tokens, f"documents/{recipe.dataset}")
+    return tokens, load_input(recipe.storage, tokens, Tables.DOCUMENTS.of(recipe.dataset))
 
 
 def _card(image: CodedImage, decoded: Reconstruction, decoder: DiffusionDecoder | None) -> Card:

@@ -17,6 +17,7 @@ from nextscale.infra.errors import ConfigError, PackError
 from nextscale.infra.sequence.layout import Image, Segment, Text, count, layout
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
+from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.records import TableRecord, run_of
 from nextscale.packing.cost import Coefficients, cost
 from nextscale.packing.members import Document
@@ -105,7 +106,7 @@ def inspect_pack(
     ConfigError for damaged packs, for a tokenizer or vocabulary that does not match, and if the
     page cannot be written.
     """
-    storage, table = Storage(workspace), f"packs/{name.removeprefix('packs/')}"
+    storage, table = Storage(workspace), Tables.PACKS.of(Tables.PACKS.name_in(name))
     output = storage.path(f"inspect-{table[6:]}-{number}.html") if output is None else output
     record = records.load_record(storage, table)
     if record is None:
@@ -175,7 +176,7 @@ def inspect_pack(
 def _tokenize_settings(storage: Storage, table: str, record: TableRecord) -> dict[str, Any]:
     """Return the parameters of the operator that created the codes, if its run is recorded."""
     components = record.metadata.get("components")
-    names = components[0]["tables"] if components else [table.replace("packs/", "tokens/", 1)]
+    names = components[0]["tables"] if components else [Tables.TOKENS.of(parse_table(table).name)]
     tokens = records.load_record(storage, names[0])
     run = None if tokens is None else run_of(storage, tokens)
     operators = run["config"].get("operators", []) if run else []

@@ -17,6 +17,7 @@ from nextscale.infra.image.pixels import DecodeError, Pixels, decode, to_struct
 from nextscale.infra.schema import ERROR_TYPE
 from nextscale.infra.sql import catalog
 from nextscale.infra.tables import records
+from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
 from nextscale.infra.user_errors import require_packages
 from nextscale.operators.embeddings.inner_embeddings import EMBEDDINGS, PLACES, InnerEmbeddings
@@ -64,7 +65,9 @@ class Searcher:
         encoder = writer.model if isinstance(writer, InnerEmbeddings) else writer.encoder
         self._encoder = replace(encoder, batch_rows=1) if encoder else None  # a query is not padded
         spec = records.row_spec({"operators": recipe.score_operators(group), "group": group.name})
-        self._tables = [self._find(f"scores/{s.name}/{group.name}", spec) for s in recipe.sources]
+        self._tables = [
+            self._find(Tables.SCORES.of(s.name, group.name), spec) for s in recipe.sources
+        ]
 
     def _find(self, table: str, row_spec: str) -> TableRecord:
         """Return the table with the recipe's model, because a query must use the same one."""

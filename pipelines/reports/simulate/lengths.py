@@ -10,6 +10,7 @@ import pyarrow.parquet as pq
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.names import Tables
 from nextscale.packing.simulate import Lengths
 from nextscale.packing.slices import COUNTS
 from nextscale.packing.strategies import Int64, Packing
@@ -87,7 +88,7 @@ def read_packs(storage: Storage, name: str) -> Documents:
 
     Raises ConfigError if the packs or the record of their run do not exist.
     """
-    record, run = load_run(storage, f"packs/{name}")
+    record, run = load_run(storage, Tables.PACKS.of(name))
     metadata = record.metadata
     parts = [storage.read_table(file, ["pack", *COUNTS]) for file in metadata["plan"]]
     rows = pa.concat_tables(parts)

@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from dataclasses import fields
 
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.names import Tables
 from nextscale.packing.cost import PRESETS
 from nextscale.pipelines.arguments import add_workspace
 from nextscale.pipelines.pages import html
@@ -74,7 +75,7 @@ def main(source: str, workspace: str, scenario: Scenario, output: str | None = N
         documents, page = read_table(source), f"{os.path.splitext(source)[0]}-simulation.html"
     else:
         storage = Storage(workspace)
-        documents = read_packs(storage, source.removeprefix("packs/"))
+        documents = read_packs(storage, Tables.PACKS.name_in(source))
         page = storage.path("simulation.html")
     html.check_page(output or page)
     result = simulate_strategies(documents, scenario)

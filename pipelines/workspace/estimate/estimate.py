@@ -25,6 +25,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import REJECTIONS, SAMPLES
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import leases
+from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.records import Part, TableRecord, save_record
 from nextscale.operators.vlm.stored_answers import copy_answers
 from nextscale.pipelines.arguments import add_recipe, add_session
@@ -157,7 +158,7 @@ def _run_sample(recipe: Recipe, sample: Sample) -> list[PhaseEstimate]:
     phases: list[PhaseEstimate] = []
 
     def run(storage: Storage, phase: Table) -> TableRecord:
-        kind, _, name = phase.table.partition("/")
+        kind, name, _ = parse_table(phase.table)
         if kind == ("links" if recipe.media_phase else "samples"):
             record = _write_samples(storage, phase.table, sample.tables[name])
             phases.append(scale_table(storage, record, sample))
@@ -199,7 +200,7 @@ def _run_sample(recipe: Recipe, sample: Sample) -> list[PhaseEstimate]:
 
 
 def _write_samples(storage: Storage, table: str, rows: pa.Table) -> TableRecord:
-    file, origin = "sample.parquet", f"{table.rpartition('/')[2]}/00000"
+    file, origin = "sample.parquet", f"{parse_table(table).name}/00000"
     version = storage.write_part(f"{table}/{file}", rows, SAMPLES, "sample_id")
     part = Part(file, len(rows), len(rows) - rows["error"].null_count, origin, version, version)
     record = TableRecord(table, version, "sample", "sample_id", (part,))
@@ -276,7 +277,7 @@ def _add_times(
     if (
         isinstance(recipe, ImageRecipe)
         and recipe.captions.operator.engine == "vllm"
-        and phase.table.startswith("captions/")
+        and Tables.CAPTIONS.includes(phase.table)
     ):
         vllm = recipe.captions.vllm
         concurrency = min(vllm.batch_rows * vllm.batches, max(1, rows.sum() / vllm.engines))

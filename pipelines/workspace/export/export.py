@@ -11,6 +11,7 @@ from nextscale.infra.errors import ConfigError, ConfirmationError
 from nextscale.infra.schema import digest
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten, leases
+from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord, canonical
 from nextscale.pipelines.arguments import add_recipe, add_session, add_yes, run_confirmed
 from nextscale.pipelines.engine.progress import Progress
@@ -144,7 +145,7 @@ def export_dataset(
             counts.update({f"data/{job.number:06d}": 0} if is_empty_tar else stems)
         write_lists(export, settings.format, counts)
         write_card(recipe, export, settings, counts.total())
-    documents = load_existing(storage, f"documents/{recipe.dataset}")
+    documents = load_existing(storage, Tables.DOCUMENTS.of(recipe.dataset))
     return Export(export.root, counts.total(), len(counts), documents.num_failed)
 
 
@@ -195,14 +196,14 @@ def _plan(
         return tables.setdefault(table.table, load_stored(storage, table))
 
     documents = curate(recipe, load, listings)
-    samples = tuple(tables[f"samples/{source.name}"] for source in recipe.sources)
+    samples = tuple(tables[Tables.SAMPLES.of(source.name)] for source in recipe.sources)
     held_out = [materialize(storage, held_out_table(recipe))] if recipe.hold_out else []
     for number, part in enumerate(dataset_parts(recipe.sources, samples, SAMPLES_PER_MEDIA_PART)):
-        groups = (tables[f"scores/{part.source.name}/{group.name}"] for group in recipe.scores)
+        groups = (tables[Tables.SCORES.of(part.source.name, group.name)] for group in recipe.scores)
         read = [
             (documents, number),
             (part.samples, part.part),
-            (tables[f"decisions/{recipe.dataset}"], part.index),
+            (tables[Tables.DECISIONS.of(recipe.dataset)], part.index),
             *((group, part.part) for group in groups),
         ]
         versions = [record.parts[index].version for record, index in read]

@@ -14,6 +14,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import TEMPORARY, Storage
 from nextscale.infra.tables import forgotten, leases
+from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.records import load_record
 from nextscale.operators.vlm.stored_answers import ANSWERS
 from nextscale.pipelines.arguments import add_recipe
@@ -148,7 +149,7 @@ def describe(storage: Storage, removal: Removal) -> Iterator[str]:
         )
     for table in catalog.table_paths(storage):
         counts: dict[str, int] = {}
-        if table.startswith("packs/"):
+        if Tables.PACKS.includes(table):
             packs = (
                 affected_packs(storage, f, removal.documents) for f in pack_folders(storage, table)
             )
@@ -183,7 +184,7 @@ def _derived_files(storage: Storage) -> Iterator[tuple[str, str]]:
         if path.endswith(".html") and is_own_page(storage, path):
             yield path, "page, which its command can write again"
     # Not in all folders, because another workspace may be below this one.
-    kinds = {table.partition("/")[0] for table in catalog.table_paths(storage)}
+    kinds = {parse_table(table).kind for table in catalog.table_paths(storage)}
     folders = (*sorted(kinds), "media", ANSWERS, EXPORTS)
     paths = (path for folder in folders for path, _, _ in storage.find(folder))
     for path in filter(TEMPORARY.search, (*in_root, *paths)):
@@ -199,7 +200,7 @@ def forget(recipe: Recipe, removal: Removal) -> None:
     purge_clusters(storage, removal)  # first, because it needs the embeddings
     unused: list[str] = []
     for table in tables:
-        if table.startswith("packs/"):
+        if Tables.PACKS.includes(table):
             purge_packs(storage, table, pack_folders(storage, table), removal.documents)
         else:
             unused += purge_table(storage, table, removal)

@@ -5,6 +5,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.names import Tables
 from nextscale.operators.embeddings.clusters import ancestor
 from nextscale.operators.vectors import Matrix, best_matches, to_matrix
 from nextscale.pipelines.phases.fitted.stored import read_ids
@@ -18,7 +19,7 @@ def purge_clusters(storage: Storage, removal: Removal) -> None:
 
     The clusters keep their numbers. New images are assigned to the remaining centres.
     """
-    files = parquet_files(storage, "clusters", "centre")
+    files = parquet_files(storage, Tables.CLUSTERS, "centre")
     embeddings = _read_embeddings(storage, removal) if files else []
     for path in files:
         rows = storage.read_table(path)
@@ -42,7 +43,7 @@ def purge_clusters(storage: Storage, removal: Removal) -> None:
 def _read_embeddings(storage: Storage, removal: Removal) -> list[Matrix]:
     """Return the embeddings [n, d] of the samples in each file that has some."""
     matrices, ids = [], pa.array(sorted(removal.samples), pa.string())
-    for path in parquet_files(storage, "scores", "embedding"):
+    for path in parquet_files(storage, Tables.SCORES, "embedding"):
         is_removed = pc.is_in(read_ids(storage, path), ids)
         rows = np.flatnonzero(is_removed.to_numpy(zero_copy_only=False)).tolist()
         matrices.append(to_matrix(storage.read_rows(path, rows, ["embedding"])[0])[0])

@@ -13,6 +13,7 @@ from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import scan_files
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
+from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.own_files import is_own_file
 from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.pipelines.decisions.duplicates.known_pairs import FOLDER as PAIRS
@@ -91,7 +92,7 @@ def affected_downloads(storage: Storage, removal: Removal) -> Iterator[tuple[str
     earlier copy, of which no table may know any more.
     """
     sizes = {WORKSPACE + path: size for path, size, _ in storage.find("media") if is_own_file(path)}
-    files = parquet_files(storage, "samples", "downloads") if sizes else []
+    files = parquet_files(storage, Tables.SAMPLES, "downloads") if sizes else []
     if files:
         samples = scan_files(storage, files, by_name=True)
         with catalog.connect(storage, views=False) as con:
@@ -141,7 +142,7 @@ def _removed_rows(storage: Storage, path: str, removal: Removal) -> pa.ChunkedAr
         is_in = [not removal.samples.isdisjoint(ids or ()) for ids in column.to_pylist()]
         return pa.chunked_array([pa.array(is_in, pa.bool_())])
     if name == "uri":
-        source = path.split("/")[1]
+        source = parse_table(path).name
         start = f"{source}/"
         ids = frozenset(f.removeprefix(start) for f in removal.files if f.startswith(start))
     else:

@@ -15,6 +15,7 @@ from nextscale.infra.sql.queries import literal, quote, scan_files
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten
 from nextscale.infra.tables.forgotten import PENDING
+from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.own_files import is_own_file
 from nextscale.infra.tables.records import load_versions
 
@@ -112,7 +113,7 @@ def _find_orphans(con: duckdb.DuckDBPyConnection, storage: Storage) -> frozenset
 
 def _documents_of(storage: Storage, samples: Iterable[str]) -> frozenset[str]:
     """Return the ids that documents of one of these samples may have."""
-    choices = itertools.product(storage.names("documents"), TASKS, samples)
+    choices = itertools.product(storage.names(Tables.DOCUMENTS), TASKS, samples)
     return frozenset(doc_id(dataset, task, [sample]) for dataset, task, sample in choices)
 
 
@@ -146,7 +147,7 @@ def _select_by_condition(con: duckdb.DuckDBPyConnection, where: str, has_scores:
 def _select_by_name(
     con: duckdb.DuckDBPyConnection, storage: Storage, names: list[str], orphans: frozenset[str]
 ) -> None:
-    sources = storage.names("samples")
+    sources = storage.names(Tables.SAMPLES)
     for name in names:
         sql = "SELECT DISTINCT sample_id FROM samples WHERE sample_id = $name OR key = $name"
         ids = con.execute(sql, {"name": name}).fetchall()
@@ -181,7 +182,7 @@ def _has_hashes(con: duckdb.DuckDBPyConnection, views: set[str]) -> bool:
 def _find_earlier(storage: Storage, hashes: frozenset[str]) -> frozenset[str]:
     """Return the samples with these files in all versions, because files may have been renamed."""
     samples: set[str] = set()
-    for path in parquet_files(storage, "scores", "sha256"):
+    for path in parquet_files(storage, Tables.SCORES, "sha256"):
         rows = storage.read_table(path, ["sample_id", "sha256"])
         is_equal = pc.is_in(rows["sha256"], pa.array(sorted(hashes), pa.string()))
         samples.update(rows.filter(is_equal)["sample_id"].to_pylist())
@@ -204,7 +205,7 @@ def _describe(con: duckdb.DuckDBPyConnection, storage: Storage, views: set[str])
     gone = only_removed("source, uri", "samples")
     # Files of other kinds of sources contain several samples, and may get more.
     folders = [r.table for r in catalog.records(storage) if r.metadata.get("kind") == "folder"]
-    sources = ", ".join(literal(table.split("/")[1]) for table in folders)
+    sources = ", ".join(literal(parse_table(table).name) for table in folders)
     single_files = f"FROM ({gone}) WHERE source IN ({sources or 'NULL'})"
     samples = column("FROM removed")
     if "videos" in views:  # whose clips are all removed
@@ -214,7 +215,8 @@ def _describe(con: duckdb.DuckDBPyConnection, storage: Storage, views: set[str])
         hashes = column(only_removed("sha256", "scores"))
         samples |= _find_earlier(storage, hashes)
     documents = _documents_of(storage, samples)
-    if files := parquet_files(storage, "documents", "sample_ids"):  # those with several samples
+    # Documents may have several samples.
+    if files := parquet_files(storage, Tables.DOCUMENTS, "sample_ids"):
         has_removed = "list_has_any(sample_ids, (SELECT list(sample_id) FROM removed))"
         versions = scan_files(storage, files, by_name=True)
         documents |= column(f"SELECT doc_id FROM {versions} WHERE {has_removed}")

@@ -15,6 +15,7 @@ from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import quote, scan_files
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
+from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
 
 MAX_DEPTH = 3  # of a table's name, such as scores/<source>/<group>
@@ -67,7 +68,7 @@ def find_table(name: str, workspace: str) -> Table:
     Raises ConfigError if it does not exist.
     """
     words = name.rstrip("/").split("/")
-    candidates = [(workspace, name), (workspace, f"packs/{name}")]
+    candidates = [(workspace, name), (workspace, Tables.PACKS.of(name))]
     for depth in range(min(MAX_DEPTH, len(words) - 1), 0, -1):
         candidates.append(("/".join(words[:-depth]) or os.sep, "/".join(words[-depth:])))
     for root, table in candidates:
@@ -126,7 +127,7 @@ def compare_rows(label: str, left: Table, right: Table) -> list[str]:
                 lines.append(f"columns only in the {place}: {', '.join(only)}")
         for name, count in changed.items():
             lines.append(f"{name} differs in {count:,} of {num_common:,} {label}")
-        if left.record.table.startswith("tokens/") and "segments" in changed:
+        if Tables.TOKENS.includes(left.record.table) and "segments" in changed:
             lines += _compare_token_values(con, right_con, left, right)
     return lines
 

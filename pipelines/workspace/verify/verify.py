@@ -21,6 +21,7 @@ from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import scan_files
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
+from nextscale.infra.tables.names import Tables
 from nextscale.packing.cost import Coefficients
 from nextscale.packing.members import decode_documents, documents_from_tokens, encode_documents
 from nextscale.packing.packs import PackMetadata, Packs, open_packs
@@ -119,7 +120,7 @@ def run_command(args: argparse.Namespace) -> int:
     if len(args.names) == 2:
         return compare_tables.main(name, args.names[1], workspace)
     packs = compare_tables.find_table(name, workspace)
-    if not packs.record.table.startswith("packs/"):
+    if not Tables.PACKS.includes(packs.record.table):
         raise ConfigError(
             f"{args.names[0]} does not contain packs: name a second table to compare it with"
         )
@@ -163,7 +164,7 @@ def load_phase(storage: Storage, name: str) -> PackPhase:
 
     Raises ConfigError if the packs, the record or an input is missing, or if an input has changed.
     """
-    table = f"packs/{name.removeprefix('packs/')}"
+    table = Tables.PACKS.of(Tables.PACKS.name_in(name))
     record, run = load_run(storage, table)
     config, components = run["config"], []
     for component in config["components"]:
@@ -174,7 +175,7 @@ def load_phase(storage: Storage, name: str) -> PackPhase:
             settings[key] = tuple(load_existing(storage, t) for t in component.get(key, ()))
         components.append(PackComponent(tokens=tokens, noise_variants=tuple(variants), **settings))
     phase = PackPhase(
-        table.removeprefix("packs/"),
+        Tables.PACKS.name_in(table),
         tuple(components),
         build_described(Packing, config["packing"]),
         build_described(Coefficients, config["coefficients"]),

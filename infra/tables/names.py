@@ -1,0 +1,57 @@
+"""The names of tables, which are their paths in a workspace: ``<kind>/<name>[/<group>]``."""
+
+from enum import StrEnum, auto
+from typing import NamedTuple
+
+
+class Tables(StrEnum):
+    """The kinds of tables, in the order of the data flow. Each is a folder of the workspace."""
+
+    ARCHIVES = auto()  # <source>, like the next four
+    LINKS = auto()
+    VIDEOS = auto()
+    SHOTS = auto()
+    SAMPLES = auto()
+    MARKS = auto()  # <dataset>, like all kinds without a comment
+    CLUSTERS = auto()
+    FILTERS = auto()  # <dataset>/<filter>
+    REFERENCE_IMAGES = auto()
+    SCORES = auto()  # <source>/<score group>
+    DUPLICATES = auto()  # <dataset>/<method>
+    DECISIONS = auto()
+    FRAMES = auto()  # <dataset>-<level>
+    CAPTIONS = auto()
+    CAPTION_DECISIONS = auto()
+    COMPONENT_DECISIONS = auto()  # <component of a mixture>
+    HELD_OUT = auto()
+    DOCUMENTS = auto()
+    TOKENS = auto()  # <dataset>-<level>[-r<noise variant>]
+    PACKS = auto()  # <dataset>-<level> or <mixture>
+    EVALUATIONS = auto()  # <model>
+    TRAININGS = auto()  # <experiment>
+    COMPARISONS = auto()  # <experiment>
+
+    def of(self, name: str, group: str = "") -> str:
+        """Return a table of this kind: ``Tables.PACKS.of("demo-256")`` is ``packs/demo-256``."""
+        return f"{self}/{name}/{group}" if group else f"{self}/{name}"
+
+    def includes(self, table: str) -> bool:
+        """Return whether a table, or the path of one of its files, is of this kind."""
+        return table.startswith(f"{self}/")
+
+    def name_in(self, table: str) -> str:
+        """Return the name of a table of this kind, which a user may write without the kind."""
+        return table.removeprefix(f"{self}/")
+
+
+class TableName(NamedTuple):
+    """The parts of a table's name."""
+
+    kind: str  # one of `Tables`
+    name: str = ""  # of a source, a dataset, a model or an experiment
+    group: str = ""  # only for filters, scores and duplicates
+
+
+def parse_table(table: str) -> TableName:
+    """Split the name of a table, such as ``scores/photos/heuristics``, or the path of its file."""
+    return TableName(*table.split("/")[:3])

@@ -1,0 +1,51 @@
+"""The names of tables are defined once, and are those of existing workspaces."""
+
+import ast
+import re
+
+import pytest
+
+from nextscale.infra.tables.names import Tables, parse_table
+from nextscale.tests.test_imports import PRODUCT, ROOT, tree
+
+# The start of a path, but not a unit such as tokens/s or a sentence.
+WRITTEN_OUT = re.compile(rf"\^?/?({'|'.join(Tables)})/(?!s\b)\S*")
+
+
+def written_out(module: ast.AST) -> list[int]:
+    """Return the lines that write out the path of a table, or split one."""
+    lines = []
+    for node in ast.walk(module):
+        match node:
+            case ast.Constant(str(text)) if WRITTEN_OUT.fullmatch(text):
+                lines.append(node.lineno)
+            case ast.Call(
+                ast.Attribute(ast.Attribute(attr="table"), "split" | "partition" | "rpartition"),
+                [ast.Constant("/")],
+            ):
+                lines.append(node.lineno)
+    return lines
+
+
+def test_names_are_those_of_existing_workspaces() -> None:
+    assert Tables.CAPTION_DECISIONS.of("demo") == "caption_decisions/demo"
+    assert Tables.SCORES.of("photos", "cheap") == "scores/photos/cheap"
+    assert parse_table("scores/photos/cheap") == ("scores", "photos", "cheap")
+    assert parse_table("packs/demo-256") == ("packs", "demo-256", "")
+    assert Tables.PACKS.includes("packs/demo-256")
+    assert not Tables.DECISIONS.includes("caption_decisions/demo")
+    assert Tables.PACKS.name_in("packs/demo") == Tables.PACKS.name_in("demo") == "demo"
+
+
+@pytest.mark.parametrize(
+    "code", ['f"documents/{dataset}"', 'name.startswith("tokens/")', 'record.table.split("/")[1]']
+)
+def test_written_out_paths_are_found(code: str) -> None:
+    assert written_out(ast.parse(code)) == [1]
+
+
+def test_the_product_does_not_write_out_paths_of_tables() -> None:
+    found = [
+        f"{path.relative_to(ROOT)}:{line}" for path in PRODUCT for line in written_out(tree(path))
+    ]
+    assert not found, "use `Tables` and `parse_table` of infra/tables/names.py"
