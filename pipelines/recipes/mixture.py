@@ -9,6 +9,7 @@ from nextscale.infra.config import check_positive, check_range
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import TASKS
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.names import Tables
 from nextscale.packing.cost_model import TRAINED
 from nextscale.pipelines.recipes.built_in import BUILT_IN
 from nextscale.pipelines.recipes.load import build_recipe
@@ -82,7 +83,7 @@ class Mixture(PackOptions):
     @property
     def held_out_table(self) -> str:
         """The table of the samples that any dataset holds out, and of their relatives."""
-        return f"held_out/mixture-{self.name}"
+        return Tables.HELD_OUT.of(f"mixture-{self.name}")
 
 
 def load_dataset_recipe(mixture: Mixture, path: Path) -> Recipe:

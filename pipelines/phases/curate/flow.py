@@ -81,7 +81,7 @@ def index_sources(recipe: Recipe, run: Run, listings: Listings | None) -> tuple[
         if tars:
             phase = index_phase(recipe.storage, source, tars, Tables.ARCHIVES.of(source.name))
             archives = run(recipe.storage, phase)
-        table = f"{'links' if recipe.media_phase else 'samples'}/{source.name}"
+        table = (Tables.LINKS if recipe.media_phase else Tables.SAMPLES).of(source.name)
         phase = index_phase(recipe.storage, source, entries, table, archives)
         record = run(recipe.storage, phase)
         if recipe.media_phase:
