@@ -6,16 +6,12 @@ all requests and all scripts, except for the page's own script, which it identif
 
 import base64
 import hashlib
-import json
 import os
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
-
-if TYPE_CHECKING:
-    from markupsafe import Markup
 
 POLICY = "default-src 'none'; img-src data:; style-src 'unsafe-inline'"
 """The Content-Security-Policy for the ``<meta>`` element of every template."""
@@ -29,9 +25,9 @@ def render(
 ) -> str:
     """Render the template ``name`` in ``folder``. A missing value is an error.
 
-    Templates can use the filters ``text(limit)`` (see `clean`), ``count`` (1,234,567), ``share``
-    (12.3%) and ``json`` (see `inert_json`). ``script`` is a file in ``folder``, which the template
-    includes as ``<script>{{ script }}</script>``. With ``connects``, it may call its server.
+    Templates can use the filters ``text(limit)`` (see `clean`), ``count`` (1,234,567) and ``share``
+    (12.3%). ``script`` is a file in ``folder``, which the template includes as
+    ``<script>{{ script }}</script>``. With ``connects``, it may call its server.
     """
     import jinja2
     from markupsafe import Markup
@@ -47,7 +43,6 @@ def render(
         "text": clean,
         "count": "{:,}".format,
         "share": "{:.1%}".format,
-        "json": inert_json,
     }
     policy = POLICY + ("; connect-src 'self'" if connects else "")
     if script is not None:
@@ -56,19 +51,6 @@ def render(
         policy += f"; script-src 'sha256-{digest}'"
         values["script"] = Markup(code)
     return environment.get_template(name).render(policy=policy, **values)
-
-
-def inert_json(value: Any) -> "Markup":
-    """Return JSON for ``<script type="application/json">``, without HTML's special characters.
-
-    Raises ValueError for NaN and infinities, which JSON does not support.
-    """
-    from markupsafe import Markup
-
-    text = json.dumps(value, ensure_ascii=True, allow_nan=False, separators=(",", ":"))
-    for character in "<>&'":
-        text = text.replace(character, f"\\u{ord(character):04x}")
-    return Markup(text)
 
 
 def check_page(path: str) -> None:

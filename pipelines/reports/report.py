@@ -1,7 +1,7 @@
 """``nextscale report RECIPE``: an HTML page with the funnel, thresholds and images of a dataset.
 
-It contains sections for all tables that exist. A page with sliders for the rules is written next to
-it and, for videos, a page with filmstrips.
+It contains sections for all tables that exist. For videos, a page with filmstrips is written next
+to it.
 """
 
 import argparse
@@ -34,7 +34,6 @@ from nextscale.pipelines.reports import coverage, sections
 from nextscale.pipelines.reports.contact_sheets import PICK_ORDER, Choice, Preview, previews
 from nextscale.pipelines.reports.filmstrip import write_filmstrip
 from nextscale.pipelines.reports.sections import Show
-from nextscale.pipelines.reports.what_if_page import write_what_if
 
 HEADINGS = {
     "image": "Images",
@@ -103,17 +102,12 @@ def write_report(recipe: Recipe, path: str | None = None, log: str | None = None
     path = path or storage.path("report.html")
     html.check_page(path)
     folder, name = os.path.split(path)
-    stem = os.path.splitext(name)[0]
-    what_if, filmstrip = f"{stem}-what-if.html", f"{stem}-filmstrip.html"
+    filmstrip = f"{os.path.splitext(name)[0]}-filmstrip.html"
     has_frames = bool(funnel.frames_of(storage, recipe.dataset))
     with catalog.connect(storage) as con:
         values = _sections(con, recipe, decided, log)
-    links: dict[str, Any] = {
-        "what_if": quote(what_if),
-        "filmstrip": quote(filmstrip) if has_frames else None,
-    }
-    page = html.render(TEMPLATES, "report.html", **links, **values)
-    write_what_if(recipe, decided, os.path.join(folder, what_if))
+    link = quote(filmstrip) if has_frames else None
+    page = html.render(TEMPLATES, "report.html", filmstrip=link, **values)
     if has_frames:
         write_filmstrip(recipe, os.path.join(folder, filmstrip))
     return html.write_page(path, page)

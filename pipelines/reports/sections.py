@@ -105,7 +105,7 @@ def rule_section(
 
 def _quantile(con: duckdb.DuckDBPyConnection, table: str) -> tuple[Side, ...]:
     rows = con.execute(f"SELECT score::DOUBLE FROM {table} WHERE isfinite(score)").fetchall()
-    return tuple(Side(score, above=True, inclusive=True) for (score,) in rows)
+    return tuple(Side(score, above=True) for (score,) in rows)
 
 
 def _edge(

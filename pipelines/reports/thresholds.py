@@ -18,7 +18,6 @@ class Side(NamedTuple):
 
     at: float
     above: bool  # whether larger values pass
-    inclusive: bool  # whether the number itself passes
 
 
 class Threshold(NamedTuple):
@@ -26,16 +25,6 @@ class Threshold(NamedTuple):
 
     expression: str
     sides: tuple[Side, ...]
-
-
-class Condition(NamedTuple):
-    """One of the conditions that a rule joins with AND, as SQL."""
-
-    text: str
-    columns: tuple[str, ...]
-    expression: str | None = None  # what is compared with numbers, if the condition does this
-    sides: tuple[Side, ...] = ()  # two for BETWEEN
-    doubles: bool = False  # a number is written as 1e-3, so DuckDB compares in 64 bits
 
 
 def thresholds(rule: Rule) -> list[Threshold]:
@@ -47,45 +36,27 @@ def thresholds(rule: Rule) -> list[Threshold]:
     """
     if rule.keep is None:
         return [Threshold(rule.expression, ())]
-    parts = conditions(rule.keep)
-    sides: dict[str, set[Side]] = {}
-    for part in parts:
-        if part.expression is not None:
-            sides.setdefault(part.expression, set()).update(part.sides)
-    drawn = {name for part in parts if part.expression is not None for name in part.columns}
-    for name in (name for part in parts for name in part.columns if name not in drawn):
-        sides.setdefault(name, set())
-    return [Threshold(expression, tuple(sorted(some))) for expression, some in sides.items()]
-
-
-def conditions(keep: str) -> list[Condition]:
-    """Return the conditions that a checked expression joins with AND, in order."""
-    con, statement = connect_in_memory(), parse(keep)
+    con, statement = connect_in_memory(), parse(rule.keep)
     text = partial(to_sql, statement=statement)
 
-    def evaluate(node: Node) -> tuple[float | None, str]:
+    def evaluate(node: Node) -> float | None:
         # DuckDB computes constants such as 2 * 128 or -0.5. A text is not a number.
-        sql = text(node)
-        [row] = con.execute(f"SELECT try_cast(({sql}) AS DOUBLE), typeof({sql})").fetchall()
-        return row[0], row[1]
+        [(value,)] = con.execute(f"SELECT try_cast(({text(node)}) AS DOUBLE)").fetchall()
+        return None if value is None else float(value)
 
-    parts = []
-    for part in _conjuncts(statement["node"]["select_list"][0]):
-        columns = tuple(text(column) for column in _columns(part))
+    [condition] = statement["node"]["select_list"]
+    sides: dict[str, set[Side]] = {}
+    drawn: set[str] = set()
+    for part in _conjuncts(condition):
         scored, limits = _limits(part)
-        numbers = [evaluate(limit) for limit, _ in limits]
-        if scored is None or any(value is None for value, _ in numbers):
-            parts.append(Condition(text(part), columns))
-            continue
-        inclusive = part["type"].endswith(("BETWEEN", "OREQUALTO"))
-        sides = tuple(
-            Side(value, above, inclusive)
-            for (value, _), (_, above) in zip(numbers, limits, strict=True)
-            if value is not None
-        )
-        doubles = any(type_ == "DOUBLE" for _, type_ in numbers)
-        parts.append(Condition(text(part), columns, text(scored), sides, doubles))
-    return parts
+        numbers = [Side(at, above) for node, above in limits if (at := evaluate(node)) is not None]
+        if scored is not None and len(numbers) == len(limits):
+            sides.setdefault(text(scored), set()).update(numbers)
+            drawn.update(map(text, _columns(part)))
+    for name in map(text, _columns(condition)):
+        if name not in drawn:
+            sides.setdefault(name, set())
+    return [Threshold(expression, tuple(sorted(some))) for expression, some in sides.items()]
 
 
 def _conjuncts(node: Node) -> Iterator[Node]:

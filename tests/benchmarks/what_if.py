@@ -1,4 +1,4 @@
-"""What-if over millions of score rows: the funnel under another rule, and the data of the page.
+"""What-if over millions of score rows: the funnel under another rule.
 
     python tests/benchmarks/what_if.py [parts] [folder]
 
@@ -19,7 +19,6 @@ from nextscale.infra.sql.queries import scan
 from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.decisions.columns import ScoredPart
 from nextscale.pipelines.decisions.snapshot import Decided
-from nextscale.pipelines.reports import what_if_page
 from nextscale.pipelines.reports.what_if import change_rules, count_outcome
 from nextscale.pipelines.sources.parts import dataset_parts
 from nextscale.pipelines.sources.source import Source
@@ -48,24 +47,12 @@ def what_if(storage: Storage, parts: int) -> str:
     return f"{found.kept.total():,} kept, {found.copies.total():,} copies"
 
 
-def page_rows(storage: Storage, parts: int) -> str:
-    """The rows that a page carries, without its pictures: these have no media here."""
-    made = decided(storage, parts)
-    columns: what_if_page.Columns = {}
-    with catalog.connect(storage, views=False) as con:
-        for rule in made.config.rules:
-            what_if_page.rule_data(con, made, rule, columns)
-        share = what_if_page.MAX_ROWS / (parts * PART_ROWS)
-        rows = what_if_page.sample_rows(con, made, columns, share)
-    return f"{len(rows):,} rows drawn"
-
-
 def main(parts: int = 10, folder: str = "") -> None:
     with tempfile.TemporaryDirectory() as temporary:
         storage = Storage(folder or temporary)
         if len(storage.names("scores/web/models")) < parts:
             write_tables(storage, parts)
-        works: tuple[Callable[[Storage, int], str], ...] = (scan_bare, what_if, page_rows)
+        works: tuple[Callable[[Storage, int], str], ...] = (scan_bare, what_if)
         bare = 0.0
         for work in works:
             start, cpu_start = time.perf_counter(), time.process_time()

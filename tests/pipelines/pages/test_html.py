@@ -2,7 +2,6 @@
 
 import base64
 import hashlib
-import json
 import os
 from html import unescape
 from pathlib import Path
@@ -17,7 +16,6 @@ from nextscale.pipelines.pages.html import (
     POLICY,
     check_page,
     clean,
-    inert_json,
     jpeg_uri,
     render,
     write_page,
@@ -110,16 +108,6 @@ def test_a_page_in_the_current_folder(tmp_path: Path, monkeypatch: pytest.Monkey
 
 def test_data_uri() -> None:
     assert jpeg_uri(b"\xff\xd8") == "data:image/jpeg;base64,/9g="
-
-
-def test_json_does_not_contain_special_characters_of_html() -> None:
-    evil = "</script><!-- <b>&'\u2028\ud800"
-    text = str(inert_json({evil: [evil, 1.5, None]}))
-    assert not set(text) & set("<>&'\u2028")
-    assert text.isascii()
-    assert json.loads(text) == {evil: [evil, 1.5, None]}
-    with pytest.raises(ValueError):
-        inert_json(float("nan"))
 
 
 def test_a_page_can_run_its_own_script_only(tmp_path: Path) -> None:

@@ -79,7 +79,6 @@ def test_data_cannot_inject_html(report: Path) -> None:
     assert policy is not None
     assert policy.startswith("default-src 'none'")
     loads = {attributes.get(name) for _, attributes in page.tags for name in ("src", "href")}
-    loads -= {None, "report-what-if.html"}
     assert all(uri.startswith(("data:image/jpeg;base64,", "#")) for uri in loads if uri)
     assert "url(" not in text
     assert "@import" not in text
@@ -126,20 +125,17 @@ def test_the_same_tables_give_the_same_page(
 
 
 def test_reports_in_one_folder_keep_their_pages(
-    curated: Recipe, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+    curated: Recipe, write_frames: Callable[..., TableRecord], tmp_path: Path
 ) -> None:
-    def write(recipe: Recipe, made: object, path: str) -> None:
-        Path(path).write_text("sliders")
-
-    monkeypatch.setattr(reporting, "write_what_if", write)
+    write_frames(curated, ["object", "static"], {})
     for name in ("b", "100% #1?.html"):
         page = Page(Path(write_report(curated, str(tmp_path / name))).read_text(encoding="utf-8"))
-        [link] = [a["href"] for a in page.all("a") if "what-if" in (a["href"] or "")]
+        [link] = [a["href"] for a in page.all("a") if "filmstrip" in (a["href"] or "")]
         assert link is not None
         assert (tmp_path / unquote(link)).exists()
         assert not {"#", "?"} & set(link)
-    pages = sorted(path.name for path in tmp_path.glob("*-what-if.html"))
-    assert pages == ["100% #1?-what-if.html", "b-what-if.html"]
+    pages = sorted(path.name for path in tmp_path.glob("*-filmstrip.html"))
+    assert pages == ["100% #1?-filmstrip.html", "b-filmstrip.html"]
 
 
 def test_rules_on_captions_and_duplicates_are_shown(

@@ -3,13 +3,7 @@
 import pytest
 
 from nextscale.pipelines.decisions.rules import Rule
-from nextscale.pipelines.reports.thresholds import (
-    Condition,
-    Side,
-    Threshold,
-    conditions,
-    thresholds,
-)
+from nextscale.pipelines.reports.thresholds import Threshold, thresholds
 
 
 def found(keep: str) -> dict[str, list[tuple[float, bool]]]:
@@ -48,10 +42,9 @@ def test_the_limit_of_a_quantile_is_not_in_the_rule() -> None:
 
 def test_conditions_joined_by_and() -> None:
     keep = "a > 0.5 AND b BETWEEN 1 AND 2 AND (c < 1 OR d > 2) AND 1e-3 <= e AND f = 'x'"
-    assert conditions(keep) == [
-        Condition("(a > 0.5)", ("a",), "a", (Side(0.5, above=True, inclusive=False),)),
-        Condition("(b BETWEEN 1 AND 2)", ("b",), "b", (Side(1, True, True), Side(2, False, True))),
-        Condition("((c < 1) OR (d > 2))", ("c", "d")),
-        Condition("(1e-3 <= e)", ("e",), "e", (Side(0.001, True, True),), doubles=True),
-        Condition("(f = 'x')", ("f",)),
+    assert list(found(keep).items()) == [
+        ("a", [(0.5, True)]),
+        ("b", [(1, True), (2, False)]),
+        ("e", [(0.001, True)]),
+        *((name, []) for name in "cdf"),
     ]

@@ -143,8 +143,7 @@ def test_custom_scores_work_in_all_places(
     assert "kilobytes" in statistics
     assert "small" in output("stats", "recipe.yaml", "--what-if", "kilobytes > 200")
     report = Path(output("report", "recipe.yaml").strip())
-    for page in (report, report.with_name("report-what-if.html")):
-        assert "kilobytes" in page.read_text()
+    assert "kilobytes" in report.read_text()
 
     # An edited module computes its scores again.
     assert "scores/p/custom" in output("status", "recipe.yaml")

@@ -101,9 +101,6 @@ def test_from_files_to_packs(imgedit, tmp_path, run_alone):
     )
     widths = {Image.open(io.BytesIO(base64.b64decode(data))).width for data in thumbnails}
     assert widths == {160 + 6 + 160, 64 + 6 + 64}  # input and output
-    assert '"is_pair":true' in Path(storage.path("report-what-if.html")).read_text().replace(
-        " ", ""
-    )
     [phase] = token_phases(recipe, record)
     tokens = run_alone(storage, phase)
     run_alone(storage, pack_table(recipe, tokens))

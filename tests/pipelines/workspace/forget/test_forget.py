@@ -110,7 +110,8 @@ def test_forget(recipe_file, update, images, capsys):
     packed = documents_in(packs)
     reader = iter(PackStream(packs, prefetch=0))
     read = [next(reader)]
-    write_page(storage.path("report.html"), render(TEMPLATES, "page.html"))
+    for name in ("report.html", "report-what-if.html"):
+        write_page(storage.path(name), render(TEMPLATES, "page.html"))
     components = [{"name": "photos", "tokens": "photos-256", "share": 1}]
     packing = {"tokens_per_pack": 2048}
     mixture = {"name": "mix", "workspace": storage.root, "components": components}
@@ -125,6 +126,7 @@ def test_forget(recipe_file, update, images, capsys):
     assert "removed: no file of the workspace" in capsys.readouterr().out
     assert list(find_remains(storage, removal)) == []
     assert not storage.exists("report.html")
+    assert not storage.exists("report-what-if.html")  # no command writes it any more
     for name in names:
         assert rows(storage, f"SELECT count(*) FROM {name}") == [(before[name] - 2,)]
     # A running training job sees the same packs without two of the documents.
