@@ -233,7 +233,7 @@ def open_run(
             versions.save_keep_days(storage, recipe.dataset, recipe.keep_versions_days)
             yield confirm_lease
         storage.remove(f"{SPENT}/{recipe.dataset}")  # the next run has the full budget
-        if not recipe.caption_rules:  # the ledger would still apply them
+        if not recipe.caption_rules:  # `results` would still apply them
             hide_table(storage, Tables.CAPTION_DECISIONS.of(recipe.dataset))
         catalog.write_catalog(storage)
 

@@ -94,7 +94,7 @@ def test_from_a_folder_to_a_training_loop(run_example, photos, tmp_path):
 def test_an_operator_in_the_script(run_example, photos, tmp_path):
     output = run_example("own_operator", photos, tmp_path)
     assert "rocket.jpg" in output  # at night
-    assert nextscale.connect(tmp_path).sql("FROM ledger WHERE reason = 'dark'").fetchall()
+    assert nextscale.connect(tmp_path).sql("FROM results WHERE reason = 'dark'").fetchall()
 
 
 @pytest.mark.slow

@@ -60,7 +60,7 @@ def test_every_input_file_ends_once(recipe, source):
         for path in source.iterdir()
         if path.suffix not in (".json", ".txt") and not path.name.startswith(".")
     ]
-    rows = con.sql("SELECT key, status, reason, failed_type FROM ledger").fetchall()
+    rows = con.sql("SELECT key, status, reason, failed_type FROM results").fetchall()
     assert sorted(key for key, *_ in rows) == sorted(names)
     assert {status for _, status, _, _ in rows} == {"kept", "rejected", "failed"}
     assert all(reason for _, status, reason, _ in rows if status == "rejected")
@@ -69,7 +69,7 @@ def test_every_input_file_ends_once(recipe, source):
 
 def test_the_packs_contain_every_kept_document_once(recipe):
     con = catalog.connect(recipe.storage)
-    [(kept,)] = con.sql("SELECT count(*) FROM ledger WHERE status = 'kept'").fetchall()
+    [(kept,)] = con.sql("SELECT count(*) FROM results WHERE status = 'kept'").fetchall()
     [(packed, distinct)] = con.sql(
         "SELECT count(pack), count(DISTINCT doc_id) FILTER (pack IS NOT NULL) FROM pack_plan"
     ).fetchall()

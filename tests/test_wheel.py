@@ -24,7 +24,7 @@ decide: {rules: [{name: copy, keep: NOT near_text_duplicate}]}
 QUERY = """
 import nextscale
 recipe = nextscale.load_recipe("texts.yaml")
-print(nextscale.connect(recipe).sql("SELECT * FROM ledger WHERE status = 'kept'").df().shape[0])
+print(nextscale.connect(recipe).sql("SELECT * FROM results WHERE status = 'kept'").df().shape[0])
 """
 
 

@@ -1,4 +1,4 @@
-"""DuckDB views of the tables of a workspace: one per kind of table, joined scores, and the ledger.
+"""DuckDB views of the tables of a workspace: one per kind of table, joined scores, and `results`.
 
 Views list the files of complete tables and never use globs, so they do not contain partial tables.
 """
@@ -14,8 +14,8 @@ from functools import partial
 import duckdb
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.sql.ledger import make_ledger
 from nextscale.infra.sql.queries import KEEP_TRY, View, literal, quote, scan, scan_files
+from nextscale.infra.sql.results import KINDS, has_only_embeddings, results_sql
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.records import TableRecord, load_record, record_at, runs_of
@@ -38,7 +38,7 @@ _KINDS_OF = {
     "token_noise_variants": ("tokens",),
     "pack_plan": ("packs",),
     "runs": ("runs",),
-    "ledger": tuple(_NAME_COLUMNS),
+    "results": KINDS,
 }
 _ALL_KINDS = frozenset(_NAME_COLUMNS) | {"runs"}
 # With `read_json_auto`, DuckDB 2.0 keeps 32 MB of memory for each file, and fails at 60 runs.
@@ -220,13 +220,14 @@ def make_views(
     score_groups = sorted(
         group
         for (kind, group), records in groups.items()
-        if kind == "scores" and not all(map(_has_only_embeddings, records))
+        if kind == "scores" and not all(map(has_only_embeddings, records))
     )
     if score_groups and "samples" in tables:
         views.append(View("scores", _joined_scores(score_groups)))
-    if "decisions" in tables and kinds.issuperset(_NAME_COLUMNS):
-        load = partial(_load, storage, at_s)
-        views += make_ledger(storage, tables, score_groups, absolute, load)
+    if kinds.issuperset(KINDS):
+        by_path = {record.table: record for records in tables.values() for record in records}
+        if results := results_sql(storage, by_path, absolute, partial(_load, storage, at_s)):
+            views.append(View("results", results))
     if "packs" in tables:
         plans = [
             f"SELECT {literal(parse_table(record.table).name)} AS pack_set, * "
@@ -243,11 +244,6 @@ def make_views(
         until = "" if at_s is None else f" WHERE started_unix_s + duration_s <= {at_s}"
         views.append(View("runs", f"SELECT {times}, * FROM {rows}{until}"))
     return views
-
-
-def _has_only_embeddings(scores: TableRecord) -> bool:
-    """Such a group is not in the joined view, and its errors do not fail a sample."""
-    return [name for name, *_ in scores.metadata.get("columns", ())] == ["embedding"]
 
 
 def _kinds_in(query: str) -> frozenset[str]:

@@ -115,7 +115,7 @@ def draw(
         raise ConfigError(f"--bad: `{bad}` is {kind}, expected a condition")
     is_judged = "true" if bad is None else f"({bad}) IS NOT NULL"
     if only_kept:
-        kept = f"FROM ledger WHERE dataset = {literal(decided.dataset)} AND status = 'kept'"
+        kept = f"FROM results WHERE dataset = {literal(decided.dataset)} AND status = 'kept'"
         is_judged += f" AND sample_id IN (SELECT sample_id {kept})"
     rows = con.execute(
         f"SELECT {_subset_sql(by)} AS subset, sample_id, ({bad or 'NULL'}), "

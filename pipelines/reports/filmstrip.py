@@ -131,13 +131,13 @@ def _middle(process: VideoProcess, sample: dict[str, Any]) -> str | None:
     try:
         return image_uri(middle_frame(process, sample["file"]))
     except DecodeError:
-        return None  # the strip shows the reason, which is in the ledger
+        return None  # the strip shows the reason, which is in the results
 
 
 def _earlier(con: duckdb.DuckDBPyConnection, dataset: str, record: TableRecord) -> list[str]:
     """Return some clips of each reason that are not in the table of frames."""
     rows = con.execute(
-        "SELECT sample_id FROM ledger "
+        "SELECT sample_id FROM results "
         "ANTI JOIN (SELECT sample_id FROM frames WHERE dataset = $table) USING (sample_id) "
         "WHERE dataset = $dataset AND status <> 'kept' QUALIFY row_number() OVER "
         f"(PARTITION BY reason ORDER BY {PICK_ORDER}) <= {MAX_PER_REASON} "
@@ -164,9 +164,9 @@ def _samples(
 def _ends(
     con: duckdb.DuckDBPyConnection, dataset: str, ids: Sequence[str]
 ) -> dict[str, tuple[str, str]]:
-    """Return status and reason of clips, from the ledger."""
+    """Return status and reason of clips, from the results."""
     rows = con.execute(
-        "SELECT sample_id, status, concat_ws(', ', reason, failed_message) FROM ledger "
+        "SELECT sample_id, status, concat_ws(', ', reason, failed_message) FROM results "
         "WHERE dataset = ? AND sample_id IN (SELECT unnest(?::VARCHAR[]))",
         [dataset, list(ids)],
     ).fetchall()

@@ -15,8 +15,8 @@ from urllib.parse import quote
 import duckdb
 
 from nextscale.infra.sql import catalog
-from nextscale.infra.sql.ledger import is_rejection
 from nextscale.infra.sql.queries import literal, scan
+from nextscale.infra.sql.results import is_rejection
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.records import TableRecord, load_record

@@ -63,7 +63,7 @@ QUERIES = {
     "SELECT key FROM samples WHERE caption LIKE '%1%'": {"samples": ["key", "caption"]},
     "SELECT status, avg(clarity) FROM decisions JOIN scores_heuristics USING (sample_id) "
     "GROUP BY 1": {"decisions": ["sample_id", "status"], "scores": ["sample_id", "clarity"]},
-    "SELECT status, count(*) FROM ledger GROUP BY 1": {
+    "SELECT status, count(*) FROM results GROUP BY 1": {
         "decisions": ["sample_id", "status"],
         "samples": ["sample_id", "error"],
         "scores": ["sample_id", "error"],

@@ -32,12 +32,16 @@ def put(
         written.append(Part(file, len(rows)))
     finger = "abcdefabcdef" + "0" * 20
     used = dict.fromkeys(inputs, "settings")
-    save_record(storage, TableRecord(table, finger, "spec", key, tuple(written), inputs=used))
+    metadata = {"columns": [[name] for name in schema.names[1:-1]]} if "scores/" in table else {}
+    save_record(storage, TableRecord(table, finger, "spec", key, tuple(written), metadata, used))
 
 
 def fill(storage: Storage) -> None:
     for source, numbers in (("a", range(4)), ("it's b", range(4, 6))):
-        samples = [{"sample_id": f"s{n}", "source": source, "key": f"k{n}"} for n in numbers]
+        samples = [
+            {"sample_id": f"s{n}", "source": source, "key": f"k{n}", "caption": "given"}
+            for n in numbers
+        ]
         put(storage, f"samples/{source}", SAMPLES, [samples[:2], samples[2:]], "sample_id")
         scores = [
             {"sample_id": f"s{n}", "width": None if n == 1 else n, "error": BAD if n == 1 else None}

@@ -308,7 +308,7 @@ def test_a_later_stage_neither_shrinks_an_earlier_one_nor_tokenizes_again(encode
     assert mix(first).packs == before
     assert storage.names("runs") == runs
     assert encoded == {64: 8, 128: 5}
-    assert query("SELECT DISTINCT status FROM ledger") == [("kept",)]
+    assert query("SELECT DISTINCT status FROM results") == [("kept",)]
 
 
 def test_chats_have_loss_on_the_response_only_and_reuse_the_codes(encoded):

@@ -117,7 +117,7 @@ def test_a_run_does_not_delete_tables_of_other_settings(texts, photos, tmp_path)
     files = {path for path, *_ in storage.find() if path.endswith(".parquet")}
     run.run(texts(**images, tokenize={}))
     assert files <= {path for path, *_ in storage.find()}
-    assert load_record(storage, "caption_decisions/d") is None  # the ledger would apply them
+    assert load_record(storage, "caption_decisions/d") is None  # the results would apply them
     assert run.run(recipe).tables["tokens/d-256-r1"] == 1
     assert len(list(runs_of(storage, "tokens/d-256-r1"))) == 1
 

@@ -36,7 +36,7 @@ def recipe(photos, tmp_path):
 
 def kept(storage, dataset):
     with catalog.connect(storage) as con:
-        sql = "SELECT sample_id FROM ledger WHERE dataset = ? AND status = 'kept' ORDER BY 1"
+        sql = "SELECT sample_id FROM results WHERE dataset = ? AND status = 'kept' ORDER BY 1"
         return con.execute(sql, [dataset]).fetchall()
 
 

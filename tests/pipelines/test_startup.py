@@ -36,7 +36,7 @@ def test_reading_commands_import_few_packages(curated: Recipe, tmp_path: Path) -
     (tmp_path / "a.mp4").write_bytes(b"only listed")
     commands = [
         ["--help"],
-        ["sql", "SELECT count(*) FROM ledger", "--workspace", curated.workspace],
+        ["sql", "SELECT count(*) FROM results", "--workspace", curated.workspace],
         ["stats", path],
         ["status", path],
         [

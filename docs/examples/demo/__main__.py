@@ -22,9 +22,9 @@ from nextscale.pipelines.run import run
 
 OFFLINE = ("encoder=null", "scores.models.operators=[aesthetics, topics]")
 QUERIES = (
-    "SELECT topic, status, count(*) FROM ledger GROUP BY ALL ORDER BY ALL",
+    "SELECT topic, status, count(*) FROM results GROUP BY ALL ORDER BY ALL",
     "SELECT key, aesthetic, clarity FROM scores ORDER BY aesthetic DESC NULLS LAST LIMIT 5",
-    "SELECT reason, failed_message FROM ledger WHERE status = 'failed'",
+    "SELECT reason, failed_message FROM results WHERE status = 'failed'",
 )
 NEXT_STEPS = """next
   docs/tutorial.md                          from a folder to a trained model, step by step

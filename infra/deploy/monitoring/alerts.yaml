@@ -22,7 +22,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value | humanizePercentage }} of the rows of {{ $labels.phase }} fail"
-          description: 'The reasons: nextscale sql "SELECT reason, count(*) FROM ledger GROUP BY ALL"'
+          description: 'The reasons: nextscale sql "SELECT reason, count(*) FROM results GROUP BY ALL"'
 
       - alert: NextscaleBudgetNearlyUsed
         # Both metrics come from the run's own process, so that earlier runs are not counted.

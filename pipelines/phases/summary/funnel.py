@@ -11,8 +11,8 @@ import duckdb
 import pyarrow as pa
 
 from nextscale.infra.sql import catalog
-from nextscale.infra.sql.ledger import is_rejection
 from nextscale.infra.sql.queries import quote, scan
+from nextscale.infra.sql.results import is_rejection
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
 from nextscale.infra.tables.names import Tables

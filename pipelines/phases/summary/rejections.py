@@ -140,7 +140,7 @@ def _example(storage: Storage, dataset: str, reason: str) -> tuple[str, str | No
                 f"SELECT {id_} FROM {scan(storage, record)} WHERE {column} = ? LIMIT 1", [reason]
             ).fetchall()
             if samples:
-                sql = "SELECT key, failed_message FROM ledger WHERE (dataset, sample_id) = (?, ?)"
+                sql = "SELECT key, failed_message FROM results WHERE (dataset, sample_id) = (?, ?)"
                 [(key, message)] = con.execute(sql, [dataset, *samples[0]]).fetchall()
                 return key, message
     raise AssertionError(f"no sample of {dataset} has the reason {reason}")

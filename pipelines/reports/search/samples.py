@@ -10,18 +10,18 @@ from nextscale.pipelines.decisions.rules import check_expression
 from nextscale.pipelines.decisions.snapshot import Decided
 from nextscale.pipelines.decisions.values import value_sql
 
-OF_LEDGER = ("status", "reason", "copies")
+OF_RESULTS = ("status", "reason", "copies")
 
 
 def samples_sql(con: duckdb.DuckDBPyConnection, decided: Decided) -> str:
-    """Return a query for the columns of rules and `OF_LEDGER`. ``con`` has the catalog's views."""
-    hidden = {*NOT_FOR_RULES, *OF_LEDGER, "miniature", "minhash"}
+    """Return a query for the columns of rules and `OF_RESULTS`. ``con`` has the catalog's views."""
+    hidden = {*NOT_FOR_RULES, *OF_RESULTS, "miniature", "minhash"}
     names = [quote(name) for name in decided.columns(con).names if name not in hidden]
-    own = f"FROM ledger WHERE dataset = {literal(decided.dataset)}"
-    ledger = f"SELECT sample_id, {', '.join(OF_LEDGER)} {own}"
+    own = f"FROM results WHERE dataset = {literal(decided.dataset)}"
+    results = f"SELECT sample_id, {', '.join(OF_RESULTS)} {own}"
     return (
-        f"SELECT {', '.join(['sample_id', *names, *OF_LEDGER])} "
-        f"FROM ({decided.scores}) JOIN ({ledger}) USING (sample_id)"
+        f"SELECT {', '.join(['sample_id', *names, *OF_RESULTS])} "
+        f"FROM ({decided.scores}) JOIN ({results}) USING (sample_id)"
     )
 
 

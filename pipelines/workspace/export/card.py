@@ -56,7 +56,7 @@ def _licences(recipe: Recipe) -> list[tuple[object, ...]]:
     values = ", ".join(f"try_cast(s.metadata AS JSON) ->> '$.{key}'" for key in keys)
     sql = (
         f"SELECT s.source, left(coalesce({values}, 'not stated'), 200), count(*) AS n "
-        "FROM ledger JOIN samples AS s USING (sample_id) WHERE dataset = ? AND status = 'kept' "
+        "FROM results JOIN samples AS s USING (sample_id) WHERE dataset = ? AND status = 'kept' "
         f"GROUP BY ALL ORDER BY n DESC, 1, 2 LIMIT {MAX_LICENCES}"
     )
     with catalog.connect(recipe.storage, query=sql) as con:

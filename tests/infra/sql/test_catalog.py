@@ -29,10 +29,10 @@ def test_views(storage: Storage) -> None:
     ]
     assert rows(con, "SELECT sum(width) FROM scores WHERE cheap_error IS NULL") == [(14,)]
     assert rows(con, "SELECT dataset, count(*) FROM documents GROUP BY 1") == [("d", 3)]
-    ledger = rows(
-        con, "SELECT key, status, reason, failed_stage, failed_message FROM ledger ORDER BY key"
+    results = rows(
+        con, "SELECT key, status, reason, failed_stage, failed_message FROM results ORDER BY key"
     )
-    assert ledger == [
+    assert results == [
         ("k0", "kept", None, None, None),
         ("k1", "failed", "probe:cut", "probe", "it's cut"),
         ("k2", "rejected", "small", None, None),
@@ -56,18 +56,18 @@ def test_noise_variants_are_not_counted_twice(storage: Storage) -> None:
         {"doc_id": f"d{n}", "sample_ids": [f"s{n}"], "num_tokens": 900 + n} for n in (0, 4)
     ]
     sums = "SELECT dataset, count(*), sum(num_tokens) FROM tokens GROUP BY ALL ORDER BY ALL"
-    ledger = "SELECT key, status, num_tokens FROM ledger ORDER BY ALL"
+    results = "SELECT key, status, num_tokens FROM results ORDER BY ALL"
     for name in ("d-256", "d-2-r1-512"):  # a dataset may be named like a noise_variant
         put(storage, f"tokens/{name}", TOKENS, [documents], "doc_id")
     with catalog.connect(storage) as con:
-        before = rows(con, sums), rows(con, ledger)
+        before = rows(con, sums), rows(con, results)
         with pytest.raises(duckdb.CatalogException):
             con.execute("SELECT * FROM token_noise_variants")
     assert before[0] == [("d-2-r1-512", 2, 1_804), ("d-256", 2, 1_804)]
     for name in ("d-256-r1", "d-256-r12"):
         put(storage, f"tokens/{name}", TOKENS, [documents], "doc_id")
     with catalog.connect(storage) as con:
-        assert (rows(con, sums), rows(con, ledger)) == before
+        assert (rows(con, sums), rows(con, results)) == before
         found = rows(
             con, "SELECT dataset, noise_variant, doc_id FROM token_noise_variants ORDER BY ALL"
         )
@@ -129,7 +129,7 @@ def test_videos_and_shots_have_views(storage: Storage) -> None:
     )
     assert found == [("a", "video.mp4", "a", 1, 2.5)]
     assert rows(con, "SELECT count(*) FROM samples") == [(6,)]
-    assert rows(con, "SELECT count(*) FROM ledger") == [(6,)]
+    assert rows(con, "SELECT count(*) FROM results") == [(6,)]
 
 
 def test_a_query_has_the_views_that_it_needs(tmp_path: Path) -> None:
@@ -146,7 +146,7 @@ def test_a_query_has_the_views_that_it_needs(tmp_path: Path) -> None:
             ).fetchall()
         ]
         expected = {name: rows(con, f"FROM {name} ORDER BY ALL") for name in names}
-    assert {"samples", "scores", "scores_cheap", "decisions", "ledger", "runs"} <= {*names}
+    assert {"samples", "scores", "scores_cheap", "decisions", "results", "runs"} <= {*names}
     for name in names:
         query = f"FROM {name.upper()} ORDER BY ALL"
         with catalog.connect(storage, query=query) as con:
@@ -214,4 +214,4 @@ def test_catalog_sql_works_from_the_workspace(
     monkeypatch.chdir(tmp_path / "moved")
     with duckdb.connect() as con:
         con.execute((tmp_path / "moved/catalog.sql").read_text())
-        assert rows(con, "SELECT count(*) FROM ledger") == [(6,)]
+        assert rows(con, "SELECT count(*) FROM results") == [(6,)]

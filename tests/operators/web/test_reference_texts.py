@@ -27,7 +27,7 @@ TEXTS = {
 }
 
 
-def test_the_ledger_names_the_quoted_line(tmp_path):
+def test_the_results_name_the_quoted_line(tmp_path):
     (tmp_path / "test.jsonl").write_text("\n".join(map(json.dumps, REFERENCES)) + "\n")
     (tmp_path / "texts.jsonl").write_text("\n".join(json.dumps({"text": text}) for text in TEXTS))
     recipe = nextscale.TextRecipe(
@@ -39,7 +39,7 @@ def test_the_ledger_names_the_quoted_line(tmp_path):
     )
     curate(recipe, run_here)
     expected = [(name, name and "quotes") for name in TEXTS.values()]
-    assert query(recipe, "SELECT reference, reason FROM ledger ORDER BY key") == expected
+    assert query(recipe, "SELECT reference, reason FROM results ORDER BY key") == expected
 
 
 @pytest.mark.parametrize(

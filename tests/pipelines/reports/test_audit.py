@@ -40,7 +40,7 @@ def test_a_seeded_sample_of_each_subset(curated: Recipe) -> None:
         drawn = {subset.name: len(subset.items) for subset in subsets}
         assert drawn == {name: min(3, count) for name, count in counts.items()}
         kept = audit.draw(con, state, "'all'", only_kept=True)[0].items
-        status = f"SELECT status FROM ledger WHERE sample_id IN {tuple(i.sample_id for i in kept)}"
+        status = f"SELECT status FROM results WHERE sample_id IN {tuple(i.sample_id for i in kept)}"
         assert set(con.execute(status).fetchall()) == {("kept",)}
         widths = dict(con.execute(f"SELECT sample_id, width FROM ({state.scores})").fetchall())
         more = audit.draw(con, state, "format", "width > 300", num_samples=5)

@@ -35,7 +35,7 @@ def test_changed_decisions_are_counted_and_shown(curated, curate_here, capsys):
     )
     # The same versions in SQL, also after the first rules are restored.
     curate_here(curated)
-    query = "SELECT count(*) FROM ledger WHERE dataset = 'mixed' AND reason = 'wide'"
+    query = "SELECT count(*) FROM results WHERE dataset = 'mixed' AND reason = 'wide'"
     for at_s, is_rejected in ((before_s, False), (changed_s, True), (None, False)):
         with catalog.connect(curated.storage, at_s=at_s) as con:
             assert bool(con.execute(query).fetchall()[0][0]) == is_rejected

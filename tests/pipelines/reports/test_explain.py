@@ -28,7 +28,7 @@ def test_tables_in_the_order_of_the_data_flow(
     with catalog.connect(storage) as con:
         # One of the documents failed to be tokenized, so it is not packed.
         [(key, id_, pack)] = con.sql(
-            "SELECT key, sample_id, pack FROM ledger JOIN pack_plan USING (doc_id) "
+            "SELECT key, sample_id, pack FROM results JOIN pack_plan USING (doc_id) "
             "ORDER BY key LIMIT 1"
         ).fetchall()
     lines = list(explain(storage, key))

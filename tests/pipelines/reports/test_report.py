@@ -151,7 +151,7 @@ def test_rules_on_captions_and_duplicates_are_shown(
     curate_here(recipe)
     storage = recipe.storage
     with catalog.connect(storage) as con:
-        ends = dict(con.execute("SELECT key, reason FROM ledger").fetchall())
+        ends = dict(con.execute("SELECT key, reason FROM results").fetchall())
         made = decided(storage, recipe.dataset, recipe.sources)
         sections = reporting._sections(con, recipe, made, None)
     shown = {

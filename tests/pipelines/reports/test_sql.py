@@ -60,5 +60,5 @@ def test_wrong_outputs(tmp_path, capsys):
 
 
 def test_a_table_that_is_not_computed_yet(tmp_path, capsys):
-    assert main(["sql", "FROM ledger", "-w", str(tmp_path)]) == 2
+    assert main(["sql", "FROM results", "-w", str(tmp_path)]) == 2
     assert "not computed yet do not exist: see `nextscale status" in capsys.readouterr().err

@@ -112,8 +112,9 @@ def test_views_have_the_columns_that_the_document_names(con: duckdb.DuckDBPyConn
             set(con.sql(f"SELECT * FROM {view}").columns) - labels
             == {field.name for field in schema} - labels
         )
-    for view in ("ledger", "runs"):
+    for view in ("results", "runs"):
         text = document().partition(f"\n## {view}\n")[2].partition("\n## ")[0]
         columns = re.findall(r"^\| ([\w, ]+) \|", text, re.MULTILINE)[1:]
         listed = [name for cell in columns for name in cell.split(", ")]
+        listed += [*con.sql("FROM scores").columns, "score_topic"] if view == "results" else []
         assert set(con.sql(f"SELECT * FROM {view}").columns) <= set(listed)

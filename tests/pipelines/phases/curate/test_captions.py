@@ -165,11 +165,11 @@ def test_rules_for_captions(
     [(kept,)] = con.execute("SELECT count(*) FROM decisions WHERE status = 'kept'").fetchall()
     assert len(rows) == kept
 
-    # Every sample is in the ledger once, with the same result as in the tables.
-    ledger = con.execute("SELECT sample_id, status, reason FROM ledger").fetchall()
+    # Every sample is in the results once, with the same result as in the tables.
+    results = con.execute("SELECT sample_id, status, reason FROM results").fetchall()
     [(samples,)] = con.execute("SELECT count(*) FROM samples").fetchall()
-    assert len(ledger) == len({id_ for id_, *_ in ledger}) == samples
-    ends = {id_: (status, reason) for id_, status, reason in ledger}
+    assert len(results) == len({id_ for id_, *_ in results}) == samples
+    ends = {id_: (status, reason) for id_, status, reason in results}
     for id_, *_, status, reason in rows:
         if status != "kept":
             assert ends[id_] == (status, reason)
@@ -208,9 +208,9 @@ def test_judges_are_checked_before_the_scores_and_their_columns_are_in_rules(
     answers[:] = ['{"reasons": "sharp", "clear": 5}', '{"reasons": "dark", "clear": 2}', "I refuse"]
     curate(recipe, run=run_alone)
     con = catalog.connect(recipe.storage)
-    ledger = {*con.execute("SELECT status, reason FROM ledger").fetchall()}
+    results = {*con.execute("SELECT status, reason FROM results").fetchall()}
     unreadable = ("failed", "judge:unreadable_answer")
-    assert ledger >= {("kept", None), ("rejected", "clear"), unreadable}
+    assert results >= {("kept", None), ("rejected", "clear"), unreadable}
     answers.clear()  # the server would fail now
     check(recipe)
 

@@ -68,7 +68,7 @@ def workspace(clips: Path, tmp_path_factory: pytest.TempPathFactory, run_alone: 
 
 def test_every_clip_ends_once(workspace: Path) -> None:
     con = catalog.connect(Storage(str(workspace)))
-    ends = con.sql("SELECT key, status, reason FROM ledger ORDER BY key").fetchall()
+    ends = con.sql("SELECT key, status, reason FROM results ORDER BY key").fetchall()
     assert ends == [
         ("bigbuckbunny.mp4", "kept", None),
         ("china_pan.mp4", "rejected", "frames:too_few_frames"),

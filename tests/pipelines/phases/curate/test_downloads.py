@@ -72,7 +72,7 @@ def test_an_image_table_with_urls(
     check(recipe)
     images.curate(recipe, run_alone)
     with catalog.connect(recipe.storage) as con:
-        rows = con.execute("SELECT key, status, reason FROM ledger ORDER BY key").fetchall()
+        rows = con.execute("SELECT key, status, reason FROM results ORDER BY key").fetchall()
         assert [row[1:] for row in rows] == [
             ("kept", None),
             ("failed", "download:http_503"),
@@ -97,7 +97,9 @@ def test_an_image_table_with_urls(
     images.curate(recipe, retry)
     assert server.requests - requests == {"/unstable": 1, "/gone": 1}
     with catalog.connect(recipe.storage) as con:
-        assert con.execute("SELECT count(*) FROM ledger WHERE status = 'kept'").fetchall() == [(3,)]
+        assert con.execute("SELECT count(*) FROM results WHERE status = 'kept'").fetchall() == [
+            (3,)
+        ]
 
     recipe.storage.write(f"media/{1:032x}.bin", b"of an earlier version")
     record = recipe.storage.read("samples/laion/_table.json")
@@ -177,7 +179,7 @@ def test_a_stricter_setting_applies_to_downloaded_images(
         recipe: Any = build_recipe(tree)
         images.curate(recipe, run_alone)
         with catalog.connect(recipe.storage) as con:
-            reasons = con.execute("SELECT reason FROM ledger").fetchall()
+            reasons = con.execute("SELECT reason FROM results").fetchall()
         assert reasons == [(None if value == lax else reason,)]
 
 

@@ -142,7 +142,7 @@ def test_from_published_files_to_an_edited_image(
     check(recipe)
     documents = curate(recipe, run_alone)
     with catalog.connect(recipe.storage) as con:
-        rows = con.execute("SELECT source, status, reason FROM ledger ORDER BY source").fetchall()
+        rows = con.execute("SELECT source, status, reason FROM results ORDER BY source").fetchall()
         assert rows == [(name, "kept", None) for name in sorted(EDITS)]
         found = con.execute("SELECT segments[2].text FROM documents").fetchall()
         assert sorted(found) == sorted((text,) for text, _ in EDITS.values())

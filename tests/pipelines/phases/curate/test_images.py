@@ -94,15 +94,15 @@ def versions(workspace: Path) -> dict[str, str]:
 def test_every_row_ends_exactly_once(tmp_path: Path, broken: Path, curate: Any) -> None:
     curate(make_recipe(tmp_path / "ws", broken))
     con = catalog.connect(Storage(str(tmp_path / "ws")))
-    ledger = con.execute("SELECT key, status, reason, failed_stage, failed_type FROM ledger")
-    rows = {key: rest for key, *rest in ledger.fetchall()}
+    results = con.execute("SELECT key, status, reason, failed_stage, failed_type FROM results")
+    rows = {key: rest for key, *rest in results.fetchall()}
     names = {
         str(file.relative_to(broken))
         for file in broken.iterdir()
         if file.suffix in (".jpg", ".png")
     }
-    [(in_ledger,)] = con.execute("SELECT count(*) FROM ledger").fetchall()
-    assert in_ledger == len(rows) == len(names)
+    [(in_results,)] = con.execute("SELECT count(*) FROM results").fetchall()
+    assert in_results == len(rows) == len(names)
     assert rows.keys() == names
     failed = {key: row[2:] for key, row in rows.items() if row[0] == "failed"}
     assert failed == {
@@ -176,7 +176,7 @@ def test_two_sources_and_balancing(tmp_path: Path, photos: Path, broken: Path, c
     )
     curate(recipe)
     con = catalog.connect(recipe.storage)
-    counts = con.execute("SELECT count(*), count(DISTINCT sample_id) FROM ledger").fetchall()
+    counts = con.execute("SELECT count(*), count(DISTINCT sample_id) FROM results").fetchall()
     assert counts == [(8 + 13, 8 + 13)]
     kept = con.execute("SELECT topic, count(*) FROM decisions WHERE copies > 0 GROUP BY topic")
     assert dict(kept.fetchall()) == {"JPEG": 3, "PNG": 3}

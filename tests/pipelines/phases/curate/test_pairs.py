@@ -91,7 +91,7 @@ def test_from_files_to_packs(imgedit, tmp_path, run_alone):
     storage = recipe.storage
     assert documents(storage) == sorted([edit(0), edit(0, 1, 2), "too_small_for_level"])
     with catalog.connect(storage) as con:
-        assert con.execute("SELECT reason FROM ledger WHERE status = 'failed'").fetchall() == [
+        assert con.execute("SELECT reason FROM results WHERE status = 'failed'").fetchall() == [
             ("load:missing",)
         ]
     write_report(recipe)

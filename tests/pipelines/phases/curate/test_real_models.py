@@ -39,7 +39,7 @@ def test_topics_captions_and_copies(curate, photos, tmp_path):
         ("chelsea.png", "animal", False, True),
         ("coffee.png", "food", False, False),
     ]
-    sql = "SELECT key FROM ledger WHERE list_contains(failed_rules, 'wrong_caption')"
+    sql = "SELECT key FROM results WHERE list_contains(failed_rules, 'wrong_caption')"
     assert con.sql(sql).fetchall() == [("coffee.png",)]
     assert con.sql('SELECT count(DISTINCT "group") FROM duplicates_semantic').fetchall() == [(3,)]
 
@@ -56,7 +56,7 @@ def test_a_local_captioner_and_judge(curate, photos, smolvlm):
     [(cat,), (cup,)] = con.sql(sql).fetchall()
     assert "cat" in cat
     assert "cup" in cup
-    assert con.sql("SELECT DISTINCT status FROM ledger").fetchall() == [("kept",)]
+    assert con.sql("SELECT DISTINCT status FROM results").fetchall() == [("kept",)]
     sql = "SELECT cpu_s, duration_s FROM runs WHERE \"table\" LIKE 'captions/%'"
     [(cpu_s, duration_s)] = con.sql(sql).fetchall()
     assert 0 < cpu_s < duration_s

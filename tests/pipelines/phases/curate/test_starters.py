@@ -47,7 +47,7 @@ def curate(curate_here, rows_of):
         recipe = nextscale.load_recipe("mine.yaml", changes or {})
         check(recipe)
         curate_here(recipe)
-        reasons = dict(nextscale.connect(recipe).sql("SELECT key, reason FROM ledger").fetchall())
+        reasons = dict(nextscale.connect(recipe).sql("SELECT key, reason FROM results").fetchall())
         return recipe, reasons, rows_of(recipe.storage)["documents/mine"]["segments"].to_pylist()
 
     return run

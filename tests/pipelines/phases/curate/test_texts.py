@@ -110,9 +110,9 @@ def content(storage: Storage, kinds: tuple[str, ...]) -> dict[str, list[str]]:
 TABLES = ("samples", "scores", "duplicates", "decisions", "documents")
 
 
-def ledger(storage: Storage) -> dict[str, tuple[str, str | None]]:
+def results(storage: Storage) -> dict[str, tuple[str, str | None]]:
     with catalog.connect(storage) as con:
-        rows = con.execute("SELECT source || '/' || key, status, reason FROM ledger").fetchall()
+        rows = con.execute("SELECT source || '/' || key, status, reason FROM results").fetchall()
     found = {key: (status, reason) for key, status, reason in rows}
     assert len(found) == len(rows)
     return found
@@ -144,7 +144,7 @@ def test_from_jsonl_and_parquet_to_tokens(
     storage = recipe.storage
     check(recipe)
     [phase] = token_phases(recipe, text_pipeline.curate(recipe))
-    assert ledger(storage) == expected_ends(texts)
+    assert results(storage) == expected_ends(texts)
 
     # Without Ray and with other units, the bytes are equal.
     assert content(storage, TABLES) == content(local.storage, TABLES)
@@ -209,7 +209,7 @@ def test_similar_texts_are_rejected(texts: Path, tmp_path: Path, run_alone: Run)
     )
     check(recipe)
     text_pipeline.curate(recipe, run=run_alone)
-    ends = ledger(recipe.storage)
+    ends = results(recipe.storage)
     similar = [ends[key] for key in list(expected_ends(texts))[6:30]]  # differ in one word
     assert sorted(similar) == [("kept", None)] + [("rejected", "copy")] * 23
 

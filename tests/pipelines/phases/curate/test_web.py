@@ -110,10 +110,10 @@ def make_recipe(workspace: Path | str, root: Path | str, **changes: Any) -> WebR
     return recipe
 
 
-def ledger(storage: Storage) -> list[tuple[str, str | None]]:
+def results(storage: Storage) -> list[tuple[str, str | None]]:
     """Return status and reason of each line of source a, in order."""
     with catalog.connect(storage) as con:
-        rows = con.execute("SELECT key, status, reason FROM ledger WHERE source = 'a'").fetchall()
+        rows = con.execute("SELECT key, status, reason FROM results WHERE source = 'a'").fetchall()
     return [(s, r) for _, s, r in sorted(rows, key=lambda row: int(row[0].partition("#")[2]))]
 
 
@@ -146,7 +146,7 @@ def storage(web: Path, tmp_path_factory: pytest.TempPathFactory, run_alone: Run)
 
 
 def test_every_line_ends_once_and_documents_keep_order(storage: Storage) -> None:
-    assert ledger(storage) == [end for _, end in PAGES]
+    assert results(storage) == [end for _, end in PAGES]
     found = documents(storage)
     assert len(found) == 5
     assert found["pages.jsonl#0"] == [WORDS, "304x208", "A cup.", "304x208", "A night."]
@@ -251,7 +251,7 @@ def test_sources_on_s3_give_the_same_tables(
         Storage(s3).write(f"web/{file.relative_to(web)}", file.read_bytes())
     remote = make_recipe(f"{s3}/ws", f"{s3}/web")
     curate(remote, run=run_alone)
-    assert ledger(remote.storage) == [end for _, end in PAGES]
+    assert results(remote.storage) == [end for _, end in PAGES]
     kinds = ("scores", "decisions", "documents")
     ours, theirs = content(storage), content(remote.storage)
     assert [ours[k] for k in ours if k.startswith(kinds)] == [
@@ -268,7 +268,7 @@ def test_real_pages_with_defects(assets: Path, tmp_path: Path, run_alone: Run) -
     source["allowed_folders"] = [str(assets / "images")]
     recipe = make_recipe(tmp_path / "ws", "", sources=[source])
     curate(recipe, run=run_alone)
-    assert ledger(recipe.storage) == [("kept", None)] * len(lines)
+    assert results(recipe.storage) == [("kept", None)] * len(lines)
     with catalog.connect(recipe.storage) as con:
         images = con.execute(
             "SELECT i.name, i.reason FROM (SELECT unnest(images) AS i FROM scores)"

@@ -163,7 +163,7 @@ def test_copies_do_not_raise_the_results_of_cross_validation():
     assert accuracy(rng.permutation(240)) > 0.9
 
 
-def test_the_ledger_names_the_reference_image(photos):
+def test_the_results_name_the_reference_image(photos):
     add_photos(photos)
     Path("benchmark").mkdir()
     shutil.copy(photos / "astronaut.png", "benchmark/same.png")
@@ -174,7 +174,7 @@ def test_the_ledger_names_the_reference_image(photos):
     reference = group({"use": "reference_images", "paths": ["benchmark"]})
     decide = {"rules": [{"name": "benchmark", "keep": "reference IS NULL"}]}
     recipe = curate_scenes(reference, decide=decide)
-    sql = "SELECT l.key, l.reference, reference_by FROM ledger l JOIN scores USING (sample_id)"
+    sql = "SELECT l.key, l.reference, reference_by FROM results l JOIN scores USING (sample_id)"
     assert query(recipe, f"{sql} WHERE reason = 'benchmark' ORDER BY 1") == [
         ("astronaut.png", "same.png", "file"),
         ("chelsea.png", "small.jpg", "hash"),

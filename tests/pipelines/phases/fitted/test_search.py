@@ -26,7 +26,7 @@ def test_results_are_those_of_sql(capsys):
     recipe = curate_scenes(decide={"rules": [{"name": "red", "keep": "caption NOT LIKE '%red%'"}]})
     expected = query(
         recipe,
-        "SELECT key FROM ledger JOIN scores_embeddings e USING (sample_id) "
+        "SELECT key FROM results JOIN scores_embeddings e USING (sample_id) "
         "WHERE status = 'rejected' "
         "ORDER BY list_dot_product(e.embedding::FLOAT[], (SELECT embedding::FLOAT[] FROM scores "
         "WHERE key = '007.png')) DESC LIMIT 5",

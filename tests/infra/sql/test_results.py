@@ -1,12 +1,25 @@
-"""The ledger has one final status for each sample of each dataset."""
+"""The view `results` has the final status, the location and the scores of each sample."""
 
+from dataclasses import replace
 from pathlib import Path
+from zipfile import ZipFile
 
+import fsspec
+import pyarrow as pa
 import pytest
 
-from nextscale.infra.schema import DECISIONS, DOCUMENTS, REJECTIONS, TOKENS
+from nextscale.infra.schema import (
+    CAPTIONS,
+    DECISIONS,
+    DOCUMENTS,
+    ERROR,
+    REJECTIONS,
+    SAMPLES,
+    TOKENS,
+)
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import load_record, save_record
 from tests.infra.example_tables import BAD, INPUTS, SCORES, fill, put, put_frames, rows
 
 
@@ -25,31 +38,31 @@ def test_tokens_of_two_levels_do_not_duplicate_samples(storage: Storage) -> None
             {"doc_id": "d4", "sample_ids": ["s4"], "error": BAD if level == 512 else None},
         ]
         put(storage, f"tokens/d-{level}", TOKENS, [documents], "doc_id")
-    found = rows(catalog.connect(storage), "SELECT key, status, num_tokens FROM ledger ORDER BY 1")
+    found = rows(catalog.connect(storage), "SELECT key, status, num_tokens FROM results ORDER BY 1")
     assert len(found) == 6
     assert found[0] == ("k0", "kept", 3_700)
     assert found[4] == ("k4", "failed", None)
 
 
 @pytest.mark.parametrize("type_", [*REJECTIONS, "truncated"])
-def test_rejected_documents_are_rejections_in_the_ledger(tmp_path: Path, type_: str) -> None:
+def test_rejected_documents_are_rejections_in_the_results(tmp_path: Path, type_: str) -> None:
     storage = Storage(str(tmp_path))
     fill(storage)
     error = {"stage": "documents", "type": type_, "message": "no"}
     documents = [{"doc_id": "d0", "task": "t2i", "sample_ids": ["s0"], "error": error}]
     put(storage, "documents/d", DOCUMENTS, [documents], "doc_id")
     con = catalog.connect(storage)
-    [found] = rows(con, "SELECT status, reason FROM ledger WHERE sample_id = 's0'")
+    [found] = rows(con, "SELECT status, reason FROM results WHERE sample_id = 's0'")
     status = "failed" if type_ == "truncated" else "rejected"
     assert found == (status, f"documents:{type_}")
 
 
-def test_the_ledger_contains_clips(tmp_path: Path) -> None:
+def test_the_results_contain_clips(tmp_path: Path) -> None:
     storage = Storage(str(tmp_path))
     fill(storage)
     few = {"stage": "frames", "type": "too_few_frames", "message": "0 frames qualify"}
     put_frames(storage, 256, {"s3": BAD, "s4": few})
-    sql = "SELECT sample_id, status, reason, num_kept FROM ledger ORDER BY sample_id"
+    sql = "SELECT sample_id, status, reason, num_kept FROM results ORDER BY sample_id"
     # Documents take precedence: d3 failed, and d4 exists although these frames are too few.
     assert rows(catalog.connect(storage), sql) == [
         ("s0", "kept", None, 3),
@@ -80,7 +93,7 @@ def test_only_scores_that_the_decision_used_fail_a_sample(tmp_path: Path) -> Non
         put(storage, f"decisions/{name}", DECISIONS, [kept], "sample_id", inputs)
     found = rows(
         catalog.connect(storage),
-        "SELECT dataset, list(sample_id ORDER BY sample_id) FROM ledger "
+        "SELECT dataset, list(sample_id ORDER BY sample_id) FROM results "
         "WHERE status = 'failed' AND dataset <> 'd' GROUP BY dataset ORDER BY dataset",
     )
     assert found == [
@@ -114,7 +127,7 @@ def test_caption_decisions_apply_to_kept_samples_only(tmp_path: Path) -> None:
     put(storage, "caption_decisions/d", DECISIONS, [decisions], "sample_id")
     found = rows(
         catalog.connect(storage),
-        "SELECT sample_id, status, reason, failed_rules, copies FROM ledger "
+        "SELECT sample_id, status, reason, failed_rules, copies FROM results "
         "WHERE sample_id NOT IN ('s1', 's3') ORDER BY 1",
     )
     assert found == [
@@ -123,3 +136,56 @@ def test_caption_decisions_apply_to_kept_samples_only(tmp_path: Path) -> None:
         ("s4", "kept", None, [], 1),
         ("s5", "rejected", "small", ["small"], 0),
     ]
+
+
+def test_each_dataset_has_its_own_scores_and_captions(storage: Storage) -> None:
+    fill(storage)
+    # A gated group, whose columns have the names of those of the view.
+    gated = pa.schema([("sample_id", "string"), ("Status", "int32"), ("rare", "int32"), ERROR])
+    scores = [{"sample_id": "s0", "Status": 7, "rare": 8}]
+    put(storage, "scores/a/gated", gated, [scores], "sample_id")
+    kept = [{"sample_id": f"s{n}", "status": "kept", "copies": 1} for n in (0, 2, 4)]
+    put(storage, "decisions/other", DECISIONS, [kept], "sample_id", [*INPUTS, "scores/a/gated"])
+    put(storage, "captions/other", CAPTIONS, [[{"sample_id": "s2", "text": "new"}]], "sample_id")
+    sql = "SELECT dataset, key, width, score_status, rare, caption FROM results "
+    assert rows(catalog.connect(storage), f"{sql} WHERE status = 'kept' ORDER BY ALL") == [
+        ("d", "k0", 0, None, None, "given"),
+        ("d", "k4", 4, None, None, "given"),
+        ("other", "k0", 0, 7, 8, "given"),
+        ("other", "k2", 2, None, None, "new"),
+        ("other", "k4", 4, None, None, "given"),
+    ]
+
+
+@pytest.mark.parametrize(
+    ("kind", "uri", "offset", "length", "expected"),
+    [
+        ("folder", "b/c.jpg", None, 9, "{root}/b/c.jpg"),
+        ("folder", "b.ZIP/c/d.jpg", None, 9, "zip://c/d.jpg::{root}/b.ZIP"),
+        ("webdataset", "b.tar", 512, 9, "{root}/b.tar#bytes=512-520"),
+        ("parquet", "b.parquet", 3, None, "{root}/b.parquet#row=3"),
+        ("parquet", "/b/c.jpg", None, None, "/b/c.jpg"),
+        ("csv", "s3://b/c.mp4", None, None, "s3://b/c.mp4"),
+        ("csv", "workspace:media/b.bin", 0, 9, "{root}/ws/media/b.bin#bytes=0-8"),
+        ("my:Source", "b", 0, 9, None),
+    ],
+)
+def test_locations(
+    tmp_path: Path, kind: str, uri: str, offset: int, length: int, expected: str | None
+) -> None:
+    storage = Storage(str(tmp_path / "ws"))
+    fill(storage)
+    sample = {"sample_id": "s0", "source": "a", "uri": uri, "offset": offset, "length": length}
+    put(storage, "samples/a", SAMPLES, [[sample]], "sample_id")
+    record = load_record(storage, "samples/a")
+    assert record is not None
+    save_record(storage, replace(record, metadata={"kind": kind, "path": str(tmp_path)}))
+    [(location,)] = rows(
+        catalog.connect(storage), "SELECT location FROM results WHERE source = 'a'"
+    )
+    assert location == (expected and expected.format(root=tmp_path))
+    if "ZIP" in uri:
+        with ZipFile(tmp_path / "b.ZIP", "w") as archive:
+            archive.writestr("c/d.jpg", "the image")
+        with fsspec.open(location) as file:
+            assert file.read() == b"the image"
