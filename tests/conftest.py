@@ -21,9 +21,9 @@ from typing import Any
 
 import pytest
 
-from nextscale.infra.networks.downloads import HubOfflineError
-from nextscale.operators.models.hub import find_checkpoint
+from nextscale.infra.networks.hub import HubOfflineError, find_checkpoint
 from nextscale.pipelines.commands.cli import show_messages
+from nextscale.tests.model_hub import Hub, serve_hub
 
 CAPTIONS = {
     "skimage/data/astronaut.png": "An astronaut in an orange suit before a flag and a shuttle.",
@@ -68,6 +68,12 @@ def published(model: str) -> str:
     except HubOfflineError as error:
         pytest.skip(str(error))
     return model
+
+
+@pytest.fixture
+def hub(tmp_path: Path) -> Iterator[Hub]:
+    with serve_hub(tmp_path / "hub-cache") as hub:
+        yield hub
 
 
 @pytest.fixture(scope="session")

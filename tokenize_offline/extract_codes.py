@@ -155,7 +155,7 @@ class ExtractCodes:
         if (expected := vars(self).get("_id_on_driver", self.tokenizer_id)) != self.tokenizer_id:
             raise ConfigError(
                 f"this worker has the tokenizer {self.tokenizer_id}, the driver has {expected}: "
-                "copy the same weights to all nodes, or set `tokenizer.revision`"
+                "copy the same weights to all nodes, or append @COMMIT to `tokenizer.weights`"
             )
         return self.tokenizer.load(torch.device(self.device or ("cuda" if has_gpu else "cpu")))
 

@@ -20,10 +20,12 @@ from pathlib import Path
 from typing import NamedTuple
 
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.networks.hub import explain_loading, find_checkpoint
 from nextscale.infra.schema import digest, vocabulary_id
 
 END_OF_TEXT = "<|endoftext|>"
 TURN_START, TURN_END = "<|im_start|>", "<|im_end|>"
+_OTHER_FILES = ("config.json", "vocab.*", "merges.txt", "*.model")  # that a tokenizer may read
 
 # tiktoken panics on a million spaces in a row. Splitting such a run adds a few tokens.
 _MAX_SPACES = 250_000
@@ -79,15 +81,16 @@ def num_rows(source: str = "") -> int:
         return _QWEN_ROWS
     from transformers import AutoConfig
 
-    size = load(source).size
+    size, folder = load(source).size, _download(source)
     try:
-        return max(size, int(AutoConfig.from_pretrained(source).get_text_config().vocab_size))
+        config = AutoConfig.from_pretrained(folder, trust_remote_code=False)
+        return max(size, int(config.get_text_config().vocab_size))
     except (OSError, ValueError):  # a tokenizer without a model
         return size
 
 
 def identity(source: str = "") -> str:
-    """Return a hash of the vocabulary, or of the hub id, without loading it.
+    """Return a hash of the vocabulary, or of the hub id with its revision, without loading it.
 
     It is stored with the tokens, so that ids of two vocabularies are never mixed.
     """
@@ -124,14 +127,15 @@ def _load_bundled() -> TextTokenizer:
     return TextTokenizer(encoding.n_vocab, special[END_OF_TEXT], encode, encoding.decode, marks)
 
 
+def _download(source: str) -> Path:
+    return find_checkpoint(source).download(("*token*.json", "vocab.*"), also=_OTHER_FILES)
+
+
 def _load_transformers(source: str) -> TextTokenizer:
     from transformers import AutoTokenizer
 
-    try:
-        tokenizer = AutoTokenizer.from_pretrained(source)
-    except (OSError, ValueError) as error:
-        reason = " ".join(str(error).split())
-        raise ConfigError(f"text tokenizer {source} cannot be loaded: {reason}") from None
+    with explain_loading(source, "a text tokenizer"):
+        tokenizer = AutoTokenizer.from_pretrained(_download(source), trust_remote_code=False)
     vocabulary = tokenizer.get_vocab()
     end = vocabulary.get(END_OF_TEXT, tokenizer.eos_token_id)
     if end is None:

@@ -17,6 +17,7 @@ from torch import Tensor
 
 from nextscale.infra.config import build
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.networks.hub import find_checkpoint, without_revision
 from nextscale.infra.schema import QWEN_VOCABULARY_ID, vocabulary_id
 from nextscale.infra.training.checkpoint import read_state
 from nextscale.packing.packs import PackMetadata
@@ -26,6 +27,7 @@ from nextscale.trainer.model import NEW_PARTS, Decoder
 
 # Prefixes of the language model in checkpoints of Qwen2.5 and Qwen2.5-VL.
 _PREFIX = re.compile(r"^(?:model\.language_model\.|language_model\.model\.|model\.)")
+_CONFIG = ("config.json",)
 _FAMILIES = ("llama", "qwen2", "qwen2_vl", "qwen2_5_vl", "qwen3", "qwen3_vl")
 _QWEN_ROWS = (151_936, 152_064)  # of the embedding tables of Qwen's small and large models
 _FIELDS = {
@@ -36,26 +38,6 @@ _FIELDS = {
     "num_key_value_heads": "num_kv_heads",
     "rms_norm_eps": "rms_norm_eps",
 }
-
-
-def folder_of(source: str, with_weights: bool = True) -> Path:
-    """Return the local folder of a model, and download a hub id if necessary.
-
-    Raises ConfigError if neither a folder nor a hub id of this name exists.
-    """
-    if Path(source).is_dir():
-        return Path(source)
-    from huggingface_hub import snapshot_download
-    from huggingface_hub.errors import HfHubHTTPError, HFValidationError, LocalEntryNotFoundError
-
-    try:
-        patterns = ["config.json", "*.safetensors"] if with_weights else ["config.json"]
-        return Path(snapshot_download(source, allow_patterns=patterns))
-    except (HfHubHTTPError, HFValidationError, LocalEntryNotFoundError, OSError) as error:
-        reason = " ".join(str(error).split())[:200]
-        raise ConfigError(
-            f"{source} is neither a folder nor available on the hub ({reason}): check the name"
-        ) from None
 
 
 def with_initial_shape(config: TrainConfig, checkpoint: Path | None = None) -> TrainConfig:
@@ -69,7 +51,7 @@ def with_initial_shape(config: TrainConfig, checkpoint: Path | None = None) -> T
     if checkpoint is not None:
         stored = read_state(checkpoint)["settings"]["model"]
         theirs = build(ModelConfig, {k: v for k, v in stored.items() if k != "code_dim"})
-    elif is_exported(folder := folder_of(config.initialise_from, with_weights=False)):
+    elif is_exported(folder := find_checkpoint(config.initialise_from).download(_CONFIG, also=())):
         theirs = replace(read_model_metadata(folder).model, init_std=config.model.init_std)
     else:
         theirs = model_config(folder, config.model)
@@ -91,7 +73,7 @@ def initialise(model: Decoder, config: TrainConfig, packs: PackMetadata) -> None
     Raises ConfigError if its tokenizer or vocabulary differs from the packs.
     """
     source = str(config.initialise_from)
-    folder = folder_of(source)
+    folder = find_checkpoint(source).download(("*.safetensors",), also=_CONFIG)
     if not is_exported(folder):
         if not config.same_vocabulary:
             _check_vocabulary(source, folder, packs.vocabulary_id)
@@ -123,7 +105,7 @@ def _check_vocabulary(source: str, folder: Path, packs: str) -> None:
     is_qwen = config["model_type"] != "llama" and config.get("vocab_size") in _QWEN_ROWS
     known = {QWEN_VOCABULARY_ID} if is_qwen else set()
     with suppress(ConfigError):  # a folder without a text tokenizer
-        known.add(vocabulary_id(source))
+        known |= {vocabulary_id(source), vocabulary_id(without_revision(source))}
     if packs not in known:
         raise ConfigError(
             f"the packs have text vocabulary {packs}, but {source} has another or an unknown one: "

@@ -12,7 +12,7 @@ import pyarrow as pa
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import Pixels, images_of, to_struct
 from nextscale.infra.lazy_modules import cv2
-from nextscale.infra.networks.downloads import hash_file
+from nextscale.infra.networks.hub import hash_file
 from nextscale.infra.schema import ERROR_TYPE, column, make_schema
 from nextscale.operators.models.fixed_batches import (
     Inputs,

@@ -9,6 +9,7 @@ import pyarrow as pa
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import images_of
+from nextscale.infra.networks.hub import Checkpoint, find_checkpoint
 from nextscale.infra.schema import column
 from nextscale.operators.models.fixed_batches import (
     Inputs,
@@ -17,7 +18,6 @@ from nextscale.operators.models.fixed_batches import (
     prepare_rows,
     run_fixed,
 )
-from nextscale.operators.models.hub import Checkpoint, find_checkpoint
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -44,7 +44,7 @@ class ImageClassifier:
     model: str  # a local folder, or a hub id (`organisation/name`) to download
     # Column name -> class or classes, such as {nsfw: [porn, hentai], nsfw_sexy: sexy}.
     columns: dict[str, str | tuple[str, ...]]
-    revision: str | None = None  # of a hub id: commit, tag or branch; default: the main branch
+    revision: str | None = None  # the same as `model: HUB_ID@REVISION`
     batch_rows: int = 16  # images per forward pass
     device: str = "auto"  # cpu, cuda or cuda:N; auto: a GPU if the worker has one
 

@@ -8,7 +8,7 @@ import pyarrow as pa
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.arrays import resize
 from nextscale.infra.image.pixels import images_of
-from nextscale.infra.networks.downloads import hash_file
+from nextscale.infra.networks.hub import hash_file
 from nextscale.infra.schema import column, make_schema
 from nextscale.operators.models.fixed_batches import Inputs, Network, prepare_rows, run_fixed
 from nextscale.operators.models.image_features import ImageFeatures, features_of, to_lists

@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import Pixels, images_of
 from nextscale.infra.lazy_modules import cv2
-from nextscale.infra.networks.downloads import hash_file
+from nextscale.infra.networks.hub import hash_file
 from nextscale.infra.schema import column, make_schema
 from nextscale.operators.columns import append_rows
 

@@ -14,7 +14,7 @@ from safetensors import safe_open
 from nextscale.infra.config import check_range
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import images_of, resize_crop
-from nextscale.infra.networks.downloads import hash_file
+from nextscale.infra.networks.hub import hash_file
 from nextscale.infra.schema import column, make_schema
 from nextscale.operators.models.fixed_batches import Inputs, Network, prepare_rows, run_fixed
 from nextscale.operators.models.image_features import Features, ImageFeatures, features_of

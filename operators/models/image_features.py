@@ -20,6 +20,7 @@ from numpy.typing import NDArray
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import images_of
+from nextscale.infra.networks.hub import Checkpoint, explain_loading, find_checkpoint
 from nextscale.infra.schema import column, digest
 from nextscale.infra.store.storage import Storage
 from nextscale.operators.models.fixed_batches import (
@@ -29,7 +30,6 @@ from nextscale.operators.models.fixed_batches import (
     prepare_rows,
     run_fixed,
 )
-from nextscale.operators.models.hub import Checkpoint, explain_damage, find_checkpoint
 from nextscale.operators.models.thresholds import SIGLIP2
 
 Features = NDArray[np.float32]
@@ -52,7 +52,7 @@ class ImageFeatures:
     # latter
     model: str
     pretrained: str = ""  # of an architecture: a published tag, or the path of a weights file
-    revision: str | None = None  # of a hub id: commit, tag or branch; default: the main branch
+    revision: str | None = None  # the same as `model: HUB_ID@REVISION`
     batch_rows: int = 8  # images per forward pass; best a divisor of the pool's `batch_rows`
     device: str = "auto"  # cpu, cuda or cuda:N; auto: a GPU if the worker has one
     # auto: bf16 on GPUs and on CPUs that have instructions for it, where it is much faster
@@ -162,7 +162,7 @@ class ImageFeatures:
 
     def _load_checked(self, is_text: bool) -> Network:
         """Load an encoder that gives the same values on every machine. Raises ConfigError."""
-        with explain_damage(self.model):
+        with explain_loading(self.model, "an encoder"):
             network = self._load(is_text, "cpu", "fp32")
             _load_input.__wrapped__(self, is_text, "")
         return network

@@ -18,7 +18,7 @@ from torchvision.transforms import Compose
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import Pixels
-from nextscale.infra.networks.downloads import hash_file
+from nextscale.infra.networks.hub import hash_file
 from nextscale.operators.models.fixed_batches import Network
 
 PREPROCESSING = ("mean", "std", "interpolation", "resize_mode")

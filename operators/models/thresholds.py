@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.networks.downloads import hash_file
+from nextscale.infra.networks.hub import hash_file, without_revision
 
 SIGLIP2 = "google/siglip2-base-patch16-224"
 """The encoder of `nextscale init` and of the built-in recipes."""
@@ -36,7 +36,7 @@ def default_threshold(model: str, name: str, setting: str) -> Any:
     """Return a field of `Thresholds`. Raises ConfigError, which explains how to set ``setting``."""
     if (weights := Path(model, "model.safetensors")).is_file() and model:
         model = WEIGHTS.get(hash_file(weights), model)
-    value = getattr(THRESHOLDS.get(model, Thresholds()), name)
+    value = getattr(THRESHOLDS.get(without_revision(model), Thresholds()), name)
     if value is None:
         raise ConfigError(
             f"{setting} has no measured default for {model or 'the bundled models'}: set it. To "

@@ -4,8 +4,7 @@ Each is loaded on its own, because SigLIP 2's text encoder has three quarters of
 """
 
 import json
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +18,7 @@ from torch.nn.functional import normalize
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import Pixels
+from nextscale.infra.networks.hub import quiet_transformers
 from nextscale.operators.models.fixed_batches import Network
 
 # model_type: classes of the image and the text encoder. Only NaFlex has the type siglip2.
@@ -44,7 +44,7 @@ def load_processor(folder: Path) -> Callable[..., Any]:
 
 def _read_processor(folder: Path) -> Any:
     with quiet_transformers():
-        return transformers.AutoImageProcessor.from_pretrained(folder)
+        return transformers.AutoImageProcessor.from_pretrained(folder, trust_remote_code=False)
 
 
 def load_image_input(folder: Path) -> Callable[[Pixels], ArrayLike]:
@@ -85,7 +85,7 @@ def load_text_input(folder: Path) -> Callable[[str], ArrayLike]:
     """Return a function from a text to its ids, which are cut at the model's context."""
     with quiet_transformers():
         context = _config(folder, 1).max_position_embeddings
-        tokenizer = transformers.AutoTokenizer.from_pretrained(folder)
+        tokenizer = transformers.AutoTokenizer.from_pretrained(folder, trust_remote_code=False)
     # SigLIP was trained on lower case, padded to the context and without a mask. transformers 5.27
     # does not convert the case for SigLIP 2. CLIP ignores both.
     options = {"padding": "max_length", "truncation": True, "max_length": context}
@@ -114,7 +114,7 @@ def _config(folder: Path, tower: int) -> Any:
             f"choose a model of the type {', '.join(known)}"
         )
     with quiet_transformers():
-        config = transformers.AutoConfig.from_pretrained(folder)
+        config = transformers.AutoConfig.from_pretrained(folder, trust_remote_code=False)
         own = getattr(config, ("vision_config", "text_config")[tower], config)
         if kind == "clip":  # the configuration of each encoder has the default instead
             own.projection_dim = config.projection_dim
@@ -125,7 +125,7 @@ def load_weights(class_: Any, folder: Path, dtype: torch.dtype, **options: Any) 
     """Return a frozen model. Raises ConfigError instead of using random values for some weights."""
     with quiet_transformers():
         model, report = class_.from_pretrained(
-            folder, dtype=dtype, output_loading_info=True, **options
+            folder, dtype=dtype, output_loading_info=True, trust_remote_code=False, **options
         )
     if missing := sorted(report["missing_keys"]):
         raise ConfigError(
@@ -133,21 +133,6 @@ def load_weights(class_: Any, folder: Path, dtype: torch.dtype, **options: Any) 
             f"{type(model).__name__}"
         )
     return model.eval().requires_grad_(False)
-
-
-@contextmanager
-def quiet_transformers() -> Iterator[None]:
-    """Hide progress bars, and the list of the other encoder's weights."""
-    logging: Any = transformers.logging
-    level, has_bars = logging.get_verbosity(), logging.is_progress_bar_enabled()
-    logging.set_verbosity_error()
-    logging.disable_progress_bar()
-    try:
-        yield
-    finally:
-        logging.set_verbosity(level)
-        if has_bars:
-            logging.enable_progress_bar()
 
 
 def _features(output: Any) -> Tensor:

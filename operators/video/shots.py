@@ -18,7 +18,7 @@ import pyarrow as pa
 from nextscale.infra.config import check_positive, check_range
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import DecodeError
-from nextscale.infra.networks.downloads import hash_file
+from nextscale.infra.networks.hub import hash_file
 from nextscale.infra.schema import column, make_schema
 from nextscale.infra.video.decode import probe, small_frames, span_in_file
 from nextscale.infra.video.file import VideoFile

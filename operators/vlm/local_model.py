@@ -14,10 +14,10 @@ import transformers
 from PIL import Image
 
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.networks.hub import explain_loading, quiet_transformers
 from nextscale.infra.networks.memory import max_batch_rows
 from nextscale.operators.models.fixed_batches import choose_device, choose_dtype
-from nextscale.operators.models.hub import explain_damage
-from nextscale.operators.models.transformers_encoder import load_weights, quiet_transformers
+from nextscale.operators.models.transformers_encoder import load_weights
 from nextscale.operators.vlm.request import Question, RequestParameters, shrink
 from nextscale.operators.vlm.stored_answers import Answer
 
@@ -156,9 +156,9 @@ def is_loop(ids: Sequence[int]) -> bool:
 
 @lru_cache(maxsize=1)
 def _load(folder: Path, device: str) -> tuple[Any, Any]:
-    with explain_damage(str(folder)):
+    with explain_loading(str(folder), "a vision-language model"):
         with quiet_transformers():
-            processor = transformers.AutoProcessor.from_pretrained(folder)  # type: ignore[no-untyped-call]
+            processor = transformers.AutoProcessor.from_pretrained(folder, trust_remote_code=False)  # type: ignore[no-untyped-call]
         class_ = transformers.AutoModelForImageTextToText
         network = load_weights(class_, folder, choose_dtype("auto", device))
     processor.tokenizer.padding_side = "left"  # so that all answers start at the same position

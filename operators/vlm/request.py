@@ -14,8 +14,8 @@ import numpy as np
 from nextscale.infra.config import check_range
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import Pixels, encode_jpeg, resize_crop
+from nextscale.infra.networks.hub import Checkpoint, find_checkpoint
 from nextscale.infra.schema import digest
-from nextscale.operators.models.hub import Checkpoint, find_checkpoint
 from nextscale.operators.vlm.caption_checks import check_language
 from nextscale.operators.vlm.caption_style import Style
 from nextscale.operators.vlm.chat_completions import Endpoint
@@ -57,7 +57,7 @@ class RequestParameters(Endpoint):
     # its GenerationConfig.
     extra_body: dict[str, Any] = field(default_factory=dict, hash=False)
     # The other parameters are for the engine `transformers`.
-    revision: str | None = None  # of a hub id: commit, tag or branch; default: the main branch
+    revision: str | None = None  # the same as `model: HUB_ID@REVISION`
     # Options of the model's image processor. Images are not split into tiles by default.
     processor_options: dict[str, Any] = field(default_factory=dict, hash=False)
     device: str = "auto"  # cpu, cuda or cuda:N; auto: a GPU if the worker has one

@@ -15,7 +15,7 @@ from pathlib import Path
 from tempfile import gettempdir
 
 from nextscale.infra.errors import ConfigError, NextscaleError
-from nextscale.infra.networks.downloads import explain_download
+from nextscale.infra.networks.hub import explain_download
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.user_errors import explain_errors
 from nextscale.pipelines.recipes.locate import RECIPE_SUFFIXES, workspace_path

@@ -12,8 +12,7 @@ import yaml
 
 from nextscale.infra.config import build
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.networks.downloads import HubOfflineError
-from nextscale.operators.models.hub import find_checkpoint
+from nextscale.infra.networks.hub import HubOfflineError, find_checkpoint
 from nextscale.pipelines.phases.curate.downloads import find_url
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.run import check
@@ -167,10 +166,10 @@ def pin_models(text: str) -> str:
     """Return a starter with the commits of its models, so that all machines use the same."""
 
     def pin(line: re.Match[str]) -> str:
-        return f"{line[0]}\n{line[1]}revision: {find_checkpoint(line[2]).commit}"
+        return f"{line[1]}{find_checkpoint(line[2]).identity}"
 
     try:
-        return re.sub(r"(?m)^( +)model: (\S+).*", pin, text)
+        return re.sub(r"(?m)^( +model: )(\S+)", pin, text)
     except HubOfflineError:
         raise ConfigError(
             "Hugging Face is not reachable: try again, or add --offline to use the bundled models"

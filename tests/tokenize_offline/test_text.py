@@ -3,6 +3,7 @@ from pathlib import Path
 import pytest
 
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.schema import digest
 from nextscale.tokenize_offline import text
 
 SAMPLES = [
@@ -65,6 +66,20 @@ def test_a_transformers_folder(tmp_path: Path) -> None:
     before = text.identity(source)
     (tmp_path / "tokenizer.json").write_text("{}")
     assert text.identity(source) != before
+
+
+def test_a_revision_of_a_hub_id(hub, tmp_path: Path) -> None:
+    folder = build_folder(tmp_path / "words")
+    (folder / "model.safetensors").write_bytes(b"large")
+    for tag, rows in (("v1", 5_000), ("v2", 6_000)):
+        (folder / "config.json").write_text(f'{{"model_type": "gpt2", "vocab_size": {rows}}}')
+        hub.publish("lab/words", folder, tag)
+    names = ("lab/words", "lab/words@v1")
+    assert text.identity(names[0]) == digest("text", "hub", "lab/words") != text.identity(names[1])
+    assert not hub.requests
+    assert [text.num_rows(name) for name in names] == [6_000, 5_000]
+    assert text.load(names[1]).encode(SAMPLES[2]) == text.load(str(folder)).encode(SAMPLES[2])
+    assert not any("safetensors" in request for request in hub.requests)
 
 
 def test_identities_differ_by_source(tmp_path: Path) -> None:

@@ -8,6 +8,7 @@ import pytest
 import torch
 
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.networks.hub import find_checkpoint
 from nextscale.infra.sequence.layout import Text, Vocabulary, layout
 from nextscale.packing.packs import PackMetadata, open_packs
 from nextscale.tokenize_offline import text
@@ -15,7 +16,6 @@ from nextscale.trainer.batch import pack_tensors
 from nextscale.trainer.config import ModelConfig, TrainConfig
 from nextscale.trainer.model import Decoder
 from nextscale.trainer.pretrained import (
-    folder_of,
     initialise,
     load_text_weights,
     model_config,
@@ -126,7 +126,7 @@ def test_smollm2_has_its_own_logits_and_alignment_trains_only_the_new_parts(
 ):
     name = "HuggingFaceTB/SmolLM2-135M-Instruct"
     try:
-        folder = folder_of(name)
+        folder = find_checkpoint(name).download()
     except ConfigError as error:
         pytest.skip(str(error))
     assert text.num_rows(name) == 49_152
@@ -189,15 +189,28 @@ def test_a_run_starts_from_a_qwen_folder(tmp_path, config):
     assert packs.num_packs == 6
 
 
+def test_a_revision_of_a_hub_id(hub, tmp_path):
+    first = _text(tied=True)
+    for tag, published in (("v1", first), ("v2", _text(tied=True))):
+        published.save_pretrained(tmp_path / tag)
+        hub.publish("lab/qwen", tmp_path / tag, tag)
+    start = TrainConfig(packs="packs", output="run", steps=1, initialise_from="lab/qwen@v1")
+    model = Decoder(with_initial_shape(start).model, FACTS.vocabulary, 6)
+    assert not any("safetensors" in request for request in hub.requests)
+    for vocabulary in ("lab/qwen@v1", "lab/qwen"):
+        initialise(model, start, replace(FACTS, vocabulary_id=text.identity(vocabulary)))
+    assert torch.equal(model.embed_tokens.weight[:50], first.model.embed_tokens.weight)
+    with pytest.raises(ConfigError, match="another or an unknown one"):
+        initialise(model, start, replace(FACTS, vocabulary_id=text.identity("lab/qwen@v2")))
+
+
 def test_another_architecture_is_rejected_by_name(tmp_path):
     (tmp_path / "config.json").write_text('{"model_type": "gpt2"}')
     with pytest.raises(ConfigError, match="is a gpt2: use a model of type llama, qwen2"):
         model_config(tmp_path)
 
 
-def test_an_unknown_model_name_is_rejected(monkeypatch):
-    monkeypatch.setenv("HF_HUB_OFFLINE", "1")
-    with pytest.raises(
-        ConfigError, match="no such/model is neither a folder nor available on the hub"
-    ):
-        folder_of("no such/model")
+def test_an_unknown_model_name_is_rejected():
+    start = TrainConfig(packs="packs", output="run", steps=1, initialise_from="no such/model")
+    with pytest.raises(ConfigError, match="'no such/model' is neither a folder nor a hub id"):
+        with_initial_shape(start)

@@ -12,11 +12,19 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from nextscale.infra.errors import ConfigError
+from nextscale.infra.networks.hub import explain_loading, find_checkpoint
 
 _ATTENTION = ("to_q", "to_k", "to_v", "to_out.0", "add_q_proj", "add_k_proj", "add_v_proj")
 _DETAIL = 0.1  # typical difference between an image and that of the tokenizer, in [-1, 1]
 _NUM_TEXTURES = 32
+_SD3_NETWORKS = ("transformer", "vae", "text_encoder", "text_encoder_2")
+# Without T5 and copies in other precisions, which are most of the repository.
+_SD3_FILES = (
+    "*.json",
+    "*.txt",
+    *(f"{name}/*model.safetensors" for name in _SD3_NETWORKS),
+    "transformer/*model-*-of-?????.safetensors",
+)
 
 
 class SmallUnet(nn.Module):
@@ -88,17 +96,12 @@ class StableDiffusion3(nn.Module):
 
         # Without T5, which needs most of the memory: the codes contain more than the caption.
         options = {"text_encoder_3": None, "tokenizer_3": None, "dtype": torch.bfloat16}
-        try:
-            pipeline = sd3.from_pretrained(source, **options)
-        except (OSError, ValueError, TypeError) as error:
-            reason = " ".join(str(error).split())[:300]
-            raise ConfigError(
-                f"pretrained: {source} is not a Stable Diffusion 3 pipeline: {reason}"
-            ) from None
+        folder = find_checkpoint(source).download(("transformer/config.json",), also=_SD3_FILES)
+        with explain_loading(source, "a Stable Diffusion 3 pipeline"):
+            pipeline = sd3.from_pretrained(folder, **options)
         self._pipeline = pipeline
         # As modules, so that they follow to another device.
-        names = ("transformer", "vae", "text_encoder", "text_encoder_2")
-        self.parts = nn.ModuleDict({name: getattr(pipeline, name) for name in names})
+        self.parts = nn.ModuleDict({name: getattr(pipeline, name) for name in _SD3_NETWORKS})
         self.requires_grad_(False)
         transformer = pipeline.transformer
         transformer.add_adapter(

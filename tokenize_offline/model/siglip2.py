@@ -8,16 +8,15 @@ its patch embedding. Its position table is resized in the same way.
 does not depend on `transformers` or a model hub.
 """
 
-import logging
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
 import torch
-from safetensors import SafetensorError
 from torch import Tensor
 
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.networks.hub import explain_loading, find_checkpoint, quiet_transformers
 from nextscale.infra.sequence.schedules import PIXELS_PER_CELL
 from nextscale.tokenize_offline.model.settings import Siglip2Settings
 from nextscale.tokenize_offline.model.vision_transformer import VisionTransformer
@@ -34,25 +33,18 @@ def read(source: str | Path) -> tuple[Siglip2Settings, VisionTransformer]:
     from transformers import PreTrainedConfig, Siglip2VisionModel, SiglipVisionModel
 
     name = str(source)
-    if not Path(name).is_dir() and (name.count("/") != 1 or name.startswith((".", "~"))):
-        raise ConfigError(f"SigLIP2 {name} is neither a folder nor a hub id: check the path")
-    try:
-        model_type = PreTrainedConfig.get_config_dict(name)[0].get("model_type")
+    with explain_loading(name, "a SigLIP 2 model"), quiet_transformers():
+        folder = find_checkpoint(name).download(also=("config.json", "*.index.json"))
+        model_type = PreTrainedConfig.get_config_dict(folder)[0].get("model_type")
         if model_type not in (*_NAFLEX, *_FIXED):
             raise ConfigError(
                 f"SigLIP2 {name} has the model type {model_type!r}: use a SigLIP 2 model such as "
                 "google/siglip2-so400m-patch16-naflex"
             )
-        # Otherwise, a warning lists all weights of the text encoder.
-        logging.getLogger("transformers").setLevel(logging.ERROR)
         class_: Any = Siglip2VisionModel if model_type in _NAFLEX else SiglipVisionModel
-        loaded = class_.from_pretrained(name, dtype=torch.float32, output_loading_info=True)
-    except ConfigError:
-        raise
-    except (OSError, ValueError, RuntimeError, SafetensorError) as error:
-        reason = " ".join(str(error).split())
-        raise ConfigError(f"SigLIP2 {name} cannot be loaded: {reason}") from None
-    network, report = loaded
+        network, report = class_.from_pretrained(
+            folder, dtype=torch.float32, output_loading_info=True
+        )
     missing = sorted(key for key in report["missing_keys"] if not key.startswith("head."))
     if missing:
         raise ConfigError(f"SigLIP2 {name} is incomplete: `{missing[0]}` is missing")

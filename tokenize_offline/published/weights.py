@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import ClassVar
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.networks.downloads import HUB_ID, explain_download, hash_file
+from nextscale.infra.networks.hub import find_checkpoint, hash_file
 
 _SUFFIXES = (".pt", ".pth", ".bin", ".ckpt", ".safetensors")
 
@@ -21,7 +21,7 @@ class PublishedWeights:
 
     weights: str  # a hub id, a folder, or the file itself
     file: str = ""  # in the repository or folder; "": the name under which it is published
-    revision: str | None = None  # a branch, tag or commit of the hub id
+    revision: str | None = None  # the same as `weights: HUB_ID@REVISION`
 
     @property
     def published_file(self) -> str:
@@ -35,19 +35,12 @@ class PublishedWeights:
             return path
         if (path / name).is_file():
             return path / name
-        if path.is_dir() or path.suffix in _SUFFIXES or not HUB_ID.fullmatch(self.weights):
+        if path.is_dir() or path.suffix in _SUFFIXES:
             raise ConfigError(
                 f"tokenizer {path / name if path.is_dir() else path} does not exist: set `weights` "
                 "to a file or a hub id"
             )
-        from huggingface_hub import hf_hub_download, try_to_load_from_cache
-
-        if isinstance(
-            cached := try_to_load_from_cache(self.weights, name, revision=self.revision), str
-        ):
-            return Path(cached)
-        with explain_download(self.weights, "weights"):
-            return Path(hf_hub_download(self.weights, name, revision=self.revision))
+        return find_checkpoint(self.weights, self.revision).download((name,), also=()) / name
 
     @property
     def identity(self) -> str:

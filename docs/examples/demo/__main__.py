@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from nextscale.docs.examples.demo.clips import write_demo_clips
 from nextscale.docs.examples.demo.images import write_demo_source
 from nextscale.infra.errors import NextscaleError
-from nextscale.infra.networks.downloads import HubOfflineError
+from nextscale.infra.networks.hub import HubOfflineError
 from nextscale.infra.sql import catalog
 from nextscale.infra.tables.records import load_record
 from nextscale.pipelines.commands.cli import show_messages

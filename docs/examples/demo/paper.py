@@ -22,6 +22,7 @@ from nextscale.docs.examples.demo.paper_sources import write_paper_sources
 from nextscale.infra import config
 from nextscale.infra.cluster import session
 from nextscale.infra.errors import NextscaleError
+from nextscale.infra.networks.hub import find_checkpoint, quiet_transformers
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.training.checkpoint import list_checkpoints
 from nextscale.infra.training.log import read_log
@@ -80,11 +81,10 @@ def write_first_layers(model: str, num_layers: int, folder: Path) -> None:
     """Write a language model of the hub without its later layers, unless it exists."""
     from transformers import AutoModelForCausalLM
 
-    from nextscale.operators.models.transformers_encoder import quiet_transformers
-
     if not (folder / "model.safetensors").exists():
+        source = find_checkpoint(model).download()
         with quiet_transformers():
-            network = AutoModelForCausalLM.from_pretrained(model, num_hidden_layers=num_layers)
+            network = AutoModelForCausalLM.from_pretrained(source, num_hidden_layers=num_layers)
             network.save_pretrained(folder)
 
 

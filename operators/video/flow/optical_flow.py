@@ -19,7 +19,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.arrays import resize
 from nextscale.infra.image.pixels import Pixels
 from nextscale.infra.lazy_modules import cv2
-from nextscale.infra.networks.downloads import hash_file
+from nextscale.infra.networks.hub import hash_file
 from nextscale.operators.models.fixed_batches import Network, choose_device, run_fixed
 from nextscale.operators.models.model_files import RAFT_SMALL
 

@@ -12,7 +12,7 @@ from torch import nn
 from torch.hub import load_state_dict_from_url
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.networks.downloads import hash_file
+from nextscale.infra.networks.hub import hash_file
 from nextscale.infra.networks.weight_files import read_weights
 from nextscale.operators.models.model_files import RAFT_SMALL
 
@@ -38,7 +38,8 @@ def load_raft(method: str, weights: str, device: str) -> nn.Module:
         return _read(method, weights or str(RAFT_SMALL)).to(device)
     network = _empty(method)
     url = _published_url(method)
-    network.load_state_dict(load_state_dict_from_url(url, map_location="cpu", check_hash=True))
+    state = load_state_dict_from_url(url, map_location="cpu", check_hash=True, weights_only=True)
+    network.load_state_dict(state)
     return network.to(device)
 
 

@@ -16,12 +16,12 @@ from nextscale.infra.config import check_range
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import DecodeError, Pixels, encode_jpeg
 from nextscale.infra.image.pixels import decode as decode_file
+from nextscale.infra.networks.hub import hash_folder
 from nextscale.infra.schema import digest
 from nextscale.infra.sequence.schedules import Schedule
 from nextscale.infra.sequence.segments import Image, Segment, Text
 from nextscale.infra.training.distributed import check_device
 from nextscale.operators.image.level_image import LevelImage
-from nextscale.operators.models.model_files import hash_folder
 from nextscale.tokenize_offline import chats, text
 from nextscale.tokenize_offline.codes import decode, extract, read_stored
 from nextscale.tokenize_offline.correction import Correction

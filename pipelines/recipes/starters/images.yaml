@@ -11,7 +11,7 @@ sources:
     path: PATH
 
 encoder:                           # a hub id or a folder
-  model: google/siglip2-base-patch16-224       # 1.5 GB, downloaded once
+  model: google/siglip2-base-patch16-224  # 1.5 GB, downloaded once
 
 probe: {crop_bars: true}           # remove the bars of letterboxed and padded images
 

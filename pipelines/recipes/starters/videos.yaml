@@ -15,7 +15,7 @@ clips:
   probe: {crop_bars: true}         # remove black bars from all frames
 
 encoder:                           # a hub id or a folder
-  model: google/siglip2-base-patch16-224       # 1.5 GB, downloaded once
+  model: google/siglip2-base-patch16-224  # 1.5 GB, downloaded once
 
 scores:
   - name: heuristics

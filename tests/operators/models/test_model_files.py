@@ -3,7 +3,7 @@
 import hashlib
 from pathlib import Path
 
-from nextscale.infra.networks.downloads import hash_file
+from nextscale.infra.networks.hub import hash_file
 
 
 def test_the_hash_follows_the_content(tmp_path: Path) -> None:

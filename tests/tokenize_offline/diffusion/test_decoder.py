@@ -24,6 +24,7 @@ from nextscale.tokenize_offline.diffusion.decoder import (
     DiffusionDecoder,
     load,
 )
+from nextscale.tokenize_offline.diffusion.networks import StableDiffusion3
 from nextscale.tokenize_offline.diffusion.training import (
     Draw,
     TrainDecoder,
@@ -145,7 +146,7 @@ def test_errors_name_the_cause(tmp_path: Path, tokenizer: Tokenizer, draw: Draw)
         load(tmp_path)
     with pytest.raises(ValueError, match=r"channels is \[20\]: use 1 to 3 multiples of 16"):
         DecoderSettings(channels=(20,))
-    with pytest.raises(ConfigError, match="is not a Stable Diffusion 3 pipeline"):
+    with pytest.raises(ConfigError, match="Check that it is a Stable Diffusion 3 pipeline"):
         train(tmp_path / "run", draw, DecoderSettings(pretrained=str(tmp_path)))
     train(tmp_path / "run", draw, dataclasses.replace(TINY, one_step=True))
     checkpoint.save(tokenizer, tmp_path / "other.safetensors")
@@ -188,6 +189,22 @@ def pipeline(tmp_path_factory: pytest.TempPathFactory) -> str:
     )  # fmt: skip
     pipeline.save_pretrained(folder)
     return str(folder)
+
+
+def test_a_revision_of_a_hub_id(hub, tmp_path: Path, pipeline: str) -> None:
+    folder = shutil.copytree(pipeline, tmp_path / "pipeline")
+    for unused in ("sd3.safetensors", "vae/diffusion_pytorch_model.fp16.safetensors"):
+        (folder / unused).write_text("large")
+    hub.publish("lab/sd3", folder, "v1")
+    file = folder / "vae/diffusion_pytorch_model.safetensors"
+    save_file({name: 2 * values for name, values in load_file(file).items()}, file)
+    hub.publish("lab/sd3", folder)
+    first, second = (
+        StableDiffusion3(name, 2, 4).parts["vae"].get_parameter("decoder.conv_in.weight")
+        for name in ("lab/sd3@v1", "lab/sd3")
+    )
+    assert torch.equal(2 * first, second)
+    assert not any(name.endswith(("sd3.safetensors", "fp16.safetensors")) for name in hub.requests)
 
 
 def test_a_pretrained_network_learns_with_lora(

@@ -200,20 +200,29 @@ def test_a_broken_source_is_one_line(source: Path, tmp_path: Path, case: str, me
     assert len(str(caught.value)) < 500
 
 
-@pytest.mark.parametrize(
-    "name", ["/nowhere/at/all", "./nowhere", "nowhere", "a/b/c", "nowhere/x y"]
-)
+@pytest.mark.parametrize("name", ["/nowhere/at/all", "./nowhere", "a/b/c", "nowhere/x y"])
 def test_invalid_sources_are_rejected(name: str) -> None:
     with pytest.raises(ConfigError, match=r"neither a folder|cannot be loaded") as caught:
         siglip2.read(name)
     assert "\n" not in str(caught.value)
 
 
+def test_a_revision_of_a_hub_id(hub, source: Path, tmp_path: Path) -> None:
+    hub.publish("lab/siglip", source, "v1")
+    hub.publish("lab/siglip", write(tmp_path / "deeper", num_hidden_layers=4))
+    assert siglip2.read("lab/siglip")[0].num_layers == 4
+    assert torch.equal(
+        siglip2.read("lab/siglip@v1")[1].positions, siglip2.read(source)[1].positions
+    )
+    with pytest.raises(ConfigError, match="nowhere: it is neither a folder nor on the hub"):
+        siglip2.read("nowhere")
+
+
 def test_a_hub_id_without_a_connection_is_one_line(monkeypatch: pytest.MonkeyPatch) -> None:
     import huggingface_hub
 
     monkeypatch.setattr(huggingface_hub.constants, "HF_HUB_OFFLINE", True)
-    with pytest.raises(ConfigError, match=r"SigLIP2 nobody/nothing cannot be loaded: ") as caught:
+    with pytest.raises(ConfigError, match=r"cannot download the model nobody/nothing: ") as caught:
         siglip2.read("nobody/nothing")
     assert "\n" not in str(caught.value)
 

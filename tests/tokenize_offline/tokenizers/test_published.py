@@ -1,5 +1,6 @@
 """The adapters, compared with results of the authors' code (see seeded.py)."""
 
+import hashlib
 import shutil
 
 import numpy as np
@@ -107,6 +108,21 @@ def test_wrong_files_and_parameters(narrow, tmp_path):
     for weights in (str(tmp_path), "models/missing.pth"):
         with pytest.raises(ConfigError, match=r"\.pth does not exist: set `weights`"):
             parse_tokenizer({"use": "var", "weights": weights})
+
+
+def test_a_revision_of_a_hub_id(hub, tmp_path):
+    (folder := tmp_path / "published/vae").mkdir(parents=True)
+    for tag in ("v1", "v2"):
+        (folder / "vae.pth").write_text(tag)
+        hub.publish("lab/var", folder.parent, tag)
+    for names, tag in (
+        ({"weights": "lab/var"}, "v2"),
+        ({"weights": "lab/var@v1"}, "v1"),
+        ({"weights": "lab/var", "revision": "v1"}, "v1"),
+    ):
+        tokenizer = parse_tokenizer({"use": "var", "file": "vae/vae.pth", **names})
+        assert tokenizer.path.read_text() == tag
+        assert tokenizer.identity == hashlib.sha256(tag.encode()).hexdigest()
 
 
 def test_infinity_accepts_names_without_its_wrappers(narrow, tmp_path):

@@ -1,0 +1,142 @@
+"""Revisions, the cache, and a fix for each error, with a real HTTP server as the hub."""
+
+import errno
+import hashlib
+import os
+import subprocess
+import sys
+
+import huggingface_hub
+import numpy as np
+import pytest
+from huggingface_hub import constants
+from safetensors.numpy import save
+
+from nextscale.docs.examples.demo.__main__ import choose_models
+from nextscale.infra.errors import ConfigError
+from nextscale.infra.networks.hub import Checkpoint, HubOfflineError, _download, find_checkpoint
+from nextscale.infra.tables.records import canonical
+from nextscale.operators.models.image_features import ImageFeatures
+from nextscale.operators.models.thresholds import SIGLIP2, default_threshold
+
+COMMIT = "0123456789abcdef0123456789abcdef01234567"
+WEIGHTS = save({"weight": np.ones(100, np.float32)})
+
+
+@pytest.fixture(autouse=True)
+def cache(tmp_path, monkeypatch):
+    monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path))
+    return tmp_path
+
+
+@pytest.fixture
+def model(tmp_path):
+    folder = tmp_path / "model"
+    (folder / "onnx").mkdir(parents=True)
+    for name in ("config.json", "onnx/config.json", "pytorch_model.bin"):
+        (folder / name).write_text("{}")
+    (folder / "model.safetensors").write_bytes(WEIGHTS)
+    return folder
+
+
+def test_all_files_are_of_one_commit_and_stay_without_the_hub(hub, model, monkeypatch):
+    first = hub.publish("lab/model", model, "v1")
+    checkpoint = find_checkpoint("lab/model")
+    checkpoint.download(("config.json",), also=())
+    (model / "model.safetensors").write_bytes(b"second")
+    second = hub.publish("lab/model", model, "v2")
+    files = {file.name: file.read_bytes() for file in checkpoint.download().iterdir()}
+    assert files == {"config.json": b"{}", "model.safetensors": WEIGHTS}
+    commits = {"": first, "@v1": first, f"@{first}": first, "@v2": second}
+    for is_offline in (False, True):
+        hub.requests.clear()
+        _download.cache_clear()
+        for revision, commit in commits.items():
+            found = find_checkpoint(f"lab/model{revision}")
+            assert found.identity == f"lab/model@{commit}"
+            weights = (found.download() / "model.safetensors").read_bytes()
+            assert weights == hub.commits[commit]["model.safetensors"]
+        assert bool(hub.requests) != is_offline
+    monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
+    assert find_checkpoint("lab/model", "v2").download(("model.*",)).name == second
+    with pytest.raises(HubOfflineError):
+        checkpoint.download(("*.bin",))
+
+
+def test_an_encoder_with_a_revision(hub, model):
+    commit = hub.publish(SIGLIP2, model, "v1")
+    hub.publish(SIGLIP2, model)
+    encoder = ImageFeatures(f"{SIGLIP2}@v1")
+    assert encoder.identity == f"{SIGLIP2}@{commit}"
+    assert canonical(encoder) == canonical(ImageFeatures(SIGLIP2, revision=commit))
+    assert default_threshold(encoder.model, "caption", "") == 0.08
+
+
+def test_a_commit_needs_neither_the_hub_nor_pytorch():
+    code = (
+        "import sys; from nextscale.infra.networks.hub import find_checkpoint;"
+        f"find_checkpoint('lab/model@{COMMIT}').identity;"
+        "assert not {'torch', 'huggingface_hub'} & sys.modules.keys()"
+    )
+    subprocess.run([sys.executable, "-c", code], check=True)
+
+
+@pytest.mark.parametrize(
+    ("name", "fix"),
+    [
+        (["lab/gated"], "Accept its terms at hf.co/lab/gated,"),
+        (["lab/unknown"], "Check the name"),
+        (["lab/model@v7"], "lab/model@v7: it does not have this revision"),
+        ([f"lab/model@{COMMIT}"], "does not have this revision"),
+        (["lab/model@main", "v1"], "remove `revision`"),
+        (["lab/other"], "has no config.json or open_clip_config.json"),
+        (["lab/empty"], r"has no model\*.safetensors or"),
+    ],
+)
+def test_answers_of_the_hub(hub, model, name, fix):
+    hub.publish("lab/model", model)
+    hub.publish("lab/gated", model)
+    hub.publish("lab/empty", model / "onnx")
+    (model / "config.json").unlink()
+    hub.publish("lab/other", model)
+    with pytest.raises(ConfigError, match=fix) as caught:
+        find_checkpoint(*name).check()
+    assert "\n" not in str(caught.value)
+    assert not isinstance(caught.value, HubOfflineError)
+
+
+def test_without_the_hub_only_the_demo_changes_its_model(monkeypatch, capsys):
+    monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
+    with pytest.raises(HubOfflineError, match="not reachable"):
+        find_checkpoint("lab/model")
+    assert choose_models([]).encoder is None
+    assert capsys.readouterr().out.count("\n") == 1
+
+
+def test_a_full_disk(monkeypatch):
+    def download(*_, **__):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setattr(huggingface_hub, "snapshot_download", download)
+    with pytest.raises(ConfigError, match="set HF_HOME"):
+        find_checkpoint("lab/model", COMMIT).download()
+
+
+def test_damaged_weights(cache):
+    repository = cache / "models--lab--damaged"
+    folder, blob = repository / "snapshots" / COMMIT, cache / hashlib.sha256(WEIGHTS).hexdigest()
+    folder.mkdir(parents=True)
+    (folder / "config.json").write_text("{}")
+    (folder / "model.safetensors").symlink_to(blob)
+    blob.write_bytes(WEIGHTS)
+    checkpoint = find_checkpoint("lab/damaged", COMMIT)
+    assert checkpoint.identity == f"lab/damaged@{COMMIT}"
+    checkpoint.check()
+    blob.write_bytes(WEIGHTS[:-1] + b"!")
+    os.utime(blob, (1, 1))  # the clock may not have moved
+    with pytest.raises(ConfigError, match=f"is damaged: delete {blob}"):
+        checkpoint.check()
+    (folder / "model.safetensors").unlink()
+    (folder / "model.safetensors").write_bytes(WEIGHTS[:-10])
+    with pytest.raises(ConfigError, match="copy it again"):
+        Checkpoint(str(folder)).check()
