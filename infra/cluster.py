@@ -21,7 +21,7 @@ from ray.data import DataContext
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.store.storage import S3_ATTEMPTS
+from nextscale.infra.global_settings import S3_ATTEMPTS
 
 logger = logging.getLogger(__name__)
 
@@ -35,8 +35,10 @@ ALLOCATOR = {
     "MALLOC_TRIM_THRESHOLD_": str(256 * 2**20),
     "MALLOC_MMAP_THRESHOLD_": str(32 * 2**20),
 }
+# Each core already has a worker, and rows contain the errors.
+OPENCV = {"OPENCV_FOR_THREADS_NUM": "1", "OPENCV_LOG_LEVEL": "SILENT"}
 # Of all processes of a session. Workers that have not reserved a GPU must not see one.
-ENVIRONMENT = ALLOCATOR | {S3_ATTEMPTS: "12", "RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO": "1"}
+ENVIRONMENT = ALLOCATOR | OPENCV | {S3_ATTEMPTS: "12", "RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO": "1"}
 START_S = 300  # Ray starts in seconds, but a busy machine may need minutes
 RAY_SETTINGS = {
     "RAY_USAGE_STATS_ENABLED": "0",

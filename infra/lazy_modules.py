@@ -13,9 +13,6 @@ class LazyModule(ModuleType):
 
     def __getattr__(self, name: str) -> Any:
         module = importlib.import_module(self.__name__)
-        if self.__name__ == "cv2":
-            module.setNumThreads(1)  # because each core already has a worker
-            module.utils.logging.setLogLevel(0)  # rows contain the errors
         vars(self).update(vars(module))  # so that later accesses are as fast as usual
         return getattr(module, name)
 

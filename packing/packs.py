@@ -8,10 +8,11 @@ initialises its visual embeddings.
 import gc
 import json
 import os
+import sys
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, fields
-from functools import cached_property, lru_cache, partial
+from functools import cache, cached_property, lru_cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -41,12 +42,6 @@ WAIT_S = 0.5  # before the second attempt; doubles before each further attempt
 ATTEMPT_S = 60.0  # timeout of an attempt; a store that does not respond fails after 4 minutes
 _ENTRY: dict[str, Any] = {"shard": "iB", "offset": "q", "length": "q", "checksum": "iB"}
 COMPLETION = "_table.json"  # completion record in a workspace, which names the current version
-
-# Loader workers are forked, so they inherit the garbage of their parent, but not its threads. A
-# worker hangs or crashes if it frees an object with threads, such as the process group of an
-# earlier training run. Its garbage collector therefore ignores all inherited objects.
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=gc.freeze)
 
 
 @dataclass(frozen=True)
@@ -131,7 +126,24 @@ class Packs:
 
     def __getitem__(self, i: int) -> Pack:
         """Read pack ``i``. Raises the errors of `read_pack`."""
+        protect_loader_worker()
         return read_pack(self, i)
+
+
+def protect_loader_worker() -> None:
+    """In a worker of a DataLoader, let the garbage collector ignore all inherited objects.
+
+    A forked worker inherits the garbage of its parent, but not its threads. It hangs or crashes if
+    it frees an object with threads, such as the process group of an earlier training run.
+    """
+    loaders = sys.modules.get("torch.utils.data")
+    if loaders and loaders.get_worker_info():
+        _freeze_once(os.getpid())
+
+
+@cache
+def _freeze_once(process: int) -> None:
+    gc.freeze()
 
 
 def open_packs(path: str | Path) -> Packs:

@@ -26,7 +26,7 @@ from nextscale.infra.errors import PackError
 from nextscale.infra.store.storage import Storage
 from nextscale.packing.dropped_prompts import exchange_prompts
 from nextscale.packing.epochs import packs_at
-from nextscale.packing.packs import Pack, Packs, decode_pack, fetch_pack
+from nextscale.packing.packs import Pack, Packs, decode_pack, fetch_pack, protect_loader_worker
 
 if TYPE_CHECKING or find_spec("torch"):
     import torch
@@ -199,6 +199,7 @@ class PackStream(IterableDataset[Pack]):
         return self._start if is_first else _Position(epoch, 0, self.packs.num_packs)
 
     def __iter__(self) -> Iterator[Pack]:
+        protect_loader_worker()
         worker = get_worker_info()
         first, stride, packs, seed = 0, 1, self.packs, 0
         if worker is not None:

@@ -167,7 +167,7 @@ def ray_session(s3_server: str) -> Iterator[None]:
     It starts after the S3 server, because its workers keep the variables of that moment.
     """
     from nextscale.infra import cluster
-    from nextscale.infra.store.storage import S3_ATTEMPTS
+    from nextscale.infra.global_settings import S3_ATTEMPTS
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("RAY_OVERRIDE_RESOURCES", '{"GPU": 2}')
@@ -183,7 +183,7 @@ def ray_session(s3_server: str) -> Iterator[None]:
 @pytest.fixture(scope="session")
 def s3_server() -> Iterator[str]:
     """The address of a real S3 server process, which the AWS variables select from now on."""
-    import s3fs
+    from nextscale.infra.store.s3 import S3Client
 
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
@@ -205,7 +205,7 @@ def s3_server() -> Iterator[str]:
         patch.setenv("AWS_ACCESS_KEY_ID", "testing")
         patch.setenv("AWS_SECRET_ACCESS_KEY", "testing")
         patch.setenv("AWS_DEFAULT_REGION", "us-east-1")
-        s3fs.S3FileSystem.clear_instance_cache()  # clients without this address
+        S3Client.clear_instance_cache()  # clients without this address
         yield address
     server.kill()
     server.wait()
@@ -214,9 +214,9 @@ def s3_server() -> Iterator[str]:
 @pytest.fixture
 def s3(s3_server: str) -> str:
     """An empty bucket, ``s3://…``. All tests use one client, because creating it takes 0.3 s."""
-    import s3fs
+    from nextscale.infra.store.s3 import S3Client
 
-    client: Any = s3fs.S3FileSystem(use_listings_cache=False)
+    client: Any = S3Client(use_listings_cache=False)
     bucket = f"test-{time.time_ns():x}"
     client.mkdir(bucket)
     return f"s3://{bucket}"

@@ -130,6 +130,27 @@ def test_only_pipelines_and_the_cluster_start_ray() -> None:
     assert "ray" not in loaded_packages(f"import {', '.join(names)}")
 
 
+@pytest.mark.slow
+def test_imports_do_not_change_the_program() -> None:
+    """Other libraries are imported before the snapshot, because their effects are not ours."""
+    libraries = {
+        ast.unparse(node)
+        for path in PRODUCT
+        for node in tree(path).body
+        if isinstance(node, ast.Import | ast.ImportFrom)
+    }
+    lines = [
+        *sorted(line for line in libraries if "nextscale" not in line and "__future__" not in line),
+        "from tests.host_state import changes, cv2, snapshot",
+        "cv2.setNumThreads(3)",
+        "before = snapshot()",
+        *(f"import {module_name(path).removesuffix('.__init__')}" for path in PRODUCT),
+        "from nextscale import *",
+        "assert not changes(before), changes(before)",
+    ]
+    loaded_packages("\n".join(lines))
+
+
 # Folders of pipelines/ from the lowest to the highest.
 LEVELS = {
     "pages": 0,

@@ -4,6 +4,7 @@ A run resumes from the newest checkpoint in its output folder. On the CPU, a res
 the same weights as an uninterrupted run, bit for bit.
 """
 
+import gc
 import hashlib
 import math
 import time
@@ -186,6 +187,8 @@ def _batches(run: Run) -> Iterator[list[PackTensors]]:
     that were appended before a resume are read at the end of the current epoch.
     """
     packs, state = run.packs, run.state
+    if run.config.reader_workers:
+        gc.collect()  # or a worker may free an old process group before `protect_loader_worker`
     while True:
         stream = _open_stream(run.config, packs, run.ranks, state)
         loader = DataLoader(

@@ -1,6 +1,5 @@
 """Decode image files. `infra.image.pixels` imports this module when the first image is decoded."""
 
-import io
 import re
 from dataclasses import replace
 
@@ -20,7 +19,7 @@ from nextscale.infra.image.arrays import (
 )
 from nextscale.infra.image.colour_profiles import Conversion, ProfileError, convert_image
 from nextscale.infra.image.layers import contrast, flatten
-from nextscale.infra.image.pillow_settings import FORMATS, decoding
+from nextscale.infra.image.pillow_settings import FORMATS, decoding, open_image
 from nextscale.infra.image.properties import (
     code_points,
     colour_conversion,
@@ -33,7 +32,7 @@ from nextscale.infra.image.tiff_samples import SIGNATURES, open_tiff
 from nextscale.infra.image.tone_mapping import HLG, PQ
 from nextscale.infra.lazy_modules import cv2
 
-cv2.setNumThreads(1)  # imports OpenCV: later, an error of the import would look like a bad image
+_ = cv2.resize  # imports OpenCV: later, an error of the import would look like a bad image
 
 _SIGNATURE = re.compile(
     rb"(?P<JPEG>\xff\xd8)|(?P<PNG>\x89PNG)|(?P<WEBP>RIFF....WEBP)|(?P<GIF>GIF8)|(?P<BMP>BM)|"
@@ -51,7 +50,7 @@ def decode_file(data: bytes, short_side: int | None, max_pixels: int) -> Decoded
     if not data:
         raise DecodeError("empty", "the file has no bytes")
     try:
-        with decoding():
+        with decoding:
             return _decode_or_repair(data, short_side, max_pixels)
     except (DecodeError, MemoryError):
         raise
@@ -77,7 +76,7 @@ def _decode(data: bytes, short_side: int | None, max_pixels: int) -> Decoded:
     if b"SHIF" in data[8:64]:  # Sony's cameras mark the full range as limited (libheif issue 1770)
         data = data.replace(b"colrnclx\0\1\0\r\0\5\0", b"colrnclx\0\1\0\r\0\5\x80")
     tiff = open_tiff(data, max_pixels) if data.startswith(SIGNATURES) else None
-    with tiff or Image.open(io.BytesIO(data), formats=FORMATS) as image:
+    with tiff or open_image(data) as image:
         width, height = image.size
         check_size(width, height, max_pixels)
         format_ = "JPEG" if image.format == "MPO" else str(image.format)  # JPEG plus previews

@@ -1,53 +1,61 @@
-"""Formats and settings of Pillow, whose decoders use one thread."""
+"""Formats and settings of Pillow. The settings are global, so they only apply in `decoding`."""
 
-import threading
+import io
+import re
 import warnings
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager, suppress
 
-from PIL import AvifImagePlugin, Image, PngImagePlugin, features
+from PIL import AvifImagePlugin, Image, ImageFile, PngImagePlugin, features
 
+from nextscale.infra.global_settings import SharedSettings
 from nextscale.infra.image.repair import MAX_PNG_TEXT
 
+_SETTINGS: list[tuple[object, str, object]] = [
+    (Image, "MAX_IMAGE_PIXELS", None),  # `pixels.decode` checks the size
+    (ImageFile, "LOAD_TRUNCATED_IMAGES", False),  # many training programs enable it
+    (PngImagePlugin, "MAX_TEXT_CHUNK", MAX_PNG_TEXT),
+    (AvifImagePlugin, "DEFAULT_MAX_THREADS", 1),
+]
 try:
     import pillow_heif
 except ImportError:  # images of iPhones are then reported as an unknown format
     HAS_HEIF = False
 else:
     HAS_HEIF = True
-    pillow_heif.register_heif_opener(
-        thumbnails=False, depth_images=False, aux_images=False, decode_threads=1
-    )
-
-AvifImagePlugin.DEFAULT_MAX_THREADS = 1
-PngImagePlugin.MAX_TEXT_CHUNK = MAX_PNG_TEXT
+    _DISABLED = ("THUMBNAILS", "DEPTH_IMAGES", "AUX_IMAGES", "DISABLE_SECURITY_LIMITS")
+    _SETTINGS += [(pillow_heif.options, name, False) for name in _DISABLED]
+    _SETTINGS += [(pillow_heif.options, "DECODE_THREADS", 1)]
 
 FORMATS = (
     *("JPEG", "PNG", "WEBP", "GIF", "BMP", "TIFF", "JPEG2000"),
     *(["HEIF"] if HAS_HEIF else []),
     *(["AVIF"] if features.check("avif") else []),
 )
+_OF_PILLOW = tuple(name for name in FORMATS if name != "HEIF")
+_HEIF = re.compile(rb"....ftyp(he[iv][cxms]|mif1|msf1)", re.DOTALL)
 
-_lock = threading.Lock()
-_num_decoding = 0  # threads that decode now
-_restore = ExitStack()  # restores the settings that `_pillow_settings` changed
+
+def open_image(data: bytes) -> ImageFile.ImageFile:
+    """Open a file in one of `FORMATS`, inside of `decoding`. Raises the errors of Pillow."""
+    if HAS_HEIF and _HEIF.match(data):  # its plugin stays unregistered
+        with suppress(SyntaxError):  # AVIF shares the last two brands
+            return pillow_heif.HeifImageFile(io.BytesIO(data))  # type: ignore[no-untyped-call]
+    return Image.open(io.BytesIO(data), formats=_OF_PILLOW)
 
 
 @contextmanager
-def decoding() -> Iterator[None]:
-    """Disable Pillow's size limit and all warnings, which are global, while any thread decodes."""
-    global _num_decoding
-    with _lock:
-        if not _num_decoding:
-            _restore.enter_context(warnings.catch_warnings())
-            warnings.simplefilter("ignore")
-            _restore.callback(setattr, Image, "MAX_IMAGE_PIXELS", Image.MAX_IMAGE_PIXELS)
-            Image.MAX_IMAGE_PIXELS = None  # `pixels.decode` checks the size
-        _num_decoding += 1
+def _our_settings() -> Iterator[None]:
+    before = [(module, name, getattr(module, name)) for module, name, _ in _SETTINGS]
     try:
-        yield
+        for setting in _SETTINGS:
+            setattr(*setting)
+        with warnings.catch_warnings(action="ignore"):
+            yield
     finally:
-        with _lock:
-            _num_decoding -= 1
-            if not _num_decoding:
-                _restore.close()
+        for setting in before:
+            setattr(*setting)
+
+
+decoding = SharedSettings(_our_settings)
+"""Applies our settings and ignores all warnings, while any thread is in ``with decoding:``."""

@@ -7,7 +7,7 @@ from collections import deque
 from concurrent.futures import Future
 from typing import Any, NamedTuple
 
-from s3fs import S3FileSystem
+from nextscale.infra.store.s3 import S3Client
 
 SMALL_BYTES = 256 << 10  # take about as long to transfer as a request
 MAX_SHARED_BYTES = 2 << 20  # DuckDB 2.0 reads files up to this size as a whole, in each thread
@@ -22,7 +22,7 @@ class Block(NamedTuple):
     content: Future[bytes]
 
 
-class ListedS3(S3FileSystem):
+class ListedS3(S3Client):
     """Lists the folder of a file once, because DuckDB requests its size and date up to ten times.
 
     Small files are read as a whole. In others, each request reads ``ahead_bytes`` more than DuckDB

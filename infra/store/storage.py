@@ -32,15 +32,6 @@ MAX_FETCH_BYTES = 16 << 20
 MAX_JSON_BYTES = 1 << 40
 TEMPORARY = re.compile(r"\.tmp-[0-9a-f]{32}$")  # ends the name of a file that is being written
 _ESCAPED = re.compile(rb"\\x([89a-f][0-9a-f])")  # bytes that are not UTF-8
-# A run sets this variable: how often its S3 clients try a request. 12 attempts need a minute.
-# Other commands must report an address that does not answer within seconds.
-S3_ATTEMPTS = "NEXTSCALE_S3_ATTEMPTS"
-# Answers of S3 that are not about the file. By default, an expired token is a PermissionError, so
-# that all remaining rows would fail. 400 is its answer to HEAD requests.
-S3_FAULTS = (
-    "400 500 503 ExpiredToken InternalError InvalidAccessKeyId InvalidToken RequestTimeTooSkewed "
-    "ServiceUnavailable SignatureDoesNotMatch SlowDown TokenRefreshRequired"
-).split()
 CLIENTS = {  # the packages of fsspec's schemes
     "s3": "'nextscale[s3]'",
     "hf": "huggingface_hub",
@@ -69,14 +60,14 @@ class Storage:
         if "://" in self.root and scheme in ("file", "local"):
             raise ConfigError(f"`{self.root}`: write local paths without `{scheme}://`")
         try:
-            # Not cached, because other workers write at the same time.
-            options = {"use_listings_cache": False} if scheme == "s3" else {}
-            if scheme != "s3" and not self.is_local:  # such as the host of sftp://host/folder
-                options = fsspec.get_filesystem_class(scheme)._get_kwargs_from_urls(self.root)
-            client = fsspec.filesystem(scheme, **options)
             if scheme == "s3":
-                _handle_faults(client)
-            return client
+                from nextscale.infra.store.s3 import S3Client
+
+                # Listings are not cached, because other workers write at the same time.
+                return S3Client(use_listings_cache=False)
+            client = fsspec.get_filesystem_class(scheme)
+            # Options are in the URL, such as the host of sftp://host/folder.
+            return client(**({} if self.is_local else client._get_kwargs_from_urls(self.root)))
         except ImportError as error:
             package = CLIENTS.get(scheme)
             advice = f"pip install {package}" if package else " ".join(str(error).split())
@@ -333,25 +324,6 @@ def content_digest(data: bytes) -> str:
 
 def _unix_s(modified: Any) -> float:
     return float(modified if isinstance(modified, (int, float)) else modified.timestamp())
-
-
-def _handle_faults(client: Any) -> None:
-    """Let an S3 client raise ConnectionError for `S3_FAULTS`, and repeat requests in an outage.
-
-    `botocore` could repeat them, but only 100 at the same time (AWS_RETRY_MODE=standard).
-    """
-    from botocore.exceptions import ConnectionError as BrokenConnection
-    from s3fs.core import set_custom_error_handler
-    from s3fs.errors import ERROR_CODE_TO_EXCEPTION
-
-    def is_outage(error: Any) -> bool:
-        status = getattr(error, "response", {}).get("ResponseMetadata", {}).get("HTTPStatusCode")
-        return isinstance(error, BrokenConnection) or status in (429, 500, 502, 503, 504)
-
-    ERROR_CODE_TO_EXCEPTION.update(dict.fromkeys(S3_FAULTS, ConnectionError))
-    if S3_ATTEMPTS in os.environ:
-        client.retries = int(os.environ[S3_ATTEMPTS])
-        set_custom_error_handler(is_outage)
 
 
 def client_errors(root: str) -> tuple[type[Exception], ...]:

@@ -29,7 +29,9 @@ _MAIN = (
     "import sys; from nextscale.infra.video.process import serve; serve(*map(int, sys.argv[1:]))"
 )
 # Thread pools reserve address space per core, and each core already has a worker.
-_ONE_THREAD = dict.fromkeys(("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS"), "1")
+_ONE_THREAD = dict.fromkeys(
+    ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "OPENCV_FOR_THREADS_NUM"), "1"
+)
 
 
 class VideoProcess:

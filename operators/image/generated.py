@@ -1,6 +1,5 @@
 """Whether the metadata of an image state that a model has generated it."""
 
-import io
 import re
 from contextlib import suppress
 from dataclasses import dataclass
@@ -54,12 +53,12 @@ def _evidence(data: bytes) -> str | None:
 
 def _read_texts(data: bytes) -> str:
     """Return the metadata as lines ``key=value``, which may have been compressed."""
-    from PIL import Image
+    from nextscale.infra.image.pillow_settings import decoding, open_image  # imports Pillow
 
     lines = []
     # The probe has accepted the file, perhaps with another decoder or after a repair.
-    with suppress(OSError, ValueError, SyntaxError, Image.DecompressionBombError):
-        for key, value in Image.open(io.BytesIO(data)).info.items():
+    with decoding, suppress(OSError, ValueError, SyntaxError):
+        for key, value in open_image(data).info.items():
             if isinstance(value, bytes) and key in ("exif", "xmp", "comment"):
                 value = value.replace(b"\0", b"").decode("latin-1")  # also reads UTF-16
             if isinstance(value, str):

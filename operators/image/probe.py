@@ -67,7 +67,7 @@ class Probe:
         from nextscale.infra.image.pillow_settings import decoding  # imports Pillow
 
         errors = batch.column("error").to_pylist()
-        with decoding():  # changing Pillow's settings for each image takes 2% of the time
+        with decoding:  # changing Pillow's settings for each image takes 2% of the time
             rows = compute_rows(errors, "probe", _contents(batch.column("bytes")), self._open)
         batch = append_rows(batch, _METADATA, [row and row[0] for row in rows], errors)
         images, thumbnails = [row and row[1] for row in rows], [row and row[2] for row in rows]

@@ -44,7 +44,7 @@ class PairProbe:
 
         batch = self.probe(batch)
         errors = batch["error"].to_pylist()
-        with decoding():
+        with decoding:
             rows = compute_rows(errors, "probe", batch["input_bytes"], self._open_first)
         batch = append_rows(batch, INPUT, [row and row[0] for row in rows], errors)
         images = to_struct([row and row[1] for row in rows])

@@ -42,20 +42,23 @@ class LocalModel:
         sampling: dict[str, Any] = {"do_sample": parameters["temperature"] > 0}
         if sampling["do_sample"]:
             sampling["temperature"] = parameters["temperature"]
-            if "seed" in parameters:
-                torch.manual_seed(parameters["seed"])
+        is_seeded = sampling["do_sample"] and "seed" in parameters
 
         def stop_loops(ids: torch.Tensor, *_: Any, **__: Any) -> torch.Tensor:
             return torch.tensor([is_loop(row) for row in ids[:, start:].tolist()]).to(ids.device)
 
         tokenizer = self.processor.tokenizer
-        output = self.network.generate(
-            **inputs,
-            **{"pad_token_id": tokenizer.pad_token_id, **sampling, **options},
-            max_new_tokens=parameters["max_tokens"],
-            stopping_criteria=[stop_loops],
-            tokenizer=tokenizer,  # for the option `stop_strings`
-        )
+        gpus = [self.network.device] if self.network.device.type == "cuda" else []
+        with torch.random.fork_rng(gpus, enabled=is_seeded):  # keeps the caller's random numbers
+            if is_seeded:
+                torch.manual_seed(parameters["seed"])
+            output = self.network.generate(
+                **inputs,
+                **{"pad_token_id": tokenizer.pad_token_id, **sampling, **options},
+                max_new_tokens=parameters["max_tokens"],
+                stopping_criteria=[stop_loops],
+                tokenizer=tokenizer,  # for the option `stop_strings`
+            )
         answers = []
         for row, mask in zip(output[:, start:].tolist(), inputs["attention_mask"], strict=True):
             ids = [id_ for id_ in row if id_ != tokenizer.pad_token_id]

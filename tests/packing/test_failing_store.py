@@ -128,16 +128,16 @@ def serve(upstream: str, current: list[Faults]) -> ThreadingHTTPServer:
 @pytest.fixture(scope="module")
 def current(s3_server: str) -> Iterator[list[Faults]]:
     """The faults of each test. All requests pass through a server that reads the last ones."""
-    import s3fs
+    from nextscale.infra.store.s3 import S3Client
 
     current = [Faults()]
     server = serve(s3_server, current)
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{server.server_port}")
         patch.setattr(module, "WAIT_S", 0.01)
-        s3fs.S3FileSystem.clear_instance_cache()
+        S3Client.clear_instance_cache()
         yield current
-    s3fs.S3FileSystem.clear_instance_cache()
+    S3Client.clear_instance_cache()
     server.shutdown()
     server.server_close()
 

@@ -303,7 +303,8 @@ class Cycle:
         self.itself = self
 
 
-def test_loader_workers_free_only_their_own_garbage(packs: Packs) -> None:
+@pytest.mark.parametrize("is_stream", [False, True])
+def test_loader_workers_free_only_their_own_garbage(packs: Packs, is_stream: bool) -> None:
     """After training with DeepSpeed, garbage can hold a process group of PyTorch 2.14.
 
     A forked worker that freed it waited without end, because it lacks the group's threads.
@@ -314,11 +315,12 @@ def test_loader_workers_free_only_their_own_garbage(packs: Packs) -> None:
         gc.collect()
         return inherited() is not None, own() is not None
 
+    dataset: Any = PackStream(packs) if is_stream else packs
     cycle = Cycle()
     gc.collect()  # so that no collection is due before the worker starts
     inherited = weakref.ref(cycle)
     del cycle
-    loader = DataLoader(packs, batch_size=None, num_workers=1, collate_fn=find_survivors)
+    loader = DataLoader(dataset, batch_size=None, num_workers=1, collate_fn=find_survivors)
     assert next(iter(loader)) == (True, False)
     gc.collect()
     assert inherited() is None

@@ -12,7 +12,6 @@ from pathlib import Path
 from threading import Thread
 
 import pytest
-import s3fs
 from moto.moto_server.werkzeug_app import (
     DomainDispatcherApplication,
     MotoRequestHandler,
@@ -21,6 +20,7 @@ from moto.moto_server.werkzeug_app import (
 from werkzeug.serving import make_server
 
 from nextscale.infra.sql.catalog import records
+from nextscale.infra.store.s3 import S3Client
 from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.phases.tokenize import token_phases
 from nextscale.pipelines.recipes.load import load_recipe
@@ -87,10 +87,10 @@ def store(monkeypatch):
     monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{server.port}")
     for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"):
         monkeypatch.setenv(name, "testing")
-    s3fs.S3FileSystem.clear_instance_cache()
-    s3fs.S3FileSystem(use_listings_cache=False).mkdir("test")
+    S3Client.clear_instance_cache()
+    S3Client(use_listings_cache=False).mkdir("test")
     yield server
-    s3fs.S3FileSystem.clear_instance_cache()
+    S3Client.clear_instance_cache()
     server.shutdown()
 
 

@@ -16,6 +16,7 @@ from those of a new one, because clusters are an approximation.
 
 import io
 from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
 
@@ -82,15 +83,26 @@ class Search:
 
 
 def import_faiss() -> Any:
-    """Return faiss, limited to one thread for reproducible results. Raises ConfigError."""
+    """Return faiss. Raises ConfigError."""
     try:
         import faiss.contrib.ivf_tools
     except ImportError:
         raise ConfigError(
             "semantic duplicates need faiss: pip install 'nextscale[semantic]'"
         ) from None
-    faiss.omp_set_num_threads(1)
     return faiss
+
+
+@contextmanager
+def _one_thread() -> Iterator[None]:
+    """Make the results of faiss reproducible. Each calling thread has its own setting."""
+    faiss = import_faiss()
+    before = faiss.omp_get_max_threads()
+    faiss.omp_set_num_threads(1)
+    try:
+        yield
+    finally:
+        faiss.omp_set_num_threads(before)
 
 
 def find_pairs(
@@ -136,6 +148,7 @@ def find_pairs(
     return [search.pairs(group) for group in range(search.num_groups)]
 
 
+@_one_thread()
 def _train(
     search: Search, embeddings: Sequence[str], num_rows: int, num_new: int, probes: int
 ) -> None:
@@ -169,6 +182,7 @@ def _normalize(table: pa.Table) -> NDArray[np.float32]:
     return vectors
 
 
+@_one_thread()
 def _divide(search: Search, part: int, embeddings: str, members: pa.Table) -> None:
     """Write the members of a part, divided by the groups that contain their nearest clusters."""
     index = _read_index(search)
@@ -188,6 +202,7 @@ def _divide(search: Search, part: int, embeddings: str, members: pa.Table) -> No
     write_groups(search.storage, search.rows(part), tables, search.num_groups)
 
 
+@_one_thread()
 def _search(search: Search, group: int, parts: Sequence[int]) -> None:
     """Write the pairs whose preferred row belongs to a cluster of the group."""
     index, new_rows = _read_index(search), _read_index(search)

@@ -10,10 +10,12 @@ import itertools
 import re
 import sys
 from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any, BinaryIO
 
 import pyarrow as pa
 
+from nextscale.infra.global_settings import SharedSettings
 from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.sources.compressed import Unpacked, compression_of
 from nextscale.pipelines.sources.formats.file_types import find_tables, piece_bytes, table_suffix
@@ -100,9 +102,20 @@ def _index_piece(
         yield failed_row(source, uri, f"broken{start or ''}", type_, str(error))
 
 
+@contextmanager
+def _raise_cell_limit() -> Iterator[None]:
+    before = csv.field_size_limit(MAX_CELL_CHARS)
+    try:
+        yield
+    finally:
+        csv.field_size_limit(before)
+
+
+_long_cells = SharedSettings(_raise_cell_limit)
+
+
 def read_cells(file: BinaryIO, uri: str) -> Iterator[list[str]]:
     """Yield the cells of each row, including the header. Raises ValueError."""
-    csv.field_size_limit(MAX_CELL_CHARS)
     # Bytes that are not UTF-8 must reach their row, so that only this row fails.
     lines: Iterator[str] = (line.decode("utf-8", "surrogateescape") for line in file)
     start, _ = file.read(2), file.seek(0)
@@ -117,7 +130,12 @@ def read_cells(file: BinaryIO, uri: str) -> Iterator[list[str]]:
         rows = csv.reader(lines, delimiter=delimiter, quoting=csv.QUOTE_NONE)
         yield ["url" if cell.startswith("http") else "caption" for cell in header.split("\t")]
     try:
-        yield from filter(None, rows)  # without blank lines
+        while True:
+            with _long_cells:
+                cells = next(filter(None, rows), None)  # without blank lines
+            if cells is None:
+                return
+            yield cells
     except csv.Error as error:
         raise ValueError(f"{uri} is not a valid CSV file: {error}") from None
 

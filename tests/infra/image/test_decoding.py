@@ -244,4 +244,4 @@ def test_threads_decode_at_the_same_time_and_restore_pillow() -> None:
     with ThreadPoolExecutor(8) as pool:
         list(pool.map(look, range(8)))
     assert (Image.MAX_IMAGE_PIXELS, list(warnings.filters)) == before
-    assert pillow_settings._num_decoding == 0
+    assert pillow_settings.decoding._num_users == 0

@@ -1,14 +1,16 @@
-"""Formats that are decoded."""
+"""Formats that are decoded, and the settings of Pillow."""
 
 import base64
 import io
 import zlib
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import numpy as np
 import pytest
-from PIL import Image
+from PIL import Image, ImageFile
 
+from nextscale.infra.image.arrays import DecodeError
 from nextscale.infra.image.pillow_settings import FORMATS
 from nextscale.infra.image.pixels import decode
 
@@ -54,3 +56,18 @@ def test_range_of_sony_cameras(photos: Path) -> None:
     sony = limited[:brand] + b"SHIF" + limited[brand + 4 :]
     assert np.abs(decode(limited).rgb.astype(int) - decode(correct).rgb).mean() > 5
     np.testing.assert_array_equal(decode(sony).rgb, decode(correct).rgb)
+
+
+def test_settings_of_the_program_neither_matter_nor_change(
+    photos: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    data = (photos / "coffee.png").read_bytes()
+    expected = np.asarray(Image.open(io.BytesIO(data)))
+    monkeypatch.setattr(Image, "MAX_IMAGE_PIXELS", 10)
+    monkeypatch.setattr(ImageFile, "LOAD_TRUNCATED_IMAGES", True)
+    with ThreadPoolExecutor(4) as pool:
+        for image in pool.map(decode, [data] * 12):
+            np.testing.assert_array_equal(image.rgb, expected)
+    with pytest.raises(DecodeError, match="ends before"):
+        decode(data[: len(data) // 2])
+    assert (Image.MAX_IMAGE_PIXELS, ImageFile.LOAD_TRUNCATED_IMAGES) == (10, True)

@@ -7,10 +7,13 @@ from pathlib import Path
 
 import pyarrow as pa
 import pytest
+import s3fs
 
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.global_settings import S3_ATTEMPTS
 from nextscale.infra.schema import column
-from nextscale.infra.store.storage import S3_ATTEMPTS, Storage
+from nextscale.infra.store.s3 import S3Client
+from nextscale.infra.store.storage import Storage
 from tests.misbehaving_server import misbehaving_server
 
 SCHEMA = pa.schema(
@@ -214,33 +217,31 @@ def test_unknown_stores() -> None:
 
 
 def test_an_unreachable_store(monkeypatch: pytest.MonkeyPatch) -> None:
-    import s3fs
-
     monkeypatch.setenv("AWS_MAX_ATTEMPTS", "1")
     monkeypatch.setenv("AWS_ENDPOINT_URL", "http://127.0.0.1:9")
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", "testing")
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "testing")
-    s3fs.S3FileSystem.clear_instance_cache()
+    S3Client.clear_instance_cache()
     with pytest.raises(ConfigError, match=r"cannot access `s3://nowhere` \(EndpointConn.*AWS_"):
         Storage("s3://nowhere").check()
-    s3fs.S3FileSystem.clear_instance_cache()
+    S3Client.clear_instance_cache()
 
 
 def test_faults_of_s3(monkeypatch: pytest.MonkeyPatch) -> None:
     """A run waits for the end of an outage, also with more requests than `botocore` repeats."""
-    import s3fs
-
     for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"):
         monkeypatch.setenv(name, "testing")
     monkeypatch.setenv("AWS_MAX_ATTEMPTS", "1")  # of `botocore`, which waits longer between them
     monkeypatch.setenv(S3_ATTEMPTS, "6")
     with misbehaving_server({"/": b"x"}) as server:
         monkeypatch.setenv("AWS_ENDPOINT_URL", server.url)
-        s3fs.S3FileSystem.clear_instance_cache()
+        S3Client.clear_instance_cache()
         paths = [f"s3://outage/{number}" for number in range(200)]
         contents = Storage("s3://outage").read_ranges(paths, [0] * 200, [1] * 200)
         [error] = Storage("s3://expired").read_ranges(["s3://expired/a.jpg"], [0], [1])
-    s3fs.S3FileSystem.clear_instance_cache()
+        with pytest.raises(PermissionError):  # the program's own clients behave as usual
+            s3fs.S3FileSystem(skip_instance_cache=True).cat_file("expired/a.jpg", start=0, end=1)
+    S3Client.clear_instance_cache()
     assert contents == [b"x"] * 200
     # Not PermissionError, because the sample would fail instead of the run.
     assert repr(error) == "ConnectionError('The provided token has expired.')"

@@ -14,10 +14,10 @@ from pathlib import Path
 
 import duckdb
 import pytest
-import s3fs
 import yaml
 from fsspec import AbstractFileSystem
 
+from nextscale.infra.store.s3 import S3Client
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.accounting import Account, Prices, charge_to
 from nextscale.infra.tables.leases import Lease
@@ -95,10 +95,10 @@ def test_a_full_disk_and_an_unreachable_store_are_one_line(capsys, monkeypatch, 
         monkeypatch.setenv(f"AWS_{name}", "x")
     monkeypatch.setenv("AWS_ENDPOINT_URL", "http://127.0.0.1:9")
     monkeypatch.setenv("AWS_MAX_ATTEMPTS", "1")
-    s3fs.S3FileSystem.clear_instance_cache()  # clients of the tests' server
+    S3Client.clear_instance_cache()  # clients of the tests' server
     assert "127.0.0.1:9" in error_of(capsys, "sql", "SELECT 1", "-w", "s3://bucket/x")
     assert "s3://bucket/x" in error_of(capsys, "init", "images", "s3://bucket/x")
-    s3fs.S3FileSystem.clear_instance_cache()
+    S3Client.clear_instance_cache()
 
     errors = [raised.value]
 
