@@ -94,7 +94,12 @@ SAMPLES = make_schema(
 
 DECISIONS = make_schema(
     column("sample_id", pa.string(), "", "the sample"),
-    column("status", pa.string(), "", "kept, rejected or failed"),
+    column(
+        "status",
+        pa.string(),
+        "",
+        "kept (by this step; `results` has the final status), rejected or failed",
+    ),
     column("reason", pa.string(), "", "first failing rule, `<rule>:missing`, or failed stage"),
     column("failed_rules", pa.list_(pa.string()), "", "all failing rules, in order"),
     column("topic", pa.string(), "", "topic, or what balancing uses instead"),

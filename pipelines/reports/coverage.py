@@ -6,6 +6,7 @@ import duckdb
 
 from nextscale.infra.sql.queries import literal
 from nextscale.pipelines.decisions.snapshot import Decided
+from nextscale.pipelines.phases.summary.funnel import is_kept
 from nextscale.pipelines.reports.contact_sheets import PICK_ORDER
 
 MIN_SAMPLES = 10  # of a cluster or word with a warning
@@ -21,7 +22,7 @@ class Coverage(NamedTuple):
     name: str  # of a cluster
     seen: int
     passed: int  # all rules
-    kept: int  # also after balancing
+    kept: int  # are in the dataset
 
 
 def cluster_coverage(con: duckdb.DuckDBPyConnection, decided: Decided) -> list[Coverage]:
@@ -65,8 +66,9 @@ def almost_removed(
 
 
 def _outcomes(decided: Decided, column: str) -> str:
+    kept = is_kept(decided.storage, decided.dataset)
     decisions = (
-        "SELECT sample_id, len(failed_rules) = 0 AS passed, status = 'kept' AS kept FROM decisions "
+        f"SELECT sample_id, len(failed_rules) = 0 AS passed, {kept} AS kept FROM decisions "
         f"WHERE dataset = {literal(decided.dataset)} AND status <> 'failed'"
     )
     return (

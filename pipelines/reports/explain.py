@@ -31,15 +31,19 @@ def run_command(args: argparse.Namespace) -> None:
 
 
 def explain(storage: Storage, sample: str, dataset: str = "") -> Iterator[str]:
-    """Yield the sample's row of every table, in the order of the data flow, and its packs.
+    """Yield the sample's result, its rows in the order of the data flow, and its packs.
 
     ``sample`` is a sample_id, its beginning, a key, or the end of one, such as the name of a file.
     Shared scores are those of ``dataset``. Raises ConfigError unless exactly one sample matches.
     """
     records = catalog.records(storage, dataset=dataset)
-    with catalog.connect(storage, views=False) as con:
+    with catalog.connect(storage, query="results") as con:
         sample_id, key = _find_sample(con, storage, records, sample)
         yield f"{sample_id}  {key}"
+        if ("results",) in con.execute("SHOW TABLES").fetchall():
+            sql = "SELECT dataset, status, reason, location FROM results WHERE sample_id = ?"
+            for name, status, reason, location in con.execute(sql, [sample_id]).fetchall():
+                yield f"  {name}: {status}{f' ({reason})' if reason else ''}  {location or ''}"
         documents: set[str] = set()
         for record in records:
             if Tables.PACKS.includes(record.table):
@@ -48,6 +52,8 @@ def explain(storage: Storage, sample: str, dataset: str = "") -> Iterator[str]:
                 rows = _rows(con, storage, record, sample_id)
             documents.update(row["doc_id"] for row in rows if "doc_id" in row)
             for row in rows:
+                if row.get("status") == "kept":  # by these decisions, but later tables may lose it
+                    row["status"] = "selected"
                 if row.get("failed_rules"):
                     row["failed_rules"] = _conditions(storage, record, row["failed_rules"])
                 if row.get("representative") is False:

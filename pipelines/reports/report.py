@@ -178,13 +178,12 @@ def _sheets(
 ) -> list[Sheet]:
     """Return the kept samples, then those of each reason for rejection, the most frequent first.
 
-    Later phases may reject samples that the decisions keep.
+    Later phases may reject samples that the decisions select.
     """
-    later = _rejected_later(storage, dataset)
+    later = f"FROM ({funnel.lost_later(storage, dataset)}) WHERE status = 'rejected'"
     now = (
         f"SELECT sample_id, reason FROM decisions WHERE dataset = {literal(dataset)} "
-        "AND status <> 'failed' "
-        f"AND (status = 'rejected' OR sample_id NOT IN (SELECT sample_id FROM ({later})))"
+        f"AND (status = 'rejected' OR {funnel.is_kept(storage, dataset)})"
     )
     sheets = []
     for title, rows in (("rejected", now), ("rejected later", later)):
@@ -201,31 +200,6 @@ def _sheets(
             name = "kept" if reason is None else f"{title}: {reason}"
             sheets.append(Sheet(name, total, show([Choice(sample_id) for (sample_id,) in chosen])))
     return sheets
-
-
-def _rejected_later(storage: Storage, dataset: str) -> str:
-    """Return SQL of the kept samples that captions or documents reject, with the reason."""
-    selects = ["SELECT sample_id, reason FROM decisions WHERE false"]
-    judged = load_record(storage, Tables.CAPTION_DECISIONS.of(dataset))
-    documents = load_record(storage, Tables.DOCUMENTS.of(dataset))
-    if judged is not None:
-        table_scan = scan(storage, judged)
-        selects.append(f"SELECT sample_id, reason FROM {table_scan} WHERE status = 'rejected'")
-    sources = [(documents, "unnest(sample_ids)")]
-    # Documents contain the errors of frames, except those of clips that caption rules rejected.
-    if judged is not None or documents is None:
-        sources += [(record, "sample_id") for record in funnel.frames_of(storage, dataset)[-1:]]
-    for record, sample_id in sources:
-        if record is not None:
-            selects.append(
-                f"SELECT {sample_id} AS sample_id, error.stage || ':' || error.type "
-                f"FROM {scan(storage, record)} WHERE {is_rejection('error')}"
-            )
-    return (
-        f"SELECT sample_id, reason FROM ({' UNION '.join(selects)}) SEMI JOIN "
-        f"(SELECT sample_id FROM decisions WHERE dataset = {literal(dataset)} "
-        "AND status = 'kept') USING (sample_id)"
-    )
 
 
 def _duplicates(

@@ -36,15 +36,15 @@ class Outcome:
 
     ends: Counter[tuple[str, str | None]] = field(default_factory=Counter)  # by status and reason
     passed: Counter[str | None] = field(default_factory=Counter)  # by topic: pass all rules
-    kept: Counter[str | None] = field(default_factory=Counter)  # by topic: after balancing
+    selected: Counter[str | None] = field(default_factory=Counter)  # by topic: after balancing
     copies: Counter[str | None] = field(default_factory=Counter)  # by topic: how often used
 
     def steps(self, rules: Sequence[Rule]) -> list[tuple[str, int]]:
-        """Return (step, count) as `stats.funnel` does, up to the kept samples."""
+        """Return (step, count) as `stats.funnel` does, up to the selected samples."""
         ends = sorted(self.ends.items(), key=lambda end: (-end[1], end[0][1] or ""))
         steps = funnel.steps_of([rule.name for rule in rules], [(*end, n) for end, n in ends])
         total = self.copies.total()
-        return steps if total == self.kept.total() else [*steps, ("with copies", total)]
+        return steps if total == self.selected.total() else [*steps, ("with copies", total)]
 
 
 def change_rules(config: Decide, changes: Sequence[str]) -> Decide:
@@ -97,7 +97,7 @@ def count_outcome(con: duckdb.DuckDBPyConnection, decided: Decided, config: Deci
             if status == "kept" or reason == "balance:":
                 outcome.passed[topic_name] += count
             if status == "kept":
-                outcome.kept[topic_name] += count
+                outcome.selected[topic_name] += count
                 outcome.copies[topic_name] += copies
     return outcome
 
@@ -144,8 +144,8 @@ def _steps(before: dict[str, int], after: dict[str, int]) -> list[str]:
 def _topics(before: Outcome, after: Outcome) -> list[str]:
     topics = {topic for topic in before.passed | after.passed if topic is not None}
     order = sorted(topics, key=lambda t: (-max(before.passed[t], after.passed[t]), t))[:MAX_TOPICS]
-    heads = ["topic", "passed now", "what if", "kept now", "what if"]
-    counts = [before.passed, after.passed, before.kept, after.kept]
+    heads = ["topic", "passed now", "what if", "selected now", "what if"]
+    counts = [before.passed, after.passed, before.selected, after.selected]
     return funnel.text_table(heads, [(t, *(f"{c[t]:,}" for c in counts)) for t in order])
 
 

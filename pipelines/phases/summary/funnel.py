@@ -11,7 +11,7 @@ import duckdb
 import pyarrow as pa
 
 from nextscale.infra.sql import catalog
-from nextscale.infra.sql.queries import quote, scan
+from nextscale.infra.sql.queries import literal, quote, scan
 from nextscale.infra.sql.results import is_rejection
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
@@ -45,8 +45,9 @@ class TopicCount(NamedTuple):
 
     topic: str
     passed: int  # pass all rules
-    kept: int  # after balancing
-    copies: int  # how often they are used
+    selected: int  # after balancing
+    kept: int  # are in the dataset
+    copies: int  # how often those are used
 
 
 def funnel(
@@ -55,9 +56,10 @@ def funnel(
     """Return (step, count) of a dataset in the order of the data flow. Step names are unique.
 
     ``seen`` samples are ``failed <stage>:<type>``, ``rejected <rule>`` (the first rule that they
-    fail) or ``kept``. Kept samples may be ``failed later`` or ``rejected later``, and the others
-    become ``documents``. ``frames <table>`` counts kept frames, ``tokens <table>`` positions, and
-    ``packs <table>`` packs. Raises ConfigError without decisions.
+    fail) or ``selected`` by rules and balancing. These may be ``failed later`` or ``rejected
+    later``. The others are ``kept``, as in the view `results`, and form the ``documents``.
+    ``frames <table>`` counts kept frames, ``tokens <table>`` positions, and ``packs <table>``
+    packs. Raises ConfigError without decisions.
     """
     rules = [rule.name for rule in snapshot.rules(storage, dataset)]
     [decisions] = _tables(storage, "decisions", dataset)
@@ -66,13 +68,14 @@ def funnel(
             "SELECT status, reason, count(*) AS n "
             f"FROM {scan(storage, decisions)} GROUP BY ALL ORDER BY n DESC, reason"
         ).fetchall()
-        return steps_of(rules, ends) + _later_steps(con, storage, dataset)
+        steps = steps_of(rules, ends)
+        return steps + _later_steps(con, storage, dataset, steps[-1][1])
 
 
 def steps_of(
     rules: Sequence[str], ends: Sequence[tuple[str, str | None, int]]
 ) -> list[tuple[str, int]]:
-    """Return the steps up to ``kept`` from (status, reason, count), the highest count first."""
+    """Return the steps up to ``selected`` from (status, reason, count), the highest count first."""
     steps = [("seen", sum(count for *_, count in ends))]
     steps += [(f"failed {reason}", n) for status, reason, n in ends if status == "failed"]
     rejected = {reason or "": n for status, reason, n in ends if status == "rejected"}
@@ -83,59 +86,80 @@ def steps_of(
     balanced = sum(n for reason, n in rejected.items() if reason.startswith("balance:"))
     if balanced:
         steps.append(("rejected balance", balanced))
-    steps.append(("kept", sum(n for status, _, n in ends if status == "kept")))
+    steps.append(("selected", sum(n for status, _, n in ends if status == "kept")))
     return steps
 
 
-def _later_steps(
-    con: duckdb.DuckDBPyConnection, storage: Storage, dataset: str
-) -> list[tuple[str, int]]:
-    """Return the steps after the decisions."""
+def lost_later(storage: Storage, dataset: str) -> str:
+    """Return the query for samples that the decisions select, but that are not kept.
+
+    Its columns are sample_id, status, reason, and the ``place`` and the ``number`` of the first
+    table that has lost the sample. Unlike the view `results`, it does not join complete tables.
+    """
     captions, judged, documents = (
         _tables(storage, kind, dataset) for kind in ("captions", "caption_decisions", "documents")
     )
-    frames = frames_of(storage, dataset)
-    steps: list[tuple[str, int]] = []
-    known: set[str] = set()
+    # Documents contain the errors of frames and captions. If captions were judged, the failed ones
+    # do not become documents. Tokens may be those of other documents, such as of another level.
+    tables = [
+        *([] if documents else frames_of(storage, dataset)),
+        *(captions if judged or not documents else []),
+        *judged,
+        *documents,
+        *(r for r in tokens_of(storage, dataset) if not any(map(r.has_other_settings, documents))),
+    ]
+    selects = [
+        "SELECT '' AS sample_id, '' AS status, '' AS reason, '' AS place, 0 AS number WHERE false"
+    ]
+    for index, record in enumerate(tables):
+        place = literal(record.table if Tables.TOKENS.includes(record.table) else "later")
+        if record in judged and record.parts:
+            values, is_lost = "sample_id, status, reason", "status = 'rejected'"
+        elif record.num_failed:
+            id_ = "unnest(sample_ids)" if record.key == "doc_id" else "sample_id"
+            status = f"if({is_rejection('error')}, 'rejected', 'failed')"
+            values, is_lost = f"{id_}, {status}, error.stage || ':' || error.type", "error NOTNULL"
+        else:
+            continue
+        selects.append(
+            f"SELECT {values}, {place}, {index} FROM {scan(storage, record)} WHERE {is_lost}"
+        )
+    if len(selects) == 1:
+        return selects[0]
+    [decisions] = _tables(storage, "decisions", dataset)
+    return (
+        f"SELECT DISTINCT ON (sample_id) * FROM ({' UNION ALL '.join(selects)}) "
+        f"SEMI JOIN (FROM {scan(storage, decisions)} WHERE status = 'kept') USING (sample_id) "
+        "ORDER BY number"
+    )
 
-    def add_losses(record: TableRecord, name: str) -> None:
-        if not record.num_failed:
-            return
-        losses = con.execute(
-            f"SELECT if({is_rejection('error')}, 'rejected', 'failed') AS status, "
-            "error.stage || ':' || error.type AS reason, count(*) AS n "
-            f"FROM {scan(storage, record)} WHERE error IS NOT NULL "
-            "GROUP BY status, reason ORDER BY n DESC, reason"
-        ).fetchall()
-        steps.extend((f"{status} {name} {why}", n) for status, why, n in losses if why not in known)
-        known.update(why for _, why, _ in losses)
+
+def is_kept(storage: Storage, dataset: str) -> str:
+    """Return the SQL condition that a row of the dataset's decisions is kept in the end."""
+    lost = f"SELECT sample_id FROM ({lost_later(storage, dataset)})"
+    return f"(status = 'kept' AND sample_id NOT IN ({lost}))"
+
+
+def _later_steps(
+    con: duckdb.DuckDBPyConnection, storage: Storage, dataset: str, num_selected: int
+) -> list[tuple[str, int]]:
+    """Return the steps after the decisions."""
+    steps: list[tuple[str, int]] = con.execute(
+        "SELECT concat_ws(' ', status, place, reason) AS step, count(*) AS n "
+        f"FROM ({lost_later(storage, dataset)}) GROUP BY step ORDER BY min(number), n DESC, step"
+    ).fetchall()
+    steps.append(("kept", num_selected - sum(count for _, count in steps)))
 
     def add_total(record: TableRecord, column: str) -> None:
         table_scan = scan(storage, record)
         [(total,)] = con.execute(f"SELECT coalesce(sum({column}), 0) FROM {table_scan}").fetchall()
         steps.append((record.table.replace("/", " ", 1), int(total)))
 
-    # Failures are passed on from table to table, so that documents contain those of captions. If
-    # captions were judged, the failed ones do not become documents.
-    for record in captions if judged else ():
-        add_losses(record, "later")
-    for record in judged:
-        rejected = con.execute(
-            f"SELECT reason, count(*) AS n FROM {scan(storage, record)} "
-            "WHERE status = 'rejected' GROUP BY reason ORDER BY n DESC, reason"
-        ).fetchall()
-        steps += [(f"rejected later {reason}", n) for reason, n in rejected]
-    for record in documents or captions or frames[-1:]:
-        add_losses(record, "later")
-    for record in frames:
+    for record in frames_of(storage, dataset):
         add_total(record, "num_kept")
-    for record in documents:
+    for record in _tables(storage, "documents", dataset):
         steps.append(("documents", record.num_rows - record.num_failed))
-    earlier = set(known)
     for record in tokens_of(storage, dataset):
-        known = set(earlier)
-        if not any(map(record.has_other_settings, documents)):  # such as another level
-            add_losses(record, record.table)
         add_total(record, "if(error IS NULL, num_tokens, 0)")
     return steps + [(p.table.replace("/", " ", 1), p.num_rows) for p in packs_of(storage, dataset)]
 
@@ -203,7 +227,9 @@ def topics(con: duckdb.DuckDBPyConnection, decided: Decided) -> list[TopicCount]
     [record] = _tables(decided.storage, "decisions", decided.dataset)
     counts = con.execute(
         "SELECT topic, count(*) AS passed, count(*) FILTER (status = 'kept'), "
-        f"sum(copies)::BIGINT FROM {scan(decided.storage, record)} "
+        "count(*) FILTER (is_kept), sum(if(is_kept, copies, 0))::BIGINT "
+        f"FROM (SELECT *, {is_kept(decided.storage, decided.dataset)} AS is_kept "
+        f"FROM {scan(decided.storage, record)}) "
         "WHERE topic IS NOT NULL AND (status = 'kept' OR starts_with(reason, 'balance:')) "
         "GROUP BY topic ORDER BY passed DESC, topic LIMIT 100"
     ).fetchall()
@@ -246,8 +272,8 @@ def stats_lines(recipe: Recipe) -> Iterator[str]:
     if topic_counts:
         yield ""
         yield from text_table(
-            ("topic", "passed the rules", "kept", "copies"),
-            [(t.topic, f"{t.passed:,}", f"{t.kept:,}", f"{t.copies:,}") for t in topic_counts],
+            ("topic", "passed the rules", "selected", "kept", "copies"),
+            [(topic, *(f"{n:,}" for n in counts)) for topic, *counts in topic_counts],
         )
 
 

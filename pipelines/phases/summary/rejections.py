@@ -50,7 +50,7 @@ def count_kept(recipe: Recipe) -> int:
 
 
 def loss_lines(recipe: Recipe) -> list[str]:
-    """Return the numbers of kept samples, and a reason for which most of all or kept ones are lost.
+    """Return the number of kept samples, and why most of all or of the selected ones are lost.
 
     Without any document, also return the most frequent reason.
     """
@@ -61,9 +61,14 @@ def loss_lines(recipe: Recipe) -> list[str]:
     lines = [f"{dataset}: {in_words}" if num_documents else f"no sample of {dataset} was kept"]
     lines += _image_losses(recipe) if recipe.media in INTERLEAVED else []
     lines += _archive_losses(recipe)
-    decided = steps.index(("kept", num_kept))
+    num_selected = dict(steps)["selected"]
+    decided = steps.index(("selected", num_selected))
     losses = [
-        (count, (num_seen, "samples") if number < decided else (num_kept, "kept samples"), match)
+        (
+            count,
+            (num_seen, "samples") if number < decided else (num_selected, "selected samples"),
+            match,
+        )
         for number, (step, count) in enumerate(steps)
         if count and (match := _LOSS.fullmatch(step))
     ]

@@ -12,7 +12,9 @@ class RunResult:
 
     dataset: str
     workspace: str  # an absolute path or an s3:// prefix
-    funnel: dict[str, int]  # counts by step, in order: "seen", "rejected RULE", "kept", …
+    funnel: dict[
+        str, int
+    ]  # counts by step, in order: "seen", "rejected RULE", "selected", "kept", …
     tables: dict[str, int]  # rows by table, such as "documents/photos"
     packs: str | None  # for `open_packs`; None if the run has not written any
 

@@ -9,6 +9,7 @@ from typing import Literal, NamedTuple
 from nextscale.infra.config import convert
 from nextscale.infra.errors import ConfigError, ConfirmationError
 from nextscale.infra.schema import digest
+from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten, leases
 from nextscale.infra.tables.names import Tables
@@ -18,6 +19,7 @@ from nextscale.pipelines.engine.progress import Progress
 from nextscale.pipelines.engine.table import Table, load_existing, load_stored, materialize
 from nextscale.pipelines.engine.tasks import each
 from nextscale.pipelines.phases.pack.held_out import held_out_table
+from nextscale.pipelines.phases.summary.funnel import lost_later
 from nextscale.pipelines.phases.summary.rejections import count_kept
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.recipes.recipe import Recipe, score_schemas
@@ -198,6 +200,11 @@ def _plan(
     documents = curate(recipe, load, listings)
     samples = tuple(tables[Tables.SAMPLES.of(source.name)] for source in recipe.sources)
     held_out = [materialize(storage, held_out_table(recipe))] if recipe.hold_out else []
+    with catalog.connect(storage, views=False) as con:
+        sql = (
+            f"SELECT sample_id FROM ({lost_later(storage, recipe.dataset)}) WHERE place <> 'later'"
+        )
+        not_kept = tuple(sorted(id_ for (id_,) in con.execute(sql).fetchall()))
     for number, part in enumerate(dataset_parts(recipe.sources, samples, SAMPLES_PER_MEDIA_PART)):
         groups = (tables[Tables.SCORES.of(part.source.name, group.name)] for group in recipe.scores)
         read = [
@@ -208,7 +215,9 @@ def _plan(
         ]
         versions = [record.parts[index].version for record, index in read]
         versions += [record.version for record in held_out]
-        version = digest(canonical(settings), export.root, *versions)
+        version = digest(canonical(settings), export.root, *versions, *not_kept)
         first, second, third, *scores = (record.path(index) for record, index in read)
         held = tuple(record.path(0) for record in held_out)
-        yield ShardJob(number, version, part.source, first, second, third, tuple(scores), held)
+        yield ShardJob(
+            number, version, part.source, first, second, third, tuple(scores), held, not_kept
+        )

@@ -59,6 +59,7 @@ class ShardJob:
     decisions: str
     scores: tuple[str, ...]
     held_out: tuple[str, ...]
+    not_kept: tuple[str, ...] = ()  # ids of samples with a document whose tokens have failed
 
     @property
     def list_name(self) -> str:
@@ -113,9 +114,9 @@ def _read_documents(
     lists = (storage.read_table(path, ["sample_id"])["sample_id"] for path in job.held_out)
     documents = storage.read_table(job.documents)
     documents = documents.filter(documents["error"].is_null())
-    for held_out in lists:
+    for left_out in (*lists, pa.chunked_array([job.not_kept], pa.string())):
         ids = pc.list_element(documents["sample_ids"], 0)
-        documents = documents.filter(pc.invert(pc.is_in(ids, held_out.combine_chunks())))
+        documents = documents.filter(pc.invert(pc.is_in(ids, left_out.combine_chunks())))
     rows, images = [], {}
     for document in documents.to_pylist():
         [id_], segments = document["sample_ids"], document["segments"]

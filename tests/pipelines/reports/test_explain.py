@@ -44,7 +44,8 @@ def test_tables_in_the_order_of_the_data_flow(
         "packs/mixed-256",
     ]
     values = [" ".join(line.split()) for line in lines]
-    assert "status kept" in values
+    assert values[1].startswith("mixed: kept /")
+    assert "status selected" in values
     assert f"pack {pack}" in values
     assert list(explain(storage, id_)) == list(explain(storage, id_[:16])) == lines
 

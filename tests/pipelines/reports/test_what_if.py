@@ -110,13 +110,13 @@ def test_counts_equal_those_of_new_decisions(
     assert sorted(Path(curated.workspace).rglob("*")) == files
     record = decide(storage, Decision(dataset, now.parts, config))
     steps = funnel(storage, dataset)
-    steps = steps[: [name for name, _ in steps].index("kept") + 1]
+    steps = steps[: [name for name, _ in steps].index("selected") + 1]
     assert [step for step in outcome.steps(config.rules) if step[0] != "with copies"] == steps
     with catalog.connect(storage, views=False) as con:
         if config.balance is not None:
             counts = topics(con, decided(storage, dataset, curated.sources))
             assert {t.topic: t.passed for t in counts} == outcome.passed
-            assert {t.topic: t.kept for t in counts if t.kept} == outcome.kept
+            assert {t.topic: t.selected for t in counts if t.selected} == outcome.selected
         table_scan = scan(storage, record)
         [(copies,)] = con.execute(f"SELECT sum(copies) FROM {table_scan}").fetchall()
     assert copies == outcome.copies.total()
@@ -131,7 +131,7 @@ def test_printed_tables(curated: Recipe) -> None:
     assert "rejected small 1 0 -1 0.0%" in lines
     assert any(line.startswith("JPEG ") for line in lines)
     names = [line.partition("  ")[0] for line in text]
-    order = ["rejected small", "rejected blurred", "rejected best", "rejected late", "kept"]
+    order = ["rejected small", "rejected blurred", "rejected best", "rejected late", "selected"]
     assert [name for name in names if name in order] == order
 
 

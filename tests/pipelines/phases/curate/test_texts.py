@@ -216,7 +216,8 @@ def test_similar_texts_are_rejected(texts: Path, tmp_path: Path, run_alone: Run)
 
 def test_stats_and_report_of_texts(local: TextRecipe) -> None:
     steps = dict(funnel.funnel(local.storage, "words"))
-    assert (steps["seen"], steps["kept"], steps["documents"]) == (46, 33, 32)
+    assert (steps["seen"], steps["selected"], steps["kept"]) == (46, 33, 32)
+    assert steps["documents"] == 32
     assert steps["failed later documents:no_response"] == 1
     output = "\n".join(funnel.stats_lines(local))
     assert "num_words" in output

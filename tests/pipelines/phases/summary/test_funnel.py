@@ -36,8 +36,8 @@ def test_every_sample_is_counted_once(curated: Recipe, mixed_photos: Path) -> No
     names = [name for name, _ in steps]
     images = [path for path in mixed_photos.iterdir() if path.suffix in (".png", ".jpg", ".webp")]
     assert steps[0] == ("seen", len(images))
-    before = steps[1 : names.index("kept")]
-    assert by_step["seen"] == sum(count for _, count in before) + by_step["kept"]
+    before = steps[1 : names.index("selected")]
+    assert by_step["seen"] == sum(count for _, count in before) + by_step["selected"]
     failed = {name for name, _ in before if name.startswith("failed")}
     assert failed == {
         "failed index:bad_sidecar",
@@ -49,7 +49,7 @@ def test_every_sample_is_counted_once(curated: Recipe, mixed_photos: Path) -> No
     assert by_step["rejected small"] == 1
     later = {name: count for name, count in steps if " later " in name}
     assert later["rejected later documents:too_small_for_level"] == 1
-    assert by_step["kept"] == by_step["documents"] + sum(later.values())
+    assert by_step["selected"] - sum(later.values()) == by_step["kept"] == by_step["documents"]
     assert later["failed later caption:no_caption"] >= 1
 
 
@@ -58,6 +58,7 @@ def test_tokens_and_packs_follow(curated: Recipe, write_tokens: Callable[[Recipe
     by_step = dict(funnel(curated.storage, curated.dataset))
     assert by_step["failed tokens/mixed-256 tokenize:text_too_long"] == 1
     left = by_step["documents"] - 1
+    assert by_step["kept"] == left
     assert by_step["tokens mixed-256"] == sum(900 + 1 + i for i in range(left))
     assert by_step["packs mixed-256"] == 2
     assert list(by_step)[-1] == "packs mixed-256"
@@ -134,8 +135,8 @@ def test_topics_before_and_after_balancing(curated: Recipe) -> None:
     assert set(counts) == {"PNG", "JPEG", "WEBP"}
     by_step = dict(funnel(curated.storage, curated.dataset))
     assert sum(t.kept for t in counts.values()) == by_step["kept"]
-    assert sum(t.passed - t.kept for t in counts.values()) == by_step["rejected balance"]
-    assert max(t.kept for t in counts.values()) == 4
+    assert sum(t.passed - t.selected for t in counts.values()) == by_step["rejected balance"]
+    assert max(t.selected for t in counts.values()) == 4
 
 
 def test_topics_need_balancing_or_a_score(

@@ -39,7 +39,7 @@ def keep(condition: str) -> Decide:
         ),
         (
             {"decide": keep("width < 600"), "documents": ImageDocuments(level=1024)},
-            [" of 7 kept samples of mixed rejected: documents:too_small_for_level"],
+            [" of 7 selected samples of mixed rejected: documents:too_small_for_level"],
         ),
     ],
 )

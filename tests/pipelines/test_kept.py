@@ -1,0 +1,59 @@
+"""Every command counts the same samples as kept: those that end up in the dataset."""
+
+import re
+import shutil
+from pathlib import Path
+
+import pytest
+from PIL import Image
+
+import nextscale
+from nextscale.pipelines.phases.summary.funnel import stats_lines
+from nextscale.pipelines.phases.summary.rejections import loss_lines
+from nextscale.pipelines.recipes.load import build_recipe
+from nextscale.pipelines.reports.explain import explain
+from nextscale.pipelines.reports.explore.views import Explorer, Selection
+from nextscale.pipelines.reports.report import write_report
+from nextscale.pipelines.reports.search.search import search
+from nextscale.pipelines.workspace.export.export import export_dataset
+
+
+@pytest.mark.usefixtures("ray_session")
+def test_a_partly_captioned_folder(tmp_path: Path, mixed_photos: Path) -> None:
+    photos = tmp_path / "photos"
+    photos.mkdir()
+    for number in range(9):
+        width = 100 if number < 2 else 300  # the rule rejects the first two
+        Image.effect_noise((width, 300), 20 + number).convert("RGB").save(photos / f"{number}.png")
+        if number % 3 == 0:
+            (photos / f"{number}.txt").write_text(f"Noise {number}.")
+    shutil.copy(mixed_photos / "cut_off.jpg", photos)
+    kept = ["3.png", "6.png"]
+    recipe = build_recipe(
+        {
+            "dataset": "d",
+            "workspace": str(tmp_path / "workspace"),
+            "sources": [{"name": "s", "kind": "folder", "path": str(photos)}],
+            "scores": [{"name": "all", "operators": ["clarity", "image_embedding"]}],
+            "decide": {"rules": [{"name": "small", "keep": "width >= 256"}]},
+        }
+    )
+    funnel = nextscale.run(recipe).funnel
+    assert (funnel["seen"], funnel["selected"], funnel["kept"]) == (10, 7, 2)
+    assert loss_lines(recipe)[0].startswith("d: 2 of 10 samples kept")
+    assert ["kept", "2", "20.0%"] in [line.split() for line in stats_lines(recipe)]
+    page = Path(write_report(recipe)).read_text()
+    assert re.findall(r'<b>(\d+)</b><span class="soft">kept', page) == ["2"]
+    sql = "SELECT key, location, caption FROM results WHERE status = 'kept' AND clarity > 0"
+    assert sorted(nextscale.connect(recipe).sql(sql).fetchall()) == [
+        (key, str(photos / key), f"Noise {key[0]}.") for key in kept
+    ]
+    explorer = Explorer(recipe)
+    assert explorer.grid(Selection(where="status = 'kept'"))["total"] == 2
+    explorer.close()
+    matches = search(recipe, photos / "3.png", where="status = 'kept'")
+    assert sorted(matches["key"].to_pylist()) == kept
+    keys = [f"{number}.png" for number in range(9)]
+    assert [key for key in keys if " kept" in " ".join(explain(recipe.storage, key))] == kept
+    export = export_dataset(recipe, "imagefolder")
+    assert export.num_images == len([*Path(export.path).rglob("*.png")]) == 2
