@@ -7,10 +7,11 @@ All Ray phases share one session. Training starts after it is closed, so that it
 
 import argparse
 import logging
+import pkgutil
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import replace
-from typing import Any, Literal, NamedTuple, get_args
+from typing import Literal, NamedTuple, get_args
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import catalog
@@ -32,7 +33,6 @@ from nextscale.pipelines.engine.phase_spec import check_weights
 from nextscale.pipelines.engine.pool import SPENT
 from nextscale.pipelines.engine.status import Comparison, compare_tables
 from nextscale.pipelines.engine.table import Run, Table, materialize
-from nextscale.pipelines.phases.curate import clips, images, pairs, texts, web
 from nextscale.pipelines.phases.curate.endpoints import (
     check_endpoints,
     prepare_models,
@@ -57,13 +57,6 @@ logger = logging.getLogger(__name__)
 
 Step = Literal["curate", "tokenize", "pack", "train"]
 STEPS: tuple[Step, ...] = get_args(Step)
-PIPELINES: tuple[Pipeline[Any], ...] = (
-    images.PIPELINE,
-    clips.PIPELINE,
-    texts.PIPELINE,
-    web.PIPELINE,
-    pairs.PIPELINE,
-)
 
 
 class RunPlan(NamedTuple):
@@ -248,7 +241,8 @@ def log_losses(recipe: Recipe) -> None:
 
 def pipeline_of(recipe: Recipe) -> Pipeline[Recipe]:
     """Return the pipeline for the recipe's kind of media."""
-    return next(pipeline for pipeline in PIPELINES if isinstance(recipe, pipeline.recipe))
+    pipeline: Pipeline[Recipe] = pkgutil.resolve_name(recipe.medium.pipeline)
+    return pipeline
 
 
 def check(recipe: Recipe, with_tokens: bool = True) -> RunPlan:

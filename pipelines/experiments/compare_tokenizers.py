@@ -84,8 +84,8 @@ def compare_tokenizers(
     ``ids`` are starts of sample ids; without them, kept images are chosen at random. Raises
     ConfigError before any work if there are no images or a tokenizer is missing.
     """
-    if recipe.media != "image" or recipe.level is None:
-        raise ConfigError(f"--compare needs a recipe of images, not of media `{recipe.media}`")
+    recipe.require_media("--compare", "image")
+    assert recipe.level is not None
     level = recipe.tokenize.operator.level if recipe.tokenize else recipe.level
     tokenizers = {}
     for tokenizer in (recipe.tokenizer, *others):

@@ -44,7 +44,8 @@ def run_command(args: argparse.Namespace) -> None:
     recipe = config.load(TrainDecoder, recipe_path(args.recipe), args.overrides)
     name = recipe.tokenized_dataset
     dataset = load_recipe(name)
-    if dataset.media != "image" or dataset.tokenize is None:
+    dataset.require_media(f"tokenized_dataset {name}", "image")
+    if dataset.tokenize is None:
         raise ConfigError(
             f"tokenized_dataset {name} is not a recipe of images with a `tokenize` section"
         )

@@ -11,6 +11,7 @@ from nextscale.operators.image.borders import Borders
 from nextscale.operators.image.clarity import Clarity
 from nextscale.operators.image.colour import Colour
 from nextscale.operators.image.image_document import ImageText
+from nextscale.operators.image.image_embedding import ImageEmbedding
 from nextscale.operators.image.perceptual_hash import PerceptualHash
 from nextscale.operators.image.probe import Probe
 from nextscale.operators.image.similarity import CaptionSimilarity
@@ -131,6 +132,10 @@ class ImageRecipe(Recipe):
     @property
     def endpoints(self) -> tuple[Any, ...]:
         return (*super().endpoints, self.captions.operator)
+
+    def stored_features(self, group: ScoreGroup) -> set[str]:
+        embedders = (op for op in group.operators if isinstance(op, ImageEmbedding))
+        return {op.encoder.column for op in embedders if op.encoder}
 
     def media_operators(self, group: ScoreGroup) -> tuple[Operator, ...]:
         return image_operators(self.probe, group.operators)

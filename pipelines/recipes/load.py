@@ -1,22 +1,20 @@
 """Read a recipe: a YAML file, or the name of one that comes with the project."""
 
+import pkgutil
 from dataclasses import fields
 from pathlib import Path
 
 from nextscale.infra import config
 from nextscale.infra.errors import ConfigError
 from nextscale.pipelines.recipes.built_in import recipe_path
-from nextscale.pipelines.recipes.images import ImageRecipe
-from nextscale.pipelines.recipes.pairs import PairRecipe
 from nextscale.pipelines.recipes.recipe import Recipe, with_media
-from nextscale.pipelines.recipes.texts import TextRecipe
-from nextscale.pipelines.recipes.videos import VideoRecipe
-from nextscale.pipelines.recipes.web import ConversationRecipe, WebRecipe
+from nextscale.pipelines.sources.source import DEFAULT_MEDIA, MEDIA, find_medium
 
-RECIPES: dict[str, type[Recipe]] = {
-    recipe.media: recipe
-    for recipe in (ImageRecipe, VideoRecipe, TextRecipe, WebRecipe, ConversationRecipe, PairRecipe)
-}
+
+def recipe_class(media: str) -> type[Recipe]:
+    """Return the class of the recipes of a medium. Raises ConfigError."""
+    class_: type[Recipe] = pkgutil.resolve_name(find_medium(media).recipe)
+    return class_
 
 
 def load_recipe(name: str | Path, overrides: config.Overrides = ()) -> Recipe:
@@ -35,14 +33,12 @@ def build_recipe(tree: dict[str, object]) -> Recipe:
             f"{tree.get('name')} is a mixture, which this command does not take: name the recipe "
             "of one of its datasets"
         )
-    media = str(tree.get("media", "image"))
-    if media not in RECIPES:
-        raise ConfigError(f"`media` is {media!r}: choose one of {', '.join(RECIPES)}")
-    recipe = RECIPES[media]
+    media = str(tree.get("media", DEFAULT_MEDIA))
+    recipe = recipe_class(media)
     sections = {key: value for key, value in tree.items() if key != "media"}
     known = {field.name for field in fields(recipe)}
     for key in sections.keys() - known:
-        others = [name for name in RECIPES if key in {f.name for f in fields(RECIPES[name])}]
+        others = [name for name in MEDIA if key in {f.name for f in fields(recipe_class(name))}]
         if others:
             raise ConfigError(
                 f"`{key}` is a section of recipes with `media: {others[0]}`, this one has "

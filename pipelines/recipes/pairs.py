@@ -36,7 +36,6 @@ class PairRecipe(Recipe):
     """A recipe whose sources contain pairs of images with an instruction."""
 
     media: ClassVar[str] = "pair"
-    media_columns: ClassVar[tuple[str, ...]] = ("bytes", "input_bytes", "mask_bytes")
 
     probe: PairProbe = field(default_factory=PairProbe)  # how images are decoded for scores
     scores: tuple[ScoreGroup, ...] = field(default_factory=default_scores)

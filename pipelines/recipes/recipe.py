@@ -48,7 +48,7 @@ from nextscale.pipelines.decisions.decide import Decide
 from nextscale.pipelines.decisions.duplicates.find import Duplicates
 from nextscale.pipelines.decisions.rules import Rule, check_expression
 from nextscale.pipelines.engine.pool import Pool
-from nextscale.pipelines.sources.source import Source, check_name
+from nextscale.pipelines.sources.source import Medium, Source, check_name, find_medium
 from nextscale.tokenize_offline.extract_codes import ExtractCodes
 from nextscale.tokenize_offline.protocol import NamedTokenizer, check_attributes
 from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
@@ -192,8 +192,8 @@ class Evaluate:
 class Recipe:
     """All phases of one dataset, from its sources to trained steps."""
 
-    media: ClassVar[str]
-    media_columns: ClassVar[tuple[str, ...]] = ("bytes",)  # what operators may read besides SAMPLES
+    media: ClassVar[str]  # the name of its `Medium`
+    inner_images: ClassVar[str] = "page_images"  # the column that `InnerEmbeddings` reads
 
     dataset: str  # its name, which is part of the names of its tables
     workspace: str  # a folder or an s3:// prefix
@@ -263,12 +263,13 @@ class Recipe:
         if self.generate is not None:
             if self.downloads is not None:
                 raise ConfigError("a recipe cannot have both `downloads` and `generate`: use two")
-            if self.media != "image" or any(source.kind != "parquet" for source in self.sources):
+            is_one_image = self.medium.image_names_in == "uri"
+            if not is_one_image or any(source.kind != "parquet" for source in self.sources):
                 raise ConfigError(
                     "`generate` needs sources of kind `parquet` with captions, which become images"
                 )
             changes["image_column"] = ""
-        elif self.downloads is not None and self.media in ("text", "video"):
+        elif self.downloads is not None and self.medium.image_names_in is None:
             raise ConfigError(f"`downloads` is not available for media `{self.media}`")
         sources = tuple(replace(source, **changes) for source in self.sources)
         object.__setattr__(self, "sources", sources)
@@ -278,8 +279,8 @@ class Recipe:
 
         def complete(operator: Operator) -> Operator:
             if isinstance(operator, InnerEmbeddings):
-                images = "frames" if self.media == "video" else "page_images"
-                return replace(operator, model=operator.model or self.encoder, images=images)
+                model = operator.model or self.encoder
+                return replace(operator, model=model, images=self.inner_images)
             return use_encoder(operator, self.encoder)
 
         scores = tuple(
@@ -307,7 +308,7 @@ class Recipe:
             operator = replace(self.tokenize.operator, tokenizer=self.tokenizer)
             object.__setattr__(self, "tokenize", replace(self.tokenize, operator=operator))
             levels["tokenize.operator"] = operator.level
-            if operator.chat and self.media not in ("image", "pair"):
+            if operator.chat and not self.medium.is_image:
                 raise ConfigError(
                     f"`chat` is for images and pairs, not for media `{self.media}`: remove it. "
                     "Chats and conversations are messages already"
@@ -333,6 +334,24 @@ class Recipe:
                     return encoder.model
                 return "" if isinstance(operator, ImageEmbedding) else name_of(operator)
         return ""
+
+    @property
+    def medium(self) -> Medium:
+        return find_medium(self.media)
+
+    @property
+    def media_columns(self) -> tuple[str, ...]:
+        """What operators may read besides the columns of `samples`."""
+        return tuple(self.medium.loaded.names)
+
+    def require_media(self, feature: str, *supported: str) -> None:
+        """Raise ConfigError unless the recipe has one of the media that a feature supports."""
+        if self.media not in supported:
+            plurals = " or ".join(find_medium(name).plural for name in supported)
+            raise ConfigError(f"{feature} needs a recipe of {plurals}, not of media `{self.media}`")
+
+    def check_sampling(self) -> None:
+        """Raise ConfigError if ``nextscale estimate`` cannot draw samples from the sources."""
 
     @property
     def storage(self) -> Storage:
@@ -407,11 +426,13 @@ class Recipe:
         known = {*SAMPLES.names, *group.columns.names}
         for other in earlier:
             known |= {*score_schema(self.media_operators(other)).names}
-            # The embedding of a clip is only that of its middle frame.
-            if self.media == "image" and other.gate in (None, group.gate):
-                embedders = (op for op in other.operators if isinstance(op, ImageEmbedding))
-                known |= {op.encoder.column for op in embedders if op.encoder}
+            if other.gate in (None, group.gate):
+                known |= self.stored_features(other)
         return bool(earlier) and all({*op.reads} <= known for op in group.operators)
+
+    def stored_features(self, group: ScoreGroup) -> set[str]:
+        """The features of encoders that later groups can take from a group's `embedding`."""
+        return set()  # the embedding of a clip, for example, is only that of its middle frame
 
     @property
     def caption_rules(self) -> tuple[Rule, ...]:

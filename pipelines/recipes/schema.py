@@ -11,10 +11,11 @@ from typing import Any
 
 from nextscale.infra.config_schema import schema_of
 from nextscale.pipelines.recipes.experiment import Experiment
-from nextscale.pipelines.recipes.load import RECIPES
+from nextscale.pipelines.recipes.load import recipe_class
 from nextscale.pipelines.recipes.mixture import Mixture
 from nextscale.pipelines.recipes.reinforce import ReinforceRecipe
 from nextscale.pipelines.recipes.rewards import RewardOperators
+from nextscale.pipelines.sources.source import DEFAULT_MEDIA, MEDIA
 from nextscale.tokenize_offline.diffusion.training import TrainDecoder
 from nextscale.tokenize_offline.training.recipe import TrainTokenizer
 from nextscale.trainer.config import TrainConfig
@@ -41,14 +42,13 @@ def run_command(args: argparse.Namespace) -> None:
 
 def recipe_schema() -> dict[str, Any]:
     """Return one schema for the recipes of datasets, mixtures and training runs."""
-    schema: dict[str, Any] = {"$ref": "#/$defs/image"}
+    schema: dict[str, Any] = {"$ref": f"#/$defs/{DEFAULT_MEDIA}"}
     definitions = {}
-    for media in RECIPES:
-        definitions[media] = schema_of(RECIPES[media])
+    for media in MEDIA:
+        definitions[media] = schema_of(recipe_class(media))
         definitions[media]["properties"]["media"] = {"const": media}
-        if media != "image":
-            has_media = {"properties": {"media": {"const": media}}, "required": ["media"]}
-            schema = {"if": has_media, "then": {"$ref": f"#/$defs/{media}"}, "else": schema}
+        has_media = {"properties": {"media": {"const": media}}, "required": ["media"]}
+        schema = {"if": has_media, "then": {"$ref": f"#/$defs/{media}"}, "else": schema}
     for key, class_ in OTHER_RECIPES.items():
         definitions[key] = schema_of(class_)
         schema = {"if": {"required": [key]}, "then": {"$ref": f"#/$defs/{key}"}, "else": schema}

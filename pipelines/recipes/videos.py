@@ -68,7 +68,7 @@ class VideoRecipe(Recipe):
     """A recipe whose sources contain videos."""
 
     media: ClassVar[str] = "video"
-    media_columns: ClassVar[tuple[str, ...]] = ("file",)
+    inner_images: ClassVar[str] = "frames"
 
     scores: tuple[ScoreGroup, ...] = field(default_factory=default_scores)
     clips: Clips = field(default_factory=Clips)
@@ -100,6 +100,12 @@ class VideoRecipe(Recipe):
     @property
     def endpoints(self) -> tuple[Any, ...]:
         return (*super().endpoints, self.transitions.operator)
+
+    def check_sampling(self) -> None:
+        if self.clips.shots is not None:
+            raise ConfigError(
+                "`clips.shots` is set, but only complete clips can be sampled: use a table of clips"
+            )
 
     def media_operators(self, group: ScoreGroup) -> tuple[Operator, ...]:
         return (self._probe, *with_encoders(map(self._for_clips, group.operators)))

@@ -24,7 +24,6 @@ class WebRecipe(Recipe):
     """A recipe whose sources contain web documents."""
 
     media: ClassVar[str] = "web"
-    media_columns: ClassVar[tuple[str, ...]] = ("bytes", "page_images")
     document_class: ClassVar[type[WebDocument]] = WebDocument
 
     scores: tuple[ScoreGroup, ...] = field(default_factory=default_scores)
@@ -40,6 +39,10 @@ class WebRecipe(Recipe):
     @property
     def level(self) -> int:
         return self.documents.level
+
+    @property
+    def media_columns(self) -> tuple[str, ...]:
+        return (*super().media_columns, "page_images")
 
     @property
     def images_group(self) -> ScoreGroup:

@@ -73,7 +73,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run_command(args: argparse.Namespace) -> None:
     recipe = load_recipe(args.recipe, args.overrides)
-    if recipe.media not in ("image", "pair"):
+    if not recipe.medium.is_image:
         raise ConfigError(f"audit: the recipe contains media `{recipe.media}`, expected images")
     if args.samples < 1:
         raise ConfigError(f"--samples is {args.samples}: use at least 1")

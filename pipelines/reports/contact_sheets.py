@@ -11,19 +11,15 @@ import pyarrow.compute as pc
 from nextscale.infra.image.pixels import DecodeError, Pixels, decode, encode_jpeg, resize_crop
 from nextscale.infra.schema import uniform_sql
 from nextscale.infra.video.process import VideoProcess
-from nextscale.operators.text.text_probe import TextError, parse
-from nextscale.operators.web import web_page
+from nextscale.operators.text.text_probe import TextError
 from nextscale.pipelines.pages.html import jpeg_uri
-from nextscale.pipelines.reports.clips import middle_frame
 from nextscale.pipelines.sources.look_up import look_up
-from nextscale.pipelines.sources.page_images import read_page_images, wanted_names
 from nextscale.pipelines.sources.read import read_media
 from nextscale.pipelines.sources.source import Source
 
 THUMBNAIL = 160  # pixels of the longer side
 LARGE = 480  # the same for a single sample
 GAP = 6  # pixels between the images of a pair
-MAX_INPUTS = 3  # of a pair that are shown
 EXCERPT = 300  # characters of a text
 LOAD_ROWS = 8  # originals in memory at a time
 
@@ -60,9 +56,10 @@ def previews(
 ) -> list[Preview]:
     """Return previews of the chosen samples, in their order. ``con`` has the catalog's views."""
     ids = [choice.sample_id for choice in choices]
+    by_name = {source.name: source for source in sources}
     with VideoProcess() as process:
         by_id = {
-            row["sample_id"]: _preview(process, row)
+            row["sample_id"]: _preview(process, by_name[row["source"]], row)
             for row in read_samples(con, sources, dataset, ids)
         }
     return [
@@ -83,62 +80,26 @@ def read_samples(
     for source in sources:
         rows = samples.filter(pc.equal(samples["source"], source.name))
         for start in range(0, len(rows), LOAD_ROWS):
-            some = read_media(source, rows.slice(start, LOAD_ROWS))
-            if source.media == "conversation":
-                wanted = [wanted_names(data, MAX_INPUTS) for data in some["bytes"].to_pylist()]
-                some = some.append_column("page_images", read_page_images(source, some, wanted))
-            yield from some.to_pylist()
+            yield from read_media(source, rows.slice(start, LOAD_ROWS)).to_pylist()
 
 
-def _preview(process: VideoProcess, row: dict[str, Any]) -> Preview:
+def _preview(process: VideoProcess, source: Source, row: dict[str, Any]) -> Preview:
     preview = Preview(row["key"], caption=row["shown"] or "", credit=row["credit"])
     if row["error"] is not None:
         return replace(preview, problem=f"{row['error']['stage']}:{row['error']['type']}")
     try:
-        if row["media"] == "text":
-            return replace(preview, excerpt=excerpt(row["bytes"]))
-        if row["media"] == "web":
-            return replace(preview, excerpt=web_excerpt(row["bytes"]))
-        if row["media"] == "conversation":
-            return _conversation(preview, row)
-        if row["media"] == "pair":
-            files = (*row["input_bytes"][:MAX_INPUTS], row["bytes"])
-            images = [shrink(decode(data, THUMBNAIL).rgb, THUMBNAIL) for data in files]
-            return replace(preview, uri=image_uri(place_side_by_side(images)), is_pair=True)
-        if row["media"] == "video":
-            rgb = middle_frame(process, row["file"])
-        else:
-            rgb = decode(row["bytes"], THUMBNAIL).rgb
-        return replace(preview, uri=image_uri(shrink(rgb, THUMBNAIL)))
+        texts, images = source.medium.glimpse(source, row, THUMBNAIL, process)
     except (DecodeError, TextError) as error:
         return replace(preview, problem=error.type)
+    if not images:
+        return replace(preview, excerpt=excerpt(texts))
+    uri = image_uri(place_side_by_side([shrink(rgb, THUMBNAIL) for rgb in images]))
+    caption = excerpt(texts) or preview.caption
+    return replace(preview, uri=uri, caption=caption, is_pair=len(images) > 1)
 
 
-def _conversation(preview: Preview, row: dict[str, Any]) -> Preview:
-    """Return the first images of a conversation with its start. Raises DecodeError."""
-    text = _start([f"{p.role}: {p.text}" for p in web_page.parse(row["bytes"]) if p.text])
-    files = [file["data"] for file in row["page_images"] if file["data"]]
-    if not files:
-        return replace(preview, excerpt=text)
-    images = [shrink(decode(data, THUMBNAIL).rgb, THUMBNAIL) for data in files]
-    uri = image_uri(place_side_by_side(images))
-    return replace(preview, uri=uri, caption=text, is_pair=len(images) > 1)
-
-
-def excerpt(data: bytes) -> str:
-    """Return the start of a text, or of a chat with its roles. Raises TextError."""
-    turns = parse(data)
-    return _start(
-        [turn.text if turn.role is None else f"{turn.role}: {turn.text}" for turn in turns]
-    )
-
-
-def web_excerpt(data: bytes) -> str:
-    """Return the start of a web document's texts. Raises TextError."""
-    return _start([part.text for part in web_page.parse(data) if part.text])
-
-
-def _start(texts: Sequence[str]) -> str:
+def excerpt(texts: Sequence[str]) -> str:
+    """Return the start of these texts."""
     text = " ".join(part[: EXCERPT + 1].strip() for part in texts[:EXCERPT])
     return text if len(text) <= EXCERPT else text[:EXCERPT].rstrip() + "…"
 

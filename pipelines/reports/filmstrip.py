@@ -14,6 +14,7 @@ from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import parse_table
 from nextscale.infra.tables.records import TableRecord, run_of
+from nextscale.infra.video.previews import middle_frame
 from nextscale.infra.video.process import VideoProcess
 from nextscale.operators.video.flow.optical_flow import Flow
 from nextscale.pipelines.pages import html
@@ -21,7 +22,7 @@ from nextscale.pipelines.pages.templates import TEMPLATES
 from nextscale.pipelines.phases.summary.funnel import frames_of
 from nextscale.pipelines.phases.summary.motion_classes import class_counts
 from nextscale.pipelines.recipes.recipe import Recipe
-from nextscale.pipelines.reports.clips import Clip, choose_clips, middle_frame
+from nextscale.pipelines.reports.clips import Clip, choose_clips
 from nextscale.pipelines.reports.contact_sheets import PICK_ORDER, image_uri
 from nextscale.pipelines.reports.filmstrip_cells import Cells, clip_time, make_cells
 from nextscale.pipelines.sources.look_up import look_up

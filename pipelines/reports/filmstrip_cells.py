@@ -12,10 +12,10 @@ from numpy.typing import NDArray
 
 from nextscale.infra.image.pixels import DecodeError, decode
 from nextscale.infra.video.frames import Frame
+from nextscale.infra.video.previews import frames_at
 from nextscale.infra.video.process import VideoProcess
 from nextscale.operators.video.flow.motion_statistics import STATISTICS
 from nextscale.pipelines.pages.charts import number
-from nextscale.pipelines.reports.clips import frames_at
 from nextscale.pipelines.reports.contact_sheets import image_uri, shrink
 
 MAX_CELLS = 24

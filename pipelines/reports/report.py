@@ -35,14 +35,6 @@ from nextscale.pipelines.reports.contact_sheets import PICK_ORDER, Choice, Previ
 from nextscale.pipelines.reports.filmstrip import write_filmstrip
 from nextscale.pipelines.reports.sections import Show
 
-HEADINGS = {
-    "image": "Images",
-    "video": "Clips",
-    "text": "Texts",
-    "web": "Documents",
-    "conversation": "Conversations",
-    "pair": "Pairs",
-}
 SHEET_PREVIEWS = 24
 EDGE_PREVIEWS = 6  # on each side of a threshold
 MAX_REASONS = 12
@@ -130,7 +122,7 @@ def _sections(
     is_by_cluster = decided.config.balance is not None and decided.config.balance.by == "cluster"
     return {
         "dataset": dataset,
-        "heading": HEADINGS[recipe.media],
+        "heading": recipe.medium.heading,
         "workspace": storage.path(),
         "stale": funnel.STALE if decided.stale else None,
         "steps": dict(steps),

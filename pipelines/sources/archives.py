@@ -28,7 +28,7 @@ from nextscale.pipelines.sources.compressed import (
 from nextscale.pipelines.sources.formats.file_types import split_name, table_suffix
 from nextscale.pipelines.sources.formats.folder import IMAGES
 from nextscale.pipelines.sources.formats.tar_members import DAMAGED, header_file, iterate_members
-from nextscale.pipelines.sources.media import PIECE, explain_missing
+from nextscale.pipelines.sources.media_files import PIECE, explain_missing
 from nextscale.pipelines.sources.source import Entry, File, Source, failure, sample_row
 
 

@@ -13,7 +13,6 @@ from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.web.download_images import is_url
 from nextscale.pipelines.sources.archives import split_archives
-from nextscale.pipelines.sources.formats.messages import CONTEXT
 from nextscale.pipelines.sources.index import (
     BARE_SAMPLES,
     files_table,
@@ -79,8 +78,8 @@ def check_samples(
             f"source `{source.name}`: none of the first {len(checked):,} samples can be read: "
             f"{error['message'][:300]}{'' if error['type'] in _EXPLAINED else f': {fix}'}"
         )
-    if source.media in ("text", "conversation"):
-        _note_unknown_fields(source, checked[:NOTED_SAMPLES])
+    if note := source.medium.describe_unused(source, checked[:NOTED_SAMPLES]):
+        warn_once(f"  source `{source.name}`: {note}")
     first = [sample for sample in checked if not sample.get("error")]
     if not first or not needs_captions or any((s.get("caption") or "").strip() for s in first):
         return
@@ -89,12 +88,9 @@ def check_samples(
     columns = f"set `caption_column` to one of {', '.join(sorted(names))}"
     advice = columns if names else "add a column `caption`, or a.txt next to a.jpg"
     advice = "yield their `caption`" if source.is_custom else advice
-    section = "transitions" if source.media == "video" else "captions"
-    other = """, or set `documents.text`, for example to ["{topic}"]"""
     raise ConfigError(
         f"source `{source.name}`: the first {len(first):,} samples have no caption: "
-        f"{advice}, or change `{section}.operator.engine`"
-        f"{other if source.media == 'image' else ''}"
+        f"{advice}, or {source.medium.without_captions}"
     )
 
 
@@ -116,32 +112,11 @@ def _check_root(storage: Storage, source: Source, entries: list[Entry], old: Tab
             )
 
 
-def _note_unknown_fields(source: Source, samples: list[dict[str, Any]]) -> None:
-    """Name the fields of chats that do not reach the documents."""
-    rows = read_media(source, pa.Table.from_pylist(samples, BARE_SAMPLES))
-    columns: set[str] = set()
-    in_messages: set[str] = set()
-    for row in rows.select(["bytes", "metadata"]).to_pylist():
-        if "text" not in (content := json.loads(row["bytes"] or '{"text": ""}')):
-            columns |= json.loads(row["metadata"] or "{}").keys()
-            in_messages |= {*content.get("ignored", ())}
-    columns -= {source.input_column, *CONTEXT}
-    notes = [
-        f"{what} {', '.join(sorted(names))[:300]} {how}"
-        for what, names, how in (
-            ("the columns", columns, "are only in `metadata`"),
-            ("the fields", in_messages, "of messages are not used"),
-        )
-        if names
-    ]
-    if notes:
-        warn_once(f"  source `{source.name}`: {', and '.join(notes)}")
-
-
 def _find_errors(source: Source, samples: list[dict[str, Any]]) -> Iterator[dict[str, str] | None]:
     """Yield the error of each sample. Files are not read if they were listed or have a URL."""
-    is_listed = source.kind in ("folder", "webdataset") or source.media == "pair"
-    is_read = not is_listed and source.media_columns and not any(is_url(s["uri"]) for s in samples)
+    is_listed = source.kind in ("folder", "webdataset", "pairs")
+    has_media = bool(source.medium.columns(source))
+    is_read = has_media and not is_listed and not any(is_url(s["uri"]) for s in samples)
     for start in range(0, len(samples), READ_SAMPLES):
         rows = pa.Table.from_pylist(samples[start : start + READ_SAMPLES], BARE_SAMPLES)
         yield from (read_media(source, rows) if is_read else rows)["error"].to_pylist()

@@ -37,19 +37,17 @@ from nextscale.pipelines.sources.formats.file_types import (
     table_suffix,
 )
 from nextscale.pipelines.sources.formats.video_rows import clip_key
-from nextscale.pipelines.sources.media import video_versions, zip_problem
+from nextscale.pipelines.sources.media_files import video_versions, zip_problem
 from nextscale.pipelines.sources.pairs import pairs
 from nextscale.pipelines.sources.pairs.pair_images import locate_images
-from nextscale.pipelines.sources.selection import reads_zips, select_files, warn_once
+from nextscale.pipelines.sources.selection import select_files, warn_once
 from nextscale.pipelines.sources.source import Entry, File, Source, listing_paths, sample_row
 
 logger = logging.getLogger(__name__)
-# About 300,000 compressed pages. Images reach this size with a tenth of that number.
-PARQUET_TEXT_BYTES = 256 << 20
 # Files with less data share a part, because each part has a fixed cost.
 MIN_PART_BYTES = {"webdataset": 256 << 20, "parquet": 16 << 20, "jsonl": 16 << 20}
 # New files join the last part of a source until it has this size, so that small updates share it.
-# With videos, they always form a new part, because its tables contain large frames.
+# Streamed media always form a new part, because their tables contain large frames.
 MIN_PART_ROWS = 256
 MAX_UNIT_BYTES = 16 << 20  # of small tars or tables that are indexed together
 MIN_REMOTE_UNITS = 256
@@ -133,13 +131,13 @@ class IndexInput:
         tables = [_table([], rows)]
         # Millions of rows as dicts would need ten times the memory of a table.
         while some := list(itertools.islice(samples, INDEX_ROWS)):
-            if self.source.media == "pair":
+            if self.source.kind == "pairs":
                 locate_images(storage, self.source, self.archives, [row for row, _ in some])
             tables.append(_table(some, rows))
         table = forgotten.drop(storage, pa.concat_tables(tables))
-        if self.source.media != "video" or self.source.is_custom:
+        if not self.source.medium.is_streamed:
             return table
-        # Other media are compared when they are read again, but videos are never read as a whole.
+        # Other media are compared when they are read again, but these are never read as a whole.
         versions = table[VERSION].combine_chunks()
         is_known = pc.not_equal(versions, pa.scalar(_UNKNOWN, pa.uint64()))
         known = video_versions(self.source.storage, table.filter(is_known))
@@ -286,7 +284,8 @@ def _assign_parts(
     for entry in entries:
         part = part_of.get((entry.uri, entry.start))
         (new if part is None else parts[part]).append(entry)
-    if new and parts and record.parts[-1].num_rows < MIN_PART_ROWS and source.media != "video":
+    is_small = parts and record.parts[-1].num_rows < MIN_PART_ROWS
+    if new and is_small and not source.medium.is_streamed:
         new = parts.pop() + new
     return parts + parts_of(source, new)
 
@@ -342,13 +341,13 @@ def list_source(source: Source) -> list[Entry]:
     if source.names_images and entries:
         archives = list_archives(files + beside)
         entries += [archive for archive in archives if contains_images(source, archive.uri)]
-    elif source.kind in ("jsonl", "parquet", "csv") and reads_zips(source):
+    elif source.kind in ("jsonl", "parquet", "csv") and source.reads_zips:
         entries += find_tables(source, [f for f in files if f.uri.endswith(".zip")], "zip")
     if not entries:
         content = source.media if source.kind == "folder" else source.kind
         raise ConfigError(
             f"{place} does not contain any {content} files ({len(files)} other files"
-            f"{describe_files(files)}): {find_fix(str(source.media), files)}"
+            f"{describe_files(files)}): {find_fix(source.medium, files)}"
         )
     _note_ignored(source, place, files, entries)
     return sorted(entries)
@@ -366,17 +365,15 @@ def _note_ignored(source: Source, place: str, files: list[File], entries: list[E
     note = f"  {place}: {len(ignored):,} files are ignored{describe_files(ignored)}"
     share = sum(file.size_bytes for file in ignored) / max(sum(f.size_bytes for f in files), 1)
     if share > 0.5:
-        fix = find_fix(str(source.media), ignored)
+        fix = find_fix(source.medium, ignored)
         note += f". They are {share:.0%} of the bytes. To read them in another source, {fix}"
     warn_once(note)
 
 
 def parts_of(source: Source, entries: list[Entry]) -> list[list[Entry]]:
-    """Group the files into parts of limited number and, for texts in Parquet, limited size."""
+    """Group the files into parts of limited number and size."""
     min_bytes = MIN_PART_BYTES.get(source.kind, 0) if source.part_files is None else 0
-    max_bytes = (
-        PARQUET_TEXT_BYTES if (source.kind, source.media) == ("parquet", "text") else math.inf
-    )
+    max_bytes = source.medium.max_parquet_bytes if source.kind == "parquet" else math.inf
     parts: list[list[Entry]] = []
     size = 0
     for entry in entries:

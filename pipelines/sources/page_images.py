@@ -23,8 +23,8 @@ from nextscale.operators.text.text_probe import TextError
 from nextscale.operators.web.web_page import PAGE_IMAGE_TYPE, parse, wanted_images
 from nextscale.pipelines.sources.archives import find_members
 from nextscale.pipelines.sources.formats.parquet import image_of
-from nextscale.pipelines.sources.media import Errors, find_video, outside_error, path_of, read_files
-from nextscale.pipelines.sources.source import Source, failure
+from nextscale.pipelines.sources.media_files import find_video, outside_error, path_of, read_files
+from nextscale.pipelines.sources.source import Errors, Source, failure
 
 FRAME_LIMIT_S = 60.0  # for decoding one frame
 

@@ -10,7 +10,6 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.sources.compressed import ArchiveError
 from nextscale.pipelines.sources.formats.file_types import TABLES, is_hidden, table_suffix
-from nextscale.pipelines.sources.formats.folder import suffixes_of
 from nextscale.pipelines.sources.paths import Place, matcher
 from nextscale.pipelines.sources.source import File, Source
 
@@ -37,7 +36,7 @@ def select_files(source: Source) -> Selection:
     beside: list[File] = []
     zips: list[File] = []
     for file in _without_excluded(source, _find_files(source)):
-        is_zip = file.uri.lower().endswith(".zip") and reads_zips(source)
+        is_zip = file.uri.lower().endswith(".zip") and source.reads_zips
         if not is_selected(file.uri):
             beside += [] if _is_data(source, file.uri) else [file]
         else:
@@ -69,17 +68,12 @@ def _matcher(*places: Place) -> Callable[[str], bool]:
     return matcher(patterns, (place.name for place in places if not place.is_pattern))
 
 
-def reads_zips(source: Source) -> bool:
-    """Return whether the members of ZIP archives are files of a source."""
-    return source.kind not in ("webdataset", "pairs") and source.media != "video"
-
-
 def _is_data(source: Source, uri: str) -> bool:
     """Return whether a file contains samples, as opposed to their captions or images."""
     if source.kind == "pairs":
         return source.pair_columns.is_table(uri)
     if source.kind == "folder":
-        return table_suffix(uri) in ("", *suffixes_of(source))
+        return table_suffix(uri) in ("", *source.medium.suffixes)
     return table_suffix(uri) in TABLES[source.kind]
 
 

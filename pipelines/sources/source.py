@@ -1,32 +1,51 @@
-"""The settings of a source, and what is known about each of its files."""
+"""The settings of a source, what is known about its files, and how its medium is read."""
 
+import math
 import os
+import pkgutil
 import posixpath
 import re
-from collections.abc import Callable, Iterable
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
+from pathlib import Path
 from typing import Any, ClassVar, Literal, NamedTuple
+
+import pyarrow as pa
 
 from nextscale.infra.config import check_range
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.image.pixels import Pixels
 from nextscale.infra.schema import digest, sample_id
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.video.process import VideoProcess
 from nextscale.pipelines.sources.compressed import MAX_EXPANSION, SourceStorage
 from nextscale.pipelines.sources.pair_columns import PRESETS, PairColumns
 from nextscale.pipelines.sources.paths import Place, real_path, split_paths
 
-# The media that each kind may contain; the first is the default.
+# The `Medium` of each value of `media`. Its module is imported when it is first used.
 MEDIA = {
-    "folder": ("image", "video"),
-    "webdataset": ("image", "video"),
-    "parquet": ("image", "text", "video", "web", "conversation"),
-    "jsonl": ("text", "video", "web", "conversation"),
-    "csv": ("video", "image"),
-    "pairs": ("pair",),
+    "image": "nextscale.pipelines.sources.media.images:Images",
+    "video": "nextscale.pipelines.sources.media.videos:Videos",
+    "text": "nextscale.pipelines.sources.media.texts:Texts",
+    "web": "nextscale.pipelines.sources.media.web:WebDocuments",
+    "conversation": "nextscale.pipelines.sources.media.conversations:Conversations",
+    "pair": "nextscale.pipelines.sources.media.pairs:Pairs",
 }
-CUSTOM_MEDIA = ("image", "text")  # of classes
-INTERLEAVED = ("web", "conversation")  # media whose samples are lists of texts and images
+DEFAULT_MEDIA = "image"
+# The built-in kinds of sources, and what they contain unless `media` is set.
+KINDS = {
+    "folder": "image",
+    "webdataset": "image",
+    "parquet": "image",
+    "jsonl": "text",
+    "csv": "video",
+    "pairs": "pair",
+}
+
+Row = dict[str, Any]  # of `samples`
+Errors = list[dict[str, str] | None]  # of each row
 _SNAPSHOT = re.compile(r"(.*/datasets--[^/]+)/snapshots/")
 
 
@@ -47,6 +66,22 @@ class File(NamedTuple):
     uri: str
     size_bytes: int
     version: str
+
+
+class Columns(NamedTuple):
+    """The columns of a table by their use."""
+
+    media: list[str]
+    caption: str | None
+    metadata: list[str]  # without the media, other files, and embeddings
+    has_uris: bool = False  # of images, or base64
+
+
+class Glimpse(NamedTuple):
+    """What a page shows of a sample: the start of these texts, and these images in a row."""
+
+    texts: Sequence[str] = ()
+    images: Sequence[Pixels] = ()
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -71,7 +106,7 @@ class Source:
     split: Literal["train", "all"] = "train"  # all: also read files for validation and tests
     max_expansion: float = MAX_EXPANSION  # compressed files that expand more often are refused
     # Default: text for jsonl, video for csv, else image. Recipes set it for all of their sources.
-    media: Literal["image", "text", "video", "web", "conversation", "pair"] | None = None
+    media: str | None = None
     options: dict[str, Any] = field(default_factory=dict, hash=False)  # parameters of a class
     image_column: str = "image"  # Parquet: a file or its URI; tars: NAME in 1.NAME.jpg; "": none
     caption_column: str = "caption"  # tars: NAME in 1.NAME.txt; optional, unless renamed
@@ -109,15 +144,16 @@ class Source:
         if self.part_rows < 1 or (self.part_files is not None and self.part_files < 1):
             raise ConfigError("part_rows and part_files must be at least 1")
         if self.media is None:
-            object.__setattr__(self, "media", MEDIA.get(self.kind, ("image",))[0])
+            object.__setattr__(self, "media", KINDS.get(self.kind, DEFAULT_MEDIA))
         if not self.is_custom:
             self._check_kind()
             # Workers may have another current folder.
             self._set_paths(lambda path: Storage(path).root)
-        elif self.media not in CUSTOM_MEDIA:
+        elif self.medium.custom_type is None:
+            provided = " or ".join(medium.plural for medium in all_media() if medium.custom_type)
             raise ConfigError(
-                f"source `{self.name}`: a class provides images or texts, not media "
-                f"`{self.media}`: use one of the kinds {', '.join(MEDIA)}"
+                f"source `{self.name}`: a class provides {provided}, not media "
+                f"`{self.media}`: use one of the kinds {', '.join(self.medium.kinds)}"
             )
 
     def _set_paths(self, convert: Callable[[Any], str]) -> None:
@@ -126,12 +162,11 @@ class Source:
         object.__setattr__(self, "path", path)
 
     def _check_kind(self) -> None:
-        if self.kind not in MEDIA:
+        if self.kind not in KINDS:
             raise ConfigError(
-                f"kind is {self.kind!r}: choose one of {', '.join(MEDIA)}, or `module:Class`"
+                f"kind is {self.kind!r}: choose one of {', '.join(KINDS)}, or `module:Class`"
             )
-        if self.media not in MEDIA[self.kind]:
-            kinds = [kind for kind, media in MEDIA.items() if self.media in media]
+        if self.kind not in (kinds := self.medium.kinds):
             raise ConfigError(
                 f"kind `{self.kind}` cannot contain media `{self.media}`: use {' or '.join(kinds)}"
             )
@@ -145,6 +180,10 @@ class Source:
             raise ConfigError(
                 f"source `{self.name}`: `format` and `columns` are for kind `pairs`: remove them"
             )
+
+    @cached_property
+    def medium(self) -> "Medium":
+        return find_medium(str(self.media))
 
     @property
     def pair_columns(self) -> PairColumns:
@@ -173,18 +212,9 @@ class Source:
     @property
     def identity(self) -> dict[str, Any]:
         """The settings that determine the samples."""
-        names = ["name", "kind", "media", "image_column", "caption_column", "version"]
         if self.is_custom:
             return {name: getattr(self, name) for name in ("name", "kind", "media", "options")}
-        if self.media == "video":
-            names.append("video_stream")
-        if self.media in ("text", "conversation"):
-            names.append("input_column")
-        if self.max_expansion != MAX_EXPANSION:
-            names.append("max_expansion")
-        if self.media == "pair":
-            return {n: getattr(self, n) for n in ("name", "kind", "pair_columns", "version")}
-        return {name: getattr(self, name) for name in names} | {"columns": self.media_columns}
+        return self.medium.identity(self)
 
     @property
     def storage(self) -> SourceStorage:
@@ -223,7 +253,12 @@ class Source:
     @property
     def names_images(self) -> bool:
         """Whether samples have several images, which may be in archives next to the tables."""
-        return self.media in ("pair", *INTERLEAVED)
+        return self.medium.image_names_in in ("files", "bytes")
+
+    @property
+    def reads_zips(self) -> bool:
+        """Whether the members of ZIP archives are files of the source."""
+        return self.kind not in ("webdataset", "pairs") and not self.medium.is_streamed
 
     @property
     def text_columns(self) -> tuple[str, ...]:
@@ -231,37 +266,120 @@ class Source:
         return (self.messages_column, self.prompt_column, self.response_column, self.text_column)
 
     @property
-    def media_columns(self) -> tuple[str, ...]:
-        """The columns that may contain a sample's media. All others are metadata."""
-        if self.media == "video":
-            return (self.video_column, self.start_column, self.end_column, self.caption_column)
-        if self.media == "web":
-            return (self.texts_column, self.images_column)
-        if self.media == "pair":
-            return self.pair_columns.names
-        if self.media == "text":
-            return self.text_columns
-        if self.media == "conversation":
-            return (*self.text_columns, self.images_column)
-        return (self.image_column,) if self.image_column else ()
-
-    @property
-    def required_columns(self) -> dict[str, str]:
-        """The columns that a table of images or videos must have, by option.
-
-        Captions and spans are optional, unless the recipe changes the names of their columns.
-        """
-        options = ("caption_column", *("start_column", "end_column") * (self.media == "video"))
-        changed = [name for name in options if getattr(self, name) != getattr(Source, name)]
-        media = (f"{self.media}_column",) if self.media_columns else ()
-        return {name: getattr(self, name) for name in (*media, *changed)}
-
-    @property
     def files_per_part(self) -> int:
         return self.part_rows if self.kind == "folder" else self.part_files or 16
 
 
-def sample_row(source: Source, key: str, uri: str, **values: Any) -> dict[str, Any]:
+class Medium(ABC):
+    """Everything that differs between images, videos, texts and the other media.
+
+    Code outside `sources.media` asks this object, and never compares its name. ARCHITECTURE.md
+    describes how to add a medium.
+    """
+
+    name: str  # the value of `media` in recipes and in `samples`
+    plural: str  # as in `nextscale init images`
+    heading: str  # of its samples in the report
+    # Import paths of its `Recipe` and `Pipeline`, which are in higher layers and slow to import.
+    recipe: str
+    pipeline: str
+
+    kinds: tuple[str, ...]  # of the sources that can contain it
+    custom_type: type | None = None  # of a sample from a user's class; None: not supported
+    settings: tuple[str, ...] = ()  # fields of `Source` besides columns that change its samples
+    # Tables that name its files, as (kind, columns by option). `init` prefers them to the files.
+    layouts: tuple[tuple[str, dict[str, str]], ...] = ()
+    without_captions = ""  # how a recipe can do without the captions of its sources
+    max_parquet_bytes = math.inf  # of the files of one part
+
+    # For folders and tars, which have one file per sample:
+    suffixes: frozenset[str] = frozenset()  # in lower case
+    signature: re.Pattern[bytes] | None = None  # the first bytes, for files without an extension
+    file_option = "image_column"  # the field of `Source` that selects among several files
+    # Whether files are decoded in their place instead of being loaded. They may have any size, but
+    # cannot be in compressed archives or in the cells of tables.
+    is_streamed = False
+
+    loaded = pa.schema([("bytes", pa.large_binary())])  # the columns that `read` returns
+    is_image = False  # whether `bytes` is an encoded image
+    # The column that contains the paths or URLs of a sample's images, if it has any.
+    image_names_in: Literal["uri", "files", "bytes"] | None = None
+
+    # SQL over samples and scores: the origin by which samples are held out together, and the
+    # hashes of a sample's files besides `sha256`.
+    origin_sql = "sha256"
+    files_sql = "[]"
+
+    @property
+    def starter(self) -> Path:
+        """The commented recipe that `nextscale init` completes."""
+        return Path(__file__).parents[1] / "recipes" / "starters" / f"{self.plural}.yaml"
+
+    @abstractmethod
+    def columns(self, source: Source) -> tuple[str, ...]:
+        """Return the columns of tables that may contain the media. All others are metadata."""
+
+    @abstractmethod
+    def read(self, source: Source, rows: pa.Table, errors: Errors) -> Sequence[Sequence[Any]]:
+        """Return the values of each column of `loaded` for rows of `samples`, or set ``errors``."""
+
+    @abstractmethod
+    def glimpse(self, source: Source, row: Row, short_side: int, videos: VideoProcess) -> Glimpse:
+        """Decode a row with the columns of `loaded`. Raises DecodeError or TextError.
+
+        Images may be reduced to ``short_side`` pixels.
+        """
+
+    def identity(self, source: Source) -> dict[str, Any]:
+        """Return the settings that determine the samples of a source of a built-in kind."""
+        names = ["name", "kind", "media", "image_column", "caption_column", "version"]
+        names += self.settings
+        if source.max_expansion != MAX_EXPANSION:
+            names.append("max_expansion")
+        return {name: getattr(source, name) for name in names} | {"columns": self.columns(source)}
+
+    def image_names(self, source: Source, rows: pa.Table) -> Iterable[str | None]:
+        """Return the paths or URLs of the images of these rows of `samples`."""
+        return list(rows["uri"].to_pylist())
+
+    def describe_unused(self, source: Source, samples: list[Row]) -> str:
+        """Return a note about the fields of these samples that do not reach the documents."""
+        return ""
+
+    # A medium needs the remaining methods only for the kinds of tables that can contain it.
+
+    def find_columns(self, source: Source, uri: str, schema: pa.Schema) -> Columns:
+        """Return the columns of a Parquet or CSV file. Raises WrongSchemaError."""
+        raise NotImplementedError
+
+    def index_row(
+        self, source: Source, columns: Columns, uri: str, number: int, values: dict[str, Any]
+    ) -> Iterator[Row]:
+        """Yield the samples of a row of a Parquet or CSV file."""
+        raise NotImplementedError
+
+    def index_line(self, source: Source, uri: str, offset: int, line: bytes) -> Iterator[Row]:
+        """Yield the samples of a line of JSON."""
+        raise NotImplementedError
+
+    def content(self, source: Source, values: Mapping[str, Any]) -> Any:
+        """Return the media in a row of a table, or the path of their file. Raises TextError."""
+        raise NotImplementedError
+
+
+def find_medium(name: str) -> Medium:
+    """Return the medium of a value of `media`. Raises ConfigError."""
+    if name not in MEDIA:
+        raise ConfigError(f"`media` is {name!r}: choose one of {', '.join(MEDIA)}")
+    medium: Medium = pkgutil.resolve_name(MEDIA[name])()
+    return medium
+
+
+def all_media() -> list[Medium]:
+    return [find_medium(name) for name in MEDIA]
+
+
+def sample_row(source: Source, key: str, uri: str, **values: Any) -> Row:
     """Return a row of `samples`. Columns that are not in ``values`` are null."""
     return {
         "sample_id": sample_id(source.name, key),

@@ -20,22 +20,16 @@ from nextscale.pipelines.sources.archives import split_archives
 from nextscale.pipelines.sources.first_samples import samples_to_check
 from nextscale.pipelines.sources.index import files_table, index_files, list_source
 from nextscale.pipelines.sources.pair_columns import PRESETS, PairColumns
-from nextscale.pipelines.sources.source import Source
+from nextscale.pipelines.sources.source import Source, all_media, find_medium
 from nextscale.pipelines.workspace.layouts import detect_layout
 
-STARTERS = {
-    "images": "image",
-    "videos": "video",
-    "texts": "text",
-    "web": "web",
-    "conversations": "conversation",
-    "pairs": "pair",
-}
+MEDIA_BY_PLURAL = {medium.plural: medium for medium in all_media()}
 # What a recipe contains for pairs without a published layout, by the pattern of their files.
 OTHER_PAIRS = {
     "": "columns: {images: [before, after], instruction: text}",
     "*.tar": 'columns: {tables: "*.tar", images: [input, output], instruction: json.instruction}',
 }
+CAPTIONS = "\ncaptions:"  # starters with this section are adapted to the captions that exist
 CAPTIONER = """\
   operator:                        # seconds per image on a CPU; larger models write better captions
     engine: transformers
@@ -51,7 +45,7 @@ CAPTIONER = """\
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("media", choices=STARTERS, help="what your data consists of")
+    parser.add_argument("media", choices=MEDIA_BY_PLURAL, help="what your data consists of")
     parser.add_argument(
         "path", help="a folder, a file or a pattern; local, or a URL such as s3://…"
     )
@@ -96,22 +90,22 @@ def create_recipe(
 
     Raises ConfigError if the file exists, or ``path`` does not contain such data.
     """
-    if media not in STARTERS:
-        raise ConfigError(f"media is {media!r}: choose one of {', '.join(STARTERS)}")
+    if media not in MEDIA_BY_PLURAL:
+        raise ConfigError(f"media is {media!r}: choose one of {', '.join(MEDIA_BY_PLURAL)}")
     output, notes = Path(output or f"{media}.yaml"), []
     if output.exists():
         raise ConfigError(f"{output} exists: choose another name with --output")
-    if captions and (offline or media != "images"):
+    medium = MEDIA_BY_PLURAL[media]
+    if captions and (offline or CAPTIONS not in medium.starter.read_text(encoding="utf-8")):
         raise ConfigError("--captions is for `init images` without --offline: remove an option")
-    if media == "pairs":
-        starter, kind, columns = "pairs", detect_format(path), dict[str, str]()
+    if "pairs" in medium.kinds:
+        kind, columns = detect_format(path), dict[str, str]()
     else:
-        found, kind, columns = detect_layout(path, STARTERS[media])
-        [starter] = [name for name in STARTERS if STARTERS[name] == found]
-    if starter != media:
-        notes.append(f"{path} has tables of texts with images: using `init {starter}`")
-    file = Path(__file__).parents[1] / f"recipes/starters/{starter}.yaml"
-    text = file.read_text(encoding="utf-8")
+        found, kind, columns = detect_layout(path, medium.name)
+        medium = find_medium(found)
+    if medium.plural != media:
+        notes.append(f"{path} has tables of texts with images: using `init {medium.plural}`")
+    text = medium.starter.read_text(encoding="utf-8")
     lines = "".join(f"\n    {option}: {column}" for option, column in columns.items())
     text = re.sub(r"path: PATH.*", lambda line: line[0] + lines, text)
     # Recipes with one name would replace each other's tables.
@@ -124,7 +118,7 @@ def create_recipe(
         "DATASET": name,
     }
     text = re.sub("|".join(values), lambda word: values[word[0]], text)
-    if starter == "images":
+    if CAPTIONS in text:
         is_captioned = kind in ("parquet", "csv") or has_texts(path, kind)
         if names := other_captions(path, kind):
             notes.append(f"other captions: {names}. To use one, set `caption_column` to it")
@@ -135,8 +129,8 @@ def create_recipe(
             )
         text = adapt_images(text, is_captioned, captions, offline)
     text = re.sub(r"encoder:.*\n.*\n\n", "", text) if offline else pin_models(text)
-    is_table = starter in ("images", "web", "conversations") and kind in ("parquet", "jsonl", "csv")
-    if is_table and has_urls(path, kind, STARTERS[starter]):
+    is_table = medium.image_names_in and kind in ("parquet", "jsonl", "csv")
+    if is_table and has_urls(path, kind, medium.name):
         section = "downloads: {}                      # downloads the images, which are URLs"
         text = text.replace("\nscores:", f"\n{section}\n\nscores:", 1)
     output.write_text(text, encoding="utf-8")

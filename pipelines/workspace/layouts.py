@@ -22,12 +22,9 @@ from nextscale.pipelines.sources.formats.file_types import (
 from nextscale.pipelines.sources.index import BARE_SAMPLES, FORMATS, files_table, index_files
 from nextscale.pipelines.sources.read import read_media
 from nextscale.pipelines.sources.selection import select_files
-from nextscale.pipelines.sources.source import MEDIA, Entry, Source
+from nextscale.pipelines.sources.source import Entry, Medium, Source, all_media, find_medium
 
 CHECKED_ROWS = 32
-TABLE_KINDS = ("parquet", "jsonl", "csv")
-# The columns of Koala-36M and Panda-70M.
-CLIP_COLUMNS = {"video_column": "videoID", "start_column": "timestamp", "end_column": "timestamp"}
 
 
 class Layout(NamedTuple):
@@ -44,11 +41,12 @@ def detect_layout(path: str, media: str) -> Layout:
     A table that describes the files is preferred to the files alone. Its media may differ from
     ``media``: conversations about images, for example.
     """
-    for layout in _describing_tables(media):
+    medium = find_medium(media)
+    for layout in _describing_tables(medium):
         if _describes_files(_source(path, layout)):
             return layout
     sizes: dict[str, float] = {}
-    for kind in (kind for kind in FORMATS if media in MEDIA[kind]):
+    for kind in medium.kinds:
         try:
             entries = _entries(_source(path, Layout(media, kind, {})))
             sizes[kind] = sum(e.size_bytes + 1 for e in entries if not e.start)
@@ -61,19 +59,16 @@ def detect_layout(path: str, media: str) -> Layout:
         files = select_files(_source(path, Layout(media, best, {}))).files
         raise ConfigError(
             f"{path} does not contain any {media} files of the kinds {', '.join(sizes)} "
-            f"({len(files)} other files{describe_files(files)}): {find_fix(media, files)}"
+            f"({len(files)} other files{describe_files(files)}): {find_fix(medium, files)}"
         )
     return Layout(media, best, {})
 
 
-def _describing_tables(media: str) -> Iterator[Layout]:
-    """Yield the layouts of tables that would be ignored or misread as ``media``."""
-    if media == "video":
-        yield from (Layout(media, kind, c) for kind in TABLE_KINDS for c in ({}, CLIP_COLUMNS))
-    if media == "image":
-        yield from (Layout(media, kind, {}) for kind in ("parquet", "csv"))
-    for other in ("conversation", "web"):
-        yield from (Layout(other, kind, {}) for kind in ("parquet", "jsonl"))
+def _describing_tables(medium: Medium) -> Iterator[Layout]:
+    """Yield the layouts of tables that would be ignored or misread as ``medium``."""
+    interleaved = sorted(other.name for other in all_media() if other.image_names_in == "bytes")
+    for media in dict.fromkeys([medium.name, *interleaved]):
+        yield from (Layout(media, kind, columns) for kind, columns in find_medium(media).layouts)
 
 
 def _source(path: str, layout: Layout) -> Source:
@@ -96,15 +91,15 @@ def _describes_files(source: Source) -> bool:
     """Return whether one of the first rows of a table has images, a caption or a span."""
     with suppress(ValueError):
         entries = _entries(source)
-        if source.media in ("image", "video"):  # a folder's reader uses these tables itself
+        if "folder" in source.medium.kinds:  # a folder's reader uses these tables itself
             entries = [e for e in entries if posixpath.basename(e.uri) not in folder_metadata.NAMES]
         samples = itertools.islice(index_files(source, files_table(entries[:1])), CHECKED_ROWS)
         rows = read_media(source, pa.Table.from_pylist(list(samples), BARE_SAMPLES)).to_pylist()
-        return any(_has_files(row) for row in rows if row["error"] is None)
+        return any(_has_files(source, row) for row in rows if row["error"] is None)
     return False
 
 
-def _has_files(row: dict[str, Any]) -> bool:
-    if row["media"] in ("image", "video"):
+def _has_files(source: Source, row: dict[str, Any]) -> bool:
+    if not source.names_images:
         return bool(row["caption"] or row["end_s"])
     return any(json.loads(row["bytes"])["images"])

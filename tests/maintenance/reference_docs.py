@@ -16,8 +16,9 @@ from pathlib import Path
 
 from nextscale.infra.config_schema import field_comments
 from nextscale.pipelines.commands.cli import GROUPS
-from nextscale.pipelines.recipes.load import RECIPES
+from nextscale.pipelines.recipes.load import recipe_class
 from nextscale.pipelines.recipes.schema import OTHER_RECIPES
+from nextscale.pipelines.sources.source import MEDIA
 from tests.maintenance import tables_doc
 
 FOLDER = Path(__file__).parents[2] / "docs/reference"
@@ -70,8 +71,8 @@ def _argument(action: argparse.Action) -> tuple[str, str]:
 def recipes() -> Iterator[str]:
     yield "# Recipes"
     yield "All keys of all recipes. [The guide](../guides/recipes.md) explains how to write one."
-    roots = [*RECIPES.values(), *OTHER_RECIPES.values()]
-    kinds = [*(f"`media: {media}`" for media in RECIPES), *(f"`{key}`" for key in OTHER_RECIPES)]
+    roots = [*map(recipe_class, MEDIA), *OTHER_RECIPES.values()]
+    kinds = [*(f"`media: {media}`" for media in MEDIA), *(f"`{key}`" for key in OTHER_RECIPES)]
     links = (f"[{root.__name__}](#{root.__name__.lower()})" for root in roots)
     yield table("contains kind", zip(kinds, links, strict=True))
     yield from _describe({root.__name__: root for root in roots})

@@ -44,8 +44,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run_command(args: argparse.Namespace) -> None:
     recipe = load_recipe(args.recipe, args.overrides)
-    if recipe.media != "pair":
-        raise ConfigError(f"benchmark: the recipe contains media `{recipe.media}`, expected `pair`")
+    recipe.require_media("benchmark", "pair")
     if args.samples < 1:
         raise ConfigError(f"--samples is {args.samples}: use at least 1")
     folder = Path(args.output)

@@ -69,11 +69,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run_command(args: argparse.Namespace) -> None:
     recipe = load_recipe(args.recipe, args.overrides)
-    if recipe.media not in ("image", "video", "web"):
-        raise ConfigError(
-            f"find-subjects: the recipe contains media `{recipe.media}`: use image, video or web"
-        )
-    if (args.by is None) == (recipe.media == "image"):
+    recipe.require_media("find-subjects", "image", "video", "web")
+    if (args.by is None) == recipe.medium.is_image:
         raise ConfigError(
             "--by states which images belong together: use it for `media: image` only"
         )

@@ -114,4 +114,4 @@ def frame_phase(
     )
 
 
-PIPELINE = flow.Pipeline(VideoRecipe, check_rules, check_inputs, curate)
+PIPELINE = flow.Pipeline[VideoRecipe](check_rules, check_inputs, curate)

@@ -6,7 +6,6 @@ The phase commits its rows in units, so that an interrupted run resumes, and ``n
 requests only the images that have failed.
 """
 
-from contextlib import suppress
 from dataclasses import dataclass, replace
 
 import pyarrow as pa
@@ -17,9 +16,7 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
 from nextscale.infra.user_errors import require_packages
-from nextscale.operators.text.text_probe import TextError
 from nextscale.operators.web.download_images import is_url
-from nextscale.operators.web.web_page import parse
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.phases.curate.inputs import SampleInput, read_samples
 from nextscale.pipelines.recipes.recipe import Recipe
@@ -27,7 +24,7 @@ from nextscale.pipelines.sources.archives import split_archives
 from nextscale.pipelines.sources.first_samples import first_samples
 from nextscale.pipelines.sources.index import Listings
 from nextscale.pipelines.sources.read import read_media
-from nextscale.pipelines.sources.source import INTERLEAVED, Entry, Source
+from nextscale.pipelines.sources.source import Entry, Source
 
 CHECKED_ROWS = 20  # of each source
 
@@ -41,7 +38,7 @@ class LinkInput(SampleInput):
         return read_samples(storage, self.samples, part).sort_by("sample_id")
 
     def load(self, storage: Storage, rows: pa.Table) -> pa.Table:
-        if self.source.media in INTERLEAVED:
+        if self.source.medium.image_names_in == "bytes":
             return read_media(self.source, rows)
         return rows.append_column("bytes", pa.nulls(len(rows), pa.large_binary()))
 
@@ -73,7 +70,7 @@ def check_downloads(recipe: Recipe, listings: Listings) -> None:
         return
     for source in recipe.sources:
         is_table = source.kind in ("parquet", "jsonl", "csv", "pairs")
-        if not is_table or source.media in ("text", "video"):
+        if not is_table or source.medium.image_names_in is None:
             continue
         if url := find_url(source, listings[source.name]):
             raise ConfigError(
@@ -86,12 +83,5 @@ def find_url(source: Source, entries: list[Entry]) -> str | None:
     """Return a URL of an image in the first rows of a source, or None."""
     entries, _ = split_archives(source, entries)
     rows = first_samples(source, entries, CHECKED_ROWS)
-    names = rows["uri"].to_pylist()
-    if source.media == "pair":
-        names = [file["uri"] for files in rows["files"].to_pylist() for file in files or ()]
-    elif source.media in INTERLEAVED:
-        names = []
-        for page in read_media(source, rows)["bytes"].to_pylist():
-            with suppress(TextError):
-                names += [part.image for part in parse(page)]
+    names = source.medium.image_names(source, rows)
     return next((name for name in names if name and is_url(name)), None)

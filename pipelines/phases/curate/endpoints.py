@@ -24,7 +24,7 @@ def check_endpoints(recipe: Recipe, outdated: Sequence[Comparison]) -> None:
             check_address(operator)
         elif isinstance(operator, RequestParameters) and operator.sends_requests:
             check_endpoint(operator.base_url, operator.model, operator.api_key_env)
-    for caption, vllm in _vllm_engines(recipe, outdated):
+    for caption, vllm in vllm_engines(recipe, _operators(outdated)):
         from nextscale.pipelines.phases.curate.vllm_engine import check_vllm  # imports Ray
 
         check_vllm(caption, vllm)
@@ -44,7 +44,7 @@ def prepare_models(outdated: Sequence[Comparison]) -> None:
 
 def wait_for_engines(recipe: Recipe, outdated: Sequence[Comparison]) -> None:
     """Wait until the engines of vLLM fit into the Ray session. Raises ConfigError."""
-    for caption, vllm in _vllm_engines(recipe, outdated):
+    for caption, vllm in vllm_engines(recipe, _operators(outdated)):
         from nextscale.pipelines.phases.curate.vllm_engine import require_vllm  # imports Ray
 
         require_vllm(caption, vllm)
@@ -59,8 +59,9 @@ def _operators(outdated: Sequence[Comparison]) -> list[Operator]:
     return operators
 
 
-def _vllm_engines(recipe: Recipe, outdated: Sequence[Comparison]) -> Iterator[tuple[Caption, Vllm]]:
-    for operator in _operators(outdated):
+def vllm_engines(recipe: Recipe, operators: Sequence[Operator]) -> Iterator[tuple[Caption, Vllm]]:
+    """Yield those of the operators that run vLLM in the cluster, with its resources."""
+    for operator in operators:
         if isinstance(operator, Caption) and operator.engine == "vllm":
             assert isinstance(recipe, ImageRecipe)  # only these recipes have the operator
             yield operator, recipe.captions.vllm

@@ -46,9 +46,8 @@ STORED_POOL = Pool(num_gpus=0, batch_rows=8192, unit_rows=32_768)
 
 @dataclass(frozen=True)
 class Pipeline(Generic[R]):
-    """What the module of each medium provides, as its `PIPELINE`."""
+    """How the samples of a medium become documents. `Medium.pipeline` names it."""
 
-    recipe: type[R]
     # Raises ConfigError if a gate, rule or template names an unknown column. Reads no files.
     check_rules: Callable[[R], object]
     # Raises ConfigError for unusable weights, workspaces and sources. Returns the sources' files.

@@ -176,4 +176,4 @@ def caption_schema(scorers: Sequence[Operator] = ()) -> pa.Schema:
     return pa.schema([*list(CAPTIONS)[:error], *scores, CAPTIONS.field(error)])
 
 
-PIPELINE = flow.Pipeline(ImageRecipe, check_rules, check_inputs, curate)
+PIPELINE = flow.Pipeline[ImageRecipe](check_rules, check_inputs, curate)

@@ -25,7 +25,7 @@ from nextscale.pipelines.decisions.values import value_sql
 from nextscale.pipelines.engine.phase_spec import InputPart
 from nextscale.pipelines.engine.row_inputs import VERSION, row_versions, text_digests
 from nextscale.pipelines.sources.parts import DatasetPart
-from nextscale.pipelines.sources.read import load_order, media_columns, read_media
+from nextscale.pipelines.sources.read import load_order, read_media
 from nextscale.pipelines.sources.source import Source
 from nextscale.tokenize_offline.extract_codes import KNOWN_IMAGES
 
@@ -47,7 +47,7 @@ class SampleInput:
 
     @property
     def columns(self) -> tuple[str, ...]:
-        return (*SAMPLES.names, VERSION, *media_columns(self.source))
+        return (*SAMPLES.names, VERSION, *self.source.medium.loaded.names)
 
     @property
     def is_remote(self) -> bool:
@@ -192,7 +192,7 @@ class KeptInput:
             ("doc_id", self.document is not None),
         ]
         names = (name for name, is_added in added if is_added)
-        media = media_columns(self.parts[0].source) if self.parts else ("bytes",)
+        media = self.parts[0].source.medium.loaded.names if self.parts else ["bytes"]
         return (*SAMPLES.names, VERSION, *names, *(media * self.media), *self.scores.names)
 
     @cached_property

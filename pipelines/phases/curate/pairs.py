@@ -157,4 +157,4 @@ def _next(turn: int | None) -> int | None:
     return None if turn is None else turn + 1
 
 
-PIPELINE = flow.Pipeline(PairRecipe, check_rules, flow.check_workspace, curate)
+PIPELINE = flow.Pipeline[PairRecipe](check_rules, flow.check_workspace, curate)

@@ -60,4 +60,4 @@ def document_phase(recipe: TextRecipe, curated: flow.Curated) -> Phase:
     )
 
 
-PIPELINE = flow.Pipeline(TextRecipe, flow.check_scores, check_inputs, curate)
+PIPELINE = flow.Pipeline[TextRecipe](flow.check_scores, check_inputs, curate)

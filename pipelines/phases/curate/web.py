@@ -117,4 +117,4 @@ class KeptWebInput(KeptInput):
         return rows.append_column("page_images", read_page_images(source, rows, wanted))
 
 
-PIPELINE = flow.Pipeline(WebRecipe, flow.check_scores, flow.check_workspace, curate)
+PIPELINE = flow.Pipeline[WebRecipe](flow.check_scores, flow.check_workspace, curate)

@@ -85,8 +85,7 @@ def check_fitted(recipe: Recipe, group: ScoreGroup, columns: pa.Schema) -> None:
                 "move it to a later group, without operators that read media"
             )
         if isinstance(operator, ReferenceImages):
-            if recipe.media != "image":
-                raise ConfigError(f"{place}: reference_images needs a recipe of images")
+            recipe.require_media(f"{place}: reference_images", "image")
             _threshold(recipe, operator)
         else:
             require_packages("faiss", "sklearn")

@@ -31,26 +31,13 @@ from nextscale.pipelines.engine.table import load_existing, load_input
 from nextscale.pipelines.engine.whole_table import WholeTable
 from nextscale.pipelines.phases.pack.write_packs import PackTable
 from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.sources.source import find_medium
 
 logger = logging.getLogger(__name__)
 
 _SEED = 6_271  # unlike the seeds of balancing and inversion, whose choices must be independent
 MAX_ORIGINS = 100
 """A file in samples of more origins, such as a logo, does not make them related."""
-
-# Spans and large videos have no hash. Name and size are equal in all sources that list the file.
-_VIDEO = """concat_ws('/', parse_filename(uri), "offset", file_bytes)"""
-_IMAGES = "list_filter([image.sha256 FOR image IN images], lambda file: file IS NOT NULL)"
-_FIRST_TURN = 'OVER (PARTITION BY coalesce("group", sample_id) ORDER BY turn)'
-# By medium: SQL for the origin of a sample, and for the list of its files besides `sha256`.
-_ORIGINS = {
-    "image": ("sha256", "[]"),
-    "text": ("sha256", "[]"),
-    "video": (f"coalesce(sha256, {_VIDEO})", f"[{_VIDEO}]"),
-    "pair": (f"first(input_sha256) {_FIRST_TURN}", "input_hashes"),
-    "conversation": (f"coalesce({_IMAGES}[1], sha256)", _IMAGES),
-    "web": ("sha256", _IMAGES),  # not its first image, which is often the logo of the site
-}
 
 
 @dataclass(frozen=True)
@@ -171,12 +158,12 @@ def _select_origins(
                 "are not found: add a score group to its recipe"
             )
             continue
-        [(medium,)] = con.sql(f"SELECT media FROM {scan(storage, samples)} LIMIT 1").fetchall()
-        origin, files = _ORIGINS[medium]
+        [(media,)] = con.sql(f"SELECT media FROM {scan(storage, samples)} LIMIT 1").fetchall()
+        medium = find_medium(media)
         chosen = f"{value_sql(split.by)}::VARCHAR" if split.by else "NULL"
         yield f"""
-            SELECT sample_id, coalesce({chosen}, {origin}, sample_id) AS origin,
-                list_append({files}::VARCHAR[], sha256) AS files
+            SELECT sample_id, coalesce({chosen}, {medium.origin_sql}, sample_id) AS origin,
+                list_append({medium.files_sql}::VARCHAR[], sha256) AS files
             FROM {scan(storage, samples)} AS s LEFT JOIN {scan(storage, hashes)} USING (sample_id)
             WHERE s.error IS NULL
         """

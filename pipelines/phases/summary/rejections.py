@@ -11,7 +11,6 @@ from nextscale.infra.tables.records import load_record
 from nextscale.pipelines.decisions import snapshot
 from nextscale.pipelines.phases.summary.funnel import funnel, tokens_of
 from nextscale.pipelines.recipes.recipe import Recipe
-from nextscale.pipelines.sources.source import INTERLEAVED
 
 NOTHING_KEPT = 3
 """Exit status of a command that keeps no sample, unless the user passes --allow-empty."""
@@ -59,7 +58,7 @@ def loss_lines(recipe: Recipe) -> list[str]:
     num_seen, num_kept, num_documents = steps[0][1], dict(steps)["kept"], count_kept(recipe)
     in_words = f"{num_kept:,} of {num_seen:,} samples kept, documents: {num_documents:,}"
     lines = [f"{dataset}: {in_words}" if num_documents else f"no sample of {dataset} was kept"]
-    lines += _image_losses(recipe) if recipe.media in INTERLEAVED else []
+    lines += _image_losses(recipe) if "page_images" in recipe.media_columns else []
     lines += _archive_losses(recipe)
     num_selected = dict(steps)["selected"]
     decided = steps.index(("selected", num_selected))

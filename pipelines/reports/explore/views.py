@@ -229,7 +229,7 @@ class Explorer:
         recipe = self.recipe
         lines = list(explain(recipe.storage, sample_id, recipe.dataset))
         rows = read_samples(self._con, recipe.sources, recipe.dataset, [sample_id])
-        has_images = recipe.media in ("image", "pair")
+        has_images = recipe.medium.is_image
         return {
             "lines": lines,
             "images": [uri for row in rows if has_images for uri in large_images(row)],

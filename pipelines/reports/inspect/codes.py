@@ -120,8 +120,9 @@ def inspect_codes(
 
 def _tables(recipe: Recipe, noise_variant: int) -> tuple[TableRecord, TableRecord]:
     """Return tokens and documents. Raises ConfigError if they do not exist or have no images."""
-    if recipe.media == "text":
-        raise ConfigError(f"dataset {recipe.dataset} contains texts: it has no codes to inspect")
+    if recipe.level is None:
+        plural = recipe.medium.plural
+        raise ConfigError(f"dataset {recipe.dataset} contains {plural}: it has no codes to inspect")
     if recipe.tokenize is None:
         raise ConfigError("the recipe has no `tokenize` section: add it")
     if not 0 <= noise_variant < recipe.tokenize.noise_variants:

@@ -22,13 +22,11 @@ from nextscale.pipelines.sources.formats.file_types import find_tables, piece_by
 from nextscale.pipelines.sources.formats.metadata import UTF16_MARKS, caption_column
 from nextscale.pipelines.sources.formats.parquet import index_row
 from nextscale.pipelines.sources.formats.parquet_schema import (
-    Columns,
     WrongSchemaError,
-    find_columns,
 )
 from nextscale.pipelines.sources.formats.video_rows import failed_row
-from nextscale.pipelines.sources.media import MISSING, explain_missing
-from nextscale.pipelines.sources.source import Entry, File, Source
+from nextscale.pipelines.sources.media_files import MISSING, explain_missing
+from nextscale.pipelines.sources.source import Columns, Entry, File, Source
 
 MAX_CELL_CHARS = 16 << 20  # rows of Panda-70M have the captions of a whole video
 AHEAD_BYTES = 4 << 20  # of a table in an object store
@@ -82,7 +80,7 @@ def _index_piece(
     try:
         header = next(rows, [])
         columns = _find_columns(source, uri, header)
-        texts = {*source.media_columns, *columns.media, caption_column(source, header)}
+        texts = {*source.medium.columns(source), *columns.media, caption_column(source, header)}
         for number, cells in enumerate(rows):
             if (end := file.tell()) > stop:
                 break
@@ -144,7 +142,8 @@ def _find_columns(source: Source, uri: str, header: list[str]) -> Columns:
     repeated = {name for name in header if header.count(name) > 1}
     if repeated:
         raise WrongSchemaError(f"{uri} has two columns `{min(repeated)[:40]}`: rename one")
-    return find_columns(source, uri, pa.schema([(name, pa.string()) for name in header]))
+    schema = pa.schema([(name, pa.string()) for name in header])
+    return source.medium.find_columns(source, uri, schema)
 
 
 def parse_cell(cell: str) -> str | int | float | None:

@@ -15,7 +15,6 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.plugins import Plugin, wrap_error
 from nextscale.operators.text.text_probe import TextError
 from nextscale.pipelines.sources.formats.metadata import check_text, to_json
-from nextscale.pipelines.sources.formats.row_content import sample_bytes
 from nextscale.pipelines.sources.source import Entry, Source, failure, sample_row
 
 
@@ -125,12 +124,12 @@ def read_samples(
 
 
 def _encode(source: Source, sample: Any) -> bytes:
-    if source.media == "text" and isinstance(sample, Mapping):
-        return sample_bytes(source, sample)
-    if source.media == "image" and isinstance(sample, bytes):
-        return sample
-    expected = "bytes" if source.media == "image" else "a dictionary"
-    raise TypeError(f"it returned {type(sample).__name__}: return {expected}")
+    expected = source.medium.custom_type
+    if isinstance(sample, expected or ()):
+        content: Any = sample
+        return bytes(content if expected is bytes else source.medium.content(source, content))
+    wanted = "bytes" if expected is bytes else "a dictionary"
+    raise TypeError(f"it returned {type(sample).__name__}: return {wanted}")
 
 
 @contextmanager

@@ -4,7 +4,6 @@ The sidecars of ``a.jpg`` are ``a.json``, ``a.txt`` and ``a.caption``, or ``a.jp
 A `folder_metadata` file describes all files of a folder.
 """
 
-import re
 from collections.abc import Iterator, Sequence
 from typing import Any
 
@@ -20,7 +19,7 @@ from nextscale.pipelines.sources.formats.metadata import (
     read_sidecar,
 )
 from nextscale.pipelines.sources.formats.video_rows import clip_key
-from nextscale.pipelines.sources.media import MAX_FILE_BYTES, zip_problem
+from nextscale.pipelines.sources.media_files import MAX_FILE_BYTES, zip_problem
 from nextscale.pipelines.sources.source import Entry, File, Source, failure, sample_row
 
 IMAGES = frozenset(
@@ -33,24 +32,14 @@ VIDEOS = frozenset(
 )
 _MASKS = ("-masklabel", "-condlabel")  # the masks of ``a.png`` in OneTrainer
 
-# The first bytes of files whose names have no extension.
+# The first bytes of files whose names have no extension, for `Medium.signature`.
 _START_BYTES = 189  # a packet of MPEG-TS, and the first byte of the next one
-_IMAGE_START = re.compile(
-    rb"\xff\xd8\xff|\x89PNG\r\n|GIF8|RIFF....WEBP|BM....\0\0\0\0|II\*\0|MM\0\*|\0\0\0\x0cjP  "
-    rb"|....ftyp(avi[fs]|hei[cxf]|mif1)",
-    re.DOTALL,
-)
-_VIDEO_START = re.compile(
-    rb"....ftyp(?!avi[fs]|hei[cxf]|mif1)|\x1aE\xdf\xa3|RIFF....AVI |\0\0\x01\xba|FLV\x01|OggS"
-    rb"|0&\xb2u|G.{187}G",
-    re.DOTALL,
-)
 _MAX_CHECKED = 1_000  # files without an extension; further ones are like these
 
 
 def list_entries(source: Source, files: list[File]) -> list[Entry]:
     """Return the images or videos with their sidecars."""
-    suffixes = suffixes_of(source)
+    suffixes = source.medium.suffixes | ({"zip"} if source.reads_zips else set())  # refused ones
     media: list[File] = []
     unnamed: list[File] = []
     sidecars: dict[str, list[File]] = {}
@@ -59,7 +48,7 @@ def list_entries(source: Source, files: list[File]) -> list[Entry]:
         stem, suffix = split_name(file.uri)
         if stem.endswith(_MASKS):
             continue
-        if suffix in suffixes or (suffix == "zip" and source.media == "image"):  # a refused one
+        if suffix in suffixes:
             media.append(file)
         elif not file.size_bytes:
             continue  # pipes would block
@@ -84,14 +73,11 @@ def list_entries(source: Source, files: list[File]) -> list[Entry]:
     return entries
 
 
-def suffixes_of(source: Source) -> frozenset[str]:
-    """Return the file name extensions of the source's media, in lower case."""
-    return VIDEOS if source.media == "video" else IMAGES
-
-
 def _media_of(source: Source, unnamed: Sequence[File]) -> list[File]:
     """Return those files without an extension that contain media."""
-    start = _VIDEO_START if source.media == "video" else _IMAGE_START
+    start = source.medium.signature
+    if start is None:
+        return []
     checked = unnamed[:_MAX_CHECKED]
     paths = [source.storage.path(file.uri) for file in checked]
     heads = source.storage.read_ranges(paths, [0] * len(paths), [_START_BYTES] * len(paths))
@@ -122,7 +108,7 @@ def index(source: Source, storage: Storage, entries: pa.Table) -> Iterator[dict[
         values = {"offset": 0, "length": entry["size_bytes"]} | combine(notes)
         if split_name(uri)[1] == "zip":
             values["error"] = zip_problem(source, uri)
-        elif source.media == "image" and entry["size_bytes"] > MAX_FILE_BYTES:
+        elif not source.medium.is_streamed and entry["size_bytes"] > MAX_FILE_BYTES:
             message = f"{uri} has {entry['size_bytes']:,} bytes"
             values["error"] = failure("index", "too_large", message)
         yield sample_row(source, clip_key(uri, source.video_stream), uri, **values)

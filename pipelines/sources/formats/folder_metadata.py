@@ -20,7 +20,7 @@ from nextscale.pipelines.sources.formats.jsonl import parse_object
 from nextscale.pipelines.sources.formats.metadata import Note, caption_column, read_sidecar
 from nextscale.pipelines.sources.formats.parquet import explain
 from nextscale.pipelines.sources.formats.parquet_rows import UNREADABLE, iterate_rows
-from nextscale.pipelines.sources.media import MISSING
+from nextscale.pipelines.sources.media_files import MISSING
 from nextscale.pipelines.sources.source import File, Source
 
 NAMES = ("metadata.csv", "metadata.jsonl", "metadata.parquet")
@@ -51,7 +51,8 @@ def note_of(source: Source, storage: Storage, table: str, uri: str) -> Note:
 @lru_cache(maxsize=2)
 def _read_rows(source: Source, storage: Storage, table: str, version: str) -> dict[str, bytes]:
     """Return the row of each file as JSON, and under "" why some rows have no file."""
-    names = ("file_name", f"{source.media}_file_name", getattr(source, f"{source.media}_column"))
+    option = source.medium.file_option
+    names = ("file_name", f"{source.media}_file_name", getattr(source, option))
     rows: dict[str, bytes] = {}
     number = 0
     try:
@@ -61,7 +62,7 @@ def _read_rows(source: Source, storage: Storage, table: str, version: str) -> di
                 if isinstance(name, str):
                     rows[_normalize(name)] = json.dumps(row, default=str).encode()
                 else:
-                    fix = f"set `{source.media}_column` to one of {', '.join(row or ())}"
+                    fix = f"set `{option}` to one of {', '.join(row or ())}"
                     problem = f"has no valid `file_name`: {fix}" if row else "is damaged"
                     rows.setdefault("", f"{table}: row {number} {problem}".encode())
     except (ValueError, *UNREADABLE) as error:  # earlier rows are valid

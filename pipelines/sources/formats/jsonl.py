@@ -26,10 +26,8 @@ from nextscale.pipelines.sources.formats.json_records import (
     BrokenArrayError,
     iterate_records,
 )
-from nextscale.pipelines.sources.formats.metadata import parse_json, to_json
-from nextscale.pipelines.sources.formats.row_content import content_columns, sample_bytes
-from nextscale.pipelines.sources.formats.video_rows import failed_row, video_rows
-from nextscale.pipelines.sources.media import MISSING, explain_missing
+from nextscale.pipelines.sources.formats.metadata import parse_json
+from nextscale.pipelines.sources.media_files import MISSING, explain_missing
 from nextscale.pipelines.sources.source import Entry, File, Source, failure, sample_row
 
 PIECE_BYTES = 8 << 20  # what a worker indexes at a time
@@ -93,9 +91,10 @@ def index(source: Source, storage: Storage, entries: pa.Table) -> Iterator[dict[
             for offset, line in _records(storage, uri, start, entry["size_bytes"]):
                 if line is None:
                     message = f"the line is longer than {MAX_LINE_BYTES:,} bytes"
-                    yield _row(source, uri, offset, error=failure("index", "too_long", message))
+                    problem = failure("index", "too_long", message)
+                    yield sample_row(source, f"{uri}#{offset}", uri, offset=offset, error=problem)
                 elif line.removeprefix(_MARK).strip():
-                    yield from _index_line(source, uri, offset, line)
+                    yield from source.medium.index_line(source, uri, offset, line)
         except BrokenArrayError as error:
             problem = failure("index", "bad_json", f"{uri}: {error}: the rest is not read")
             yield sample_row(source, f"{uri}#broken", uri, offset=start, error=problem)
@@ -163,29 +162,6 @@ def _read_on(
     return data, len(data)
 
 
-def _index_line(source: Source, uri: str, offset: int, line: bytes) -> Iterator[dict[str, Any]]:
-    if source.media == "video":
-        try:
-            yield from video_rows(source, uri, offset, parse_object(line))
-        except TextError as error:
-            yield failed_row(source, uri, offset, error.type, f"byte {offset:,}: {error}")
-        return
-    row = _row(source, uri, offset, length=len(line))
-    try:
-        values = parse_object(line)
-        sample_bytes(source, values)
-        content = content_columns(source, values)
-        others = {name: value for name, value in values.items() if name not in content}
-        row["metadata"] = to_json(others)
-    except TextError as error:
-        row["error"] = failure("index", error.type, f"byte {offset:,}: {error}")
-    yield row
-
-
-def _row(source: Source, uri: str, offset: int, **values: Any) -> dict[str, Any]:
-    return sample_row(source, f"{uri}#{offset}", uri, offset=offset, **values)
-
-
 def parse_object(line: bytes) -> dict[str, Any]:
     """Return the object of a line. Raises TextError."""
     try:
@@ -217,6 +193,6 @@ def read_rows(
             errors[i] = explain_missing(uri, content)
             continue
         try:
-            data[i] = sample_bytes(source, parse_object(content))
+            data[i] = source.medium.content(source, parse_object(content))
         except TextError as error:
             errors[i] = failure("load", error.type, str(error))

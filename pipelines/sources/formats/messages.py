@@ -88,7 +88,7 @@ def chat_columns(source: Source, names: Collection[str]) -> tuple[str, ...]:
     """
     pair = source.prompt_column, source.response_column
     options = [(source.messages_column,), pair, ("conversations",)]
-    if source.media == "conversation" or source.text_column not in names:
+    if source.names_images or source.text_column not in names:
         options += [*((name,) for name in LISTS), *PAIRS]
     return next((option for option in options if all(name in names for name in option)), ())
 
@@ -118,11 +118,11 @@ def read_messages(source: Source, row: Mapping[str, Any]) -> list[Message] | Non
         if any(isinstance(value, dict) and "bytes" in value for value in _as_list(row[name])):
             raise TextError("has_images", f"`{name}` is not used: is it the `images_column`?")
     images = [_image(value) for value in _as_list(row[column])] if column else []
-    if images and source.media != "conversation":
+    if images and not source.names_images:
         raise _has_images(f"the column `{column}`")
     messages = _place_images(messages, images)
     for number, message in enumerate(messages):
-        if source.media != "conversation" and any(isinstance(p, Image) for p in message.parts):
+        if not source.names_images and any(isinstance(p, Image) for p in message.parts):
             raise _has_images(f"message {number}")
     return messages
 

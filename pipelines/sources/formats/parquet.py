@@ -18,7 +18,6 @@ from nextscale.infra.store.storage import Storage
 from nextscale.operators.text.text_probe import TextError
 from nextscale.pipelines.sources.compressed import compression_of
 from nextscale.pipelines.sources.formats.file_types import TABLES, find_tables, table_suffix
-from nextscale.pipelines.sources.formats.metadata import split_caption, to_json
 from nextscale.pipelines.sources.formats.parquet_rows import (
     UNREADABLE,
     GroupReader,
@@ -29,20 +28,17 @@ from nextscale.pipelines.sources.formats.parquet_rows import (
     open_arrow,
 )
 from nextscale.pipelines.sources.formats.parquet_schema import (
-    Columns,
     WrongSchemaError,
-    find_columns,
 )
-from nextscale.pipelines.sources.formats.row_content import sample_bytes
-from nextscale.pipelines.sources.formats.video_rows import failed_row, video_rows
-from nextscale.pipelines.sources.media import MISSING, explain_missing, read_files
-from nextscale.pipelines.sources.source import Entry, File, Source, failure, sample_row
+from nextscale.pipelines.sources.formats.video_rows import failed_row
+from nextscale.pipelines.sources.media_files import MISSING, explain_missing, read_files
+from nextscale.pipelines.sources.source import Columns, Entry, File, Source, failure, sample_row
 
 PIECE_BYTES = 32 << 20
 """Of a table with URLs, which a worker indexes at a time: about 300,000 rows of LAION."""
 
 # The start of a JPEG, PNG, GIF, WebP, BMP, TIFF or AVIF in base64, or a data URI.
-_BASE64 = re.compile(
+BASE64 = re.compile(
     r"data:[^,]{0,90};base64,|([/_]9j[/_]|iVBOR|R0lGO|UklGR|Qk|SUkqA|TU0AK|AAAA)[\w+/\s-]{90}",
     re.ASCII,
 )
@@ -63,7 +59,9 @@ def list_entries(source: Source, files: list[File]) -> list[Entry]:
     if not tables:
         return []
     try:
-        has_uris = find_columns(source, *_first_schema(source, sorted(tables))).has_uris
+        has_uris = source.medium.find_columns(
+            source, *_first_schema(source, sorted(tables))
+        ).has_uris
     except WrongSchemaError as error:
         raise WrongSchemaError(_advise_folders(source, tables) or str(error)) from None
     return [
@@ -84,7 +82,7 @@ def _advise_folders(source: Source, tables: list[Entry]) -> str | None:
     wrong = []
     for name in sorted(firsts) if len(firsts) <= _MAX_DAMAGED else ():
         try:
-            find_columns(source, *_first_schema(source, [firsts[name]]))
+            source.medium.find_columns(source, *_first_schema(source, [firsts[name]]))
         except ValueError:
             wrong.append(name)
     if not 0 < len(wrong) < len(firsts):
@@ -127,20 +125,21 @@ def index(source: Source, storage: Storage, entries: pa.Table) -> Iterator[dict[
 
 
 def _index_arrow(source: Source, uri: str, file: BinaryIO) -> Iterator[dict[str, Any]]:
-    columns = find_columns(source, uri, open_arrow(file).schema)
+    columns = source.medium.find_columns(source, uri, open_arrow(file).schema)
     for number, values in enumerate(arrow_rows(file, _indexed(source, columns))):
         yield from index_row(source, columns, uri, number, values)
 
 
 def _indexed(source: Source, columns: Columns) -> list[str]:
-    return columns.metadata + (columns.media if columns.has_uris or source.media == "video" else [])
+    names_files = columns.has_uris or source.medium.is_streamed
+    return columns.metadata + (columns.media if names_files else [])
 
 
 def _index_file(
     source: Source, entry: Mapping[str, Any], file: "pq.ParquetFile"
 ) -> Iterator[dict[str, Any]]:
     uri, size, start = entry["uri"], max(entry["size_bytes"], 1), entry["start"]
-    columns = find_columns(source, uri, file.schema_arrow)
+    columns = source.medium.find_columns(source, uri, file.schema_arrow)
     read = _indexed(source, columns)
     first, stop = 0, file.metadata.num_rows
     if columns.has_uris:  # the piece's share of the rows
@@ -155,31 +154,8 @@ def index_row(
     """Yield the samples of a row of a table, given None if it is not UTF-8."""
     if values is None:
         yield failed_row(source, uri, number, "bad_utf8", f"row {number} is not UTF-8")
-    elif source.media == "video":
-        yield from video_rows(source, uri, number, values)
     else:
-        image = values.pop(columns.media[0]) if columns.has_uris else None
-        is_base64 = image and source.kind == "parquet" and _BASE64.match(image)
-        row = sample_row(source, f"{uri}#{number}", uri, offset=number)
-        if columns.has_uris and not is_base64:
-            row |= {"uri": image or uri, "offset": None}
-        row |= _describe(source, columns.caption, values, row["key"])
-        if columns.has_uris and not image:
-            row["error"] = failure("load", "no_image", f"{row['key']}: the URI is null")
-        yield row
-
-
-def _describe(
-    source: Source, caption_column: str | None, values: Mapping[str, Any], key: str
-) -> dict[str, Any]:
-    """Return the caption and the metadata of a row, or its error."""
-    caption = None
-    try:
-        if source.media == "image":
-            caption, values = split_caption(caption_column, values)
-        return {"caption": caption, "metadata": to_json(values)}
-    except ValueError as error:
-        return {"error": failure("index", "bad_text", f"{key}: {error}")}
+        yield from source.medium.index_row(source, columns, uri, number, values)
 
 
 def read_rows(
@@ -232,15 +208,12 @@ def _read_group(
                     errors[i] = explain(error, "load", f"{uri} row group {number}")
             break
         try:
-            if source.media != "image":
-                values = {name: rows[name][position].as_py() for name in rows.column_names}
-                data[i] = values if source.media == "pair" else sample_bytes(source, values)
-                continue
-            image = image_of(rows[0][position].as_py())
-            if isinstance(image, bytes):
-                data[i] = image
+            values = {name: rows[name][position].as_py() for name in rows.column_names}
+            content = source.medium.content(source, values)
+            if isinstance(content, str):
+                files.append((i, content, 0, None))
             else:
-                files.append((i, image, 0, None))
+                data[i] = content
         except UnicodeDecodeError:
             errors[i] = failure("load", "bad_utf8", f"{label} is not UTF-8")
         except TextError as error:
@@ -261,10 +234,10 @@ def image_of(value: Any) -> bytes | str:
         value = value[0] if value else None
     if isinstance(value, dict):  # `Dataset.to_parquet` only stores the paths of local files
         value = value["bytes"] if value["bytes"] is not None else value.get("path")
-    if isinstance(value, bytes) and _BASE64.match(value[:200].decode("latin-1")):
+    if isinstance(value, bytes) and BASE64.match(value[:200].decode("latin-1")):
         value = value.decode("latin-1")
     if isinstance(value, str):
-        if not _BASE64.match(value):
+        if not BASE64.match(value):
             return value
         try:
             text = (value.partition(",")[2] or value).translate(_URL_SAFE)
@@ -289,11 +262,11 @@ def _group_rows(storage: Storage, uri: str, version: str) -> list[int]:
 def _reader(source: Source, storage: Storage, uri: str, version: str, group: int) -> GroupReader:
     if _is_arrow(uri):
         stream = storage.open(uri, _BUFFER_BYTES)
-        columns = find_columns(source, uri, open_arrow(stream).schema).media
+        columns = source.medium.find_columns(source, uri, open_arrow(stream).schema).media
         return GroupReader(partial(arrow_batches, stream, columns))
     # By default, pyarrow reads all columns of a row group completely, and ignores `buffer_size`.
     file = pq.ParquetFile(storage.open(uri), buffer_size=_BUFFER_BYTES, pre_buffer=False)
-    columns = find_columns(source, uri, file.schema_arrow).media
+    columns = source.medium.find_columns(source, uri, file.schema_arrow).media
     return GroupReader(partial(iterate_batches, file, group, columns))
 
 

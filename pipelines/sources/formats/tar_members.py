@@ -15,7 +15,7 @@ from typing import Any, BinaryIO, cast
 
 from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.sources.compressed import Unpacked
-from nextscale.pipelines.sources.media import MAX_FILE_BYTES, MISSING, explain_missing
+from nextscale.pipelines.sources.media_files import MAX_FILE_BYTES, MISSING, explain_missing
 from nextscale.pipelines.sources.source import failure
 
 HEADER_BYTES = 8 << 10  # the end of a sample and the start of the next one, with their sidecars

@@ -19,7 +19,6 @@ import pyarrow as pa
 from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.sources.compressed import RefusedError, check_member, compression_of
 from nextscale.pipelines.sources.formats.file_types import find_tables, is_hidden
-from nextscale.pipelines.sources.formats.folder import suffixes_of
 from nextscale.pipelines.sources.formats.metadata import (
     MAX_SIDECAR_BYTES,
     SIDECARS,
@@ -31,7 +30,7 @@ from nextscale.pipelines.sources.formats.metadata import (
 )
 from nextscale.pipelines.sources.formats.tar_members import DAMAGED, header_file, iterate_members
 from nextscale.pipelines.sources.formats.video_rows import clip_key
-from nextscale.pipelines.sources.media import MAX_FILE_BYTES, MISSING, explain_missing
+from nextscale.pipelines.sources.media_files import MAX_FILE_BYTES, MISSING, explain_missing
 from nextscale.pipelines.sources.source import Entry, File, Source, failure, sample_row
 
 
@@ -46,7 +45,7 @@ class _Field:
 def list_entries(source: Source, files: list[File]) -> list[Entry]:
     """Return the tars. Raises ValueError for compressed tars of videos."""
     tars = find_tables(source, files, "tar")
-    for tar in tars if source.media == "video" else ():
+    for tar in tars if source.medium.is_streamed else ():
         if compression_of(tar.uri):
             raise ValueError(f"{tar.uri} is compressed, and decoders must seek: unpack it to .tar")
     return tars
@@ -74,10 +73,10 @@ def _index_tar(
                 if is_hidden(path):
                     continue
                 key, name, suffix = split_member(path)
-                name = "" if name in suffixes_of(source) else name  # 0001.jpg.txt
+                name = "" if name in source.medium.suffixes else name  # 0001.jpg.txt
                 # Archives that were concatenated may use the same names.
                 fields = samples.setdefault(f"{start}/{key}" if start else key, {})
-                if suffix in suffixes_of(source):
+                if suffix in source.medium.suffixes:
                     fields.setdefault(name, _Field()).media.append(member)
                 elif suffix in SIDECARS:
                     note = _read_note(source, tar, member)
@@ -127,21 +126,19 @@ def _rows(
         for name in names:
             values = combine(fields[name].notes.values())
             if shared:
-                message = (
-                    f"{key} has several {source.media}s: set `{source.media}_column` to one of "
-                    + ", ".join(names)
-                )
+                fix = f"set `{source.medium.file_option}` to one of {', '.join(names)}"
+                message = f"{key} has several {source.media}s: {fix}"
                 values["error"] = failure("index", "several_files", message)
             members = fields[name].media
             yield from _media_rows(source, uri, f"{key}.{name}", members, values, size_bytes)
 
 
 def _column(source: Source) -> str:
-    return str(getattr(source, f"{source.media}_column"))
+    return str(getattr(source, source.medium.file_option))
 
 
 def _is_default(source: Source) -> bool:
-    return _column(source) == getattr(Source, f"{source.media}_column")
+    return _column(source) == getattr(Source, source.medium.file_option)
 
 
 def _select(source: Source, names: list[str]) -> str | None:
@@ -187,9 +184,9 @@ def _media_row(
         problem = "missing", "is a link to a file outside the tar: use `tar --dereference`"
     elif member.offset_data + member.size > size_bytes and not member.issparse():
         problem = "truncated", "extends past the end of the tar"
-    elif source.media == "image" and member.size > MAX_FILE_BYTES:
+    elif not source.medium.is_streamed and member.size > MAX_FILE_BYTES:
         problem = "too_large", f"has {member.size:,} bytes"
-    elif member.issparse() and source.media == "image":
+    elif member.issparse() and not source.medium.is_streamed:
         place = {"offset": member.offset, "length": None}  # `read_sparse` reads it
     elif member.issparse():
         problem = "sparse", "is sparse: create the tar without `--sparse`"

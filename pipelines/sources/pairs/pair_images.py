@@ -13,8 +13,8 @@ from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.text.text_probe import TextError
 from nextscale.pipelines.sources.archives import find_members
 from nextscale.pipelines.sources.formats import parquet
-from nextscale.pipelines.sources.media import Errors, read_files
-from nextscale.pipelines.sources.source import Source, failure
+from nextscale.pipelines.sources.media_files import read_files
+from nextscale.pipelines.sources.source import Errors, Source, failure
 
 Place = dict[str, Any]  # `schema.PAIR_FILE`
 

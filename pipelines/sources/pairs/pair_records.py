@@ -17,7 +17,6 @@ from nextscale.pipelines.sources.formats.folder import IMAGES
 from nextscale.pipelines.sources.formats.jsonl import MAX_LINE_BYTES, lines_of, parse_object
 from nextscale.pipelines.sources.formats.metadata import MAX_SIDECAR_BYTES
 from nextscale.pipelines.sources.formats.parquet_rows import iterate_rows
-from nextscale.pipelines.sources.formats.parquet_schema import find_columns
 from nextscale.pipelines.sources.formats.tar_members import header_file, iterate_members
 from nextscale.pipelines.sources.source import Source
 
@@ -61,7 +60,7 @@ def read_records(source: Source, storage: Storage, entry: Mapping[str, Any]) -> 
 def _parquet_records(source: Source, storage: Storage, uri: str) -> Records:
     with storage.open(uri) as file:
         table = pq.ParquetFile(file)
-        columns = find_columns(source, uri, table.schema_arrow)
+        columns = source.medium.find_columns(source, uri, table.schema_arrow)
         others = [name for name in table.schema_arrow.names if name not in columns.metadata]
         for row, values in enumerate(iterate_rows(table, columns.metadata)):
             images = {name: PairImage(uri, row, None, name) for name in others}

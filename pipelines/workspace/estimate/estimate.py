@@ -25,7 +25,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import REJECTIONS, SAMPLES
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import leases
-from nextscale.infra.tables.names import Tables, parse_table
+from nextscale.infra.tables.names import parse_table
 from nextscale.infra.tables.records import Part, TableRecord, save_record
 from nextscale.operators.vlm.stored_answers import copy_answers
 from nextscale.pipelines.arguments import add_recipe, add_session
@@ -34,13 +34,12 @@ from nextscale.pipelines.engine.phase_spec import PhaseSpec
 from nextscale.pipelines.engine.pool import RunCosts
 from nextscale.pipelines.engine.sizing import size_pool
 from nextscale.pipelines.engine.table import Table
+from nextscale.pipelines.phases.curate.endpoints import vllm_engines
 from nextscale.pipelines.phases.curate.vllm_engine import engine_gpus
 from nextscale.pipelines.phases.pack.spec import PackPhase
 from nextscale.pipelines.phases.tokenize import token_phases
-from nextscale.pipelines.recipes.images import ImageRecipe
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
-from nextscale.pipelines.recipes.videos import VideoRecipe
 from nextscale.pipelines.run import check, curate, pack_table, require_pools
 from nextscale.pipelines.workspace.estimate.sample import (
     MIN_GROUPS,
@@ -101,10 +100,7 @@ def run_command(args: argparse.Namespace) -> None:
     if args.rows < MIN_GROUPS:
         raise ConfigError(f"--rows is {args.rows}: use at least {MIN_GROUPS} to estimate a range")
     recipe = load_recipe(args.recipe, args.overrides)
-    if isinstance(recipe, VideoRecipe) and recipe.clips.shots is not None:
-        raise ConfigError(
-            "`clips.shots` is set, but only complete clips can be sampled: use a table of clips"
-        )
+    recipe.check_sampling()
     plan = check(recipe)
     joined = session(args.ray, args.num_cpus, recipe.secrets, recipe.modules)
     with leases.use_workspace(recipe.storage), joined:
@@ -274,16 +270,11 @@ def _add_times(
     if device_s.any():  # the median, because the first units include the loading of the model
         per_row = float(np.median(device_s / np.maximum(rows, 1)))
         gpu_s = estimate.rows * per_row * (pool.num_gpus or 0)
-    if (
-        isinstance(recipe, ImageRecipe)
-        and recipe.captions.operator.engine == "vllm"
-        and Tables.CAPTIONS.includes(phase.table)
-    ):
-        vllm = recipe.captions.vllm
+    for caption, vllm in vllm_engines(recipe, phase.operators):
         concurrency = min(vllm.batch_rows * vllm.batches, max(1, rows.sum() / vllm.engines))
         engine_s = estimate.answer_s / concurrency
         cpu_s = cpu_s + engine_s / vllm.engines * (3 * vllm.cpu_workers + 1)
-        gpu_s = gpu_s + engine_s * engine_gpus(recipe.captions.operator)
+        gpu_s = gpu_s + engine_s * engine_gpus(caption)
     return replace(estimate, cpu_s=cpu_s, gpu_s=gpu_s)
 
 

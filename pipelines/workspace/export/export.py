@@ -169,8 +169,7 @@ def _check(recipe: Recipe, settings: Settings, name: str) -> Listings:
     """Return the files of the sources. Raises ConfigError."""
     convert(settings.format, Literal[*WRITERS], "format")
     convert(settings.images, Literal["original", "level"], "images")
-    if recipe.media != "image":
-        raise ConfigError(f"the recipe contains media `{recipe.media}`: only images are exported")
+    recipe.require_media("export", "image")
     if settings.by_size and settings.images != "level":
         raise ConfigError("--by-size needs the few sizes of a level: add --images level")
     if settings.images == "original" and not recipe.scores:

@@ -14,14 +14,12 @@ from nextscale.infra.image.pixels import DecodeError, Pixels
 from nextscale.infra.schema import FRAMES, digest, uniform
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import Part, TableRecord
+from nextscale.infra.video.previews import SHORT_SIDE, frames_at, middle_frame
 from nextscale.infra.video.process import VideoProcess
 from nextscale.pipelines.phases.summary.motion_classes import ClassCount, class_counts
 from nextscale.pipelines.reports.clips import (
     MAX_PARTS,
-    SHORT_SIDE,
     choose_clips,
-    frames_at,
-    middle_frame,
 )
 
 FEW = {"stage": "frames", "type": "too_few_frames", "message": ""}

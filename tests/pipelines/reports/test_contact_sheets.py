@@ -15,6 +15,7 @@ from nextscale.infra.schema import SAMPLES
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import Part, TableRecord, save_record
+from nextscale.infra.video.process import VideoProcess
 from nextscale.operators.text.text_probe import TextError
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.reports.contact_sheets import (
@@ -24,7 +25,6 @@ from nextscale.pipelines.reports.contact_sheets import (
     image_uri,
     previews,
     shrink,
-    web_excerpt,
 )
 from nextscale.pipelines.sources.source import Source
 
@@ -69,18 +69,28 @@ def test_long_texts_are_shortened(curated: Recipe) -> None:
     assert preview.credit == "</figcaption><script>alert(3)</script>, CC0"
 
 
+def text_excerpt(data: bytes, media: str = "text") -> str:
+    source = Source(name="s", kind="jsonl", path="rows", media=media)
+    with VideoProcess() as videos:
+        return excerpt(source.medium.glimpse(source, {"bytes": data}, 160, videos).texts)
+
+
+def web_excerpt(data: bytes) -> str:
+    return text_excerpt(data, "web")
+
+
 def test_excerpts_of_texts_and_chats() -> None:
     evil = "</span><script>alert(1)</script>\n"
-    assert excerpt(json.dumps({"text": f"  {evil}"}).encode()) == evil.strip()
+    assert text_excerpt(json.dumps({"text": f"  {evil}"}).encode()) == evil.strip()
     chat = [{"role": "user", "content": "2 + 2?"}, {"role": "assistant", "content": " 4"}]
-    assert excerpt(json.dumps({"messages": chat}).encode()) == "user: 2 + 2? assistant:  4"
-    long = excerpt(json.dumps({"text": "word " * 200_000}).encode())
+    assert text_excerpt(json.dumps({"messages": chat}).encode()) == "user: 2 + 2? assistant:  4"
+    long = text_excerpt(json.dumps({"text": "word " * 200_000}).encode())
     assert len(long) <= EXCERPT + 1
     assert long.endswith("word…")
-    many = excerpt(json.dumps({"messages": chat * 10_000}).encode())
+    many = text_excerpt(json.dumps({"messages": chat * 10_000}).encode())
     assert len(many) <= EXCERPT + 1
     with pytest.raises(TextError):
-        excerpt(b"\xff")
+        text_excerpt(b"\xff")
 
 
 def test_excerpts_of_web_documents() -> None:

@@ -83,7 +83,7 @@ def test_a_huge_file_needs_no_memory(tmp_path):
         file.truncate(1 << 30)
     code = f"""
 from pathlib import Path
-from nextscale.pipelines.sources.media import read_files
+from nextscale.pipelines.sources.media_files import read_files
 from nextscale.pipelines.sources.source import Source
 data, errors = [None] * 2, [None] * 2
 files = [(0, "huge.jpg", 0, 1 << 30), (1, "huge.jpg", 0, None)]

@@ -9,7 +9,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from nextscale.pipelines.sources import media
+from nextscale.pipelines.sources import media_files
 from nextscale.pipelines.sources.index import files_table, index_files, list_source
 from nextscale.pipelines.sources.source import Source
 
@@ -125,4 +125,4 @@ def test_a_file_larger_than_the_memory(tmp_path, workspace, index, kinds):
         os.truncate(file.fileno(), 1 << 40)
     source = Source(name="s", kind="folder", path=str(tmp_path))
     assert kinds(index(workspace, source)) == {"a.jpg": "too_large"}
-    assert list_source(source)[0].size_bytes > media.MAX_FILE_BYTES
+    assert list_source(source)[0].size_bytes > media_files.MAX_FILE_BYTES

@@ -14,7 +14,7 @@ from nextscale.pipelines.phases.curate.web import WebInput
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.run import curate
 from nextscale.pipelines.sources.index import index_phase, list_source
-from nextscale.pipelines.sources.media import outside_error
+from nextscale.pipelines.sources.media_files import outside_error
 from nextscale.pipelines.sources.pair_columns import PairColumns
 from nextscale.pipelines.sources.read import read_media
 from nextscale.pipelines.sources.source import Source

@@ -11,7 +11,6 @@ from nextscale.infra.store.storage import Storage
 from nextscale.operators.text.text_probe import TextError, parse
 from nextscale.operators.web import web_page
 from nextscale.pipelines.sources.first_samples import check_samples
-from nextscale.pipelines.sources.formats.row_content import sample_bytes
 from nextscale.pipelines.sources.index import list_source
 from nextscale.pipelines.sources.source import Source
 
@@ -26,11 +25,11 @@ def chat(question="Q?", answer="A.", **fields):
 
 
 def turns(row):
-    return [tuple(turn) for turn in parse(sample_bytes(TEXTS, row))]
+    return [tuple(turn) for turn in parse(TEXTS.medium.content(TEXTS, row))]
 
 
 def parts(row):
-    page = web_page.parse(sample_bytes(CONVERSATIONS, row))
+    page = web_page.parse(CONVERSATIONS.medium.content(CONVERSATIONS, row))
     return [(part.role[0], part.text or [part.image]) for part in page]
 
 

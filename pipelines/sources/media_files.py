@@ -18,12 +18,10 @@ from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.engine.row_inputs import text_digests
 from nextscale.pipelines.sources.compressed import ArchiveError
 from nextscale.pipelines.sources.paths import real_path
-from nextscale.pipelines.sources.source import Source, failure
+from nextscale.pipelines.sources.source import Errors, Source, failure
 
 # Errors that mean bad data. All others are errors of the storage and stop the run.
 MISSING = (FileNotFoundError, IsADirectoryError, NotADirectoryError, PermissionError, ArchiveError)
-
-Errors = list[dict[str, str] | None]
 
 BLOCKS, BLOCK_BYTES = 8, 4096
 PIECE = re.compile(r"(?P<archive>.+\.tar)\.(?:split\.|part-?)?(?P<number>\d+)")

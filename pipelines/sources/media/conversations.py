@@ -1,0 +1,47 @@
+"""Conversations: chats with images, as `operators.web.web_page` expects them."""
+
+from collections.abc import Sequence
+from typing import Any
+
+import pyarrow as pa
+
+from nextscale.infra.image.pixels import decode
+from nextscale.infra.video.process import VideoProcess
+from nextscale.operators.text.text_probe import TextError
+from nextscale.operators.web import web_page
+from nextscale.pipelines.sources.formats.messages import Image, Message
+from nextscale.pipelines.sources.media.texts import Chats
+from nextscale.pipelines.sources.media.web import Interleaved
+from nextscale.pipelines.sources.page_images import read_page_images, wanted_names
+from nextscale.pipelines.sources.source import Glimpse, Row, Source
+
+MAX_IMAGES = 3  # that a page shows
+
+
+class Conversations(Chats, Interleaved):
+    name, plural, heading = "conversation", "conversations", "Conversations"
+    recipe = "nextscale.pipelines.recipes.web:ConversationRecipe"
+    pipeline = "nextscale.pipelines.phases.curate.web:PIPELINE"
+    origin_sql = f"coalesce({Interleaved.files_sql}[1], sha256)"
+
+    def columns(self, source: Source) -> tuple[str, ...]:
+        return (*source.text_columns, source.images_column)
+
+    def glimpse(self, source: Source, row: Row, short_side: int, videos: VideoProcess) -> Glimpse:
+        texts = [f"{part.role}: {part.text}" for part in web_page.parse(row["bytes"]) if part.text]
+        wanted = wanted_names(row["bytes"], MAX_IMAGES)
+        [files] = read_page_images(source, pa.table({"uri": [row["uri"]]}), [wanted]).to_pylist()
+        return Glimpse(texts, [decode(f["data"], short_side).rgb for f in files if f["data"]])
+
+    def parse_messages(self, messages: Sequence[Message]) -> dict[str, Any]:
+        for number, message in enumerate(messages):
+            is_empty = not any(p.strip() if isinstance(p, str) else p for p in message.parts)
+            if is_empty and message.role != "system":
+                raise TextError("bad_messages", f"message {number} is empty")
+        parts = [(message, part) for message in messages for part in message.parts]
+        return {
+            "texts": [None if isinstance(part, Image) else part for _, part in parts],
+            "images": [part.name if isinstance(part, Image) else None for _, part in parts],
+            "roles": [message.role for message, _ in parts],
+            "losses": [message.has_loss for message, _ in parts],
+        }

@@ -1,0 +1,127 @@
+"""Images: files in folders and tars, and bytes, base64 or URIs in tables."""
+
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+import pyarrow as pa
+
+from nextscale.infra.image.pixels import decode
+from nextscale.infra.video.process import VideoProcess
+from nextscale.pipelines.sources.dropped_orientation import restore_orientation
+from nextscale.pipelines.sources.formats.folder import IMAGES
+from nextscale.pipelines.sources.formats.metadata import caption_column, split_caption, to_json
+from nextscale.pipelines.sources.formats.parquet import BASE64, image_of
+from nextscale.pipelines.sources.formats.parquet_schema import (
+    WrongSchemaError,
+    is_bytes,
+    is_caption,
+    is_file,
+    is_text,
+    item_type,
+    metadata_columns,
+    plain_type,
+    require_columns,
+)
+from nextscale.pipelines.sources.read import read_bytes
+from nextscale.pipelines.sources.source import (
+    Columns,
+    Errors,
+    Glimpse,
+    Medium,
+    Row,
+    Source,
+    failure,
+    sample_row,
+)
+
+# What datasets call the column of images or their URLs, in order of preference.
+IMAGE_COLUMNS = ("image", "img", "jpg", "image_url", "url")
+
+
+class Images(Medium):
+    name, plural, heading = "image", "images", "Images"
+    recipe = "nextscale.pipelines.recipes.images:ImageRecipe"
+    pipeline = "nextscale.pipelines.phases.curate.images:PIPELINE"
+    kinds = ("folder", "webdataset", "parquet", "csv")
+    custom_type = bytes
+    layouts = (("parquet", {}), ("csv", {}))
+    without_captions = (
+        'change `captions.operator.engine`, or set `documents.text`, for example to ["{topic}"]'
+    )
+    suffixes = IMAGES
+    signature = re.compile(
+        rb"\xff\xd8\xff|\x89PNG\r\n|GIF8|RIFF....WEBP|BM....\0\0\0\0|II\*\0|MM\0\*|\0\0\0\x0cjP  "
+        rb"|....ftyp(avi[fs]|hei[cxf]|mif1)",
+        re.DOTALL,
+    )
+    is_image = True
+    image_names_in = "uri"
+
+    def columns(self, source: Source) -> tuple[str, ...]:
+        return (source.image_column,) if source.image_column else ()
+
+    def read(self, source: Source, rows: pa.Table, errors: Errors) -> list[list[Any]]:
+        data = read_bytes(source, rows, errors)
+        if "metadata" in rows.column_names:
+            for i, metadata in enumerate(rows["metadata"].to_pylist()):
+                if (image := data[i]) is not None:
+                    data[i] = restore_orientation(image, metadata)
+        return [data]
+
+    def glimpse(self, source: Source, row: Row, short_side: int, videos: VideoProcess) -> Glimpse:
+        return Glimpse(images=[decode(row["bytes"], short_side).rgb])
+
+    def find_columns(self, source: Source, uri: str, schema: pa.Schema) -> Columns:
+        source = _find_images(source, schema.names)
+        media = [*self.columns(source)]  # none if the images are generated from the captions
+        options = ["image_column"] if media else []
+        require_columns(source, uri, schema, *options, if_renamed=["caption_column"])
+        for name in media:
+            type_ = schema.field(name).type
+            item = item_type(type_) or plain_type(type_)
+            if not (is_file(item) or is_bytes(item) or is_text(item)):
+                raise WrongSchemaError(
+                    f"{uri}: column `{name}` is {type_}, expected bytes, URIs or a struct with "
+                    "`bytes`"
+                )
+        texts = [field.name for field in schema if is_caption(field.type)]
+        caption = caption_column(source, [name for name in texts if name not in media])
+        if caption is None and source.caption_column != Source.caption_column:
+            type_ = schema.field(source.caption_column).type
+            raise WrongSchemaError(
+                f"{uri}: column `{source.caption_column}` is {type_}, expected text: set "
+                f"`caption_column` to one of {', '.join(texts) or '(no column contains texts)'}"
+            )
+        has_uris = any(is_text(schema.field(name).type) for name in media)
+        return Columns(media, caption, metadata_columns(schema, media), has_uris)
+
+    def index_row(
+        self, source: Source, columns: Columns, uri: str, number: int, values: dict[str, Any]
+    ) -> Iterator[Row]:
+        image = values.pop(columns.media[0]) if columns.has_uris else None
+        is_base64 = image and source.kind == "parquet" and BASE64.match(image)
+        row = sample_row(source, f"{uri}#{number}", uri, offset=number)
+        if columns.has_uris and not is_base64:
+            row |= {"uri": image or uri, "offset": None}
+        try:
+            caption, others = split_caption(columns.caption, values)
+            row |= {"caption": caption, "metadata": to_json(others)}
+        except ValueError as error:
+            row["error"] = failure("index", "bad_text", f"{row['key']}: {error}")
+        if columns.has_uris and not image:
+            row["error"] = failure("load", "no_image", f"{row['key']}: the URI is null")
+        yield row
+
+    def content(self, source: Source, values: Mapping[str, Any]) -> bytes | str:
+        return image_of(next(iter(values.values())))
+
+
+def _find_images(source: Source, names: Sequence[str]) -> Source:
+    """Return the source with the name of its image column, if the recipe does not state it."""
+    if source.image_column != Source.image_column or source.image_column in names:
+        return source
+    by_name = {name.lower(): name for name in names}  # LAION has `URL`
+    found = (by_name[name] for name in IMAGE_COLUMNS if name in by_name)
+    return replace(source, image_column=next(found, source.image_column))

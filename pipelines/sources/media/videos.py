@@ -1,0 +1,91 @@
+"""Videos: files in folders and tars, and tables that name files and spans of them."""
+
+import re
+from collections.abc import Iterator
+from typing import Any
+
+import pyarrow as pa
+
+from nextscale.infra.schema import FILE_TYPE
+from nextscale.infra.video.previews import middle_frame
+from nextscale.infra.video.process import VideoProcess
+from nextscale.operators.text.text_probe import TextError
+from nextscale.pipelines.sources.formats.folder import VIDEOS
+from nextscale.pipelines.sources.formats.jsonl import parse_object
+from nextscale.pipelines.sources.formats.parquet_schema import (
+    WrongSchemaError,
+    is_file,
+    is_text,
+    metadata_columns,
+    require_columns,
+)
+from nextscale.pipelines.sources.formats.video_rows import failed_row, video_rows
+from nextscale.pipelines.sources.media_files import locate
+from nextscale.pipelines.sources.source import (
+    Columns,
+    Errors,
+    Glimpse,
+    Medium,
+    Row,
+    Source,
+)
+
+# The columns of Koala-36M and Panda-70M.
+_CLIPS = {"video_column": "videoID", "start_column": "timestamp", "end_column": "timestamp"}
+# Spans and large videos have no hash. Name and size are equal in all sources that list the file.
+_FILE = """concat_ws('/', parse_filename(uri), "offset", file_bytes)"""
+
+
+class Videos(Medium):
+    """Videos are too large for tables. They are read as ``file``, the place of their bytes."""
+
+    name, plural, heading = "video", "videos", "Clips"
+    recipe = "nextscale.pipelines.recipes.videos:VideoRecipe"
+    pipeline = "nextscale.pipelines.phases.curate.clips:PIPELINE"
+    kinds = ("folder", "webdataset", "parquet", "jsonl", "csv")
+    settings = ("video_stream",)
+    layouts = tuple((kind, c) for kind in ("parquet", "jsonl", "csv") for c in ({}, _CLIPS))
+    without_captions = "change `transitions.operator.engine`"
+    suffixes = VIDEOS
+    signature = re.compile(
+        rb"....ftyp(?!avi[fs]|hei[cxf]|mif1)|\x1aE\xdf\xa3|RIFF....AVI |\0\0\x01\xba|FLV\x01|OggS"
+        rb"|0&\xb2u|G.{187}G",
+        re.DOTALL,
+    )
+    file_option = "video_column"
+    is_streamed = True
+    loaded = pa.schema([("file", FILE_TYPE)])
+    origin_sql, files_sql = f"coalesce(sha256, {_FILE})", f"[{_FILE}]"
+
+    def columns(self, source: Source) -> tuple[str, ...]:
+        return (source.video_column, source.start_column, source.end_column, source.caption_column)
+
+    def read(self, source: Source, rows: pa.Table, errors: Errors) -> list[list[Any]]:
+        return [locate(source, rows, errors)]
+
+    def glimpse(self, source: Source, row: Row, short_side: int, videos: VideoProcess) -> Glimpse:
+        return Glimpse(images=[middle_frame(videos, row["file"])])
+
+    def find_columns(self, source: Source, uri: str, schema: pa.Schema) -> Columns:
+        optional = ("caption_column", "start_column", "end_column")
+        require_columns(source, uri, schema, "video_column", if_renamed=optional)
+        name, content = source.video_column, self.columns(source)
+        type_ = schema.field(name).type
+        has_path = is_file(type_) and type_.get_field_index("path") >= 0  # a video of `datasets`
+        if not has_path and not is_text(type_):
+            raise WrongSchemaError(
+                f"{uri}: column `{name}` is {type_}, expected names of video files"
+            )
+        media = [f"{c}.path" if has_path and c == name else c for c in content if c in schema.names]
+        return Columns(media, None, metadata_columns(schema, content))
+
+    def index_row(
+        self, source: Source, columns: Columns, uri: str, number: int, values: dict[str, Any]
+    ) -> Iterator[Row]:
+        return video_rows(source, uri, number, values)
+
+    def index_line(self, source: Source, uri: str, offset: int, line: bytes) -> Iterator[Row]:
+        try:
+            yield from video_rows(source, uri, offset, parse_object(line))
+        except TextError as error:
+            yield failed_row(source, uri, offset, error.type, f"byte {offset:,}: {error}")
