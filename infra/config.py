@@ -2,7 +2,8 @@
 
     config = load(TrainConfig, "train.yaml", ["learning_rate=1e-4"])
 
-Overrides have precedence over the YAML file, which has precedence over defaults.
+Overrides have precedence over the YAML file, which has precedence over defaults. Paths in the file
+are relative to it, and those in overrides to the current folder (see `recipe_paths`).
 """
 
 import copy
@@ -22,6 +23,7 @@ import yaml
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.plugins import Plugin
+from nextscale.infra.recipe_paths import Marked, PathField, as_written, mark_texts, similar_path
 
 T = TypeVar("T")
 Overrides = Sequence[str] | Mapping[str, Any]
@@ -37,7 +39,7 @@ class _Loader(yaml.SafeLoader):
         keys = [self.construct_object(key, deep=True) for key, _ in node.value]
         for key in keys:
             if keys.count(key) > 1:
-                raise yaml.YAMLError(f"duplicate key `{key}`")
+                raise yaml.YAMLError(f"duplicate key `{key}`: remove one")
         return super().construct_mapping(node, deep)
 
 
@@ -59,13 +61,15 @@ def read(path: str | Path, overrides: Overrides = ()) -> dict[str, Any]:
     try:
         tree = yaml.load(path.read_text(encoding="utf-8"), _Loader)
     except FileNotFoundError:
-        raise ConfigError(f"recipe {path} does not exist: check the path") from None
+        message = f"recipe {path} does not exist: check the path{similar_path(path)}"
+        raise ConfigError(message) from None
     except (yaml.YAMLError, UnicodeDecodeError, OSError) as error:
         raise ConfigError(f"recipe {path} is not readable YAML: {_one_line(error)}") from None
     if not isinstance(tree, dict):
         raise ConfigError(
             f"recipe {path} contains {type(tree).__name__}, expected `key: value` lines"
         )
+    tree = mark_texts(tree, path)
     overrides = [overrides] if isinstance(overrides, str) else overrides
     changes = overrides.items() if isinstance(overrides, Mapping) else map(_parse, overrides)
     for key, value in changes:
@@ -129,7 +133,7 @@ def check_positive(settings: object, *names: str) -> None:
 
 def as_dict(config: Any) -> Any:
     """Return a configuration as plain JSON values."""
-    return json.loads(json.dumps(dataclasses.asdict(config), default=str))
+    return json.loads(json.dumps(as_written(dataclasses.asdict(config)), default=str))
 
 
 def _parse(override: str) -> tuple[str, Any]:
@@ -167,6 +171,9 @@ def convert(value: Any, hint: Any, where: str) -> Any:
     if hint is Any:
         return value
     if origin is typing.Annotated:
+        if isinstance(args[1], PathField):
+            text = convert(value, str, where)
+            return args[1].resolve(value) if isinstance(value, Marked) else text
         [plugin] = [mark for mark in args[1:] if isinstance(mark, Plugin)]
         return _build_named(value, plugin, where)
     if origin is types.UnionType or origin is typing.Union:
@@ -183,7 +190,7 @@ def convert(value: Any, hint: Any, where: str) -> Any:
     if origin is typing.Literal:
         if value not in args:
             raise ConfigError(f"`{where}` is {value!r}: choose one of {', '.join(map(str, args))}")
-        return value
+        return args[args.index(value)]
     if dataclasses.is_dataclass(hint):
         if isinstance(hint, type) and isinstance(value, hint):  # from a program
             _check_choices(value, where)
@@ -219,7 +226,7 @@ def convert(value: Any, hint: Any, where: str) -> Any:
         raise ConfigError(f"`{where}` is nan: use a number")
     if not isinstance(value, hint) or (type(value) is bool and hint is not bool):
         raise ConfigError(f"`{where}` is {value!r}: expected {hint.__name__}")
-    return value
+    return str(value) if isinstance(value, Marked) else value
 
 
 def _check_choices(section: Any, where: str) -> None:
@@ -259,4 +266,15 @@ def _join(place: str, key: object) -> str:
 
 
 def _one_line(error: Exception) -> str:
-    return " ".join(str(error).split())
+    """Return the message of an error, and for one of YAML its line and how to correct it."""
+    if not isinstance(error, yaml.MarkedYAMLError) or error.problem_mark is None:
+        return " ".join(str(error).split())
+    number, problem = error.problem_mark.line + 1, str(error.problem)
+    fix = "check its quotes and brackets"
+    if "mapping values" in problem:  # the line is read as a part of the previous value
+        fix = "check the indentation of this line and the one before, and quote texts with `: `"
+    elif "<block" in problem or "\\t" in problem:
+        fix = "check the indentation: align the keys of a section with spaces"
+    elif error.context_mark is not None:  # where the quote or the bracket opens
+        number = error.context_mark.line + 1
+    return f"line {number}: {problem}: {fix}"

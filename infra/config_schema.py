@@ -44,8 +44,7 @@ def schema_of(class_: type) -> Schema:
 def _schema(hint: Any) -> Schema:
     origin, args = typing.get_origin(hint), typing.get_args(hint)
     if origin is typing.Annotated:
-        [plugin] = [mark for mark in args[1:] if isinstance(mark, Plugin)]
-        return _named_class(plugin)
+        return _named_class(args[1]) if isinstance(args[1], Plugin) else _schema(args[0])
     if origin is types.UnionType or origin is typing.Union:
         return {"anyOf": [_schema(arg) for arg in args]}
     if origin is typing.Literal:

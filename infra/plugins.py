@@ -32,6 +32,7 @@ class Plugin:
     package: str  # each module in it or its folders may define one built-in class
     method: str  # the method that such a class must define
     function_class: type | None = None  # wraps a plain function, if these are allowed
+    advice: str = ""  # for an unknown name that is not a typo; default: the list of all names
 
     def find(self, name: str) -> type:
         """Return the class called ``name``. Raises ValueError, which states the remedy."""
@@ -68,7 +69,8 @@ class Plugin:
             return classes[0]
         names = self.names()
         near = difflib.get_close_matches(name, names, n=1)
-        hint = f"did you mean `{near[0]}`?" if near else f"choose one of {', '.join(names)}."
+        advice = self.advice or f"choose one of {', '.join(names)}."
+        hint = f"did you mean `{near[0]}`?" if near else advice.replace("NAME", name)
         raise ValueError(
             f"unknown {self.kind} `{name}`: {hint} Name your own by its import path, `module:name`."
         )
@@ -90,18 +92,16 @@ class Plugin:
 def load(name: str) -> Any:
     """Return the class or function at ``package.module:name``. Raises ValueError.
 
-    The working directory is searched last, so that a module next to the recipe can be used without
-    an installation.
+    The folder of the recipe and the current one are searched last, so that a module can be used
+    without an installation.
     """
     module_name, _, attribute = name.partition(":")
-    if os.getcwd() not in sys.path:
-        sys.path.append(os.getcwd())
+    search_folder(os.getcwd())
     try:
         module = importlib.import_module(module_name)
     except ImportError as error:
         raise ValueError(
-            f"cannot import `{module_name}` ({error}): install it, or run the command in the "
-            "folder that contains it"
+            f"cannot import `{module_name}` ({error}): install it, or move it next to the recipe"
         ) from None
     except Exception as error:  # a mistake in the module, such as a syntax error
         reason = f"{type(error).__name__}: {error}"
@@ -114,6 +114,12 @@ def load(name: str) -> Any:
         hint = f"did you mean `{near[0]}`?" if near else f"rename yours if it is not {module}"
         raise ValueError(f"module `{module_name}` does not define `{attribute}`: {hint}")
     return getattr(module, attribute)
+
+
+def search_folder(folder: str) -> None:
+    """Let imports find the modules in a folder, after all installed ones."""
+    if folder not in sys.path:
+        sys.path.append(folder)
 
 
 def wrap_error(name: str, error: Exception) -> PluginError:

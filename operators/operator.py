@@ -165,8 +165,13 @@ class FunctionOperator:
         return result
 
 
+_OTHER_SCORES = (
+    "see docs/reference/operators.md. To learn it from your labels, add "
+    "`{use: learned, name: NAME}` in a later group than `image_embedding`. For a model of "
+    "Hugging Face, use `{use: image_classifier, model: HUB_ID}`."
+)
 NamedOperator = Annotated[
-    Operator, Plugin("operator", "nextscale.operators", "__call__", FunctionOperator)
+    Operator, Plugin("operator", "nextscale.operators", "__call__", FunctionOperator, _OTHER_SCORES)
 ]
 """The type of a recipe's field that contains an operator."""
 

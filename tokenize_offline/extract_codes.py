@@ -13,6 +13,7 @@ import pyarrow as pa
 from nextscale.infra.config import check_range, convert
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import DecodeError, Pixels
+from nextscale.infra.recipe_paths import PathOrName
 from nextscale.infra.schema import TOKENS, digest
 from nextscale.infra.sequence import layout
 from nextscale.infra.sequence.schedules import Schedule, parse_schedule
@@ -69,7 +70,7 @@ class ExtractCodes:
 
     level: int = 256
     tokenizer: NamedTokenizer = field(default_factory=Nextscale)  # set by the recipe's `tokenizer`
-    vocabulary: str = ""  # folder or hub id of a text tokenizer; "": Qwen2.5's vocabulary
+    vocabulary: PathOrName = ""  # folder or hub id of a text tokenizer; "": Qwen2.5's vocabulary
     text_size: int | None = None  # rows of the embedding table before <boi>; null: `text.num_rows`
     rate: float = 0.6  # of self-correction in target images; see `Correction`
     condition_rate: float = 0.0  # the same in condition images, which have no noise at inference

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from nextscale.infra.config import check_positive, check_range
+from nextscale.infra.recipe_paths import FilePath, PathOrName
 from nextscale.infra.sequence.layout import Vocabulary
 from nextscale.packing.cost import ModelShape
 
@@ -83,7 +84,7 @@ class ModelConfig:
 class LoopConfig:
     """Settings of the loop and the optimizer, which all trainings of the decoder share."""
 
-    output: str  # folder for log.jsonl and checkpoints/; an existing run is resumed
+    output: FilePath  # folder for log.jsonl and checkpoints/; an existing run is resumed
     steps: int
     micro_batches: int = 1  # packs per rank and step
     learning_rate: float = 1e-4
@@ -142,15 +143,16 @@ class LoopConfig:
 class TrainConfig(LoopConfig):
     """A training run over the packs of a folder."""
 
-    packs: str  # folder with packs.json
-    validation_packs: str | None = None  # the log contains their losses at every checkpoint
+    packs: FilePath  # folder with packs.json
+    validation_packs: FilePath | None = None  # the log contains their losses at every checkpoint
     prompts: tuple[str, ...] = ()  # `nextscale train` draws them from every checkpoint
     # Of the loss of texts after a condition image, such as captions. Their few tokens have little
     # influence next to the codes of other documents.
     answer_weight: float = 1.0
     # Codebook file for the visual embeddings; null: the file in `packs`, or random embeddings.
-    codebook: str | None = None
-    initialise_from: str | None = None  # exported model; or Llama, Qwen2, Qwen3 (hub id or folder)
+    codebook: FilePath | None = None
+    # An exported model; or Llama, Qwen2, Qwen3 (hub id or folder)
+    initialise_from: PathOrName | None = None
     same_vocabulary: bool = False  # skip the check that this language model has the packs' text ids
     code_dim: int = 40  # width of the visual embeddings without a codebook
     model: ModelConfig = field(default_factory=ModelConfig)
@@ -181,7 +183,7 @@ class TrainConfig(LoopConfig):
 class ReinforceConfig(LoopConfig):
     """A run of reinforcement learning, from an exported model to an exported model."""
 
-    model: str  # folder of the exported model to start from, which is also the reference
+    model: FilePath  # folder of the exported model to start from, which is also the reference
     micro_batches: int = 4  # prompts per rank and step
     group_size: int = 8  # images per prompt
     trained_scales: int = 8  # the first scales; `model` samples the later ones without a change

@@ -19,6 +19,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.recipe_paths import as_written
 from nextscale.infra.schema import digest
 from nextscale.infra.sequence.schedules import Schedule
 from nextscale.infra.training.checkpoint import checksum, list_checkpoints, lock_folder, read_state
@@ -191,7 +192,7 @@ def _prepare(
         "precision": config.precision,
         "zero_stage": config.zero_stage,
         "trainable": config.trainable,
-        "reference": config.model,
+        "reference": as_written(config.model),
         "reference checksum": digest(*(str(checksum(t)) for t in model.state_dict().values())),
         "micro_batches x ranks": ranks.size * config.micro_batches,
         "schedule": str(schedule),

@@ -26,6 +26,7 @@ from typing import Any
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.plugins import is_built_in, source_of
+from nextscale.infra.recipe_paths import as_written
 from nextscale.infra.schema import digest
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.accounting import current_account
@@ -255,7 +256,7 @@ def describe(value: Any, with_defaults: bool = True) -> Any:
     if isinstance(value, float) and value.is_integer() and not with_defaults:
         return int(value)  # a program may pass 4 where YAML gives 4.0
     if value is None or isinstance(value, str | int | float | bool):
-        return value
+        return as_written(value)
     raise TypeError(f"cannot describe {type(value).__name__} in a fingerprint")
 
 

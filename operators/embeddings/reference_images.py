@@ -9,6 +9,7 @@ import pyarrow.compute as pc
 
 from nextscale.infra.config import check_range
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.recipe_paths import FilePath
 from nextscale.infra.schema import column, make_schema
 from nextscale.operators.image.perceptual_hash import (
     DEFAULT_MAX_DIFFERENCE,
@@ -34,7 +35,7 @@ class ReferenceImages:
     )
     version: ClassVar[int] = 1
 
-    paths: tuple[str, ...]  # folders of images, local or in an object store
+    paths: tuple[FilePath, ...]  # folders of images, local or in an object store
     # `hash` needs the operator `perceptual_hash`, and `embedding` needs `image_embedding`.
     by: tuple[Literal["file", "hash", "embedding"], ...] = ("file", "hash", "embedding")
     threshold: float | None = None  # of the cosine; default: that of semantic duplicates

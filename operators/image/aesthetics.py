@@ -13,6 +13,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import Pixels, images_of, to_struct
 from nextscale.infra.lazy_modules import cv2
 from nextscale.infra.networks.hub import hash_file
+from nextscale.infra.recipe_paths import FilePath
 from nextscale.infra.schema import ERROR_TYPE, column, make_schema
 from nextscale.operators.models.fixed_batches import (
     Inputs,
@@ -55,7 +56,7 @@ class Aesthetics:
     packages: ClassVar[tuple[str, ...]] = ("torch",)
 
     encoder: ImageFeatures | None = None  # default with a `head`: that of the recipe
-    head: str = ""  # path of the head's weights, for an encoder
+    head: FilePath = ""  # path of the head's weights, for an encoder
     batch_rows: int = 16  # images per forward pass, without an encoder
     device: str = "auto"  # without an encoder: cpu, cuda or cuda:N; auto: a GPU if there is one
 

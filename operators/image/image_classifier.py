@@ -10,6 +10,7 @@ import pyarrow as pa
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import images_of
 from nextscale.infra.networks.hub import Checkpoint, find_checkpoint
+from nextscale.infra.recipe_paths import PathOrName
 from nextscale.infra.schema import column
 from nextscale.operators.models.fixed_batches import (
     Inputs,
@@ -41,7 +42,7 @@ class ImageClassifier:
     packages: ClassVar[tuple[str, ...]] = ("torch", "transformers")
     not_in_output: ClassVar[tuple[str, ...]] = ("model", "revision")  # their hash is the identity
 
-    model: str  # a local folder, or a hub id (`organisation/name`) to download
+    model: PathOrName  # a local folder, or a hub id (`organisation/name`) to download
     # Column name -> class or classes, such as {nsfw: [porn, hentai], nsfw_sexy: sexy}.
     columns: dict[str, str | tuple[str, ...]]
     revision: str | None = None  # the same as `model: HUB_ID@REVISION`

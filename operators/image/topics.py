@@ -15,6 +15,7 @@ from nextscale.infra.config import check_range
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import images_of, resize_crop
 from nextscale.infra.networks.hub import hash_file
+from nextscale.infra.recipe_paths import FilePath
 from nextscale.infra.schema import column, make_schema
 from nextscale.operators.models.fixed_batches import Inputs, Network, prepare_rows, run_fixed
 from nextscale.operators.models.image_features import Features, ImageFeatures, features_of
@@ -92,7 +93,7 @@ class Topics:
     # The topic is `other` if the best score is lower. Default: see `operators.models.thresholds`.
     floor: float | None = None
     # Without an encoder: file of tests/maintenance/make_embeddings.py, for topics of your own.
-    embeddings: str = ""
+    embeddings: FilePath = ""
     # With an encoder: topic -> prompts, such as {sky: [sky, clouds]}; default: the topic's name.
     prompts: dict[str, tuple[str, ...]] = field(default_factory=dict)
     # With an encoder: a prompt's feature is the mean over these templates.

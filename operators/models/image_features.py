@@ -21,6 +21,7 @@ from numpy.typing import NDArray
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import images_of
 from nextscale.infra.networks.hub import Checkpoint, explain_loading, find_checkpoint
+from nextscale.infra.recipe_paths import PathOrName, as_written
 from nextscale.infra.schema import column, digest
 from nextscale.infra.store.storage import Storage
 from nextscale.operators.models.fixed_batches import (
@@ -50,8 +51,9 @@ class ImageFeatures:
 
     # A hub id or a folder, in the format of transformers or open_clip, or an architecture of the
     # latter
-    model: str
-    pretrained: str = ""  # of an architecture: a published tag, or the path of a weights file
+    model: PathOrName
+    # Of an architecture: a published tag, or the path of a weights file
+    pretrained: PathOrName = ""
     revision: str | None = None  # the same as `model: HUB_ID@REVISION`
     batch_rows: int = 8  # images per forward pass; best a divisor of the pool's `batch_rows`
     device: str = "auto"  # cpu, cuda or cuda:N; auto: a GPU if the worker has one
@@ -62,14 +64,15 @@ class ImageFeatures:
         if not self.model:
             raise ConfigError(f"`model` is empty: set a folder, or a hub id such as {SIGLIP2}")
         # open_clip's own prefixes for hub ids and folders
-        object.__setattr__(self, "model", re.sub("^(hf-hub|local-dir):", "", self.model))
+        if self.model.startswith(("hf-hub:", "local-dir:")):
+            object.__setattr__(self, "model", self.model.partition(":")[2])
         if self.batch_rows < 1:
             raise ConfigError(f"batch_rows is {self.batch_rows}: choose at least 1")
 
     @property
     def column(self) -> str:
         """Name of the column, which contains every setting that the features depend on."""
-        encoder = "/".join(filter(None, (self.model, self.pretrained, self.revision)))
+        encoder = "/".join(filter(None, as_written([self.model, self.pretrained, self.revision])))
         return f"features:{encoder}:{self.device}:{self.precision}:{self.batch_rows}"
 
     @property

@@ -19,6 +19,7 @@ from nextscale.infra.config import check_positive, check_range
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import DecodeError
 from nextscale.infra.networks.hub import hash_file
+from nextscale.infra.recipe_paths import FilePath
 from nextscale.infra.schema import column, make_schema
 from nextscale.infra.video.decode import probe, small_frames, span_in_file
 from nextscale.infra.video.file import VideoFile
@@ -68,7 +69,7 @@ class Shots:
     min_clip_s: float = 2.0  # shorter shots are left out
     max_clip_s: float | None = None  # longer shots are split evenly; default: they stay whole
     trim_s: float = 0.0  # seconds removed on both sides of a cut
-    weights: str = ""  # path, for transnetv2: see operators/weights/README.md
+    weights: FilePath = ""  # path, for transnetv2: see operators/weights/README.md
     limit_s: float = 120.0  # seconds that decoding 20 s of a video may take
     device: str = "auto"  # of transnetv2: cpu, cuda or cuda:N; auto: a GPU if the worker has one
 

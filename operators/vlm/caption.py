@@ -10,6 +10,7 @@ import pyarrow as pa
 from nextscale.infra.config import check_range
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import images_of
+from nextscale.infra.recipe_paths import as_written
 from nextscale.infra.schema import CAPTIONS
 from nextscale.operators.columns import append_rows
 from nextscale.operators.vlm.answers import (
@@ -175,7 +176,11 @@ class Caption(RequestParameters):
     def _source(self, style: Style) -> dict[str, str | None]:
         if style.is_given:
             return {"engine": GIVEN, "model": None, "prompt_hash": None}
-        return {"engine": self.engine, "model": self.model, "prompt_hash": self.prompt_hash(style)}
+        return {
+            "engine": self.engine,
+            "model": as_written(self.model),
+            "prompt_hash": self.prompt_hash(style),
+        }
 
 
 def _select_variant(variants: list[dict[str, Any]]) -> dict[str, Any]:

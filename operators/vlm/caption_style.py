@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 from nextscale.infra.config import check_positive, check_range
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.recipe_paths import PathOrName
 from nextscale.infra.schema import uniform
 from nextscale.operators.metadata_fields import parse_metadata
 from nextscale.operators.vlm.caption_checks import MAX_CHARACTERS, MIN_CHARACTERS, failed_checks
@@ -29,7 +30,8 @@ class Style:
     """One kind of caption. Raises ValueError for invalid values."""
 
     name: str  # unique name; the style `given` is the caption that came with the sample
-    prompt: str = ""  # prompt text or file (see `read_prompt`); empty for the style `given` only
+    # Prompt text or file (see `read_prompt`); empty for the style `given` only
+    prompt: PathOrName = ""
     weight: float = 1.0  # relative frequency
     max_tokens: int = 200  # maximum length of an answer in tokens
     min_characters: int = MIN_CHARACTERS  # shorter captions fail the check `too_short`

@@ -11,6 +11,7 @@ import pyarrow as pa
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import DecodeError, Pixels, decode, from_struct
+from nextscale.infra.recipe_paths import PathOrName
 from nextscale.infra.schema import column, make_schema
 from nextscale.operators.columns import append_rows
 from nextscale.operators.vlm.answers import Failure, answer_questions, clean_answer, prepare_model
@@ -41,11 +42,11 @@ class Judge(RequestParameters):
     version: ClassVar[int] = 2
 
     engine: Literal["openai", "transformers"] = "openai"  # as for `Caption`
-    model: str = field()  # as for `Caption`
+    model: PathOrName = field()  # as for `Caption`
     # The rubric: a text or file as for `Caption`. Each line such as ``natural (1 to 5): Does the
     # image look natural?`` defines a score and its column, ``name (text): …`` a text, and
     # ``name (A | B): …`` a choice.
-    prompt: str = "judge_caption.txt"
+    prompt: PathOrName = "judge_caption.txt"
     # Columns with the images to show, in this order; ``input_bytes``: all inputs of a pair.
     images: tuple[str, ...] = ("image",)
     # Column for the reasons. Needs another name if a recipe has several judges.

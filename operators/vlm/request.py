@@ -15,6 +15,7 @@ from nextscale.infra.config import check_range
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import Pixels, encode_jpeg, resize_crop
 from nextscale.infra.networks.hub import Checkpoint, find_checkpoint
+from nextscale.infra.recipe_paths import PathOrName, as_written
 from nextscale.infra.schema import digest
 from nextscale.operators.vlm.caption_checks import check_language
 from nextscale.operators.vlm.caption_style import Style
@@ -40,10 +41,10 @@ class RequestParameters(Endpoint):
         "batch_rows",
     )
     engine: str = "openai"  # each operator has its own choices
-    model: str = ""  # name of the model; for the engine `transformers`, a hub id or a folder
+    model: PathOrName = ""  # name of the model; for the engine `transformers`, a hub id or a folder
     # Prompt text, path of a .txt file, or name of a file in `operators/vlm/prompts`. Workers do not
     # read the file. For variables, see `caption_prompt`.
-    prompt: str = "describe.txt"
+    prompt: PathOrName = "describe.txt"
     max_tokens: int = 200  # maximum length of an answer in tokens
     temperature: float = 0.0  # sampling temperature
     seed: int | None = 0  # sampling seed; null: not sent
@@ -126,7 +127,7 @@ class RequestParameters(Endpoint):
     ) -> "Question":
         """Return the request of a style with the filled prompt ``text``."""
         parameters: dict[str, Any] = {
-            "model": self.model,
+            "model": as_written(self.model),
             "max_tokens": style.max_tokens,
             "temperature": self.temperature,
         }

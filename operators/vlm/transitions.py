@@ -8,6 +8,7 @@ from typing import Any, ClassVar, Literal
 import pyarrow as pa
 
 from nextscale.infra.image.pixels import DecodeError, decode
+from nextscale.infra.recipe_paths import PathOrName, as_written
 from nextscale.infra.schema import CAPTION_VARIANT, CAPTIONS, column, make_schema
 from nextscale.operators.columns import KeptFrame, append_rows, kept_frames
 from nextscale.operators.vlm.answers import (
@@ -60,7 +61,7 @@ class Transitions(RequestParameters):
     # `openai` and `transformers`: as for `Caption`, with a model that accepts two images.
     engine: Literal["none", "given", "openai", "transformers"] = "none"
     # As for `Caption`, with the variables {caption}, {key}, {source} and {metadata}.
-    prompt: str = "transition.txt"
+    prompt: PathOrName = "transition.txt"
     max_tokens: int = 120  # maximum length of a transition in tokens
 
     def __post_init__(self) -> None:
@@ -158,7 +159,7 @@ class Transitions(RequestParameters):
         if caption:
             summary |= {"text": caption["text"], "style": GIVEN, "engine": GIVEN}
         if transitions:
-            summary |= {"style": None, "engine": self.engine, "model": self.model}
+            summary |= {"style": None, "engine": self.engine, "model": as_written(self.model)}
             summary["prompt_hash"] = self.prompt_hash(self.style)
             for name in ("num_tokens", "num_prompt_tokens", "latency_s"):
                 numbers = [transition[name] for transition in transitions]

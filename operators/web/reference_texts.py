@@ -16,6 +16,7 @@ import pyarrow as pa
 
 from nextscale.infra.config import check_range
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.recipe_paths import FilePath
 from nextscale.infra.schema import column, digest, make_schema
 from nextscale.infra.store.storage import Storage
 from nextscale.operators.columns import append_results, compute_rows
@@ -38,7 +39,7 @@ class ReferenceTexts:
 
     version: ClassVar[int] = 1
 
-    paths: tuple[str, ...]  # files with a reference per line: plain text, or .jsonl
+    paths: tuple[FilePath, ...]  # files with a reference per line: plain text, or .jsonl
     fields: tuple[str, ...] = ()  # of JSON lines; default: all texts, also nested ones
     words: int = 13
     min_words: int = 5  # shorter references are ignored, because many texts contain them

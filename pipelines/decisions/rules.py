@@ -7,6 +7,7 @@ queries, table functions, further statements and unknown columns are rejected.
 
 import difflib
 import json
+import re
 from dataclasses import dataclass
 from typing import Any
 
@@ -14,7 +15,7 @@ import duckdb
 import pyarrow as pa
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.sql.queries import connect_in_memory, quote
+from nextscale.infra.sql.queries import connect_in_memory, literal, quote
 from nextscale.pipelines.decisions.values import value_sql, walk
 
 NODES = frozenset(
@@ -31,6 +32,7 @@ FUNCTIONS = frozenset(
 
 
 MAX_EXPRESSION_CHARACTERS = 2_000
+_QUOTED = re.compile(r'"([^"]*)"')
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -126,6 +128,14 @@ def _check_node(node: dict[str, Any], columns: pa.Schema, expression: str, place
         name = ".".join(node["column_names"])
         known = {column.lower(): column for column in columns.names}
         if name.lower() not in known:
+            if re.search(rf'(?i)([=<>,]|\b(LIKE|IN *\())\s*"{re.escape(name)}"', expression):
+                fixed = _QUOTED.sub(
+                    lambda text: text[0] if text[1].lower() in known else literal(text[1]),
+                    expression,
+                )
+                raise ConfigError(
+                    f'{place}: SQL reads "{name}" as a column: use single quotes, `{fixed}`'
+                )
             near = difflib.get_close_matches(name, columns.names, n=1)
             hint = (
                 f"did you mean `{near[0]}`?"
@@ -133,6 +143,9 @@ def _check_node(node: dict[str, Any], columns: pa.Schema, expression: str, place
                 else f"choose one of {', '.join(columns.names)}"
             )
             raise ConfigError(f"{place}: unknown column `{name}`: {hint}")
+    if kind == "FUNCTION" and (reverse := node["function_name"]) in ("=>", "=<"):
+        fixed = expression.replace(reverse, reverse[::-1])
+        raise ConfigError(f"{place}: SQL writes `{reverse}` as `{reverse[::-1]}`: use `{fixed}`")
     if kind == "FUNCTION" and (node["function_name"].lower() not in FUNCTIONS or node["schema"]):
         raise ConfigError(
             f"{place}: function `{node['function_name']}` is not allowed: use one of "

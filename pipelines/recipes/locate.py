@@ -2,6 +2,7 @@
 
 from nextscale.infra import config
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.recipe_paths import FilePath
 from nextscale.infra.store.storage import Storage
 
 RECIPE_SUFFIXES = (".yaml", ".yml")
@@ -24,7 +25,7 @@ def find_packs(name: str, workspace: str) -> tuple[str, str]:
         return name, workspace_path(workspace)
     tree = config.read(name)
     if "components" in tree:  # a mixture
-        return str(tree["name"]), str(tree["workspace"])
+        return str(tree["name"]), workspace_path(name)
     from nextscale.pipelines.recipes.load import build_recipe  # imports operators
 
     recipe = build_recipe(tree)
@@ -33,4 +34,6 @@ def find_packs(name: str, workspace: str) -> tuple[str, str]:
 
 def workspace_path(place: str) -> str:
     """Return the workspace of a recipe's file, or else ``place`` itself."""
-    return str(config.read(place)["workspace"]) if place.endswith(RECIPE_SUFFIXES) else place
+    if not place.endswith(RECIPE_SUFFIXES):
+        return place
+    return str(config.convert(config.read(place).get("workspace"), FilePath, "workspace"))

@@ -7,6 +7,7 @@ from typing import Any
 from nextscale.infra import config
 from nextscale.infra.config import check_positive, check_range
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.recipe_paths import FilePath
 from nextscale.infra.schema import TASKS
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables
@@ -57,7 +58,7 @@ class Mixture(PackOptions):
     """The recipe of ``packs/<name>``, a mixture of the datasets of one workspace."""
 
     name: str
-    workspace: str  # a folder or an s3:// prefix
+    workspace: FilePath  # a folder or an s3:// prefix
     components: tuple[MixtureComponent, ...]
     num_tokens: int | None = None  # of all packs; null: as many as shares and max_epochs allow
     # Recipes of datasets that only later stages use. The mixture curates them, and leaves out the

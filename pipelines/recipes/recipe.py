@@ -17,6 +17,7 @@ import pyarrow as pa
 from nextscale.infra.config import check_range, convert
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.plugins import is_built_in, load, top_module
+from nextscale.infra.recipe_paths import FilePath, PathOrName
 from nextscale.infra.schema import SAMPLES
 from nextscale.infra.sequence.paper_schedules import PAPER
 from nextscale.infra.sequence.schedules import Size
@@ -110,7 +111,8 @@ class PackOptions:
     """How documents are packed, and for which model their cost is balanced."""
 
     packing: Packing = field(default_factory=Packing)
-    cost_model: str = "qwen2.5-7b"  # a preset, `trained` (the `train` section) or a calibration
+    # A preset, `trained` (the `train` section) or a calibration
+    cost_model: PathOrName = "qwen2.5-7b"
     checkpointing: bool = True  # whether training computes activations twice
     drop_captions: float = 0.1  # share of generated and edited images without their prompt
     split_at_images: bool = False  # cut videos and web pages that exceed a pack
@@ -196,7 +198,7 @@ class Recipe:
     inner_images: ClassVar[str] = "page_images"  # the column that `InnerEmbeddings` reads
 
     dataset: str  # its name, which is part of the names of its tables
-    workspace: str  # a folder or an s3:// prefix
+    workspace: FilePath  # a folder or an s3:// prefix
     sources: tuple[Source, ...]
     downloads: Downloads | None = None  # for samples whose images are URLs
     generate: Generate | None = None  # for tables of captions without images

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.recipe_paths import FilePath, PathOrName
 from nextscale.operators.vlm.chat_completions import Endpoint
 from nextscale.tokenize_offline.protocol import NamedTokenizer
 from nextscale.trainer.config import ReinforceConfig
@@ -47,14 +48,14 @@ class ReinforceRecipe(ReinforceConfig):
 
     # A text file with a prompt per line, a table WORKSPACE/documents/DATASET, or a list of them,
     # which take turns. A document's prompt is the texts and images before its first target.
-    prompts: str | tuple[str, ...]
+    prompts: FilePath | tuple[FilePath, ...]
     rewards: tuple[RewardSource, ...]  # servers or functions; the sum of their rewards is trained
     # Whether a prompt, with its images, is a message of the user in ChatML; null: as in training.
     chat: bool | None = None
     aspect: str = "1:1"  # width:height; prompts with input images have that of their target
     level: int | None = None  # of the images; null: that of the model's training
     tokenizer: NamedTokenizer | None = None  # null: the built-in one that the model names
-    vocabulary: str = ""  # text vocabulary; "": that of Qwen2.5
+    vocabulary: PathOrName = ""  # text vocabulary; "": that of Qwen2.5
 
     def __post_init__(self) -> None:
         super().__post_init__()

@@ -7,6 +7,7 @@ from functools import cache
 from typing import NamedTuple
 
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.recipe_paths import similar_path
 from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.sources.compressed import ArchiveError
 from nextscale.pipelines.sources.formats.file_types import TABLES, is_hidden, table_suffix
@@ -99,7 +100,10 @@ def _folders(source: Source) -> Iterator[tuple[str, bool]]:
     for place in source.places:
         if not source.storage.exists(place.folder):
             path = source.storage.path(place.folder)
-            raise ConfigError(f"source `{source.name}`: {path} does not exist: check `path`")
+            raise ConfigError(
+                f"source `{source.name}`: {path} does not exist: check `path`, which is relative "
+                f"to the recipe{similar_path(path)}"
+            )
         yield place.folder, source.names_images or not place.is_file
 
 

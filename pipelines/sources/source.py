@@ -17,6 +17,7 @@ import pyarrow as pa
 from nextscale.infra.config import check_range
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import Pixels
+from nextscale.infra.recipe_paths import FilePath, as_written
 from nextscale.infra.schema import digest, sample_id
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.video.process import VideoProcess
@@ -101,7 +102,7 @@ class Source:
     kind: str  # folder, webdataset, parquet, jsonl, csv, pairs, or the import path of a class
     # A folder, a file, a pattern such as data/*.tar, or a list; local or a URL such as s3://bucket.
     # Ids depend on the names of the files below the folder that contains all of them.
-    path: str | tuple[str, ...] = ""
+    path: FilePath | tuple[FilePath, ...] = ""
     exclude: tuple[str, ...] = ()  # patterns of files and folders that are not read
     split: Literal["train", "all"] = "train"  # all: also read files for validation and tests
     max_expansion: float = MAX_EXPANSION  # compressed files that expand more often are refused
@@ -125,7 +126,7 @@ class Source:
     image_folder: str = ""
     # Other folders whose files the tables and pages may name, written like `path`. By default,
     # only those of `path` and `image_folder`. Symbolic links count where they lead.
-    allowed_folders: tuple[str, ...] = ()
+    allowed_folders: tuple[FilePath, ...] = ()
     format: str | None = None  # pairs: a published dataset, see `pair_columns.PRESETS`
     columns: PairColumns | None = None  # pairs: the columns of any other dataset
     workspace: str = ""  # contains downloaded images, and is not searched; recipes set it
@@ -149,7 +150,9 @@ class Source:
             self._check_kind()
             # Workers may have another current folder.
             self._set_paths(lambda path: Storage(path).root)
-        elif self.medium.custom_type is None:
+        elif self.medium.custom_type is not None:
+            self._set_paths(as_written)  # the class may build the ids of its samples from it
+        else:
             provided = " or ".join(medium.plural for medium in all_media() if medium.custom_type)
             raise ConfigError(
                 f"source `{self.name}`: a class provides {provided}, not media "

@@ -2,6 +2,7 @@
 
 import argparse
 import json
+import os
 import re
 import shlex
 from contextlib import suppress
@@ -113,7 +114,9 @@ def create_recipe(
     values = {
         "format: KIND": kind,
         "KIND": kind,
-        "PATH": yaml.safe_dump(path, allow_unicode=True, width=1e9).partition("\n")[0],
+        "PATH": yaml.safe_dump(_path_from(output, path), allow_unicode=True, width=1e9).partition(
+            "\n"
+        )[0],
         "RECIPE": str(output),
         "DATASET": name,
     }
@@ -133,6 +136,7 @@ def create_recipe(
     if is_table and has_urls(path, kind, medium.name):
         section = "downloads: {}                      # downloads the images, which are URLs"
         text = text.replace("\nscores:", f"\n{section}\n\nscores:", 1)
+    output.parent.mkdir(parents=True, exist_ok=True)
     output.write_text(text, encoding="utf-8")
     notes.append(f"{output}: a recipe for {path} ({kind})")
     try:
@@ -140,6 +144,13 @@ def create_recipe(
     except ConfigError as error:
         notes.append(f"First, change {output}: {error}")
     return NewRecipe(output, notes)
+
+
+def _path_from(recipe: Path, path: str) -> str:
+    """Return a path of the command line as the file ``recipe`` has to contain it."""
+    folder = recipe.parent.resolve()
+    is_unchanged = "://" in path or os.path.isabs(path) or folder == Path.cwd()
+    return path if is_unchanged else os.path.relpath(path, folder)
 
 
 def adapt_images(text: str, is_captioned: bool, writes_captions: bool, is_offline: bool) -> str:

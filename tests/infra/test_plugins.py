@@ -69,9 +69,9 @@ def test_modules_in_the_working_directory_are_found(folder: Path) -> None:
     ("name", "message"),
     [
         ("clartiy", "unknown operator `clartiy`: did you mean `clarity`?"),
-        ("xyzzy", "choose one of .*clarity.* Name your own by its import path"),
+        ("xyzzy", "name: xyzzy.*image_classifier.* Name your own by its import path"),
         ("results", "unknown operator `results`"),
-        ("no_such_module:Faces", "cannot import `no_such_module` .*install it, or run the command"),
+        ("no_such_module:Faces", "cannot import `no_such_module` .*install it, or move it next"),
         (":Faces", "cannot import ``"),
         ("own_faces:Facse", "`own_faces` does not define `Facse`: did you mean `Faces`?"),
         ("json:Faces", r"`json` does not define `Faces`: rename yours if .*json/__init__\.py"),

@@ -23,6 +23,7 @@ from torch import Tensor, nn
 from nextscale.infra import config
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import Pixels
+from nextscale.infra.recipe_paths import PathOrName
 from nextscale.infra.sequence.paper_schedules import PAPER
 from nextscale.infra.sequence.schedules import PIXELS_PER_CELL, Grid, Schedule
 from nextscale.tokenize_offline import checkpoint
@@ -39,7 +40,7 @@ _WEIGHTS, _SETTINGS = "decoder.safetensors", "decoder.json"
 class DecoderSettings:
     """The network: a small UNet that is trained in full, or a pretrained one with LoRA."""
 
-    pretrained: str = ""  # folder or hub id of a Stable Diffusion 3 pipeline; "": the UNet
+    pretrained: PathOrName = ""  # folder or hub id of a Stable Diffusion 3 pipeline; "": the UNet
     lora_rank: int = 64  # of the pretrained network
     channels: tuple[int, ...] = (64, 128, 192)  # of the UNet at 1/4, 1/8 and 1/16 of the size
     num_layers: int = 2  # of the UNet at each size

@@ -21,6 +21,7 @@ from nextscale.infra import config
 from nextscale.infra.config import check_range
 from nextscale.infra.image.pixels import Pixels
 from nextscale.infra.networks.weight_files import content
+from nextscale.infra.recipe_paths import FilePath, PathOrName
 from nextscale.infra.schema import digest
 from nextscale.infra.sequence.paper_schedules import ROWS
 from nextscale.infra.sequence.schedules import PIXELS_PER_CELL, Schedule
@@ -57,8 +58,8 @@ _NOT_IN_IDENTITY = (
 class TrainDecoder:
     """The recipe of ``nextscale train-diffusion``."""
 
-    tokenized_dataset: str  # its recipe: images after `nextscale tokenize`
-    output: str  # a folder for the decoder, its log and its checkpoints
+    tokenized_dataset: PathOrName  # its recipe: images after `nextscale tokenize`
+    output: FilePath  # a folder for the decoder, its log and its checkpoints
     steps: int = 50_000  # at the images' size
     double_steps: int = 0  # after that, at twice the size; 0: the decoder keeps the size
     batch_size: int = 8  # parts of images per process and pass

@@ -7,6 +7,7 @@ from typing import ClassVar
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.networks.hub import find_checkpoint, hash_file
+from nextscale.infra.recipe_paths import PathOrName
 
 _SUFFIXES = (".pt", ".pth", ".bin", ".ckpt", ".safetensors")
 
@@ -19,7 +20,7 @@ class PublishedWeights:
     memory_gb: ClassVar[float] = 2.0
     bitwise: ClassVar[bool] = False
 
-    weights: str  # a hub id, a folder, or the file itself
+    weights: PathOrName  # a hub id, a folder, or the file itself
     file: str = ""  # in the repository or folder; "": the name under which it is published
     revision: str | None = None  # the same as `weights: HUB_ID@REVISION`
 

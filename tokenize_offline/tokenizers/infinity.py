@@ -4,6 +4,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, ClassVar
 
 from nextscale.infra.config import check_range
+from nextscale.infra.recipe_paths import PathOrName
 from nextscale.infra.sequence.schedules import Schedule, Schedules, parse_schedule
 from nextscale.tokenize_offline.published.weights import PublishedWeights
 
@@ -38,7 +39,7 @@ class Infinity(PublishedWeights):
     schedules: ClassVar[Schedules] = _create_schedules()
     bitwise: ClassVar[bool] = True
 
-    weights: str = "FoundationVision/Infinity"
+    weights: PathOrName = "FoundationVision/Infinity"
     bits: int = 32  # per cell; the published files have 16, 24, 32 and 64
 
     def __post_init__(self) -> None:

@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, ClassVar
 
+from nextscale.infra.recipe_paths import FilePath
 from nextscale.infra.sequence.paper_schedules import PAPER
 from nextscale.infra.sequence.schedules import Schedules
 from nextscale.tokenize_offline import checkpoint
@@ -20,7 +21,7 @@ class Nextscale:
     schedules: ClassVar[Schedules] = PAPER
     bitwise: ClassVar[bool] = False
 
-    weights: str = ""  # NAME.safetensors, next to NAME.json; "": the bundled ones
+    weights: FilePath = ""  # NAME.safetensors, next to NAME.json; "": the bundled ones
 
     @property
     def num_codes(self) -> int:

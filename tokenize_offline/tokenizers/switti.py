@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass
 
+from nextscale.infra.recipe_paths import PathOrName
 from nextscale.tokenize_offline.tokenizers.var import Var
 
 
@@ -9,7 +10,7 @@ from nextscale.tokenize_offline.tokenizers.var import Var
 class Switti(Var):
     """VAR's tokenizer after more training, for higher levels. It has the same schedules."""
 
-    weights: str = "yresearch/VQVAE-Switti"
+    weights: PathOrName = "yresearch/VQVAE-Switti"
 
     @property
     def published_file(self) -> str:

@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, ClassVar, Literal
 
+from nextscale.infra.recipe_paths import PathOrName
 from nextscale.infra.sequence.schedules import Schedules, square
 from nextscale.tokenize_offline.published.weights import PublishedWeights
 
@@ -27,7 +28,7 @@ class TokenFlow(PublishedWeights):
     num_codes: ClassVar[int] = 32_768
     memory_gb: ClassVar[float] = 5.0
 
-    weights: str = "ByteFlow-AI/TokenFlow"
+    weights: PathOrName = "ByteFlow-AI/TokenFlow"
     encoder: Literal["clip", "siglip"] = "clip"  # clip: levels 224 and 256; siglip: level 384
 
     @property

@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, ClassVar
 
+from nextscale.infra.recipe_paths import PathOrName
 from nextscale.infra.sequence.schedules import Schedules, square
 from nextscale.tokenize_offline.published.weights import PublishedWeights
 
@@ -25,7 +26,7 @@ class Var(PublishedWeights):
     )
     num_codes: ClassVar[int] = 4096
 
-    weights: str = "FoundationVision/var"
+    weights: PathOrName = "FoundationVision/var"
 
     @property
     def published_file(self) -> str:

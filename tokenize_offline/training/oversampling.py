@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 
 from nextscale.infra.config import check_positive
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.recipe_paths import FilePath
 from nextscale.infra.store.storage import Storage
 from nextscale.tokenize_offline.training.image_sources import table_files
 
@@ -27,7 +28,7 @@ _WILD = frozenset("*?[")
 class Oversample:
     """Images whose row in ``table`` matches ``where`` are sampled ``factor`` times as often."""
 
-    table: str  # such as WORKSPACE/scores/SOURCE/GROUP, or FILES.parquet with * and ?
+    table: FilePath  # such as WORKSPACE/scores/SOURCE/GROUP, or FILES.parquet with * and ?
     where: str  # SQL condition on the columns
     factor: float  # above 0; less than 1: less often
     key: str = "sample_id"  # column with the names of the images

@@ -12,6 +12,7 @@ from torch import Tensor, nn
 
 from nextscale.infra.config import check_range
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.recipe_paths import FilePath
 from nextscale.tokenize_offline.training.teacher import load_efficientnet
 
 PerceptualDistance = nn.Module
@@ -33,7 +34,7 @@ class PerceptualSettings:
     """
 
     network: Literal["vgg16", "efficientnet_lite0", "resnet50"] = "vgg16"
-    weights: str = ""  # path of the safetensors file of EfficientNet-Lite0 or ResNet-50
+    weights: FilePath = ""  # path of the safetensors file of EfficientNet-Lite0 or ResNet-50
     weight: float = 0.0  # of the loss; 0: none, and no network is loaded
 
     def __post_init__(self) -> None:

@@ -9,6 +9,7 @@ from typing import Any
 from nextscale.infra import config
 from nextscale.infra.config import check_range
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.recipe_paths import FilePath, PathOrName
 from nextscale.infra.sequence.paper_schedules import PAPER_LEVELS
 from nextscale.infra.training.distributed import check_device, num_processes
 from nextscale.tokenize_offline.model.settings import TokenizerSettings
@@ -111,16 +112,16 @@ _NOT_IN_IDENTITY = (
 class TrainTokenizer:
     """The recipe."""
 
-    output: str  # checkpoint to write, NAME.safetensors; state and log are in NAME.training/
-    teacher: str  # EfficientNet-Lite0 weights (safetensors), or a folder or hub id of SigLIP2
-    images: tuple[str, ...] = ()  # folders or image files
-    documents: tuple[str, ...] = ()  # tables of documents: WORKSPACE/documents/NAME
+    output: FilePath  # checkpoint to write, NAME.safetensors; state and log are in NAME.training/
+    teacher: PathOrName  # EfficientNet-Lite0 weights (safetensors), or SigLIP2's folder or hub id
+    images: tuple[FilePath, ...] = ()  # folders or image files
+    documents: tuple[FilePath, ...] = ()  # tables of documents: WORKSPACE/documents/NAME
     oversample: tuple[Oversample, ...] = ()  # such as faces and text
     exclude: tuple[str, ...] = ()  # file name patterns to skip
     held_out: str = "*"  # file name pattern of images that may be held out for evaluation
     held_out_share: float = 0.1  # fraction of them that is held out
     max_evaluation_images: int = 2_500  # selected from the held-out images by the seed
-    frechet: str = ""  # network of the Fréchet distance: a TorchScript file, or "teacher"
+    frechet: PathOrName = ""  # network of the Fréchet distance: a TorchScript file, or "teacher"
     short_side: int = 1_600  # pixels; larger images are reduced when they are decoded
     device: str = ""  # cpu, cuda, cuda:N; "": a GPU if one is available
     read_ahead: int = 2  # threads per process that prepare batches

@@ -63,8 +63,7 @@ def main(folder: str = "workspace/paper") -> int:
 
 
 def write_recipes(changes: Changes) -> None:
-    """Copy these built-in recipes with their changes to ``recipes/``, at a quarter of the level."""
-    Path("recipes").mkdir(exist_ok=True)
+    """Copy these built-in recipes with their changes to this folder, at a quarter of the level."""
     for name, overrides in changes.items():
         tree = config.read(recipe_path(name), overrides)
         if "teacher" in tree:
@@ -74,7 +73,7 @@ def write_recipes(changes: Changes) -> None:
             component["max_epochs"] = MAX_EPOCHS
             if "level" in component:
                 component["level"] //= 4
-        Path(f"recipes/{name}.yaml").write_text(yaml.safe_dump(tree, sort_keys=False))
+        Path(f"{name}.yaml").write_text(yaml.safe_dump(tree, sort_keys=False))
 
 
 def write_first_layers(model: str, num_layers: int, folder: Path) -> None:
@@ -91,26 +90,26 @@ def write_first_layers(model: str, num_layers: int, folder: Path) -> None:
 def prepare_data() -> None:
     """Curate all datasets, train the tokenizer, and write the packs of all stages."""
     with session():
-        run_command("curate", "recipes/photos.yaml")
-        run_command("train-tokenizer", "recipes/train_tokenizer_full.yaml")
+        run_command("curate", "photos.yaml")
+        run_command("train-tokenizer", "train_tokenizer_full.yaml")
         if not Path(found := "workspace/found-subjects").exists():
             options = "--by", "metadata->>'original'", "--inputs", "1", "--outputs", "1"
-            run_command("find-subjects", "recipes/photos.yaml", *options, "--output", found)
+            run_command("find-subjects", "photos.yaml", *options, "--output", found)
         for stage in STAGES:
-            run_command("mix", f"recipes/mixture_{stage}.yaml")
+            run_command("mix", f"mixture_{stage}.yaml")
 
 
 def train_models() -> None:
     """Train each stage from the export of the previous one, reinforce the last, and sample it."""
     for stage in STAGES:
-        run_command("train", path := f"recipes/train_{stage}.yaml")
+        run_command("train", path := f"train_{stage}.yaml")
         if not Path(f"model/{stage}/config.json").exists():
             checkpoints = Path(config.read(path)["output"]) / "checkpoints"
             run_command("export", str(list_checkpoints(checkpoints)[-1]), f"model/{stage}")
-    recipe = config.read("recipes/reinforce.yaml")
+    recipe = config.read("reinforce.yaml")
     with serve_rewards() as url:
         rewards = [source | {"base_url": url} for source in recipe["rewards"]]
-        run_command("reinforce", "recipes/reinforce.yaml", f"rewards={json.dumps(rewards)}")
+        run_command("reinforce", "reinforce.yaml", f"rewards={json.dumps(rewards)}")
     model = f"{recipe['output']}/model-{recipe['steps']:08d}"
     options = "--tokenizer", json.dumps(recipe["tokenizer"]), "--vocabulary", recipe["vocabulary"]
     run_command("sample", model, PROMPT, *options)
@@ -143,7 +142,7 @@ def stage_lines() -> Iterator[str]:
         f"{'component':<18}{'planned':>8}{'packed':>8}"
     )
     for stage in STAGES:
-        mixture, training = (config.read(f"recipes/{k}_{stage}.yaml") for k in ("mixture", "train"))
+        mixture, training = (config.read(f"{k}_{stage}.yaml") for k in ("mixture", "train"))
         packs = load_existing(Storage(mixture["workspace"]), f"packs/{mixture['name']}").metadata
         log = read_log(f"{training['output']}/log.jsonl")
         start = (

@@ -20,6 +20,7 @@ from nextscale.infra.image.arrays import resize
 from nextscale.infra.image.pixels import Pixels
 from nextscale.infra.lazy_modules import cv2
 from nextscale.infra.networks.hub import hash_file
+from nextscale.infra.recipe_paths import FilePath
 from nextscale.operators.models.fixed_batches import Network, choose_device, run_fixed
 from nextscale.operators.models.model_files import RAFT_SMALL
 
@@ -51,7 +52,7 @@ class Flow:
 
     method: Literal["raft_small", "raft_large", "dis", "farneback"] = "raft_small"
     # Of RAFT: a path, `torchvision` to download them, or "" for the bundled ones of raft_small.
-    weights: str = ""
+    weights: FilePath = ""
     # Pixels. Frames are resized to it, and their long side to the nearest multiple of 8.
     short_side: int = 256
     # Refinements of RAFT. On frames 1/8 s apart, the error to raft_large is 1.02 pixels after 4,

@@ -4,6 +4,7 @@ import logging
 from collections.abc import Iterator, Sequence
 from functools import partial
 
+from nextscale.infra.recipe_paths import as_written
 from nextscale.operators.operator import Operator, prepare_operators
 from nextscale.operators.vlm.caption import Caption
 from nextscale.operators.vlm.chat_completions import check_address, check_endpoint
@@ -23,7 +24,7 @@ def check_endpoints(recipe: Recipe, outdated: Sequence[Comparison]) -> None:
         if isinstance(operator, GenerateImages):
             check_address(operator)
         elif isinstance(operator, RequestParameters) and operator.sends_requests:
-            check_endpoint(operator.base_url, operator.model, operator.api_key_env)
+            check_endpoint(operator.base_url, as_written(operator.model), operator.api_key_env)
     for caption, vllm in vllm_engines(recipe, _operators(outdated)):
         from nextscale.pipelines.phases.curate.vllm_engine import check_vllm  # imports Ray
 

@@ -9,6 +9,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.recipe_paths import as_written
 from nextscale.infra.schema import ERROR_TYPE, digest
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables
@@ -30,7 +31,8 @@ def list_references(operator: ReferenceImages) -> list[tuple[Any, ...]]:
     """
     references = []
     for path in operator.paths:
-        folder, start = Storage(path), f"{path.rstrip('/')}/" * (len(operator.paths) > 1)
+        folder = Storage(path)
+        start = f"{as_written(path).rstrip('/')}/" * (len(operator.paths) > 1)
         files = sorted(folder.find()) if folder.exists() else []
         images = [file for file in files if file[0].rpartition(".")[2].lower() in IMAGES]
         if not images:
@@ -44,7 +46,10 @@ def references_table(
 ) -> FittedTable:
     """Return ``reference_images/<dataset>``. ``operators`` also score the dataset."""
     files, table = list_references(operator), Tables.REFERENCE_IMAGES.of(dataset)
-    spec = {"files": digest(repr(files)), "operators": tuple(operators)}
+    spec = {
+        "files": digest(repr([tuple(as_written(file)) for file in files])),
+        "operators": tuple(operators),
+    }
     places = {name: (Storage(folder), path) for name, folder, path, *_ in files}
     return FittedTable(table, spec, (), partial(_score, table, operator, operators, places))
 

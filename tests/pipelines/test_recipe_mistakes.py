@@ -1,0 +1,87 @@
+"""Each test makes a mistake of a newcomer, and then follows the advice of the message."""
+
+import re
+import shutil
+from pathlib import Path
+
+import pytest
+
+from nextscale.infra.errors import ConfigError
+from nextscale.pipelines.recipes.load import load_recipe
+from nextscale.pipelines.run import check
+
+RECIPE = """\
+dataset: mine
+workspace: workspace
+sources:
+  - name: mine
+    kind: folder
+    path: photos
+scores:
+  - name: models
+    operators: [perceptual_hash, colour, aesthetics, topics, image_embedding]
+  - name: later
+    operators: [clarity]
+duplicates: {}
+decide:
+  rules:
+    - name: pretty
+      keep: aesthetic >= 4.3
+    - name: no_animals
+      keep: topic != 'animal'
+"""
+
+
+@pytest.fixture(autouse=True)
+def project(tmp_path: Path, photos: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "photos").mkdir()
+    shutil.copy(photos / "rocket.jpg", tmp_path / "photos")
+    (tmp_path / "photos/rocket.txt").write_text("A rocket.")
+    monkeypatch.chdir(tmp_path)
+
+
+def message_for(text: str, name: str = "images.yaml") -> str:
+    """Return the error of a recipe, or "" if a run would start."""
+    Path("images.yaml").write_text(text)
+    try:
+        check(load_recipe(name))
+    except ConfigError as error:
+        return str(error)
+    return ""
+
+
+@pytest.mark.parametrize(
+    ("right", "wrong", "advice"),
+    [
+        ("duplicates", "duplicate", r"did you mean `(.*)`\?"),
+        ("colour", "color", r"did you mean `(.*)`\?"),
+        ("aesthetic", "aesthetics", r"did you mean `(.*)`\?"),
+        ("photos", "fotos", r"Did you mean `(.*)`\?"),
+        ("aesthetic >= 4.3", "aesthetic => 4.3", r"use `(.*)`$"),
+        ("aesthetic >= 4.3", "aesthetic =< 4.3", r"use `(.*)`$"),
+        ("topic != 'animal'", 'topic != "animal"', r"single quotes, `(.*)`$"),
+        ("topic != 'animal'", 'topic IN ("food", "it\'s")', r"single quotes, `(.*)`$"),
+        ("clarity", "watermark", r"add `(.*?)` in a later group"),
+    ],
+)
+def test_the_message_has_the_replacement(right: str, wrong: str, advice: str) -> None:
+    before, after = re.split(rf"{re.escape(right)}(?!\w)", RECIPE)
+    message = message_for(before + wrong + after)
+    assert len(message) < 400  # without a list of all names
+    [replacement] = re.findall(advice, message)
+    assert not message_for(before + replacement + after)
+
+
+def test_a_misspelt_recipe() -> None:
+    [name] = re.findall(r"Did you mean `(.*)`\?", message_for(RECIPE, "image.yaml"))
+    assert not message_for(RECIPE, name)
+
+
+@pytest.mark.parametrize("indentation", ["   ", "      ", "\t"])
+def test_wrong_indentation(indentation: str) -> None:
+    lines = RECIPE.replace("    kind:", f"{indentation}kind:").splitlines()
+    message = message_for("\n".join(lines))
+    assert "<unicode string>" not in message
+    [number] = re.findall(r"images\.yaml.* line (\d+): .*check the indentation", message)
+    lines[int(number) - 1] = "    " + lines[int(number) - 1].strip()
+    assert not message_for("\n".join(lines))
