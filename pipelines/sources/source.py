@@ -106,7 +106,8 @@ class Source:
     exclude: tuple[str, ...] = ()  # patterns of files and folders that are not read
     split: Literal["train", "all"] = "train"  # all: also read files for validation and tests
     max_expansion: float = MAX_EXPANSION  # compressed files that expand more often are refused
-    # Default: text for jsonl, video for csv, else image. Recipes set it for all of their sources.
+    # image, video, text, web, conversation or pair. Recipes set it for all of their sources.
+    # Default: text for jsonl, video for csv, else image.
     media: str | None = None
     options: dict[str, Any] = field(default_factory=dict, hash=False)  # parameters of a class
     image_column: str = "image"  # Parquet: a file or its URI; tars: NAME in 1.NAME.jpg; "": none

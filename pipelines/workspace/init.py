@@ -24,7 +24,6 @@ from nextscale.pipelines.sources.pair_columns import PRESETS, PairColumns
 from nextscale.pipelines.sources.source import Source, all_media, find_medium
 from nextscale.pipelines.workspace.layouts import detect_layout
 
-MEDIA_BY_PLURAL = {medium.plural: medium for medium in all_media()}
 # What a recipe contains for pairs without a published layout, by the pattern of their files.
 OTHER_PAIRS = {
     "": "columns: {images: [before, after], instruction: text}",
@@ -46,7 +45,9 @@ CAPTIONER = """\
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("media", choices=MEDIA_BY_PLURAL, help="what your data consists of")
+    parser.add_argument(
+        "media", choices=[m.plural for m in all_media()], help="what your data consists of"
+    )
     parser.add_argument(
         "path", help="a folder, a file or a pattern; local, or a URL such as s3://…"
     )
@@ -91,12 +92,13 @@ def create_recipe(
 
     Raises ConfigError if the file exists, or ``path`` does not contain such data.
     """
-    if media not in MEDIA_BY_PLURAL:
-        raise ConfigError(f"media is {media!r}: choose one of {', '.join(MEDIA_BY_PLURAL)}")
+    by_plural = {medium.plural: medium for medium in all_media()}
+    if media not in by_plural:
+        raise ConfigError(f"media is {media!r}: choose one of {', '.join(by_plural)}")
     output, notes = Path(output or f"{media}.yaml"), []
     if output.exists():
         raise ConfigError(f"{output} exists: choose another name with --output")
-    medium = MEDIA_BY_PLURAL[media]
+    medium = by_plural[media]
     if captions and (offline or CAPTIONS not in medium.starter.read_text(encoding="utf-8")):
         raise ConfigError("--captions is for `init images` without --offline: remove an option")
     if "pairs" in medium.kinds:

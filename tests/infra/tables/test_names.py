@@ -6,7 +6,7 @@ import re
 import pytest
 
 from nextscale.infra.tables.names import Tables, parse_table
-from nextscale.tests.test_imports import PRODUCT, ROOT, tree
+from tests.test_imports import PRODUCT, ROOT, tree
 
 # The start of a path, but not a unit such as tokens/s or a sentence.
 WRITTEN_OUT = re.compile(rf"\^?/?({'|'.join(Tables)})/(?!s\b)\S*")

@@ -1,0 +1,164 @@
+"""A medium is one object: a new one needs only its registration, and nothing tests its name."""
+
+import ast
+import json
+import re
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, ClassVar
+
+import pyarrow as pa
+import pytest
+
+from nextscale.infra.errors import ConfigError
+from nextscale.infra.sql import catalog
+from nextscale.infra.tables.records import TableRecord
+from nextscale.pipelines.phases.pack.held_out import held_out_table
+from nextscale.pipelines.recipes.load import load_recipe, recipe_class
+from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.recipes.schema import recipe_schema
+from nextscale.pipelines.recipes.texts import TextRecipe
+from nextscale.pipelines.reports.explain import explain
+from nextscale.pipelines.reports.report import write_report
+from nextscale.pipelines.reports.stats import dataset_stats
+from nextscale.pipelines.run import check, pipeline_of
+from nextscale.pipelines.sources.media.texts import Texts
+from nextscale.pipelines.sources.read import read_bytes
+from nextscale.pipelines.sources.source import MEDIA, Errors, Medium, Source, all_media
+from nextscale.pipelines.workspace.init import create_recipe
+from tests.test_imports import ROOT, modules, tree
+
+STARTER = """\
+media: program
+dataset: DATASET
+workspace: workspace/DATASET
+sources:
+  - name: mine
+    kind: KIND
+    path: PATH
+scores: [{name: hashes, operators: [minhash]}]
+duplicates: {}
+decide:
+  rules:
+    - {name: short, keep: "num_chars >= 20"}
+    - {name: copy, keep: "NOT exact_duplicate"}
+"""
+
+
+class Programs(Texts):
+    """Files of source code in folders and tars, which are curated as texts."""
+
+    name, plural, heading = "program", "programs", "Source code"
+    recipe = f"{__name__}:ProgramRecipe"
+    kinds = ("folder", "webdataset")
+    custom_type = None
+    suffixes = frozenset({"py", "c"})
+    starter = Path("starter.yaml")
+
+    def read(self, source: Source, rows: pa.Table, errors: Errors) -> list[list[Any]]:
+        files = read_bytes(source, rows, errors)
+        return [[file and json.dumps({"text": file.decode()}).encode() for file in files]]
+
+
+@dataclass(frozen=True, kw_only=True)
+class ProgramRecipe(TextRecipe):
+    media: ClassVar[str] = "program"
+
+
+def test_a_new_medium_only_needs_its_registration(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, curate_here: Callable[[Recipe], TableRecord]
+) -> None:
+    monkeypatch.setitem(MEDIA, "program", f"{__name__}:Programs")
+    monkeypatch.chdir(tmp_path)
+    Path("starter.yaml").write_text(STARTER)
+    kept = {"add.py": "def add(a, b):\n    return a + b", "main.c": "int main() { return 0; }"}
+    others = {"twin.py": kept["add.py"], "stub.py": "pass", "logo.png": "not read"}
+    Path("code").mkdir()
+    for name, content in (kept | others).items():
+        Path("code", name).write_text(content)
+
+    recipe = load_recipe(create_recipe("programs", "code").path)
+    check(recipe)
+    curate_here(recipe)
+
+    with catalog.connect(recipe.storage) as con:
+        reasons = con.sql("SELECT reason FROM results ORDER BY ALL").fetchall()
+        texts = con.sql("SELECT segments[1].text FROM documents").fetchall()
+        assert con.sql("SELECT DISTINCT media FROM samples").fetchall() == [("program",)]
+    assert reasons == [("copy",), ("short",), (None,), (None,)]
+    assert sorted(text for (text,) in texts) == sorted(kept.values())
+    assert re.search(r"kept\s+2\b", str(dataset_stats(recipe)))
+    assert "short" in "\n".join(explain(recipe.storage, "stub.py"))
+    page = Path(write_report(recipe)).read_text()
+    assert "Source code" in page
+    assert "int main() { return 0; }" in page
+    assert held_out_table(recipe).materialize(recipe.storage).num_rows == 0
+    assert "program" in recipe_schema()["$defs"]
+    with pytest.raises(ConfigError, match="cannot contain media `program`: use folder or webd"):
+        Source(name="s", kind="csv", path="code", media="program")
+    with pytest.raises(ConfigError, match="export needs a recipe of images, not of media `prog"):
+        recipe.require_media("export", "image")
+
+
+@pytest.mark.parametrize("medium", all_media(), ids=MEDIA)
+def test_the_parts_of_a_medium_belong_together(medium: Medium) -> None:
+    class_ = recipe_class(medium.name)
+    assert MEDIA[medium.name].endswith(f":{type(medium).__name__}")
+    assert class_.media == medium.name
+    assert callable(pipeline_of(object.__new__(class_)).curate)
+    stated = re.findall(r"(?m)^media: (\w+)", medium.starter.read_text(encoding="utf-8"))
+    assert (stated or ["image"]) == [medium.name]
+
+
+NAMES = {word for medium in all_media() for word in (medium.name, medium.plural)}
+CLASSES = {type(medium).__name__ for medium in all_media()}
+CLASSES |= {medium.recipe.partition(":")[2] for medium in all_media()}
+NAMES_A_MEDIUM = re.compile(r"media\b|medium\.(name|plural)|starter")
+
+
+def conditions_on_media(module: ast.AST) -> list[int]:
+    """Return the lines that compare with a medium's name, test its class, or look values up by it.
+
+    An assertion is not a condition: it tells the type checker what was checked before.
+    """
+    asserted = {node.test for node in ast.walk(module) if isinstance(node, ast.Assert)}
+    lines = []
+    for node in ast.walk(module):
+        match node:
+            case ast.Compare() | ast.Match():
+                values = {n.value for n in ast.walk(node) if isinstance(n, ast.Constant)}
+                subject = node.subject if isinstance(node, ast.Match) else node
+                if values & NAMES and NAMES_A_MEDIUM.search(ast.unparse(subject)):
+                    lines.append(node.lineno)
+            case ast.Call(ast.Name("isinstance" | "issubclass"), [_, classes]):
+                if CLASSES & {*re.findall(r"\w+", ast.unparse(classes))} and node not in asserted:
+                    lines.append(node.lineno)
+            case ast.Dict(keys):
+                if len({key.value for key in keys if isinstance(key, ast.Constant)} & {*MEDIA}) > 2:
+                    lines.append(node.lineno)
+    return lines
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        'source.media == "video"',
+        'row["media"] not in ("web", "conversation")',
+        'recipe.medium.name != "image"',
+        "isinstance(recipe, VideoRecipe)",
+        '{"image": 1, "video": 2, "text": 3}',
+    ],
+)
+def test_conditions_on_media_are_found(code: str) -> None:
+    assert conditions_on_media(ast.parse(code)) == [1]
+
+
+def test_no_code_tests_the_name_of_a_medium() -> None:
+    found = [
+        str(path.relative_to(ROOT))
+        for path in (*modules("pipelines"), *modules("infra"))
+        for _ in conditions_on_media(tree(path))
+    ]
+    registry = "pipelines/sources/source.py"
+    assert found == [registry], "ask `source.medium` or `recipe.medium` instead"
