@@ -50,9 +50,11 @@ _Loader.add_implicit_resolver("tag:yaml.org,2002:float", _EXPONENT, list("-+.012
 def load(cls: type[T], path: str | Path, overrides: Overrides = ()) -> T:
     """Return an object of ``cls`` from a YAML file and dotted ``key=value`` pairs.
 
-    Raises ConfigError.
+    The key ``kind`` tells the caller which class to choose, and is left out. Raises ConfigError.
     """
-    return build(cls, read(path, overrides))
+    tree = read(path, overrides)
+    tree.pop("kind", None)
+    return build(cls, tree)
 
 
 def read(path: str | Path, overrides: Overrides = ()) -> dict[str, Any]:

@@ -11,7 +11,7 @@ from nextscale.infra.errors import MissingExtraError, NextscaleError, StorageErr
 from nextscale.infra.store.storage import client_errors
 
 EXTRAS = {  # of pyproject.toml, by the modules that they install
-    "query": "duckdb pandas safetensors braceexpand backports",
+    "query": "duckdb pandas safetensors braceexpand",
     "curate": "ray PIL pillow_heif simplejpeg cv2 jinja2 numba",
     "models": "torch torchvision open_clip transformers",
     "tokenize": "tiktoken torchmetrics",
@@ -21,8 +21,14 @@ EXTRAS = {  # of pyproject.toml, by the modules that they install
     "explore": "flask",
     "video": "av scenedetect",
     "download": "aiohttp protego cachetools",
+    "s3": "s3fs",
+    "vlm": "openai",
+    "ocr": "rapidocr onnxruntime",
+    "text": "py3langid",
 }
+INCLUDED = {"curate": "query", "models": "curate", "tokenize": "models"}  # by the other extra
 EXTRA_OF = {package: extra for extra, names in EXTRAS.items() for package in names.split()}
+EXTRA_OF["backports"] = "query"  # only before Python 3.14
 
 # Errors of files and stores that users can solve. Other errors of files may be ours.
 ACCESS_ERRORS = (PermissionError, ConnectionError, TimeoutError)
@@ -32,14 +38,34 @@ DISK_ERRORS |= {errno.EIO, errno.ESTALE, errno.ENOTCONN, errno.ENODEV}  # a moun
 
 def require_packages(*packages: str) -> None:
     """Raise MissingExtraError unless these packages of `EXTRAS` are installed."""
-    for package in packages:
-        if package not in sys.modules and importlib.util.find_spec(package) is None:
-            raise _missing(package)
+    if missing := [package for package in packages if not _is_installed(package)]:
+        raise _missing(*missing)
 
 
-def _missing(package: str) -> MissingExtraError:
-    command = f"pip install 'nextscale[{EXTRA_OF[package]}]' (or 'nextscale[all]')"
-    return MissingExtraError(f"{package} is not installed: {command}")
+def require_extras(*extras: str) -> None:
+    """Raise MissingExtraError unless these extras, and those that they include, are installed."""
+    needed = {inner for extra in extras for inner in _with_included(extra)}
+    require_packages(*(p for extra in EXTRAS if extra in needed for p in EXTRAS[extra].split()))
+
+
+def _is_installed(package: str) -> bool:
+    if package in sys.modules:
+        return sys.modules[package] is not None
+    return importlib.util.find_spec(package) is not None
+
+
+def _with_included(extra: str) -> list[str]:
+    return [extra, *(_with_included(INCLUDED[extra]) if extra in INCLUDED else ())]
+
+
+def _missing(*packages: str) -> MissingExtraError:
+    extras = dict.fromkeys(EXTRA_OF[package] for package in packages)
+    included = {inner for extra in extras for inner in _with_included(extra)[1:]}
+    names = ",".join(extra for extra in extras if extra not in included)
+    subject = f"{packages[0]} is"
+    if len(packages) > 1:
+        subject = f"{packages[0]} and {len(packages) - 1} more of the needed packages are"
+    return MissingExtraError(f"{subject} not installed: pip install 'nextscale[{names}]'")
 
 
 @contextmanager

@@ -126,13 +126,15 @@ def read_calibration(path: str) -> Coefficients:
     try:
         tree: Any = json.loads(storage.read(name))
     except FileNotFoundError:
-        raise ConfigError(f"calibration {path} does not exist: run `nextscale calibrate`") from None
+        raise ConfigError(
+            f"calibration {path} does not exist: run `nextscale packs calibrate`"
+        ) from None
     except errors as error:
         reason = " ".join(str(error).split())
         raise ConfigError(f"calibration {path} is not readable: {reason}") from None
     if not isinstance(tree, dict) or tree.pop("format", None) != FORMAT:
         raise ConfigError(
-            f"{path} is not a calibration file: use a file written by `nextscale calibrate`"
+            f"{path} is not a calibration file: use a file written by `nextscale packs calibrate`"
         )
     try:
         return build(Calibration, tree).fitted.coefficients

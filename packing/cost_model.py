@@ -2,7 +2,7 @@
 
 qwen2.5-7b                  FLOPs of a model in `packing.cost.PRESETS`
 trained                     FLOPs of the model in the recipe's `train` section
-workspace/calibration.json  seconds, measured by `nextscale calibrate`
+workspace/calibration.json  seconds, measured by `nextscale packs calibrate`
 """
 
 from nextscale.infra.errors import ConfigError
@@ -19,7 +19,7 @@ def check_cost_model(name: str) -> None:
     if not name.endswith(".json"):
         raise ConfigError(
             f"cost_model is {name!r}: use one of {', '.join(PRESETS)}, {TRAINED}, or a .json file "
-            "written by `nextscale calibrate`"
+            "written by `nextscale packs calibrate`"
         )
     read_calibration(name)
 

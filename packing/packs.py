@@ -168,7 +168,7 @@ def open_packs(path: str | Path) -> Packs:
     except FileNotFoundError:
         raise PackError(
             f"{path} does not contain packs ({METADATA} or {INDEX} is missing): create them with "
-            "`nextscale pack` or `nextscale mix`"
+            "`nextscale pack` or `nextscale pack`"
         ) from None
     except PackError as error:
         raise PackError(f"{path}: {error}") from None

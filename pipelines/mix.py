@@ -1,12 +1,11 @@
-"""Update several datasets, and pack them together in shares of tokens: ``nextscale mix RECIPE``.
+"""Update several datasets, and pack them together in shares of tokens: ``nextscale pack RECIPE``.
 
-    nextscale mix mixture_pretrain_512 num_tokens=10_000_000_000
+    nextscale pack mixture_pretrain_512 num_tokens=10_000_000_000
 
 The recipe is a `pipelines.recipes.mixture.Mixture`. The mixtures of the paper (Table 2) are in
 recipes/built_in/mixture_*.yaml.
 """
 
-import argparse
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
@@ -21,7 +20,6 @@ from nextscale.infra.tables.accounting import Account, charge_to
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord, hide_table, save_record
 from nextscale.infra.user_errors import explain_errors
-from nextscale.pipelines.arguments import add_recipe, add_session, add_yes, run_confirmed
 from nextscale.pipelines.decisions.decide import Decide, Decision
 from nextscale.pipelines.decisions.rules import Rule, check_rule
 from nextscale.pipelines.engine.table import load_existing, load_input, load_stored, materialize
@@ -42,6 +40,7 @@ from nextscale.pipelines.phases.pack.write_packs import PackTable
 from nextscale.pipelines.phases.summary.rejections import count_kept
 from nextscale.pipelines.phases.tokenize import chat_phases, chat_recipe
 from nextscale.pipelines.recipes.built_in import recipe_path
+from nextscale.pipelines.recipes.kinds import find_recipe
 from nextscale.pipelines.recipes.mixture import (
     Mixture,
     MixtureComponent,
@@ -62,20 +61,6 @@ class MixResult(NamedTuple):
     removals: dict[str, dict[str, int]]  # by component, see `count_removals`
 
 
-def add_arguments(parser: argparse.ArgumentParser) -> None:
-    add_recipe(parser)
-    add_session(parser)
-    add_yes(parser, "GPU results, answers of models or downloads are computed again")
-
-
-def run_command(args: argparse.Namespace) -> None:
-    def pack(yes: bool) -> None:
-        result = mix(args.recipe, args.overrides, args.ray, args.num_cpus, yes)
-        print("\n".join(result_lines(result)))
-
-    run_confirmed(pack, args.yes)
-
-
 def mix(
     name: str | Path,
     overrides: config.Overrides = (),
@@ -88,7 +73,7 @@ def mix(
     The arguments and errors are those of `load_recipe` and `run`. All recipes are checked before
     any work starts.
     """
-    path = recipe_path(name)
+    path = find_recipe(name, "mixture")
     mixture = config.load(Mixture, path, overrides)
     storage = mixture.storage
     with explain_errors():

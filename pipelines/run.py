@@ -1,11 +1,10 @@
-"""A recipe from sources to trained steps: `run`, and the commands that call it.
+"""A recipe from sources to trained steps: `run`.
 
     curate  ->  tokenize  ->  pack  ->  train
 
 All Ray phases share one session. Training starts after it is closed, so that it can use all cores.
 """
 
-import argparse
 import logging
 import pkgutil
 from collections.abc import Callable, Iterator, Sequence
@@ -22,13 +21,6 @@ from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord, hide_table, load_record
 from nextscale.infra.user_errors import explain_errors
 from nextscale.packing.cost_model import TRAINED, cost_coefficients
-from nextscale.pipelines.arguments import (
-    add_allow_empty,
-    add_recipe,
-    add_session,
-    add_yes,
-    run_confirmed,
-)
 from nextscale.pipelines.engine.phase_spec import check_weights
 from nextscale.pipelines.engine.pool import SPENT
 from nextscale.pipelines.engine.status import Comparison, compare_tables
@@ -45,11 +37,10 @@ from nextscale.pipelines.phases.pack.noise_variants import vocabulary_of
 from nextscale.pipelines.phases.pack.spec import PackComponent, count_text_ids
 from nextscale.pipelines.phases.pack.write_packs import PackTable
 from nextscale.pipelines.phases.summary.funnel import funnel
-from nextscale.pipelines.phases.summary.rejections import NOTHING_KEPT, count_kept, loss_lines
+from nextscale.pipelines.phases.summary.rejections import loss_lines
 from nextscale.pipelines.phases.summary.result import RunResult
 from nextscale.pipelines.phases.tokenize import token_phases
 from nextscale.pipelines.phases.train.train import train_config, train_packs
-from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.sources.index import Listings, list_sources
 
@@ -64,26 +55,6 @@ class RunPlan(NamedTuple):
 
     listings: Listings  # the files of the sources
     outdated: list[Comparison]  # the tables that it may compute, without the packs
-
-
-def add_arguments(parser: argparse.ArgumentParser) -> None:
-    add_recipe(parser)
-    add_session(parser)
-    add_yes(parser, "GPU results, answers of models or downloads are computed again")
-    add_allow_empty(parser)
-
-
-def run_command(args: argparse.Namespace) -> int:
-    recipe = load_recipe(args.recipe, args.overrides)
-    until = None if args.command == "run" else args.command
-    options = {"ray_address": args.ray, "num_cpus": args.num_cpus, "name": args.recipe}
-    run_confirmed(lambda yes: run(recipe, until, yes=yes, **options), args.yes)
-    return exit_status(recipe, args.allow_empty)
-
-
-def exit_status(recipe: Recipe, allow_empty: bool) -> int:
-    """Return the exit status of a command that has updated the documents."""
-    return 0 if allow_empty or count_kept(recipe) else NOTHING_KEPT
 
 
 def run(

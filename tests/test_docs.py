@@ -1,12 +1,12 @@
 """The examples in the documentation: recipes are valid, code runs, and links lead to files."""
 
-import importlib
 import io
 import re
 import shlex
 import shutil
 import sys
 import zipfile
+from contextlib import suppress
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -14,6 +14,7 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 import pytest
+import typer
 import yaml
 
 from nextscale.infra import config
@@ -25,7 +26,8 @@ from nextscale.packing.cost import Coefficients
 from nextscale.packing.members import Document
 from nextscale.packing.packs import PackMetadata
 from nextscale.packing.shards import PACK_INDEX, shard_name, write_shard
-from nextscale.pipelines.commands.cli import COMMANDS, parse
+from nextscale.pipelines.commands.cli import create_commands
+from nextscale.pipelines.recipes.kinds import check_kind
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.recipes.schema import OTHER_RECIPES
 from nextscale.pipelines.run import pipeline_of
@@ -93,10 +95,9 @@ def test_recipes_are_valid(block: str, tmp_path: Path) -> None:
     path = tmp_path / "recipe.yaml"
     path.write_text(block, encoding="utf-8")
     tree = config.read(path)
-    for key, class_ in OTHER_RECIPES.items():
-        if key in tree:
-            config.build(class_, tree)
-            return
+    if (kind := check_kind(path)) != "dataset":
+        config.load(OTHER_RECIPES[kind], path)
+        return
     recipe = build_recipe(BASE | tree)
     pipeline_of(recipe).check_rules(recipe)
 
@@ -104,10 +105,13 @@ def test_recipes_are_valid(block: str, tmp_path: Path) -> None:
 @pytest.mark.parametrize("page", RUN_PAGES, ids=str)
 def test_commands_have_valid_arguments(page: Path) -> None:
     lines = "".join([*blocks(page, "bash"), *blocks(page, "sh")])
-    for line in re.findall(r"(?m)(?:^nextscale|nextscale\.pipelines\.cli) (.*)", lines):
-        command, *arguments = shlex.split(line, comments=True)
-        module = importlib.import_module(f"nextscale.pipelines.{COMMANDS[command][0]}")
-        parse(module, command, arguments)
+    for line in re.findall(r"(?m)(?:^|-m )nextscale (.*)", lines):
+        command: Any = create_commands()
+        arguments = shlex.split(line, comments=True)
+        while hasattr(command, "commands"):
+            command = command.commands[arguments.pop(0)]
+        with suppress(typer.Exit):  # after --schema
+            command.make_context("nextscale", arguments)
 
 
 def test_the_edits_of_the_tutorial_fit_the_starter(tmp_path: Path) -> None:
@@ -116,7 +120,7 @@ def test_the_edits_of_the_tutorial_fit_the_starter(tmp_path: Path) -> None:
         apply_diff(diff, tmp_path)
     recipe = build_recipe(config.read(tmp_path / "photos.yaml") | BASE)
     assert (recipe.tokens_name, recipe.hold_out) == ("d-128", 0.1)
-    config.build(OTHER_RECIPES["variants"], config.read(tmp_path / "strict.yaml"))
+    config.load(OTHER_RECIPES[check_kind(tmp_path / "strict.yaml")], tmp_path / "strict.yaml")
 
 
 def test_the_generated_references_are_current() -> None:

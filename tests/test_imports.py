@@ -20,6 +20,7 @@ MAY_IMPORT = {
     "pipelines": {"operators", "tokenize_offline", "packing", "trainer", "infra"},
 }
 HEAVY = "ray torch duckdb cv2 PIL open_clip transformers deepspeed numba".split()
+PARSERS = {"argparse", "click", "typer"}
 LIGHT = {
     # module: heavy packages that it may import
     "packing.reader": ("torch",),
@@ -223,3 +224,16 @@ def test_pipelines_import_downwards() -> None:
 def test_cycles_are_found() -> None:
     assert find_cycle({"a": {"b"}, "b": {"c"}, "c": set()}) == []
     assert set(find_cycle({"a": {"b"}, "b": {"c"}, "c": {"a"}})) == {"a", "b", "c"}
+
+
+def test_only_commands_parse_arguments_and_import_experiments() -> None:
+    for path in PRODUCT:
+        folder = path.relative_to(ROOT).parts[:2]
+        if folder != ("pipelines", "commands"):
+            parsers = {name.partition(".")[0] for name in imported(path)} & PARSERS
+            # Published weights contain a pickled `argparse.Namespace`.
+            assert not parsers or path.name == "weight_files.py", f"{path} imports {parsers}"
+            assert not any(name.startswith("pipelines.commands") for name in imported(path)), path
+        if folder not in (("pipelines", "commands"), ("pipelines", "experiments")):
+            wrong = {name for name in imported(path) if name.startswith("pipelines.experiments")}
+            assert not wrong, f"{path} imports {wrong}, which are optional"

@@ -80,7 +80,6 @@ BUILT_IN = Plugin("tokenizer", "nextscale.tokenize_offline.tokenizers", "load")
 NamedTokenizer = Annotated[VisualTokenizer, BUILT_IN]
 """The type of a recipe's field that contains a tokenizer."""
 
-TOKENIZER_HELP = "a name, MODULE:CLASS, '{use: var, weights: PATH}' or a file of train-tokenizer"
 _ATTRIBUTES = {"schedules": Schedules, "num_codes": int, "bitwise": bool, "identity": str}
 
 
@@ -119,7 +118,7 @@ def parse_tokenizer(value: Any, where: str = "--tokenizer") -> VisualTokenizer:
     """Return the tokenizer of an option. Raises ConfigError.
 
     ``value`` is a name, an import path, a section such as ``{use: var, weights: vae.pth}``, a file
-    of `nextscale train-tokenizer`, or a tokenizer. "" is the bundled one.
+    of `nextscale train`, or a tokenizer. "" is the bundled one.
     """
     if isinstance(value, str) and value.startswith("{"):
         try:

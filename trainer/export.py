@@ -152,7 +152,8 @@ def read_model_metadata(folder: str | Path) -> ModelMetadata:
     """Return the config of an exported model. Raises ConfigError if it is missing or invalid."""
     tree = _read(folder)
     if tree.get("model_type") != ModelMetadata.model_type:
-        raise ConfigError(f"{folder} is not an exported model: use a folder of `nextscale export`")
+        fix = "use a folder of `nextscale model export`"
+        raise ConfigError(f"{folder} is not an exported model: {fix}")
     return build(ModelMetadata, tree, CONFIG)
 
 
@@ -162,7 +163,7 @@ def _read(folder: str | Path) -> dict[str, Any]:
         return dict(json.loads(path.read_text(encoding="utf-8")))
     except (OSError, ValueError, TypeError) as error:
         raise ConfigError(
-            f"{path} is not readable ({error}): use a folder of `nextscale export`"
+            f"{path} is not readable ({error}): use a folder of `nextscale model export`"
         ) from None
 
 
@@ -180,7 +181,8 @@ def load_model(folder: str | Path, device: str | torch.device = "cpu") -> Decode
     except RuntimeError as error:
         reason = " ".join(str(error).split())[:200]  # PyTorch writes a line per tensor
         raise ConfigError(
-            f"weights in {folder} do not fit its config ({reason}): run `nextscale export` again"
+            f"weights in {folder} do not fit its config ({reason}): run `nextscale model export` "
+            "again"
         ) from None
     return model.to(device).eval()
 

@@ -36,7 +36,7 @@ class Judge(RequestParameters):
     Row
     errors are those of `Caption`, or have the type ``unreadable_answer`` if the answer is not JSON
     or a score is missing or out of range. Such answers are not stored, so that
-    ``nextscale retry`` asks again. Raises ConfigError for invalid parameters.
+    ``nextscale workspace retry`` asks again. Raises ConfigError for invalid parameters.
     """
 
     version: ClassVar[int] = 2

@@ -1,114 +1,67 @@
-"""The command line: ``nextscale COMMAND``. Only the module of the given command is imported."""
+"""The command line: ``nextscale COMMAND``.
 
-import argparse
-import importlib
+Commands import the library when they run, so that ``--help`` is fast and does not need any extra.
+"""
+
 import logging
 import os
+import shlex
 import signal
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
-from types import ModuleType
+from difflib import get_close_matches
+from itertools import takewhile
+from typing import Annotated, Any, cast
+
+import typer
+from typer.core import TyperCommand, TyperGroup
 
 from nextscale import __version__
-from nextscale.infra.errors import NextscaleError
-from nextscale.infra.user_errors import explain_errors
+from nextscale.infra.errors import ConfigError, NextscaleError
+from nextscale.pipelines.commands import build, edits, look, model, packs, workspace
+from nextscale.pipelines.commands.extras import require_for_command
+from nextscale.pipelines.commands.recipe_argument import default_recipe, reject_folder
 
-GROUPS = {
-    # group: {name: (module in nextscale.pipelines, help)}
-    "build a dataset": {
-        "init": ("workspace.init", "write a commented recipe for your images, videos or texts"),
-        "schema": ("recipes.schema", "print the JSON Schema of recipes, for editors"),
-        "estimate": (
-            "workspace.estimate.estimate",
-            "estimate what a recipe costs and keeps, from a sample",
-        ),
-        "run": ("run", "run all phases of a recipe, from sources to trained steps"),
-        "curate": ("run", "sources -> scores -> decisions -> captions -> documents"),
-        "tokenize": ("run", "documents -> text tokens and visual codes"),
-        "pack": ("run", "tokens -> balanced packs"),
-        "mix": ("mix", "several datasets -> balanced packs with shares of tokens"),
-        "export-dataset": ("workspace.export.export", "write the kept images for other trainers"),
-        "find-subjects": (
-            "experiments.edits.find_subjects",
-            "find pairs of images with the same subject",
-        ),
-    },
-    "look at the result": {
-        "stats": ("reports.stats", "show the funnel and the distributions of a dataset"),
-        "report": ("reports.report", "write an HTML page with the funnel, thresholds and images"),
-        "explore": ("reports.explore.server", "filter, search and mark samples on a local page"),
-        "search": ("reports.search.search", "find samples by a text or an image"),
-        "sql": ("reports.sql", "run a DuckDB query over all tables of a workspace"),
-        "explain": ("reports.explain", "show one sample in all tables that it passes through"),
-        "audit": ("reports.audit", "find subsets with too many bad samples"),
-        "diff": ("reports.diff", "show which decisions and captions have changed since a time"),
-        "inspect": (
-            "reports.inspect.pack",
-            "show one pack as a page: content, attention mask, cost",
-        ),
-        "inspect-codes": ("commands.inspect_codes", "show images reconstructed from their codes"),
-    },
-    "manage a workspace": {
-        "doctor": ("workspace.doctor", "check the installation, the machine, store and cluster"),
-        "status": ("workspace.status", "show which tables are done, stale or missing, and why"),
-        "retry": ("workspace.retry", "compute failed rows again, and the tables after them"),
-        "debug": ("workspace.debug", "run one unit of a phase in this process, under a debugger"),
-        "verify": ("workspace.verify.verify", "check packs for damage, or compare two tables"),
-        "compact": ("workspace.compact", "merge the small parts of a dataset that has grown"),
-        "gc": ("workspace.gc", "remove earlier versions of tables, and report their sizes"),
-        "forget": (
-            "workspace.forget.forget",
-            "remove samples on request from all tables and packs",
-        ),
-    },
-    "train models": {
-        "train": ("phases.train.train", "train the decoder on packs"),
-        "calibrate": ("phases.train.calibrate", "measure the cost of tokens and attended pairs"),
-        "simulate": (
-            "reports.simulate.simulate",
-            "compare packing strategies on a number of ranks",
-        ),
-        "train-tokenizer": ("experiments.tokenizer", "train a visual tokenizer on images"),
-        "train-diffusion": (
-            "experiments.diffusion",
-            "train a diffusion decoder, which adds detail",
-        ),
-        "reinforce": (
-            "experiments.reinforce.reinforce",
-            "train an exported model on rewards of its images",
-        ),
-        "serve-rewards": ("experiments.reinforce.reward_server", "rate images for `reinforce`"),
-    },
-    "use and evaluate models": {
-        "export": ("phases.train.export", "write a trained model as a folder of safetensors"),
-        "sample": ("experiments.sample", "generate images and texts with an exported model"),
-        "evaluate": ("experiments.evaluate.evaluate", "measure an exported model on held-out data"),
-        "compare": (
-            "experiments.compare.compare",
-            "compare variants of a recipe by the models that they train",
-        ),
-        "benchmark": (
-            "experiments.edits.benchmark",
-            "write held-out pairs as a benchmark for image editing",
-        ),
-        "score-edits": ("experiments.edits.score", "rate the edits of a model on a benchmark"),
-    },
+Commands = tuple[Callable[..., int | None], ...]
+SECTIONS: dict[str, Commands] = {
+    "Build a dataset": build.COMMANDS,
+    "Look at the result": look.COMMANDS,
+    "Others": (model.compare, workspace.forget),
 }
-COMMANDS = {name: command for group in GROUPS.values() for name, command in group.items()}
+GROUPS = {"workspace": workspace, "packs": packs, "model": model, "edits": edits}
+# What to suggest for names that users may try. Those of subcommands are found without an entry.
+OTHER_NAMES = {
+    "schema": "init --schema",
+    "tokenize": "run --until tokenize",
+    "mix": "pack",
+    "export-dataset": "export",
+    "inspect-codes": "report --codes",
+    "train-tokenizer": "train",
+    "train-diffusion": "train",
+    "reinforce": "train",
+    "score-edits": "edits score",
+}
 
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run a command. A user's mistake is one line on stderr, and the exit status is 2."""
-    argv = sys.argv[1:] if argv is None else argv
-    command = overview().parse_args(argv[:1]).command  # exits for the help or an unknown command
+    arguments = list(sys.argv[1:] if argv is None else argv)
+    root = create_commands()
+    words = takewhile(lambda word: not word.startswith("-"), arguments[:2])
+    name = " ".join(["nextscale", *_known_words(root, list(words))])
     show_messages()
     try:
-        with explain_errors(), _interrupt_at_sigterm():
-            module = importlib.import_module(f"nextscale.pipelines.{COMMANDS[command][0]}")
-            return module.run_command(parse(module, command, argv[1:])) or 0
+        # `root.main` would handle interrupts and closed pipes in its own way.
+        with _interrupt_at_sigterm(), root.make_context("nextscale", arguments or ["-h"]) as ctx:
+            return root.invoke(ctx) or 0
+    except typer.Exit as stop:  # after the help or the version
+        return stop.exit_code
+    except typer.TyperException as error:
+        print(f"{name}: {_usage_message(error, name)}", file=sys.stderr)
+        return 2
     except NextscaleError as error:
-        print(f"nextscale {command}: {error}", file=sys.stderr)
+        print(f"{name}: {error}", file=sys.stderr)
         return 2
     except BrokenPipeError:  # the reader of our output has closed it, as `head` does
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # Python flushes at exit
@@ -116,6 +69,116 @@ def main(argv: Sequence[str] | None = None) -> int:
     except KeyboardInterrupt:
         print("\ninterrupted: run the same command again to resume", file=sys.stderr)
         return 130
+
+
+def create_commands() -> TyperGroup:
+    """Return the tree of all commands."""
+    app = typer.Typer(
+        cls=Group,
+        help="Curate images, videos and texts for any trainer, pack them as visual codes, and "
+        "train next-scale-prediction models.",
+        epilog="Start with `nextscale init images FOLDER`. Each command has a --help.",
+        add_completion=False,
+        rich_markup_mode=None,
+        context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
+    )
+    app.callback()(_options)
+    for title, commands in SECTIONS.items():
+        for command in commands:
+            app.command(cls=Command, rich_help_panel=title)(command)
+    for name, module in GROUPS.items():
+        group = typer.Typer(cls=Group, help=module.HELP)
+        for command in module.COMMANDS:
+            group.command(cls=Command)(command)
+        app.add_typer(group, name=name, rich_help_panel="Groups of commands")
+    return cast(TyperGroup, typer.main.get_command(app))
+
+
+def _print_version(is_set: bool) -> None:
+    if is_set:
+        print(__version__)
+        raise typer.Exit
+
+
+def _options(
+    version: Annotated[
+        bool, typer.Option("--version", callback=_print_version, help="Show the version and exit.")
+    ] = False,
+) -> None:
+    pass
+
+
+class Group(TyperGroup):
+    """Lists its commands in sections, and suggests one for an unknown name."""
+
+    def format_commands(self, ctx: Any, formatter: Any) -> None:
+        sections: dict[str, list[tuple[str, str]]] = {}
+        for name, command in self.commands.items():
+            title = getattr(command, "rich_help_panel", None) or "Commands"
+            sections.setdefault(title, []).append((f"{name:<9}", command.get_short_help_str(80)))
+        for title, rows in sections.items():
+            with formatter.section(title):
+                formatter.write_dl(rows)
+
+    def resolve_command(self, ctx: Any, args: list[str]) -> Any:
+        name, *rest = args
+        if name in self.commands:
+            return super().resolve_command(ctx, args)
+        names = {name: name for name in self.commands}
+        for group, command in self.commands.items():
+            names = {sub: f"{group} {sub}" for sub in getattr(command, "commands", ())} | names
+        names |= OTHER_NAMES if ctx.parent is None else {}
+        for near in get_close_matches(name, names, n=1):
+            line = shlex.join([*f"{ctx.command_path} {names[near]}".split(), *rest])
+            raise ConfigError(f"`{name}` is not a command: did you mean `{line}`?")
+        raise ConfigError(f"`{name}` is not a command: choose one of {', '.join(self.commands)}")
+
+
+class Command(TyperCommand):
+    """Finds the recipe if it is left out, and checks what all commands have in common."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        given = self.make_parser(ctx).parse_args(list(args))[0]
+        if not given.get("help"):
+            args = [*default_recipe(self, ctx.command_path, given, args), *args]
+            self._check_choices(ctx.command_path, given, args)
+        return super().parse_args(ctx, args)
+
+    def _check_choices(self, name: str, given: dict[str, Any], args: list[str]) -> None:
+        for parameter in cast(list[Any], self.params):
+            value, choices = given.get(parameter.name), parameter.type_descriptor.choices
+            if value is None or not choices or value in choices:
+                continue
+            problem = f"{parameter.opts[0]} is `{value}`"
+            for near in get_close_matches(value, choices, n=1):
+                fixed = [near if word == value else word for word in args]
+                raise ConfigError(f"{problem}: did you mean `{name} {shlex.join(fixed)}`?")
+            raise ConfigError(f"{problem}: choose one of {', '.join(choices)}")
+
+    def invoke(self, ctx: Any) -> Any:
+        from nextscale.infra.user_errors import explain_errors  # imports Arrow
+
+        for option, value in ctx.params.items():
+            if isinstance(value, int | float) and value < 0:
+                raise ConfigError(f"--{option.replace('_', '-')} is {value}: use at least 0")
+        name = ctx.command_path.removeprefix("nextscale ")
+        with explain_errors():
+            reject_folder(name, ctx.params)
+            require_for_command(name, ctx.params)
+            return super().invoke(ctx)
+
+
+def _known_words(command: Any, words: list[str]) -> Iterator[str]:
+    """Yield the first words as long as they name a group or a command."""
+    for word in words:
+        if (command := getattr(command, "commands", {}).get(word)) is None:
+            return
+        yield word
+
+
+def _usage_message(error: typer.TyperException, name: str) -> str:
+    message = " ".join(error.format_message().split()).rstrip(".")
+    return f"{message[0].lower()}{message[1:]}: see `{name} --help`"
 
 
 class _Stderr(logging.Handler):
@@ -140,33 +203,3 @@ def _interrupt_at_sigterm() -> Iterator[None]:
             handler = signal.signal(signal.SIGTERM, signal.default_int_handler)
             restore.callback(signal.signal, signal.SIGTERM, handler or signal.SIG_DFL)
         yield
-
-
-def overview() -> argparse.ArgumentParser:
-    """Return the parser that lists all commands in their groups."""
-    groups = [
-        "\n".join([f"{title}:", *(f"  {name:<17}{help_}" for name, (_, help_) in group.items())])
-        for title, group in GROUPS.items()
-    ]
-    parser = argparse.ArgumentParser(
-        prog="nextscale",
-        description="Convert raw media into packed shards of visual codes and text, and train.",
-        epilog="\n\n".join([*groups, "Run `nextscale COMMAND --help` for its arguments."]),
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-    )
-    parser.add_argument("--version", action="version", version=__version__)
-    parser.add_argument("command", metavar="COMMAND", choices=COMMANDS, help="see below")
-    return parser
-
-
-def parse(module: ModuleType, command: str, argv: Sequence[str]) -> argparse.Namespace:
-    """Return a command's arguments. Positional ones may come before or after the options."""
-    parser = argparse.ArgumentParser(prog=f"nextscale {command}", description=COMMANDS[command][1])
-    module.add_arguments(parser)
-    args = parser.parse_intermixed_args(argv)
-    for name, value in vars(args).items():
-        numbers = value if isinstance(value, list) else [value]
-        if any(isinstance(number, int | float) and number < 0 for number in numbers):
-            parser.error(f"--{name.replace('_', '-')} is {value}: use at least 0")
-    args.command = command
-    return args

@@ -86,7 +86,7 @@ class FailureLimit:
                 f"{self.table}: {share:.0%} of {self.num_rows:,} rows have failed, more than "
                 f"`max_failed` ({self.max_failed:.0%}). {count:,} have the reason {reason}, for "
                 f"example: {self.examples[reason]}. Remove the cause, run the command again, and "
-                "then `nextscale retry`, which computes the failed rows again"
+                "then `nextscale workspace retry`, which computes the failed rows again"
             )
 
 

@@ -178,7 +178,7 @@ class UnitWorker:
             yield
         except Exception as error:
             table, unit = self.job.phase.table, f"{work.unit['part']}:{work.unit['start']}"
-            error.add_note(f"Reproduce it with: nextscale debug {table} {unit} RECIPE")
+            error.add_note(f"Reproduce it with: nextscale workspace debug RECIPE {table} {unit}")
             raise
         USED["cpu_s"] += _cpu_time() - started_cpu_s
         work.used.update(take_used())

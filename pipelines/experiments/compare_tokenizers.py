@@ -1,4 +1,4 @@
-"""``nextscale inspect-codes RECIPE --compare TOKENIZER``: tokenizers side by side.
+"""``nextscale report RECIPE --compare TOKENIZER``: tokenizers side by side.
 
 All of them get the central squares of the same original images, without self-correction.
 """

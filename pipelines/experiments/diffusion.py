@@ -1,11 +1,10 @@
-"""``nextscale train-diffusion RECIPE``: train a diffusion decoder on the images of a dataset.
+"""``nextscale train RECIPE``: train a diffusion decoder on the images of a dataset.
 
 The codes come from the table of tokens, and the images from their sources at the required size. A
 row group of tokens is joined with `samples` when it is needed, so no table is copied or kept in
 memory.
 """
 
-import argparse
 from threading import Condition
 
 import numpy as np
@@ -14,7 +13,6 @@ import pyarrow.compute as pc
 import pyarrow.parquet as pq
 from cachetools import LRUCache, cached
 
-from nextscale.infra import config
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image import pixels
 from nextscale.infra.image.pixels import DecodeError
@@ -24,8 +22,6 @@ from nextscale.infra.sql import catalog
 from nextscale.infra.tables.held_out import read_held_out
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord, load_record
-from nextscale.pipelines.arguments import add_recipe
-from nextscale.pipelines.recipes.built_in import recipe_path
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.sources.look_up import look_up
@@ -36,12 +32,8 @@ from nextscale.tokenize_offline.diffusion.training import TrainDecoder, Training
 _MAX_FAILED = 1_000  # images that are too small or damaged, before the training stops
 
 
-def add_arguments(parser: argparse.ArgumentParser) -> None:
-    add_recipe(parser)
-
-
-def run_command(args: argparse.Namespace) -> None:
-    recipe = config.load(TrainDecoder, recipe_path(args.recipe), args.overrides)
+def train_diffusion(recipe: TrainDecoder) -> None:
+    """Train the decoder on the recipe's dataset, or resume. Raises ConfigError."""
     name = recipe.tokenized_dataset
     dataset = load_recipe(name)
     dataset.require_media(f"tokenized_dataset {name}", "image")
@@ -52,13 +44,13 @@ def run_command(args: argparse.Namespace) -> None:
     tokens = load_record(dataset.storage, Tables.TOKENS.of(dataset.tokens_name))
     if tokens is None or not tokens.num_rows:
         raise ConfigError(
-            f"tokenized_dataset {name} has no tokens: run `nextscale tokenize {name}`"
+            f"tokenized_dataset {name} has no tokens: run `nextscale run {name} --until tokenize`"
         )
     tokenizer = own_weights(dataset.tokenizer)
     if dataset.tokenize.operator.tokenizer_id != tokens.metadata["tokenizer_id"]:
         raise ConfigError(
             f"{tokens.table} was created by another tokenizer than {tokenizer or 'the bundled one'}"
-            f": run `nextscale tokenize {name}`"
+            f": run `nextscale run {name} --until tokenize`"
         )
     images = TokenizedImages(dataset, tokens)
     train_decoder(recipe, tokenizer, images.draw, tokens.version)

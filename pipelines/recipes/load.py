@@ -6,7 +6,7 @@ from pathlib import Path
 
 from nextscale.infra import config
 from nextscale.infra.errors import ConfigError
-from nextscale.pipelines.recipes.built_in import recipe_path
+from nextscale.pipelines.recipes.kinds import find_recipe
 from nextscale.pipelines.recipes.recipe import Recipe, with_media
 from nextscale.pipelines.sources.source import DEFAULT_MEDIA, MEDIA, find_medium
 
@@ -23,19 +23,14 @@ def load_recipe(name: str | Path, overrides: config.Overrides = ()) -> Recipe:
     ``overrides`` change it: ``{"documents.level": 512}``, or ``["documents.level=512"]`` as on the
     command line. The key ``media`` selects the recipe's class (default: image). Raises ConfigError.
     """
-    return build_recipe(config.read(recipe_path(name), overrides))
+    return build_recipe(config.read(find_recipe(name, "dataset"), overrides))
 
 
 def build_recipe(tree: dict[str, object]) -> Recipe:
     """Return the recipe of a parsed YAML file. Raises ConfigError."""
-    if "components" in tree:
-        raise ConfigError(
-            f"{tree.get('name')} is a mixture, which this command does not take: name the recipe "
-            "of one of its datasets"
-        )
     media = str(tree.get("media", DEFAULT_MEDIA))
     recipe = recipe_class(media)
-    sections = {key: value for key, value in tree.items() if key != "media"}
+    sections = {key: value for key, value in tree.items() if key not in ("kind", "media")}
     known = {field.name for field in fields(recipe)}
     for key in sections.keys() - known:
         others = [name for name in MEDIA if key in {f.name for f in fields(recipe_class(name))}]

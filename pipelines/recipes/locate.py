@@ -4,8 +4,8 @@ from nextscale.infra import config
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.recipe_paths import FilePath
 from nextscale.infra.store.storage import Storage
-
-RECIPE_SUFFIXES = (".yaml", ".yml")
+from nextscale.pipelines.recipes.built_in import RECIPE_SUFFIXES, is_recipe, recipe_path
+from nextscale.pipelines.recipes.kinds import check_kind
 
 
 def open_workspace(place: str) -> Storage:
@@ -13,8 +13,8 @@ def open_workspace(place: str) -> Storage:
     storage = Storage(workspace_path(place))
     if not storage.exists():
         raise ConfigError(
-            f"workspace {storage.root} does not exist: name its folder or your recipe, such as "
-            "`-w images.yaml`"
+            f"workspace {storage.root} does not exist: name your recipe, and run `nextscale "
+            "curate` first"
         )
     return storage
 
@@ -23,8 +23,8 @@ def find_packs(name: str, workspace: str) -> tuple[str, str]:
     """Return the name of packs and their workspace. ``name`` may be the recipe that wrote them."""
     if not name.endswith(RECIPE_SUFFIXES):
         return name, workspace_path(workspace)
-    tree = config.read(name)
-    if "components" in tree:  # a mixture
+    kind, tree = check_kind(name, "dataset", "mixture"), config.read(name)
+    if kind == "mixture":
         return str(tree["name"]), workspace_path(name)
     from nextscale.pipelines.recipes.load import build_recipe  # imports operators
 
@@ -34,6 +34,8 @@ def find_packs(name: str, workspace: str) -> tuple[str, str]:
 
 def workspace_path(place: str) -> str:
     """Return the workspace of a recipe's file, or else ``place`` itself."""
-    if not place.endswith(RECIPE_SUFFIXES):
+    if not is_recipe(place):
         return place
-    return str(config.convert(config.read(place).get("workspace"), FilePath, "workspace"))
+    check_kind(place, "dataset", "mixture")
+    tree = config.read(recipe_path(place))
+    return str(config.convert(tree.get("workspace"), FilePath, "workspace"))

@@ -13,6 +13,7 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables
 from nextscale.packing.cost_model import TRAINED
 from nextscale.pipelines.recipes.built_in import BUILT_IN
+from nextscale.pipelines.recipes.kinds import find_recipe
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.recipes.recipe import PackOptions, Recipe, check_unique
 from nextscale.pipelines.sources.source import check_name
@@ -89,7 +90,7 @@ class Mixture(PackOptions):
 
 def load_dataset_recipe(mixture: Mixture, path: Path) -> Recipe:
     """Return a recipe without packs and training. Raises ConfigError for another workspace."""
-    recipe = build_recipe(config.read(path, _UNUSED))
+    recipe = build_recipe(config.read(find_recipe(path, "dataset"), _UNUSED))
     if recipe.storage.root != mixture.storage.root:
         fix = (
             f"copy it to ./{path.name}, and change it"

@@ -173,7 +173,7 @@ class Generate:
 
 @dataclass(frozen=True, kw_only=True)
 class Evaluate:
-    """What ``nextscale evaluate`` measures besides the held-out loss."""
+    """What ``nextscale model evaluate`` measures besides the held-out loss."""
 
     # Operators that rate an image with its prompt as `caption`, such as `similarity` and `judge`.
     # Default: `similarity` if the recipe has an encoder.

@@ -1,4 +1,4 @@
-"""The recipe of `nextscale reinforce`: a training run with its prompts and rewards."""
+"""The recipe of `nextscale train`: a training run with its prompts and rewards."""
 
 import math
 from dataclasses import dataclass

@@ -1,4 +1,4 @@
-"""The file of ``nextscale serve-rewards``: operators that rate generated images."""
+"""The file of ``nextscale model serve-rewards``: operators that rate generated images."""
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass

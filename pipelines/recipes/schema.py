@@ -1,12 +1,10 @@
-"""``nextscale schema``: the JSON Schema of all recipes.
+"""``nextscale init --schema``: the JSON Schema of all recipes.
 
 Editors with a YAML language server complete and check a recipe that starts with the line
 
     # yaml-language-server: $schema=recipe.schema.json
 """
 
-import argparse
-import json
 from typing import Any
 
 from nextscale.infra.config_schema import schema_of
@@ -20,24 +18,15 @@ from nextscale.tokenize_offline.diffusion.training import TrainDecoder
 from nextscale.tokenize_offline.training.recipe import TrainTokenizer
 from nextscale.trainer.config import TrainConfig
 
-# Each of the other kinds has a section that no recipe of a dataset has.
-OTHER_RECIPES: dict[str, type] = {
-    "components": Mixture,
-    "variants": Experiment,
-    "packs": TrainConfig,
-    "rewards": ReinforceRecipe,
-    "operators": RewardOperators,
-    "teacher": TrainTokenizer,
-    "tokenized_dataset": TrainDecoder,
+OTHER_RECIPES: dict[str, type] = {  # by `kinds.KINDS`
+    "mixture": Mixture,
+    "comparison": Experiment,
+    "decoder_training": TrainConfig,
+    "reinforce": ReinforceRecipe,
+    "rewards": RewardOperators,
+    "tokenizer_training": TrainTokenizer,
+    "diffusion_training": TrainDecoder,
 }
-
-
-def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.epilog = "Usage: nextscale schema > recipe.schema.json"
-
-
-def run_command(args: argparse.Namespace) -> None:
-    print(json.dumps(recipe_schema(), indent=1))
 
 
 def recipe_schema() -> dict[str, Any]:
@@ -47,11 +36,14 @@ def recipe_schema() -> dict[str, Any]:
     for media in MEDIA:
         definitions[media] = schema_of(recipe_class(media))
         definitions[media]["properties"]["media"] = {"const": media}
+        definitions[media]["properties"]["kind"] = {"const": "dataset"}
         has_media = {"properties": {"media": {"const": media}}, "required": ["media"]}
         schema = {"if": has_media, "then": {"$ref": f"#/$defs/{media}"}, "else": schema}
-    for key, class_ in OTHER_RECIPES.items():
-        definitions[key] = schema_of(class_)
-        schema = {"if": {"required": [key]}, "then": {"$ref": f"#/$defs/{key}"}, "else": schema}
+    for kind, class_ in OTHER_RECIPES.items():
+        definitions[kind] = schema_of(class_)
+        definitions[kind]["properties"]["kind"] = {"const": kind}
+        has_kind = {"properties": {"kind": {"const": kind}}, "required": ["kind"]}
+        schema = {"if": has_kind, "then": {"$ref": f"#/$defs/{kind}"}, "else": schema}
     return {
         "$schema": "https://json-schema.org/draft/2020-12/schema",
         "title": "nextscale recipe",

@@ -1,13 +1,12 @@
-"""``nextscale audit RECIPE``: the share of bad samples in each subset, from a random sample.
+"""The share of bad samples in each subset, from a random sample.
 
 Large datasets are collections of subsets, such as one per kind of edit, and a subset with many bad
 samples is best dropped as a whole. The paper drops those with more than 5% (section 5.3.1). The
 command counts a condition, or the marks `bad` that a person has set in ``nextscale explore``.
 """
 
-import argparse
 import shlex
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import groupby
 
@@ -16,13 +15,12 @@ import duckdb
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import literal
-from nextscale.pipelines.arguments import add_recipe
 from nextscale.pipelines.decisions import snapshot
 from nextscale.pipelines.decisions.rules import check_expression
 from nextscale.pipelines.decisions.snapshot import Decided
 from nextscale.pipelines.pages import html
 from nextscale.pipelines.phases.fitted.marks import load_marks
-from nextscale.pipelines.recipes.load import load_recipe
+from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.reports.contact_sheets import PICK_ORDER
 
 MAX_BAD_SHARE = 0.05
@@ -59,36 +57,34 @@ class Subset:
         return confidence_interval(self.num_bad, self.num_judged)
 
 
-def add_arguments(parser: argparse.ArgumentParser) -> None:
-    add_recipe(parser)
-    parser.add_argument(
-        "--by", default="source", metavar="SQL", help="what names the subset (default: source)"
-    )
-    parser.add_argument(
-        "--bad", metavar="SQL", help="a condition for bad samples, such as 'edit_followed < 3'"
-    )
-    parser.add_argument("--kept", action="store_true", help="only samples that the dataset keeps")
-    parser.add_argument("--samples", type=int, default=100, help="per subset (default: 100)")
+def audit_dataset(
+    recipe: Recipe,
+    by: str = "source",
+    bad: str | None = None,
+    only_kept: bool = False,
+    num_samples: int = 100,
+    explore: str = "nextscale explore RECIPE",
+) -> Iterator[str]:
+    """Yield lines with the share of bad samples in each subset. Raises ConfigError.
 
-
-def run_command(args: argparse.Namespace) -> None:
-    recipe = load_recipe(args.recipe, args.overrides)
+    ``by`` and ``bad`` are SQL. Without ``bad``, the marks count, and the lines contain the command
+    ``explore`` for subsets that lack some.
+    """
     if not recipe.medium.is_image:
-        raise ConfigError(f"audit: the recipe contains media `{recipe.media}`, expected images")
-    if args.samples < 1:
-        raise ConfigError(f"--samples is {args.samples}: use at least 1")
+        raise ConfigError(f"the recipe contains media `{recipe.media}`, expected images")
+    if num_samples < 1:
+        raise ConfigError(f"--samples is {num_samples}: use at least 1")
     marks = load_marks(recipe.storage, recipe.dataset, MARK)
     decided = snapshot.decided(recipe.storage, recipe.dataset, recipe.sources)
     with catalog.connect(recipe.storage) as con:
-        subsets = draw(con, decided, args.by, args.bad, args.samples, marks, args.kept)
+        subsets = draw(con, decided, by, bad, num_samples, marks, only_kept)
     for subset in subsets:
         if subset.num_judged < len(subset.items):  # the page has the same random order
-            status = "status = 'kept'" if args.kept else "status <> 'failed'"
-            where = f"{_subset_sql(args.by)} = {literal(subset.name)} AND {status}"
-            command = ["nextscale", "explore", args.recipe, *args.overrides, "--where", where]
-            print(f"Mark the first {len(subset.items)} samples of: {shlex.join(command)}")
-    for line in describe(subsets, args.by):
-        print(line)
+            status = "status = 'kept'" if only_kept else "status <> 'failed'"
+            where = f"{_subset_sql(by)} = {literal(subset.name)} AND {status}"
+            command = f"{explore} --where {shlex.quote(where)}"
+            yield f"Mark the first {len(subset.items)} samples of: {command}"
+    yield from describe(subsets, by)
 
 
 def _subset_sql(by: str) -> str:

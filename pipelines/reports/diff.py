@@ -1,7 +1,5 @@
-"""``nextscale diff``: how decisions and captions have changed since a time."""
+"""``nextscale workspace diff``: how decisions and captions have changed since a time."""
 
-import argparse
-import time
 from collections.abc import Iterator
 from datetime import datetime
 
@@ -13,8 +11,6 @@ from nextscale.infra.sql.queries import scan
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.records import TableRecord, load_record, record_at
-from nextscale.pipelines.arguments import add_workspace
-from nextscale.pipelines.recipes.locate import open_workspace
 
 MAX_ROWS = 5  # examples of each change
 # What a sample's row is compared by, for each kind of table.
@@ -22,21 +18,6 @@ VALUES = {
     "decisions": "status || coalesce(' ' || reason, '')",
     "captions": "coalesce(text, error.type)",
 }
-
-
-def add_arguments(parser: argparse.ArgumentParser) -> None:
-    add_workspace(parser)
-    parser.add_argument(
-        "--since",
-        default="1d",
-        help="a time such as 2026-12-01T08:00, or a number of days or hours such as 7d or 12h "
-        "(default: %(default)s); limited by `keep_versions_days`",
-    )
-
-
-def run_command(args: argparse.Namespace) -> None:
-    storage = open_workspace(args.workspace)
-    print("\n".join(diff(storage, parse_time(args.since, time.time()))))
 
 
 def parse_time(text: str, now_s: float, option: str = "--since") -> float:

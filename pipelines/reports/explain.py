@@ -1,6 +1,5 @@
 """``nextscale explain SAMPLE``: one sample in all tables that it passes through."""
 
-import argparse
 from collections.abc import Iterator
 from typing import Any, cast
 
@@ -12,22 +11,11 @@ from nextscale.infra.sql.queries import quote, scan, scan_files
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.records import TableRecord
-from nextscale.pipelines.arguments import add_workspace
 from nextscale.pipelines.decisions import snapshot
 from nextscale.pipelines.decisions.decide import Stage
-from nextscale.pipelines.recipes.locate import open_workspace
 
 MAX_CHARACTERS = 200  # of a value
 MAX_MATCHES = 5  # samples that an error message lists
-
-
-def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("sample", help="a sample_id or its beginning, or its file")
-    add_workspace(parser)
-
-
-def run_command(args: argparse.Namespace) -> None:
-    print("\n".join(explain(open_workspace(args.workspace), args.sample)))
 
 
 def explain(storage: Storage, sample: str, dataset: str = "") -> Iterator[str]:

@@ -4,7 +4,6 @@ It contains sections for all tables that exist. For videos, a page with filmstri
 to it.
 """
 
-import argparse
 import os
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -20,7 +19,6 @@ from nextscale.infra.sql.results import is_rejection
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.records import TableRecord, load_record
-from nextscale.pipelines.arguments import add_recipe
 from nextscale.pipelines.decisions import snapshot
 from nextscale.pipelines.decisions.snapshot import Decided
 from nextscale.pipelines.pages import html
@@ -28,7 +26,6 @@ from nextscale.pipelines.pages.templates import TEMPLATES
 from nextscale.pipelines.phases.summary import funnel
 from nextscale.pipelines.phases.train.page import training_charts
 from nextscale.pipelines.phases.train.train import train_config
-from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.reports import coverage, sections
 from nextscale.pipelines.reports.contact_sheets import PICK_ORDER, Choice, Preview, previews
@@ -72,15 +69,6 @@ class DuplicateSection(NamedTuple):
     num_copies: int  # samples of the groups without their representatives
     num_skipped: int  # comparisons that were left out because too many samples are similar
     largest: list[tuple[int, list[Preview]]]  # size of a group, and some samples
-
-
-def add_arguments(parser: argparse.ArgumentParser) -> None:
-    add_recipe(parser)
-    parser.add_argument("--output", help="the page (default: report.html in the workspace)")
-
-
-def run_command(args: argparse.Namespace) -> None:
-    print(write_report(load_recipe(args.recipe, args.overrides), args.output))
 
 
 def write_report(recipe: Recipe, path: str | None = None, log: str | None = None) -> str:

@@ -303,7 +303,7 @@ def _write_listings(
     if files and len(parts) > 4 * (num_needed := len(parts_of(source, files))):
         logger.warning(
             f"  {phase.table:<28} has {len(parts)} small parts, which slow down new scores. "
-            f"`nextscale compact` merges them into {num_needed}"
+            f"`nextscale workspace compact` merges them into {num_needed}"
         )
     old, num_files = load_record(storage, phase.table), sum(map(len, parts))
     if old is not None and (num_gone := old.metadata.get("num_files", 0) - num_files) > 0:

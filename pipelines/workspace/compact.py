@@ -1,18 +1,16 @@
-"""``nextscale compact RECIPE``: merge the small parts of a dataset that has grown in many steps.
+"""Merge the small parts of a dataset that has grown in many steps.
 
 No row is computed again. Afterwards, the tables have the same parts as those of a dataset that was
 created at once.
 """
 
-import argparse
-
 from nextscale.infra.errors import ConfigError, ConfirmationError
 from nextscale.infra.tables import leases
 from nextscale.infra.tables.names import Tables
-from nextscale.pipelines.arguments import add_recipe, add_session
 from nextscale.pipelines.engine.table import load_existing
 from nextscale.pipelines.phases.curate.expensive_results import protect_results
-from nextscale.pipelines.recipes.load import load_recipe
+from nextscale.pipelines.phases.summary.result import RunResult
+from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.run import Step, check, run
 from nextscale.pipelines.sources.index import compact
 
@@ -20,13 +18,10 @@ from nextscale.pipelines.sources.index import compact
 INDEXED = (Tables.SAMPLES, Tables.VIDEOS, Tables.LINKS, Tables.ARCHIVES)
 
 
-def add_arguments(parser: argparse.ArgumentParser) -> None:
-    add_recipe(parser)
-    add_session(parser)
-
-
-def run_command(args: argparse.Namespace) -> None:
-    recipe = load_recipe(args.recipe, args.overrides)
+def compact_dataset(
+    recipe: Recipe, ray_address: str | None = None, num_cpus: int | None = None, name: str = ""
+) -> RunResult:
+    """Merge the parts of all tables of a dataset. The arguments are those of `run`."""
     load_existing(
         recipe.storage, Tables.DOCUMENTS.of(recipe.dataset), "run `nextscale curate` first"
     )
@@ -34,9 +29,9 @@ def run_command(args: argparse.Namespace) -> None:
     try:
         protect_results(recipe.storage, check(recipe).outdated)  # before the parts change
     except ConfirmationError as error:
-        raise ConfigError(f"{error.problem}. Run `nextscale {last}` first") from None
+        raise ConfigError(f"{error.problem}. Run `nextscale run --until {last}` first") from None
     with leases.use_workspace(recipe.storage):
         for source in recipe.sources:
             for kind in INDEXED:
                 compact(recipe.storage, source, kind.of(source.name))
-    run(recipe, last, ray_address=args.ray, num_cpus=args.num_cpus, name=args.recipe)
+    return run(recipe, last, ray_address=ray_address, num_cpus=num_cpus, name=name)

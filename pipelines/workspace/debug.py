@@ -1,47 +1,39 @@
-"""``nextscale debug TABLE PART:START RECIPE``: run one unit of a phase in this process.
+"""``nextscale workspace debug RECIPE TABLE PART:START``: run one unit of a phase in this process.
 
 The message of a failed unit contains the command that reproduces it. Breakpoints work, and --pdb
 starts the debugger where an exception is raised.
 """
 
-import argparse
 import pdb
 
 from nextscale.infra.errors import ConfigError, PluginError
 from nextscale.infra.store.storage import Storage
-from nextscale.pipelines.arguments import add_recipe
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
 from nextscale.pipelines.engine.reuse import make_job
 from nextscale.pipelines.engine.workers import UnitWorker
-from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.run import compare_recipe
 
 
-def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("table", help="for example: scores/photos/models")
-    parser.add_argument("unit", help="part and first row, for example: 0:256")
-    parser.add_argument("--pdb", action="store_true", help="start the debugger at an exception")
-    add_recipe(parser)
+def debug_unit(recipe: Recipe, table: str, unit: str, use_pdb: bool = False) -> int:
+    """Compute the unit PART:START of a table, and return how many of its rows failed.
 
-
-def run_command(args: argparse.Namespace) -> None:
-    part, _, start = args.unit.partition(":")
+    Raises ConfigError if there is no such unit, and the exceptions of the operators.
+    """
+    part, _, start = unit.partition(":")
     if not (part.isdigit() and start.isdigit()):
-        raise ConfigError(f"unit is {args.unit}: use PART:START, such as 0:256")
-    recipe = load_recipe(args.recipe, args.overrides)
-    phase = find_phase(recipe, args.table)
+        raise ConfigError(f"unit is {unit}: use PART:START, such as 0:256")
+    phase = find_phase(recipe, table)
     try:
-        num_failed = run_unit(recipe.storage, phase, int(part), int(start))
+        return run_unit(recipe.storage, phase, int(part), int(start))
     except Exception as error:
         # The traceback of custom code is that of the original exception.
         original = error.__cause__ if isinstance(error, PluginError) else None
-        if args.pdb:
+        if use_pdb:
             pdb.post_mortem((original or error).__traceback__)
         if original is not None:
             raise original from original.__cause__
         raise
-    print(f"unit {args.unit} of {phase.table}: {num_failed} rows failed, no exception")
 
 
 def run_unit(storage: Storage, phase: PhaseSpec, part: int, start: int) -> int:

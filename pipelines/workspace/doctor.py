@@ -1,6 +1,5 @@
 """``nextscale doctor``: check the installation, the machine, the store and the cluster."""
 
-import argparse
 import importlib.metadata
 import importlib.util
 import os
@@ -9,7 +8,7 @@ import shutil
 import subprocess
 import uuid
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 from tempfile import gettempdir
@@ -18,7 +17,8 @@ from nextscale.infra.errors import ConfigError, NextscaleError
 from nextscale.infra.networks.hub import explain_download
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.user_errors import explain_errors
-from nextscale.pipelines.recipes.locate import RECIPE_SUFFIXES, workspace_path
+from nextscale.pipelines.recipes.built_in import is_recipe
+from nextscale.pipelines.recipes.locate import workspace_path
 
 MIN_MEMORY_GB = 8  # the driver, Ray, and two workers with SigLIP 2
 MIN_DISK_GB = 5  # the default models, and the tables of a small dataset
@@ -26,16 +26,13 @@ MEMORY_LIMIT = Path("/sys/fs/cgroup/memory.max")  # of a container
 HUB_MODEL = "google/siglip2-base-patch16-224"
 
 
-def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("recipe", nargs="?", help="a YAML file: also check it and its workspace")
-    parser.add_argument("--ray", metavar="ADDRESS", help="check a Ray cluster: auto or host:port")
-
-
-def run_command(args: argparse.Namespace) -> int:
-    """Print a line for each check. The exit status is 1 if one of them has found a problem."""
-    if args.recipe and not args.recipe.endswith(RECIPE_SUFFIXES):
-        raise ConfigError(f"`{args.recipe}` is not a recipe: name a file such as images.yaml")
-    storage = Storage(workspace_path(args.recipe or "."))
+def run_checks(
+    recipe: str | None = None, ray_address: str | None = None
+) -> Iterator[tuple[str, bool, str]]:
+    """Yield the name of each check, whether it has passed, and its result or the fix."""
+    if recipe and not is_recipe(recipe):
+        raise ConfigError(f"`{recipe}` is not a recipe: name a file such as images.yaml")
+    storage = Storage(workspace_path(recipe or "."))
     checks: dict[str, Callable[[], str]] = {
         "extras": check_extras,
         "devices": check_devices,
@@ -43,18 +40,16 @@ def run_command(args: argparse.Namespace) -> int:
         "disk": partial(check_disk, storage),
         "hub": check_hub,
         "store": partial(check_store, storage),
-        **({"recipe": partial(check_recipe, args.recipe)} if args.recipe else {}),
-        "cluster": partial(check_cluster, args.ray, storage),
+        **({"recipe": partial(check_recipe, recipe)} if recipe else {}),
+        "cluster": partial(check_cluster, ray_address, storage),
     }
-    status = 0
     for name, check in checks.items():
         try:
             with explain_errors():
-                print(f"ok       {name:<8} {check()}", flush=True)
+                text, is_ok = check(), True
         except NextscaleError as error:
-            print(f"PROBLEM  {name:<8} {error}", flush=True)
-            status = 1
-    return status
+            text, is_ok = str(error), False
+        yield name, is_ok, text
 
 
 def check_extras() -> str:

@@ -1,11 +1,11 @@
 """``nextscale init KIND PATH``: write a commented recipe for a folder of your data."""
 
-import argparse
 import json
 import os
 import re
 import shlex
 from contextlib import suppress
+from difflib import get_close_matches
 from pathlib import Path
 from typing import NamedTuple
 
@@ -44,28 +44,6 @@ CAPTIONER = """\
 """
 
 
-def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument(
-        "media", choices=[m.plural for m in all_media()], help="what your data consists of"
-    )
-    parser.add_argument(
-        "path", help="a folder, a file or a pattern; local, or a URL such as s3://…"
-    )
-    parser.add_argument("--output", help="the recipe to write (default: images.yaml, for example)")
-    parser.add_argument(
-        "--offline", action="store_true", help="use the small bundled models instead of SigLIP 2"
-    )
-    parser.add_argument(
-        "--captions", action="store_true", help="let a small local model write captions of images"
-    )
-
-
-def run_command(args: argparse.Namespace) -> None:
-    options = {"offline": args.offline, "captions": args.captions}
-    recipe = create_recipe(args.media, args.path, args.output, **options)
-    print("\n".join([*recipe.notes, f"Next: nextscale curate {shlex.quote(str(recipe.path))}"]))
-
-
 class NewRecipe(NamedTuple):
     """The file that `create_recipe` has written."""
 
@@ -94,6 +72,9 @@ def create_recipe(
     """
     by_plural = {medium.plural: medium for medium in all_media()}
     if media not in by_plural:
+        for near in get_close_matches(media, by_plural, n=1):
+            command = shlex.join(["nextscale", "init", near, str(path)])
+            raise ConfigError(f"media is {media!r}: did you mean `{command}`?")
         raise ConfigError(f"media is {media!r}: choose one of {', '.join(by_plural)}")
     output, notes = Path(output or f"{media}.yaml"), []
     if output.exists():

@@ -1,13 +1,12 @@
-"""``nextscale retry RECIPE``: compute failed rows again, and update the tables that depend on them.
+"""Compute failed rows again, and update the tables that depend on them.
 
-    nextscale retry web.yaml --stage load --type missing
+    nextscale workspace retry web.yaml --stage load --type missing
 
 A retry runs the recipe, and every table also computes its failed rows again. All other rows are
 reused, and parts without a failed row keep their files. An interrupted retry leaves each table
 either unchanged or complete, and the same command resumes it.
 """
 
-import argparse
 import logging
 from collections import Counter
 from collections.abc import Sequence
@@ -17,18 +16,15 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.records import TableRecord, load_record
-from nextscale.pipelines.arguments import add_allow_empty, add_recipe, add_session
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
 from nextscale.pipelines.engine.pool import Retry, RunCosts
 from nextscale.pipelines.engine.table import Table, materialize
 from nextscale.pipelines.phases.tokenize import token_phases
-from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.run import (
     check,
     compare_recipe,
     curate,
-    exit_status,
     log_losses,
     open_run,
     require_pools,
@@ -47,29 +43,29 @@ class Outcome:
     num_tried: int
     num_recovered: int
 
-
-def add_arguments(parser: argparse.ArgumentParser) -> None:
-    add_recipe(parser)
-    parser.add_argument("--stage", help="only rows that failed at this stage, for example: caption")
-    parser.add_argument("--type", help="only rows with this type of error, for example: missing")
-    add_session(parser)
-    add_allow_empty(parser)
+    def __str__(self) -> str:
+        failing = self.num_tried - self.num_recovered
+        return f"{self.table:<28} {self.num_recovered:,} recovered, {failing:,} still failing"
 
 
-def run_command(args: argparse.Namespace) -> int:
-    recipe, choice = load_recipe(args.recipe, args.overrides), Retry(args.stage, args.type)
+def retry_failed(
+    recipe: Recipe,
+    choice: Retry,
+    ray_address: str | None = None,
+    num_cpus: int | None = None,
+    name: str = "",
+) -> list[Outcome]:
+    """Compute the chosen failed rows again, and return an outcome for each table that had some.
+
+    The other arguments are those of `run`. Raises ConfigError before any work.
+    """
     plan = check(recipe)
     check_choice(recipe, choice)
-    with open_run(recipe, args.recipe, args.ray, args.num_cpus):
+    with open_run(recipe, name, ray_address, num_cpus):
         require_pools(recipe, plan.outdated)
         outcomes = retry(recipe, choice)
-    for outcome in outcomes:
-        failing = outcome.num_tried - outcome.num_recovered
-        print(f"{outcome.table:<30} {outcome.num_recovered:,} recovered, {failing:,} still failing")
-    if not outcomes:
-        print("no failed rows found")
     log_losses(recipe)
-    return exit_status(recipe, args.allow_empty)
+    return outcomes
 
 
 def retry(recipe: Recipe, choice: Retry) -> list[Outcome]:
@@ -86,9 +82,7 @@ def retry(recipe: Recipe, choice: Retry) -> list[Outcome]:
         recovered = int(costs.amounts["rows_recovered"])
         if tried:
             outcomes.append(Outcome(table.table, tried, recovered))
-            logger.info(
-                f"  {table.table:<28} {recovered:,} recovered, {tried - recovered:,} still failing"
-            )
+            logger.info(f"  {outcomes[-1]}")
         return record
 
     documents = curate(recipe, run)
@@ -110,7 +104,7 @@ def check_choice(recipe: Recipe, choice: Retry) -> None:
         recipe, with_tokens=_stored(recipe, Tables.TOKENS) is not None
     ):
         table, record = comparison.table, comparison.record
-        command = "tokenize" if Tables.TOKENS.includes(table.table) else "curate"
+        command = "run --until tokenize" if Tables.TOKENS.includes(table.table) else "curate"
         if record is None:
             raise ConfigError(f"{table.table} does not exist: run `nextscale {command}` first")
         if comparison.has_new_parameters:

@@ -1,23 +1,20 @@
 """``nextscale status RECIPE``: the state of every table of a recipe."""
 
-import argparse
 import time
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten
 from nextscale.infra.tables.leases import BEAT_S, RUN, Lease, list_leases
 from nextscale.infra.tables.names import Tables
-from nextscale.pipelines.arguments import add_recipe
 from nextscale.pipelines.engine.bottleneck import advise, busy_shares
 from nextscale.pipelines.engine.progress import clock
 from nextscale.pipelines.engine.status import Comparison, State, state_of
 from nextscale.pipelines.engine.table import stored
 from nextscale.pipelines.phases.pack.held_out import held_out_table, validation_packs
 from nextscale.pipelines.phases.train.train import train_state
-from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.run import compare_recipe, pack_table
 from nextscale.tokenize_offline.published.weights import PublishedWeights
@@ -26,44 +23,26 @@ RUN_LINE = "{:<16}  {:>8}  {:>11}  {:>8}  {:>8}  {:>10}  {:<30}  {}".format
 NO_COSTS = {"cpu_s": 0.0, "gpu_s": 0.0, "cost": 0.0}  # of tables that no operator computes
 
 
-def add_arguments(parser: argparse.ArgumentParser) -> None:
-    add_recipe(parser)
-    parser.add_argument(
-        "--watch", action="store_true", help="show the progress of a run, from any machine"
-    )
-    parser.add_argument(
-        "--runs", action="store_true", help="list who computed the tables, and what they cost"
-    )
-
-
-def run_command(args: argparse.Namespace) -> None:
-    recipe = load_recipe(args.recipe, args.overrides)
-    storage = recipe.storage
-    if args.runs:
-        print_runs(storage, recipe.dataset)
-        return
+def activity_lines(storage: Storage, watch: bool = False) -> Iterator[str]:
+    """Yield the progress of the running tables; with ``watch``, until all runs have ended."""
     num_seen = Counter[Lease]()  # an owner that is alive changes its lease
     while leases := list_leases(storage):
         # The lease of the whole run has no progress, so it is only shown between two tables.
         for run in [lease for lease in leases if lease.table != RUN] or leases:
             num_seen[run] += 1
             silence = f" (silent for {num_seen[run] * BEAT_S:.0f} s)" if num_seen[run] > 3 else ""
-            print(
-                f"running  {run.table:<28} by {run}{silence}. {run.progress}".rstrip(), flush=True
-            )
-        if not args.watch:
+            yield f"running  {run.table:<28} by {run}{silence}. {run.progress}".rstrip()
+        if not watch:
             break
         time.sleep(BEAT_S)
     if storage.exists(forgotten.PENDING):
-        print(forgotten.UNFINISHED)
-    for state in status(recipe):
-        print(f"{state.state:<8} {state.table:<28} {state.reason}")
+        yield forgotten.UNFINISHED
 
 
-def print_runs(storage: Storage, dataset: str) -> None:
-    """Print which phases of a dataset have run, by whom, and what they have cost."""
+def run_lines(storage: Storage, dataset: str) -> Iterator[str]:
+    """Yield which phases of a dataset have run, by whom, and what they have cost."""
     total: Counter[str] = Counter()
-    print(RUN_LINE("started", "time", "rows", "CPU h", "GPU h", "cost", "table", "by"))
+    yield RUN_LINE("started", "time", "rows", "CPU h", "GPU h", "cost", "table", "by")
     for name in storage.names("runs"):
         run = {"dataset": "", **NO_COSTS, **storage.read_json(f"runs/{name}")}
         if run["dataset"] == dataset:
@@ -72,12 +51,12 @@ def print_runs(storage: Storage, dataset: str) -> None:
             rows = f"{run.get('rows_computed', run['rows_out']):,.0f}"
             by = f"{run['user']}@{run['host']}"
             numbers = (started, clock(run["duration_s"]), rows, *_format_costs(run))
-            print(RUN_LINE(*numbers, run["table"], by))
+            yield RUN_LINE(*numbers, run["table"], by)
             if notes := [
                 *filter(None, (f(run, run.get("pool", {})) for f in (busy_shares, advise)))
             ]:
-                print(RUN_LINE(*[""] * 6, ". ".join(notes), "").rstrip())
-    print(RUN_LINE("total", "", "", *_format_costs(total), "", "").rstrip())
+                yield RUN_LINE(*[""] * 6, ". ".join(notes), "").rstrip()
+    yield RUN_LINE("total", "", "", *_format_costs(total), "", "").rstrip()
 
 
 def _format_costs(run: Mapping[str, Any]) -> tuple[str, ...]:

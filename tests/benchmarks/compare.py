@@ -30,7 +30,8 @@ QUICK = {"documents.inversion": 0, "train.model.num_layers": 2, "evaluate.num_im
 def compare(name: str, **experiment):
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder, f"{name}.yaml")
-        path.write_text(yaml.safe_dump({"recipe": "demo_model", **experiment}, sort_keys=False))
+        tree = {"kind": "comparison", "recipe": "demo_model", **experiment}
+        path.write_text(yaml.safe_dump(tree, sort_keys=False))
         result = nextscale.compare(path)
     print(*result.lines(), "", sep="\n")
     for row in result.rows:

@@ -63,7 +63,11 @@ def main(folder: Path, assets: Path, overrides: Sequence[str]) -> None:
     if not (folder / "test").exists():
         write_crops(assets, folder)
     recipe, output = folder / "decoder.yaml", folder / "decoder"
-    recipe.write_text(yaml.safe_dump({"tokenized_dataset": "train", "output": str(output)}))
+    recipe.write_text(
+        yaml.safe_dump(
+            {"kind": "diffusion_training", "tokenized_dataset": "train", "output": str(output)}
+        )
+    )
     settings = config.load(TrainDecoder, str(recipe), overrides)
     encode_once = cache(partial(encode, checkpoint.load()))
     paths = sorted((folder / "train").iterdir())

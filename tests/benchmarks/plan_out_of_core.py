@@ -4,7 +4,7 @@
 
 Four components, lengths and shares as in packing_strategies.py (the paper's 512-level mixture),
 packs of 20,480 tokens; no prompt is dropped, since the tables hold no codes to drop one from. Each
-size is planned in a process of its own, as `nextscale mix` does it, but without Ray: manifest parts
+size is planned in a process of its own, as in `nextscale pack`, but without Ray: manifest parts
 one after another. Memory is the process's peak above what it takes before; DuckDB may have 1 GiB
 of it. Disk is the most that its spilled files and the manifest took at a time. The last line
 projects from the largest size: costs and disk by documents, memory as it is.

@@ -3,9 +3,7 @@
 python -m tests.maintenance.reference_docs
 """
 
-import argparse
 import dataclasses
-import importlib
 import inspect
 import json
 import re
@@ -14,8 +12,10 @@ import typing
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
+import typer
+
 from nextscale.infra.config_schema import field_comments
-from nextscale.pipelines.commands.cli import GROUPS
+from nextscale.pipelines.commands.cli import create_commands
 from nextscale.pipelines.recipes.load import recipe_class
 from nextscale.pipelines.recipes.schema import OTHER_RECIPES
 from nextscale.pipelines.sources.source import MEDIA
@@ -49,32 +49,41 @@ def commands() -> Iterator[str]:
         "`documents.level=512` or `scores.models.pool.workers=8`. Items of lists are found by "
         "their `name`. If you interrupt a command, run it again: it skips what is up to date."
     )
-    for group, members in GROUPS.items():
-        yield f"## {group.capitalize()}"
-        for name, (module, summary) in members.items():
-            parser = argparse.ArgumentParser(add_help=False)
-            importlib.import_module(f"nextscale.pipelines.{module}").add_arguments(parser)
-            yield f"### {name}"
-            yield f"`nextscale {name}`: {summary}."
-            if parser._actions:
-                yield table("argument meaning", map(_argument, parser._actions))
+    yield (
+        "The recipe is the first argument. If you leave it out, the command uses the only recipe "
+        "in the current folder."
+    )
+    section = ""
+    for name, command in create_commands().commands.items():
+        if members := getattr(command, "commands", None):
+            yield f"## nextscale {name}"
+            for member, subcommand in members.items():
+                yield from _command(f"{name} {member}", subcommand)
+            continue
+        if command.rich_help_panel != section:
+            yield f"## {(section := command.rich_help_panel)}"
+        yield from _command(name, command)
 
 
-def _argument(action: argparse.Action) -> tuple[str, str]:
-    value = action.metavar or action.dest.upper()
-    options = ", ".join(option for option in action.option_strings if option.startswith("--"))
-    name = options if action.nargs == 0 else f"{options} {value}".strip()
-    choices = f"({', '.join(map(str, action.choices))})" if action.choices else ""
-    return f"`{name}`", f"{(action.help or '') % vars(action)} {choices}"
+def _command(name: str, command: typing.Any) -> Iterator[str]:
+    context = typer.Context(command, info_name=f"nextscale {name}")
+    yield f"### {name}"
+    yield f"`{context.command_path} {' '.join(command.collect_usage_pieces(context))}`"
+    yield from map(_markdown, command.help.split("\n\n"))
+    records = (parameter.get_help_record(context) for parameter in command.params)
+    yield table("argument meaning", ((f"`{usage}`", meaning) for usage, meaning in records))
 
 
 def recipes() -> Iterator[str]:
     yield "# Recipes"
     yield "All keys of all recipes. [The guide](../guides/recipes.md) explains how to write one."
     roots = [*map(recipe_class, MEDIA), *OTHER_RECIPES.values()]
-    kinds = [*(f"`media: {media}`" for media in MEDIA), *(f"`{key}`" for key in OTHER_RECIPES)]
+    kinds = [
+        *(f"`media: {media}`" for media in MEDIA),
+        *(f"`kind: {kind}`" for kind in OTHER_RECIPES),
+    ]
     links = (f"[{root.__name__}](#{root.__name__.lower()})" for root in roots)
-    yield table("contains kind", zip(kinds, links, strict=True))
+    yield table("contains class", zip(kinds, links, strict=True))
     yield from _describe({root.__name__: root for root in roots})
 
 

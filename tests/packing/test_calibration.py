@@ -172,7 +172,7 @@ def with_coefficient(tree, name, value):
 
 
 def test_a_missing_file_says_what_makes_it(tmp_path):
-    with pytest.raises(ConfigError, match="nextscale calibrate"):
+    with pytest.raises(ConfigError, match="nextscale packs calibrate"):
         read_calibration(str(tmp_path / "none.json"))
 
 

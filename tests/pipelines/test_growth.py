@@ -253,14 +253,14 @@ def test_the_compact_command(tmp_path, update, rows_of, monkeypatch, capsys):
     }
     (tmp_path / "texts.yaml").write_text(json.dumps(tree))
     for number in range(5):
-        assert "nextscale compact" not in capsys.readouterr().err
+        assert "nextscale workspace compact" not in capsys.readouterr().err
         (root / f"{number}.jsonl").write_text(json.dumps({"text": f"{WORDS} {number}"}))
         update(build_recipe(tree))
     assert "has 5 small parts" in capsys.readouterr().err
     storage = Storage(str(workspace))
     before = rows_of(storage)
     assert {len(record.parts) for record in catalog.records(storage)} == {5}
-    assert main(["compact", str(tmp_path / "texts.yaml")]) == 0
+    assert main(["workspace", "compact", str(tmp_path / "texts.yaml")]) == 0
     assert {len(record.parts) for record in catalog.records(storage)} == {1}
     after = rows_of(storage)
     assert all(after[table].equals(rows) for table, rows in before.items())

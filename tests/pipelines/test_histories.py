@@ -262,7 +262,7 @@ def test_any_history_ends_like_a_fresh_dataset(seed, tmp_path, rows_of, changes)
                 assert ours.keys() >= theirs.keys()
                 assert [t for t in theirs if not ours[t].equals(theirs[t])] == [], steps
 
-    # After `nextscale compact`, the parts are equal as well, and no row is computed for it.
+    # After `workspace compact`, the parts are equal as well, and no row is computed for it.
     storage.remove("runs")
     compact_all(history.recipe(workspace, dataset))
     records = [storage.read_json(f"runs/{name}") for name in storage.names("runs")]

@@ -170,7 +170,12 @@ def write_mixture(name, *components, size=600, **sections):
         {"recipe": f"{c['name']}.yaml", "share": share, "max_epochs": 20}
         for c, share in zip(listed, shares, strict=True)
     )
-    tree = {"name": name, "workspace": "workspace", "num_tokens": round(size * sum(shares))}
+    tree = {
+        "kind": "mixture",
+        "name": name,
+        "workspace": "workspace",
+        "num_tokens": round(size * sum(shares)),
+    }
     tree["components"] = [default | c for default, c in zip(defaults, listed, strict=True)]
     Path(f"mixture_{name}.yaml").write_text(yaml.safe_dump(tree | PACKING | sections))
     return f"mixture_{name}.yaml"
@@ -257,7 +262,7 @@ def test_packs_contain_the_current_documents_of_every_medium():
     ]
     mix(mixture)
     assert packed("all") == Counter(current)
-    assert main(["verify", "all", "-w", "workspace"]) == 0
+    assert main(["packs", "verify", "all", "-w", "workspace"]) == 0
 
 
 def test_stored_tokens_are_only_mixed_while_they_match_their_documents():
@@ -289,14 +294,14 @@ def test_a_later_stage_neither_shrinks_an_earlier_one_nor_tokenizes_again(encode
     mix(write_mixture("large", {"name": "photos", "level": 128}, size=1_200))
     assert encoded == {64: 8, 128: 5}
     best = write_mixture("best", {"name": "photos", "level": 128, "where": "key >= '6'"})
-    assert main(["mix", best]) == 0
+    assert main(["pack", best]) == 0
     assert (
         "photos: 8 samples, after the recipe's rules 8 documents - 3 too_small_for_level - 3 where "
         "= 2 packed"
     ) in capsys.readouterr().out.splitlines()
     assert pictures_in(packed("large")) == {3, 4, 5, 6, 7}
     assert pictures_in(packed("best")) == {6, 7}
-    assert main(["verify", best]) == 0
+    assert main(["packs", "verify", best]) == 0
     assert len(open_documents(["workspace/documents/photos"]).names) == 8  # as the recipe says
     with nextscale.connect("workspace") as con:
         assert con.sql("FROM component_decisions").columns == ["component", *DECISIONS.names]
@@ -368,7 +373,7 @@ def test_no_held_out_image_is_trained_on_in_any_component():
     num_held_out = sum(counts.get("held out", 0) for counts in result.removals.values())
     assert rows == [(num_held_out, num_held_out)]
     assert sum(counts["packed"] for counts in result.removals.values()) == training.total()
-    assert main(["verify", "all-validation", "-w", "workspace"]) == 0
+    assert main(["packs", "verify", "all-validation", "-w", "workspace"]) == 0
 
     for dataset in SOURCES:
         write_recipe(dataset)

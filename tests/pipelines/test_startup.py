@@ -14,11 +14,7 @@ CODE = """
 import json, sys
 from nextscale.pipelines.commands.cli import main
 for arguments in json.loads(sys.argv[1]):
-    try:
-        status = main(arguments)
-    except SystemExit as error:
-        status = error.code
-    assert not status, arguments
+    assert not main(arguments), arguments
     loaded = {"torch", "ray", "cv2", "PIL", "numba"} & sys.modules.keys()
     assert not loaded, (arguments, loaded)
 """

@@ -101,7 +101,7 @@ def train_rows(folder: Path, rows: Sequence[Row]) -> None:
             for row in (row for row in rows if row.ranks[turn] == size):
                 config = replace(_config(folder, row), micro_batches=PER_STEP // size)
                 recipes.append(folder / f"{row}.yaml")
-                recipes[-1].write_text(json.dumps(as_dict(config)))
+                recipes[-1].write_text(json.dumps({"kind": "decoder_training"} | as_dict(config)))
             if size == 1:
                 train_recipes(recipes)
             else:

@@ -136,7 +136,7 @@ def weights_of(tmp_path_factory):
 @pytest.fixture(scope="session")
 def write_recipe():
     def write(config: TrainConfig, path: Path) -> Path:
-        path.write_text(yaml.safe_dump(recipes.as_dict(config)))
+        path.write_text(yaml.safe_dump({"kind": "decoder_training"} | recipes.as_dict(config)))
         return path
 
     return write

@@ -88,7 +88,8 @@ def test_wrong_folders_and_weights_are_reported(exported, tmp_path):
         (tmp_path / step / "state.json").touch()
     with pytest.raises(ConfigError, match=r"is not a checkpoint: use .*step-00000010"):
         export(tmp_path, tmp_path / "model")
-    with pytest.raises(ConfigError, match=r"not readable .*: use a folder of `nextscale export`"):
+    message = r"not readable .*: use a folder of `nextscale model export`"
+    with pytest.raises(ConfigError, match=message):
         load_model(tmp_path)
     (tmp_path / "config.json").write_text('{"model_type": "qwen2"}')
     with pytest.raises(ConfigError, match="is not an exported model"):

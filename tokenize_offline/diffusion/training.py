@@ -1,4 +1,4 @@
-"""Train a diffusion decoder, in the training loop of the tokenizer: ``nextscale train-diffusion``.
+"""Train a diffusion decoder, in the training loop of the tokenizer: ``nextscale train``.
 
 The first stage draws images of the tokenizer's size, and the second stage of twice the size (paper,
 section 3.3). All random choices are functions of the seed, the step and the image's number in the
@@ -56,9 +56,9 @@ _NOT_IN_IDENTITY = (
 
 @dataclass(frozen=True, kw_only=True)
 class TrainDecoder:
-    """The recipe of ``nextscale train-diffusion``."""
+    """A recipe with ``kind: diffusion_training``."""
 
-    tokenized_dataset: PathOrName  # its recipe: images after `nextscale tokenize`
+    tokenized_dataset: PathOrName  # its recipe: images after `nextscale run --until tokenize`
     output: FilePath  # a folder for the decoder, its log and its checkpoints
     steps: int = 50_000  # at the images' size
     double_steps: int = 0  # after that, at twice the size; 0: the decoder keeps the size

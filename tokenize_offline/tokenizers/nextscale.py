@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Nextscale:
-    """The bundled tokenizer, or one that `nextscale train-tokenizer` has written."""
+    """The bundled tokenizer, or one that `nextscale train` has written."""
 
     schedules: ClassVar[Schedules] = PAPER
     bitwise: ClassVar[bool] = False

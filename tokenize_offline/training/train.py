@@ -1,7 +1,7 @@
-"""Train a visual tokenizer: ``nextscale train-tokenizer RECIPE``.
+"""Train a visual tokenizer: ``nextscale train RECIPE``.
 
-    nextscale train-tokenizer RECIPE
-    torchrun --nproc-per-node 8 -m nextscale train-tokenizer RECIPE
+    nextscale train RECIPE
+    torchrun --nproc-per-node 8 -m nextscale train RECIPE
 
 Some images are held out by a hash of their names. They are never trained on, and the reported
 quality is measured on them. After an interruption, the same command resumes the run.
@@ -49,11 +49,6 @@ logger = logging.getLogger(__name__)
 
 _NUM_SAMPLES = 6  # images in a sample grid
 _MAX_NAMES = 10_000  # training images that the record lists
-
-
-def main(path: str | Path, overrides: Sequence[str] = ()) -> None:
-    """``nextscale train-tokenizer PATH [key=value …]``. Raises ConfigError."""
-    train_tokenizer(config.load(TrainTokenizer, path, overrides))
 
 
 def train_tokenizer(

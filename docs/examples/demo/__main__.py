@@ -92,7 +92,7 @@ def print_results(recipe: Recipe) -> None:
         print(line)
     print("\ntry")
     for query in QUERIES:
-        print(f'  .venv/bin/nextscale sql "{query}"')
+        print(f'  .venv/bin/nextscale sql demo "{query}"')
 
 
 if __name__ == "__main__":

@@ -51,10 +51,9 @@ def main(overrides: Sequence[str]) -> int:
     sheet = recipe.storage.path("samples.png")
     measure_scenes(model, sheet)
     print(f"\ncontact sheet  {sheet}\ntry")
-    print(f'  .venv/bin/nextscale sample {folder} "a red triangle on the left"')
-    print(
-        f"  .venv/bin/nextscale sample {folder} --image {recipe.sources[0].storage.root}/00007.png"
-    )
+    print(f'  .venv/bin/nextscale model sample {folder} "a red triangle on the left"')
+    image = recipe.sources[0].storage.path("00007.png")
+    print(f"  .venv/bin/nextscale model sample {folder} --image {image}")
     return 0
 
 

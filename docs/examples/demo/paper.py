@@ -66,7 +66,7 @@ def write_recipes(changes: Changes) -> None:
     """Copy these built-in recipes with their changes to this folder, at a quarter of the level."""
     for name, overrides in changes.items():
         tree = config.read(recipe_path(name), overrides)
-        if "teacher" in tree:
+        if tree.get("kind") == "tokenizer_training":
             tree["teacher"] = str(EFFICIENTNET)
         for component in tree.get("components", ()):
             tree["tokenizer"]["weights"] = os.path.abspath(tree["tokenizer"]["weights"])
@@ -91,12 +91,12 @@ def prepare_data() -> None:
     """Curate all datasets, train the tokenizer, and write the packs of all stages."""
     with session():
         run_command("curate", "photos.yaml")
-        run_command("train-tokenizer", "train_tokenizer_full.yaml")
+        run_command("train", "train_tokenizer_full.yaml")
         if not Path(found := "workspace/found-subjects").exists():
             options = "--by", "metadata->>'original'", "--inputs", "1", "--outputs", "1"
-            run_command("find-subjects", "photos.yaml", *options, "--output", found)
+            run_command("edits", "find-subjects", "photos.yaml", *options, "--output", found)
         for stage in STAGES:
-            run_command("mix", f"mixture_{stage}.yaml")
+            run_command("pack", f"mixture_{stage}.yaml")
 
 
 def train_models() -> None:
@@ -105,15 +105,17 @@ def train_models() -> None:
         run_command("train", path := f"train_{stage}.yaml")
         if not Path(f"model/{stage}/config.json").exists():
             checkpoints = Path(config.read(path)["output"]) / "checkpoints"
-            run_command("export", str(list_checkpoints(checkpoints)[-1]), f"model/{stage}")
+            run_command("model", "export", str(list_checkpoints(checkpoints)[-1]), f"model/{stage}")
     recipe = config.read("reinforce.yaml")
     with serve_rewards() as url:
         rewards = [source | {"base_url": url} for source in recipe["rewards"]]
-        run_command("reinforce", "reinforce.yaml", f"rewards={json.dumps(rewards)}")
+        run_command("train", "reinforce.yaml", f"rewards={json.dumps(rewards)}")
     model = f"{recipe['output']}/model-{recipe['steps']:08d}"
     options = "--tokenizer", json.dumps(recipe["tokenizer"]), "--vocabulary", recipe["vocabulary"]
-    run_command("sample", model, PROMPT, *options)
-    run_command("sample", model, INSTRUCTION, "--image", "workspace/photos/flower.jpg", *options)
+    run_command("model", "sample", model, PROMPT, *options)
+    run_command(
+        "model", "sample", model, INSTRUCTION, "--image", "workspace/photos/flower.jpg", *options
+    )
 
 
 @contextmanager

@@ -220,8 +220,8 @@ class DuplicatesPhase:
     def _pairs(self) -> str:
         """The start of the paths of stored pairs that this phase can use.
 
-        All rows are compared again with other settings, and after `nextscale compact`, because a
-        search in steps is not always exactly equal.
+        All rows are compared again with other settings, and after `nextscale workspace compact`,
+        because a search in steps is not always exactly equal.
         """
         layout = max(part.place.origin.split("/")[1].rpartition("-")[0] for part in self.parts)
         settings = records.row_spec({"near": getattr(self.config, self.kind), "version": VERSION})

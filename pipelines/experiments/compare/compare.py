@@ -5,7 +5,6 @@
 All models are trained on the same number of tokens, and measured on the same held-out samples.
 """
 
-import argparse
 import logging
 import math
 import time
@@ -19,10 +18,9 @@ import ray
 
 from nextscale.infra.cluster import default_gpus, wait_for_workers
 from nextscale.infra.config import Overrides
-from nextscale.infra.errors import ConfigError, ConfirmationError, NextscaleError
+from nextscale.infra.errors import ConfigError, NextscaleError
 from nextscale.infra.tables.accounting import USES
 from nextscale.infra.user_errors import explain_errors
-from nextscale.pipelines.arguments import add_session
 from nextscale.pipelines.engine.progress import MAX_SILENCE_S, Progress, clock
 from nextscale.pipelines.experiments.compare.arms import (
     make_arms,
@@ -66,26 +64,6 @@ class _Workers:
         """Return what trainings of this total duration reserve."""
         reserved = {"reserved_cpu_s": seconds * self.num_cpus, "gpu_s": seconds * self.num_gpus}
         return dict.fromkeys(USES, 0.0) | reserved
-
-
-def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("experiment", help="a YAML file with `recipe`, `variants` and `tokens`")
-    parser.add_argument("overrides", nargs="*", metavar="key=value", help="such as seeds=5")
-    add_session(parser)
-    parser.add_argument(
-        "--dry-run", action="store_true", help="prepare the data, and only estimate the trainings"
-    )
-    parser.add_argument("--yes", action="store_true", help="allow expensive tables to change")
-
-
-def run_command(args: argparse.Namespace) -> None:
-    options = {"ray_address": args.ray, "num_cpus": args.num_cpus, "dry_run": args.dry_run}
-    try:
-        result = compare(args.experiment, args.overrides, yes=args.yes, **options)
-    except ConfirmationError as error:
-        raise ConfigError(f"{error.problem}. Add --yes to do so, or undo the change") from None
-    for line in result.lines() if result else ():
-        print(line)
 
 
 def compare(

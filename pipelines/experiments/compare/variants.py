@@ -14,6 +14,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.pipelines.phases.train.train import train_config
 from nextscale.pipelines.recipes.built_in import recipe_path
 from nextscale.pipelines.recipes.experiment import Experiment
+from nextscale.pipelines.recipes.kinds import find_recipe
 from nextscale.pipelines.recipes.load import build_recipe, load_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
 
@@ -55,7 +56,7 @@ def load_experiment(
     file: str | Path, overrides: config.Overrides = ()
 ) -> tuple[Experiment, list[Variant]]:
     """Return the experiment in a file and its variants, the baseline first. Raises ConfigError."""
-    path = recipe_path(file)
+    path = find_recipe(file, "comparison")
     experiment = config.load(Experiment, path, overrides)
     experiment = replace(experiment, name=experiment.name or path.stem)
     variants: list[Variant] = []
@@ -109,7 +110,8 @@ def _build_variant(
                 f"`{key}` would replace the recipe's whole section: write `{key}.{min(value)}`"
             )
     own = {key: value for key, value in changes.items() if key != "mix"}
-    tree = config.read(recipe_path(experiment.recipe, folder), {**experiment.changes, **own})
+    path = find_recipe(recipe_path(experiment.recipe, folder), "dataset")
+    tree = config.read(path, {**experiment.changes, **own})
     if not isinstance(tree.get("train"), dict):
         raise ConfigError(f"recipe {experiment.recipe} has no `train` section: add the model there")
     tree["train"] |= {"steps": 1 << 40, "output": "later"}  # so that the section can be checked

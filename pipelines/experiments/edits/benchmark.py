@@ -1,4 +1,4 @@
-"""``nextscale benchmark RECIPE``: write held-out pairs as a benchmark for image editing.
+"""``nextscale edits benchmark RECIPE``: write held-out pairs as a benchmark for image editing.
 
 A rule of the recipe holds pairs out of the training data. The benchmark contains the same number of
 them for each task, as in EditCanvas (paper, appendix B), but none that shares an image with a kept
@@ -9,7 +9,6 @@ pair. The folder is an ImageFolder of Hugging Face datasets:
     output/KEY.jpg      the edited image of the dataset, as a reference
 """
 
-import argparse
 import json
 from pathlib import Path
 from typing import Any
@@ -19,45 +18,36 @@ import duckdb
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import literal, quote
-from nextscale.pipelines.arguments import add_recipe
 from nextscale.pipelines.decisions import snapshot
 from nextscale.pipelines.decisions.rules import check_expression
 from nextscale.pipelines.decisions.snapshot import Decided
-from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.reports.contact_sheets import PICK_ORDER, read_samples
 
 SUFFIXES = {b"\x89PNG": "png", b"RIFF": "webp"}  # all others are JPEGs
 
 
-def add_arguments(parser: argparse.ArgumentParser) -> None:
-    add_recipe(parser)
-    parser.add_argument("--output", required=True, help="a new folder")
-    parser.add_argument(
-        "--rule", default="held_out", help="rule that rejects the pairs to use (default: held_out)"
-    )
-    parser.add_argument(
-        "--by", required=True, metavar="SQL", help="the task, optionally as CATEGORY/TASK"
-    )
-    parser.add_argument("--samples", type=int, default=100, help="per task (default: 100)")
+def create_benchmark(
+    recipe: Recipe, folder: Path, by: str, rule: str = "held_out", num_samples: int = 100
+) -> list[str]:
+    """Write ``num_samples`` pairs of each task to a new folder, and return lines about them.
 
-
-def run_command(args: argparse.Namespace) -> None:
-    recipe = load_recipe(args.recipe, args.overrides)
-    recipe.require_media("benchmark", "pair")
-    if args.samples < 1:
-        raise ConfigError(f"--samples is {args.samples}: use at least 1")
-    folder = Path(args.output)
+    ``by`` is the SQL of the task, and ``rule`` rejects the pairs to use. Raises ConfigError.
+    """
+    recipe.require_media("edits benchmark", "pair")
+    if num_samples < 1:
+        raise ConfigError(f"--samples is {num_samples}: use at least 1")
     if folder.exists():
         raise ConfigError(f"--output {folder} exists: name a new folder")
     decided = snapshot.decided(recipe.storage, recipe.dataset, recipe.sources)
     with catalog.connect(recipe.storage) as con:
-        chosen, num_shared = choose(con, decided, args.by, args.rule, args.samples)
+        chosen, num_shared = choose(con, decided, by, rule, num_samples)
         write(con, recipe, chosen, folder)
     num_tasks = len({pair["task"] for pair in chosen.values()})
-    print(f"{folder}: {len(chosen):,} pairs of {num_tasks:,} tasks")
+    lines = [f"{folder}: {len(chosen):,} pairs of {num_tasks:,} tasks"]
     if num_shared:
-        print(f"{num_shared:,} held-out pairs share an image with the training data: left out")
+        lines += [f"{num_shared:,} held-out pairs share an image with the training data: left out"]
+    return lines
 
 
 def choose(

@@ -1,4 +1,4 @@
-"""``nextscale find-subjects RECIPE``: find images that may show the same subject (paper, 5.3.2).
+"""Find images that may show the same subject (paper, 5.3.2).
 
 Candidates are kept images that occur together, and whose embeddings are neither as similar as
 duplicates nor unrelated. In recipes of images, ``--by`` states what belongs together, such as the
@@ -7,7 +7,6 @@ the images of a page. Candidates are written as pairs, with one or more input im
 image. The recipe `subjects` then asks a vision-language model about each of them.
 """
 
-import argparse
 import itertools
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
@@ -28,12 +27,10 @@ from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord, load_record
 from nextscale.operators.image.image_embedding import ImageEmbedding
 from nextscale.operators.models.thresholds import default_threshold
-from nextscale.pipelines.arguments import add_recipe, add_session
 from nextscale.pipelines.decisions import snapshot
 from nextscale.pipelines.decisions.rules import check_expression
 from nextscale.pipelines.decisions.snapshot import Decided
 from nextscale.pipelines.engine.tasks import each
-from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.reports.contact_sheets import PICK_ORDER, read_samples
 
@@ -47,61 +44,52 @@ CANDIDATES = make_schema(
 )
 
 
-def add_arguments(parser: argparse.ArgumentParser) -> None:
-    add_recipe(parser)
-    parser.add_argument("--output", required=True, help="a new folder")
-    parser.add_argument(
-        "--by", metavar="SQL", help="equal for images that occur together; only for `media: image`"
-    )
-    parser.add_argument(
-        "--similarity",
-        type=float,
-        nargs=2,
-        metavar=("MIN", "MAX"),
-        help="of the embeddings (default: the measured range of their model)",
-    )
-    parser.add_argument("--inputs", type=int, default=4, help="at most (default: 4)")
-    parser.add_argument(
-        "--outputs", type=int, default=2, help="images of a place to create (default: 2)"
-    )
-    add_session(parser)
+def find_subjects(
+    recipe: Recipe,
+    folder: Path,
+    by: str | None = None,
+    similarity: tuple[float, float] | None = None,
+    inputs: int = 4,
+    outputs: int = 2,
+    ray_address: str | None = None,
+    num_cpus: int | None = None,
+) -> int:
+    """Write the candidates to a new folder, and return their number. Raises ConfigError.
 
-
-def run_command(args: argparse.Namespace) -> None:
-    recipe = load_recipe(args.recipe, args.overrides)
-    recipe.require_media("find-subjects", "image", "video", "web")
-    if (args.by is None) == recipe.medium.is_image:
+    ``similarity`` is the range of cosines. A candidate has at most ``inputs`` input images, and
+    ``outputs`` images of each place become output images.
+    """
+    recipe.require_media("edits find-subjects", "image", "video", "web")
+    if (by is None) == recipe.medium.is_image:
         raise ConfigError(
             "--by states which images belong together: use it for `media: image` only"
         )
-    if min(args.inputs, args.outputs) < 1:
+    if min(inputs, outputs) < 1:
         raise ConfigError("--inputs and --outputs: use at least 1")
-    folder = Path(args.output)
     if folder.exists():
         raise ConfigError(f"--output {folder} exists: name a new folder")
-    model = "" if args.by is None else recipe.model_of("embedding")  # see `_embed_images`
-    similarity = args.similarity or default_threshold(model, "subject", "--similarity")
+    model = "" if by is None else recipe.model_of("embedding")  # see `_embed_images`
+    similarity = similarity or default_threshold(model, "subject", "--similarity")
     with catalog.connect(recipe.storage) as con:
-        if args.by is not None:
+        if by is not None:
             decided = snapshot.decided(recipe.storage, recipe.dataset, recipe.sources)
-            list_images(con, decided, find_embeddings(recipe), args.by)
+            list_images(con, decided, find_embeddings(recipe), by)
             read = partial(read_samples, con, recipe.sources, recipe.dataset)
         else:
             documents = load_record(recipe.storage, Tables.DOCUMENTS.of(recipe.dataset))
             if documents is None:
-                raise ConfigError(f"there are no documents: run `nextscale curate {args.recipe}`")
+                raise ConfigError("there are no documents: run `nextscale curate`")
             from nextscale.infra.cluster import session  # imports Ray
 
-            with session(args.ray, args.num_cpus):
+            with session(ray_address, num_cpus):
                 list_document_images(con, recipe.storage, documents)
             read = partial(read_document_images, recipe.storage, documents)
-        find(con, tuple(similarity), args.inputs, args.outputs)
+        find(con, similarity, inputs, outputs)
         [(count,)] = con.execute("SELECT count(*) FROM candidates").fetchall()
         if not count:
             raise ConfigError("no images that occur together have a similarity in this range")
         write(con, read, folder)
-    print(f"{folder}: {count:,} candidates")
-    print(f"Next: nextscale curate subjects sources.found.path={folder}")
+    return count
 
 
 def find_embeddings(recipe: Recipe) -> str:

@@ -1,6 +1,6 @@
 """Read benchmarks for image editing in their published layouts, with the rules for their scores.
 
-- Own benchmarks (``nextscale benchmark``): the mean of all scores of the rubric.
+- Own benchmarks (``nextscale edits benchmark``): the mean of all scores of the rubric.
 - GEdit-Bench (Step1X-Edit, commit a0b392e): Arrow files. The lower score of each of two questions
   counts, and the overall score is the square root of their product. The questions are ours, with
   the same criteria and scales.
@@ -67,8 +67,9 @@ def read_benchmark(folder: Path, parameters: Mapping[str, Any]) -> Benchmark:
         problem = f"{type(error).__name__}: {error}"
         raise ConfigError(f"{path}: cannot read the benchmark: {problem}") from None
     raise ConfigError(
-        f"{folder} does not contain a benchmark: expected metadata.jsonl (`nextscale benchmark`), "
-        f"the Arrow files of GEdit-Bench, or one of {', '.join(IMGEDIT_FILES)} (ImgEdit-Bench)"
+        f"{folder} does not contain a benchmark: expected metadata.jsonl (`nextscale edits "
+        f"benchmark`), the Arrow files of GEdit-Bench, or one of {', '.join(IMGEDIT_FILES)} "
+        "(ImgEdit-Bench)"
     )
 
 

@@ -1,16 +1,16 @@
-"""``nextscale score-edits BENCHMARK RESULTS JUDGE``: rate a model's edits, by task and in total.
+"""``nextscale edits score BENCHMARK RESULTS JUDGE``: rate a model's edits, by task and in total.
 
-BENCHMARK is a folder of ``nextscale benchmark``, or GEdit-Bench or ImgEdit-Bench as published.
+BENCHMARK is a folder of ``nextscale edits benchmark``, or GEdit-Bench or ImgEdit-Bench.
 RESULTS contains an image per pair, ``KEY.png`` (or .jpg, .webp). JUDGE is a YAML file with the
 parameters of the operator `judge`, such as ``base_url`` and ``model``. Means are first taken within
 each task, then over the tasks of a category, so that a frequent task does not count more.
 """
 
-import argparse
 import itertools
 import json
+import logging
 import statistics
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -24,23 +24,21 @@ from nextscale.operators.vlm.request import SHORT_SIDE
 from nextscale.pipelines.experiments.edits.published import Benchmark, BenchmarkEdit, read_benchmark
 from nextscale.pipelines.sources.source import failure
 
+logger = logging.getLogger(__name__)
+
 BATCH_ROWS = 64
 SUFFIXES = (".png", ".jpg", ".jpeg", ".webp")
 _Z = 1.959964  # of the normal distribution, for 95%
 
 
-def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument(
-        "benchmark", help="a folder of `nextscale benchmark`, GEdit-Bench or ImgEdit-Bench"
-    )
-    parser.add_argument("results", help="a folder with the edited images, KEY.png")
-    parser.add_argument("judge", help="a YAML file with the parameters of the judge")
-    parser.add_argument("--output", help="a JSON Lines file for the scores of each pair")
+def score_edits(
+    published: Path, folder: Path, judge: str, output: str | None = None
+) -> Iterator[str]:
+    """Rate the results in ``folder`` for a benchmark, and yield the lines of the summary.
 
-
-def run_command(args: argparse.Namespace) -> None:
-    benchmark = read_benchmark(Path(args.benchmark), read_parameters(args.judge))
-    folder = Path(args.results)
+    ``output`` is a JSON Lines file for the scores of each pair. Raises ConfigError.
+    """
+    benchmark = read_benchmark(published, read_parameters(judge))
     results = {
         path.relative_to(folder).with_suffix("").as_posix(): path
         for path in sorted(folder.rglob("*"))
@@ -56,15 +54,14 @@ def run_command(args: argparse.Namespace) -> None:
         members = list(group)
         for start in range(0, len(members), BATCH_ROWS):
             scored += rate(benchmark, results, members[start : start + BATCH_ROWS])
-            print(f"  {len(scored):,} of {len(rated):,} results", flush=True)
-    if args.output:
+            logger.info(f"  {len(scored):,} of {len(rated):,} results")
+    if output:
         lines = "".join(json.dumps(row, ensure_ascii=False) + "\n" for row in scored)
-        Path(args.output).write_text(lines, encoding="utf-8")
+        Path(output).write_text(lines, encoding="utf-8")
     for subset in dict.fromkeys(subset for edit in benchmark.edits for subset in edit.subsets):
-        for line in summarize([row for row in scored if subset in row["subsets"]], subset):
-            print(line)
+        yield from summarize([row for row in scored if subset in row["subsets"]], subset)
     num_failed = sum(row["error"] is not None for row in scored)
-    print(f"{len(edits) - len(rated):,} results are missing, and {num_failed:,} could not be rated")
+    yield f"{len(edits) - len(rated):,} results are missing, and {num_failed:,} could not be rated"
 
 
 def read_parameters(path: str) -> dict[str, Any]:

@@ -1,16 +1,13 @@
-"""``nextscale evaluate MODEL RECIPE``: measure an exported model on the held-out samples.
+"""``nextscale model evaluate MODEL RECIPE``: measure an exported model on the held-out samples.
 
 The results are the table ``evaluations/<model>`` and a page. Their intervals cover the choice of
 documents and samples, but not the seed of the training.
 """
 
-import argparse
 import re
 import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
-from functools import partial
-from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
@@ -24,26 +21,13 @@ from nextscale.infra.sql.queries import scan
 from nextscale.infra.tables import leases
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord, load_record, row_spec
-from nextscale.pipelines.arguments import add_yes, run_confirmed
 from nextscale.pipelines.engine.table import load_existing
 from nextscale.pipelines.engine.whole_table import write_results
-from nextscale.pipelines.experiments.evaluate.benchmarks import (
-    PROMPT_FILES,
-    read_benchmark,
-    write_benchmark,
-)
 from nextscale.pipelines.experiments.evaluate.images import ImageMeasures, read_examples
-from nextscale.pipelines.experiments.sample import (
-    add_sampling,
-    make_folder,
-    read_lines,
-    read_settings,
-)
 from nextscale.pipelines.pages import html
 from nextscale.pipelines.pages.templates import TEMPLATES
 from nextscale.pipelines.pages.thumbnails import thumbnail
 from nextscale.pipelines.phases.train.trained_model import Generation, TrainedModel
-from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.trainer.evaluate import Key, held_out_losses, read_packed
 
@@ -67,48 +51,14 @@ class Evaluation:
     page: str
 
 
-def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("model", help="the folder of an exported model")
-    parser.add_argument("recipe", nargs="?", help="of a dataset with `hold_out`")
-    parser.add_argument("overrides", nargs="*", metavar="key=value", help="changes of the recipe")
-    parser.add_argument("--prompts", metavar="PATH", help="default: the held-out captions")
-    parser.add_argument("--name", default="", help="of the results (default: the model's folder)")
-    parser.add_argument(
-        "--benchmark", choices=PROMPT_FILES, help="only write its images, for its --prompts"
-    )
-    parser.add_argument("--output", help="folder for the images of --benchmark")
-    add_sampling(parser)
-    add_yes(parser, "other results with this name, or images in --output, are replaced")
-
-
-def run_command(args: argparse.Namespace) -> None:
-    settings = read_settings(args)
-    if args.benchmark and not (args.prompts and args.output):
-        advice = f"add --output FOLDER, and --prompts with {PROMPT_FILES[args.benchmark]}"
-        raise ConfigError(f"--benchmark is {args.benchmark}: {advice}")
-    if not args.benchmark and not args.recipe:
-        raise ConfigError("the recipe is missing: add that of the dataset after the model")
-    recipe = load_recipe(args.recipe, args.overrides) if args.recipe else None
+def load_model(
+    folder: str, recipe: Recipe | None, tokenizer: str, vocabulary: str, decoder: str, device: str
+) -> TrainedModel:
+    """Return a `TrainedModel`, by default with the tokenizer and the vocabulary of the recipe."""
     operator = recipe.tokenize.operator if recipe and recipe.tokenize else None
-    tokenizer = args.tokenizer or (operator.tokenizer if operator else "")
-    vocabulary = args.vocabulary or (operator.vocabulary if operator else "")
-    model = TrainedModel(args.model, tokenizer, vocabulary, args.decoder, args.device)
-    if args.benchmark:
-        prompts = read_benchmark(args.benchmark, args.prompts)
-        make_folder(args.output)
-        write = partial(
-            write_benchmark, args.benchmark, prompts, model, settings, Path(args.output)
-        )
-        run_confirmed(write, args.yes)
-        return
-    assert recipe is not None
-    lines = read_lines(args.prompts) if args.prompts else ()
-    name = args.name or Path(args.model).resolve().name
-
-    def print_results(yes: bool) -> None:
-        print("\n".join(result_lines(evaluate(model, recipe, name, settings, lines, yes))))
-
-    run_confirmed(print_results, args.yes)
+    visual = tokenizer or (operator.tokenizer if operator else "")
+    vocabulary = vocabulary or (operator.vocabulary if operator else "")
+    return TrainedModel(folder, visual, vocabulary, decoder, device)
 
 
 def result_lines(evaluation: Evaluation) -> Iterator[str]:

@@ -50,7 +50,7 @@ class ImageMeasures:
         if self._raters and len(self._raters.without_inputs) < len(operators):
             raise ConfigError(
                 "evaluate.operators has an operator that needs input images: remove it, and rate "
-                "edits with `nextscale score-edits`"
+                "edits with `nextscale edits score`"
             )
         self._embedding = ImageEmbedding(encoder=section.encoder or recipe.encoder)
         self.encoder_name = self._embedding.encoder.model if self._embedding.encoder else "bundled"

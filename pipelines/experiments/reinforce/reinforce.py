@@ -1,19 +1,17 @@
-"""``nextscale reinforce RECIPE``: train an exported model on rewards of its images.
+"""``nextscale train RECIPE``: train an exported model on rewards of its images.
 
-torchrun -m nextscale reinforce RECIPE starts a process per GPU.
+torchrun -m nextscale train RECIPE starts a process per GPU.
 """
 
-import argparse
 import os
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
-from nextscale.infra.config import load
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.sequence.schedules import Schedule
 from nextscale.infra.training.log import read_log
-from nextscale.pipelines.arguments import add_recipe
 from nextscale.pipelines.engine.progress import Progress
 from nextscale.pipelines.experiments.reinforce.prompts import Prompts
 from nextscale.pipelines.experiments.reinforce.rewards import RatedGroup, check_rewards, rate_images
@@ -22,7 +20,6 @@ from nextscale.pipelines.pages.charts import LineChart, line_chart
 from nextscale.pipelines.pages.templates import TEMPLATES
 from nextscale.pipelines.pages.thumbnails import thumbnail
 from nextscale.pipelines.phases.train.trained_model import PromptEncoder, parse_aspect
-from nextscale.pipelines.recipes.built_in import recipe_path
 from nextscale.pipelines.recipes.reinforce import ReinforceRecipe
 from nextscale.tokenize_offline.codes import decode, read_stored
 from nextscale.trainer.config import ReinforceConfig
@@ -38,13 +35,9 @@ from nextscale.trainer.reinforce import (
 from nextscale.trainer.sampling import sample_images
 
 
-def add_arguments(parser: argparse.ArgumentParser) -> None:
-    add_recipe(parser)
-
-
 @dataclass(frozen=True)
 class EncodedPrompts:
-    """Prompts that are tokenized when they are used, as those of ``nextscale sample``."""
+    """Prompts that are tokenized when they are used, as those of ``nextscale model sample``."""
 
     raw: Prompts
     encoder: PromptEncoder
@@ -67,8 +60,8 @@ class EncodedPrompts:
         return RatedGroup(list(images), prompt.text, inputs)
 
 
-def run_command(args: argparse.Namespace) -> None:
-    recipe = load(ReinforceRecipe, recipe_path(args.recipe), args.overrides)
+def train_on_rewards(recipe: ReinforceRecipe) -> Path:
+    """Train or resume, and return the folder of the exported model. Raises ConfigError."""
     aspect = parse_aspect(recipe.aspect)
     encoder = PromptEncoder(recipe.model, recipe.tokenizer, recipe.vocabulary)
     level = recipe.level or encoder.metadata.level
@@ -97,6 +90,7 @@ def run_command(args: argparse.Namespace) -> None:
         page = f"{recipe.output}/rewards.html"
         write_rewards_page(page, recipe, str(model), prompts, schedule)
         progress.close(f"{model}, {page}")
+    return model
 
 
 PROMPTS, IMAGES = 4, 8  # shown on the page

@@ -1,14 +1,14 @@
-"""``nextscale serve-rewards FILE``: rate images with operators, for `rewards` of a recipe.
+"""``nextscale model serve-rewards FILE``: rate images with operators, for `rewards` of a recipe.
 
 FILE lists the operators. Every number that they write is a reward:
 
+    kind: rewards
     operators: [aesthetics, text_in_image, text_rendering]
 
 Operators for pairs, such as `edit_similarity`, compare an image with the first input image of its
 prompt. The answer for a prompt without input images does not contain their rewards.
 """
 
-import argparse
 import base64
 import json
 from collections.abc import Mapping
@@ -25,20 +25,13 @@ from nextscale.operators.operator import (
     prepare_operators,
     with_encoders,
 )
-from nextscale.pipelines.recipes.built_in import recipe_path
+from nextscale.pipelines.recipes.kinds import find_recipe
 from nextscale.pipelines.recipes.rewards import RewardOperators
 
 
-def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument(
-        "operators", metavar="file", help="a YAML file with `operators`, or the built-in `rewards`"
-    )
-    parser.add_argument("--host", default="127.0.0.1", help="default: only this machine")
-    parser.add_argument("--port", type=int, default=8100, help="default: %(default)s")
-
-
-def run_command(args: argparse.Namespace) -> None:
-    operators = load_config(RewardOperators, recipe_path(args.operators))
+def serve_rewards(name: str, host: str = "127.0.0.1", port: int = 8100) -> None:
+    """Print the address, and serve the operators of a recipe until Ctrl-C. Raises ConfigError."""
+    operators = load_config(RewardOperators, find_recipe(name, "rewards"))
     grey = encode_jpeg(np.full((256, 256, 3), 128, np.uint8))
     try:  # loads all models, so that mistakes are found now and the first request is fast
         for operator in with_encoders(operators.operators):
@@ -47,13 +40,13 @@ def run_command(args: argparse.Namespace) -> None:
         operators.rate([grey], ["a grey square"], [[grey]])
     except (ValueError, RuntimeError) as error:  # open_clip raises the latter for hub models
         message = " ".join(str(error).split())[:300]
-        raise ConfigError(f"{args.operators}: {message}") from None
+        raise ConfigError(f"{name}: {message}") from None
     try:
-        server = create_server(operators, args.host, args.port)
+        server = create_server(operators, host, port)
     except OSError as error:
-        raise ConfigError(f"cannot listen on {args.host}:{args.port}: {error.strerror}") from None
+        raise ConfigError(f"cannot listen on {host}:{port}: {error.strerror}") from None
     with server:
-        print(f"http://{args.host}:{server.server_port} returns {', '.join(operators.names)}")
+        print(f"http://{host}:{server.server_port} returns {', '.join(operators.names)}")
         server.serve_forever()
 
 

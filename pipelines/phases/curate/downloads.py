@@ -2,7 +2,7 @@
 
     links/<source>  ─► samples/<source>
 
-The phase commits its rows in units, so that an interrupted run resumes, and ``nextscale retry``
+The phase commits its rows in units, so that an interrupted run resumes, and a retry
 requests only the images that have failed.
 """
 

@@ -67,7 +67,7 @@ def load_component(
             raise ConfigError(
                 f"component {component.name}: {documents.table} has changed since {table.table} "
                 "was computed, or has another level now. Name its `recipe` instead of `tokens`, or "
-                "run `nextscale tokenize`"
+                "run `nextscale run --until tokenize`"
             )
     decisions = (load_record(storage, f"{k}/{dataset}") for k in ("decisions", "caption_decisions"))
     return PackComponent(

@@ -54,7 +54,7 @@ def check_metadata(storage: Storage, tokens: TableRecord, expected: TableRecord)
     for name in find_differences(storage, tokens, expected.metadata):
         raise ConfigError(
             f"{tokens.table} has {name} {tokens.metadata[name]}, but {expected.table} has "
-            f"{expected.metadata[name]}: run `nextscale tokenize` again for one of them"
+            f"{expected.metadata[name]}: run `nextscale run --until tokenize` again for one of them"
         )
 
 
@@ -76,7 +76,8 @@ def find_mismatch(
             return None
     return (
         f"{tokens.table} and its noise variant {noise_variant.table} have different documents or "
-        f"failures in part {part}: run `nextscale tokenize` or `nextscale retry`"
+        f"failures in part {part}: run `nextscale run --until tokenize` or `nextscale "
+        "workspace retry`"
     )
 
 

@@ -12,7 +12,6 @@ from nextscale.pipelines.decisions import snapshot
 from nextscale.pipelines.phases.summary.funnel import funnel, tokens_of
 from nextscale.pipelines.recipes.recipe import Recipe
 
-NOTHING_KEPT = 3
 """Exit status of a command that keeps no sample, unless the user passes --allow-empty."""
 MAX_MESSAGE = 300  # characters
 _LOSS = re.compile(r"(failed|rejected) (?:later |tokens/\S+ )?(.+)", re.DOTALL)
@@ -23,22 +22,22 @@ _FIXES = dict.fromkeys(("corrupt", "truncated", "unknown_format"), _DOWNLOAD) | 
     "bad_sidecar": "save captions as UTF-8, as plain text or as JSON with a `caption`",
     "bad_uri": "use names relative to `path` of the source, or `downloads` for URLs",
     "missing": "check `path` or `image_folder` of the source and its mount, and run "
-    "`nextscale retry`",
+    "`nextscale workspace retry`",
     "rejected_image": "the column `images` of the scores has the reason for each image",
-    "busy_host": "run `nextscale retry` later",
+    "busy_host": "run `nextscale workspace retry` later",
     "balance": "change decide.balance",
-    "certificate": "install the package ca-certificates, and run `nextscale retry`",
-    "connection": "check the network, and run `nextscale retry`",
+    "certificate": "install the package ca-certificates, and run `nextscale workspace retry`",
+    "connection": "check the network, and run `nextscale workspace retry`",
     "no_caption": "set `caption_column` of the source, or create captions (captions.operator), "
     'or set documents.text, for example to ["{topic}"]',
     "no_image": "set `image_column` of the source",
     "outside_source": "if you trust the table, add the folder to `allowed_folders` of the source",
-    "private_address": "set downloads.operator.allow_private, and run `nextscale retry`",
+    "private_address": "set downloads.operator.allow_private, and run `nextscale workspace retry`",
     "timeout": "if the server is slow, raise `timeout_s` or use fewer workers, and run "
-    "`nextscale retry`",
+    "`nextscale workspace retry`",
     "too_elongated": "raise documents.max_cropped",
     "too_small_for_level": "use larger images, or lower documents.level",
-    "unknown_host": "check the network, and run `nextscale retry`",
+    "unknown_host": "check the network, and run `nextscale workspace retry`",
 }
 
 

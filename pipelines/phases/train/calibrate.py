@@ -1,6 +1,6 @@
-"""``nextscale calibrate PACKS``: measure the seconds per token, attended pair and target.
+"""``nextscale packs calibrate PACKS``: measure the seconds per token, attended pair and target.
 
-    nextscale calibrate demo-256 --workspace workspace/demo --recipe demo
+    nextscale packs calibrate demo-256 --workspace workspace/demo --recipe demo
 
 The recipe's model takes training steps on pieces of real packs. The pieces differ in the ratio of
 tokens, pairs and targets, so that their costs can be separated even if all packs are similar. The
@@ -8,7 +8,6 @@ result is a file for ``pack.cost_model``. Under torchrun, all ranks measure the 
 same time, so that the fixed cost of a step includes their communication.
 """
 
-import argparse
 import os
 import time
 from collections.abc import Iterator, Sequence
@@ -19,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
-from nextscale.infra.config import build, load, read
+from nextscale.infra.config import build, load
 from nextscale.infra.errors import ConfigError, PackError
 from nextscale.infra.sequence.layout import layout
 from nextscale.infra.sequence.segments import Segment, count
@@ -27,10 +26,9 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables
 from nextscale.packing.calibration import Calibration, fit_coefficients, write_calibration
 from nextscale.packing.packs import Packs, open_packs, read_pack
-from nextscale.pipelines.arguments import add_workspace
 from nextscale.pipelines.recipes.built_in import recipe_path
+from nextscale.pipelines.recipes.kinds import check_kind
 from nextscale.pipelines.recipes.load import load_recipe
-from nextscale.pipelines.recipes.locate import find_packs
 from nextscale.trainer.config import TrainConfig
 
 if TYPE_CHECKING:  # torch takes seconds to import
@@ -43,26 +41,26 @@ Piece = tuple[tuple[Segment, ...], ...]  # documents
 Floats = NDArray[np.float64]
 
 
-def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("packs", help="a recipe, packs of the workspace (demo-256), or a folder")
-    parser.add_argument("overrides", nargs="*", metavar="key=value", help="changes of the recipe")
-    add_workspace(parser)
-    parser.add_argument("--recipe", help="one with a train section, or a recipe of the trainer")
-    parser.add_argument("--pieces", type=int, default=32, help="to measure (default: %(default)s)")
-    parser.add_argument("--repeats", type=int, default=5, help="per piece (default: %(default)s)")
-    parser.add_argument("--output", help="default: calibration.json in the workspace")
+def calibrate_packs(
+    name: str,
+    place: str,
+    recipe: str | None = None,
+    overrides: Sequence[str] = (),
+    pieces: int = 32,
+    repeats: int = 5,
+    output: str | None = None,
+) -> list[str]:
+    """Measure the packs ``name`` of the workspace ``place``, write the costs, and describe them.
 
-
-def run_command(args: argparse.Namespace) -> None:
-    if args.overrides and not args.recipe:
-        raise ConfigError(f"{args.overrides[0]} changes a recipe: add --recipe")
-    if args.pieces < 8 or args.repeats < 1:
-        raise ConfigError(
-            f"--pieces is {args.pieces} and --repeats is {args.repeats}: use at least 8 and 1"
-        )
-    name, place = find_packs(args.packs, args.workspace)
+    ``name`` may also be a folder of packs. See `read_config` for ``recipe`` and ``overrides``.
+    Raises ConfigError before any work.
+    """
+    if overrides and not recipe:
+        raise ConfigError(f"{overrides[0]} changes a recipe: add --recipe")
+    if pieces < 8 or repeats < 1:
+        raise ConfigError(f"--pieces is {pieces} and --repeats is {repeats}: use at least 8 and 1")
     workspace = Storage(place)
-    output = args.output or workspace.path("calibration.json")
+    output = output or workspace.path("calibration.json")
     folder, file = os.path.split(output)
     if not file.endswith(".json"):
         raise ConfigError(f"output is {output}: use a name that ends in .json")
@@ -74,12 +72,11 @@ def run_command(args: argparse.Namespace) -> None:
         raise ConfigError(
             f"{error}: use a recipe, the name of packs in {place}, or a folder of packs"
         ) from None
-    config = read_config(path, args.recipe, args.overrides)
+    config = read_config(path, recipe, overrides)
     Storage(folder or ".").check(writable=True)
-    calibration = calibrate(packs, config, args.pieces, args.repeats)
-    print("\n".join(describe(calibration, packs)))
+    calibration = calibrate(packs, config, pieces, repeats)
     write_calibration(output, calibration)
-    print(f"\n{output}: set pack.cost_model to this path")
+    return [*describe(calibration, packs), "", f"{output}: set pack.cost_model to this path"]
 
 
 def read_config(packs: str, recipe: str | None, overrides: Sequence[str] = ()) -> TrainConfig:
@@ -90,9 +87,8 @@ def read_config(packs: str, recipe: str | None, overrides: Sequence[str] = ()) -
     given: dict[str, Any] = {"packs": packs, "output": "calibration"}  # nothing is written there
     if recipe is None:
         return build(TrainConfig, {**given, "steps": 1})
-    path = recipe_path(recipe)
-    if "packs" in read(path):
-        return replace(load(TrainConfig, path, overrides), **given)
+    if check_kind(recipe, "dataset", "decoder_training") == "decoder_training":
+        return replace(load(TrainConfig, recipe_path(recipe), overrides), **given)
     section = load_recipe(recipe, overrides).train
     if section is None:
         raise ConfigError(f"recipe {recipe} does not have a `train` section: add it")

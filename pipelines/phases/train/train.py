@@ -1,23 +1,22 @@
 """``nextscale train RECIPE``: train the decoder on the packs of a dataset, or on any packs."""
 
-import argparse
 import logging
 import os
 import uuid
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from nextscale.infra.config import build, load, read
+from nextscale.infra.config import Overrides, build, load
 from nextscale.infra.errors import ConfigError, PackError
 from nextscale.infra.tables import forgotten, leases
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
 from nextscale.infra.training.log import read_log
-from nextscale.pipelines.arguments import add_recipe
 from nextscale.pipelines.engine.progress import Progress, latest_line
 from nextscale.pipelines.engine.status import State
 from nextscale.pipelines.engine.table import load_existing
 from nextscale.pipelines.recipes.built_in import recipe_path
+from nextscale.pipelines.recipes.kinds import check_kind
 
 if TYPE_CHECKING:
     # Most commands import this module, but only few need the trainer's settings, and training on
@@ -29,27 +28,27 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 
-def add_arguments(parser: argparse.ArgumentParser) -> None:
-    add_recipe(parser)
-    parser.epilog = "RECIPE describes a dataset, or the trainer alone; then it contains `packs`."
+def train_decoder(name: str, overrides: Overrides = ()) -> str:
+    """Train the decoder, and return the folder of the run. Raises ConfigError.
 
-
-def run_command(args: argparse.Namespace) -> None:
+    The recipe ``name`` is that of a packed dataset, or has the kind ``decoder_training``.
+    """
     from nextscale.trainer.config import TrainConfig
 
-    path = recipe_path(args.recipe)
-    if "packs" in read(path):
-        config = load(TrainConfig, path, args.overrides)
+    if check_kind(name, "dataset", "decoder_training") == "decoder_training":
+        config = load(TrainConfig, recipe_path(name), overrides)
         _train(config, f"train {config.packs}")
-        return
+        return config.output
     from nextscale.pipelines.recipes.load import load_recipe  # needs the extra `query`
 
-    recipe = load_recipe(args.recipe, args.overrides)
+    recipe = load_recipe(name, overrides)
     for section in ("tokenize", "train"):
         if getattr(recipe, section) is None:
-            raise ConfigError(f"recipe {args.recipe} does not have a `{section}` section: add it")
-    advice = f"run `nextscale pack {args.recipe}` first"
-    train_packs(recipe, load_existing(recipe.storage, Tables.PACKS.of(recipe.tokens_name), advice))
+            raise ConfigError(f"recipe {name} does not have a `{section}` section: add it")
+    advice = f"run `nextscale pack {name}` first"
+    return train_packs(
+        recipe, load_existing(recipe.storage, Tables.PACKS.of(recipe.tokens_name), advice)
+    )
 
 
 def train_config(recipe: "Recipe", packs: TableRecord | None = None) -> "TrainConfig | None":
@@ -85,8 +84,8 @@ def train_config(recipe: "Recipe", packs: TableRecord | None = None) -> "TrainCo
     return build(TrainConfig, tree, "train")
 
 
-def train_packs(recipe: "Recipe", packs: TableRecord) -> None:
-    """Train on the packs of the recipe, or resume from the last checkpoint.
+def train_packs(recipe: "Recipe", packs: TableRecord) -> str:
+    """Train on the packs of the recipe or resume, and return the folder of the run.
 
     Raises ConfigError if the packs have other codes or text ids than the recipe's tokenizer.
     """
@@ -104,6 +103,7 @@ def train_packs(recipe: "Recipe", packs: TableRecord) -> None:
     with leases.hold(recipe.storage, name, own, lambda _: None, latest_line):
         operator = recipe.tokenize.operator
         _train(config, name, operator.tokenizer, operator.vocabulary)
+    return config.output
 
 
 def _train(

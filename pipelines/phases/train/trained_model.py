@@ -134,7 +134,7 @@ class PromptEncoder:
 
 
 class TrainedModel(PromptEncoder):
-    """A folder of ``nextscale export``, ready for sampling.
+    """A folder of ``nextscale model export``, ready for sampling.
 
     Args:
         folder: the exported model.

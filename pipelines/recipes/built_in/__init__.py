@@ -3,6 +3,13 @@
 from pathlib import Path
 
 BUILT_IN = Path(__file__).parent
+RECIPE_SUFFIXES = (".yaml", ".yml")
+
+
+def is_recipe(name: str) -> bool:
+    """Return whether a name is that of a YAML file, or of a built-in recipe and not of a folder."""
+    is_built_in = name.isidentifier() and (BUILT_IN / f"{name}.yaml").exists()
+    return name.endswith(RECIPE_SUFFIXES) or (is_built_in and not Path(name).exists())
 
 
 def recipe_path(name: str | Path, folder: Path = Path()) -> Path:

@@ -1,6 +1,7 @@
 # Does a rule over SigLIP 2's `caption_similarity` help if half of the captions are wrong?
 #   make demo-compare
 
+kind: comparison
 recipe: demo_captions
 variants:
   baseline: {}

@@ -40,7 +40,7 @@ decide:
     - {name: moved, keep: "shift < 1.5 AND abs(zoom - 1) < 0.005 OR edit_category = 'View'"}
     - {name: unchanged, keep: "changed_share >= 0.002"}
     - {name: bad_edit, keep: "least(edit_followed, edit_preserved) >= 4"}
-    # `nextscale audit` finds subsets with more than 5% bad pairs, and prints a rule that drops them.
+    # `nextscale workspace audit` finds subsets with more than 5% bad pairs, and prints a rule that drops them.
   balance:                     # public datasets mostly add, remove and replace objects
     by: edit_category
     target: {Local: 0.5, Global: 0.2, Style: 0.1, Text: 0.1, View: 0.1}

@@ -1,5 +1,5 @@
 # Alignment: new embeddings alone, level 256: the mixture of the paper's Table 2.
-#   nextscale mix mixture_alignment
+#   nextscale pack mixture_alignment
 #
 # Shares are shares of tokens: the table's number of documents times their mean length. The number
 # of codes is the mean over the 41 schedules of Table 14. A text has 470 tokens, as in the paper's totals.
@@ -8,6 +8,7 @@
 #   i2t             5M x    962 =      4.8G  50.03%  (860 codes + 2 + 100 of the caption)
 #   together                           9.6G          (the paper says 0.01T)
 
+kind: mixture
 name: alignment
 workspace: workspace/nextflow
 tokenizer: {use: nextscale, weights: model/tokenizer.safetensors}     # of train_tokenizer_full

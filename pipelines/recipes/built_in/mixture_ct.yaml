@@ -1,5 +1,5 @@
 # Continued training (CT) at level 1024: the mixture of the paper's Table 2.
-#   nextscale mix mixture_ct
+#   nextscale pack mixture_ct
 #
 # Shares are shares of tokens: the table's number of documents times their mean length. The number
 # of codes is the mean over the 41 schedules of Table 14. A text has 470 tokens, as in the paper's totals.
@@ -12,6 +12,7 @@
 # Each `where` selects from the tokens of pre-training. The paper does not state its thresholds:
 # choose them with `nextscale report photos`. Add its synthetic images as another component.
 
+kind: mixture
 name: ct
 workspace: workspace/nextflow
 tokenizer: {use: nextscale, weights: model/tokenizer.safetensors}     # of train_tokenizer_full

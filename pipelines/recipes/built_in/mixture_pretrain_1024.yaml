@@ -1,5 +1,5 @@
 # Pre-training at level 1024: the mixture of the paper's Table 2.
-#   nextscale mix mixture_pretrain_1024
+#   nextscale pack mixture_pretrain_1024
 #
 # Shares are shares of tokens: the table's number of documents times their mean length. The number
 # of codes is the mean over the 41 schedules of Table 14. A text has 470 tokens, as in the paper's totals.
@@ -13,6 +13,7 @@
 # The paper does not state how its edits are divided: a fifth of their tokens are subjects here.
 # It does not state its thresholds either: choose them with `nextscale report photos`.
 
+kind: mixture
 name: pretrain-1024
 workspace: workspace/nextflow
 tokenizer: {use: nextscale, weights: model/tokenizer.safetensors}     # of train_tokenizer_full

@@ -1,5 +1,5 @@
 # Pre-training at level 256: the mixture of the paper's Table 2.
-#   nextscale mix mixture_pretrain_256
+#   nextscale pack mixture_pretrain_256
 #
 # Shares are shares of tokens: the table's number of documents times their mean length. The number
 # of codes is the mean over the 41 schedules of Table 14. A text has 470 tokens, as in the paper's totals.
@@ -13,6 +13,7 @@
 # A tenth of the photographs are captioning documents (6.7), here and in all later stages. Clips are
 # 8M of the interleaved documents (5.4). The share of conversations is our choice.
 
+kind: mixture
 name: pretrain-256
 workspace: workspace/nextflow
 tokenizer: {use: nextscale, weights: model/tokenizer.safetensors}     # of train_tokenizer_full

@@ -1,5 +1,5 @@
 # Pre-training at level 512: the mixture of the paper's Table 2.
-#   nextscale mix mixture_pretrain_512
+#   nextscale pack mixture_pretrain_512
 #
 # Shares are shares of tokens: the table's number of documents times their mean length. The number
 # of codes is the mean over the 41 schedules of Table 14. A text has 470 tokens, as in the paper's totals.
@@ -12,6 +12,7 @@
 #
 # The paper does not state how edits and interleaved documents are divided: this is our choice.
 
+kind: mixture
 name: pretrain-512
 workspace: workspace/nextflow
 tokenizer: {use: nextscale, weights: model/tokenizer.safetensors}     # of train_tokenizer_full

@@ -1,5 +1,5 @@
 # Supervised fine-tuning (SFT) at level 1024: the mixture of the paper's Table 2.
-#   nextscale mix mixture_sft
+#   nextscale pack mixture_sft
 #
 # Shares are shares of tokens: the table's number of documents times their mean length. The number
 # of codes is the mean over the 41 schedules of Table 14. A text has 470 tokens, as in the paper's totals.
@@ -12,6 +12,7 @@
 # With `chat`, images and edits are dialogues in which only the response has loss (3.2.4). Each `where`
 # selects the best of continued training. The thresholds are our choice.
 
+kind: mixture
 name: sft
 workspace: workspace/nextflow
 tokenizer: {use: nextscale, weights: model/tokenizer.safetensors}     # of train_tokenizer_full

@@ -1,11 +1,12 @@
 # Reinforcement learning after fine-tuning (paper, section 3.2.5).
-#   nextscale serve-rewards rewards
-#   torchrun --nproc-per-node 8 -m nextscale reinforce reinforce
+#   nextscale model serve-rewards rewards
+#   torchrun --nproc-per-node 8 -m nextscale train reinforce
 #
 # The paper specifies the 8 trained scales and the loss. It does not specify learning rate, clipping,
 # weight of the KL divergence and number of images: the values here are starting points.
 
-model: model/sft                            # of `nextscale export`; also the reference of the KL divergence
+kind: reinforce
+model: model/sft                            # of `nextscale model export`; also the reference of the KL divergence
 output: workspace/nextflow/train/reinforce  # log, checkpoints, the exported model and rewards.html
 prompts:                                    # they take turns; also text files with a prompt per line
   - workspace/nextflow/documents/photos

@@ -1,6 +1,7 @@
 # The rewards of reinforce.yaml. Every number that an operator writes is a reward.
-#   nextscale serve-rewards rewards
+#   nextscale model serve-rewards rewards
 
+kind: rewards
 operators:
   - aesthetics
   - text_in_image

@@ -1,7 +1,7 @@
-# Subject-driven generation (5.3.2): images that `nextscale find-subjects` has found together become
+# Subject-driven generation (5.3.2): images that `nextscale edits find-subjects` has found together become
 # documents with one to four images of a subject, an instruction, and a new image of the subject.
-#   nextscale find-subjects photos --by "metadata->>'page_url'" --output workspace/found-subjects
-#   (or the images of each document: nextscale find-subjects clips --output …)
+#   nextscale edits find-subjects photos --by "metadata->>'page_url'" --output workspace/found-subjects
+#   (or the images of each document: nextscale edits find-subjects clips --output …)
 #   nextscale pack subjects
 
 media: pair

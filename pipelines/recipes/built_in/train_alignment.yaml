@@ -1,11 +1,12 @@
 # Stage "alignment" of the paper's Table 2, at level 256: the connector and the new rows alone (paper, 3.2.2).
-#   nextscale mix mixture_alignment
+#   nextscale pack mixture_alignment
 #   torchrun --nproc-per-node 8 -m nextscale train train_alignment
-#   nextscale export workspace/nextflow/train/alignment/checkpoints/step-… model/alignment
+#   nextscale model export workspace/nextflow/train/alignment/checkpoints/step-… model/alignment
 #
 # The table contains learning rates and epochs. The paper does not specify warm-up, decay, clipping and
 # the size of a step: choose `micro_batches` for your number of GPUs.
 
+kind: decoder_training
 packs: workspace/nextflow/packs/alignment
 validation_packs: workspace/nextflow/packs/alignment-validation
 output: workspace/nextflow/train/alignment

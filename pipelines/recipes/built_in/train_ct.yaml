@@ -1,11 +1,12 @@
 # Stage "ct" of the paper's Table 2, at level 1024: continued training on what looks best.
-#   nextscale mix mixture_ct
+#   nextscale pack mixture_ct
 #   torchrun --nproc-per-node 8 -m nextscale train train_ct
-#   nextscale export workspace/nextflow/train/ct/checkpoints/step-… model/ct
+#   nextscale model export workspace/nextflow/train/ct/checkpoints/step-… model/ct
 #
 # The table contains learning rates and epochs. The paper does not specify warm-up, decay, clipping and
 # the size of a step: choose `micro_batches` for your number of GPUs.
 
+kind: decoder_training
 packs: workspace/nextflow/packs/ct
 validation_packs: workspace/nextflow/packs/ct-validation
 output: workspace/nextflow/train/ct

@@ -1,9 +1,10 @@
 # A diffusion decoder, which adds detail to images of any visual tokenizer:
-#   nextscale tokenize photos.yaml
-#   nextscale train-diffusion pipelines/recipes/built_in/train_diffusion.yaml tokenized_dataset=photos.yaml
+#   nextscale run photos.yaml --until tokenize
+#   nextscale train pipelines/recipes/built_in/train_diffusion.yaml tokenized_dataset=photos.yaml
 # The same command resumes an interrupted training. Each field is documented in
 # tokenize_offline/diffusion/training.py.
 
+kind: diffusion_training
 tokenized_dataset: demo # recipe of images; its tokenizer is used
 output: workspace/decoder # the decoder, its log and its checkpoints
 steps: 50_000 # at the size of the images

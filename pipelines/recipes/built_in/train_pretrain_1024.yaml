@@ -1,11 +1,12 @@
 # Stage "pretrain 1024" of the paper's Table 2, at level 1024: all parameters.
-#   nextscale mix mixture_pretrain_1024
+#   nextscale pack mixture_pretrain_1024
 #   torchrun --nproc-per-node 8 -m nextscale train train_pretrain_1024
-#   nextscale export workspace/nextflow/train/pretrain-1024/checkpoints/step-… model/pretrain_1024
+#   nextscale model export workspace/nextflow/train/pretrain-1024/checkpoints/step-… model/pretrain_1024
 #
 # The table contains learning rates and epochs. The paper does not specify warm-up, decay, clipping and
 # the size of a step: choose `micro_batches` for your number of GPUs.
 
+kind: decoder_training
 packs: workspace/nextflow/packs/pretrain-1024
 validation_packs: workspace/nextflow/packs/pretrain-1024-validation
 output: workspace/nextflow/train/pretrain-1024

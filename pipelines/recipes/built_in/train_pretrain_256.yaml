@@ -1,11 +1,12 @@
 # Stage "pretrain 256" of the paper's Table 2, at level 256: all parameters.
-#   nextscale mix mixture_pretrain_256
+#   nextscale pack mixture_pretrain_256
 #   torchrun --nproc-per-node 8 -m nextscale train train_pretrain_256
-#   nextscale export workspace/nextflow/train/pretrain-256/checkpoints/step-… model/pretrain_256
+#   nextscale model export workspace/nextflow/train/pretrain-256/checkpoints/step-… model/pretrain_256
 #
 # The table contains learning rates and epochs. The paper does not specify warm-up, decay, clipping and
 # the size of a step: choose `micro_batches` for your number of GPUs.
 
+kind: decoder_training
 packs: workspace/nextflow/packs/pretrain-256
 validation_packs: workspace/nextflow/packs/pretrain-256-validation
 output: workspace/nextflow/train/pretrain-256

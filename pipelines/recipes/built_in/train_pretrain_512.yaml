@@ -1,11 +1,12 @@
 # Stage "pretrain 512" of the paper's Table 2, at level 512: all parameters; from this level on coarse scales weigh more (equation 2).
-#   nextscale mix mixture_pretrain_512
+#   nextscale pack mixture_pretrain_512
 #   torchrun --nproc-per-node 8 -m nextscale train train_pretrain_512
-#   nextscale export workspace/nextflow/train/pretrain-512/checkpoints/step-… model/pretrain_512
+#   nextscale model export workspace/nextflow/train/pretrain-512/checkpoints/step-… model/pretrain_512
 #
 # The table contains learning rates and epochs. The paper does not specify warm-up, decay, clipping and
 # the size of a step: choose `micro_batches` for your number of GPUs.
 
+kind: decoder_training
 packs: workspace/nextflow/packs/pretrain-512
 validation_packs: workspace/nextflow/packs/pretrain-512-validation
 output: workspace/nextflow/train/pretrain-512

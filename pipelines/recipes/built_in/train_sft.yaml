@@ -1,11 +1,12 @@
 # Stage "sft" of the paper's Table 2, at level 1024: fine-tuning.
-#   nextscale mix mixture_sft
+#   nextscale pack mixture_sft
 #   torchrun --nproc-per-node 8 -m nextscale train train_sft
-#   nextscale export workspace/nextflow/train/sft/checkpoints/step-… model/sft
+#   nextscale model export workspace/nextflow/train/sft/checkpoints/step-… model/sft
 #
 # The table contains learning rates and epochs. The paper does not specify warm-up, decay, clipping and
 # the size of a step: choose `micro_batches` for your number of GPUs.
 
+kind: decoder_training
 packs: workspace/nextflow/packs/sft
 validation_packs: workspace/nextflow/packs/sft-validation
 output: workspace/nextflow/train/sft

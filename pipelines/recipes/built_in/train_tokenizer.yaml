@@ -1,8 +1,9 @@
 # The recipe of the bundled tokenizer (tokenize_offline/weights/README.md lists its images):
-#   nextscale train-tokenizer pipelines/recipes/built_in/train_tokenizer.yaml images=[my/photos]
+#   nextscale train pipelines/recipes/built_in/train_tokenizer.yaml images=[my/photos]
 # The same command resumes an interrupted training. Each field is documented in
 # tokenize_offline/training/recipe.py.
 
+kind: tokenizer_training
 images: [photos] # folders or files
 output: workspace/tokenizer.safetensors # log and samples are in tokenizer.training/ next to it
 teacher: operators/weights/efficientnet_lite0_fp16.safetensors

@@ -1,10 +1,11 @@
 # The tokenizer at the size of the paper, for GPUs; one process per GPU:
 #   nextscale curate photos
-#   torchrun --nproc-per-node 8 -m nextscale train-tokenizer train_tokenizer_full
+#   torchrun --nproc-per-node 8 -m nextscale train train_tokenizer_full
 # On several nodes, set --nnodes and --rdzv-endpoint, and use an output folder that all nodes share.
 # The paper specifies the architecture, the stages and the scale dropout. Other sizes, steps,
 # learning rates and loss weights follow TokenFlow and VQGAN.
 
+kind: tokenizer_training
 documents: [workspace/nextflow/documents/photos] # tables of `nextscale curate`; or images: [folder]
 output: model/tokenizer.safetensors # the mixtures of the paper use it
 teacher: google/siglip2-so400m-patch16-naflex # hub id or folder; also initializes the encoder

@@ -4,7 +4,6 @@ The server listens on loopback only. All its addresses start with a random token
 other users of the machine nor other pages in the browser can use it.
 """
 
-import argparse
 import hmac
 import logging
 import secrets
@@ -19,10 +18,9 @@ import flask
 from werkzeug.serving import BaseWSGIServer, make_server
 
 from nextscale.infra.errors import ConfigError, NextscaleError
-from nextscale.pipelines.arguments import add_recipe
 from nextscale.pipelines.pages import html
 from nextscale.pipelines.pages.templates import TEMPLATES
-from nextscale.pipelines.recipes.load import load_recipe
+from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.reports.explore.views import Explorer, Selection
 
 HOST = "127.0.0.1"
@@ -109,21 +107,22 @@ def create_server(explorer: Explorer, port: int = 0) -> tuple[BaseWSGIServer, st
         return server, f"http://{HOST}:{listener.getsockname()[1]}/{token}/"
 
 
-def add_arguments(parser: argparse.ArgumentParser) -> None:
-    add_recipe(parser)
-    parser.add_argument("--where", default="", metavar="SQL", help="the first condition")
-    parser.add_argument("--order", default="", metavar="SQL", help="ascending (default: random)")
-    parser.add_argument("--mark", default=Selection.mark, help="name of the marks (%(default)s)")
-    parser.add_argument("--unmarked", action="store_true", help="hide samples with such a mark")
-    parser.add_argument("--port", type=int, default=0, help="default: any that is free")
+def serve_dataset(
+    recipe: Recipe,
+    where: str = "",
+    order: str = "",
+    mark: str = "bad",
+    unmarked: bool = False,
+    port: int = 0,
+) -> None:
+    """Print the address of the page, and serve it until Ctrl-C. Raises ConfigError.
 
-
-def run_command(args: argparse.Namespace) -> None:
-    unmarked = "1" if args.unmarked else ""
-    first = Selection(args.where, order=args.order, mark=args.mark, unmarked=unmarked)
-    with closing(Explorer(load_recipe(args.recipe, args.overrides))) as explorer:
+    The arguments choose the samples that the page shows first. The port 0 is any that is free.
+    """
+    first = Selection(where, order=order, mark=mark, unmarked="1" if unmarked else "")
+    with closing(Explorer(recipe)) as explorer:
         explorer.grid(first)  # raises ConfigError for invalid options
-        server, address = create_server(explorer, args.port)
+        server, address = create_server(explorer, port)
         print(f"open {address}{first.link().removeprefix('./')}\nCtrl-C stops it", flush=True)
         with suppress(KeyboardInterrupt):
             server.serve_forever()

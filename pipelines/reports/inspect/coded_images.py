@@ -121,7 +121,7 @@ def find_images(
         except (DecodeError, ValueError):
             raise ConfigError(
                 f"{documents.table} has changed since {tokens.table} was computed (see document "
-                f"{row['doc_id']}): run `nextscale tokenize`"
+                f"{row['doc_id']}): run `nextscale run --until tokenize`"
             ) from None
     return coded_images
 

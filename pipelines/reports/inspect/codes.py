@@ -1,4 +1,4 @@
-"""``nextscale inspect-codes RECIPE``: images decoded from their codes after each scale.
+"""``nextscale report RECIPE --codes``: images decoded from their codes after each scale.
 
 Writes an HTML page with images from target codes and from input codes next to the originals, and
 prints PSNR, flipped codes and codebook usage. At each scale, the inputs correct the errors of
@@ -36,7 +36,7 @@ from nextscale.tokenize_offline.diffusion.decoder import load as load_decoder
 from nextscale.tokenize_offline.training.evaluation import mse, psnr_db
 
 LARGE, SMALL = 640, 220  # pixels of the longer side: complete images, images of each scale
-STALE = "note: documents or parameters have changed since these tokens: run `nextscale tokenize`"
+STALE = "note: these tokens are outdated: run `nextscale run --until tokenize`"
 
 
 class Card(NamedTuple):
@@ -55,7 +55,7 @@ def check_options(recipe: Recipe, num_documents: int, output: str | None) -> str
     """Return the path of the page. Raises ConfigError if it or the number is not usable."""
     if not 1 <= num_documents <= MAX_DOCUMENTS:
         raise ConfigError(f"--images is {num_documents}: use 1 to {MAX_DOCUMENTS}")
-    output = recipe.storage.path("inspect-codes.html") if output is None else output
+    output = recipe.storage.path("report-codes.html") if output is None else output
     html.check_page(output)
     return output
 
@@ -69,7 +69,7 @@ def inspect_codes(
     output: str | None = None,
     decoder: str = "",
 ) -> list[str]:
-    """Write the page (default: inspect-codes.html in the workspace) and return lines to print.
+    """Write the page (default: report-codes.html in the workspace) and return lines to print.
 
     See `find_images` for ``ids``, ``num_documents`` and ``seed``. ``decoder`` is the folder of a
     diffusion decoder, which draws images from the input codes. Raises ConfigError before any
@@ -82,7 +82,8 @@ def inspect_codes(
     if (identity := recipe.tokenize.operator.tokenizer_id) != tokens.metadata["tokenizer_id"]:
         raise ConfigError(
             f"the recipe's tokenizer is {identity}, but {tokens.table} was created by "
-            f"{tokens.metadata['tokenizer_id']}: use that tokenizer, or run `nextscale tokenize`"
+            f"{tokens.metadata['tokenizer_id']}: use that tokenizer, or run `nextscale run "
+            "--until tokenize`"
         )
     diffusion = load_decoder(decoder, own_weights(described)) if decoder else None
     tables = tokens, documents
@@ -131,7 +132,7 @@ def _tables(recipe: Recipe, noise_variant: int) -> tuple[TableRecord, TableRecor
             f"{recipe.tokenize.noise_variants}: use a number below it"
         )
     table = noise_variant_table(recipe.tokens_name, noise_variant)
-    tokens = load_existing(recipe.storage, table, "run `nextscale tokenize`")
+    tokens = load_existing(recipe.storage, table, "run `nextscale run --until tokenize`")
     return tokens, load_input(recipe.storage, tokens, Tables.DOCUMENTS.of(recipe.dataset))
 
 

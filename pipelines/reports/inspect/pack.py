@@ -1,10 +1,9 @@
-"""``nextscale inspect PACKS NUMBER``: content, attention mask and cost of one pack as an HTML page.
+"""Content, attention mask and cost of one pack as an HTML page.
 
 Texts are decoded from their ids and images from their codes. The pack is read as the trainer reads
 it, including the check of its checksum.
 """
 
-import argparse
 import json
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, TypeVar
@@ -22,16 +21,13 @@ from nextscale.infra.tables.records import TableRecord, run_of
 from nextscale.packing.cost import Coefficients, cost
 from nextscale.packing.members import Document
 from nextscale.packing.packs import open_packs, read_pack
-from nextscale.pipelines.arguments import add_workspace
 from nextscale.pipelines.engine.table import build_described
 from nextscale.pipelines.pages import html
 from nextscale.pipelines.pages.templates import TEMPLATES
-from nextscale.pipelines.recipes.locate import find_packs
 from nextscale.pipelines.reports.contact_sheets import image_uri, shrink
 from nextscale.pipelines.reports.inspect import pack_drawing
 from nextscale.tokenize_offline import codes, text
 from nextscale.tokenize_offline.protocol import (
-    TOKENIZER_HELP,
     Network,
     parse_tokenizer,
     tokenizer_id,
@@ -74,23 +70,6 @@ class Member(NamedTuple):
         return str(first) if first == last else f"{first} to {last}"
 
 
-def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("packs", help="a recipe, or packs of the workspace such as demo-256")
-    parser.add_argument("number", type=int, nargs="?", default=0, help="of the pack (default: 0)")
-    add_workspace(parser)
-    parser.add_argument("--output", help="the page (default: inspect-PACKS-NUMBER.html)")
-    parser.add_argument("--tokenizer", help=f"{TOKENIZER_HELP} (default: that of the tokens)")
-    parser.add_argument("--vocabulary", metavar="PATH", help="default: that of the tokenize phase")
-
-
-def run_command(args: argparse.Namespace) -> None:
-    packs = find_packs(args.packs, args.workspace)
-    lines = inspect_pack(
-        packs[0], args.number, packs[1], *(args.output, args.tokenizer, args.vocabulary)
-    )
-    print("\n".join(lines))
-
-
 def inspect_pack(
     name: str,
     number: int,
@@ -121,7 +100,7 @@ def inspect_pack(
             raise ConfigError(f"{table} has no pack {number}: use 0 to {packs.num_packs - 1}")
         pack = read_pack(packs, number)
     except PackError as error:
-        raise ConfigError(f"{table}: {error}: run `nextscale verify`") from None
+        raise ConfigError(f"{table}: {error}: run `nextscale packs verify`") from None
     notes: list[str] = []
     settings = _tokenize_settings(storage, table, record)
     image_tokenizer = _load_matching(

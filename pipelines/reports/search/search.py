@@ -1,8 +1,6 @@
 """``nextscale search TEXT``: find samples by a text or an image, with the stored embeddings."""
 
-import argparse
 import heapq
-import os
 from collections.abc import Iterator
 from dataclasses import replace
 from functools import cached_property
@@ -27,7 +25,6 @@ from nextscale.operators.vectors import Matrix, to_matrix
 from nextscale.pipelines.decisions import snapshot
 from nextscale.pipelines.pages.html import clean
 from nextscale.pipelines.phases.fitted.stored import part_paths, read_ids, read_vectors
-from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.reports.search.index import ROW_BITS, Index, open_index
 from nextscale.pipelines.reports.search.samples import columns_of, condition_sql, samples_sql
@@ -208,27 +205,11 @@ def search(
         ).to_arrow_table()
 
 
-def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("text", nargs="?", help="what the images show")
-    parser.add_argument("--image", metavar="FILE", help="search by this image instead")
-    parser.add_argument("-w", "--recipe", default="demo", help="your recipe (default: %(default)s)")
-    parser.add_argument("--where", default="", metavar="SQL", help="such as \"status = 'kept'\"")
-    parser.add_argument("--limit", type=int, default=20, help="results (default: %(default)s)")
-    parser.add_argument(
-        "--exact", action="store_true", help="scan all embeddings, without an index"
-    )
-
-
-def run_command(args: argparse.Namespace) -> None:
-    if bool(args.text) == bool(args.image):
-        raise ConfigError('search for either a text or an image: "a red bus", or --image FILE')
-    if os.path.isdir(args.recipe):
-        raise ConfigError(f"-w {args.recipe} is a folder: name the recipe, which has the encoder")
-    query = args.text or Path(args.image)
-    rows = search(load_recipe(args.recipe), query, args.where, args.limit, args.exact).to_pylist()
-    for row in rows:
+def match_lines(matches: pa.Table) -> Iterator[str]:
+    """Yield a line for each row of the result of `search`."""
+    for row in matches.to_pylist():
         place = "" if row["place"] is None else f" at {row['place']:g}"
         outcome, name = row["reason"] or row["status"], clean(row["key"], 100) + place
-        print(f"{row['similarity']:.3f}  {row['sample_id'][:8]}  {clean(outcome, 20):<20}  {name}")
-    if not rows:
-        print("no sample has an embedding and meets the condition")
+        yield f"{row['similarity']:.3f}  {row['sample_id'][:8]}  {clean(outcome, 20):<20}  {name}"
+    if not len(matches):
+        yield "no sample has an embedding and meets the condition"

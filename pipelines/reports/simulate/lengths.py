@@ -1,4 +1,4 @@
-"""Read the lengths of documents for ``nextscale simulate``: from packs, or from a table."""
+"""Read the lengths of documents for ``nextscale packs simulate``: from packs, or from a table."""
 
 import os
 from dataclasses import dataclass

@@ -1,4 +1,4 @@
-"""Write the page of ``nextscale simulate``, with timelines like Figure 13 of the paper."""
+"""Write the page of ``nextscale packs simulate``, with timelines like Figure 13 of the paper."""
 
 from typing import NamedTuple
 

@@ -43,6 +43,8 @@ class Scenario:
             raise ConfigError(
                 f"ranks are {list(self.ranks)} and micro-steps {self.micro_steps}: use 1 or more"
             )
+        if self.preset not in PRESETS:
+            raise ConfigError(f"preset is {self.preset}: choose one of {', '.join(PRESETS)}")
         if not 0 <= self.tflops < float("inf"):
             raise ConfigError(f"tflops is {self.tflops}: use 0 or more")
 

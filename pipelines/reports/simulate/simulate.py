@@ -1,23 +1,18 @@
-"""Compare packing strategies on the same documents: ``nextscale simulate SOURCE``.
+"""Compare packing strategies on the same documents: ``nextscale packs simulate SOURCE``.
 
-    nextscale simulate demo-256 --workspace workspace/demo --ranks 8 64
-    nextscale simulate lengths.parquet --ranks 1024 --token-cap-ratio 1.0 1.1 1.25 --tflops 400
+    nextscale packs simulate photos.yaml --ranks 8,64
+    nextscale packs simulate lengths.parquet --ranks 1024 --token-cap-ratio 1.0,1.25 --tflops 400
 
 The simulation (`packing.simulate`) counts the FLOPs of a model. It does not include kernels,
 communication and data loading.
 """
 
-import argparse
 import os
 from collections.abc import Iterator
-from dataclasses import fields
 
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables
-from nextscale.packing.cost import PRESETS
-from nextscale.pipelines.arguments import add_workspace
 from nextscale.pipelines.pages import html
-from nextscale.pipelines.recipes.locate import find_packs
 from nextscale.pipelines.reports.simulate.lengths import TABLES, read_packs, read_table
 from nextscale.pipelines.reports.simulate.page import write_simulation
 from nextscale.pipelines.reports.simulate.scenario import (
@@ -28,45 +23,10 @@ from nextscale.pipelines.reports.simulate.scenario import (
 )
 
 
-def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Add the arguments; options have the names and defaults of the fields of `Scenario`."""
-    parser.add_argument(
-        "source", help="a recipe, packs (demo-256), or a .parquet or .csv file of lengths"
-    )
-    add_workspace(parser)
-    parser.add_argument("--ranks", type=int, nargs="+", metavar="N", help="numbers of ranks")
-    parser.add_argument("--micro-steps", type=int, metavar="M", help="per step")
-    parser.add_argument("--zero", type=int, choices=(1, 2, 3), help="stage of ZeRO")
-    parser.add_argument(
-        "--token-cap-ratio",
-        dest="token_cap_ratios",
-        type=float,
-        nargs="+",
-        metavar="R",
-        help="maximum over average tokens of a pack, for fixed_compute",
-    )
-    parser.add_argument("--tokens-per-pack", type=int, help="default: as in the packs, or 20480")
-    parser.add_argument("--batch-size", type=int, help="documents per pack, for batch_padding")
-    parser.add_argument("--preset", choices=PRESETS, help="model whose FLOPs are counted")
-    parser.add_argument(
-        "--no-checkpointing",
-        dest="checkpointing",
-        action="store_false",
-        help="training does not compute activations twice",
-    )
-    parser.add_argument("--tflops", type=float, help="per rank, to report tokens/s")
-    parser.add_argument("--seed", type=int, help="for the order of the documents")
-    parser.add_argument("--output", help="the page (default: simulation.html in the workspace)")
-    parser.set_defaults(**{field.name: field.default for field in fields(Scenario)})
-
-
-def run_command(args: argparse.Namespace) -> None:
-    scenario = Scenario(**{field.name: getattr(args, field.name) for field in fields(Scenario)})
-    main(*find_packs(args.source, args.workspace), scenario, args.output)
-
-
-def main(source: str, workspace: str, scenario: Scenario, output: str | None = None) -> Result:
-    """Simulate, print the tables and write the page.
+def simulate_packing(
+    source: str, workspace: str, scenario: Scenario, output: str | None = None
+) -> tuple[Result, str]:
+    """Simulate packs or a table of lengths, and return the result and the path of its page.
 
     By default, the page is in the workspace, or next to the table of lengths. Raises ConfigError if
     the source or the settings are invalid, or if the page cannot be written.
@@ -79,10 +39,7 @@ def main(source: str, workspace: str, scenario: Scenario, output: str | None = N
         page = storage.path("simulation.html")
     html.check_page(output or page)
     result = simulate_strategies(documents, scenario)
-    for line in format_result(result):
-        print(line)
-    print(f"\n{write_simulation(result, output or page)}")
-    return result
+    return result, write_simulation(result, output or page)
 
 
 def format_result(result: Result) -> Iterator[str]:

@@ -6,13 +6,12 @@ The sample runs through every phase in a temporary workspace below the recipe's.
 times are then scaled to the whole sources, with a bootstrap range.
 """
 
-import argparse
 import io
 import logging
 import math
 import uuid
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -25,10 +24,10 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import REJECTIONS, SAMPLES
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import leases
+from nextscale.infra.tables.accounting import Prices
 from nextscale.infra.tables.names import parse_table
 from nextscale.infra.tables.records import Part, TableRecord, save_record
 from nextscale.operators.vlm.stored_answers import copy_answers
-from nextscale.pipelines.arguments import add_recipe, add_session
 from nextscale.pipelines.engine.execution import run_phase
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
 from nextscale.pipelines.engine.pool import RunCosts
@@ -38,7 +37,6 @@ from nextscale.pipelines.phases.curate.endpoints import vllm_engines
 from nextscale.pipelines.phases.curate.vllm_engine import engine_gpus
 from nextscale.pipelines.phases.pack.spec import PackPhase
 from nextscale.pipelines.phases.tokenize import token_phases
-from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.run import check, curate, pack_table, require_pools
 from nextscale.pipelines.workspace.estimate.sample import (
@@ -85,34 +83,30 @@ class PhaseEstimate:
     gpu_s: Floats = field(default_factory=ZERO.copy)  # reserved GPUs x seconds
 
 
-def add_arguments(parser: argparse.ArgumentParser) -> None:
-    add_recipe(parser)
-    parser.add_argument("--rows", type=int, default=500, help="rows to run (default: %(default)s)")
-    parser.add_argument("--seed", type=int, default=0, help="of the sample (default: %(default)s)")
-    for unit in ("cpu-hour", "gpu-hour", "million-tokens"):
-        parser.add_argument(
-            f"--{unit}-price", type=float, help="in any currency (default: the recipe's `prices`)"
-        )
-    add_session(parser)
+def estimate_recipe(
+    recipe: Recipe,
+    rows: int = 500,
+    seed: int = 0,
+    prices: Prices | None = None,
+    ray_address: str | None = None,
+    num_cpus: int | None = None,
+) -> list[str]:
+    """Run a sample of ``rows``, and return a table with the estimates for all sources as lines.
 
-
-def run_command(args: argparse.Namespace) -> None:
-    if args.rows < MIN_GROUPS:
-        raise ConfigError(f"--rows is {args.rows}: use at least {MIN_GROUPS} to estimate a range")
-    recipe = load_recipe(args.recipe, args.overrides)
+    ``prices`` replace those of the recipe. Raises ConfigError before any work.
+    """
+    if rows < MIN_GROUPS:
+        raise ConfigError(f"--rows is {rows}: use at least {MIN_GROUPS} to estimate a range")
     recipe.check_sampling()
     plan = check(recipe)
-    joined = session(args.ray, args.num_cpus, recipe.secrets, recipe.modules)
+    joined = session(ray_address, num_cpus, recipe.secrets, recipe.modules)
     with leases.use_workspace(recipe.storage), joined:
         require_pools(recipe, plan.outdated)
-        phases, notes = estimate(recipe, args.rows, args.seed)
-    cpu_hour, gpu_hour, million_tokens = (
-        getattr(recipe.prices, name) if (price := getattr(args, f"{name}_price")) is None else price
-        for name in ("cpu_hour", "gpu_hour", "million_tokens")
-    )
-    prices = {"cpu_s": cpu_hour / 3600, "gpu_s": gpu_hour / 3600}
-    prices |= dict.fromkeys(("prompt_tokens", "answer_tokens"), million_tokens / 1e6)
-    print_estimate(phases, notes, prices)
+        phases, notes = estimate(recipe, rows, seed)
+    prices = prices or recipe.prices
+    by_field = {"cpu_s": prices.cpu_hour / 3600, "gpu_s": prices.gpu_hour / 3600}
+    by_field |= dict.fromkeys(("prompt_tokens", "answer_tokens"), prices.million_tokens / 1e6)
+    return [*estimate_lines(phases, notes, by_field)]
 
 
 def estimate(recipe: Recipe, rows: int, seed: int = 0) -> tuple[list[PhaseEstimate], list[str]]:
@@ -290,10 +284,10 @@ COLUMNS = {
 }
 
 
-def print_estimate(
+def estimate_lines(
     phases: Sequence[PhaseEstimate], notes: Sequence[str], prices: Mapping[str, float]
-) -> None:
-    """Print a table without empty columns. ``prices`` apply to fields of `PhaseEstimate`."""
+) -> Iterator[str]:
+    """Yield a table without empty columns. ``prices`` apply to fields of `PhaseEstimate`."""
     columns = [["phase", *(phase.table for phase in phases), "total"]]
     for heading, (name, units) in COLUMNS.items():
         totals = [getattr(phase, name) for phase in phases]
@@ -303,12 +297,12 @@ def print_estimate(
             columns.append([heading, *cells])
     padded = [[cell.ljust(max(map(len, column))) for cell in column] for column in columns]
     for row in zip(*padded, strict=True):
-        print("  ".join(row).rstrip())
+        yield "  ".join(row).rstrip()
     price = sum(getattr(phase, name) * each for phase in phases for name, each in prices.items())
     if np.any(price):
-        print(f"price: {format_range(np.asarray(price), ((1, ''),))}")
+        yield f"price: {format_range(np.asarray(price), ((1, ''),))}"
     for note in notes:
-        print(f"note: {note}")
+        yield f"note: {note}"
 
 
 def value_range(total: Floats) -> tuple[float, float, float]:

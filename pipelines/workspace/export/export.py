@@ -1,6 +1,5 @@
-"""``nextscale export-dataset``: the kept images with their captions, for any trainer."""
+"""``nextscale export``: the kept images with their captions, for any trainer."""
 
-import argparse
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict
@@ -14,14 +13,12 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten, leases
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord, canonical
-from nextscale.pipelines.arguments import add_recipe, add_session, add_yes, run_confirmed
 from nextscale.pipelines.engine.progress import Progress
 from nextscale.pipelines.engine.table import Table, load_existing, load_stored, materialize
 from nextscale.pipelines.engine.tasks import each
 from nextscale.pipelines.phases.pack.held_out import held_out_table
 from nextscale.pipelines.phases.summary.funnel import lost_later
 from nextscale.pipelines.phases.summary.rejections import count_kept
-from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.recipes.recipe import Recipe, score_schemas
 from nextscale.pipelines.run import check, curate
 from nextscale.pipelines.sources.index import Listings
@@ -37,47 +34,6 @@ from nextscale.pipelines.workspace.export.shards import (
     files_except,
     write_shard,
 )
-
-
-def add_arguments(parser: argparse.ArgumentParser) -> None:
-    add_recipe(parser)
-    parser.add_argument("--format", choices=WRITERS, default="webdataset", help="(%(default)s)")
-    parser.add_argument(
-        "--images",
-        choices=("original", "level"),
-        default="original",
-        help="the files of the sources (default), or the JPEGs of the documents",
-    )
-    parser.add_argument("--by-size", action="store_true", help="a folder for each size of `level`")
-    parser.add_argument("--scores", default="", metavar="A,B", help="columns to add")
-    parser.add_argument("--seed", type=int, default=0, help="of the order (default: 0)")
-    add_session(parser)
-    add_yes(parser, "an export with other options is replaced")
-
-
-def run_command(args: argparse.Namespace) -> None:
-    run_confirmed(lambda yes: _export(args, yes), args.yes)
-
-
-def _export(args: argparse.Namespace, yes: bool) -> None:
-    export = export_dataset(
-        load_recipe(args.recipe, args.overrides),
-        args.format,
-        images=args.images,
-        by_size=args.by_size,
-        scores=[*filter(None, args.scores.split(","))],
-        seed=args.seed,
-        ray_address=args.ray,
-        num_cpus=args.num_cpus,
-        yes=yes,
-        name=args.recipe,
-    )
-    print(f"{export.num_images:,} images in {export.num_shards:,} shards: {export.path}")
-    if export.num_left_out:
-        print(
-            f"{export.num_left_out:,} more pass the rules, but have no document: see `nextscale "
-            "stats`. documents.level, documents.max_cropped and the tokenizer limit size and shape"
-        )
 
 
 class Export(NamedTuple):

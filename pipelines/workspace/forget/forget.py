@@ -5,10 +5,10 @@ rows are removed from the tables, and their documents from the packs. An interru
 resumes when the command runs again. No other sample is computed again.
 """
 
-import argparse
 import os
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import NamedTuple
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import catalog
@@ -17,10 +17,8 @@ from nextscale.infra.tables import forgotten, leases
 from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.records import load_record
 from nextscale.operators.vlm.stored_answers import ANSWERS
-from nextscale.pipelines.arguments import add_recipe
 from nextscale.pipelines.pages.html import is_own_page
 from nextscale.pipelines.phases.pack.purge_packs import affected_packs, pack_folders, purge_packs
-from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.reports.search import index
 from nextscale.pipelines.sources.selection import is_in_source
@@ -48,60 +46,58 @@ NOT_REACHED = (
 )
 
 
-def add_arguments(parser: argparse.ArgumentParser) -> None:
-    add_recipe(parser)
-    parser.add_argument(
-        "--where", metavar="SQL", help="a condition over the columns of `samples` and `scores`"
-    )
-    parser.add_argument(
-        "--ids", metavar="FILE", help="a text file with a sample_id or key per line"
-    )
-    parser.add_argument(
-        "--with-copies", action="store_true", help="include equal files and all found duplicates"
-    )
-    parser.add_argument("--dry-run", action="store_true", help="only show what would be removed")
+class Request(NamedTuple):
+    """Which samples to remove. Without ``where`` and ``ids``, an interrupted removal resumes."""
+
+    where: str | None = None  # SQL condition over the columns of `samples` and `scores`
+    ids: str | None = None  # a text file with a sample_id or key per line
+    with_copies: bool = False  # whether to include equal files and all found duplicates
+    dry_run: bool = False  # whether to only show what would be removed
 
 
-def run_command(args: argparse.Namespace) -> int:
-    recipe = load_recipe(args.recipe, args.overrides)
-    if args.dry_run:
-        return _remove(recipe, args)
+def forget_samples(recipe: Recipe, request: Request) -> bool:
+    """Remove samples, print a record of each step, and return whether no file contains them.
+
+    Raises ConfigError, and WorkspaceBusyError during a run.
+    """
+    if request.dry_run:
+        return _remove(recipe, request) == 0
     with leases.lock_workspace(recipe.storage):
-        return _remove(recipe, args)
+        return _remove(recipe, request) == 0
 
 
-def _remove(recipe: Recipe, args: argparse.Namespace) -> int:
+def _remove(recipe: Recipe, request: Request) -> int:
     """Finish an earlier request, and then the new one. Returns 0 if all their samples are gone."""
     storage, earlier = recipe.storage, load_pending(recipe.storage)
-    names = _read_names(args.ids) if args.ids else []
-    has_request = args.where is not None or args.ids is not None
-    if args.where is None and not names and (has_request or earlier is None):
+    names = _read_names(request.ids) if request.ids else []
+    has_request = request.where is not None or request.ids is not None
+    if request.where is None and not names and (has_request or earlier is None):
         raise ConfigError("which samples? Use --where 'SQL condition' or --ids FILE")
     status = 0
     if earlier is not None:
         print("an earlier request is not finished:")
-        status = _carry_out(recipe, earlier, args)
+        status = _carry_out(recipe, earlier, request)
     if not has_request:
         return status
     # The same command may run again, although its samples have left the tables.
-    is_repeated = earlier is not None and args.where in earlier.conditions
+    is_repeated = earlier is not None and request.where in earlier.conditions
     removal = select_samples(
-        storage, args.where, names, args.with_copies, is_repeated, recipe.dataset
+        storage, request.where, names, request.with_copies, is_repeated, recipe.dataset
     )
     if not removal.samples:
         print("this request names only samples of earlier requests")
         return status
     if earlier is not None:
         print("this request:")
-    return _carry_out(recipe, removal, args)
+    return _carry_out(recipe, removal, request)
 
 
-def _carry_out(recipe: Recipe, removal: Removal, args: argparse.Namespace) -> int:
+def _carry_out(recipe: Recipe, removal: Removal, request: Request) -> int:
     """Remove samples and search for remains, also of an unfinished request. Returns the status."""
     storage = recipe.storage
     for line in describe(storage, removal):
         print(line)
-    if args.dry_run:
+    if request.dry_run:
         return 0
     if unfinished := load_pending(storage):
         removal |= unfinished
@@ -110,9 +106,9 @@ def _carry_out(recipe: Recipe, removal: Removal, args: argparse.Namespace) -> in
         if outdated := outdated_files(export, shards):
             for path in outdated:
                 export.remove(path)
-            advice = "run `nextscale curate`, and `nextscale export-dataset`"
+            advice = "run `nextscale curate`, and `nextscale export`"
             print(f"{export.root} is incomplete now: {advice}")
-    remains = list(find_remains(storage, removal, _input_test(recipe, args.ids)))
+    remains = list(find_remains(storage, removal, _input_test(recipe, request.ids)))
     for path in remains:
         print(f"still contains a removed sample: {storage.path(path)}")
     if remains:

@@ -1,4 +1,4 @@
-"""``nextscale verify A B``: report how two tables, or two sets of packs, differ.
+"""``nextscale workspace verify A B``: report how two tables, or two sets of packs, differ.
 
 Use it for tables that were computed twice, on another class of device or by another version.
 DuckDB joins a 64-bit hash of each value and reads only the rows that differ in full.
@@ -37,7 +37,7 @@ class Table:
         return scan_files(self.storage, self.files)
 
 
-def main(first: str, second: str, workspace: str) -> int:
+def verify_equal(first: str, second: str, workspace: str) -> int:
     """Print the differences and return the exit status: 1 if there are any, else 0.
 
     Raises ConfigError for a table that does not exist, and for two tables of different kinds.

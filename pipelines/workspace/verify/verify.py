@@ -1,10 +1,9 @@
-"""``nextscale verify PACKS``: find damaged, missing and wrong packs.
+"""``nextscale packs verify PACKS``: find damaged, missing and wrong packs.
 
 The checks read every shard once and join the plan with the index and with the tokens. A seeded
 sample of documents is then compared with the tokens in full.
 """
 
-import argparse
 import itertools
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -28,15 +27,12 @@ from nextscale.packing.packs import PackMetadata, Packs, open_packs
 from nextscale.packing.shards import SHARD_NAME, create_checksum, split_members
 from nextscale.packing.slices import Slicing
 from nextscale.packing.strategies import Packing
-from nextscale.pipelines.arguments import add_session, add_workspace
 from nextscale.pipelines.engine.progress import Progress
 from nextscale.pipelines.engine.table import build_described, load_existing, load_run
 from nextscale.pipelines.engine.tasks import each
 from nextscale.pipelines.phases.pack.noise_variants import find_differences
 from nextscale.pipelines.phases.pack.selection import count_copies, scan_documents
 from nextscale.pipelines.phases.pack.spec import PackComponent, PackPhase
-from nextscale.pipelines.recipes.locate import find_packs
-from nextscale.pipelines.workspace.verify import compare_tables
 
 MAX_ERRORS_SHOWN = 20
 SAMPLE_SIZE = 1_000  # documents that are compared in full
@@ -104,30 +100,7 @@ FIND_UNPACKED = """
 """
 
 
-def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.usage = "nextscale verify [options] RECIPE | PACKS | TABLE TABLE"
-    parser.add_argument(
-        "names", nargs="+", metavar="NAME", help="a recipe, packs (demo-256), or two tables"
-    )
-    add_workspace(parser)
-    add_session(parser)
-
-
-def run_command(args: argparse.Namespace) -> int:
-    if len(args.names) > 2:
-        raise ConfigError(f"{len(args.names)} names are given: name packs, or two tables")
-    name, workspace = find_packs(args.names[0], args.workspace)
-    if len(args.names) == 2:
-        return compare_tables.main(name, args.names[1], workspace)
-    packs = compare_tables.find_table(name, workspace)
-    if not Tables.PACKS.includes(packs.record.table):
-        raise ConfigError(
-            f"{args.names[0]} does not contain packs: name a second table to compare it with"
-        )
-    return main(packs.record.table, packs.storage.root, args.ray, args.num_cpus)
-
-
-def main(
+def verify_packs(
     name: str, workspace: str, ray_address: str | None = None, num_cpus: int | None = None
 ) -> int:
     """Print the errors of ``packs/<name>`` and return the exit status: 1 if there are any, else 0.
@@ -186,7 +159,7 @@ def load_phase(storage: Storage, name: str) -> PackPhase:
         inputs = ", ".join(sorted({record.table for record in phase.inputs}))
         raise ConfigError(
             f"{table} is out of date: at least one of its inputs has changed ({inputs}). Run "
-            "`nextscale pack` or `nextscale mix`"
+            "`nextscale pack` or `nextscale pack`"
         )
     return phase
 

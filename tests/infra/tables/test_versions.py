@@ -132,7 +132,7 @@ def test_the_command_reports_sizes_first(
         write(storage, "a-00000-0123456789ab.parquet", "b-00000-0123456789ab.parquet")
         records.save_record(storage, record("a-00000-0123456789ab.parquet"))
         time.sleep(1.1)  # S3 stores whole seconds
-        command = ["gc", "--workspace", root, "--days", "0"]
+        command = ["workspace", "gc", "--workspace", root, "--days", "0"]
         assert main([*command, "--dry-run"]) == 0
         assert "can be removed" in capsys.readouterr().out
         assert storage.exists("samples/s/b-00000-0123456789ab.parquet")
@@ -140,7 +140,7 @@ def test_the_command_reports_sizes_first(
         output = capsys.readouterr().out
         assert output.split()[:3] == ["samples/s", "1", "files"]
         assert names(storage) == {"_table.json", "a-00000-0123456789ab.parquet"}
-    assert main(["gc", "-w", str(tmp_path / "nothing")]) == 2
+    assert main(["workspace", "gc", "-w", str(tmp_path / "nothing")]) == 2
 
 
 def test_gc_keeps_versions_as_long_as_any_dataset(tmp_path: Path, capsys) -> None:
@@ -152,15 +152,15 @@ def test_gc_keeps_versions_as_long_as_any_dataset(tmp_path: Path, capsys) -> Non
     write(storage, "old-00000-0123456789ab.parquet")
     past_s = time.time() - 30 * DAY_S
     os.utime(storage.path("samples/s/old-00000-0123456789ab.parquet"), (past_s, past_s))
-    assert main(["gc", "-w", str(recipe)]) == 0
+    assert main(["workspace", "gc", "-w", str(recipe)]) == 0
     save_keep_days(storage, "a", 90)  # as its run does
     save_keep_days(storage, "b", 0)
-    assert main(["gc", "-w", storage.root]) == 0
+    assert main(["workspace", "gc", "-w", storage.root]) == 0
     remove_expired(storage, ["samples/s"])  # after a run of b
     save_keep_days(storage, "a", 20)
     with leases.use_workspace(storage):  # a run may be about to use the file
         remove_expired(storage, ["samples/s"])
-        assert main(["gc", "-w", storage.root, "--days", "0"]) == 2
+        assert main(["workspace", "gc", "-w", storage.root, "--days", "0"]) == 2
     assert "is being updated by" in capsys.readouterr().err
     assert names(storage) == {"old-00000-0123456789ab.parquet"}
     remove_expired(storage, ["samples/s"])

@@ -22,12 +22,16 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.accounting import Account, Prices, charge_to
 from nextscale.infra.tables.leases import Lease
 from nextscale.infra.user_errors import EXTRAS
-from nextscale.pipelines import run
-from nextscale.pipelines.commands.cli import COMMANDS, main, parse
+from nextscale.pipelines.commands.cli import create_commands, main
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.recipes.locate import find_packs
 from nextscale.pipelines.reports import sql
 from nextscale.pipelines.workspace import status as status_command
+
+NAMES = (
+    "init doctor estimate curate pack train run export stats report explore search sql explain "
+    "status compare forget workspace packs model edits"
+).split()
 
 
 @pytest.fixture
@@ -55,21 +59,25 @@ def error_of(capsys, *arguments):
     return message
 
 
-def test_overrides_may_come_before_or_after_options():
-    args = parse(run, "curate", ["demo", "a=1", "--num-cpus", "2", "b=[x, y]"])
-    assert (args.overrides, args.num_cpus) == (["a=1", "b=[x, y]"], 2)
-    for module, wrong in ((run, ["demo", "--nmu-cpus=2"]), (sql, ["SELECT 1", "a=1"])):
-        with pytest.raises(SystemExit):
-            parse(module, "curate", wrong)
+def test_overrides_may_come_before_or_after_options(capsys):
+    words = ["demo", "a=1", "--num-cpus", "2", "b=[x, y]"]
+    values = create_commands().commands["curate"].make_context("curate", words).params
+    assert (list(values["overrides"]), values["num_cpus"]) == (["a=1", "b=[x, y]"], 2)
+    assert "--num-cpus" in error_of(capsys, "curate", "demo", "--nmu-cpus=2")
+    assert "a=1" in error_of(capsys, "sql", "demo", "SELECT 1", "a=1")
 
 
-def test_help_and_unknown_commands(capsys):
-    for arguments, status, text in ((["--help"], 0, "train-tokenizer"), (["crate"], 2, "curate")):
-        with pytest.raises(SystemExit) as stop:
-            main(arguments)
-        assert stop.value.code == status
-        output = capsys.readouterr()
-        assert text in output.out + output.err
+def test_the_commands_are_frozen():
+    """A new command is a decision: first try an option or a `kind`."""
+    commands = create_commands().commands
+    groups = {name: " ".join(getattr(group, "commands", ())) for name, group in commands.items()}
+    assert list(groups) == NAMES
+    assert {name: members for name, members in groups.items() if members} == {
+        "workspace": "retry debug compact gc diff audit verify",
+        "packs": "inspect verify simulate calibrate",
+        "model": "export sample evaluate serve-rewards",
+        "edits": "find-subjects benchmark score",
+    }
 
 
 def test_negative_numbers_are_rejected(capsys, recipe):
@@ -77,12 +85,10 @@ def test_negative_numbers_are_rejected(capsys, recipe):
         assert "use at least 0" in error_of(capsys, "status", recipe(**changes))
     for arguments in (
         ["curate", "demo", "--num-cpus", "-3"],
-        ["simulate", "x", "--ranks", "8", "-1"],
-        ["gc", "--days", "-1"],
+        ["packs", "simulate", "x.csv", "--ranks", "8,-1"],
+        ["workspace", "gc", "demo", "--days", "-1"],
     ):
-        with pytest.raises(SystemExit):
-            main(arguments)
-        assert "use at least 0" in capsys.readouterr().err
+        assert "use at least 0" in error_of(capsys, *arguments)
 
 
 def test_a_full_disk_and_an_unreachable_store_are_one_line(capsys, monkeypatch, tmp_path):
@@ -102,20 +108,20 @@ def test_a_full_disk_and_an_unreachable_store_are_one_line(capsys, monkeypatch, 
 
     errors = [raised.value]
 
-    def fail(_):
+    def fail(*_):
         raise errors[-1]
 
-    monkeypatch.setattr(sql, "run_command", fail)
-    assert "No space left" in error_of(capsys, "sql", "SELECT 1")
+    monkeypatch.setattr(sql, "run_query", fail)
+    assert "No space left" in error_of(capsys, "sql", ".", "SELECT 1")
     # Ray appends this to the arguments, and pickles the exception.
     errors.append(OSError(*raised.value.args, "Failed to apply UDF transform after\n1 attempts"))
-    assert f"{tmp_path}/a: check the path" in error_of(capsys, "sql", "SELECT 1")
+    assert f"{tmp_path}/a: check the path" in error_of(capsys, "sql", ".", "SELECT 1")
     errors.append(OSError(errno.ENOTCONN, "Transport endpoint is not connected", "/mnt/a"))
-    assert "'/mnt/a': check the path" in error_of(capsys, "sql", "SELECT 1")
+    assert "'/mnt/a': check the path" in error_of(capsys, "sql", ".", "SELECT 1")
     errors.append(errors[0])
     errors[-1].errno = errno.EINVAL  # may be our mistake
     with pytest.raises(OSError, match="No space"):
-        main(["sql", "SELECT 1"])
+        main(["sql", ".", "SELECT 1"])
 
 
 def test_an_interrupt_is_one_line_while_duckdb_reads_from_a_store(capsys, monkeypatch, tmp_path):
@@ -128,29 +134,28 @@ def test_an_interrupt_is_one_line_while_duckdb_reads_from_a_store(capsys, monkey
         def info(self, path, **_):
             return {"name": path, "size": 9, "type": "file"}
 
-    def query(_):
+    def query(*_):
         with duckdb.connect() as con:
             con.register_filesystem(Interrupted())
             con.sql("FROM read_parquet('interrupted://a.parquet')").fetchall()
 
-    monkeypatch.setattr(sql, "run_command", query)
-    assert main(["sql", "SELECT 1"]) == 130
+    monkeypatch.setattr(sql, "run_query", query)
+    assert main(["sql", ".", "SELECT 1"]) == 130
     assert capsys.readouterr().err == "\ninterrupted: run the same command again to resume\n"
 
 
-def test_the_help_lists_the_commands_in_five_groups(capsys):
-    with pytest.raises(SystemExit):
-        main(["--help"])
-    groups = [block.splitlines() for block in capsys.readouterr().out.split("\n\n")[-6:-1]]
-    assert [line.split()[0] for group in groups for line in group[1:]] == list(COMMANDS)
+def test_the_help_lists_the_commands_in_four_sections(capsys):
+    assert main(["--help"]) == 0
+    groups = [block.splitlines() for block in capsys.readouterr().out.split("\n\n")[-5:-1]]
+    assert [line.split()[0] for group in groups for line in group[1:]] == NAMES
     assert max(len(line) for group in groups for line in group) <= 80
 
 
 def test_a_missing_package_is_reported_with_its_extra():
     code = "import sys; sys.modules['{}'] = None\n"
     code += "from nextscale.pipelines.commands.cli import main; main()"
-    for package, command, extra in (("duckdb", "run", "query"), ("torch", "export", "models")):
-        arguments = [sys.executable, "-c", code.format(package), command, "demo", "folder"]
+    for package, command, extra in (("duckdb", "run", "query"), ("torch", "search", "models")):
+        arguments = [sys.executable, "-c", code.format(package), command, "demo", "a=1"]
         run_ = subprocess.run(arguments, capture_output=True, text=True)
         [message] = run_.stderr.splitlines()
         assert f"{package} is not installed: pip install 'nextscale[{extra}]'" in message
@@ -215,7 +220,7 @@ def test_an_endpoint_that_does_not_answer_stops_the_run(capsys, recipe):
 
 def test_a_step_without_its_section(capsys, recipe):
     assert "does not have a `tokenize` section" in error_of(capsys, "pack", recipe())
-    assert "run `nextscale curate` first" in error_of(capsys, "compact", recipe())
+    assert "run `nextscale curate` first" in error_of(capsys, "workspace", "compact", recipe())
 
 
 def test_missing_weights(capsys, recipe, tmp_path):
@@ -245,9 +250,9 @@ def test_a_recipe_names_its_workspace_and_packs(capsys, recipe, tmp_path):
     assert find_packs(path, "elsewhere") == ("photos-256", str(tmp_path / "workspace"))
     assert find_packs("a", path) == ("a", str(tmp_path / "workspace"))
     mixture = tmp_path / "mixture.yaml"
-    mixture.write_text("{name: m, workspace: shared, components: []}")
+    mixture.write_text("{kind: mixture, name: m, workspace: shared, components: []}")
     assert find_packs(str(mixture), "elsewhere") == ("m", "shared")
-    assert "packs/photos-256 does not exist" in error_of(capsys, "inspect", path)
+    assert "packs/photos-256 does not exist" in error_of(capsys, "packs", "inspect", path)
 
 
 def test_sql_reads_nothing_outside_the_workspace(capsys, tmp_path):

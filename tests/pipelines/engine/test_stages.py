@@ -29,7 +29,7 @@ from nextscale.pipelines.engine.stages import split_stages
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.phases.curate import flow
 from nextscale.pipelines.recipes.recipe import ScoreGroup
-from nextscale.pipelines.workspace.status import print_runs
+from nextscale.pipelines.workspace.status import run_lines
 from nextscale.tokenize_offline.extract_codes import ExtractCodes
 from tests.pipelines.conftest import run_here
 
@@ -146,7 +146,7 @@ def test_a_process_of_each_stage_is_killed(recipe, tmp_path, capsys):
     assert max(int(rows) for _, rows, _ in calls["infer"]) == 6  # of several units
     run = run_of(recipe.storage, record)
     assert run["gpu_s"] == pytest.approx(run["device_s"] + run["waited_s"])
-    print_runs(recipe.storage, run["dataset"])
+    print(*run_lines(recipe.storage, run["dataset"]), sep="\n")
     assert "busy: prepare " in capsys.readouterr().out
 
 

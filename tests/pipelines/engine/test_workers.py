@@ -91,7 +91,9 @@ def test_a_mistake_in_a_custom_operator_is_one_message(tmp_path, capfd, mistake,
         run_phase(Storage(str(tmp_path)), make_phase(Half(mistake)))
     text = str(raised.value)
     assert text.startswith(f"operator {__name__}:Half {message}")
-    assert text.endswith(". Reproduce it with: nextscale debug scores/numbers/half 0:0 RECIPE")
+    assert text.endswith(
+        ". Reproduce it with: nextscale workspace debug RECIPE scores/numbers/half 0:0"
+    )
     assert "\n" not in text
     assert "Traceback" not in "".join(capfd.readouterr())
 

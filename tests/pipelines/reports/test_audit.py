@@ -66,7 +66,7 @@ def test_marks_lead_to_a_rule_that_drops_the_subset(
             }
         )
     )
-    command = ["audit", str(recipe), "--by", "format", "--samples", "3"]
+    command = ["workspace", "audit", str(recipe), "--by", "format", "--samples", "3"]
     assert cli.main(command) == 0
     advice = [shlex.split(line.partition(": ")[2]) for line in capsys.readouterr().out.splitlines()]
     with closing(Explorer(curated)) as explorer:

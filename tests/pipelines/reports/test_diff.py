@@ -1,4 +1,4 @@
-"""`nextscale diff` compares two versions of the decisions and captions."""
+"""`nextscale workspace diff` compares two versions of the decisions and captions."""
 
 import time
 from dataclasses import replace
@@ -48,7 +48,7 @@ def test_changed_decisions_are_counted_and_shown(curated, curate_here, capsys):
     assert main([*sql, datetime.fromtimestamp(changed_s).isoformat()]) == 2
     assert "the version of decisions/mixed at 20" in capsys.readouterr().err
     # All tables were created in the last year.
-    assert main(["diff", "-w", curated.workspace, "--since", "365d"]) == 0
+    assert main(["workspace", "diff", "-w", curated.workspace, "--since", "365d"]) == 0
     assert "decisions/mixed: created since, " in capsys.readouterr().out
 
 
@@ -58,4 +58,4 @@ def test_times(capsys, tmp_path):
     assert parse_time("1970-01-02T00:00+00:00", 0.0) == 24 * 3600
     with pytest.raises(ConfigError, match=r"--since is 'yesterday': write 7d, 12h, or a time"):
         parse_time("yesterday", 0.0)
-    assert main(["diff", "-w", str(tmp_path / "nothing")]) == 2
+    assert main(["workspace", "diff", "-w", str(tmp_path / "nothing")]) == 2

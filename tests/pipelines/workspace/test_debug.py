@@ -47,7 +47,7 @@ def test_the_exception_of_a_custom_operator_is_raised(recipe, tmp_path, run_alon
         curate(load_recipe(recipe), run_alone)
     before = files_of(tmp_path / "workspace")
     with pytest.raises(KeyError, match="text") as raised:
-        main(["debug", "scores/s/lengths", "0:0", recipe])
+        main(["workspace", "debug", recipe, "scores/s/lengths", "0:0"])
     assert "add_length" in [entry.name for entry in raised.traceback]
     assert files_of(tmp_path / "workspace") == before
 
@@ -55,7 +55,7 @@ def test_the_exception_of_a_custom_operator_is_raised(recipe, tmp_path, run_alon
 def test_a_unit_of_tokens(recipe, tmp_path, run_alone, capsys):
     curate(load_recipe(recipe, ["scores=[]"]), run_alone)
     before = files_of(tmp_path / "workspace")
-    assert main(["debug", "tokens/notes-256", "0:0", recipe, "scores=[]"]) == 0
+    assert main(["workspace", "debug", recipe, "tokens/notes-256", "0:0", "scores=[]"]) == 0
     assert "0:0 of tokens/notes-256: 0 rows failed, no exception" in capsys.readouterr().out
     assert files_of(tmp_path / "workspace") == before
     for table, unit, message in (
@@ -63,5 +63,5 @@ def test_a_unit_of_tokens(recipe, tmp_path, run_alone, capsys):
         ("tokens/notes-256", "first", "use PART:START"),
         ("packs/notes-256", "0:0", "tokens/notes-256 does not exist"),
     ):
-        assert main(["debug", table, unit, recipe, "scores=[]"]) == 2
+        assert main(["workspace", "debug", recipe, table, unit, "scores=[]"]) == 2
         assert message in capsys.readouterr().err

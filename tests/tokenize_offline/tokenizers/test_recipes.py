@@ -111,9 +111,9 @@ def test_a_model_learns_colours_and_positions_as_bits(tmp_path, capsys):
     assert np.mean(shapes.check(model.draw(prompts), prompts)["colour_and_position"]) >= 0.85
 
     for command in (
-        ["verify", "shapes-64", "--workspace", recipe.workspace],
-        ["inspect", "shapes-64", "--workspace", recipe.workspace, "--tokenizer", MOSAIC],
-        ["inspect-codes", "demo_model", *overrides, "--images", "2"],
+        ["packs", "verify", "shapes-64", "--workspace", recipe.workspace],
+        ["packs", "inspect", "shapes-64", "--workspace", recipe.workspace, "--tokenizer", MOSAIC],
+        ["report", "demo_model", *overrides, "--images", "2"],
     ):
         assert main(command) == 0, capsys.readouterr().err
 
@@ -121,7 +121,7 @@ def test_a_model_learns_colours_and_positions_as_bits(tmp_path, capsys):
 def test_comparison_of_tokenizers(narrow, tmp_path, photos, siglip2):
     recipe, _ = run_recipe(tmp_path, photos, "nextscale", 256, "curate")
     others = [parse_tokenizer(narrow("var")), parse_tokenizer(MOSAIC)]
-    lines = compare_tokenizers(recipe, others, (), 12, 0, recipe.storage.path("inspect-codes.html"))
+    lines = compare_tokenizers(recipe, others, (), 12, 0, recipe.storage.path("report-codes.html"))
     rows = {line.split("-")[0]: line.replace(",", "").split()[1:] for line in lines[2:5]}
     counts = {name: row[:3] for name, row in rows.items()}
     assert counts["nextscale"] == ["256", "900", "10800"]

@@ -29,6 +29,7 @@ SHORT: Tree = {"branch_steps": 1, "joint_steps": 1, "decoder_steps": 1}
 # after the log contains the line of a stage and step in argv[2:].
 KILLED_AND_RESUMED = """
 import os, random, signal, sys, threading, time
+from nextscale.infra.config import load
 from nextscale.infra.training.distributed import Ranks
 from nextscale.tokenize_offline.training import train as training
 recipe, log, *kills = sys.argv[1:]
@@ -44,7 +45,7 @@ for kill in (*kills, ""):
     if not pid:
         if kill:
             threading.Thread(target=kill_after, args=(kill,), daemon=True).start()
-        training.main(recipe)
+        training.train_tokenizer(load(training.TrainTokenizer, recipe))
         os._exit(0)
     status = os.waitpid(pid, 0)[1]
     print("exit", os.waitstatus_to_exitcode(status), open(log).read().splitlines()[-1], flush=True)
@@ -63,6 +64,7 @@ import torch
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.training.checkpoint import lock_folder, save_checkpoint
 from nextscale.infra.training.distributed import Ranks
+from nextscale.infra.config import load
 from nextscale.tokenize_offline.training import loop, train as training
 import logging
 logging.basicConfig(stream=sys.stdout, level=logging.INFO, format="%(message)s")
@@ -85,7 +87,7 @@ def both(recipe, kill=False):
             if kill:
                 loop.save_checkpoint = save_and_kill
             try:
-                training.main(recipe)
+                training.train_tokenizer(load(training.TrainTokenizer, recipe))
             except ConfigError as error:
                 os.write(1, f"error {rank} {error}\\n".encode())  # atomic, unlike print
             sys.stdout.flush()
@@ -106,6 +108,7 @@ with lock_folder(Path(killed).parent / "tokenizer.training", Ranks(0, 1, torch.d
 # Runs the recipe argv[1]. Every process stores its gradients and its last weights.
 EVERY_RANK = """
 import sys, torch
+from nextscale.infra.config import load
 from nextscale.tokenize_offline.training import loop, train as training
 train, step, gradients = loop.Loop.train, torch.optim.AdamW.step, []
 
@@ -120,7 +123,7 @@ def keep(self, settings):
     return tokenizer
 
 torch.optim.AdamW.step, loop.Loop.train = note, keep
-training.main(sys.argv[1])
+training.train_tokenizer(load(training.TrainTokenizer, sys.argv[1]))
 """
 
 

@@ -21,7 +21,7 @@ from nextscale.tokenize_offline.training import train as training
 from nextscale.tokenize_offline.training.decoded_images import DecodedImages
 from nextscale.tokenize_offline.training.images import ImageDataset, open_images
 from nextscale.tokenize_offline.training.recipe import TrainTokenizer
-from nextscale.tokenize_offline.training.train import main, train_tokenizer
+from nextscale.tokenize_offline.training.train import train_tokenizer
 
 RECIPES = Path(__file__).parents[3] / "pipelines/recipes/built_in"
 Tree = dict[str, Any]
@@ -138,8 +138,9 @@ def test_the_full_recipe_has_the_size_of_the_paper() -> None:
 
 def test_missing_images_stop_before_training(tiny_training: Tree, tmp_path: Path) -> None:
     overrides = [f"teacher={tiny_training['teacher']}", f"output={tmp_path}/t.safetensors"]
+    changes = [*overrides, f"images=[{tmp_path}/nowhere]"]
     with pytest.raises(ConfigError, match="nowhere does not exist"):
-        main(RECIPES / "train_tokenizer.yaml", [*overrides, f"images=[{tmp_path}/nowhere]"])
+        train_tokenizer(load(TrainTokenizer, RECIPES / "train_tokenizer.yaml", changes))
 
 
 @pytest.mark.parametrize(

@@ -39,7 +39,12 @@ VARIANTS = {
 
 def write_experiment(folder, variants, **settings):
     paths = {"workspace": f"{folder}/workspace", "sources.shuffled.path": f"{folder}/images"}
-    experiment = {"recipe": "demo_captions", "changes": CHANGES | paths, "variants": variants}
+    experiment = {
+        "kind": "comparison",
+        "recipe": "demo_captions",
+        "changes": CHANGES | paths,
+        "variants": variants,
+    }
     experiment |= {"tokens": 6_000, "seeds": 2, "num_gpus": 0, **settings}
     (folder / "trial.yaml").write_text(yaml.safe_dump(experiment, sort_keys=False))
     return folder / "trial.yaml"

@@ -71,7 +71,15 @@ def test_from_held_out_pairs_to_scores(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     folder, results = tmp_path / "benchmark", tmp_path / "results"
-    command = ["benchmark", str(recipe), "--by", "metadata->>'task'", "--output", str(folder)]
+    command = [
+        "edits",
+        "benchmark",
+        str(recipe),
+        "--by",
+        "metadata->>'task'",
+        "--output",
+        str(folder),
+    ]
     assert cli.main([*command, "--samples", "2"]) == 0
     pairs = [json.loads(line) for line in (folder / "metadata.jsonl").read_text().splitlines()]
     # The inputs of `add` are also in kept pairs. The others have 2 or 3 pairs from 10 to 19.
@@ -88,13 +96,13 @@ def test_from_held_out_pairs_to_scores(
     judge = tmp_path / "judge.yaml"
     judge.write_text(yaml.safe_dump({"base_url": url, "model": "m", "concurrency": 1}))
     results.mkdir()
-    assert cli.main(["score-edits", str(folder), str(results), str(judge)]) == 2
+    assert cli.main(["edits", "score", str(folder), str(results), str(judge)]) == 2
     assert "contains no result" in capsys.readouterr().err
     for pair in pairs[:-1]:
         shutil.copy(folder / pair["output_file_name"], results / f"{pair['key']}.png")
     scores = {"edit_followed": 5, "edit_preserved": 4, "edit_natural": 3}
     answers += [json.dumps({"reasons": "", **scores})] * 4 + ["I refuse"]
-    assert cli.main(["score-edits", str(folder), str(results), str(judge)]) == 0
+    assert cli.main(["edits", "score", str(folder), str(results), str(judge)]) == 0
     printed = capsys.readouterr().out
     assert "overall" in printed
     assert "1 results are missing, and 1 could not be rated" in printed
@@ -142,7 +150,7 @@ def score(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Any) -> Itera
             judge = tmp_path / "judge.yaml"
             judge.write_text(yaml.safe_dump({"base_url": url, "model": "m"}))
             folders = [str(tmp_path / name) for name in ("published", "results")]
-            assert cli.main(["score-edits", *folders, str(judge)]) == 0
+            assert cli.main(["edits", "score", *folders, str(judge)]) == 0
             return [line.split() for line in capsys.readouterr().out.splitlines()], requests
 
         yield run

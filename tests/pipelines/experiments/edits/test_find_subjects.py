@@ -57,7 +57,7 @@ def test_from_pages_to_documents(
     curate_here(load_recipe(str(recipe)))
     found = tmp_path / "found"
     by = ["--by", "regexp_extract(key, '^[^/]+')"]
-    arguments = ["find-subjects", str(recipe), *by, "--output", str(found)]
+    arguments = ["edits", "find-subjects", str(recipe), *by, "--output", str(found)]
     assert main([*arguments, "--similarity", "0.94", "0.95"]) == 2
     assert "similarity in this range" in capsys.readouterr().err
     assert main([*arguments, "--similarity", "0.5", "0.95", "--outputs", "9"]) == 0
@@ -119,6 +119,7 @@ def test_images_of_a_document_belong_together(
     recipe, found = tmp_path / "pages.yaml", tmp_path / "found"
     recipe.write_text(json.dumps(tree))
     arguments = [
+        "edits",
         "find-subjects",
         str(recipe),
         "--output",

@@ -97,16 +97,18 @@ def test_the_command_samples_a_file_of_prompts_and_captions(folder, tmp_path, ca
     prompts = ["a white square on the left", "a black circle at the top"]
     (tmp_path / "prompts.txt").write_text("\n".join(prompts))
     options = ["--prompts", str(tmp_path / "prompts.txt"), "--guidance", "1,2", "--images", "2"]
-    assert main(["sample", str(folder), *options, "--output", str(tmp_path)]) == 0
+    assert main(["model", "sample", str(folder), *options, "--output", str(tmp_path)]) == 0
     paths = capsys.readouterr().out.split()
     for path, prompt in zip(paths, np.repeat(prompts, 2), strict=True):
         with Image.open(path) as image:
             assert image.text["prompt"] == prompt
-    assert main(["sample", str(folder), "--image", paths[0]]) == 0
+    assert main(["model", "sample", str(folder), "--image", paths[0]]) == 0
     assert capsys.readouterr().out.startswith("a white ")
     first = Path(paths[0]).read_bytes()
     for more in ([], ["--temperature", "5"]):  # only a different image gets another name
-        assert main(["sample", str(folder), *options, "--output", str(tmp_path), *more]) == 0
+        assert (
+            main(["model", "sample", str(folder), *options, "--output", str(tmp_path), *more]) == 0
+        )
         assert (capsys.readouterr().out.split()[0] == paths[0]) == (not more)
     assert Path(paths[0]).read_bytes() == first
 
@@ -121,7 +123,7 @@ def test_held_out_samples_and_their_copies_are_not_in_the_training_packs(recipe,
     assert len(files["shapes-64"] | files["shapes-64-validation"]) == 360
     assert 25 < len(files["shapes-64-validation"]) < 75
     for name in files:
-        assert main(["verify", name, "-w", recipe.workspace]) == 0
+        assert main(["packs", "verify", name, "-w", recipe.workspace]) == 0
     assert main(["status", "demo_model", *overrides, "hold_out=0.2"]) == 0
     assert "for held_out/shapes" in capsys.readouterr().out
 
@@ -140,7 +142,7 @@ def test_checkpoints_have_validation_losses_and_images(folder):
 
 
 def test_evaluate_writes_measures_with_intervals(recipe, overrides, folder):
-    assert main(["evaluate", str(folder), "demo_model", *overrides, "--name", "tiny"]) == 0
+    assert main(["model", "evaluate", str(folder), "demo_model", *overrides, "--name", "tiny"]) == 0
     query = "SELECT name, [low, value, high] FROM evaluations WHERE model = 'tiny'"
     results = dict(nextscale.connect(recipe).sql(query).fetchall())
     assert all(low <= value <= high for low, value, high in results.values())
@@ -162,7 +164,7 @@ def test_evaluate_asks_before_it_replaces_other_results(
 ):
     def evaluate(model, *options):
         sizes = [f"evaluate.num_{name}=4" for name in ("images", "documents", "training_images")]
-        return main(["evaluate", str(model), "demo_model", *overrides, *sizes, *options])
+        return main(["model", "evaluate", str(model), "demo_model", *overrides, *sizes, *options])
 
     first, second = (shutil.copytree(folder, tmp_path / name / "model") for name in "ab")
     weights = load_file(second / "model.safetensors")
@@ -186,7 +188,15 @@ def test_evaluate_asks_before_it_replaces_other_results(
 )
 def test_benchmarks_get_their_layouts(folder, tmp_path, benchmark, file, content, expected, side):
     (tmp_path / file).write_text(content)
-    command = ["evaluate", str(folder), "--benchmark", benchmark, "--output", str(tmp_path / "out")]
+    command = [
+        "model",
+        "evaluate",
+        str(folder),
+        "--benchmark",
+        benchmark,
+        "--output",
+        str(tmp_path / "out"),
+    ]
     assert main([*command, "--prompts", str(tmp_path / "missing")]) == 2
     prompts = tmp_path / file if benchmark == "geneval" else tmp_path
     assert main([*command, "--prompts", str(prompts)]) == 0

@@ -1,4 +1,4 @@
-"""``nextscale reinforce`` from an exported model to an exported model, and its page."""
+"""``nextscale train`` from an exported model to an exported model, and its page."""
 
 import json
 import sys
@@ -36,6 +36,7 @@ def recipe(model: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path
     monkeypatch.setitem(sys.modules, "my_rewards", module)
     (tmp_path / "prompts.txt").write_text("A <b>fox</b>\n\nA cat\n")
     settings = {
+        "kind": "reinforce",
         "model": str(model),
         "prompts": str(tmp_path / "prompts.txt"),
         "rewards": [{"function": "my_rewards:red", "weights": {"red": 0.1}}],
@@ -55,7 +56,7 @@ def recipe(model: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path
 def test_a_run_exports_a_model_and_writes_a_page(
     recipe: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert main(["reinforce", str(recipe)]) == 0
+    assert main(["train", str(recipe)]) == 0
     run = recipe.parent / "run"
     assert f"{run}/model-00000002, {run}/rewards.html" in capsys.readouterr().err
     assert read_model_metadata(run / "model-00000002").step == 2
@@ -81,7 +82,7 @@ def test_a_run_exports_a_model_and_writes_a_page(
 def test_mistakes_are_reported_before_the_first_step(
     recipe: Path, capsys: pytest.CaptureFixture[str], override: str, message: str
 ) -> None:
-    assert main(["reinforce", str(recipe), override]) == 2
+    assert main(["train", str(recipe), override]) == 2
     error = capsys.readouterr().err
     assert message in error
     assert error.count("\n") == 1
@@ -159,7 +160,7 @@ def test_edits_reach_the_model_and_the_rewards(
         "rewards=[{function: 'my_rewards:red', weights: {red: 1}, applies_to: without_inputs}, "
         "{function: 'my_rewards:distance', weights: {distance: -1}, applies_to: with_inputs}]",
     ]
-    assert main(["reinforce", str(recipe), *overrides]) == 0
+    assert main(["train", str(recipe), *overrides]) == 0
     [(shape, prompt, [first])] = calls
     assert (shape, prompt) == ((target["height"], target["width"], 3), "Add a cup.")
     assert shape[0] < shape[1]

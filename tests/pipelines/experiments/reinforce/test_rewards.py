@@ -143,13 +143,15 @@ def test_mistakes_are_reported_before_the_server_starts(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     encoder = "{model: 'local-dir:missing'}"
-    (tmp_path / "a.yaml").write_text(f"operators: [{{use: similarity, encoder: {encoder}}}]")
-    assert main(["serve-rewards", str(tmp_path / "a.yaml")]) == 2
+    (tmp_path / "a.yaml").write_text(
+        f"kind: rewards\noperators: [{{use: similarity, encoder: {encoder}}}]"
+    )
+    assert main(["model", "serve-rewards", str(tmp_path / "a.yaml")]) == 2
     assert "a.yaml: model 'missing' is not a folder" in capsys.readouterr().err
-    (tmp_path / "b.yaml").write_text("operators: [clarity]")
+    (tmp_path / "b.yaml").write_text("kind: rewards\noperators: [clarity]")
     with ThreadingHTTPServer(("127.0.0.1", 0), Unreliable) as other:
         port = str(other.server_port)
-        assert main(["serve-rewards", str(tmp_path / "b.yaml"), "--port", port]) == 2
+        assert main(["model", "serve-rewards", str(tmp_path / "b.yaml"), "--port", port]) == 2
     assert f"cannot listen on 127.0.0.1:{port}: Address" in capsys.readouterr().err
 
 

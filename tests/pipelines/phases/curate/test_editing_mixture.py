@@ -152,6 +152,7 @@ def test_from_published_files_to_an_edited_image(
     assert packs is not None
     model = {"hidden_size": 32, "intermediate_size": 32, "num_layers": 1, "num_heads": 2}
     train = {
+        "kind": "decoder_training",
         "packs": recipe.storage.path(f"packs/{recipe.tokens_name}"),
         "output": str(tmp_path / "run"),
         "steps": 1,
@@ -161,10 +162,10 @@ def test_from_published_files_to_an_edited_image(
     (tmp_path / "train.yaml").write_text(yaml.safe_dump(train))
     assert main(["train", str(tmp_path / "train.yaml")]) == 0
     [checkpoint] = (tmp_path / "run/checkpoints").glob("step-*")
-    assert main(["export", str(checkpoint), str(tmp_path / "model")]) == 0
+    assert main(["model", "export", str(checkpoint), str(tmp_path / "model")]) == 0
     capsys.readouterr()
     image, output = str(photos / "rocket.jpg"), str(tmp_path / "edited")
     arguments = ["--image", image, "--output", output, "--device", "cpu", "--guidance", "3"]
-    assert main(["sample", str(tmp_path / "model"), "Add a red ball.", *arguments]) == 0
+    assert main(["model", "sample", str(tmp_path / "model"), "Add a red ball.", *arguments]) == 0
     with Image.open(capsys.readouterr().out.strip()) as edited:
         assert edited.width > edited.height >= 192  # the ratio of the input

@@ -120,7 +120,7 @@ def test_other_documents_discard_their_tokens(recipe):
 def test_the_command_line_asks(recipe, monkeypatch, capsys, answer, status, message):
     store(recipe(), "scores/a/g", gpu_s=3600)
     changed = recipe(scores=[{"name": "g", "operators": ["colour"]}])
-    monkeypatch.setattr(command, "load_recipe", lambda *_: changed)
+    monkeypatch.setattr("nextscale.pipelines.recipes.load.load_recipe", lambda *_: changed)
     monkeypatch.setattr(command, "open_run", lambda *_: sys.exit(0))  # the work starts
     monkeypatch.setattr("sys.stdin", io.StringIO(f"{answer}\n"))
     monkeypatch.setattr("sys.stdin.isatty", lambda: answer is not None)

@@ -34,7 +34,7 @@ def test_results_are_those_of_sql(capsys):
     found = keys(recipe, Path("images/007.png"), "status = 'rejected'", 5)
     assert found == [key for (key,) in expected]
     assert keys(recipe, Path("images/007.png"), "width = 1") == []
-    assert main(["search", "--image", "images/007.png", "-w", "scenes.yaml", "--limit", "1"]) == 0
+    assert main(["search", "scenes.yaml", "--image", "images/007.png", "--limit", "1"]) == 0
     assert capsys.readouterr().out.split()[::3] == ["1.000", "007.png"]
     for arguments, message in (
         (("a red bus",), "no encoder for texts"),

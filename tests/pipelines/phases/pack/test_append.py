@@ -137,7 +137,7 @@ def test_a_trainer_reads_1000_steps_during_two_updates_and_gc(storage, pack):
             if len(seen) in (2, 500):
                 pack(0, 90 if len(seen) == 2 else 120)
             elif len(seen) == 700:
-                assert main(["gc", "-w", storage.root, "--days", "0"]) == 0
+                assert main(["workspace", "gc", "-w", storage.root, "--days", "0"]) == 0
     for start in range(0, len(seen), len(expected)):
         assert sorted(seen[start : start + len(expected)]) == sorted(expected)
     record = load_record(storage, "packs/photos-256")

@@ -258,12 +258,12 @@ def test_missing_tables_and_overlapping_components_are_reported(workspace):
 def test_the_command_prints_a_summary(workspace, tmp_path, capsys):
     path = tmp_path / "mix.yaml"
     path.write_text(
-        f"name: all\nworkspace: {workspace.root}\ncomponents:\n"
+        f"kind: mixture\nname: all\nworkspace: {workspace.root}\ncomponents:\n"
         "  - {name: text, tokens: texts-512, share: 1}\n"
         "  - {name: images, tokens: photos-256, tasks: [t2i], share: 3}\n"
         "packing: {tokens_per_pack: 300}\n"
     )
-    assert main(["mix", str(path), "num_tokens=8000"]) == 0
+    assert main(["pack", str(path), "num_tokens=8000"]) == 0
     lines = capsys.readouterr().out.splitlines()
     assert [line.split()[0] for line in lines[:3]] == ["component", "text", "images"]
     assert "75.00%" in lines[2]
@@ -274,8 +274,8 @@ def test_the_command_prints_a_summary(workspace, tmp_path, capsys):
     assert lines[4] == f"images: 580 documents - {removed} = {num_packed} packed"
     assert lines[6] == f"{record.num_rows} packs in {workspace.root}/packs/all"
     assert mix(path, ["num_tokens=8000"]).packs == record
-    assert main(["mix", str(path), "components=[]"]) == 2
-    assert capsys.readouterr().err.splitlines()[-1].startswith("nextscale mix: ")
+    assert main(["pack", str(path), "components=[]"]) == 2
+    assert capsys.readouterr().err.splitlines()[-1].startswith("nextscale pack: ")
 
 
 TABLE_2 = {  # level, then millions of texts, t2i, i2t, editing and interleaved documents

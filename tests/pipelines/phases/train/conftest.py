@@ -65,6 +65,7 @@ def workspace(tmp_path_factory: pytest.TempPathFactory, write_packs: Callable[..
     small = PackMetadata("tokenizer", "text", 40, 30, 256, "fixed_length", 4096, 0)
     write_packs(folder / "packs/small", small)
     recipe = {
+        "kind": "decoder_training",
         "packs": str(write_packs(folder / "packs/full", metadata)),
         "output": str(folder / "run"),
         "steps": 2,
@@ -78,8 +79,8 @@ def workspace(tmp_path_factory: pytest.TempPathFactory, write_packs: Callable[..
 
 @pytest.fixture(scope="session")
 def model(workspace: Path) -> Path:
-    """The exported model, written by ``nextscale train`` and ``nextscale export``."""
+    """The exported model, written by ``nextscale train`` and ``nextscale model export``."""
     assert main(["train", str(workspace / "train.yaml")]) == 0
     [checkpoint] = (workspace / "run/checkpoints").glob("step-*")
-    assert main(["export", str(checkpoint), str(workspace / "model")]) == 0
+    assert main(["model", "export", str(checkpoint), str(workspace / "model")]) == 0
     return workspace / "model"

@@ -29,7 +29,7 @@ def test_the_command_writes_costs_in_seconds(
     output = tmp_path / "calibration.json"
     arguments = ["--recipe", str(workspace / "train.yaml"), "--output", str(output)]
     sizes = ["--pieces", "16", "--repeats", "2"]
-    assert main(["calibrate", "small", "-w", str(workspace), *arguments, *sizes]) == 0
+    assert main(["packs", "calibrate", "small", "-w", str(workspace), *arguments, *sizes]) == 0
     assert read_calibration(str(output)).unit == "s"
     printed = capsys.readouterr().out
     for word in ("cpu", "token", "pair", "target", "pack", "condition", "calibration.json"):
@@ -65,7 +65,7 @@ def test_the_model_comes_from_any_recipe(workspace: Path) -> None:
 def test_errors_are_reported_before_work(
     workspace: Path, capsys: pytest.CaptureFixture[str], arguments: list[str], message: str
 ) -> None:
-    assert main(["calibrate", *arguments, "-w", str(workspace)]) == 2
+    assert main(["packs", "calibrate", *arguments, "-w", str(workspace)]) == 2
     error = capsys.readouterr().err
     assert message in error
     assert error.count("\n") == 1

@@ -18,7 +18,7 @@ def sample(
 ) -> list[Path]:
     capsys.readouterr()
     options = ["--output", str(output), "--device", "cpu"]
-    assert main(["sample", str(model), prompt, *options, *arguments]) == 0
+    assert main(["model", "sample", str(model), prompt, *options, *arguments]) == 0
     return [Path(line) for line in capsys.readouterr().out.splitlines()]
 
 
@@ -72,7 +72,10 @@ def test_invalid_options_are_reported(
     message: str,
 ) -> None:
     capsys.readouterr()
-    assert main(["sample", str(model), "x", "--output", str(tmp_path / "out"), *arguments]) == 2
+    assert (
+        main(["model", "sample", str(model), "x", "--output", str(tmp_path / "out"), *arguments])
+        == 2
+    )
     error = capsys.readouterr().err
     assert message in error
     assert error.count("\n") == 1
@@ -91,7 +94,7 @@ def test_other_codes_and_text_ids_are_rejected(
 ) -> None:
     metadata = json.loads((model / "config.json").read_text())
     (tmp_path / "config.json").write_text(json.dumps(metadata | {key: "other"}))
-    assert main(["sample", str(tmp_path), "x"]) == 2
+    assert main(["model", "sample", str(tmp_path), "x"]) == 2
     assert message in capsys.readouterr().err
 
 

@@ -109,7 +109,7 @@ def images_of(rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
 
 def page_of(recipe: Recipe, **more: Any) -> tuple[str, list[str]]:
     lines = inspect_codes(recipe, **more)
-    return (Path(recipe.workspace) / "inspect-codes.html").read_text(encoding="utf-8"), lines
+    return (Path(recipe.workspace) / "report-codes.html").read_text(encoding="utf-8"), lines
 
 
 def test_numbers_of_the_summary(coded: Recipe, tokenizer: Any) -> None:
@@ -167,9 +167,14 @@ def test_images_of_a_diffusion_decoder(
     dataset.write_text(yaml.safe_dump(settings | {"scores": [], "tokenize": {}}))
     recipe = tmp_path / "decoder.yaml"
     network = {"channels": [16], "num_layers": 1}
-    tree = {"tokenized_dataset": str(dataset), "output": str(output), "decoder": network}
+    tree = {
+        "kind": "diffusion_training",
+        "tokenized_dataset": str(dataset),
+        "output": str(output),
+        "decoder": network,
+    }
     recipe.write_text(yaml.safe_dump(tree | {"steps": 1, "batch_size": 2, "device": "cpu"}))
-    assert main(["train-diffusion", str(recipe)]) == 0, capsys.readouterr().err
+    assert main(["train", str(recipe)]) == 0, capsys.readouterr().err
     page, _ = page_of(coded, num_documents=1, decoder=str(output))
     assert page.count("diffusion decoder, from inputs, ") == 1
     tokens = tokens_of(coded)
@@ -284,7 +289,9 @@ def test_noise_variants(coded: Recipe, run_alone: Any) -> None:
     assert not first[0].startswith("note")
     assert not second[0].startswith("note")
     assert first != second
-    with pytest.raises(ConfigError, match=r"mixed-256-r2 does not exist: run `nextscale tokenize`"):
+    with pytest.raises(
+        ConfigError, match=r"mixed-256-r2 does not exist: run `nextscale run --until tokenize`"
+    ):
         inspect_codes(coded, noise_variant=2)
     for noise_variant in (-1, 3):
         with pytest.raises(ConfigError, match=f"--noise-variant is {noise_variant}, but"):
@@ -329,7 +336,9 @@ def test_mistakes(coded: Recipe, tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=f"was created by {tokenizer_id(Nextscale())}"):
         inspect_codes(dataclasses.replace(coded, tokenizer=other))
     coded.storage.remove("tokens/mixed-256")
-    with pytest.raises(ConfigError, match="mixed-256 does not exist: run `nextscale tokenize`"):
+    with pytest.raises(
+        ConfigError, match="mixed-256 does not exist: run `nextscale run --until tokenize`"
+    ):
         inspect_codes(coded)
 
 
@@ -345,11 +354,15 @@ def test_failed_and_changed_documents(coded: Recipe) -> None:
     before = rows_of(coded, documents_of(coded))
     good = next(row for row in rows if images_of([row]))["doc_id"]
     rewrite(coded, "documents/mixed", [row for row in before if row["doc_id"] != good], DOCUMENTS)
-    with pytest.raises(ConfigError, match=f"has changed since .*{good}.*nextscale tokenize"):
+    with pytest.raises(
+        ConfigError, match=f"has changed since .*{good}.*nextscale run --until tokenize"
+    ):
         inspect_codes(coded, [good])
     now_failed = [row | {"segments": None} if row["doc_id"] == good else row for row in before]
     rewrite(coded, "documents/mixed", now_failed, DOCUMENTS)
-    with pytest.raises(ConfigError, match=f"has changed since .*{good}.*nextscale tokenize"):
+    with pytest.raises(
+        ConfigError, match=f"has changed since .*{good}.*nextscale run --until tokenize"
+    ):
         inspect_codes(coded, [good])
     turned = [
         segment | {"image": segment["image"] and b"damaged"}
@@ -359,7 +372,9 @@ def test_failed_and_changed_documents(coded: Recipe) -> None:
     ]
     changed = [row | {"segments": turned} if row["doc_id"] == good else row for row in before]
     rewrite(coded, "documents/mixed", changed, DOCUMENTS)
-    with pytest.raises(ConfigError, match=f"has changed since .*{good}.*nextscale tokenize"):
+    with pytest.raises(
+        ConfigError, match=f"has changed since .*{good}.*nextscale run --until tokenize"
+    ):
         inspect_codes(coded, [good])
     texts = [row | {"task": "text"} for row in rows]
     rewrite(coded, "tokens/mixed-256", texts, TOKENS)

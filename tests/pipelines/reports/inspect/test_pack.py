@@ -160,7 +160,7 @@ def test_mistakes(packs: Storage, tmp_path: Path) -> None:
     data[700] ^= 1
     packs.write(f"{FOLDER}/shard-000000.tar", bytes(data))
     with pytest.raises(
-        ConfigError, match=r"pack 0: the checksum differs.*nextscale verify"
+        ConfigError, match=r"pack 0: the checksum differs.*nextscale packs verify"
     ) as error:
         page_of(packs)
     assert "\n" not in str(error.value)

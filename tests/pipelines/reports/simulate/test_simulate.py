@@ -1,4 +1,4 @@
-"""``nextscale simulate``: its results, its page and its errors."""
+"""``nextscale packs simulate``: its results, its page and its errors."""
 
 import dataclasses
 import re
@@ -121,7 +121,7 @@ def test_the_command_prints_tables_and_writes_the_page(tmp_path: Path, capsys: o
     path = tmp_path / "lengths.parquet"
     pq.write_table(pa.table({"num_tokens": documents().lengths.num_tokens}), path)
     options = ["--ranks", "2", "--token-cap-ratio", "1.1", "--tokens-per-pack", "8000"]
-    assert main(["simulate", str(path), *options, "--tflops", "100"]) in (0, None)
+    assert main(["packs", "simulate", str(path), *options, "--tflops", "100"]) in (0, None)
     output = capsys.readouterr().out  # type: ignore[attr-defined]
     assert "fixed_compute 1.1" in output
     assert "documents are simulated as causal text" in output

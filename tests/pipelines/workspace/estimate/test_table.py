@@ -11,8 +11,8 @@ from nextscale.pipelines.workspace.estimate.estimate import (
     Floats,
     PhaseEstimate,
     Units,
+    estimate_lines,
     format_range,
-    print_estimate,
 )
 
 
@@ -52,7 +52,7 @@ def test_rows_total_and_price(capsys: pytest.CaptureFixture[str]) -> None:
         ),
     ]
     prices = {"cpu_s": 0.5 / 3600, "gpu_s": 2 / 3600, "answer_tokens": 1e-6}
-    print_estimate(phases, ["from a sample"], prices)
+    print(*estimate_lines(phases, ["from a sample"], prices), sep="\n")
     lines = [" ".join(line.split()) for line in capsys.readouterr().out.splitlines()]
     assert lines == [
         "phase rows kept failed CPU time GPU time storage VLM tokens written",

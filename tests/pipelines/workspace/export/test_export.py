@@ -55,7 +55,7 @@ def curate(tmp_path, monkeypatch, photos, curate_here):
 
 
 def export(format_, *options):
-    assert main(["export-dataset", "photos.yaml", "--format", format_, *options]) == 0
+    assert main(["export", "photos.yaml", "--format", format_, *options]) == 0
     return Path(f"workspace/exports/photos-{format_}").absolute()
 
 
@@ -170,7 +170,7 @@ def test_images_of_a_level_by_size_and_the_card(curate):
 )
 def test_mistakes(curate, capsys, arguments, message):
     curate(range(8))
-    assert main(["export-dataset", "photos.yaml", *arguments]) == 2
+    assert main(["export", "photos.yaml", *arguments]) == 2
     assert message in capsys.readouterr().err.splitlines()[-1]
     assert not Path("workspace/exports").exists()
 
@@ -189,7 +189,7 @@ def test_other_files_stay_and_rows_describe_their_file(curate, capsys):
         path.parent.mkdir(exist_ok=True)
         path.write_text("mine")
     files = sorted(folder.rglob("*"))
-    assert main(["export-dataset", "photos.yaml", "--format", "infinity", "--seed", "1"]) == 2
+    assert main(["export", "photos.yaml", "--format", "infinity", "--seed", "1"]) == 2
     assert "--seed 0 instead of 1. Add --yes" in capsys.readouterr().err
     assert sorted(folder.rglob("*")) == files
     export("infinity", "--seed", "1", "--yes")
@@ -209,4 +209,4 @@ def test_curation_does_not_need_the_weights_of_the_tokenizer(curate):
     curate(range(3), tokenizer=tokenizer, tokenize={}, documents={"level": 256, "max_cropped": 1})
     assert main(["status", "photos.yaml"]) == 0
     assert main(["curate", "photos.yaml", "--allow-empty"]) == 0
-    assert main(["tokenize", "photos.yaml"]) == 2
+    assert main(["run", "--until", "tokenize", "photos.yaml"]) == 2

@@ -188,7 +188,7 @@ def test_a_project_as_the_workspace(recipe_file, update, images, tmp_path, capsy
     deleted = before.keys() - files_in(tmp_path).keys()
     assert deleted >= {"report.html", *derived}
     assert [name for name in deleted if not name.startswith(tuple(listed))] == []
-    assert main(["gc", "-w", recipe_file, "--days", "0"]) == 0
+    assert main(["workspace", "gc", "-w", recipe_file, "--days", "0"]) == 0
     assert files_in(tmp_path).items() >= of_user.items()
     with pytest.raises(ConfigError, match="not a page of nextscale"):
         write_page(storage.path("my_notes.html"), render(TEMPLATES, "page.html"))
@@ -277,7 +277,7 @@ def test_packed_samples_that_no_table_knows(recipe_file, update, images, option,
     deleted = max((images / "anna").glob("*.[jp][pn]g"))
     deleted.unlink()
     update()
-    assert main(["gc", "-w", recipe_file, "--days", "0"]) == 0
+    assert main(["workspace", "gc", "-w", recipe_file, "--days", "0"]) == 0
     (path.parent / "ids.txt").write_text(f"anna/{deleted.name}")
     value = ANNA if option == "--where" else str(path.parent / "ids.txt")
     assert main(["forget", recipe_file, option, value]) == 0

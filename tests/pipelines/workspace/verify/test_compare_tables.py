@@ -1,4 +1,4 @@
-"""``nextscale verify A B`` reports every difference between two tables, and nothing else."""
+"""``workspace verify A B`` reports every difference between two tables, and nothing else."""
 
 import dataclasses
 from pathlib import Path
@@ -13,7 +13,7 @@ from nextscale.infra.schema import DECISIONS, TOKENS
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
 from nextscale.infra.tables.records import Part, TableRecord
-from nextscale.pipelines.workspace.verify.compare_tables import main
+from nextscale.pipelines.workspace.verify.compare_tables import verify_equal
 
 BARE = pa.schema([field.remove_metadata() for field in TOKENS])
 
@@ -41,7 +41,7 @@ def write(root: Path, parts: list[list[dict[str, Any]]], name: str = "tokens/pho
 def lines_of(
     ours: Path, theirs: Path, capsys: pytest.CaptureFixture[str], name: str = "tokens/photos-256"
 ) -> tuple[int, list[str]]:
-    status = main(name, str(theirs / name), str(ours))
+    status = verify_equal(name, str(theirs / name), str(ours))
     return status, [line.strip() for line in capsys.readouterr().out.splitlines()[1:]]
 
 
@@ -96,11 +96,11 @@ def test_columns_of_only_one_table_are_named(
 def test_missing_tables_and_other_kinds_are_refused(tmp_path: Path) -> None:
     ours = write(tmp_path / "a", [[row(0)]])
     with pytest.raises(ConfigError, match="nowhere is neither a table of the workspace"):
-        main("tokens/photos-256", "nowhere", str(ours))
+        verify_equal("tokens/photos-256", "nowhere", str(ours))
     storage = Storage(str(ours))
     rows = pa.Table.from_pylist([{"sample_id": "x"}], DECISIONS)
     storage.write_part("decisions/photos/v/part-00000.parquet", rows, DECISIONS, "sample_id")
     part = (Part("v/part-00000.parquet", 1),)
     records.save_record(storage, TableRecord("decisions/photos", "f", "f", "sample_id", part))
     with pytest.raises(ConfigError, match="Name two tables of the same kind"):
-        main("tokens/photos-256", "decisions/photos", str(ours))
+        verify_equal("tokens/photos-256", "decisions/photos", str(ours))

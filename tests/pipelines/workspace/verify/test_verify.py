@@ -1,4 +1,4 @@
-"""``nextscale verify``: intact packs pass, and each kind of damage is reported."""
+"""``nextscale packs verify``: intact packs pass, and each kind of damage is reported."""
 
 import itertools
 import re
@@ -27,7 +27,7 @@ from nextscale.pipelines.commands.cli import main as run_cli
 from nextscale.pipelines.phases.pack.spec import PackComponent
 from nextscale.pipelines.phases.pack.write_packs import PackTable
 from nextscale.pipelines.workspace.verify import compare_tables
-from nextscale.pipelines.workspace.verify.verify import find_errors, load_phase, main
+from nextscale.pipelines.workspace.verify.verify import find_errors, load_phase, verify_packs
 from tests.schedules import first_scales
 
 Rows = list[dict[str, Any]]
@@ -277,7 +277,7 @@ def test_intact_packs_pass(
     storage = Storage(str(tmp_path))
     pack(storage, token_table, mixed)
     files = storage.find()
-    assert main("all", storage.root) == 0
+    assert verify_packs("all", storage.root) == 0
     record = records.load_record(storage, "packs/all")
     assert record is not None
     plan = pa.concat_tables([storage.read_table(file) for file in record.metadata["plan"]])
@@ -295,7 +295,7 @@ def test_only_the_first_errors_are_printed(
     storage: Storage, capsys: Any, ray_session: None
 ) -> None:
     edit_index(storage, lambda rows: [row | {"num_tokens": 1} for row in rows])
-    assert run_cli(["verify", storage.path("packs/all")]) == 1
+    assert run_cli(["packs", "verify", storage.path("packs/all")]) == 1
     lines = capsys.readouterr().out.splitlines()
     assert len(lines) == 22
     assert lines[-1].endswith("more")
@@ -316,28 +316,28 @@ def test_packs_on_s3_are_verified(
 
 def test_missing_and_changed_inputs_are_refused(storage: Storage) -> None:
     with pytest.raises(ConfigError, match="packs/other does not exist"):
-        main("other", storage.root)
+        verify_packs("other", storage.root)
     for table in ("tokens/photos-256-r1", "decisions/photos"):
         record = records.load_record(storage, table)
         assert record is not None
         parts = (replace(record.parts[0], version="other"), *record.parts[1:])
         records.save_record(storage, replace(record, parts=parts))
         with pytest.raises(ConfigError, match=f"packs/all is out of date: .*{table}"):
-            main("all", storage.root)
+            verify_packs("all", storage.root)
         records.save_record(storage, record)
     storage.remove("tokens/photos-256-r1")
     with pytest.raises(ConfigError, match="tokens/photos-256-r1 does not exist"):
-        main("all", storage.root)
+        verify_packs("all", storage.root)
     storage.remove("runs")
     with pytest.raises(ConfigError, match="has no record of the run that wrote packs/all"):
-        main("all", storage.root)
+        verify_packs("all", storage.root)
 
 
 def test_plans_of_two_sets_of_packs_are_compared(
     packed_once: Path, storage: Storage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     other = str(packed_once / "packs/all")
-    assert compare_tables.main("all", other, storage.root) == 0
+    assert compare_tables.verify_equal("all", other, storage.root) == 0
     edit_plan(storage, lambda rows: rows[0].update(cost=1.0))
-    assert compare_tables.main("all", other, storage.root) == 1
+    assert compare_tables.verify_equal("all", other, storage.root) == 1
     assert "cost differs in 1 of" in capsys.readouterr().out
