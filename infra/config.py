@@ -21,7 +21,7 @@ from typing import Any, TypeVar
 
 import yaml
 
-from nextscale.infra.errors import ConfigError
+from nextscale.infra.errors import ConfigError, WrongValueError
 from nextscale.infra.plugins import Plugin
 from nextscale.infra.recipe_paths import Marked, PathField, as_written, mark_texts, similar_path
 
@@ -191,18 +191,18 @@ def convert(value: Any, hint: Any, where: str) -> Any:
         raise errors[0]
     if origin is typing.Literal:
         if value not in args:
-            raise ConfigError(f"`{where}` is {value!r}: choose one of {', '.join(map(str, args))}")
+            raise WrongValueError(where, value, f"choose one of {', '.join(map(str, args))}")
         return args[args.index(value)]
     if dataclasses.is_dataclass(hint):
         if isinstance(hint, type) and isinstance(value, hint):  # from a program
             _check_choices(value, where)
             return value
         if not isinstance(value, Mapping):
-            raise ConfigError(f"`{where}` is {value!r}: expected a section of `key: value` lines")
+            raise WrongValueError(where, value, "expected a section of `key: value` lines")
         return build(typing.cast(type[Any], hint), value, where)
     if origin in (tuple, list):
         if not isinstance(value, list | tuple):
-            raise ConfigError(f"`{where}` is {value!r}: expected a list")
+            raise WrongValueError(where, value, "expected a list")
         if origin is list or args[-1] is Ellipsis:
             return origin(convert(v, args[0], f"{where}[{i}]") for i, v in enumerate(value))
         if len(value) != len(args):
@@ -213,7 +213,7 @@ def convert(value: Any, hint: Any, where: str) -> Any:
         )
     if origin is dict:
         if not isinstance(value, Mapping):
-            raise ConfigError(f"`{where}` is {value!r}: expected `key: value` lines")
+            raise WrongValueError(where, value, "expected `key: value` lines")
         return {str(k): convert(v, args[1], _join(where, k)) for k, v in value.items()}
     if hint is float and isinstance(value, int) and not isinstance(value, bool):
         return float(value)
@@ -221,13 +221,13 @@ def convert(value: Any, hint: Any, where: str) -> Any:
         try:
             return float(value)
         except ValueError:
-            raise ConfigError(f"`{where}` is {value!r}: expected a number") from None
+            raise WrongValueError(where, value, "expected a number") from None
     if origin is not None or not isinstance(hint, type):
         raise ConfigError(f"`{where}` has the type {hint}, which cannot be read from a recipe")
     if value != value:
         raise ConfigError(f"`{where}` is nan: use a number")
     if not isinstance(value, hint) or (type(value) is bool and hint is not bool):
-        raise ConfigError(f"`{where}` is {value!r}: expected {hint.__name__}")
+        raise WrongValueError(where, value, f"expected {hint.__name__}")
     return str(value) if isinstance(value, Marked) else value
 
 
@@ -251,7 +251,7 @@ def _build_named(value: Any, plugin: Plugin, where: str) -> Any:
         return value
     parameters = {"use": value} if isinstance(value, str) else value
     if not isinstance(parameters, Mapping) or not isinstance(parameters.get("use"), str):
-        raise ConfigError(f"`{where}` is {value!r}: expected a name, or `use: name` and parameters")
+        raise WrongValueError(where, value, "expected a name, or `use: name` and parameters")
     name = parameters["use"]
     try:
         class_ = plugin.find(name)

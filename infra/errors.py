@@ -12,6 +12,17 @@ class ConfigError(NextscaleError, ValueError):
     """A mistake in a recipe or an argument, or a run that cannot continue with its settings."""
 
 
+class WrongValueError(ConfigError):
+    """A value in a recipe does not have the type of its field."""
+
+    def __init__(self, place: str, value: object, fix: str) -> None:
+        super().__init__(place, value, fix)
+        self.value = value
+
+    def __str__(self) -> str:
+        return "`{}` is {!r}: {}".format(*self.args)
+
+
 class ConfirmationError(ConfigError):
     """A command would discard or replace results. Nothing was changed."""
 

@@ -1,7 +1,6 @@
 """Read an experiment, and build the recipe of each of its variants."""
 
 import copy
-import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -10,7 +9,7 @@ from typing import Any
 import yaml
 
 from nextscale.infra import config
-from nextscale.infra.errors import ConfigError
+from nextscale.infra.errors import ConfigError, WrongValueError
 from nextscale.pipelines.phases.train.train import train_config
 from nextscale.pipelines.recipes.built_in import recipe_path
 from nextscale.pipelines.recipes.experiment import Experiment
@@ -78,21 +77,20 @@ def _expand(experiment: Experiment, folder: Path, name: str) -> Iterator[Variant
     changes = experiment.variants[name]
     try:
         yield _build_variant(experiment, folder, name, changes)
-    except ConfigError as error:
-        keys = [key for key, value in changes.items() if isinstance(value, list) and value]
-        swept = next((key for key in keys if f"{changes[key]!r}" in str(error)), None)
-        if swept is None:
+    except WrongValueError as error:
+        swept = next((key for key, value in changes.items() if value == error.value), None)
+        if swept is None or not isinstance(error.value, list) or not error.value:
             raise _explain_list(error) from None
         for number, value in enumerate(changes[swept], start=1):
             single = changes | {swept: value}
             try:
                 yield _build_variant(experiment, folder, f"{name}-{number}", single, name)
-            except ConfigError as other:
+            except WrongValueError as other:
                 raise _explain_list(other) from None
 
 
-def _explain_list(error: ConfigError) -> ConfigError:
-    if not re.search(r"` is \[.*\]: expected", str(error)):
+def _explain_list(error: WrongValueError) -> ConfigError:
+    if not isinstance(error.value, list):
         return error
     return ConfigError(f"{error}. A variant sweeps one key, and not `mix`: add more variants")
 
