@@ -1,19 +1,22 @@
 """The open data system for next-scale-prediction models.
 
-    recipe = nextscale.load_recipe("photos.yaml", {"documents.level": 512})
-    result = nextscale.run(recipe, until="pack")
-    nextscale.connect(recipe).sql("SELECT topic, count(*) FROM scores GROUP BY ALL").df()
-    packs = nextscale.open_packs(result.packs)
+From a folder of images to a dataset for any trainer::
 
-``__init__.pyi`` lists all public names. Each is imported when it is first used, so that reading
-packs does not need DuckDB, and queries do not need Ray.
+    dataset = nextscale.init("images", "my/photos")  # later: nextscale.open("images.yaml")
+    dataset.curate()
+    dataset.show(where="status = 'rejected'")
+    dataset.export("webdataset")
+
+Each public name is imported when it is first used, so that reading packs does not need DuckDB, and
+queries do not need Ray. Imports do not change the settings of your program.
 """
 
 import lazy_loader
 
 __version__ = "0.1.0"
 
-_import_name, __dir__, __all__ = lazy_loader.attach_stub(__name__, __file__)
+_import_name, __dir__, _names = lazy_loader.attach_stub(__name__, __file__)  # from __init__.pyi
+__all__ = [name for name in _names if name != "open"]  # `import *` must not hide the built-in
 
 
 def __getattr__(name: str) -> object:

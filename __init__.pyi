@@ -23,6 +23,9 @@ from .packing.strategies import Packing as Packing
 from .pipelines.api import connect as connect
 from .pipelines.api import score_images as score_images
 from .pipelines.api import score_texts as score_texts
+from .pipelines.dataset import Dataset as Dataset
+from .pipelines.dataset import init as init
+from .pipelines.dataset import open as open
 from .pipelines.decisions.balance import Balance as Balance
 from .pipelines.decisions.decide import Decide as Decide
 from .pipelines.decisions.duplicates.find import Duplicates as Duplicates
@@ -48,7 +51,7 @@ from .pipelines.recipes.texts import TextRecipe as TextRecipe
 from .pipelines.recipes.videos import VideoRecipe as VideoRecipe
 from .pipelines.recipes.web import ConversationRecipe as ConversationRecipe
 from .pipelines.recipes.web import WebRecipe as WebRecipe
-from .pipelines.reports.search.search import search as search
+from .pipelines.reports.notebook import Samples as Samples
 from .pipelines.run import run as run
 from .pipelines.sources.source import Source as Source
 from .trainer.codebook import load_codebook as load_codebook

@@ -10,6 +10,7 @@ import json
 import os
 import sys
 import time
+from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, fields
 from functools import cache, cached_property, lru_cache, partial
@@ -77,7 +78,7 @@ class PackMetadata:
         return json.dumps(as_dict(self), indent=1, sort_keys=True, allow_nan=False).encode() + b"\n"
 
 
-@dataclass(frozen=True, eq=False)
+@dataclass(frozen=True, eq=False, repr=False)
 class Pack:
     """A pack, or an error and no documents."""
 
@@ -91,8 +92,13 @@ class Pack:
         """The documents, which are created on the first access."""
         return create_documents(self.records, self.segments)
 
+    def __repr__(self) -> str:
+        tasks = Counter(record.task for record in self.records).most_common()
+        counts = ", ".join(f"{count:,} {task}" for task, count in tasks)
+        return f"Pack {self.index}: {self.error or f'documents: {counts or 0}'}"
 
-@dataclass(frozen=True, eq=False)
+
+@dataclass(frozen=True, eq=False, repr=False)
 class Packs:
     """An opened folder of packs. Can be pickled.
 
@@ -113,6 +119,16 @@ class Packs:
             for column, kinds in zip(columns, _ENTRY.values(), strict=True)
             for buffer, kind in zip(column.buffers()[1:], kinds, strict=True)
         ]
+
+    def __repr__(self) -> str:
+        counts = (self.index[name].to_numpy().sum() for name in ("num_documents", "num_tokens"))
+        metadata = self.metadata
+        return (
+            f"Packs in {self.storage.root}\n"
+            + "  {:,} packs, {:,} documents, {:,} tokens\n".format(len(self), *counts)
+            + f"  level {metadata.level}, up to {metadata.token_cap:,} tokens per pack, "
+            f"tokenizer {metadata.tokenizer_id}"
+        )
 
     def __getstate__(self) -> dict[str, Any]:
         return {field.name: getattr(self, field.name) for field in fields(self)}
@@ -152,7 +168,12 @@ def open_packs(path: str | Path) -> Packs:
     Reads only the metadata and the index. Raises PackError if they are missing, unreadable or
     inconsistent, and ConfigError for invalid metadata.
     """
-    storage = Storage(str(path))
+    if not isinstance(path, str | os.PathLike) or str(path).endswith((".yaml", ".yml")):
+        given = path if isinstance(path, str | os.PathLike) else f"the {type(path).__name__}"
+        raise PackError(
+            f"{given} is not a folder of packs: pass `nextscale.open(recipe).pack().packs`"
+        )
+    storage = Storage(os.fspath(path))
     folders = [""]
     try:
         try:

@@ -1,7 +1,4 @@
-"""Functions for programs and notebooks: query a workspace, and score your own Ray dataset.
-
-The package also exports `recipes.load.load_recipe`, `run.run` and `packing.packs.open_packs`.
-"""
+"""Functions without a `Dataset`: connect to any workspace, and score your own Ray dataset."""
 
 import json
 import os

@@ -6,6 +6,7 @@ All Ray phases share one session. Training starts after it is closed, so that it
 """
 
 import logging
+import os
 import pkgutil
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
@@ -41,6 +42,7 @@ from nextscale.pipelines.phases.summary.rejections import loss_lines
 from nextscale.pipelines.phases.summary.result import RunResult
 from nextscale.pipelines.phases.tokenize import token_phases
 from nextscale.pipelines.phases.train.train import train_config, train_packs
+from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.sources.index import Listings, list_sources
 
@@ -58,7 +60,7 @@ class RunPlan(NamedTuple):
 
 
 def run(
-    recipe: Recipe,
+    recipe: Recipe | str | os.PathLike[str],
     until: Step | None = None,
     *,
     ray_address: str | None = None,
@@ -72,7 +74,7 @@ def run(
     logger ``nextscale`` at the level INFO.
 
     Args:
-        recipe: from `load_recipe`, or built from its dataclasses.
+        recipe: a YAML file, the name of a built-in recipe, or a `Recipe`.
         until: the last step. By default, all steps run for which the recipe has a section.
         ray_address: a Ray cluster to join, "auto" or host:port. If this process has a Ray session
             already, it is used and left open. Otherwise, one starts on this machine.
@@ -85,6 +87,7 @@ def run(
         ConfirmationError: before any work, if the run needs ``yes``.
         NextscaleError: the base class of these, and of errors of stores and custom operators.
     """
+    recipe = load_recipe(recipe)
     steps = _steps(recipe, until)
     with explain_errors():
         plan = check(recipe, "tokenize" in steps)
@@ -110,8 +113,6 @@ def run(
 
 def _steps(recipe: Recipe, until: Step | None) -> tuple[Step, ...]:
     """Return the steps to run. Raises ConfigError if the recipe does not reach ``until``."""
-    if not isinstance(recipe, Recipe):
-        raise ConfigError(f"recipe is {recipe!r}: pass the result of nextscale.load_recipe")
     if until not in (None, *STEPS):
         raise ConfigError(f"until is {until!r}: choose one of {', '.join(STEPS)}")
     steps = STEPS if until is None else STEPS[: STEPS.index(until) + 1]

@@ -1,6 +1,5 @@
 """nextscale as a library: its names, its examples, and how it treats the program that calls it."""
 
-import logging
 import os
 import runpy
 import shutil
@@ -33,11 +32,12 @@ EXAMPLES = Path(__file__).parents[1] / "docs/examples"
 def test_all_names_exist_and_are_imported_late():
     code = "import sys, nextscale; print({'duckdb', 'ray', 'pyarrow'} & sys.modules.keys())"
     assert subprocess.check_output([sys.executable, "-c", code], text=True) == "set()\n"
-    for name in nextscale.__all__:
+    for name in dir(nextscale):
         value = getattr(nextscale, name)
         assert value.__doc__, name
         assert not name.endswith("Error") or issubclass(value, nextscale.NextscaleError)
     assert not hasattr(nextscale, "nothing")
+    assert {*dir(nextscale)} - {*nextscale.__all__} == {"open"}  # `import *` keeps the built-in
 
 
 def test_overrides_are_values_or_objects(tmp_path):
@@ -55,7 +55,13 @@ def test_mistakes_are_errors_of_one_tree(tmp_path):
         (lambda: nextscale.Pool(workers=0), "workers is 0"),
         (lambda: nextscale.Rule(name="a"), "keep"),
         (lambda: nextscale.ScoreGroup(name="g", operators=["clarty"]), "did you mean `clarity`"),
-        (lambda: nextscale.run("photos.yaml"), "nextscale.load_recipe"),
+        (lambda: nextscale.run("photos.yaml"), "photos.yaml does not exist"),
+        (lambda: nextscale.run({"dataset": "d"}), "is a dict: pass a file or a Recipe"),
+        (lambda: nextscale.open(recipe, {"hold_out": 0.1}), "dataclasses.replace"),
+        (
+            lambda: nextscale.open_packs(recipe),
+            "^the ImageRecipe is not a folder of packs: .{,60}$",
+        ),
         (lambda: nextscale.run(recipe, until="packs"), "choose one of"),
         (lambda: nextscale.run(recipe, until="pack"), "`tokenize` section"),
         (lambda: nextscale.run(recipe), "missing does not exist"),
@@ -72,7 +78,6 @@ def run_example(monkeypatch, capsys):
 
     def run(name, *arguments):
         monkeypatch.setattr(sys, "argv", [name, *map(str, arguments)])
-        monkeypatch.setattr(logging, "basicConfig", lambda **_: None)
         runpy.run_path(str(EXAMPLES / f"{name}.py"), run_name="__main__")
         return capsys.readouterr().out
 

@@ -76,6 +76,7 @@ def my_lab(monkeypatch: pytest.MonkeyPatch) -> None:
 def folder(photos: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A working directory with the files that the examples name."""
     folder = tmp_path_factory.mktemp("examples")
+    shutil.copytree(photos, folder / "my/photos")
     (folder / "photo.jpg").write_bytes((photos / "rocket.jpg").read_bytes())
     storage, shard = Storage(str(folder / "workspace/demo/packs/demo-256")), io.BytesIO()
     text = Text(np.arange(3, dtype=np.int32))

@@ -3,16 +3,13 @@
 python docs/examples/folder_to_packs.py my/photos workspace/photos
 """
 
-import logging
 import sys
 
 import nextscale
 
 folder, workspace = sys.argv[1:]
-logging.basicConfig(format="%(message)s")
-logging.getLogger("nextscale").setLevel(logging.INFO)  # show the progress
 
-# Or write the recipe as YAML, and call nextscale.load_recipe("photos.yaml").
+# Or write the recipe as YAML, and call nextscale.open("photos.yaml").
 recipe = nextscale.ImageRecipe(
     dataset="photos",
     workspace=workspace,
@@ -27,6 +24,6 @@ recipe = nextscale.ImageRecipe(
     tokenize=nextscale.Tokenize(),
     pack=nextscale.Pack(packing=nextscale.Packing(tokens_per_pack=2048)),
 )
-result = nextscale.run(recipe, until="pack")
-print(result)
-print(nextscale.connect(recipe).sql("SELECT topic, count(*) FROM scores GROUP BY ALL").df())
+dataset = nextscale.open(recipe)
+print(dataset.pack())
+print(dataset.sql("SELECT topic, count(*) FROM results GROUP BY ALL"))

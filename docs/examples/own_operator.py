@@ -34,5 +34,6 @@ recipe = nextscale.ImageRecipe(
     scores=(nextscale.ScoreGroup(name="light", operators=(Brightness(),)),),
     decide=nextscale.Decide(rules=(nextscale.Rule(name="dark", keep="brightness > 0.3"),)),
 )
-print(nextscale.run(recipe))
-print(nextscale.connect(recipe).sql("SELECT key, brightness FROM scores ORDER BY 2 LIMIT 3"))
+dataset = nextscale.open(recipe)
+print(dataset.curate())
+print(dataset.df(order_by="brightness", limit=3)[["key", "brightness"]])

@@ -92,7 +92,7 @@ class ImageDocuments(LevelDocuments):
         return self.task + (inverted if self.inversion else "")
 
 
-@dataclass(frozen=True, kw_only=True)
+@dataclass(frozen=True, kw_only=True, repr=False)
 class ImageRecipe(Recipe):
     """A recipe whose sources contain images."""
 

@@ -1,8 +1,8 @@
 """Read a recipe: a YAML file, or the name of one that comes with the project."""
 
+import os
 import pkgutil
 from dataclasses import fields
-from pathlib import Path
 
 from nextscale.infra import config
 from nextscale.infra.errors import ConfigError
@@ -17,13 +17,19 @@ def recipe_class(media: str) -> type[Recipe]:
     return class_
 
 
-def load_recipe(name: str | Path, overrides: config.Overrides = ()) -> Recipe:
-    """Return the recipe in a YAML file, or a built-in one such as ``demo``.
+def load_recipe(name: Recipe | str | os.PathLike[str], overrides: config.Overrides = ()) -> Recipe:
+    """Return the recipe in a YAML file, a built-in one such as ``demo``, or the given Recipe.
 
     ``overrides`` change it: ``{"documents.level": 512}``, or ``["documents.level=512"]`` as on the
     command line. The key ``media`` selects the recipe's class (default: image). Raises ConfigError.
     """
-    return build_recipe(config.read(find_recipe(name, "dataset"), overrides))
+    if isinstance(name, Recipe):
+        if overrides:  # its sections already contain values that follow from others
+            raise ConfigError("overrides change a file: for a Recipe, use dataclasses.replace")
+        return name
+    if not isinstance(name, str | os.PathLike):
+        raise ConfigError(f"the recipe is a {type(name).__name__}: pass a file or a Recipe")
+    return build_recipe(config.read(find_recipe(os.fspath(name), "dataset"), overrides))
 
 
 def build_recipe(tree: dict[str, object]) -> Recipe:

@@ -31,7 +31,7 @@ class PairDocuments(LevelDocuments):
     pool: Pool = field(default_factory=pair_pool)
 
 
-@dataclass(frozen=True, kw_only=True)
+@dataclass(frozen=True, kw_only=True, repr=False)
 class PairRecipe(Recipe):
     """A recipe whose sources contain pairs of images with an instruction."""
 

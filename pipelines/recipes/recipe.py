@@ -190,7 +190,7 @@ class Evaluate:
             load(self.function)  # raises ValueError
 
 
-@dataclass(frozen=True, kw_only=True)
+@dataclass(frozen=True, kw_only=True, repr=False)
 class Recipe:
     """All phases of one dataset, from its sources to trained steps."""
 
@@ -247,6 +247,15 @@ class Recipe:
         self._check_hold_out()
         self._check_noise_variants()
         self._check_level()
+
+    def __repr__(self) -> str:
+        """Return a summary. `dataclasses.asdict` returns all values."""
+        lines = [f"{type(self).__name__} {self.dataset!r} in {self.workspace}"]
+        lines += [f"  source {s.name}: {s.kind} {s.path}" for s in self.sources]
+        lines += [f"  scores {g.name}: {', '.join(map(name_of, g.operators))}" for g in self.scores]
+        for rule in self.decide.rules:
+            lines.append(f"  rule {rule.name}: {rule.keep or f'top {rule.top} by {rule.by}'}")
+        return "\n".join(line if len(line) <= 100 else f"{line[:99]}…" for line in lines)
 
     def _convert_sections(self) -> None:
         """Check the sections that a program has passed, which may also be those of YAML files."""

@@ -29,7 +29,7 @@ class TextDocuments:
     pool: Pool = field(default_factory=text_pool)
 
 
-@dataclass(frozen=True, kw_only=True)
+@dataclass(frozen=True, kw_only=True, repr=False)
 class TextRecipe(Recipe):
     """A recipe whose sources contain texts."""
 

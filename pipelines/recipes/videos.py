@@ -63,7 +63,7 @@ class TransitionTexts:
     pool: Pool = field(default_factory=lambda: Pool(unit_rows=64, batch_rows=32))
 
 
-@dataclass(frozen=True, kw_only=True)
+@dataclass(frozen=True, kw_only=True, repr=False)
 class VideoRecipe(Recipe):
     """A recipe whose sources contain videos."""
 

@@ -19,7 +19,7 @@ def default_scores() -> tuple[ScoreGroup, ...]:
     return (ScoreGroup(name="pages", operators=(WebText(), WebImages()), pool=pool),)
 
 
-@dataclass(frozen=True, kw_only=True)
+@dataclass(frozen=True, kw_only=True, repr=False)
 class WebRecipe(Recipe):
     """A recipe whose sources contain web documents."""
 
@@ -68,7 +68,7 @@ class WebRecipe(Recipe):
         )
 
 
-@dataclass(frozen=True, kw_only=True)
+@dataclass(frozen=True, kw_only=True, repr=False)
 class ConversationRecipe(WebRecipe):
     """A recipe whose sources contain conversations with images."""
 

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import typer
 
+import nextscale
 from nextscale.infra.config_schema import field_comments
 from nextscale.pipelines.commands.cli import create_commands
 from nextscale.pipelines.recipes.load import recipe_class
@@ -149,11 +150,47 @@ def _default(field: dataclasses.Field) -> str:
     return f"`{text}`" if len(text) < 60 and not re.search(r"[`\\]", text) else "see the code"
 
 
+API = {  # the public names by heading; all others are sections of recipes
+    "Datasets": "open init Dataset Samples RunResult",
+    "Workspaces and experiments": "run connect compare",
+    "Scores in your Ray pipeline": "score_images score_texts",
+    "Packs and models": "open_packs PackStream layout load_codebook TrainedModel",
+    "Your own operators and tokenizers": "Operator images_of Codebook Schedules parse_schedule",
+    "Errors": " ".join(["NextscaleError", *(n for n in dir(nextscale) if n.endswith("Error"))]),
+}
+
+
+def api() -> Iterator[str]:
+    yield "# Python API"
+    yield (
+        "These are all public names of `import nextscale`. [Use nextscale from Python]"
+        "(../guides/python.md) introduces them. `make site` fills this page from the docstrings."
+    )
+    yield "```{eval-rst}\n.. automodule:: nextscale\n```"
+    for heading, names in API.items():
+        yield f"## {heading}"
+        yield _autodoc(dict.fromkeys(names.split()), "\n   :members:\n   :member-order: bysource")
+    yield "## Recipes"
+    yield "The [recipe reference](recipes.md) describes the fields of these dataclasses."
+    listed = {"load_recipe", *" ".join(API.values()).split()}
+    yield _autodoc(["load_recipe", *(name for name in dir(nextscale) if name not in listed)])
+
+
+def _autodoc(names: Iterable[str], class_options: str = "") -> str:
+    directives = (
+        f".. autoclass:: nextscale.{name}{class_options}"
+        if isinstance(getattr(nextscale, name), type)
+        else f".. autofunction:: nextscale.{name}"
+        for name in names
+    )
+    return "```{eval-rst}\n" + "\n\n".join(directives) + "\n```"
+
+
 def pages() -> dict[str, str]:
     """Return the text of each generated file by its name."""
     texts = {
         f"{write.__name__}.md": "\n\n".join([GENERATED, *write()]) + "\n"
-        for write in (commands, recipes, operators)
+        for write in (commands, recipes, operators, api)
     }
     return texts | {"tables.md": f"{GENERATED}\n\n{tables_doc.document()}"}
 

@@ -71,6 +71,14 @@ def test_every_pack_is_read_back(folder: Path) -> None:
         read_pack(packs, 7)
 
 
+def test_reprs_are_summaries(folder: Path) -> None:
+    packs = open_packs(folder)
+    counts = [len(pack.documents) for pack in map(packs.__getitem__, range(len(packs)))]
+    assert f"{len(counts)} packs, {sum(counts)} documents" in repr(packs).splitlines()[1]
+    assert packs[0].documents[0].task in repr(packs[0])
+    assert len(repr(packs)) + len(repr(packs[0])) < 400
+
+
 def test_no_flipped_byte_passes(folder: Path) -> None:
     packs, shard = open_packs(folder), folder / shard_name(1)
     whole = shard.read_bytes()

@@ -18,7 +18,7 @@ from tests.scenes import add_photos, add_shapes, curate_scenes, query
 
 
 def keys(recipe, *arguments, **options):
-    return nextscale.search(recipe, *arguments, **options)["key"].to_pylist()
+    return nextscale.open(recipe).search(*arguments, **options).table["key"].to_pylist()
 
 
 def test_results_are_those_of_sql(capsys):
@@ -42,10 +42,10 @@ def test_results_are_those_of_sql(capsys):
         ((Path("images/007.png"), "colour > 1"), "colour"),
     ):
         with pytest.raises(ConfigError, match=message):
-            nextscale.search(recipe, *arguments)
+            nextscale.open(recipe).search(*arguments)
     other = nextscale.load_recipe("scenes.yaml", {"probe.short_side": 64})
-    with pytest.raises(ConfigError, match="has other parameters: run `nextscale curate`"):
-        nextscale.search(other, Path("images/007.png"))
+    with pytest.raises(ConfigError, match=r"has other parameters: call `dataset\.curate"):
+        nextscale.open(other).search(Path("images/007.png"))
 
 
 def test_the_index_grows_and_forgets(monkeypatch, ray_session):
@@ -88,7 +88,10 @@ def test_texts_find_photographs_frames_and_images_of_documents(photos, siglip2):
         scores=[{"name": "images", "operators": ["web_images", "inner_embeddings"]}],
     )
     curate(web, run_here)
-    cat, cup = (nextscale.search(web, text).to_pylist()[0] for text in ("a cat", "a cup of coffee"))
+    cat, cup = (
+        nextscale.open(web).search(text).table.to_pylist()[0]
+        for text in ("a cat", "a cup of coffee")
+    )
     assert (cat["num_images"], cat["place"], cup["num_images"], cup["place"]) == (2, 2, 3, 3)
 
     import av
@@ -110,6 +113,6 @@ def test_texts_find_photographs_frames_and_images_of_documents(photos, siglip2):
     )
     curate(clips, run_here)
     cup_s, cat_s = (
-        nextscale.search(clips, text)["place"][0].as_py() for text in ("a cup", "a cat")
+        nextscale.open(clips).search(text).table["place"][0].as_py() for text in ("a cup", "a cat")
     )
     assert cup_s < 4 <= cat_s

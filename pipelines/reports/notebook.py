@@ -1,0 +1,93 @@
+"""Results of `Dataset` that notebooks display: samples with images, the report, and text."""
+
+import os
+from dataclasses import dataclass
+from html import escape
+from typing import TYPE_CHECKING, Any
+
+import duckdb
+import pyarrow as pa
+
+from nextscale.infra.sql import catalog
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.user_errors import explain_errors
+from nextscale.pipelines.pages import html
+from nextscale.pipelines.pages.templates import TEMPLATES
+from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.reports.contact_sheets import Choice, previews
+
+if TYPE_CHECKING:
+    import pandas as pd
+
+MAX_LINES = 5  # samples in the text
+MAX_PREVIEWS = 200  # in the HTML; each adds about 6 kB to the notebook
+
+
+@dataclass(frozen=True, repr=False, eq=False)
+class Samples:
+    """Samples from `Dataset.show` or `Dataset.search`. A notebook displays them as images."""
+
+    recipe: Recipe
+    table: pa.Table  # the columns of `Dataset.df`
+    score: str = ""  # the column whose value is displayed with each sample
+
+    def df(self) -> "pd.DataFrame":
+        """Return the samples with the columns of `Dataset.df`."""
+        with duckdb.connect() as con:  # Arrow would convert integers with nulls to floats
+            return con.from_arrow(self.table).df()
+
+    def __len__(self) -> int:
+        return len(self.table)
+
+    def __repr__(self) -> str:
+        lines = [
+            f"  {self._value(row)}  {_outcome(row):<24}  {html.clean(row['key'], 60)}"
+            for row in self.table[:MAX_LINES].to_pylist()
+        ]
+        more = ["  …"] if len(self) > MAX_LINES else []
+        return "\n".join([f"Samples of {self.recipe.dataset}: {len(self):,}", *lines, *more])
+
+    def _repr_html_(self) -> str:
+        rows, recipe = self.table[:MAX_PREVIEWS].to_pylist(), self.recipe
+        choices = [Choice(row["sample_id"], self._value(row)) for row in rows]
+        with explain_errors():
+            with catalog.connect(recipe.storage, query="samples captions") as con:
+                shown = previews(con, recipe.sources, recipe.dataset, choices)
+            samples = zip(shown, [row["status"] for row in rows], map(_outcome, rows), strict=True)
+            return html.render(TEMPLATES, "samples.html", samples=[*samples], total=len(self))
+
+    def _value(self, row: dict[str, Any]) -> str:
+        value = row.get(self.score)
+        text = f"{value:.3g}" if isinstance(value, float) else html.clean(value, 20)
+        place = "" if row.get("place") is None else f" at {row['place']:g}"
+        return "" if value is None else text + place
+
+
+def _outcome(row: dict[str, Any]) -> str:
+    return html.clean(": ".join(filter(None, (row["status"], row["reason"]))), 60)
+
+
+@dataclass(frozen=True)
+class Report:
+    """The page from `Dataset.report`. A notebook displays it in a frame."""
+
+    path: str
+
+    def __fspath__(self) -> str:
+        return self.path
+
+    def _repr_html_(self) -> str:
+        folder, name = os.path.split(self.path)
+        page = Storage(folder or ".").read(name).decode()
+        # In a frame, links to sections would otherwise refer to the address of the notebook.
+        page = page.replace("<head>", '<head><base href="about:srcdoc">', 1)
+        style = "width: 100%; height: 640px; border: 1px solid #8884"
+        frame = f'<iframe sandbox style="{style}" srcdoc="{escape(page)}"></iframe>'
+        return f"<div><p><code>{escape(self.path)}</code></p>{frame}</div>"
+
+
+class Text(str):
+    """A text that is displayed with its line breaks, and without quotes."""
+
+    def __repr__(self) -> str:
+        return str(self)

@@ -1,0 +1,186 @@
+"""`nextscale.open`: its results, what notebooks display, and the example notebook."""
+
+import asyncio
+import base64
+import io
+import logging
+import re
+from html.parser import HTMLParser
+from pathlib import Path
+
+import nbformat
+import numpy as np
+import pyarrow.parquet as pq
+import pytest
+from nbclient import NotebookClient
+from PIL import Image
+
+import nextscale
+from tests.host_state import changes, snapshot
+from tests.scenes import HOSTILE, add_photos, curate_scenes
+
+NOTEBOOK = Path(__file__).parents[2] / "docs/examples/first_dataset.ipynb"
+WIDE = {"rules": [{"name": "narrow", "keep": "width >= 600"}]}
+
+
+class Page(HTMLParser):
+    """The tags, the images and the text that a browser would find."""
+
+    def __init__(self, html):
+        super().__init__()
+        self.tags, self.images, self.text = [], [], ""
+        self.feed(html)
+
+    def handle_starttag(self, tag, attributes):
+        self.tags.append(tag)
+        if tag == "img":
+            data = base64.b64decode(dict(attributes)["src"].partition(",")[2])
+            self.images.append(Image.open(io.BytesIO(data)))
+
+    def handle_data(self, data):
+        self.text += data
+
+
+@pytest.fixture(scope="module")
+def folder(photos, tmp_path_factory):
+    folder = tmp_path_factory.mktemp("dataset")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.chdir(folder)
+        add_photos(photos)
+        Path("images/broken.jpg").write_bytes(b"not an image")
+        curate_scenes(decide=WIDE)
+    return folder
+
+
+@pytest.fixture
+def dataset(folder):
+    return nextscale.open(folder / "scenes.yaml")
+
+
+@pytest.fixture
+def unconfigured(monkeypatch):
+    """The logger as a program finds it. Other tests print as the command line does."""
+    logger = logging.getLogger("nextscale")
+    level = logger.level
+    monkeypatch.setattr(logger, "handlers", [])
+    monkeypatch.setattr(logger, "propagate", True)
+    logger.setLevel(logging.NOTSET)
+    yield logger
+    logger.setLevel(level)
+
+
+def test_rows_have_the_status_of_their_files(dataset):
+    rows = dataset.df("status != 'failed'")
+    widths = [Image.open(io.BytesIO(Path(file).read_bytes())).width for file in rows["location"]]
+    assert [*rows["width"]] == widths
+    assert [*rows["status"]] == ["kept" if width >= 600 else "rejected" for width in widths]
+    assert [*rows["key"]] == sorted(rows["key"])
+    assert [*dataset.df(order_by="width DESC", limit=1)["key"]] == ["retina.jpg"]
+    counts = dataset.sql("SELECT count(*) AS n FROM results WHERE reason = 'narrow'")
+    assert counts["n"][0] == sum(width < 600 for width in widths) > 0
+
+
+def test_samples_are_displayed_with_their_images(dataset, folder):
+    samples = dataset.show(order_by="width DESC")
+    assert samples.df().equals(dataset.df(order_by="width DESC"))
+    page = Page(samples._repr_html_())
+    assert len(page.images) == len(samples) - 1 == 9
+    with Image.open(folder / "images/retina.jpg") as original:
+        expected = np.asarray(original.resize(page.images[0].size), float)
+    assert np.abs(page.images[0] - expected).mean() < 5
+    for text in ("1411 kept", "rejected: narrow", "failed: probe:", "<b>x&.png", HOSTILE):
+        assert text in page.text
+    assert "script" not in page.tags
+    assert "No sample" in Page(dataset.show("width = 1")._repr_html_()).text
+    found = dataset.search(folder / "images/rocket.jpg", limit=2)
+    assert repr(found).splitlines()[1].split() == ["1", "kept", "rocket.jpg"]
+    assert [*found.df().columns] == ["sample_id", "similarity", "place", *samples.df().columns[1:]]
+
+
+def test_texts_are_displayed_as_excerpts(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("texts").mkdir()
+    Path("texts/a.jsonl").write_text('{"text": "The <i>boats</i> came home with the tide."}\n')
+    dataset = nextscale.init("texts", Path("texts"))
+    dataset.curate()
+    assert "The <i>boats</i> came home" in Page(dataset.show()._repr_html_()).text
+    with pytest.raises(nextscale.ConfigError, match=re.escape("call nextscale.open('texts.yaml')")):
+        nextscale.init("texts", "texts")
+
+
+def test_the_report_and_the_reprs(dataset, tmp_path):
+    report = dataset.report(tmp_path / "report.html")
+    assert "narrow" in Path(report).read_text()
+    assert Page(report._repr_html_()).tags == ["div", "p", "code", "iframe"]
+    assert repr(dataset.stats()).startswith("dataset scenes in ")
+    assert "rule narrow: width >= 600" in repr(dataset)
+    for value in (dataset, dataset.recipe, dataset.show(), report):
+        assert len(repr(value)) < 600
+
+
+def test_mistakes_name_methods_and_arguments(dataset, folder, tmp_path):
+    new = nextscale.open(folder / "scenes.yaml", {"workspace": tmp_path})
+    for method in (new.stats, new.df, new.show, new.report, new.export, lambda: new.sql("FROM x")):
+        with pytest.raises(nextscale.ConfigError, match=re.escape("call `dataset.curate()`")):
+            method()
+    for mistake, message in (
+        (lambda: dataset.df("widht > 1"), "did you mean `width`"),
+        (lambda: dataset.show(order_by="widht"), "widht"),
+        (lambda: dataset.sql("FROM result"), "results"),
+        (lambda: dataset.search("a cat", limit=0), "`limit` is 0"),
+        (lambda: dataset.export(by_size=True), "`by_size` needs"),
+        (lambda: dataset.with_rules("wide:"), "choose one of narrow"),
+    ):
+        with pytest.raises(nextscale.ConfigError, match=message):
+            mistake()
+
+
+def test_a_threshold_changes_in_an_event_loop_and_the_program_does_not(
+    folder, tmp_path, unconfigured, capsys
+):
+    dataset = nextscale.open(folder / "scenes.yaml", {"workspace": tmp_path})
+    strict = dataset.with_rules("narrow: width > 1000")
+
+    async def cell():
+        dataset.curate()
+        assert "scores/mine/embeddings" in "".join(capsys.readouterr())
+        strict.df()
+        assert "have changed since" in "".join(capsys.readouterr())
+        unconfigured.setLevel(logging.ERROR)
+        assert strict.curate().funnel["kept"] == 1
+        assert capsys.readouterr() == ("", "")
+        unconfigured.setLevel(logging.NOTSET)
+        return strict.export("parquet")
+
+    before = snapshot()
+    export = asyncio.run(cell())
+    assert not changes(before)
+    assert pq.read_table(f"{export.path}/data").num_rows == 1
+    assert [*strict.df("status = 'kept'")["key"]] == ["retina.jpg"]
+
+
+@pytest.mark.integration
+@pytest.mark.usefixtures("siglip2")
+def test_the_example_notebook(tmp_path):
+    notebook = nbformat.read(NOTEBOOK, as_version=4)
+    cells = [cell for cell in notebook.cells if cell.cell_type == "code"]
+    assert not any(cell.outputs for cell in cells)
+    NotebookClient(notebook, timeout=800, resources={"metadata": {"path": tmp_path}}).execute()
+    nbformat.write(notebook, tmp_path / "executed.ipynb")
+    streams = [out for cell in cells for out in cell.outputs if out.output_type == "stream"]
+    assert not [out.text for out in streams if out.name == "stderr"]
+    assert any("scores/mine/models" in out.text for out in streams)
+
+    def shown(code, kind="text/html"):
+        return next(cell for cell in cells if code in cell.source).outputs[-1].data[kind]
+
+    rejected = Page(shown("status != 'kept'")).text
+    for reason, key in (("small", "page.png"), ("blurred", "clock_motion.png"), ("copy", "rocket")):
+        assert re.search(rf"rejected: {reason}\s+{key}", rejected)
+    assert shown("dataset.search", "text/plain").splitlines()[1].endswith("coffee.png")
+    dataset = nextscale.open(tmp_path / "photos.yaml")
+    kept, ugly = dataset.df("status = 'kept'"), dataset.df("reason = 'aesthetic'")
+    assert kept["aesthetic"].min() > 5.2 >= ugly["aesthetic"].max() > 4.3
+    [exported] = tmp_path.glob("workspace/photos/exports/*/data")
+    assert pq.read_table(exported).num_rows == len(kept) >= 4
+    assert f" {len(kept)} documents" in shown("open_packs", "text/plain")
