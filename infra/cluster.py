@@ -21,7 +21,7 @@ from ray.data import DataContext
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.global_settings import S3_ATTEMPTS
+from nextscale.infra.global_settings import RUN_ATTEMPTS, S3_ATTEMPTS
 
 logger = logging.getLogger(__name__)
 
@@ -38,7 +38,8 @@ ALLOCATOR = {
 # Each core already has a worker, and rows contain the errors.
 OPENCV = {"OPENCV_FOR_THREADS_NUM": "1", "OPENCV_LOG_LEVEL": "SILENT"}
 # Of all processes of a session. Workers that have not reserved a GPU must not see one.
-ENVIRONMENT = ALLOCATOR | OPENCV | {S3_ATTEMPTS: "12", "RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO": "1"}
+ENVIRONMENT = ALLOCATOR | OPENCV | {S3_ATTEMPTS: RUN_ATTEMPTS}
+ENVIRONMENT["RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO"] = "1"
 START_S = 300  # Ray starts in seconds, but a busy machine may need minutes
 RAY_SETTINGS = {
     "RAY_USAGE_STATS_ENABLED": "0",
@@ -60,7 +61,6 @@ DATA_SETTINGS = {
 }
 DATA_LOGGERS = ("ray.data", "ray.data._internal.execution.streaming_executor")
 RAY_JOB = "RAY_JOB_CONFIG_JSON_ENV_VAR"  # `ray job submit` sets it for its driver
-WAIT_S = 600.0  # by default
 _wait_s = 0.0  # seconds that phases wait for nodes; only in a cluster that was joined
 
 
@@ -70,14 +70,14 @@ def session(
     num_cpus: int | None = None,
     secrets: tuple[str, ...] = (),
     modules: tuple[ModuleType, ...] = (),
-    wait_s: float = WAIT_S,
+    wait_s: float = 0.0,
 ) -> Iterator[None]:
     """Run the block in a Ray session. A session that exists already is used and left open.
 
     ``address`` joins a cluster ("auto" or host:port). Its workers receive this project's code, the
     ``modules`` of custom operators, and the environment variables named in ``secrets``. Phases wait
-    up to ``wait_s`` seconds for its nodes. None joins the cluster of this Ray job, or starts a
-    session of ``num_cpus`` (default: all) here. Raises ConfigError if a cluster is not reachable.
+    up to ``wait_s`` seconds for its nodes. None starts a session of ``num_cpus`` (default: all)
+    here. Raises ConfigError if a cluster is not reachable.
 
     Afterwards, the environment and Ray's settings are as before.
     """
@@ -104,7 +104,6 @@ def _new_session(
     wait_s: float,
 ) -> Iterator[None]:
     global _wait_s
-    address = address or ("auto" if RAY_JOB in os.environ and num_cpus is None else None)
     added = {k: v for k, v in (RAY_SETTINGS | ENVIRONMENT).items() if k not in os.environ}
     os.environ.update(added)
     try:

@@ -9,7 +9,7 @@ from contextlib import AbstractContextManager, ExitStack
 
 # A run sets this variable: how often its S3 clients try a request. 12 attempts need a minute.
 # Other commands must report an address that does not answer within seconds.
-S3_ATTEMPTS = "NEXTSCALE_S3_ATTEMPTS"
+S3_ATTEMPTS, RUN_ATTEMPTS = "NEXTSCALE_S3_ATTEMPTS", "12"
 
 
 class SharedSettings:

@@ -11,7 +11,7 @@ from nextscale.infra.errors import MissingExtraError, NextscaleError, StorageErr
 from nextscale.infra.store.storage import client_errors
 
 EXTRAS = {  # of pyproject.toml, by the modules that they install
-    "query": "duckdb pandas safetensors braceexpand",
+    "query": "duckdb pandas safetensors braceexpand threadpoolctl",
     "curate": "ray PIL pillow_heif simplejpeg cv2 jinja2 numba",
     "models": "torch torchvision open_clip transformers",
     "tokenize": "tiktoken torchmetrics",

@@ -2,7 +2,7 @@
 
     curate  ->  tokenize  ->  pack  ->  train
 
-All Ray phases share one session. Training starts after it is closed, so that it can use all cores.
+Ray starts when a phase gains from it, and ends before the training, which can then use all cores.
 """
 
 import logging
@@ -24,6 +24,7 @@ from nextscale.infra.user_errors import explain_errors
 from nextscale.packing.cost_model import TRAINED, cost_coefficients
 from nextscale.pipelines.engine.phase_spec import check_weights
 from nextscale.pipelines.engine.pool import SPENT
+from nextscale.pipelines.engine.session import WAIT_S, count_workers, lazy_session
 from nextscale.pipelines.engine.status import Comparison, compare_tables
 from nextscale.pipelines.engine.table import Run, Table, materialize
 from nextscale.pipelines.phases.curate.endpoints import (
@@ -77,7 +78,8 @@ def run(
         recipe: a YAML file, the name of a built-in recipe, or a `Recipe`.
         until: the last step. By default, all steps run for which the recipe has a section.
         ray_address: a Ray cluster to join, "auto" or host:port. If this process has a Ray session
-            already, it is used and left open. Otherwise, one starts on this machine.
+            already, it is used and left open. Otherwise, one starts on this machine when there is
+            enough work.
         num_cpus: CPUs of a session on this machine. Default: all.
         yes: whether to repeat expensive work if its parameters have changed.
         name: the recipe's name in the view ``runs``. Default: the name of the dataset.
@@ -171,20 +173,18 @@ def update_packs(recipe: Recipe, tokens: Sequence[TableRecord], run: Run) -> Non
 def open_session(
     recipes: Sequence[Recipe], ray_address: str | None, num_cpus: int | None
 ) -> AbstractContextManager[None]:
-    """Return a Ray session whose workers have the keys and the custom code of all these recipes."""
-    from nextscale.infra.cluster import WAIT_S, session  # imports Ray
-
+    """Return a `lazy_session` whose workers have the keys and the custom code of the recipes."""
     secrets = tuple(dict.fromkeys(name for recipe in recipes for name in recipe.secrets))
     modules = tuple(dict.fromkeys(module for recipe in recipes for module in recipe.modules))
     wait_s = max((recipe.cluster.wait_s for recipe in recipes), default=WAIT_S)
-    return session(ray_address, num_cpus, secrets, modules, wait_s)
+    return lazy_session(ray_address, num_cpus, secrets, modules, wait_s)
 
 
 @contextmanager
 def open_run(
     recipe: Recipe, name: str, ray_address: str | None, num_cpus: int | None
 ) -> Iterator[Callable[[], None]]:
-    """Run the block with a lease of the workspace and a Ray session, and then update the views.
+    """Run the block with a lease of the workspace and a session, and then update the views.
 
     Yields the function of `leases.hold`. The block must update all tables up to the documents.
     """
@@ -262,10 +262,8 @@ def require_pools(
 
     Raises ConfigError if the nodes do not join in time, or a model cannot be used.
     """
-    from nextscale.infra.cluster import wait_for_workers  # imports Ray
-
     for place, pool in recipe.pools(curate_only).items():
-        wait_for_workers(f"{place}.pool", pool.workers, pool.num_cpus, pool.num_gpus or 0)
+        count_workers(f"{place}.pool", pool.workers, pool.num_cpus, pool.num_gpus or 0)
     wait_for_engines(recipe, outdated)
     prepare_models(outdated)
 

@@ -5,6 +5,7 @@
 
 import gc
 import json
+import math
 import os
 import shutil
 import socket
@@ -23,6 +24,7 @@ import pytest
 
 from nextscale.infra.networks.hub import HubOfflineError, find_checkpoint
 from nextscale.pipelines.commands.cli import show_messages
+from nextscale.pipelines.engine import session
 from nextscale.tests.model_hub import Hub, serve_hub
 
 CAPTIONS = {
@@ -46,6 +48,11 @@ os.fsync = lambda _: None
 
 # With their lower priority, Ray's workers would wait for all other tests.
 os.environ.setdefault("RAY_worker_niceness", "0")
+
+# The load and the GPUs of a machine must not decide whether a test starts Ray.
+session.MIN_SECONDS = math.inf
+session.has_local_gpus = lambda: False
+_current_fixtures: list[str] = []
 
 if "PYTEST_XDIST_WORKER" in os.environ:
     os.environ.setdefault("OMP_NUM_THREADS", "1")  # each process has one core
@@ -116,6 +123,11 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         items.sort(key=lambda item: groups[item] not in slow)
 
 
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    _current_fixtures[:] = getattr(item, "fixturenames", ())
+
+
 def pytest_collection_finish() -> None:
     """Hide the tests and modules from the garbage collector, whose scans stop all threads."""
     gc.collect()
@@ -164,7 +176,8 @@ def photos(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def ray_session(s3_server: str) -> Iterator[None]:
     """One Ray session for all tests, with 4 CPUs and 2 GPUs that do not exist.
 
-    It starts after the S3 server, because its workers keep the variables of that moment.
+    It starts after the S3 server, because its workers keep the variables of that moment. It stays
+    open, but tests without this fixture do not see it, and compute in their own process.
     """
     from nextscale.infra import cluster
     from nextscale.infra.global_settings import S3_ATTEMPTS
@@ -174,6 +187,7 @@ def ray_session(s3_server: str) -> Iterator[None]:
         patch.setenv("RAY_health_check_period_ms", "300")  # a killed node is lost after 5 checks
         # Only pools with `num_gpus` use them, because each actor needs seconds to start.
         patch.setattr(cluster, "default_gpus", lambda: 0.0)
+        patch.setattr(session, "is_ray_open", lambda: "ray_session" in _current_fixtures)
         with cluster.session(num_cpus=4):
             patch.delenv("RAY_OVERRIDE_RESOURCES")
             patch.delenv(S3_ATTEMPTS)  # for tests of stores that do not answer

@@ -1,12 +1,35 @@
-"""Copy batches to a GPU, and compute smaller ones after the memory has run out."""
+"""Keep models in memory, copy batches to a GPU, and compute smaller ones if memory runs out."""
 
 import sys
-from typing import TYPE_CHECKING
+from collections.abc import Callable
+from functools import lru_cache
+from typing import TYPE_CHECKING, Any, TypeVar
 
 if TYPE_CHECKING:
+    from functools import _lru_cache_wrapper
+
     import torch
 
+T = TypeVar("T")
+
 _max_rows = [sys.maxsize]
+_model_caches: list[Any] = []
+
+
+def cache_models(count: int) -> "Callable[[Callable[..., T]], _lru_cache_wrapper[T]]":
+    """Decorate a function that loads a model: keep its last results until `release_models`."""
+
+    def decorate(load: Callable[..., T]) -> "_lru_cache_wrapper[T]":
+        _model_caches.append(cached := lru_cache(count)(load))
+        return cached
+
+    return decorate
+
+
+def release_models() -> None:
+    """Drop the models that operators have loaded in this process."""
+    for cached in _model_caches:
+        cached.cache_clear()
 
 
 def max_batch_rows() -> int:

@@ -285,7 +285,7 @@ def finish(
     record = replace(record, inputs=lineage(inputs))
     save_record(storage, record)
     name = f"{int(started_unix_s * 1000):013d}-{record.table.replace('/', '-')}.json"
-    account = current_account()
+    account, work = current_account(), work or {}
     run = {
         "user": user_name(),
         "host": socket.gethostname(),
@@ -303,10 +303,10 @@ def finish(
         "duration_s": time.time() - started_unix_s,
         "git_commit": _git_commit(),
         "python": platform.python_version(),
-        "device_class": f"{platform.machine()} {'cuda' if 'cuda' in canonical(spec) else 'cpu'}",
+        "device_class": f"{platform.machine()} {'cuda' if work.get('gpu_s') else 'cpu'}",
         "num_cpus": os.cpu_count(),
         "versions": _versions(),
-        **(work or {}),
+        **work,
     }
     storage.write_json(f"runs/{name}", run)
     return record

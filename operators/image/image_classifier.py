@@ -10,6 +10,7 @@ import pyarrow as pa
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import images_of
 from nextscale.infra.networks.hub import Checkpoint, find_checkpoint
+from nextscale.infra.networks.memory import cache_models
 from nextscale.infra.recipe_paths import PathOrName
 from nextscale.infra.schema import column
 from nextscale.operators.models.fixed_batches import (
@@ -149,7 +150,7 @@ class ImageClassifier:
         return classify
 
 
-@lru_cache(maxsize=4)
+@cache_models(4)
 def load_classifier(folder: Path, device: str) -> Any:
     """Load the model in ``folder`` once per process: in fp32, or in bf16 on a GPU that has it.
 

@@ -2,7 +2,6 @@
 
 import importlib.util
 from dataclasses import dataclass
-from functools import lru_cache
 from importlib.metadata import version as version_of
 from pathlib import Path
 from typing import Any, ClassVar, NamedTuple
@@ -15,6 +14,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import Pixels, images_of
 from nextscale.infra.lazy_modules import cv2
 from nextscale.infra.networks.hub import hash_file
+from nextscale.infra.networks.memory import cache_models
 from nextscale.infra.schema import column, make_schema
 from nextscale.operators.columns import append_rows
 
@@ -161,7 +161,7 @@ def _models() -> Path:
     return models
 
 
-@lru_cache(maxsize=1)
+@cache_models(1)
 def _load_engine(min_score: float) -> Any:
     from rapidocr import RapidOCR
 

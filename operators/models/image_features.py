@@ -21,6 +21,7 @@ from numpy.typing import NDArray
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import images_of
 from nextscale.infra.networks.hub import Checkpoint, explain_loading, find_checkpoint
+from nextscale.infra.networks.memory import cache_models
 from nextscale.infra.recipe_paths import PathOrName, as_written
 from nextscale.infra.schema import column, digest
 from nextscale.infra.store.storage import Storage
@@ -193,7 +194,7 @@ class ImageFeatures:
         return folder if model_type(folder) else f"local-dir:{folder}"
 
 
-@lru_cache(maxsize=4)
+@cache_models(4)
 def _load_once(encoder: ImageFeatures, is_text: bool, device: str, _identity: str) -> Network:
     """Load an encoder once per process, and again if its files have changed."""
     return encoder._load(is_text, device, encoder.precision)

@@ -6,7 +6,6 @@ is 1.5 times as fast on a CPU.
 """
 
 import itertools
-from functools import cache
 from pathlib import Path
 from typing import TypeVar
 
@@ -16,6 +15,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from nextscale.infra.networks.efficientnet import SameConv, lite0_blocks
+from nextscale.infra.networks.memory import cache_models
 from nextscale.operators.models.model_files import EFFICIENTNET, NIMA
 
 Network = TypeVar("Network", bound=nn.Module)
@@ -74,13 +74,13 @@ class EfficientNetLite0(nn.Module):
         return logits
 
 
-@cache
+@cache_models(4)
 def load_nima(device: str = "cpu") -> MobileNetNima:
     """Load the bundled weights in fp32, once per process."""
     return _load(MobileNetNima(), NIMA, device)
 
 
-@cache
+@cache_models(4)
 def load_efficientnet(device: str = "cpu") -> EfficientNetLite0:
     """Load the bundled weights in fp32, once per process."""
     return _load(EfficientNetLite0(), EFFICIENTNET, device)

@@ -5,7 +5,6 @@ A model is an architecture (``ViT-L-14-quickgelu``) with ``pretrained`` set to a
 """
 
 from collections.abc import Callable
-from functools import lru_cache
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -19,6 +18,7 @@ from torchvision.transforms import Compose
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import Pixels
 from nextscale.infra.networks.hub import hash_file
+from nextscale.infra.networks.memory import cache_models
 from nextscale.operators.models.fixed_batches import Network
 
 PREPROCESSING = ("mean", "std", "interpolation", "resize_mode")
@@ -31,7 +31,7 @@ class OpenClip(NamedTuple):
     texts: Network
 
 
-@lru_cache(maxsize=2)
+@cache_models(2)
 def load_open_clip(
     model: str, pretrained: str, device: str, dtype: torch.dtype, _identity: str
 ) -> OpenClip:

@@ -8,7 +8,6 @@ learned features and colour histograms. The network sees windows of 100 frames, 
 """
 
 from collections.abc import Mapping
-from functools import lru_cache
 
 import numpy as np
 import torch
@@ -16,6 +15,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 from torch.nn import functional
 
+from nextscale.infra.networks.memory import cache_models
 from nextscale.infra.networks.weight_files import read_weights
 
 WIDTH, HEIGHT = 48, 27  # pixels of a frame
@@ -88,7 +88,7 @@ def probabilities(weights: Weights, frames: NDArray[np.uint8]) -> NDArray[np.flo
         return np.asarray(torch.sigmoid(logits).cpu().numpy(), np.float32)
 
 
-@lru_cache(maxsize=1)
+@cache_models(1)
 def load_transnet(path: str, device: str = "cpu") -> Weights:
     """Load the weights in fp32. Raises ValueError if the file does not contain TransNetV2."""
     weights = {name: value.float().to(device) for name, value in read_weights(path).items()}

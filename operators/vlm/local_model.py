@@ -4,7 +4,6 @@ import json
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import lru_cache
 from itertools import groupby
 from pathlib import Path
 from typing import Any
@@ -15,7 +14,7 @@ from PIL import Image
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.networks.hub import explain_loading, quiet_transformers
-from nextscale.infra.networks.memory import max_batch_rows
+from nextscale.infra.networks.memory import cache_models, max_batch_rows
 from nextscale.operators.models.fixed_batches import choose_device, choose_dtype
 from nextscale.operators.models.transformers_encoder import load_weights
 from nextscale.operators.vlm.request import Question, RequestParameters, shrink
@@ -157,7 +156,7 @@ def is_loop(ids: Sequence[int]) -> bool:
     return False
 
 
-@lru_cache(maxsize=1)
+@cache_models(1)
 def _load(folder: Path, device: str) -> tuple[Any, Any]:
     with explain_loading(str(folder), "a vision-language model"):
         with quiet_transformers():

@@ -9,13 +9,14 @@ import re
 import unicodedata
 from collections.abc import Iterator
 from dataclasses import dataclass
-from functools import cached_property, lru_cache
+from functools import cached_property
 from typing import Any, ClassVar, Literal
 
 import pyarrow as pa
 
 from nextscale.infra.config import check_range
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.networks.memory import cache_models
 from nextscale.infra.recipe_paths import FilePath
 from nextscale.infra.schema import column, digest, make_schema
 from nextscale.infra.store.storage import Storage
@@ -81,7 +82,7 @@ class ReferenceTexts:
         return None
 
 
-@lru_cache(maxsize=2)
+@cache_models(2)
 def _load_ngrams(
     operator: ReferenceTexts, _identity: str
 ) -> tuple[dict[Words, str], dict[Words, set[int]]]:

@@ -1,13 +1,12 @@
 """Prometheus metrics of running phases, through Ray's exporter (see infra/deploy/monitoring)."""
 
-import threading
 from collections.abc import Mapping, Sequence
 from types import TracebackType
 
 from ray.util.metrics import Counter, Gauge
 
 from nextscale.infra.tables.accounting import current_account
-from nextscale.pipelines.engine.progress import Progress
+from nextscale.pipelines.engine.progress import Progress, repeat
 
 LABELS = ("dataset", "phase")
 # Ray adds the prefix `ray_`, and the suffix `_total` to counters. Keys are those of `RunCosts`.
@@ -43,18 +42,16 @@ class PhaseMetrics:
         self.progress, self.account = progress, current_account()
         self.labels = {"dataset": self.account.dataset, "phase": progress.label}
         self.reasons: set[str] = set()
-        self._is_over = threading.Event()
-        self._thread = threading.Thread(target=self._refresh, daemon=True)
+        self._refreshing = repeat(self._refresh, REFRESH_S)
 
     def __enter__(self) -> "PhaseMetrics":
-        self._thread.start()
+        self._refreshing.__enter__()
         return self
 
     def __exit__(
         self, type_: type | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        self._is_over.set()
-        self._thread.join()
+        self._refreshing.__exit__(None, None, None)
         ROWS_LEFT.set(0, self.labels)
 
     def add(self, amounts: Mapping[str, float], errors: Sequence[Mapping[str, str]] = ()) -> None:
@@ -71,10 +68,6 @@ class PhaseMetrics:
             FAILED_ROWS.inc(1, {**self.labels, "reason": reason})
 
     def _refresh(self) -> None:
-        is_over = False
-        while not is_over:
-            self.progress.remind()
-            ROWS_LEFT.set(self.progress.total - self.progress.done, self.labels)
-            if self.account.prices.budget is not None:
-                BUDGET.set(self.account.prices.budget, {"dataset": self.account.dataset})
-            is_over = self._is_over.wait(REFRESH_S)
+        ROWS_LEFT.set(self.progress.total - self.progress.done, self.labels)
+        if self.account.prices.budget is not None:
+            BUDGET.set(self.account.prices.budget, {"dataset": self.account.dataset})

@@ -96,6 +96,24 @@ AMOUNTS = (
 )
 
 
+def unit_amounts(pool: Pool, unit: dict[str, Any]) -> dict[str, float]:
+    """Return the `AMOUNTS` of a unit, given its summary."""
+    load_s = sum(seconds for _, seconds, _ in unit["batches"])
+    operators_s = sum(seconds for _, _, seconds in unit["batches"])
+    busy_s = load_s + operators_s + unit["write_s"]
+    # A GPU is also reserved while it waits.
+    gpu_s = unit["device_s"] + unit["waited_s"] if unit["device_s"] else busy_s
+    return unit["used"] | {
+        "units": 1,
+        "rows_computed": sum(int(rows) for rows, _, _ in unit["batches"]),
+        "load_s": load_s,
+        "operators_s": operators_s,
+        **{name: unit[name] for name in ("write_s", "device_s", "waited_s")},
+        "reserved_cpu_s": busy_s * pool.num_cpus,
+        "gpu_s": gpu_s * (pool.num_gpus or 0),
+    }
+
+
 class RunCosts:
     """Adds up the costs of all units. ``watch`` receives the summary of each unit."""
 
@@ -107,20 +125,7 @@ class RunCosts:
 
     def add(self, pool: Pool, unit: dict[str, Any]) -> dict[str, float]:
         """Add the summary of a unit, as `UnitWorker` returns it, and return its amounts."""
-        load_s = sum(seconds for _, seconds, _ in unit["batches"])
-        operators_s = sum(seconds for _, _, seconds in unit["batches"])
-        busy_s = load_s + operators_s + unit["write_s"]
-        # A GPU is also reserved while it waits.
-        gpu_s = unit["device_s"] + unit["waited_s"] if unit["device_s"] else busy_s
-        amounts = unit["used"] | {
-            "units": 1,
-            "rows_computed": sum(int(rows) for rows, _, _ in unit["batches"]),
-            "load_s": load_s,
-            "operators_s": operators_s,
-            **{name: unit[name] for name in ("write_s", "device_s", "waited_s")},
-            "reserved_cpu_s": busy_s * pool.num_cpus,
-            "gpu_s": gpu_s * (pool.num_gpus or 0),
-        }
+        amounts = unit_amounts(pool, unit)
         self.add_amounts(amounts)
         if time.monotonic() - self._saved_s > SAVE_EVERY_S:
             self.save()

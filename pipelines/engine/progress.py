@@ -1,7 +1,10 @@
 """One line of progress per phase: rows done, rate, time left."""
 
 import logging
+import threading
 import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 
 logger = logging.getLogger(__name__)
@@ -63,6 +66,53 @@ class Progress:
             f"  {self.label:<28} {self.done:,} {self.unit} in {clock(elapsed)}"
             f"  ({per_second(rate)} {self.unit}/s){'  ' + note if note else ''}"
         )
+
+
+@dataclass
+class UnitProgress(Progress):
+    """The progress of a phase, whose units report their rows after each batch and at their end."""
+
+    rows_by_unit: dict[int, int] = field(default_factory=dict)
+    lock: threading.Lock = field(default_factory=threading.Lock)
+
+    def advance(self, number: int, num_rows: int) -> None:
+        """Set the finished rows of a unit. A unit that runs again is not counted twice."""
+        with self.lock:
+            if (num_new := num_rows - self.rows_by_unit.get(number, 0)) > 0:
+                self.rows_by_unit[number] = num_rows
+                self.add(num_new)
+
+
+class ProgressBoard:
+    """The actor to which Ray's workers report the finished rows of their units, by phase."""
+
+    def __init__(self) -> None:
+        self.phases: dict[str, dict[int, int]] = {}
+
+    def add(self, phase: str, rows_by_unit: dict[int, int]) -> None:
+        self.phases.setdefault(phase, {}).update(rows_by_unit)
+
+    def take(self, phase: str) -> dict[int, int]:
+        return self.phases.pop(phase, {})
+
+
+@contextmanager
+def repeat(action: Callable[[], None], interval_s: float) -> Iterator[None]:
+    """Call ``action`` in a thread, at once and then at intervals, while the block runs."""
+    is_over = threading.Event()
+
+    def loop() -> None:
+        action()
+        while not is_over.wait(interval_s):
+            action()
+
+    thread = threading.Thread(target=loop, daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        is_over.set()
+        thread.join()
 
 
 def per_second(rate: float) -> str:

@@ -1,9 +1,12 @@
-"""Run a function for many arguments: as Ray tasks, or in this process without a Ray session."""
+"""Run a function for many arguments: in this process, or as Ray tasks if that takes long."""
 
-import sys
+import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
+from itertools import chain
 from typing import Any, TypeVar
+
+from nextscale.pipelines.engine.session import is_ray_faster, local_cpus, start_ray, uses_ray
 
 T = TypeVar("T")
 
@@ -13,11 +16,23 @@ def each(work: Callable[..., T], arguments: Iterable[tuple[Any, ...]]) -> Iterat
 
     A bounded number of tasks is in progress. ``work`` may run again at any time.
     """
-    ray = sys.modules.get("ray")  # a session exists only if it was imported
-    if ray is None or not ray.is_initialized():
-        for values in arguments:
-            yield work(*values)
-        return
+    remaining, elapsed_s = iter(arguments), 0.0
+    for values in remaining:
+        # The number of arguments is unknown, so as much work again is the best guess.
+        if is_ray_faster(elapsed_s, elapsed_s, local_cpus()):
+            start_ray()
+        if uses_ray():
+            yield from _each_on_ray(work, chain([values], remaining))
+            return
+        started_s = time.monotonic()
+        result = work(*values)
+        elapsed_s += time.monotonic() - started_s
+        yield result
+
+
+def _each_on_ray(work: Callable[..., T], arguments: Iterable[tuple[Any, ...]]) -> Iterator[T]:
+    import ray
+
     task = ray.remote(work).options(num_cpus=1)
     cpus = ray.cluster_resources().get("CPU", 1.0)
     ahead = max(2, 2 * int(cpus))

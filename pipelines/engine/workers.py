@@ -1,4 +1,4 @@
-"""What runs in the worker processes of a phase: units through operators, and parts from units.
+"""What runs in the workers of a phase: units through operators, and parts from units.
 
 Everything here may run again at any time. Results appear complete and under the same names.
 """
@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from nextscale.infra.errors import PluginError
 from nextscale.infra.networks.memory import is_out_of_memory, limit_batch_rows, max_batch_rows
 from nextscale.infra.schema import ERROR_TYPE, digest
 from nextscale.infra.store.part_files import encode_part
@@ -44,11 +45,18 @@ from nextscale.pipelines.engine.row_inputs import (
     write_row_inputs,
 )
 from nextscale.pipelines.engine.stages import split_stages
+from nextscale.pipelines.engine.threads import limit_threads
 
 MAX_TASK_S = 300.0  # a lost node repeats its tasks, and progress is reported when they end
 MAX_BATCH_BYTES = 256 << 20  # of image files that are in memory at the same time
 MAX_ROW_CRASHES = 3  # of processes that compute the row, which may have another reason
 _SUMMARY = ("num_rows", "is_first", "device_s", "waited_s")  # fields of `Work`
+ADVICE = "continuing with smaller batches. Lower `batch_rows` or `workers` of its pool"
+# Parts that a process reads or compacts at the same time: this bounds its memory.
+SIDE_TASKS = 4
+
+Units = list[dict[str, Any]]
+Summary = dict[str, Any]  # a unit with its costs, as `UnitWorker.finish` returns it
 
 
 class FinishedPart(NamedTuple):
@@ -78,17 +86,19 @@ class UnitWorker:
     """Runs units through the operators of a phase, whose weights it loads once.
 
     `run_units` runs all stages. With GPUs, three workers call `prepare`, `infer` and `finish`.
+    After each batch, ``report`` receives the ``number`` of a unit and its finished rows.
     """
 
-    def __init__(self, job: Job) -> None:
-        self.job, self.pool = job, job.phase.pool
+    def __init__(self, job: Job, report: Callable[[int, int], None] | None = None) -> None:
+        self.job, self.pool, self.report = job, job.phase.pool, report
         self.split: tuple[int, Split] | None = None  # of the last part
         self.answers: tuple[int, StoredAnswers] | None = None  # about the samples of a part
         self.stages, self.num_batches = split_stages(job.phase.operators), 0
         self.schema = pa.schema([*(f.remove_metadata() for f in job.phase.schema), *ROW_INPUTS])
         self._idle_since_s: float | None = None
         limit_batch_rows(sys.maxsize)  # of an earlier phase
-        _limit_threads(max(1, int(self.pool.num_cpus)))
+        self.settings = limit_threads(max(1, int(self.pool.num_cpus)))  # close it to restore them
+        self.settings.callback(limit_batch_rows, sys.maxsize)
 
     def run_units(self, units: pa.Table) -> pa.Table:
         """The main loop of a worker: compute the units of a task, and return their summaries.
@@ -112,9 +122,11 @@ class UnitWorker:
 
     def compute(self, unit: dict[str, Any]) -> Work:
         """Return a unit with the rows of the table, which are not written yet."""
-        return self._start(
-            unit, lambda batch: self._complete(_run_first(self.stages.operators, batch))
-        )
+
+        def run(batch: pa.Table) -> pa.Table:
+            return self._complete(_run_first(self.stages.operators, batch))
+
+        return self._start(unit, run, self.report)
 
     def prepare(self, unit: dict[str, Any]) -> Work:
         """The first stage: load a unit, and convert it to the inputs of the device."""
@@ -134,8 +146,12 @@ class UnitWorker:
                 continue
             with self._charge(group[0]):
                 self._use_part(group[0].unit["part"])
-                batches = split_batches(pa.concat_tables(tables), self.pool.batch_rows)
-                rows = pa.concat_tables([self._fit(self.stages.infer, b) for b in batches])
+                inferred = []
+                for batch in split_batches(pa.concat_tables(tables), self.pool.batch_rows):
+                    inferred.append(self._fit(self.stages.infer, batch))
+                    if self.report and len(group) == 1:  # several units fill only one batch
+                        self.report(group[0].unit["number"], sum(map(len, inferred)))
+                rows = pa.concat_tables(inferred)
             for work in group:
                 count = sum(map(len, work.computed))
                 # A copy, because a slice would be pickled with the rows of all units.
@@ -201,7 +217,12 @@ class UnitWorker:
         job.storage.write(job.unit_path(part, unit["start"]), data)
         return None
 
-    def _start(self, unit: dict[str, Any], run: Callable[[pa.Table], pa.Table]) -> Work:
+    def _start(
+        self,
+        unit: dict[str, Any],
+        run: Callable[[pa.Table], pa.Table],
+        report: Callable[[int, int], None] | None = None,
+    ) -> Work:
         """Load the batches of a unit, and pass the rows that cannot be reused to ``run``."""
         work, before_s = Work(unit, is_first=not self.num_batches), time.perf_counter()
         with self._charge(work):
@@ -216,8 +237,10 @@ class UnitWorker:
                     work.computed.append(self._fit(run, changed))
                 computed_s = time.perf_counter()
                 work.batches.append([len(changed), loaded_s - before_s, computed_s - loaded_s])
-                before_s = computed_s
-        work.num_rows, self.num_batches = len(listed), self.num_batches + len(work.batches)
+                before_s, work.num_rows = computed_s, work.num_rows + len(rows)
+                if report:
+                    report(unit["number"], work.num_rows)
+        self.num_batches += len(work.batches)
         return work
 
     def _find_changed(
@@ -374,13 +397,11 @@ def _errors(table: pa.Table) -> list[dict[str, str]]:
     return errors
 
 
-def _limit_threads(threads: int) -> None:
-    """Keep a worker within its CPUs, because libraries use every core of the machine otherwise."""
-    pa.set_cpu_count(threads)
-    os.environ["OMP_NUM_THREADS"] = str(threads)  # for torch, if an operator imports it later
-    for name, function in (("cv2", "setNumThreads"), ("torch", "set_num_threads")):
-        if name in sys.modules:
-            getattr(sys.modules[name], function)(threads)
+def with_reproduction(error: PluginError) -> PluginError:
+    """Return the error of a unit as one line, which ends with the command that reproduces it."""
+    notes = [note for note in getattr(error, "__notes__", ()) if note.startswith("Reproduce")]
+    message = str(error).partition("\n")[0]  # Ray appends advice on its retries
+    return PluginError(". ".join([message, *notes]))
 
 
 def count(job: Job, part: int) -> int | None:

@@ -171,19 +171,18 @@ def check_recipe(name: str) -> str:
 
 
 def check_cluster(address: str | None, storage: Storage) -> str:
-    """Start or join a Ray session, and check that all of its nodes see the same workspace."""
-    if address is None and importlib.util.find_spec("ray") is None:
-        return "not needed without the extra `curate`"
+    """Join a Ray cluster, and check that all of its nodes see the same workspace."""
+    if address is None:
+        return "none: Ray starts on this machine when there is enough work. --ray checks a cluster"
     from nextscale.infra import cluster
 
     with cluster.session(address):
-        if address is not None:
-            name = f".doctor-{uuid.uuid4().hex}"
-            storage.write(name, b"")
-            try:
-                cluster.run_on_other_nodes(partial(_require_file, storage, name))
-            finally:
-                storage.remove(name)
+        name = f".doctor-{uuid.uuid4().hex}"
+        storage.write(name, b"")
+        try:
+            cluster.run_on_other_nodes(partial(_require_file, storage, name))
+        finally:
+            storage.remove(name)
         return cluster.describe_session()
 
 

@@ -71,7 +71,7 @@ def retry_failed(
 def retry(recipe: Recipe, choice: Retry) -> list[Outcome]:
     """Compute failed rows again, and update the existing tables that depend on them.
 
-    Needs a Ray session, and `check_choice` before it.
+    Call `check_choice` before it.
     """
     outcomes: list[Outcome] = []
 

@@ -22,6 +22,7 @@ from collections.abc import Iterator
 from concurrent.futures import Future
 from contextlib import nullcontext
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, ClassVar
 
 import pyarrow as pa
@@ -31,7 +32,7 @@ from ray.data.block import BlockAccessor
 from nextscale.infra.cluster import session
 from nextscale.infra.schema import ERROR, column
 from nextscale.infra.store.storage import Storage
-from nextscale.pipelines.engine import execution, workers
+from nextscale.pipelines.engine import execution, on_ray, workers
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import InputPart
 from nextscale.pipelines.engine.pool import Pool
@@ -99,7 +100,7 @@ class Summaries:
         self.worker, self.units = workers.UnitWorker(job), units
 
     def iter_rows(self) -> Iterator[dict[str, Any]]:
-        num_rows = -(-len(self.units) // (execution.TASKS_PER_WORKER * WORKERS))
+        num_rows = -(-len(self.units) // (on_ray.TASKS_PER_WORKER * WORKERS))
         for start in range(0, len(self.units), num_rows):
             before_s = time.process_time()
             units = pa.Table.from_pylist(self.units[start : start + num_rows])
@@ -110,21 +111,19 @@ class Summaries:
             yield from BlockAccessor.for_block(block).iter_rows(public_row_format=True)
 
 
+def skip_ray() -> None:
+    """Call functions in this process instead of sending them to Ray."""
+    on_ray._dataset = Summaries  # type: ignore[assignment]
+    on_ray.run_on_ray = lambda job, *arguments: on_ray._summaries(job, job, *arguments[:-1])
+    on_ray.side_workers = lambda job: [partial(run_now, job)]
+    execution.uses_ray = lambda: True
+    execution.size_pool = lambda _, pool, __: SizedPool(pool, WORKERS)
+
+
 def run_now(job: Any, work: Any, *values: Any) -> "Future[Any]":
     result: Future[Any] = Future()
     result.set_result(work(job, *values))
     return result
-
-
-def skip_ray() -> None:
-    """Call functions in this process instead of sending them to Ray."""
-    ray.put = ray.get = lambda value: value
-    execution._dataset = Summaries  # type: ignore[assignment]
-    execution.max_side_tasks = lambda: 4
-    execution.submit_on_side = run_now
-    execution.run_on_side = lambda job, work, parts: (work(job, part) for part in parts)
-    execution.size_pool = lambda _, pool, __: SizedPool(pool, WORKERS)
-    execution.describe_session = lambda: "simulated"
 
 
 def start_ray() -> None:

@@ -34,7 +34,7 @@ from nextscale.infra.cluster import session
 from nextscale.infra.image.pixels import decode, images_of, resize_crop
 from nextscale.operators.models.thresholds import SIGLIP2
 from nextscale.pipelines.commands.cli import show_messages
-from nextscale.pipelines.engine import execution
+from nextscale.pipelines.engine import on_ray
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.phases.curate import flow
 from nextscale.pipelines.recipes.load import build_recipe
@@ -87,8 +87,8 @@ def busy_share(folder: Path, name: str, device: Device, unit_rows: int = 256) ->
     tree = {"dataset": "a", "workspace": str(folder / "ws"), "sources": [source], "scores": [group]}
     recipe = build_recipe(tree)
     [samples] = flow.index_sources(recipe, materialize, None)
-    dataset = execution._dataset if name == "fused" else execution._staged_dataset
-    with patch.object(execution, "_staged_dataset", dataset):
+    dataset = on_ray._dataset if name == "fused" else on_ray._staged_dataset
+    with patch.object(on_ray, "_staged_dataset", dataset):
         started_s = time.time()
         flow.score(recipe, recipe.sources[0], samples)
     starts, ends = np.loadtxt(device.log).T

@@ -65,7 +65,7 @@ def smaller_changes(url):
     return changes
 
 
-@pytest.mark.usefixtures("ray_session", "without_ray", "siglip2")
+@pytest.mark.usefixtures("in_stages", "siglip2")
 def test_the_built_in_recipes_form_a_chain(tmp_path, monkeypatch):
     shape = {"hidden_size": 16, "intermediate_size": 32, "num_hidden_layers": 1, "head_dim": 16}
     heads = {"num_attention_heads": 1, "num_key_value_heads": 1}

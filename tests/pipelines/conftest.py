@@ -10,7 +10,6 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from concurrent.futures import Future
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -32,12 +31,7 @@ from nextscale.packing.shards import PACK_INDEX
 from nextscale.pipelines.decisions.balance import Balance
 from nextscale.pipelines.decisions.decide import Decide
 from nextscale.pipelines.decisions.rules import Rule
-from nextscale.pipelines.engine import workers
-from nextscale.pipelines.engine.phase import Phase
-from nextscale.pipelines.engine.pool import Retry, RunCosts
-from nextscale.pipelines.engine.reuse import make_job
-from nextscale.pipelines.engine.sizing import SizedPool
-from nextscale.pipelines.engine.table import Table, materialize, stored
+from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.engine.workers import UnitWorker
 from nextscale.pipelines.mix import check_mixture
 from nextscale.pipelines.phases.curate.flow import score
@@ -59,40 +53,6 @@ RULES = (
 )
 
 
-def run_here(storage: Storage, table: Table, retry: Retry | None = None) -> TableRecord:
-    """Takes the place of `materialize`: the same units and parts, in this process without Ray."""
-    if not isinstance(table, Phase):
-        return materialize(storage, table)
-    old = stored(storage, table)
-    if old is not None and old.fingerprint == table.fingerprint and retry is None:
-        records.save_record(storage, old)
-        return old
-    if table.prepare is not None:
-        table.prepare(storage, table, retry)
-    job, costs = make_job(storage, table, retry), RunCosts()
-    worker = UnitWorker(job)
-    parts = []
-    for number in range(table.num_parts):
-        part = job.current(number)
-        if part is None or (retry is not None and part.num_failed):
-            num_rows = workers.count(job, number)
-            if num_rows is None:
-                part = job.keep(number)
-            else:
-                starts = list(range(0, num_rows, table.pool.unit_rows))
-                for start in starts:
-                    unit = {"part": [number], "start": [start], "is_only": [False]}
-                    unit["batch_rows"] = [table.pool.batch_rows]
-                    costs.add(table.pool, worker.run_unit(pa.table(unit)).to_pylist()[0])
-                part = workers.compact(job, number, starts).part
-        parts.append(part)
-    record = TableRecord(
-        table.table, table.fingerprint, table.row_spec, table.key, tuple(parts), table.metadata
-    )
-    spec = {"operators": table.operators, **table.spec}
-    return records.finish(storage, record, spec, table.inputs, time.time(), costs.to_dict(retry))
-
-
 def stored_mixture(mixture: Mixture) -> PackTable:
     """Return the training packs of a mixture whose components name tokens."""
     check_mixture(mixture, Path(), yes=True)
@@ -104,44 +64,18 @@ def stored_mixture(mixture: Mixture) -> PackTable:
 
 
 @pytest.fixture
-def without_ray(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Lets `run_phase` compute all units and parts in this process, in order.
+def in_stages(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Lets every second unit of this process pass through separate stages, as with GPUs."""
+    counter, run_unit = itertools.count(), UnitWorker.run_unit
 
-    Every second unit passes through separate stages, as with GPUs.
-    """
+    def alternate(worker: UnitWorker, unit: pa.Table) -> pa.Table:
+        if next(counter) % 2:
+            return run_unit(worker, unit)
+        work = pickle.loads(pickle.dumps(worker.prepare(unit.to_pylist()[0])))
+        UnitWorker(worker.job).infer([work])
+        return UnitWorker(worker.job).finish(pickle.loads(pickle.dumps(work)))
 
-    counter = itertools.count()
-
-    class Units:
-        def __init__(self, pool: Any, job: Any, units: list[Any], *_: Any) -> None:
-            self.job, self.units = job, units
-
-        def iter_rows(self) -> Iterator[dict[str, Any]]:
-            first, second, third = (UnitWorker(self.job) for _ in range(3))
-            for unit in self.units:
-                if next(counter) % 2:
-                    yield from first.run_units(pa.Table.from_pylist([unit])).to_pylist()
-                else:
-                    second.infer([work := pickle.loads(pickle.dumps(first.prepare(unit)))])
-                    yield from third.finish(pickle.loads(pickle.dumps(work))).to_pylist()
-
-    def submit(job: Any, work: Callable[..., Any], *arguments: Any) -> Future[Any]:
-        future = Future[Any]()
-        future.set_result(work(job, *arguments))
-        return future
-
-    def work_on_all(job: Any, work: Callable[..., Any], parts: Sequence[int]) -> Iterator[Any]:
-        return (work(job, part) for part in parts)
-
-    from nextscale.pipelines.engine import execution  # imports Ray
-
-    monkeypatch.setattr(execution.ray, "put", lambda job: job)
-    monkeypatch.setattr(execution, "size_pool", lambda _, pool, __: SizedPool(pool, 1))
-    monkeypatch.setattr(execution, "describe_session", dict)
-    monkeypatch.setattr(execution, "max_side_tasks", lambda: 1)
-    monkeypatch.setattr(execution, "submit_on_side", submit)
-    monkeypatch.setattr(execution, "run_on_side", work_on_all)
-    monkeypatch.setattr(execution, "_dataset", Units)
+    monkeypatch.setattr(UnitWorker, "run_unit", alternate)
 
 
 @pytest.fixture(params=["local", "s3"])
@@ -239,7 +173,7 @@ def curate_here() -> Callable[[Recipe], TableRecord]:
     """Makes all tables of a recipe up to the documents, without Ray."""
 
     def make(recipe: Recipe) -> TableRecord:
-        return curate(recipe, run=run_here)
+        return curate(recipe)
 
     return make
 
@@ -258,12 +192,6 @@ def rows_of() -> Callable[[Storage], dict[str, pa.Table]]:
     return read
 
 
-@pytest.fixture(scope="session")
-def run_alone() -> Callable[[Storage, Phase], TableRecord]:
-    """Runs one phase in this process."""
-    return run_here
-
-
 @pytest.fixture
 def score_here() -> Callable[[Recipe], None]:
     """Makes the scores of a recipe anew and leaves the decisions as they are."""
@@ -272,7 +200,7 @@ def score_here() -> Callable[[Recipe], None]:
         [source] = recipe.sources
         samples = records.load_record(recipe.storage, f"samples/{source.name}")
         assert samples is not None
-        score(recipe, source, samples, run_here)
+        score(recipe, source, samples, materialize)
 
     return make
 
@@ -294,7 +222,7 @@ def outdate_scores() -> Callable[[Recipe], None]:
 def curated_once(mixed_photos: Path, tmp_path_factory: pytest.TempPathFactory) -> Recipe:
     """The recipe with all its tables up to the documents; do not write into its workspace."""
     made = _recipe(mixed_photos, tmp_path_factory.mktemp("curated") / "workspace")
-    curate(made, run=run_here)
+    curate(made)
     return made
 
 

@@ -22,6 +22,7 @@ from werkzeug.serving import make_server
 from nextscale.infra.sql.catalog import records
 from nextscale.infra.store.s3 import S3Client
 from nextscale.infra.store.storage import Storage
+from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.phases.tokenize import token_phases
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.run import pack_table
@@ -105,9 +106,7 @@ def contents(storage):
 
 
 @pytest.mark.slow
-def test_nodes_and_the_driver_die_in_each_phase(
-    cluster, store, photos, tmp_path, curate_here, run_alone
-):
+def test_nodes_and_the_driver_die_in_each_phase(cluster, store, photos, tmp_path, curate_here):
     """The run starts with one node, and others join late."""
     source = Storage("s3://test/photos")
     for file in photos.iterdir():
@@ -165,6 +164,6 @@ def test_nodes_and_the_driver_die_in_each_phase(
     (tmp_path / "recipe.yaml").write_text(json.dumps(recipe))
     paths = [f"workspace={tmp_path / 'alone'}", f"sources.a.path={photos}"]
     alone = load_recipe(str(tmp_path / "recipe.yaml"), paths)
-    tokens = [run_alone(alone.storage, p) for p in token_phases(alone, curate_here(alone))]
+    tokens = [materialize(alone.storage, p) for p in token_phases(alone, curate_here(alone))]
     pack_table(alone, *tokens).materialize(alone.storage)
     assert contents(Storage("s3://test/workspace")) == contents(alone.storage)

@@ -15,6 +15,7 @@ from nextscale.docs.examples.demo.clips import encode_clip
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.commands.cli import main
+from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.phases.tokenize import token_phases
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.run import curate
@@ -24,13 +25,13 @@ WORDS = "These words describe a harbour in the early morning, before the first b
 
 
 @pytest.fixture
-def update(run_alone):
+def update():
     """Update all tables, and return the number of rows that each phase has computed."""
 
     def run(recipe):
-        documents = curate(recipe, run_alone)
+        documents = curate(recipe)
         for phase in token_phases(recipe, documents) if recipe.tokenize else ():
-            run_alone(recipe.storage, phase)
+            materialize(recipe.storage, phase)
         storage = recipe.storage
         records = [storage.read_json(f"runs/{name}") for name in storage.names("runs")]
         storage.remove("runs")

@@ -32,7 +32,7 @@ from nextscale.tokenize_offline import codes, text
 from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
 from nextscale.tokenize_offline.training.image_sources import open_documents
 
-pytestmark = pytest.mark.usefixtures("ray_session", "without_ray", "folder")
+pytestmark = pytest.mark.usefixtures("in_stages", "folder")
 
 END, USER, ASSISTANT = "<|endoftext|>", "<|im_start|>user\n", "<|im_end|>\n<|im_start|>assistant\n"
 CHAT_END = [("<|im_end|>", True), (f"\n{END}", False)]

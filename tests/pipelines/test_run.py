@@ -3,13 +3,11 @@
 import io
 import json
 import shutil
-from contextlib import nullcontext
 from dataclasses import replace
 
 import pytest
 from PIL import Image
 
-from nextscale.infra import cluster
 from nextscale.infra.errors import ConfigError, WorkspaceBusyError
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import leases
@@ -24,7 +22,7 @@ from nextscale.pipelines.recipes.recipe import Pack
 from nextscale.pipelines.run import curate, outdated_tables, require_pools
 
 
-@pytest.mark.usefixtures("without_ray")
+@pytest.mark.usefixtures("in_stages")
 def test_files_that_change_during_a_run_are_read_again(tmp_path, photos, monkeypatch):
     source = tmp_path / "source"
     source.mkdir()
@@ -45,8 +43,6 @@ def test_files_that_change_during_a_run_are_read_again(tmp_path, photos, monkeyp
         return documents
 
     shutil.copy(photos / "astronaut.png", source / "a.png")
-    monkeypatch.setattr(cluster, "session", lambda *_: nullcontext())
-    monkeypatch.setattr(cluster, "wait_for_workers", lambda *_: 1)
     monkeypatch.setattr(run, "outdated_tables", lambda *_: [])
     monkeypatch.setattr(run, "curate", curate_and_replace)
     monkeypatch.setattr(run, "token_phases", lambda _, record: tokenized.append(record) or [])
@@ -70,10 +66,8 @@ def test_pools_and_vllm_are_checked_before_the_work(curated):
 
 
 @pytest.fixture
-def texts(tmp_path, without_ray, monkeypatch):
+def texts(tmp_path, in_stages):
     """Returns a recipe of three texts with changes. It runs in this process."""
-    monkeypatch.setattr(cluster, "session", lambda *_: nullcontext())
-    monkeypatch.setattr(cluster, "wait_for_workers", lambda *_: 1)
     (tmp_path / "texts").mkdir()
     lines = [json.dumps({"text": f"This is text number {number}."}) for number in range(3)]
     (tmp_path / "texts/a.jsonl").write_text("\n".join(lines))

@@ -40,13 +40,13 @@ def kept(storage, dataset):
         return con.execute(sql, [dataset]).fetchall()
 
 
-def test_datasets_with_other_settings_keep_their_scores(recipe, run_alone):
+def test_datasets_with_other_settings_keep_their_scores(recipe):
     anna, ben = recipe("anna", 256), recipe("ben", 64)
     storage = anna.storage
 
     def run(recipe):
         storage.remove("runs")
-        curate(recipe, run_alone)
+        curate(recipe)
         return [storage.read_json(f"runs/{name}")["table"] for name in storage.names("runs")]
 
     run(anna)
@@ -60,9 +60,9 @@ def test_datasets_with_other_settings_keep_their_scores(recipe, run_alone):
     assert run(ben) == []
 
 
-def test_scores_that_no_dataset_uses_are_removed(recipe, run_alone):
+def test_scores_that_no_dataset_uses_are_removed(recipe):
     for short_side in (256, 64):  # the dataset has changed its parameter
-        curate(recipe("anna", short_side), run_alone)
+        curate(recipe("anna", short_side))
     storage = Storage(recipe("anna", 64).workspace)
     assert len(storage.names("scores/a/heuristics/_settings")) == 1
     remove_unused(storage, "scores/a/heuristics", 7, time.time() + 30 * 24 * 3600)

@@ -20,7 +20,6 @@ import yaml
 
 from nextscale.docs.examples.demo.paper_sources import write_paper_sources
 from nextscale.infra import config
-from nextscale.infra.cluster import session
 from nextscale.infra.errors import NextscaleError
 from nextscale.infra.networks.hub import find_checkpoint, quiet_transformers
 from nextscale.infra.store.storage import Storage
@@ -28,6 +27,7 @@ from nextscale.infra.training.checkpoint import list_checkpoints
 from nextscale.infra.training.log import read_log
 from nextscale.operators.models.model_files import EFFICIENTNET
 from nextscale.pipelines.commands import cli
+from nextscale.pipelines.engine.session import lazy_session
 from nextscale.pipelines.engine.table import load_existing
 from nextscale.pipelines.experiments.reinforce.reward_server import create_server
 from nextscale.pipelines.recipes.built_in import recipe_path
@@ -89,7 +89,7 @@ def write_first_layers(model: str, num_layers: int, folder: Path) -> None:
 
 def prepare_data() -> None:
     """Curate all datasets, train the tokenizer, and write the packs of all stages."""
-    with session():
+    with lazy_session():
         run_command("curate", "photos.yaml")
         run_command("train", "train_tokenizer_full.yaml")
         if not Path(found := "workspace/found-subjects").exists():

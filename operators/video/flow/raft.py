@@ -5,14 +5,13 @@ the path of a state dictionary with torchvision's names (.safetensors or .pth).
 tests/maintenance/make_raft.py converts the original weights of princeton-vl.
 """
 
-from functools import cache
-
 import torch
 from torch import nn
 from torch.hub import load_state_dict_from_url
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.networks.hub import hash_file
+from nextscale.infra.networks.memory import cache_models
 from nextscale.infra.networks.weight_files import read_weights
 from nextscale.operators.models.model_files import RAFT_SMALL
 
@@ -31,7 +30,7 @@ def identity(method: str, weights: str) -> str:
     return hash_file(path)
 
 
-@cache
+@cache_models(4)
 def load_raft(method: str, weights: str, device: str) -> nn.Module:
     """Load ``raft_small`` or ``raft_large`` in fp32, once per process."""
     if weights != DOWNLOAD:

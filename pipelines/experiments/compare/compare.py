@@ -14,14 +14,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-import ray
-
-from nextscale.infra.cluster import default_gpus, wait_for_workers
 from nextscale.infra.config import Overrides
 from nextscale.infra.errors import ConfigError, NextscaleError
 from nextscale.infra.tables.accounting import USES
 from nextscale.infra.user_errors import explain_errors
 from nextscale.pipelines.engine.progress import MAX_SILENCE_S, Progress, clock
+from nextscale.pipelines.engine.session import count_workers, default_gpus, start_ray
 from nextscale.pipelines.experiments.compare.arms import (
     make_arms,
     write_packs,
@@ -57,6 +55,8 @@ class _Workers:
     count: int
 
     def submit(self, work: Callable[..., Any], *arguments: Any) -> Any:
+        import ray
+
         task = ray.remote(work).options(num_cpus=self.num_cpus, num_gpus=self.num_gpus)
         return task.remote(*arguments)
 
@@ -147,8 +147,9 @@ def _train_all(
     if not new:
         logger.info(f"  all {len(trainings)} trainings are up to date")
         return {}
+    start_ray()  # each training needs a process of its own
     num_gpus = default_gpus() if experiment.num_gpus is None else experiment.num_gpus
-    count = wait_for_workers("a training", len(new), experiment.num_cpus, num_gpus)
+    count = count_workers("a training", len(new), experiment.num_cpus, num_gpus)
     workers = _Workers(experiment.num_cpus, num_gpus, count)
     pending = workers.submit(read_reference, held_out)
     seconds = _estimate_seconds([t for t in new if not _has_model(held_out, t)], workers)
@@ -200,6 +201,8 @@ def _check_measure(experiment: Experiment, known: Sequence[str]) -> None:
 
 def _wait(tasks: list[Any]) -> None:
     """Wait for all trainings, and only then raise an error, so that it does not stop the others."""
+    import ray
+
     progress, running = Progress("trainings", len(tasks), "models"), tasks
     while running:
         done, running = ray.wait(running, timeout=MAX_SILENCE_S)
@@ -213,6 +216,8 @@ def _wait(tasks: list[Any]) -> None:
 
 def _get(task: Any) -> Any:
     """Return the result of a task. A user's mistake is raised without Ray's traceback."""
+    import ray
+
     try:
         return ray.get(task)
     except ray.exceptions.RayTaskError as error:

@@ -17,7 +17,6 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from nextscale.infra.cluster import default_gpus
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.intervals import estimate_mmd
 from nextscale.infra.plugins import load, source_of
@@ -26,6 +25,7 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord, canonical
 from nextscale.infra.training.log import read_log
 from nextscale.packing.packs import open_packs
+from nextscale.pipelines.engine.session import default_gpus
 from nextscale.pipelines.experiments.compare.arms import Arm
 from nextscale.pipelines.experiments.compare.variants import comparable_losses
 from nextscale.pipelines.experiments.evaluate.images import Features, ImageMeasures, read_examples

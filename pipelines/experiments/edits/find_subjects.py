@@ -30,6 +30,7 @@ from nextscale.operators.models.thresholds import default_threshold
 from nextscale.pipelines.decisions import snapshot
 from nextscale.pipelines.decisions.rules import check_expression
 from nextscale.pipelines.decisions.snapshot import Decided
+from nextscale.pipelines.engine.session import lazy_session
 from nextscale.pipelines.engine.tasks import each
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.reports.contact_sheets import PICK_ORDER, read_samples
@@ -79,9 +80,7 @@ def find_subjects(
             documents = load_record(recipe.storage, Tables.DOCUMENTS.of(recipe.dataset))
             if documents is None:
                 raise ConfigError("there are no documents: run `nextscale curate`")
-            from nextscale.infra.cluster import session  # imports Ray
-
-            with session(ray_address, num_cpus):
+            with lazy_session(ray_address, num_cpus):
                 list_document_images(con, recipe.storage, documents)
             read = partial(read_document_images, recipe.storage, documents)
         find(con, similarity, inputs, outputs)

@@ -11,6 +11,7 @@ from nextscale.operators.vlm.chat_completions import check_address, check_endpoi
 from nextscale.operators.vlm.generate_images import GenerateImages
 from nextscale.operators.vlm.request import RequestParameters
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
+from nextscale.pipelines.engine.session import uses_ray
 from nextscale.pipelines.engine.status import Comparison
 from nextscale.pipelines.recipes.images import ImageRecipe, Vllm
 from nextscale.pipelines.recipes.recipe import Recipe
@@ -33,14 +34,15 @@ def check_endpoints(recipe: Recipe, outdated: Sequence[Comparison]) -> None:
 
 def prepare_models(outdated: Sequence[Comparison]) -> None:
     """Download and check local models, here and then on all other nodes. Raises ConfigError."""
-    from nextscale.infra.cluster import run_on_other_nodes  # imports Ray
-
     operators = _operators(outdated)
     if any("transformers" in getattr(operator, "packages", ()) for operator in operators):
         logger.info("checking the models, which are downloaded if necessary")
     prepare = partial(prepare_operators, operators)
     prepare()
-    run_on_other_nodes(prepare)
+    if uses_ray():  # a session that starts later has only this node
+        from nextscale.infra.cluster import run_on_other_nodes
+
+        run_on_other_nodes(prepare)
 
 
 def wait_for_engines(recipe: Recipe, outdated: Sequence[Comparison]) -> None:

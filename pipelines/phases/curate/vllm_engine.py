@@ -16,6 +16,7 @@ from typing import Any
 from nextscale.infra.cluster import wait_for_workers
 from nextscale.infra.errors import ConfigError
 from nextscale.operators.vlm.caption import Caption
+from nextscale.pipelines.engine.session import start_ray
 from nextscale.pipelines.recipes.images import Vllm
 
 
@@ -56,6 +57,7 @@ def engine_gpus(caption: Caption) -> int:
 def require_vllm(caption: Caption, vllm: Vllm) -> None:
     """Raise ConfigError if the Ray session has too few CPUs or GPUs for all engines."""
     gpus = engine_gpus(caption)
+    start_ray()
     # Ray would wait forever for actors that do not fit. One CPU prepares questions, and three
     # stages run before the engine.
     num_cpus = 3 * vllm.cpu_workers + 1

@@ -19,7 +19,6 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from nextscale.infra.cluster import session
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import REJECTIONS, SAMPLES
 from nextscale.infra.store.storage import Storage
@@ -31,6 +30,7 @@ from nextscale.operators.vlm.stored_answers import copy_answers
 from nextscale.pipelines.engine.execution import run_phase
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
 from nextscale.pipelines.engine.pool import RunCosts
+from nextscale.pipelines.engine.session import lazy_session, start_ray
 from nextscale.pipelines.engine.sizing import size_pool
 from nextscale.pipelines.engine.table import Table
 from nextscale.pipelines.phases.curate.endpoints import vllm_engines
@@ -99,7 +99,7 @@ def estimate_recipe(
         raise ConfigError(f"--rows is {rows}: use at least {MIN_GROUPS} to estimate a range")
     recipe.check_sampling()
     plan = check(recipe)
-    joined = session(ray_address, num_cpus, recipe.secrets, recipe.modules)
+    joined = lazy_session(ray_address, num_cpus, recipe.secrets, recipe.modules)
     with leases.use_workspace(recipe.storage), joined:
         require_pools(recipe, plan.outdated)
         phases, notes = estimate(recipe, rows, seed)
@@ -110,7 +110,9 @@ def estimate_recipe(
 
 
 def estimate(recipe: Recipe, rows: int, seed: int = 0) -> tuple[list[PhaseEstimate], list[str]]:
-    """Estimate every phase for the whole sources, with notes. Needs a Ray session."""
+    """Estimate every phase for the whole sources, with notes."""
+    if any(name.startswith("estimate-") for name in recipe.storage.names()):
+        start_ray()  # an earlier estimate was killed, perhaps by a row that ends its process
     sample = sample_sources(recipe.sources, rows, seed, recipe.storage)
     workspace, decide = f"estimate-{uuid.uuid4().hex[:8]}", recipe.decide
     if balance := decide.balance:  # its limits count rows

@@ -14,6 +14,7 @@ from nextscale.infra.tables import forgotten, leases
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord, canonical
 from nextscale.pipelines.engine.progress import Progress
+from nextscale.pipelines.engine.session import lazy_session
 from nextscale.pipelines.engine.table import Table, load_existing, load_stored, materialize
 from nextscale.pipelines.engine.tasks import each
 from nextscale.pipelines.phases.pack.held_out import held_out_table
@@ -73,8 +74,6 @@ def export_dataset(
 
     Raises ConfigError, and ConfirmationError if the export needs ``yes``.
     """
-    from nextscale.infra.cluster import session  # imports Ray
-
     settings = Settings(format, images, by_size, tuple(dict.fromkeys(scores)), seed)
     listings = _check(recipe, settings, name)
     storage, folder = recipe.storage, f"{EXPORTS}/{recipe.dataset}-{settings.format}"
@@ -91,7 +90,7 @@ def export_dataset(
             export.remove(path)
         written = {*export.names(LISTS)}
         if missing := [job for job in jobs if job.list_name not in written]:
-            with session(ray_address, num_cpus, (), recipe.modules, recipe.cluster.wait_s):
+            with lazy_session(ray_address, num_cpus, (), recipe.modules, recipe.cluster.wait_s):
                 progress = Progress(folder, len(missing), "shards")
                 for _ in each(write_shard, ((storage, export, settings, job) for job in missing)):
                     progress.add(1)

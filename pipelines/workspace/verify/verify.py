@@ -13,7 +13,6 @@ from typing import Any
 import duckdb
 import pyarrow as pa
 
-from nextscale.infra.cluster import session
 from nextscale.infra.errors import ConfigError, PackError
 from nextscale.infra.schema import uniform_sql
 from nextscale.infra.sql import catalog
@@ -28,6 +27,7 @@ from nextscale.packing.shards import SHARD_NAME, create_checksum, split_members
 from nextscale.packing.slices import Slicing
 from nextscale.packing.strategies import Packing
 from nextscale.pipelines.engine.progress import Progress
+from nextscale.pipelines.engine.session import lazy_session
 from nextscale.pipelines.engine.table import build_described, load_existing, load_run
 from nextscale.pipelines.engine.tasks import each
 from nextscale.pipelines.phases.pack.noise_variants import find_differences
@@ -110,7 +110,7 @@ def verify_packs(
     storage = Storage(workspace)
     phase = load_phase(storage, name)
     checked: Counter[str] = Counter()
-    with session(ray_address, num_cpus):
+    with lazy_session(ray_address, num_cpus):
         errors = find_errors(storage, phase, checked)
         shown = list(itertools.islice(errors, MAX_ERRORS_SHOWN))
         num_hidden = sum(1 for _ in errors)

@@ -8,7 +8,6 @@ import nextscale
 from nextscale.infra.errors import ConfigError
 from nextscale.operators.web.reference_texts import ReferenceTexts
 from nextscale.pipelines.run import curate
-from tests.pipelines.conftest import run_here
 from tests.scenes import query
 
 LONG = "A farmer has twelve sheep and sells three of them on Monday. How many sheep are left?"
@@ -37,7 +36,7 @@ def test_the_results_name_the_quoted_line(tmp_path):
         scores=[{"name": "tests", "operators": [ReferenceTexts((f"{tmp_path}/test.jsonl",))]}],
         decide={"rules": [{"name": "quotes", "keep": "reference IS NULL"}]},
     )
-    curate(recipe, run_here)
+    curate(recipe)
     expected = [(name, name and "quotes") for name in TEXTS.values()]
     assert query(recipe, "SELECT reference, reason FROM results ORDER BY key") == expected
 

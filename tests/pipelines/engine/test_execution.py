@@ -18,7 +18,7 @@ from nextscale.infra.schema import ERROR, column
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
-from nextscale.pipelines.engine import execution, workers
+from nextscale.pipelines.engine import on_ray, workers
 from nextscale.pipelines.engine.execution import run_phase
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import InputPart
@@ -359,7 +359,7 @@ def test_workers_that_run_out_of_memory_continue_with_smaller_batches(
     tmp_path: Path, log: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With too many rows, an allocation fails, or the system kills the process."""
-    monkeypatch.setattr(execution, "MAX_CRASHES", 0)
+    monkeypatch.setattr(on_ray, "MAX_CRASHES", 0)
     run_phase(Storage(str(tmp_path / "a")), make_phase(Square(str(log))))
     sizes = {"batch_rows": 16, "unit_rows": 16}
     for name, operator, message in (

@@ -19,9 +19,8 @@ import yaml
 
 from nextscale.infra.tables.accounting import Account, Prices, charge_to
 from nextscale.pipelines.engine import metrics
-from nextscale.pipelines.engine import metrics as metrics_module
 from nextscale.pipelines.engine.pool import AMOUNTS
-from nextscale.pipelines.engine.progress import Progress
+from nextscale.pipelines.engine.progress import Progress, repeat
 
 MONITORING = Path(__file__).parents[3] / "infra/deploy/monitoring"
 DASHBOARD = json.loads((MONITORING / "dashboard.json").read_text())
@@ -175,8 +174,7 @@ def test_prometheus_shows_what_a_phase_has_counted(prometheus):
         assert prometheus(budget)
 
 
-def test_a_phase_is_not_silent_during_a_long_unit(monkeypatch, capsys):
-    monkeypatch.setattr(metrics_module, "REFRESH_S", 0.01)
-    with metrics_module.PhaseMetrics(Progress("scores/a", 9, printed_s=time.monotonic() - 21)):
+def test_a_phase_is_not_silent_during_a_long_unit(capsys):
+    with repeat(Progress("scores/a", 9, printed_s=time.monotonic() - 21).remind, 0.01):
         time.sleep(0.1)
     assert capsys.readouterr().err.count("0/9 rows  (running for") == 1

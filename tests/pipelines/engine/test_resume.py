@@ -21,7 +21,7 @@ import pytest
 from nextscale.infra.schema import ERROR, column
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import load_record
-from nextscale.pipelines.engine import execution
+from nextscale.pipelines.engine import on_ray
 from nextscale.pipelines.engine.execution import run_phase
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import InputPart
@@ -153,7 +153,7 @@ def test_a_row_that_kills_every_worker_fails(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """If native code crashes on a row, only this row fails, and the error names it."""
-    monkeypatch.setattr(execution, "MAX_CRASHES", 1)
+    monkeypatch.setattr(on_ray, "MAX_CRASHES", 1)
     storage = Storage(str(tmp_path / "ws"))
     record = run_phase(storage, make_phase(tmp_path / "log", poison=True))
     rows = [row for i in range(3) for row in storage.read_table(record.path(i)).to_pylist()]

@@ -20,6 +20,7 @@ from nextscale.pipelines.engine.phase_spec import InputPart
 from nextscale.pipelines.engine.pool import Pool, Retry
 from nextscale.pipelines.engine.reuse import make_job
 from nextscale.pipelines.engine.row_inputs import LISTED, VERSION
+from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.engine.workers import UnitWorker
 
 SCHEMA = pa.schema([column("id", pa.string(), "", ""), column("v", pa.string(), "", ""), ERROR])
@@ -77,6 +78,9 @@ class Read:
     seen: list[str] = field(default_factory=list)
     broken: tuple[str, ...] = ()
 
+    def __deepcopy__(self, _: Any) -> "Read":
+        return self  # so that the test sees what the worker has computed
+
     def __call__(self, batch: pa.Table) -> pa.Table:
         ids, errors = batch["id"].to_pylist(), batch["error"].to_pylist()
         self.seen.extend(ids)
@@ -93,7 +97,7 @@ class Read:
 
 
 @pytest.fixture(scope="session")
-def update(run_alone: Any) -> Any:
+def update() -> Any:
     """Updates the table in this process. Returns its record and the computed rows."""
 
     def run(
@@ -101,7 +105,7 @@ def update(run_alone: Any) -> Any:
     ) -> tuple[TableRecord, list[str]]:
         operator = Read(broken=tuple(broken))
         phase = Phase("t", "id", SCHEMA, Files(files), 2, (operator,), Pool(unit_rows=3), ())
-        return run_alone(storage, phase, retry), sorted(operator.seen)
+        return materialize(storage, phase, retry), sorted(operator.seen)
 
     return run
 

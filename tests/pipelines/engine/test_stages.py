@@ -31,7 +31,6 @@ from nextscale.pipelines.phases.curate import flow
 from nextscale.pipelines.recipes.recipe import ScoreGroup
 from nextscale.pipelines.workspace.status import run_lines
 from nextscale.tokenize_offline.extract_codes import ExtractCodes
-from tests.pipelines.conftest import run_here
 
 # Workers cannot import a test module: its classes travel by value.
 ray.cloudpickle.register_pickle_by_value(sys.modules[__name__])
@@ -118,7 +117,7 @@ def test_only_the_bytes_at_the_size_of_a_model_travel_to_it(photos):
 def score(recipe, workspace, run, operators, **pool):
     group = ScoreGroup(name="model", operators=operators, pool=Pool(**pool))
     recipe = replace(recipe, workspace=str(workspace), scores=(group,))
-    [samples] = flow.index_sources(recipe, run_here, None)
+    [samples] = flow.index_sources(recipe, materialize, None)
     [record] = flow.score(recipe, recipe.sources[0], samples, run)
     parts = [recipe.storage.read(record.path(number)) for number in range(len(record.parts))]
     return recipe, record, parts
@@ -130,7 +129,7 @@ def test_a_process_of_each_stage_is_killed(recipe, tmp_path, capsys):
     def operators(model):
         return Clarity(), model, Double(model)
 
-    *_, fused = score(recipe, tmp_path / "fused", run_here, operators(Width()))
+    *_, fused = score(recipe, tmp_path / "fused", materialize, operators(Width()))
     model = Width(str(tmp_path), ("preprocess", "infer", "finish"))
     pool = {"num_gpus": 1, "unit_rows": 3, "batch_rows": 6}
     recipe, record, staged = score(recipe, tmp_path / "ws", materialize, operators(model), **pool)
@@ -152,7 +151,7 @@ def test_a_process_of_each_stage_is_killed(recipe, tmp_path, capsys):
 
 @pytest.mark.slow
 def test_a_node_without_a_gpu_is_killed_while_it_has_prepared_units(recipe, tmp_path, second_node):
-    *_, fused = score(recipe, tmp_path / "fused", run_here, (Width(),))
+    *_, fused = score(recipe, tmp_path / "fused", materialize, (Width(),))
     model = Width(str(tmp_path), ("infer",), second_node.pid)
     pool = {"num_gpus": 1, "workers": 1, "unit_rows": 1, "batch_rows": 1}
     *_, staged = score(recipe, tmp_path / "ws", materialize, (model,), **pool)

@@ -1,5 +1,6 @@
 """A function runs for many arguments, with and without Ray."""
 
+import os
 from pathlib import Path
 
 import pytest
@@ -13,10 +14,18 @@ def touch(folder: str, name: str) -> None:
     Path(folder, name).touch()
 
 
-@pytest.mark.parametrize("with_ray", [False, True])
-def test_each(tmp_path: Path, with_ray: bool, request: pytest.FixtureRequest) -> None:
-    if with_ray:
-        request.getfixturevalue("ray_session")
+def test_each_in_this_process(tmp_path: Path) -> None:
+    check_each(tmp_path)
+    assert list(each(os.getpid, [(), ()])) == [os.getpid()] * 2
+
+
+@pytest.mark.usefixtures("ray_session")
+def test_each_on_ray(tmp_path: Path) -> None:
+    check_each(tmp_path)
+    assert os.getpid() not in each(lambda: os.getpid(), [(), ()])
+
+
+def check_each(tmp_path: Path) -> None:
     names = [str(number) for number in range(12)]
     done = each(touch, [(str(tmp_path), name) for name in names])
     assert list(done) == [None] * 12

@@ -2,7 +2,6 @@
 
 import dataclasses
 import io
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -23,8 +22,8 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
 from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.operators.image.image_document import ImageText
-from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import check_columns
+from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.phases.tokenize import token_phases
 from nextscale.pipelines.recipes.images import ImageRecipe
 from nextscale.pipelines.recipes.recipe import Tokenize
@@ -165,9 +164,7 @@ def test_extreme_ratios(tokenizer: Tokenizer, upright: Image.Image, is_tall: boo
     check_orientation(reconstruct(tokenizer, cut), images[-1])
 
 
-def test_noise_variants_are_counted_once(
-    curated: ImageRecipe, run_alone: Callable[[Storage, Phase], TableRecord]
-) -> None:
+def test_noise_variants_are_counted_once(curated: ImageRecipe) -> None:
     sums = "SELECT dataset, task, count(*), sum(num_tokens) FROM tokens GROUP BY ALL ORDER BY ALL"
     documents = records.load_record(curated.storage, "documents/mixed")
     assert documents is not None
@@ -176,7 +173,7 @@ def test_noise_variants_are_counted_once(
         section = Tokenize(operator=ExtractCodes(device="cpu"), noise_variants=noise_variants)
         recipe = dataclasses.replace(curated, tokenize=section)
         for phase in token_phases(recipe, documents):
-            run_alone(recipe.storage, phase)
+            materialize(recipe.storage, phase)
         with catalog.connect(recipe.storage) as con:
             found.append([con.sql(query).fetchall() for query in (sums, FLIPS)])
     assert found[0] == found[1]

@@ -14,6 +14,7 @@ from nextscale.operators.image.clarity import Clarity
 from nextscale.operators.image.similarity import CaptionSimilarity
 from nextscale.operators.models.image_features import ImageFeatures
 from nextscale.operators.vlm.caption import Caption
+from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.phases.curate.images import reads_given_captions
 from nextscale.pipelines.recipes.images import Captions, ImageDocuments, ImageRecipe
 from nextscale.pipelines.recipes.recipe import ScoreGroup
@@ -23,7 +24,7 @@ from nextscale.pipelines.sources.index import index_phase, list_source
 from nextscale.pipelines.sources.source import Source
 
 
-def test_a_source_without_captions(put, workspace, jpegs, run_alone, monkeypatch):
+def test_a_source_without_captions(put, workspace, jpegs, monkeypatch):
     storage = Storage(str(workspace))
     source = Source(name="s", kind="folder", path=put({f"{i}.jpg": jpegs[0] for i in range(9)}))
     with pytest.raises(ConfigError, match=r"the first 9 samples have no caption: add a column"):
@@ -38,7 +39,7 @@ def test_a_source_without_captions(put, workspace, jpegs, run_alone, monkeypatch
     monkeypatch.setattr(sources, "CHECKED_SAMPLES", 5)
     with pytest.raises(ConfigError, match="the first 5 samples have no caption"):
         check_samples(storage, source, list_source(source), needs_captions=True)
-    run_alone(storage, index_phase(storage, source, list_source(source)))
+    materialize(storage, index_phase(storage, source, list_source(source)))
     check_samples(storage, source, list_source(source), needs_captions=True)  # was indexed before
 
 

@@ -10,6 +10,7 @@ import pytest
 
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
+from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.phases.curate.web import WebInput
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.run import curate
@@ -54,10 +55,10 @@ def write_table(path: Path, rows: list[dict]) -> None:
     write(pa.Table.from_pylist(rows, schema), path)
 
 
-def read_errors(source: Source, workspace: Path, run_alone) -> list[dict[str, str] | None]:
+def read_errors(source: Source, workspace: Path) -> list[dict[str, str] | None]:
     """Return the error of each row, or of its only image, in the order of the table."""
     storage = Storage(str(workspace))
-    record = run_alone(storage, index_phase(storage, source, list_source(source)))
+    record = materialize(storage, index_phase(storage, source, list_source(source)))
     if source.media in ("web", "conversation"):
         pages = WebInput(source, record, max_images=1)
         rows = pages.load(storage, pages.rows(storage, 0)).to_pylist()
@@ -81,7 +82,7 @@ def folders(tmp_path: Path) -> tuple[Path, Path]:
 
 
 @pytest.mark.parametrize("layout", LAYOUTS)
-def test_names_outside_the_source_need_the_option(layout, folders, workspace, run_alone):
+def test_names_outside_the_source_need_the_option(layout, folders, workspace):
     (root, private), (suffix, options, make_row) = folders, LAYOUTS[layout]
     inside = ["in.mp4", str(root / "in.mp4"), "sub/../in.mp4"]
     outside = [str(private / "secret.mp4"), "../data-private/secret.mp4", "link.mp4"]
@@ -90,21 +91,21 @@ def test_names_outside_the_source_need_the_option(layout, folders, workspace, ru
     write_table(root / f"t.{suffix}", [make_row(name) for name in inside + outside + never])
     options = options | {"name": "s", "path": str(root), "workspace": str(workspace)}
 
-    errors = read_errors(Source(**options), workspace, run_alone)
+    errors = read_errors(Source(**options), workspace)
     assert errors[:3] == [None] * 3
     assert [error["type"] for error in errors[3:7]] == ["outside_source"] * 4
     assert all("`allowed_folders`" in error["message"] for error in errors[3:7])
     assert all(errors[7:])
-    errors = read_errors(Source(**options, allowed_folders=(str(private),)), workspace, run_alone)
+    errors = read_errors(Source(**options, allowed_folders=(str(private),)), workspace)
     assert [error is None for error in errors] == [True] * 7 + [False] * 2
 
 
-def test_links_behind_dots_and_ids_of_videos(folders, workspace, run_alone):
+def test_links_behind_dots_and_ids_of_videos(folders, workspace):
     root, _ = folders
     write_table(
         root / "t.csv", [{"video": name} for name in ("linked/../secret.mp4", "link", "in")]
     )
-    errors = read_errors(Source(name="s", kind="csv", path=str(root)), workspace, run_alone)
+    errors = read_errors(Source(name="s", kind="csv", path=str(root)), workspace)
     assert [error and error["type"] for error in errors] == ["outside_source"] * 2 + [None]
 
 
@@ -131,7 +132,7 @@ def test_buckets_several_paths_and_the_cache_of_hugging_face(tmp_path):
 
 
 @pytest.mark.parametrize("scores", [[], [{"name": "h", "operators": ["clarity"]}]])
-def test_the_documents_follow_the_option(tmp_path, photos, workspace, run_alone, scores):
+def test_the_documents_follow_the_option(tmp_path, photos, workspace, scores):
     write_table(
         tmp_path / "t.parquet", [{"image": str(photos / "china.jpg"), "caption": "A roof."}]
     )
@@ -139,7 +140,7 @@ def test_the_documents_follow_the_option(tmp_path, photos, workspace, run_alone,
         source = {"name": "s", "kind": "parquet", "path": str(tmp_path), "allowed_folders": allowed}
         tree = {"dataset": "d", "workspace": str(workspace), "sources": [source], "scores": scores}
         recipe = build_recipe(tree)
-        curate(recipe, run_alone)
+        curate(recipe)
         with catalog.connect(recipe.storage) as con:
             documents = con.execute("FROM documents WHERE error IS NULL").fetchall()
         assert len(documents) == len(allowed)

@@ -12,6 +12,7 @@ from PIL import Image
 
 from nextscale.infra.image.pixels import decode
 from nextscale.infra.store.storage import Storage
+from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.sources.archives import split_archives
 from nextscale.pipelines.sources.index import index_phase, list_source
 from nextscale.pipelines.sources.pair_columns import PRESETS, PairColumns
@@ -87,14 +88,14 @@ NEXT = {"input_images": ["results_add/0/result.png"], "output_images": ["results
 PICO = "https://farm8.staticflickr.com/1/1_o.jpg"
 
 
-def index_pairs(source, workspace, run_alone):
+def index_pairs(source, workspace):
     """Return the samples in the order of their keys."""
     storage = Storage(str(workspace))
     tables, tars = split_archives(source, list_source(source))
     archives = None
     if tars:
-        archives = run_alone(storage, index_phase(storage, source, tars, "archives/s"))
-    record = run_alone(storage, index_phase(storage, source, tables, None, archives))
+        archives = materialize(storage, index_phase(storage, source, tars, "archives/s"))
+    record = materialize(storage, index_phase(storage, source, tables, None, archives))
     return storage.read_table(record.path(0)).sort_by("key")
 
 
@@ -372,10 +373,10 @@ def test_every_preset_is_tested():
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_published_layouts(name, put, workspace, run_alone):
+def test_published_layouts(name, put, workspace):
     files, expected = CASES[name]
     source = Source(name="s", kind="pairs", format=name, path=put(files))
-    samples = index_pairs(source, workspace, run_alone)
+    samples = index_pairs(source, workspace)
     rows = read_media(source, samples).to_pylist()
     assert [row["error"] for row in rows] == [None] * len(rows)
     masks = [row["mask_bytes"] for row in rows]
@@ -388,7 +389,7 @@ def test_published_layouts(name, put, workspace, run_alone):
     assert found == expected
 
 
-def test_damaged_records_fail_alone(put, workspace, run_alone, kinds):
+def test_damaged_records_fail_alone(put, workspace, kinds):
     """Only their own samples fail."""
     good = {"before": "a.png", "after": "b.png", "text": "Add a hat.", "region": "b.png"}
     broken = {
@@ -409,7 +410,7 @@ def test_damaged_records_fail_alone(put, workspace, run_alone, kinds):
     root = put(broken | {"a.png": A, "b.png": B, "cut.png": b""})
     columns = PairColumns(images=("before", "after"), instruction="text", mask="region")
     source = Source(name="s", kind="pairs", path=root, columns=columns)
-    read = kinds(read_media(source, index_pairs(source, workspace, run_alone)))
+    read = kinds(read_media(source, index_pairs(source, workspace)))
     ends = [line.partition(b"\n")[0] for line in broken["a.jsonl"].split(b"\n")]
     offsets = [sum(len(line) + 1 for line in ends[:number]) for number in range(len(ends))]
     types = [None, "missing", "no_pair", "no_instruction", "bad_text", None, "bad_json"]

@@ -11,6 +11,7 @@ import pytest
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
+from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.sources.first_samples import check_samples
 from nextscale.pipelines.sources.index import index_phase, list_source
 from nextscale.pipelines.sources.selection import warn_once
@@ -131,12 +132,12 @@ def test_arrays_are_read_next_to_lines(put):
     assert uris(put(files)) == ["a.json", "b.jsonl"]
 
 
-def test_a_path_that_would_change_all_ids_is_refused(tmp_path, workspace, run_alone):
+def test_a_path_that_would_change_all_ids_is_refused(tmp_path, workspace):
     storage = Storage(str(workspace))
     for name in NAMES:
         Storage(str(tmp_path)).write(name, LINE)
     source = Source(name="s", kind="jsonl", path=tmp_path / "a")
-    run_alone(storage, index_phase(storage, source, list_source(source)))
+    materialize(storage, index_phase(storage, source, list_source(source)))
     wider = replace(source, path=(tmp_path / "a", tmp_path / "b"))
     with pytest.raises(ConfigError, match="all samples would get new ids"):
         check_samples(storage, wider, list_source(wider), False)

@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
+from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.phases.curate.inputs import KeptInput, SampleInput
 from nextscale.pipelines.sources.index import (
     index_phase,
@@ -331,14 +332,14 @@ def test_invalid_sources_are_rejected(tmp_path):
         Source(name="s", kind="folder", path="x", media="video", video_stream=-1)
 
 
-def test_inputs_give_files_instead_of_bytes(tmp_path, run_alone):
+def test_inputs_give_files_instead_of_bytes(tmp_path):
     (tmp_path / "v").mkdir()
     (tmp_path / "v/a.mp4").write_bytes(b"a")
     (tmp_path / "v/a.jpg").write_bytes(b"b")
     storage = Storage(str(tmp_path / "ws"))
     for media, column in (("video", "file"), ("image", "bytes")):
         source = Source(name=media, kind="folder", path=str(tmp_path / "v"), media=media)  # type: ignore[arg-type]
-        record = run_alone(storage, index_phase(storage, source, list_source(source)))
+        record = materialize(storage, index_phase(storage, source, list_source(source)))
         rows = SampleInput(source, record)
         assert rows.columns[-1] == column
         loaded = rows.load(storage, rows.rows(storage, 0))

@@ -42,9 +42,9 @@ def files_of(folder):
     return {str(path) for path in folder.rglob("*") if path.is_file()}
 
 
-def test_the_exception_of_a_custom_operator_is_raised(recipe, tmp_path, run_alone):
+def test_the_exception_of_a_custom_operator_is_raised(recipe, tmp_path):
     with pytest.raises(PluginError):
-        curate(load_recipe(recipe), run_alone)
+        curate(load_recipe(recipe))
     before = files_of(tmp_path / "workspace")
     with pytest.raises(KeyError, match="text") as raised:
         main(["workspace", "debug", recipe, "scores/s/lengths", "0:0"])
@@ -52,8 +52,8 @@ def test_the_exception_of_a_custom_operator_is_raised(recipe, tmp_path, run_alon
     assert files_of(tmp_path / "workspace") == before
 
 
-def test_a_unit_of_tokens(recipe, tmp_path, run_alone, capsys):
-    curate(load_recipe(recipe, ["scores=[]"]), run_alone)
+def test_a_unit_of_tokens(recipe, tmp_path, capsys):
+    curate(load_recipe(recipe, ["scores=[]"]))
     before = files_of(tmp_path / "workspace")
     assert main(["workspace", "debug", recipe, "tokens/notes-256", "0:0", "scores=[]"]) == 0
     assert "0:0 of tokens/notes-256: 0 rows failed, no exception" in capsys.readouterr().out

@@ -88,12 +88,6 @@ def compare_all(vectors, threshold):
     return {(a, b) for a, b in np.argwhere(similar).tolist()}
 
 
-@pytest.fixture(autouse=True)
-def without_ray(monkeypatch):
-    """Ignore a Ray session that other tests may have started."""
-    monkeypatch.setattr("ray.is_initialized", lambda: False)
-
-
 @pytest.fixture
 def small_groups(monkeypatch):
     """Search in clusters and in several groups, although there are few rows."""

@@ -15,6 +15,7 @@ from PIL import Image
 
 from nextscale.infra.errors import ConfigError
 from nextscale.pipelines.commands import cli
+from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.experiments.edits.published import read_benchmark
 from nextscale.pipelines.experiments.edits.score import summarize
 from nextscale.pipelines.phases.curate.pairs import curate
@@ -29,7 +30,7 @@ def encoded(colour: tuple[int, int, int]) -> bytes:
 
 
 @pytest.fixture
-def recipe(tmp_path: Path, photos: Path, run_alone: Any) -> Path:
+def recipe(tmp_path: Path, photos: Path) -> Path:
     """40 pairs with unique outputs; every input belongs to two pairs, or to one for `colour`.
 
     Two more pairs have the same photo as input, in two sizes.
@@ -60,7 +61,7 @@ def recipe(tmp_path: Path, photos: Path, run_alone: Any) -> Path:
         "decide": {"rules": [{"name": "held_out", "keep": "caption NOT LIKE '%1_.'"}]},
     }
     (tmp_path / "recipe.yaml").write_text(yaml.safe_dump(tree))
-    curate(build_recipe(tree), run=run_alone)  # type: ignore[arg-type]
+    curate(build_recipe(tree), run=materialize)  # type: ignore[arg-type]
     return tmp_path / "recipe.yaml"
 
 

@@ -12,6 +12,7 @@ from PIL import Image, ImageOps
 from nextscale.infra.sql import catalog
 from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.commands.cli import main
+from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.phases.curate.pairs import curate
 from nextscale.pipelines.phases.curate.web import curate as curate_web
 from nextscale.pipelines.recipes.load import load_recipe
@@ -40,7 +41,6 @@ def test_from_pages_to_documents(
     photos: Path,
     tmp_path: Path,
     curate_here: Callable[..., TableRecord],
-    run_alone: Callable[..., TableRecord],
     endpoint: tuple[str, list[Any]],
     capsys: pytest.CaptureFixture[str],
 ) -> None:
@@ -83,7 +83,7 @@ def test_from_pages_to_documents(
         answers[:] = [json.dumps(yes)]
         subjects: Any = load_recipe("subjects", changes)
         check(subjects)
-        curate(subjects, run_alone)
+        curate(subjects, materialize)
         with catalog.connect(subjects.storage) as con:
             documents = con.execute(
                 "SELECT task, segments FROM documents WHERE dataset = 'subjects'"
@@ -98,7 +98,6 @@ def test_from_pages_to_documents(
 def test_images_of_a_document_belong_together(
     photos: Path,
     tmp_path: Path,
-    run_alone: Callable[..., TableRecord],
     ray_session: None,
     capsys: Any,
 ) -> None:
@@ -131,7 +130,7 @@ def test_images_of_a_document_belong_together(
     assert main(arguments) == 2
     assert "there are no documents: run `nextscale curate" in capsys.readouterr().err
     web: Any = load_recipe(str(recipe))
-    curate_web(web, run=run_alone)
+    curate_web(web, run=materialize)
     assert main([*arguments, "--by", "key"]) == 2
     assert main(arguments) == 0
     with catalog.connect(web.storage) as con:

@@ -19,6 +19,7 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import Part, TableRecord, save_record
 from nextscale.infra.training.log import read_log
 from nextscale.pipelines.commands.cli import main
+from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.experiments.reinforce.prompts import Prompts
 from nextscale.pipelines.experiments.reinforce.reinforce import EncodedPrompts
 from nextscale.pipelines.phases.tokenize import token_phases
@@ -133,7 +134,7 @@ def test_prompts_of_documents(tmp_path: Path) -> None:
 
 
 def test_edits_reach_the_model_and_the_rewards(
-    recipe: Path, model: Path, photos: Path, tmp_path: Path, run_alone: Any
+    recipe: Path, model: Path, photos: Path, tmp_path: Path
 ) -> None:
     for name, photo in (("in.png", "chelsea.png"), ("out.png", "coffee.png")):
         Storage(str(tmp_path)).write(f"pairs/{name}", (photos / photo).read_bytes())
@@ -143,7 +144,7 @@ def test_edits_reach_the_model_and_the_rewards(
     tree = {"media": "pair", "dataset": "edits", "workspace": f"{tmp_path}/w"}
     tree |= {"sources": [source | {"columns": {"images": ["a", "b"]}}], "documents": {"level": 64}}
     edits = build_recipe(tree)
-    documents = curate(edits, run_alone)
+    documents = curate(edits)
     tables = (edits.storage.read_table(documents.path(n)) for n in range(len(documents.parts)))
     [[given, _, target]] = pa.concat_tables(tables)["segments"].to_pylist()
     calls = []
@@ -171,7 +172,7 @@ def test_edits_reach_the_model_and_the_rewards(
     # The prompt has the tokens with which the document is packed for training.
     tokenized = build_recipe(tree | {"tokenize": {"operator": {"level": 64}}})
     for phase in token_phases(tokenized, documents):
-        run_alone(edits.storage, phase)
+        materialize(edits.storage, phase)
     with catalog.connect(edits.storage) as con:
         [(stored,)] = con.execute("SELECT segments FROM tokens").fetchall()
     image, instruction, output, _ = stored  # the last one ends the document

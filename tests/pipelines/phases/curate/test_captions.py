@@ -23,6 +23,7 @@ from nextscale.operators.vlm.judge import Judge
 from nextscale.pipelines.decisions.decide import Decide
 from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.engine.phase import Phase
+from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.phases.curate.flow import Curated
 from nextscale.pipelines.phases.curate.images import caption_phase, check_rules, curate
 from nextscale.pipelines.recipes.images import Captions, ImageRecipe
@@ -80,12 +81,12 @@ def openai(url: str, **settings: Any) -> Caption:
 
 
 def test_hostile_answers_are_only_text(
-    recipe: ImageRecipe, run_alone: Run, endpoint: tuple[str, list[Any]]
+    recipe: ImageRecipe, endpoint: tuple[str, list[Any]]
 ) -> None:
     url, answers = endpoint
     answers += [*HOSTILE, (400, SCRIPT.encode()), (200, b'{"choices": ' + b"[" * 100_000)]
     caption = openai(url, max_retries=0)
-    captions = caption_all(recipe, run_alone, operator=caption)
+    captions = caption_all(recipe, materialize, operator=caption)
     con = catalog.connect(recipe.storage)
     texts = con.execute("SELECT text FROM captions WHERE error IS NULL").fetchall()
     expected = {text.encode("utf-8", "replace").decode().strip() for text in HOSTILE}
@@ -102,7 +103,7 @@ def test_hostile_answers_are_only_text(
     before = recipe.storage.read(captions.path(0))
     recipe.storage.remove("captions")
     answers[:] = [answer for answer in answers if isinstance(answer, tuple)]
-    again = caption_all(recipe, run_alone, operator=caption)
+    again = caption_all(recipe, materialize, operator=caption)
     assert recipe.storage.read(again.path(0)) == before
     # Documents contain the same texts, and the report escapes them.
     segments = catalog.connect(recipe.storage).execute(
@@ -126,15 +127,13 @@ RULES = (
 )
 
 
-def test_rules_for_captions(
-    recipe: ImageRecipe, run_alone: Run, endpoint: tuple[str, list[Any]]
-) -> None:
+def test_rules_for_captions(recipe: ImageRecipe, endpoint: tuple[str, list[Any]]) -> None:
     url, answers = endpoint
     answers += [f"A quiet grey harbour{' by night' * n}." for n in range(4)]
     answers += ["I'm sorry, but I can't help with that.", (400, b"no")]
     captions: Any = {"operator": openai(url), "similarity": TextSimilarity(), "rules": RULES}
     check_rules(dataclasses.replace(recipe, captions=Captions(**captions)))
-    caption_all(recipe, run_alone, **captions)
+    caption_all(recipe, materialize, **captions)
 
     con = catalog.connect(recipe.storage)
     rows = con.execute(
@@ -192,7 +191,7 @@ def test_given_captions_need_images_only_for_scores(recipe: ImageRecipe) -> None
 
 
 def test_judges_are_checked_before_the_scores_and_their_columns_are_in_rules(
-    recipe: ImageRecipe, run_alone: Run, endpoint: tuple[str, list[Any]]
+    recipe: ImageRecipe, endpoint: tuple[str, list[Any]]
 ) -> None:
     url, answers = endpoint
     rubric = "clear (1 to 5): Is {key} clear?"
@@ -206,7 +205,7 @@ def test_judges_are_checked_before_the_scores_and_their_columns_are_in_rules(
     with pytest.raises(ConfigError, match="does not answer for model `m`"):
         check(recipe)
     answers[:] = ['{"reasons": "sharp", "clear": 5}', '{"reasons": "dark", "clear": 2}', "I refuse"]
-    curate(recipe, run=run_alone)
+    curate(recipe, run=materialize)
     con = catalog.connect(recipe.storage)
     results = {*con.execute("SELECT status, reason FROM results").fetchall()}
     unreadable = ("failed", "judge:unreadable_answer")
@@ -225,7 +224,7 @@ def test_judges_are_checked_before_the_scores_and_their_columns_are_in_rules(
 
 
 def test_images_are_generated_from_a_table_of_captions(
-    photos: Path, tmp_path: Path, run_alone: Run, endpoint: tuple[str, list[Any]]
+    photos: Path, tmp_path: Path, endpoint: tuple[str, list[Any]]
 ) -> None:
     url, answers = endpoint
     images = [(photos / name).read_bytes() for name in ("coffee.png", "chelsea.png")]
@@ -245,7 +244,7 @@ def test_images_are_generated_from_a_table_of_captions(
     }
     recipe: Any = build_recipe(tree)
     check(recipe)
-    curate(recipe, run=run_alone)
+    curate(recipe, run=materialize)
     con = catalog.connect(recipe.storage)
     query = "SELECT caption, sha256 FROM samples JOIN scores_heuristics USING (sample_id)"
     hashes = dict(con.execute(query).fetchall())
@@ -255,7 +254,7 @@ def test_images_are_generated_from_a_table_of_captions(
 
     answers.clear()  # the server would fail now
     check(recipe)
-    curate(recipe, run=run_alone)
+    curate(recipe, run=materialize)
     forget(recipe, select_samples(recipe.storage, "caption = 'a cat'", [], False))
     media = b"".join(recipe.storage.read(f"media/{n}") for n in recipe.storage.names("media"))
     is_cup = [hashlib.sha256(image).hexdigest() == hashes["a cup"] for image in images]

@@ -19,6 +19,7 @@ from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.video.shots import Shots
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.pool import Pool, Retry
+from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.phases.curate.clip_samples import clip_phase, shot_phase
 from nextscale.pipelines.phases.curate.inputs import SampleInput
 from nextscale.pipelines.sources.index import index_phase, list_source
@@ -82,9 +83,9 @@ def make_samples(storage: Storage, source: Source, shots: Shots, run: Run) -> pa
     return pa.concat_tables(tables)
 
 
-def test_a_clip_is_a_sample(videos: Path, tmp_path: Path, run_alone: Run) -> None:
+def test_a_clip_is_a_sample(videos: Path, tmp_path: Path) -> None:
     source = Source(name="s", kind="folder", path=str(videos), media="video", part_rows=2)
-    samples = make_samples(Storage(str(tmp_path)), source, Shots(), run_alone)
+    samples = make_samples(Storage(str(tmp_path)), source, Shots(), materialize)
     rows = {row["key"]: row for row in samples.to_pylist()}
     fine = {key: (r["start_s"], r["end_s"]) for key, r in rows.items() if r["error"] is None}
     assert fine == {
@@ -103,9 +104,9 @@ def test_a_clip_is_a_sample(videos: Path, tmp_path: Path, run_alone: Run) -> Non
     assert rows["broken.mp4"]["start_s"] is None
 
 
-def test_each_stream_has_its_own_shots(videos: Path, tmp_path: Path, run_alone: Run) -> None:
+def test_each_stream_has_its_own_shots(videos: Path, tmp_path: Path) -> None:
     source = Source(name="s", kind="folder", path=str(videos), media="video", video_stream=1)
-    samples = make_samples(Storage(str(tmp_path)), source, Shots(), run_alone)
+    samples = make_samples(Storage(str(tmp_path)), source, Shots(), materialize)
     kinds = {row["key"]: row["error"] and row["error"]["stage"] for row in samples.to_pylist()}
     assert kinds == {
         "a.mp4#track=1": "shots",  # it has one stream
@@ -115,10 +116,10 @@ def test_each_stream_has_its_own_shots(videos: Path, tmp_path: Path, run_alone: 
     }
 
 
-def test_spans_of_a_table_are_cut_further(videos: Path, tmp_path: Path, run_alone: Run) -> None:
+def test_spans_of_a_table_are_cut_further(videos: Path, tmp_path: Path) -> None:
     source = Source(name="s", kind="jsonl", path=str(videos), media="video")
     storage = Storage(str(tmp_path))
-    samples = make_samples(storage, source, Shots(min_clip_s=1.0), run_alone).to_pylist()
+    samples = make_samples(storage, source, Shots(min_clip_s=1.0), materialize).to_pylist()
     second = (videos / "t.jsonl").read_bytes().index(b"\n") + 1
     fine = {r["key"]: json.loads(r["metadata"])["motion"] for r in samples if not r["error"]}
     assert fine == {
@@ -139,10 +140,10 @@ def test_spans_of_a_table_are_cut_further(videos: Path, tmp_path: Path, run_alon
     }
 
 
-def test_the_fingerprint_follows_the_shots(videos: Path, tmp_path: Path, run_alone: Run) -> None:
+def test_the_fingerprint_follows_the_shots(videos: Path, tmp_path: Path) -> None:
     source = Source(name="s", kind="folder", path=str(videos), media="video")
     storage = Storage(str(tmp_path))
-    indexed = run_alone(storage, index_phase(storage, source, list_source(source), "videos/s"))
+    indexed = materialize(storage, index_phase(storage, source, list_source(source), "videos/s"))
     seen = set()
     for shots in (Shots(), Shots(threshold=20.0), Shots(limit_s=5.0), Shots(min_clip_s=1.0)):
         phase = shot_phase(source, indexed, shots, Pool(workers=3))
@@ -150,7 +151,7 @@ def test_the_fingerprint_follows_the_shots(videos: Path, tmp_path: Path, run_alo
     assert len(seen) == 3  # the time limit does not affect values
 
 
-def test_a_missing_file_that_arrives_later(videos: Path, tmp_path: Path, run_alone: Run) -> None:
+def test_a_missing_file_that_arrives_later(videos: Path, tmp_path: Path) -> None:
     root = tmp_path / "videos"
     shutil.copytree(videos, root)
     source = Source(name="s", kind="jsonl", path=str(root), media="video")
@@ -160,10 +161,10 @@ def test_a_missing_file_that_arrives_later(videos: Path, tmp_path: Path, run_alo
         rows = make_samples(storage, source, Shots(), run).to_pylist()
         return {(row["key"], row["error"] is None) for row in rows}
 
-    first = keys(run_alone)
+    first = keys(materialize)
     last = (root / "t.jsonl").read_bytes().rindex(b"\n") + 1
     gone = f"t.jsonl#{last}"
     write_video(root / "gone.mp4", (3, 4))
-    after = keys(partial(run_alone, retry=Retry()))
+    after = keys(partial(materialize, retry=Retry()))
     assert first - after == {(gone, False)}
     assert after - first == {(f"{gone}&t={span}", True) for span in ("0.000,3.000", "3.000,7.000")}

@@ -2,7 +2,6 @@
 
 import json
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -10,6 +9,7 @@ from nextscale.docs.examples.demo.images import DemoFile
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
+from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.run import check, curate, outdated_tables
@@ -59,10 +59,10 @@ def contents(workspace: Path) -> dict[str, list[str]]:
 
 
 @pytest.fixture(scope="module")
-def workspace(clips: Path, tmp_path_factory: pytest.TempPathFactory, run_alone: Any) -> Path:
+def workspace(clips: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("curated")
     recipe = make_recipe(folder, clips)
-    curate(recipe, run_alone, check(recipe).listings)
+    curate(recipe, materialize, check(recipe).listings)
     return folder
 
 

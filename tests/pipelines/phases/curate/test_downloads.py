@@ -3,7 +3,7 @@
 import asyncio
 import io
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +20,7 @@ from nextscale.infra.tables.versions import unused_media
 from nextscale.operators.web import http_images
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.pool import Retry
+from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.phases.curate import images, web
 from nextscale.pipelines.phases.curate.flow import index_sources
 from nextscale.pipelines.recipes.load import build_recipe
@@ -28,7 +29,6 @@ from nextscale.pipelines.workspace.forget.forget import forget
 from nextscale.pipelines.workspace.forget.removal import select_samples
 from tests.misbehaving_server import Server, misbehaving_server
 
-Run = Callable[..., TableRecord]
 DOWNLOADS = {"operator": {"allow_private": True, "retries": 0, "timeout_s": 30}}
 
 
@@ -46,9 +46,7 @@ def table(folder: Path, **columns: list[Any]) -> str:
     return str(folder)
 
 
-def test_an_image_table_with_urls(
-    server: Server, photos: Path, tmp_path: Path, run_alone: Run
-) -> None:
+def test_an_image_table_with_urls(server: Server, photos: Path, tmp_path: Path) -> None:
     """LAION: columns URL and TEXT. A retry requests only the images that have failed."""
     paths = ["coffee.png", "unstable", "gone", "chelsea.png"]
     source = {
@@ -70,7 +68,7 @@ def test_an_image_table_with_urls(
         check(build_recipe(tree))  # type: ignore[arg-type]
     recipe: Any = build_recipe(tree | {"downloads": DOWNLOADS})
     check(recipe)
-    images.curate(recipe, run_alone)
+    images.curate(recipe, materialize)
     with catalog.connect(recipe.storage) as con:
         rows = con.execute("SELECT key, status, reason FROM results ORDER BY key").fetchall()
         assert [row[1:] for row in rows] == [
@@ -88,11 +86,11 @@ def test_an_image_table_with_urls(
     assert sizes
 
     requests = server.requests.copy()
-    images.curate(recipe, run_alone)
+    images.curate(recipe, materialize)
     assert server.requests == requests
 
     def retry(storage: Storage, phase: Phase) -> TableRecord:
-        return run_alone(storage, phase, Retry("download"))
+        return materialize(storage, phase, Retry("download"))
 
     images.curate(recipe, retry)
     assert server.requests - requests == {"/unstable": 1, "/gone": 1}
@@ -117,7 +115,7 @@ def test_an_image_table_with_urls(
     assert cat[:1000] not in media
 
 
-def test_web_documents_with_urls(server: Server, tmp_path: Path, run_alone: Run) -> None:
+def test_web_documents_with_urls(server: Server, tmp_path: Path) -> None:
     """OBELICS and OmniCorpus: parallel lists of texts and URLs."""
     pytest.importorskip("py3langid")
     text = "The lava lamp stands in the living room, and the bottle contains coloured wax."
@@ -141,7 +139,7 @@ def test_web_documents_with_urls(server: Server, tmp_path: Path, run_alone: Run)
         check(build_recipe(tree))  # type: ignore[arg-type]
     recipe: Any = build_recipe(tree | {"downloads": DOWNLOADS})
     check(recipe)
-    web.curate(recipe, run_alone)
+    web.curate(recipe, materialize)
     with catalog.connect(recipe.storage) as con:
         [(images_of_pages,)] = con.execute(
             "SELECT list([x.reason for x in images] ORDER BY len(images)) FROM scores_pages"
@@ -163,7 +161,7 @@ def test_web_documents_with_urls(server: Server, tmp_path: Path, run_alone: Run)
     ],
 )
 def test_a_stricter_setting_applies_to_downloaded_images(
-    server: Server, tmp_path: Path, run_alone: Run, name, lax, strict, path, reason
+    server: Server, tmp_path: Path, name, lax, strict, path, reason
 ) -> None:
     urls = table(tmp_path / "laion", URL=[f"{server.url}/{path}"], TEXT=["A cup."])
     if name == "robots":
@@ -177,19 +175,19 @@ def test_a_stricter_setting_applies_to_downloaded_images(
             "scores": [{"name": "heuristics", "operators": ["clarity"]}],
         }
         recipe: Any = build_recipe(tree)
-        images.curate(recipe, run_alone)
+        images.curate(recipe, materialize)
         with catalog.connect(recipe.storage) as con:
             reasons = con.execute("SELECT reason FROM results").fetchall()
         assert reasons == [(None if value == lax else reason,)]
 
 
-def test_downloads_work_inside_of_an_event_loop(server: Server, tmp_path: Path, run_alone: Run):
+def test_downloads_work_inside_of_an_event_loop(server: Server, tmp_path: Path):
     urls = table(tmp_path / "laion", URL=[f"{server.url}/coffee.png"], TEXT=["A cup."])
     tree = {"dataset": "d", "workspace": str(tmp_path / "workspace"), "downloads": DOWNLOADS}
     recipe: Any = build_recipe(tree | {"sources": [{"name": "a", "kind": "parquet", "path": urls}]})
 
     async def cell() -> tuple[TableRecord, ...]:
-        return index_sources(recipe, run_alone, None)
+        return index_sources(recipe, materialize, None)
 
     [samples] = asyncio.run(cell())
     assert (samples.num_rows, samples.num_failed) == (1, 0)

@@ -13,9 +13,10 @@ import yaml
 from PIL import Image, ImageDraw, ImageOps
 
 from nextscale.infra.sql import catalog
-from nextscale.infra.tables.records import TableRecord, load_record
+from nextscale.infra.tables.records import load_record
 from nextscale.operators.web import http_images
 from nextscale.pipelines.commands.cli import main
+from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.phases.curate.pairs import curate
 from nextscale.pipelines.phases.tokenize import token_phases
 from nextscale.pipelines.recipes.load import load_recipe
@@ -132,7 +133,6 @@ def test_from_published_files_to_an_edited_image(
     server: Server,
     endpoint: tuple[str, list[Any]],
     tmp_path: Path,
-    run_alone: Callable[..., TableRecord],
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     url, answers = endpoint
@@ -140,14 +140,14 @@ def test_from_published_files_to_an_edited_image(
     write_datasets(tmp_path, [photos / "coffee.png"], server)
     recipe: Any = load_recipe("edits", overrides(tmp_path, tmp_path / "workspace", url))
     check(recipe)
-    documents = curate(recipe, run_alone)
+    documents = curate(recipe, materialize)
     with catalog.connect(recipe.storage) as con:
         rows = con.execute("SELECT source, status, reason FROM results ORDER BY source").fetchall()
         assert rows == [(name, "kept", None) for name in sorted(EDITS)]
         found = con.execute("SELECT segments[2].text FROM documents").fetchall()
         assert sorted(found) == sorted((text,) for text, _ in EDITS.values())
     [phase] = token_phases(recipe, documents)
-    run_alone(recipe.storage, pack_table(recipe, run_alone(recipe.storage, phase)))
+    materialize(recipe.storage, pack_table(recipe, materialize(recipe.storage, phase)))
     packs = load_record(recipe.storage, f"packs/{recipe.tokens_name}")
     assert packs is not None
     model = {"hidden_size": 32, "intermediate_size": 32, "num_layers": 1, "num_heads": 2}

@@ -18,6 +18,7 @@ from PIL import Image, ImageCms, PngImagePlugin
 from nextscale.infra.cluster import ALLOCATOR
 from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.engine.pool import Pool
+from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.phases.curate.flow import score
 from nextscale.pipelines.recipes.images import ImageRecipe, default_scores
 from nextscale.pipelines.sources.index import index_phase, list_source
@@ -253,15 +254,13 @@ def recipe(corpus: Corpus, tmp_path_factory: pytest.TempPathFactory) -> ImageRec
 
 
 @pytest.mark.timeout(TIME_LIMIT_S, func_only=True)
-def test_every_file_has_the_expected_result(
-    corpus: Corpus, recipe: ImageRecipe, run_alone: Any
-) -> None:
+def test_every_file_has_the_expected_result(corpus: Corpus, recipe: ImageRecipe) -> None:
     assert len(corpus.expected) >= 500
     odd = _write_special_files(corpus.folder)
     [source] = recipe.sources
     phase = index_phase(recipe.storage, source, list_source(source))
-    samples = run_alone(recipe.storage, phase)
-    [scores] = score(recipe, source, samples, run_alone)
+    samples = materialize(recipe.storage, phase)
+    [scores] = score(recipe, source, samples, materialize)
     outcomes = _outcomes(recipe.storage, samples.path(0), scores.path(0))
     assert outcomes.keys() - odd == corpus.expected.keys()
     wrong = {

@@ -1,7 +1,6 @@
 """From kept samples to tokens: captioning documents, text in images, inversion and copies."""
 
 import shutil
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +23,7 @@ from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import check_columns
 from nextscale.pipelines.engine.pool import Pool
 from nextscale.pipelines.engine.reuse import Job
+from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.phases.curate import images
 from nextscale.pipelines.phases.curate.inputs import DocumentInput, KeptInput, ScoreColumns
 from nextscale.pipelines.recipes.load import build_recipe
@@ -32,7 +32,6 @@ from nextscale.pipelines.run import check
 from nextscale.pipelines.sources.parts import SAMPLES_PER_MEDIA_PART, dataset_parts
 from nextscale.tokenize_offline.extract_codes import ExtractCodes
 
-Run = Callable[[Storage, Phase], TableRecord]
 PROMPTS = ("Describe the image.", "What is in the image?")
 SEED = 4
 
@@ -111,12 +110,12 @@ def rows_of(storage: Storage, record: TableRecord) -> dict[str, dict]:
 
 
 def test_captioning_documents_have_loss_on_their_text_alone(
-    curated: Recipe, ocr: TableRecord, run_alone: Run
+    curated: Recipe, ocr: TableRecord
 ) -> None:
     storage = curated.storage
     decisions = records.load_record(storage, "decisions/mixed")
     assert decisions is not None
-    documents = run_alone(storage, document_phase(curated, decisions, ocr, 0.5))
+    documents = materialize(storage, document_phase(curated, decisions, ocr, 0.5))
     by_id = rows_of(storage, documents)
     read = {row["sample_id"]: row["ocr_text"] for row in rows_of(storage, ocr).values()}
     captions = records.load_record(storage, "captions/mixed")
@@ -130,7 +129,7 @@ def test_captioning_documents_have_loss_on_their_text_alone(
             last = f" It reads: {read[sample]}" if read.get(sample) else ""
             [text] = [s for s in row["segments"] if s["kind"] == "text" and s["loss"]]
             assert text["text"] == texts[sample] + last
-    tokens = rows_of(storage, run_alone(storage, token_phase(documents)))
+    tokens = rows_of(storage, materialize(storage, token_phase(documents)))
     assert tokens.keys() == by_id.keys()
     fine = [row for row in tokens.values() if row["error"] is None]
     assert {row["task"] for row in fine} == {"t2i", "i2t"}
@@ -167,9 +166,7 @@ def as_layout(segment: dict) -> layout.Text | layout.Image:
     return layout.Image(parse_schedule(segment["schedule"]), *(segment[name] for name in names))
 
 
-def test_other_shares_only_compute_changed_documents(
-    curated: Recipe, ocr: TableRecord, run_alone: Run
-) -> None:
+def test_other_shares_only_compute_changed_documents(curated: Recipe, ocr: TableRecord) -> None:
     storage = curated.storage
     parts = decided(storage, "mixed", curated.sources).parts
 
@@ -187,8 +184,8 @@ def test_other_shares_only_compute_changed_documents(
 
     once = judged(1)
     kept = {id_ for id_, row in rows_of(storage, once).items() if row["status"] == "kept"}
-    documents = run_alone(storage, document_phase(curated, once, ocr, 0.1))
-    tokens = run_alone(storage, token_phase(documents))
+    documents = materialize(storage, document_phase(curated, once, ocr, 0.1))
+    tokens = materialize(storage, token_phase(documents))
     inverted = document_phase(curated, once, ocr, 0.6)
     changed = [id_ for id_ in kept if 0.1 <= uniform(id_, SEED) < 0.6]
     assert changed
@@ -202,12 +199,10 @@ def test_other_shares_only_compute_changed_documents(
     new = {doc_id("mixed", task[i], [i]) for i in added}
     assert to_compute(phase, documents) == new
     # Tokens of reused documents are reused as well.
-    assert to_compute(token_phase(run_alone(storage, phase)), tokens) == new
+    assert to_compute(token_phase(materialize(storage, phase)), tokens) == new
 
 
-def test_images_without_captions_can_have_other_text(
-    photos: Path, tmp_path: Path, run_alone: Run
-) -> None:
+def test_images_without_captions_can_have_other_text(photos: Path, tmp_path: Path) -> None:
     folder = tmp_path / "images"
     folder.mkdir()
     shutil.copy(photos / "rocket.jpg", folder)
@@ -221,5 +216,5 @@ def test_images_without_captions_can_have_other_text(
         check(build_recipe(tree))  # type: ignore[arg-type]
     recipe: Any = build_recipe(tree | {"documents": {"text": ["{key}"]}})
     check(recipe)
-    documents = images.curate(recipe, run_alone)
+    documents = images.curate(recipe, materialize)
     assert documents.num_failed == 0

@@ -20,6 +20,7 @@ from nextscale.pipelines.decisions.balance import Balance
 from nextscale.pipelines.decisions.decide import Decide
 from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.engine.pool import Pool
+from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.phases.curate import images
 from nextscale.pipelines.recipes.images import Captions, ImageDocuments, ImageRecipe
 from nextscale.pipelines.recipes.recipe import ScoreGroup
@@ -66,10 +67,10 @@ def make_recipe(workspace: Path, folder: Path, **changes: Any) -> ImageRecipe:
 
 
 @pytest.fixture
-def curate(run_alone: Any) -> Callable[[ImageRecipe], None]:
+def curate() -> Callable[[ImageRecipe], None]:
     def check_and_run(recipe: ImageRecipe) -> None:
         check_recipe(recipe)
-        images.curate(recipe, run=run_alone)
+        images.curate(recipe, run=materialize)
 
     return check_and_run
 

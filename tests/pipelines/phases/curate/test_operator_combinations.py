@@ -11,6 +11,7 @@ import yaml
 
 from nextscale.infra.sql import catalog
 from nextscale.pipelines.commands.cli import main
+from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.run import check, curate, pipeline_of
 from tests.chat_server import chat_server, completion
@@ -112,13 +113,13 @@ def test_every_pair_is_a_valid_group(make_tree, media):
     [*OPERATORS.items(), ("image", ["image_embedding"])],
     ids=[*OPERATORS, "one"],
 )
-def test_all_operators_run_together(make_tree, media, names, run_alone, tmp_path, capsys):
+def test_all_operators_run_together(make_tree, media, names, tmp_path, capsys):
     tree = make_tree(media, names)
     measure = MEASURES.get(media, "width")
     later = {"use": f"{__name__}:count", "reads": ["key"], "columns": {"number": "int64"}}
     tree["scores"].append({"name": "later", "gate": f"{measure} > 0", "operators": [later]})
     recipe = build_recipe(tree)
-    curate(recipe, run_alone, check(recipe).listings)
+    curate(recipe, materialize, check(recipe).listings)
     with catalog.connect(recipe.storage) as con:
         assert con.sql("SELECT status, reason FROM decisions").fetchall() == [("kept", None)]
         assert con.sql(f"SELECT {measure} > 0, number FROM scores").fetchall() == [(True, 0)]

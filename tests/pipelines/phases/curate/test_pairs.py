@@ -14,6 +14,7 @@ from PIL import Image, ImageDraw
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import catalog
 from nextscale.packing.packs import open_packs
+from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.phases.curate.pairs import curate
 from nextscale.pipelines.phases.tokenize import token_phases
 from nextscale.pipelines.recipes.load import build_recipe
@@ -84,10 +85,10 @@ def edit(*numbers):
     return "".join(f"[condition]Add ball {number}.[target]" for number in numbers)
 
 
-def test_from_files_to_packs(imgedit, tmp_path, run_alone):
+def test_from_files_to_packs(imgedit, tmp_path):
     recipe = make_recipe(imgedit, tmp_path)
     assert [len(files) for files in check(recipe).listings.values()] == [3]
-    record = curate(recipe, run=run_alone)
+    record = curate(recipe, run=materialize)
     storage = recipe.storage
     assert documents(storage) == sorted([edit(0), edit(0, 1, 2), "too_small_for_level"])
     with catalog.connect(storage) as con:
@@ -102,25 +103,25 @@ def test_from_files_to_packs(imgedit, tmp_path, run_alone):
     widths = {Image.open(io.BytesIO(base64.b64decode(data))).width for data in thumbnails}
     assert widths == {160 + 6 + 160, 64 + 6 + 64}  # input and output
     [phase] = token_phases(recipe, record)
-    tokens = run_alone(storage, phase)
-    run_alone(storage, pack_table(recipe, tokens))
+    tokens = materialize(storage, phase)
+    materialize(storage, pack_table(recipe, tokens))
     [pack] = open_packs(storage.path(f"packs/{recipe.tokens_name}"))
     roles = [[getattr(segment, "role", "text") for segment in s] for s in pack.segments]
     turn = ["condition", "text", "target"]
     assert sorted(roles, key=len) == [[*turn, "text"], [*turn * 3, "text"]]  # the end of text
 
 
-def test_a_rejected_turn_ends_the_document(imgedit, tmp_path, run_alone):
+def test_a_rejected_turn_ends_the_document(imgedit, tmp_path):
     rules = [{"name": "second", "keep": "caption <> 'Add ball 1.'"}]
     recipe = make_recipe(imgedit, tmp_path, decide={"rules": rules})
-    curate(recipe, run=run_alone)
+    curate(recipe, run=materialize)
     assert documents(recipe.storage) == sorted([edit(0), edit(0), edit(2), "too_small_for_level"])
 
 
-def test_a_source_without_kept_pairs(imgedit, tmp_path, run_alone):
+def test_a_source_without_kept_pairs(imgedit, tmp_path):
     rules = [{"name": "none", "keep": "false"}]
     recipe = make_recipe(imgedit, tmp_path, decide={"rules": rules}, scores=[])
-    curate(recipe, run=run_alone)
+    curate(recipe, run=materialize)
     assert documents(recipe.storage) == []
 
 

@@ -2,7 +2,6 @@
 
 import dataclasses
 import json
-from collections.abc import Callable
 from importlib.metadata import PackageNotFoundError
 from pathlib import Path
 from typing import Any
@@ -16,9 +15,8 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
-from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.status import Comparison, state_of
-from nextscale.pipelines.engine.table import stored
+from nextscale.pipelines.engine.table import materialize, stored
 from nextscale.pipelines.phases.curate import texts as text_pipeline
 from nextscale.pipelines.phases.summary import funnel
 from nextscale.pipelines.phases.tokenize import token_phases
@@ -30,7 +28,6 @@ from nextscale.tokenize_offline import text
 
 pytest.importorskip("py3langid")
 
-Run = Callable[[Storage, Phase], TableRecord]
 ENGLISH = (
     "The boats came home with the tide, and the whole harbour smelled of salt and tar. Note {}."
 )
@@ -137,9 +134,7 @@ def expected_ends(folder: Path) -> dict[str, tuple[str, str | None]]:
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("ray_session")
-def test_from_jsonl_and_parquet_to_tokens(
-    texts: Path, local: TextRecipe, tmp_path: Path, run_alone: Run
-) -> None:
+def test_from_jsonl_and_parquet_to_tokens(texts: Path, local: TextRecipe, tmp_path: Path) -> None:
     recipe = make_recipe(tmp_path / "ws", texts, documents={"loss_on": "responses"})
     storage = recipe.storage
     check(recipe)
@@ -149,12 +144,12 @@ def test_from_jsonl_and_parquet_to_tokens(
     # Without Ray and with other units, the bytes are equal.
     assert content(storage, TABLES) == content(local.storage, TABLES)
     assert sum(map(len, content(storage, TABLES).values())) == 3 * 5  # parts of every table
-    tokens = run_alone(storage, phase)
+    tokens = materialize(storage, phase)
 
     # Another run does not compute anything, and every table is complete.
     before = storage.names("runs")
     [phase] = token_phases(recipe, text_pipeline.curate(recipe))
-    assert run_alone(storage, phase) == tokens
+    assert materialize(storage, phase) == tokens
     assert storage.names("runs") == before
     states = [state_of(recipe.storage, t) for t in compare_recipe(recipe, with_tokens=False)]
     assert [state.table for state in states] == [
@@ -192,14 +187,14 @@ def _decoded(words: text.TextTokenizer, segments: list[dict[str, Any]]) -> str:
 
 
 @pytest.fixture(scope="module")
-def local(texts: Path, tmp_path_factory: pytest.TempPathFactory, run_alone: Run) -> TextRecipe:
+def local(texts: Path, tmp_path_factory: pytest.TempPathFactory) -> TextRecipe:
     """The recipe with all of its tables. Do not change them."""
     recipe = make_recipe(tmp_path_factory.mktemp("local"), texts)
-    text_pipeline.curate(recipe, run=run_alone)
+    text_pipeline.curate(recipe, run=materialize)
     return recipe
 
 
-def test_similar_texts_are_rejected(texts: Path, tmp_path: Path, run_alone: Run) -> None:
+def test_similar_texts_are_rejected(texts: Path, tmp_path: Path) -> None:
     recipe = make_recipe(
         tmp_path / "ws",
         texts,
@@ -208,7 +203,7 @@ def test_similar_texts_are_rejected(texts: Path, tmp_path: Path, run_alone: Run)
         decide={"rules": [{"name": "copy", "keep": "NOT near_text_duplicate"}]},
     )
     check(recipe)
-    text_pipeline.curate(recipe, run=run_alone)
+    text_pipeline.curate(recipe, run=materialize)
     ends = results(recipe.storage)
     similar = [ends[key] for key in list(expected_ends(texts))[6:30]]  # differ in one word
     assert sorted(similar) == [("kept", None)] + [("rejected", "copy")] * 23
@@ -229,16 +224,14 @@ def test_stats_and_report_of_texts(local: TextRecipe) -> None:
     assert "<script>alert" not in page
 
 
-def test_only_what_depends_on_a_change_runs_again(
-    texts: Path, tmp_path: Path, run_alone: Run
-) -> None:
+def test_only_what_depends_on_a_change_runs_again(texts: Path, tmp_path: Path) -> None:
     recipe = make_recipe(tmp_path / "ws", texts)
     ran: list[str] = []
 
     def run(storage: Storage, phase: Any) -> TableRecord:
         if Comparison(phase, stored(storage, phase)).is_outdated:
             ran.append(phase.table)
-        return run_alone(storage, phase)
+        return materialize(storage, phase)
 
     def again(recipe: TextRecipe) -> list[str]:
         ran.clear()

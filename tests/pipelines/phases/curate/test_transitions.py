@@ -2,7 +2,7 @@
 
 import dataclasses
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -27,6 +27,7 @@ from nextscale.pipelines.engine.phase_spec import check_columns
 from nextscale.pipelines.engine.pool import Pool, Retry
 from nextscale.pipelines.engine.reuse import Job
 from nextscale.pipelines.engine.row_inputs import VERSION
+from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.phases.curate.inputs import DocumentInput, KeptInput
 from nextscale.pipelines.phases.curate.transitions import (
     CLIP_CAPTIONS,
@@ -41,7 +42,6 @@ from nextscale.tokenize_offline.extract_codes import ExtractCodes
 from tests.chat_server import chat_server, completion
 from tests.pipelines.phases.curate.test_captions import HOSTILE
 
-Run = Callable[[Storage, Phase], TableRecord]
 ANSWER = "The cup slides to the left."
 FAILED = {"stage": "frames", "type": "timeout", "message": "the decoder hangs"}
 LEVEL = 256
@@ -235,10 +235,10 @@ def test_images_are_read_only_for_requests(clips: Clips, endpoint: Any) -> None:
 
 
 @pytest.mark.parametrize("engine", ["none", "given"])
-def test_without_a_model(clips: Clips, run_alone: Run, engine: str) -> None:
+def test_without_a_model(clips: Clips, engine: str) -> None:
     phase = clips.transitions(engine=engine)
     check_columns(phase)
-    captions = run_alone(clips.storage, phase)
+    captions = materialize(clips.storage, phase)
     rows = rows_of(clips.storage, captions)
     # Captions have the parts of the decisions and the rows of the frames.
     decisions = rows_of(clips.storage, clips.decisions)
@@ -250,7 +250,7 @@ def test_without_a_model(clips: Clips, run_alone: Run, engine: str) -> None:
     assert types == ({"timeout"} if engine == "none" else {"timeout", "no_caption"})
     documents = clips.documents(captions)
     check_columns(documents)
-    made = run_alone(clips.storage, documents)
+    made = materialize(clips.storage, documents)
     assert made.metadata == {"level": LEVEL, "dataset": "clips"}
     by_sample = {row["sample_id"]: row for part in rows for row in part}
     count = 0
@@ -268,10 +268,10 @@ def test_without_a_model(clips: Clips, run_alone: Run, engine: str) -> None:
     assert count == len(by_sample)
 
 
-def test_from_frames_to_tokens(clips: Clips, run_alone: Run, endpoint: Any) -> None:
+def test_from_frames_to_tokens(clips: Clips, endpoint: Any) -> None:
     settings, _ = endpoint
-    captions = run_alone(clips.storage, clips.transitions(**settings))
-    documents = run_alone(clips.storage, clips.documents(captions))
+    captions = materialize(clips.storage, clips.transitions(**settings))
+    documents = materialize(clips.storage, clips.documents(captions))
     # Documents have the parts of the frames.
     sizes = [part.num_rows for part in clips.frames.parts]
     assert [part.num_rows for part in documents.parts] == sizes
@@ -297,12 +297,12 @@ def test_from_frames_to_tokens(clips: Clips, run_alone: Run, endpoint: Any) -> N
         assert row["num_loss"] == row["num_tokens"] - 1
 
 
-def test_a_retry_only_requests_failed_clips(clips: Clips, run_alone: Run, endpoint: Any) -> None:
+def test_a_retry_only_requests_failed_clips(clips: Clips, endpoint: Any) -> None:
     settings, answers = endpoint
     settings |= {"concurrency": 1, "max_retries": 0}
     answers += [ANSWER, ANSWER, ANSWER, (503, b"down"), (400, b"refused")]
     phase = clips.transitions(**settings)
-    first = run_alone(clips.storage, phase)
+    first = materialize(clips.storage, phase)
     before = rows_of(clips.storage, first)
     failed = {
         row["sample_id"]: row["error"]["type"] for part in before for row in part if row["error"]
@@ -310,14 +310,14 @@ def test_a_retry_only_requests_failed_clips(clips: Clips, run_alone: Run, endpoi
     own = {id_ for id_, type_ in failed.items() if type_ != "timeout"}
     assert sorted(failed[id_] for id_ in own) == ["http_400", "http_503"]
     documents = clips.documents(first)
-    made = run_alone(clips.storage, documents)
+    made = materialize(clips.storage, documents)
     assert sum(part.num_failed for part in made.parts) == len(failed)
     # A retry does not compute clips whose frames failed.
     job = Job(clips.storage, phase, first, Retry())
     tried = {id_ for part in range(4) for id_ in job.split(part).rows["sample_id"].to_pylist()}
     assert tried == own
     answers += ["An answer to the retry."] * 2
-    second = run_alone(clips.storage, phase, Retry())
+    second = materialize(clips.storage, phase, Retry())
     assert not answers  # two requests were sent
     for old, new in zip(before, rows_of(clips.storage, second), strict=True):
         for one, other in zip(old, new, strict=True):
@@ -335,11 +335,11 @@ def test_a_retry_only_requests_failed_clips(clips: Clips, run_alone: Run, endpoi
     assert tried == own
 
 
-def test_new_clips_do_not_change_the_others(tmp_path: Path, run_alone: Run) -> None:
+def test_new_clips_do_not_change_the_others(tmp_path: Path) -> None:
     storage = Storage(str(tmp_path / "workspace"))
     few = make_clips(storage, num_kept=8)
-    captions = run_alone(storage, few.transitions())
-    documents = run_alone(storage, few.documents(captions))
+    captions = materialize(storage, few.transitions())
+    documents = materialize(storage, few.documents(captions))
     all_ = make_clips(storage)
     ids = [
         {row["sample_id"] for part in rows_of(storage, record) for row in part}
@@ -348,7 +348,7 @@ def test_new_clips_do_not_change_the_others(tmp_path: Path, run_alone: Run) -> N
     job = Job(storage, all_.transitions(), captions)
     tried = {id_ for part in range(4) for id_ in job.split(part).rows["sample_id"].to_pylist()}
     assert tried == ids[1] - ids[0]
-    more = run_alone(storage, all_.transitions())
+    more = materialize(storage, all_.transitions())
     job = Job(storage, all_.documents(more), documents)
     tried = {id_ for part in range(8) for id_ in job.split(part).rows["sample_id"].to_pylist()}
     assert tried == ids[1] - ids[0]
@@ -370,11 +370,11 @@ def test_captions_depend_on_the_frames(clips: Clips) -> None:
     assert same.row_spec in specs
 
 
-def test_rules_for_captions_of_clips(clips: Clips, run_alone: Run, endpoint: Any) -> None:
+def test_rules_for_captions_of_clips(clips: Clips, endpoint: Any) -> None:
     settings, answers = endpoint
     refusal = "I'm sorry, but I can't help with that."
     answers += [refusal] * 3
-    captions = run_alone(clips.storage, clips.transitions(**settings, concurrency=1))
+    captions = materialize(clips.storage, clips.transitions(**settings, concurrency=1))
     rules = (
         Rule(name="checked", keep="len(checks) = 0"),
         Rule(name="long", keep="len(transitions) >= 2"),
@@ -384,7 +384,7 @@ def test_rules_for_captions_of_clips(clips: Clips, run_alone: Run, endpoint: Any
     scored = tuple(ScoredPart(place, (), captions=captions) for place in places)
     decision = Decision("clips", scored, Decide(rules=rules), "caption_decisions")
     judged = decide(clips.storage, decision)
-    documents = run_alone(clips.storage, clips.documents(captions, judged))
+    documents = materialize(clips.storage, clips.documents(captions, judged))
     kept = {
         row["sample_id"]
         for part in rows_of(clips.storage, captions)
@@ -400,11 +400,11 @@ def test_rules_for_captions_of_clips(clips: Clips, run_alone: Run, endpoint: Any
     assert refusal not in texts
 
 
-def test_hostile_answers_are_only_text(clips: Clips, run_alone: Run, endpoint: Any) -> None:
+def test_hostile_answers_are_only_text(clips: Clips, endpoint: Any) -> None:
     settings, answers = endpoint
     answers += HOSTILE
-    captions = run_alone(clips.storage, clips.transitions(**settings))
-    documents = run_alone(clips.storage, clips.documents(captions))
+    captions = materialize(clips.storage, clips.transitions(**settings))
+    documents = materialize(clips.storage, clips.documents(captions))
     made = [row for part in rows_of(clips.storage, documents) for row in part]
     texts = {s["text"] for row in made for s in row["segments"] or () if s["text"]}
     expected = {text.encode("utf-8", "replace").decode().strip() for text in HOSTILE}
@@ -423,8 +423,8 @@ def test_hostile_answers_are_only_text(clips: Clips, run_alone: Run, endpoint: A
     assert len(expected & texts) >= len(HOSTILE) - 4
 
 
-def test_captions_of_different_clips_are_a_bug(clips: Clips, run_alone: Run) -> None:
-    captions = run_alone(clips.storage, clips.transitions())
+def test_captions_of_different_clips_are_a_bug(clips: Clips) -> None:
+    captions = materialize(clips.storage, clips.transitions())
     part = rows_of(clips.storage, captions)[0]
     write(clips.storage, "captions/clips", CLIP_CAPTIONS, [part[1:]] * 4)
     [record] = [records.load_record(clips.storage, "captions/clips")]
@@ -433,12 +433,10 @@ def test_captions_of_different_clips_are_a_bug(clips: Clips, run_alone: Run) -> 
         clips.documents(record).input.rows(clips.storage, 0)
 
 
-def test_tables_do_not_depend_on_ray(
-    clips: Clips, run_alone: Run, endpoint: Any, ray_session: None
-) -> None:
+def test_tables_do_not_depend_on_ray(clips: Clips, endpoint: Any, ray_session: None) -> None:
     settings, _ = endpoint
     storage = clips.storage
-    captions = run_alone(storage, clips.transitions(**settings))
+    captions = materialize(storage, clips.transitions(**settings))
     written = [storage.read(captions.path(n)) for n in range(4)]
     storage.remove("captions")
     again = run_phase(storage, clips.transitions(**settings))  # in units and batches

@@ -25,6 +25,7 @@ from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.pool import Retry
 from nextscale.pipelines.engine.reuse import make_job
+from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.engine.workers import UnitWorker
 from nextscale.pipelines.phases.curate import vllm as vllm_module
 from nextscale.pipelines.phases.curate.flow import index_sources, judge
@@ -56,9 +57,7 @@ def make_phase(recipe: ImageRecipe, run: Run, caption: Caption) -> Phase:
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("ray_session")
-def test_the_processor_of_vllm_without_its_engine(
-    recipe: ImageRecipe, run_alone: Run, tmp_path: Path
-) -> None:
+def test_the_processor_of_vllm_without_its_engine(recipe: ImageRecipe, tmp_path: Path) -> None:
     with ray_llm():
         from ray.llm._internal.batch.stages.base import StatefulStage, StatefulStageUDF
 
@@ -66,7 +65,7 @@ def test_the_processor_of_vllm_without_its_engine(
     model.mkdir()
     (model / "config.json").write_text('{"model_type": "qwen2_5_vl", "architectures": ["Q"]}')
     caption = Caption(engine="vllm", model=str(model), styles=STYLES, per_image=2)
-    phase = make_phase(recipe, run_alone, caption)
+    phase = make_phase(recipe, materialize, caption)
     processor = vllm_processor(caption, VLLM)
     stages = ["PrepareMultimodalStage", "ChatTemplateStage", "TokenizeStage", "vLLMEngineStage"]
     assert processor.list_stage_names() == stages
@@ -104,7 +103,7 @@ def test_the_processor_of_vllm_without_its_engine(
     processor.stages.clear()
     processor.stages["Engine"] = StatefulStage(fn=Engine)
     fetch_answers(recipe.storage, phase, processor)
-    run_alone(recipe.storage, phase)
+    materialize(recipe.storage, phase)
     con = catalog.connect(recipe.storage)
     rows = con.execute(
         "SELECT style, text, checks, num_tokens, num_prompt_tokens, latency_s, error.type, "
@@ -136,17 +135,17 @@ def test_the_processor_of_vllm_without_its_engine(
 
 
 @pytest.mark.usefixtures("ray_session")
-def test_too_few_gpus_are_reported_at_once(recipe: ImageRecipe, run_alone: Run) -> None:
+def test_too_few_gpus_are_reported_at_once(recipe: ImageRecipe) -> None:
     caption = Caption(engine="vllm", model="m", engine_kwargs={"tensor_parallel_size": 4})
-    phase = make_phase(recipe, run_alone, caption)
+    phase = make_phase(recipe, materialize, caption)
     with pytest.raises(ConfigError, match="needs 2 workers with 0 CPUs and 4 GPUs, but only 0 fit"):
         answer_with_vllm(Vllm(engines=2), recipe.storage, phase)
 
 
-def test_duplicate_images_have_their_own_answers(recipe: ImageRecipe, run_alone: Run) -> None:
+def test_duplicate_images_have_their_own_answers(recipe: ImageRecipe) -> None:
     recipe = replace(recipe, sources=(replace(recipe.sources[0], part_rows=100),))
     caption = Caption(engine="vllm", model="m", prompt="Say it.")
-    phase = make_phase(recipe, run_alone, caption)
+    phase = make_phase(recipe, materialize, caption)
 
     def questions() -> list[dict[str, Any]]:
         worker = Questions(make_job(recipe.storage, phase))
@@ -181,16 +180,16 @@ def test_duplicate_images_have_their_own_answers(recipe: ImageRecipe, run_alone:
 
 
 def test_only_matching_failed_rows_start_the_engine(
-    recipe: ImageRecipe, run_alone: Run, monkeypatch: pytest.MonkeyPatch
+    recipe: ImageRecipe, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     started: list[Caption] = []
     monkeypatch.setattr(vllm_module, "require_vllm", lambda caption, vllm: None)
     monkeypatch.setattr(vllm_module, "vllm_processor", lambda c, vllm: started.append(c))
     monkeypatch.setattr(vllm_module, "fetch_answers", lambda *rest: None)
-    phase = make_phase(recipe, run_alone, Caption(engine="vllm", model="m"))
+    phase = make_phase(recipe, materialize, Caption(engine="vllm", model="m"))
     answer_with_vllm(VLLM, recipe.storage, phase, Retry(stage="load"))
     assert len(started) == 1  # the table does not exist
-    record = run_alone(recipe.storage, phase)
+    record = materialize(recipe.storage, phase)
     assert record.num_failed  # not_answered
     for retry in (None, Retry(stage="load"), Retry(type="timeout")):
         answer_with_vllm(VLLM, recipe.storage, phase, retry)

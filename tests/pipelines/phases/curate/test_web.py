@@ -2,7 +2,6 @@
 
 import dataclasses
 import json
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -17,9 +16,8 @@ from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
 from nextscale.packing.packs import open_packs, read_pack
-from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.status import Comparison, state_of
-from nextscale.pipelines.engine.table import stored
+from nextscale.pipelines.engine.table import materialize, stored
 from nextscale.pipelines.phases.curate.web import curate
 from nextscale.pipelines.phases.tokenize import token_phases
 from nextscale.pipelines.recipes.load import build_recipe
@@ -28,7 +26,6 @@ from nextscale.pipelines.run import check, compare_recipe, pack_table
 
 pytest.importorskip("py3langid")
 
-Run = Callable[[Storage, Phase], TableRecord]
 Member = str | tuple[str | None, str | None]
 WORDS = "The boats came home with the tide, and the whole harbour smelled of salt and tar."
 
@@ -136,11 +133,11 @@ def documents(storage: Storage) -> dict[str, list[str]]:
 
 
 @pytest.fixture(scope="module")
-def storage(web: Path, tmp_path_factory: pytest.TempPathFactory, run_alone: Run) -> Storage:
+def storage(web: Path, tmp_path_factory: pytest.TempPathFactory) -> Storage:
     """The workspace of the recipe with all of its tables. Do not change them."""
     recipe = make_recipe(tmp_path_factory.mktemp("local"), web)
     check(recipe)
-    record = curate(recipe, run=run_alone)
+    record = curate(recipe, run=materialize)
     assert record.metadata == {"level": 256, "dataset": "pages"}
     return recipe.storage
 
@@ -173,12 +170,12 @@ def test_every_line_ends_once_and_documents_keep_order(storage: Storage) -> None
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("ray_session")
-def test_with_ray_to_tokens(web: Path, storage: Storage, tmp_path: Path, run_alone: Run) -> None:
+def test_with_ray_to_tokens(web: Path, storage: Storage, tmp_path: Path) -> None:
     recipe = make_recipe(tmp_path / "ws", web, documents={})
     [phase] = token_phases(recipe, curate(recipe))
     # Without Ray and with other units, the bytes are equal.
     assert content(recipe.storage) == content(storage)
-    tokens = run_alone(recipe.storage, phase)
+    tokens = materialize(recipe.storage, phase)
     assert (sum(part.num_rows for part in tokens.parts), tokens.num_failed) == (5, 0)
     before = recipe.storage.names("runs")
     curate(recipe)
@@ -203,16 +200,14 @@ def test_with_ray_to_tokens(web: Path, storage: Storage, tmp_path: Path, run_alo
     assert num_loss > 500
 
 
-def test_only_what_depends_on_a_change_runs_again(
-    web: Path, tmp_path: Path, run_alone: Run
-) -> None:
+def test_only_what_depends_on_a_change_runs_again(web: Path, tmp_path: Path) -> None:
     recipe = make_recipe(tmp_path / "ws", web)
     ran: list[str] = []
 
     def run(storage: Storage, phase: Any) -> TableRecord:
         if Comparison(phase, stored(storage, phase)).is_outdated:
             ran.append(phase.table)
-        return run_alone(storage, phase)
+        return materialize(storage, phase)
 
     def again(recipe: WebRecipe) -> list[str]:
         ran.clear()
@@ -244,13 +239,11 @@ def test_only_what_depends_on_a_change_runs_again(
     assert small[0] > 3
 
 
-def test_sources_on_s3_give_the_same_tables(
-    s3: str, web: Path, storage: Storage, run_alone: Run
-) -> None:
+def test_sources_on_s3_give_the_same_tables(s3: str, web: Path, storage: Storage) -> None:
     for file in web.rglob("*.*"):
         Storage(s3).write(f"web/{file.relative_to(web)}", file.read_bytes())
     remote = make_recipe(f"{s3}/ws", f"{s3}/web")
-    curate(remote, run=run_alone)
+    curate(remote, run=materialize)
     assert results(remote.storage) == [end for _, end in PAGES]
     kinds = ("scores", "decisions", "documents")
     ours, theirs = content(storage), content(remote.storage)
@@ -259,7 +252,7 @@ def test_sources_on_s3_give_the_same_tables(
     ]
 
 
-def test_real_pages_with_defects(assets: Path, tmp_path: Path, run_alone: Run) -> None:
+def test_real_pages_with_defects(assets: Path, tmp_path: Path) -> None:
     lines = (assets / "docs/interleaved.jsonl").read_text().splitlines()
     (tmp_path / "web").mkdir()
     (tmp_path / "web/images").symlink_to(assets / "images")
@@ -267,7 +260,7 @@ def test_real_pages_with_defects(assets: Path, tmp_path: Path, run_alone: Run) -
     source = {"name": "a", "kind": "jsonl", "path": f"{tmp_path}/web"}
     source["allowed_folders"] = [str(assets / "images")]
     recipe = make_recipe(tmp_path / "ws", "", sources=[source])
-    curate(recipe, run=run_alone)
+    curate(recipe, run=materialize)
     assert results(recipe.storage) == [("kept", None)] * len(lines)
     with catalog.connect(recipe.storage) as con:
         images = con.execute(
@@ -303,9 +296,7 @@ def test_mistakes_are_reported_before_any_work(web: Path, tmp_path: Path) -> Non
     assert not (workspace / "samples").exists()
 
 
-def test_a_page_that_loses_an_image_is_outdated_in_its_pack(
-    web: Path, tmp_path: Path, run_alone: Run
-) -> None:
+def test_a_page_that_loses_an_image_is_outdated_in_its_pack(web: Path, tmp_path: Path) -> None:
     def count_images(min_side: int, outdated: str = "stop") -> int:
         operators = ["web_text", {"use": "web_images", "min_side": min_side}]
         changes = {
@@ -314,8 +305,8 @@ def test_a_page_that_loses_an_image_is_outdated_in_its_pack(
             "pack": {"outdated": outdated},
         }
         recipe = make_recipe(tmp_path, web, **changes)
-        [phase] = token_phases(recipe, curate(recipe, run_alone))
-        table = run_alone(recipe.storage, pack_table(recipe, run_alone(recipe.storage, phase)))
+        [phase] = token_phases(recipe, curate(recipe, materialize))
+        table = materialize(recipe.storage, pack_table(recipe, materialize(recipe.storage, phase)))
         packs = open_packs(recipe.storage.path(table.table))
         documents = [d for n in range(packs.num_packs) for d in read_pack(packs, n).documents]
         return sum(hasattr(segment, "schedule") for d in documents for segment in d.segments)

@@ -10,20 +10,18 @@ import pyarrow as pa
 import pytest
 
 from nextscale.infra.store.storage import Storage
-from nextscale.infra.tables.records import TableRecord
-from nextscale.pipelines.engine.phase import Phase
+from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.phases.curate.web import WebInput
 from nextscale.pipelines.sources.index import index_phase, list_source
 from nextscale.pipelines.sources.source import Source
 
-Run = Callable[[Storage, Phase], TableRecord]
 Put = Callable[[dict[str, bytes]], str]
 
 
-def load(root: str, workspace: Path, run_alone: Run, max_images: int = 100) -> list[dict[str, Any]]:
+def load(root: str, workspace: Path, max_images: int = 100) -> list[dict[str, Any]]:
     source = Source(name="web", kind="jsonl", media="web", path=root)
     storage = Storage(str(workspace))
-    record = run_alone(storage, index_phase(storage, source, list_source(source)))
+    record = materialize(storage, index_phase(storage, source, list_source(source)))
     pages = WebInput(source, record, max_images=max_images)
     rows = pages.load(storage, pages.rows(storage, 0))
     assert set(pages.columns) == set(rows.column_names)
@@ -40,19 +38,19 @@ def files(row: dict[str, Any]) -> list[bytes | str]:
     return [p["error"]["type"] if p["error"] else p["data"] for p in row["page_images"]]
 
 
-def test_images_are_read_relative_to_the_source(put: Put, tmp_path: Path, run_alone: Run) -> None:
+def test_images_are_read_relative_to_the_source(put: Put, tmp_path: Path) -> None:
     pages = line("a.png", None, "deep/b c.png", "gone.png", "a.png") + b"{broken\n" + line("a.png")
     root = put({"pages.jsonl": pages, "a.png": b"A", "deep/b c.png": b"BC"})
-    first, broken, last = load(root, tmp_path / "ws", run_alone)
+    first, broken, last = load(root, tmp_path / "ws")
     assert files(first) == [b"A", b"BC", "missing"]
     assert [image["place"] for image in first["page_images"]] == [0, 2, 3]
     assert (broken["error"]["type"], broken["page_images"]) == ("bad_json", [])
     assert files(last) == [b"A"]
-    some = load(root, tmp_path / "ws", run_alone, max_images=2)
+    some = load(root, tmp_path / "ws", max_images=2)
     assert [len(row["page_images"]) for row in some] == [2, 0, 1]
 
 
-def test_names_outside_the_source_are_rejected(put: Put, tmp_path: Path, run_alone: Run) -> None:
+def test_names_outside_the_source_are_rejected(put: Put, tmp_path: Path) -> None:
     wild = [
         "../outside.png",
         "deep/../../outside.png",
@@ -62,7 +60,7 @@ def test_names_outside_the_source_are_rejected(put: Put, tmp_path: Path, run_alo
         "y/" * 5_000 + "a.png",
     ]
     root = put({"pages.jsonl": line(*wild, "a.png"), "a.png": b"A", "../outside.png": b"secret"})
-    [row] = load(root, tmp_path / "ws", run_alone)
+    [row] = load(root, tmp_path / "ws")
     assert row["error"] is None
     assert files(row) == ["outside_source"] * 2 + ["bad_uri"] * 4 + [b"A"]
     for image in row["page_images"][:-1]:
@@ -70,7 +68,7 @@ def test_names_outside_the_source_are_rejected(put: Put, tmp_path: Path, run_alo
         assert len(image["error"]["message"]) < 300
 
 
-def test_only_files_are_opened(tmp_path: Path, run_alone: Run) -> None:
+def test_only_files_are_opened(tmp_path: Path) -> None:
     root = tmp_path / "source"
     (root / "folder").mkdir(parents=True)
     os.mkfifo(root / "pipe.png")  # reading it would never end
@@ -78,24 +76,24 @@ def test_only_files_are_opened(tmp_path: Path, run_alone: Run) -> None:
     (root / "link.png").symlink_to(root / "real.png")
     names = ["folder", "pipe.png", "/dev/zero", str(root / "real.png"), "link.png", "real.png/x"]
     (root / "pages.jsonl").write_bytes(line(*names))
-    [row] = load(str(root), tmp_path / "ws", run_alone)
+    [row] = load(str(root), tmp_path / "ws")
     assert files(row) == ["bad_uri", "bad_uri", "outside_source", b"A", b"A", "missing"]
 
 
 @pytest.mark.skipif(os.geteuid() == 0, reason="root may read everything")
-def test_a_forbidden_image(tmp_path: Path, run_alone: Run) -> None:
+def test_a_forbidden_image(tmp_path: Path) -> None:
     (tmp_path / "a.png").write_bytes(b"A")
     (tmp_path / "a.png").chmod(0)
     (tmp_path / "pages.jsonl").write_bytes(line("a.png"))
-    [row] = load(str(tmp_path), tmp_path / "ws", run_alone)
+    [row] = load(str(tmp_path), tmp_path / "ws")
     assert files(row) == ["forbidden"]
 
 
-def test_an_empty_batch_has_all_columns(tmp_path: Path, run_alone: Run) -> None:
+def test_an_empty_batch_has_all_columns(tmp_path: Path) -> None:
     (tmp_path / "pages.jsonl").write_bytes(line("a.png"))
     source = Source(name="web", kind="jsonl", media="web", path=str(tmp_path))
     storage = Storage(str(tmp_path / "ws"))
-    record = run_alone(storage, index_phase(storage, source, list_source(source)))
+    record = materialize(storage, index_phase(storage, source, list_source(source)))
     pages = WebInput(source, record, max_images=5)
     rows = pages.load(storage, pages.rows(storage, 0).slice(0, 0))
     assert set(pages.columns) == set(rows.column_names)

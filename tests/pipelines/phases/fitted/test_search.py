@@ -13,7 +13,6 @@ from nextscale.infra.errors import ConfigError
 from nextscale.pipelines.commands.cli import main
 from nextscale.pipelines.reports.search import index, search
 from nextscale.pipelines.run import curate
-from tests.pipelines.conftest import run_here
 from tests.scenes import add_photos, add_shapes, curate_scenes, query
 
 
@@ -87,7 +86,7 @@ def test_texts_find_photographs_frames_and_images_of_documents(photos, siglip2):
         sources=[{"name": "pages", "kind": "jsonl", "path": "images/pages.jsonl"}],
         scores=[{"name": "images", "operators": ["web_images", "inner_embeddings"]}],
     )
-    curate(web, run_here)
+    curate(web)
     cat, cup = (
         nextscale.open(web).search(text).table.to_pylist()[0]
         for text in ("a cat", "a cup of coffee")
@@ -111,7 +110,7 @@ def test_texts_find_photographs_frames_and_images_of_documents(photos, siglip2):
         sources=[{"name": "clips", "kind": "folder", "path": "clips"}],
         scores=[{"name": "frames", "operators": ["inner_embeddings"]}],
     )
-    curate(clips, run_here)
+    curate(clips)
     cup_s, cat_s = (
         nextscale.open(clips).search(text).table["place"][0].as_py() for text in ("a cup", "a cat")
     )

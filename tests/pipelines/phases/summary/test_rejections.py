@@ -11,7 +11,6 @@ import pytest
 from nextscale.pipelines.commands.options import NOTHING_KEPT, exit_status
 from nextscale.pipelines.decisions.decide import Decide
 from nextscale.pipelines.decisions.rules import Rule
-from nextscale.pipelines.engine.table import Run
 from nextscale.pipelines.phases.summary.rejections import loss_lines
 from nextscale.pipelines.recipes.images import ImageDocuments, ImageRecipe
 from nextscale.pipelines.recipes.load import build_recipe
@@ -57,7 +56,7 @@ def test_a_frequent_reason_is_explained(
         assert part in text
 
 
-def test_lost_images_of_web_documents(tmp_path: Path, run_alone: Run) -> None:
+def test_lost_images_of_web_documents(tmp_path: Path) -> None:
     """The documents are kept with their texts, so that the lost images would not be noticed."""
     page = {"texts": ["A cat.", None, None], "images": [None, "a.jpg", "b.jpg"]}
     (tmp_path / "pages.jsonl").write_text(json.dumps(page))
@@ -65,7 +64,7 @@ def test_lost_images_of_web_documents(tmp_path: Path, run_alone: Run) -> None:
     recipe = build_recipe(
         {"dataset": "d", "media": "web", "workspace": f"{tmp_path}/w", "sources": [source]}
     )
-    curate(recipe, run_alone)
+    curate(recipe)
     first, lost, example, fix = "\n".join(loss_lines(recipe)).splitlines()
     assert first == "d: 1 of 1 samples kept, documents: 1"
     assert lost == "2 of 2 images in documents of d rejected: missing"
@@ -73,13 +72,13 @@ def test_lost_images_of_web_documents(tmp_path: Path, run_alone: Run) -> None:
     assert "check `path`" in fix
 
 
-def test_a_damaged_line_is_located(tmp_path: Path, run_alone: Run) -> None:
+def test_a_damaged_line_is_located(tmp_path: Path) -> None:
     (tmp_path / "a.jsonl").write_text('{"text": "Hello."}\n{"text": "Hel\n[]\n')
     source = {"name": "s", "kind": "jsonl", "path": str(tmp_path)}
     recipe = build_recipe(
         {"dataset": "d", "media": "text", "workspace": f"{tmp_path}/w", "sources": [source]}
     )
-    curate(recipe, run_alone)
+    curate(recipe)
     *_, example, fix = loss_lines(recipe)
     assert (
         "a.jsonl#19 (byte 19: the line is not JSON" in example or "a.jsonl#33 (byte 33" in example

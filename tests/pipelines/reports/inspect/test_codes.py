@@ -5,7 +5,6 @@ import dataclasses
 import io
 import re
 import shutil
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -25,6 +24,7 @@ from nextscale.infra.sequence.schedules import parse_schedule
 from nextscale.infra.tables import records
 from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.pipelines.commands.cli import main
+from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.experiments.diffusion import TokenizedImages
 from nextscale.pipelines.phases.tokenize import token_phases
 from nextscale.pipelines.recipes.recipe import Recipe, Tokenize
@@ -64,13 +64,13 @@ def coded_once(curated_once: Recipe, tmp_path_factory: pytest.TempPathFactory) -
 
 
 @pytest.fixture
-def coded(recipe: Recipe, coded_once: Path, run_alone: Callable[..., TableRecord]) -> Recipe:
+def coded(recipe: Recipe, coded_once: Path) -> Recipe:
     """The small dataset of the tests with its tokens."""
     recipe = dataclasses.replace(recipe, tokenize=Tokenize())
     made = dataclasses.replace(recipe, workspace=str(coded_once))
     if tokens_of(made) is None:
         documents = documents_of(made)
-        run_alone(made.storage, token_phases(made, documents)[0])
+        materialize(made.storage, token_phases(made, documents)[0])
     shutil.copytree(coded_once, recipe.workspace)
     return recipe
 
@@ -281,10 +281,10 @@ def test_roles_are_summarized_separately(coded: Recipe) -> None:
     assert ">1 condition image</h2>" in page
 
 
-def test_noise_variants(coded: Recipe, run_alone: Any) -> None:
+def test_noise_variants(coded: Recipe) -> None:
     assert coded.tokenize is not None
     coded = dataclasses.replace(coded, tokenize=Tokenize(noise_variants=3))
-    run_alone(coded.storage, token_phases(coded, documents_of(coded))[1])
+    materialize(coded.storage, token_phases(coded, documents_of(coded))[1])
     first, second = inspect_codes(coded, [], 1), inspect_codes(coded, [], 1, noise_variant=1)
     assert not first[0].startswith("note")
     assert not second[0].startswith("note")

@@ -6,6 +6,7 @@ import pytest
 
 from nextscale.infra.errors import ConfigError, PluginError
 from nextscale.infra.store.storage import Storage
+from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.sources.first_samples import check_samples
 from nextscale.pipelines.sources.index import index_phase, list_source
 from nextscale.pipelines.sources.read import read_media
@@ -106,15 +107,15 @@ def make_source(root, class_, media="image"):
     return Source(name="s", kind=f"photo_albums:{class_}", options=options, media=media)
 
 
-def read_all(source, workspace, run_alone):
+def read_all(source, workspace):
     storage = Storage(str(workspace))
-    samples = run_alone(storage, index_phase(storage, source, list_source(source)))
+    samples = materialize(storage, index_phase(storage, source, list_source(source)))
     rows = read_media(source, storage.read_table(samples.path(0))).to_pylist()
     return {row["key"]: row for row in rows}
 
 
-def test_a_class_lists_and_reads_samples(albums, photos, tmp_path, run_alone):
-    rows = read_all(make_source(albums, "Albums"), tmp_path / "workspace", run_alone)
+def test_a_class_lists_and_reads_samples(albums, photos, tmp_path):
+    rows = read_all(make_source(albums, "Albums"), tmp_path / "workspace")
     assert rows.keys() == {"a.json#chelsea.png", "a.json#coffee.png", "a.json#gone.png"}
     cat, gone = rows["a.json#chelsea.png"], rows["a.json#gone.png"]
     assert cat["bytes"] == (photos / "chelsea.png").read_bytes()
@@ -122,17 +123,17 @@ def test_a_class_lists_and_reads_samples(albums, photos, tmp_path, run_alone):
     assert (gone["bytes"], gone["error"]["type"]) == (None, "missing")
 
 
-def test_a_class_reads_texts(albums, tmp_path, run_alone):
+def test_a_class_reads_texts(albums, tmp_path):
     source = make_source(albums, "Captions", "text")
-    rows = read_all(source, tmp_path / "workspace", run_alone)
+    rows = read_all(source, tmp_path / "workspace")
     assert json.loads(rows["a.json#chelsea.png"]["bytes"]) == {"text": "A cat."}
 
 
-def test_a_file_that_is_removed_after_the_listing(albums, tmp_path, run_alone):
+def test_a_file_that_is_removed_after_the_listing(albums, tmp_path):
     source, storage = make_source(albums, "Albums"), Storage(str(tmp_path / "workspace"))
     phase = index_phase(storage, source, list_source(source))
     (albums / "a.json").unlink()
-    [row] = storage.read_table(run_alone(storage, phase).path(0)).to_pylist()
+    [row] = storage.read_table(materialize(storage, phase).path(0)).to_pylist()
     assert row["error"]["type"] == "missing"
 
 

@@ -80,7 +80,6 @@ def test_a_sample_runs_through_all_phases_up_to_the_packs(
     tmp_path: Path,
     capsys: pytest.CaptureFixture[str],
     endpoint: tuple[str, list[Any]],
-    run_alone: Any,
 ) -> None:
     url, answers = endpoint
     answers += [f"Boat number {number} leaves the harbour at night." for number in range(90)]
@@ -98,7 +97,7 @@ def test_a_sample_runs_through_all_phases_up_to_the_packs(
     assert [path.name for path in (tmp_path / "workspace").iterdir()] == ["leases", "responses"]
     [next_answer, *_] = answers
     assert next_answer != "Boat number 0 leaves the harbour at night."
-    assert curate(load_recipe(recipe, [operator]), run_alone).num_rows == 6
+    assert curate(load_recipe(recipe, [operator])).num_rows == 6
     assert answers[0] == next_answer
 
 

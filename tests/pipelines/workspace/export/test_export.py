@@ -12,8 +12,8 @@ from PIL import Image
 
 import nextscale
 from nextscale.pipelines.commands.cli import main
+from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.run import update_held_out
-from tests.pipelines.conftest import run_here
 
 SIZES = [(120, 80), (80, 120), (90, 90)]
 RECIPE = {
@@ -47,7 +47,7 @@ def curate(tmp_path, monkeypatch, photos, curate_here):
                 values = {"caption": f"A cup, number {n}.", "license": "CC0"}
                 Path(f"images/{n:02}.json").write_text(json.dumps(values))
         recipe = nextscale.load_recipe("photos.yaml")
-        update_held_out(recipe, curate_here(recipe), run_here)
+        update_held_out(recipe, curate_here(recipe), materialize)
         query = "SELECT caption, copies FROM decisions JOIN samples USING (sample_id)"
         return +Counter(dict(nextscale.connect(recipe).sql(query).fetchall()))
 

@@ -20,6 +20,7 @@ from nextscale.infra.tables.records import load_record
 from nextscale.packing.packs import open_packs, read_pack
 from nextscale.packing.reader import PackStream
 from nextscale.pipelines.commands.cli import main
+from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.pages.html import render, write_page
 from nextscale.pipelines.pages.templates import TEMPLATES
 from nextscale.pipelines.phases.curate.clips import index_clips
@@ -71,15 +72,15 @@ pack: {{packing: {{tokens_per_pack: 2048}}}}
 
 
 @pytest.fixture
-def update(recipe_file, run_alone):
+def update(recipe_file):
     """Update all tables, and return the number of computed rows."""
 
     def run(path=recipe_file):
         recipe = load_recipe(path)
         before = set(recipe.storage.names("runs"))
-        documents = curate(recipe, run_alone)
-        tokens = [run_alone(recipe.storage, phase) for phase in token_phases(recipe, documents)]
-        run_alone(recipe.storage, pack_table(recipe, *tokens))
+        documents = curate(recipe)
+        tokens = [materialize(recipe.storage, phase) for phase in token_phases(recipe, documents)]
+        materialize(recipe.storage, pack_table(recipe, *tokens))
         catalog.write_catalog(recipe.storage)
         new = set(recipe.storage.names("runs")) - before
         records = [recipe.storage.read_json(f"runs/{name}") for name in new]
@@ -195,7 +196,7 @@ def test_a_project_as_the_workspace(recipe_file, update, images, tmp_path, capsy
 
 
 @pytest.mark.parametrize("other", ["cats/2.jpg", "my 2.jpg", "2.jpg"])
-def test_the_key_of_another_sample_is_not_a_remainder(photos, tmp_path, run_alone, other):
+def test_the_key_of_another_sample_is_not_a_remainder(photos, tmp_path, other):
     for name, photo in (("a/2.jpg", "china.jpg"), (f"b/{other}", "rocket.jpg")):
         Storage(str(tmp_path)).write(name, (photos / photo).read_bytes())
     path = tmp_path / "photos.yaml"
@@ -207,7 +208,7 @@ sources:
   - {{name: b, kind: folder, path: {tmp_path}/b}}
 """)
     recipe = load_recipe(path)
-    curate(recipe, run_alone)
+    curate(recipe)
     removal = select_samples(recipe.storage, "source = 'a'", [], False)
     recipe.storage.write("rows.json", json.dumps({"key": other}).encode())
     assert main(["forget", str(path), "--where", "source = 'a'"]) == 0
@@ -286,7 +287,7 @@ def test_packed_samples_that_no_table_knows(recipe_file, update, images, option,
     assert len(documents_in(packs)) == (3 if option == "--where" else 4)
 
 
-def test_a_conversation_that_a_rule_has_rejected_since(update, photos, tmp_path, run_alone):
+def test_a_conversation_that_a_rule_has_rejected_since(update, photos, tmp_path):
     folder = tmp_path / "pairs"
     folder.mkdir()
     for name in ("coffee.png", "chelsea.png"):
@@ -313,7 +314,7 @@ pack: {{packing: {{tokens_per_pack: 8192}}}}
     packs = str(tmp_path / "workspace/packs/p-256")
     assert len(documents_in(open_packs(packs))) == 2
     rule = {"name": "r", "keep": "caption = 'other'"}
-    curate(load_recipe(path, {"decide.rules": [rule]}), run_alone)
+    curate(load_recipe(path, {"decide.rules": [rule]}))
     assert main(["forget", str(path), "--where", "caption LIKE 'secret%'"]) == 0
     assert len(documents_in(open_packs(packs))) == 1
 
@@ -358,7 +359,7 @@ pack: {{packing: {{tokens_per_pack: 64}}}}
     assert errors_in(storage, "texts-256") == []
 
 
-def test_a_video_that_was_cut_into_clips(demo_clips, tmp_path, run_alone):
+def test_a_video_that_was_cut_into_clips(demo_clips, tmp_path):
     (tmp_path / "videos").mkdir()
     for name in ("china_pan.mp4", "rocket_short.mp4"):
         (tmp_path / "videos" / name).write_bytes(demo_clips[name].data)
@@ -371,9 +372,9 @@ sources: [{{name: a, kind: folder, path: {tmp_path}/videos}}]
 clips: {{shots: {{}}}}
 """)
     recipe = load_recipe(str(path))
-    [before] = index_clips(recipe, run_alone, None)
+    [before] = index_clips(recipe, materialize, None)
     assert main(["forget", str(path), "--where", "uri = 'china_pan.mp4'"]) == 0
-    [after] = index_clips(recipe, run_alone, None)
+    [after] = index_clips(recipe, materialize, None)
     assert 0 < after.num_rows < before.num_rows
     assert rows(recipe.storage, "SELECT DISTINCT uri FROM samples") == [("rocket_short.mp4",)]
 
