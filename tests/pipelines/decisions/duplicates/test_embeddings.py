@@ -139,8 +139,9 @@ def test_a_crowd_of_similar_images_costs_linear_time(tmp_path, monkeypatch):
 
 def test_workers_write_the_same_files(tmp_path, vectors, ray_session, monkeypatch):
     dataset = Dataset(tmp_path, vectors[:500])
-    alone = dataset.find(Semantic(threshold=0.85), "alone")
-    monkeypatch.setattr("ray.is_initialized", lambda: True)
+    with monkeypatch.context() as patch:
+        patch.setattr("nextscale.pipelines.engine.session.is_ray_open", lambda: False)
+        alone = dataset.find(Semantic(threshold=0.85), "alone")
     with_workers = dataset.find(Semantic(threshold=0.85), "workers")
     read = dataset.storage.read
     assert [read(path) for path in with_workers] == [read(path) for path in alone]
