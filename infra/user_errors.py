@@ -15,7 +15,7 @@ EXTRAS = {  # of pyproject.toml, by the modules that they install
     "curate": "ray PIL pillow_heif simplejpeg cv2 jinja2 numba",
     "models": "torch torchvision open_clip transformers",
     "tokenize": "tiktoken torchmetrics",
-    "train": "deepspeed",
+    "train": "deepspeed tensorboard",
     "diffusion": "diffusers peft",
     "semantic": "faiss sklearn",
     "explore": "flask",

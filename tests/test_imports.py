@@ -29,7 +29,6 @@ LIGHT = {
     "infra.sequence.schedules": (),
     "pipelines.commands.cli": (),
     "pipelines.phases.train.train": (),  # `nextscale train` only needs the extra `train`
-    "pipelines.phases.train.page": (),
 }
 
 

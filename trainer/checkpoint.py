@@ -26,7 +26,7 @@ from nextscale.infra.training.checkpoint import (
     watch_sigterm,
 )
 from nextscale.infra.training.distributed import Ranks
-from nextscale.infra.training.log import append_entry
+from nextscale.infra.training.log import TrainingLog
 from nextscale.trainer.config import LoopConfig
 from nextscale.trainer.engine import build_engine
 from nextscale.trainer.export import stored_weights
@@ -43,6 +43,7 @@ def finish_steps(
     engine: Any,
     state: Mapping[str, Any],
     ranks: Ranks,
+    log: TrainingLog,
     on_step: Callable[[Any, int], None] | None,
 ) -> Iterator[Callable[[Any], None]]:
     """Yield a function that logs a step, and writes a checkpoint if one is due.
@@ -50,13 +51,13 @@ def finish_steps(
     After SIGTERM, it also writes a checkpoint, and raises KeyboardInterrupt on all ranks.
     """
     output = Path(config.output)
+    log.start(state["step"])
     with watch_sigterm(ranks) as is_stopped:
 
         def finish(entry: Any) -> None:
-            if ranks.is_first:
-                append_entry(output / "log.jsonl", asdict(entry))
-                if on_step:
-                    on_step(entry, steps)
+            log.write(asdict(entry), entry.curves())
+            if on_step and ranks.is_first:
+                on_step(entry, steps)
             stop = is_stopped()
             if stop or entry.step % config.checkpoint_every == 0 or entry.step == steps:
                 save_engine(output / "checkpoints", engine, state, ranks, config.keep_checkpoints)

@@ -5,7 +5,7 @@
 
 import math
 from dataclasses import dataclass, field
-from typing import Literal
+from typing import ClassVar, Literal
 
 from nextscale.infra.config import check_positive, check_range
 from nextscale.infra.recipe_paths import FilePath, PathOrName
@@ -84,7 +84,7 @@ class ModelConfig:
 class LoopConfig:
     """Settings of the loop and the optimizer, which all trainings of the decoder share."""
 
-    output: FilePath  # folder for log.jsonl and checkpoints/; an existing run is resumed
+    output: FilePath  # folder for the logs and checkpoints/; an existing run is resumed
     steps: int
     micro_batches: int = 1  # packs per rank and step
     learning_rate: float = 1e-4
@@ -108,6 +108,9 @@ class LoopConfig:
     recompute: bool = False  # activation checkpointing: less memory, a third more time
     seed: int = 0  # of new weights, and of the order of the packs or the sampled images
     num_threads: int | None = None  # CPU threads per rank; null: PyTorch's default
+    wandb_project: str | None = None  # also log to this project of Weights & Biases
+
+    not_in_output: ClassVar[tuple[str, ...]] = ("wandb_project",)
 
     def __post_init__(self) -> None:
         check_range(self, ("steps", "micro_batches", "checkpoint_every", "keep_checkpoints"), 1)
@@ -145,7 +148,8 @@ class TrainConfig(LoopConfig):
 
     packs: FilePath  # folder with packs.json
     validation_packs: FilePath | None = None  # the log contains their losses at every checkpoint
-    prompts: tuple[str, ...] = ()  # `nextscale train` draws them from every checkpoint
+    prompts: tuple[str, ...] = ()  # `nextscale train` logs their images at every checkpoint
+    text_prompts: tuple[str, ...] = ()  # likewise, the texts that continue or answer them
     # Of the loss of texts after a condition image, such as captions. Their few tokens have little
     # influence next to the codes of other documents.
     answer_weight: float = 1.0

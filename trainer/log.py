@@ -8,6 +8,7 @@ from torch import Tensor
 
 from nextscale.infra.sequence.schedules import MAX_SCALES
 from nextscale.infra.training.distributed import Ranks
+from nextscale.infra.training.log import Curves
 from nextscale.trainer.batch import Label, PackTensors
 from nextscale.trainer.loss import TokenLoss
 
@@ -46,6 +47,35 @@ class StepLog:
     packs_consumed: int
     # The fields from `loss` to `sources` for the validation packs, if the step has a checkpoint.
     validation: dict[str, Any] | None = None
+
+    def curves(self) -> Curves:
+        """Return the values in the groups of TensorBoard."""
+        speed = ("tokens_per_s", "mfu", "num_tokens", "duration_s", "data_s")
+        validation = _loss_curves(self.validation) if self.validation else {}
+        return {
+            **_loss_curves(vars(self)),
+            **{f"validation_{group}": values for group, values in validation.items()},
+            "optimizer": {"learning_rate": self.learning_rate, "gradient_norm": self.gradient_norm},
+            "throughput": {name: getattr(self, name) for name in speed},
+        }
+
+
+def _loss_curves(losses: dict[str, Any]) -> Curves:
+    """Return the groups for a result of `StepTotals.losses`."""
+    curves = {
+        "loss": {
+            "all": losses["loss"],
+            "text": losses["text_loss"],
+            "vision": losses["vision_loss"],
+        },
+        "loss_by_scale": losses["scale_losses"],
+        "accuracy": {"text": losses["text_accuracy"]},
+        "accuracy_by_scale": losses["scale_accuracies"],
+    }
+    for label, shares in (("task", losses["tasks"]), ("source", losses["sources"])):
+        curves[f"loss_by_{label}"] = {name: share.loss for name, share in shares.items()}
+        curves[f"accuracy_by_{label}"] = {name: share.accuracy for name, share in shares.items()}
+    return curves
 
 
 class StepTotals:

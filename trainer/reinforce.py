@@ -24,7 +24,8 @@ from nextscale.infra.schema import digest
 from nextscale.infra.sequence.schedules import Schedule
 from nextscale.infra.training.checkpoint import checksum, list_checkpoints, lock_folder, read_state
 from nextscale.infra.training.distributed import Ranks
-from nextscale.infra.training.log import truncate_log
+from nextscale.infra.training.log import Curves, TrainingLog
+from nextscale.infra.training.trackers import Sample
 from nextscale.trainer.batch import PackTensors, pack_tensors
 from nextscale.trainer.checkpoint import finish_steps, keep_schedule, start_engine
 from nextscale.trainer.config import ReinforceConfig
@@ -41,6 +42,7 @@ from nextscale.trainer.policy import CodeLoss, cross_entropy_weights, normalise_
 from nextscale.trainer.sampling import Prompt, Sampling, image_documents, sample_images
 
 MAX_LOST_STEPS = 10  # in a row, without the rewards of any group
+LOGGED_PROMPTS, LOGGED_IMAGES = 4, 8  # the first prompts, and the images of each
 
 
 class Condition(NamedTuple):
@@ -74,6 +76,7 @@ A reward that does not apply to the prompt is left out.
 """
 
 GetRewards = Callable[[Sequence[ImageGroup]], Sequence[Rewards]]
+ToSamples = Callable[[ImageGroup], Mapping[str, Sample]]
 
 
 @dataclass(frozen=True)
@@ -90,6 +93,16 @@ class ReinforceLog:
     learning_rate: float
     duration_s: float
     rewards_s: float  # part of duration_s that the first rank waited for rewards
+
+    def curves(self) -> Curves:
+        """Return the values in the groups of TensorBoard."""
+        return {
+            "reward": {"weighted_sum": self.reward, "lost_groups": self.lost_groups},
+            "reward_by_name": self.rewards,
+            "policy": {"kl_divergence": self.divergence, "clipped_share": self.clipped},
+            "optimizer": {"learning_rate": self.learning_rate, "gradient_norm": self.gradient_norm},
+            "throughput": {"duration_s": self.duration_s, "rewards_s": self.rewards_s},
+        }
 
 
 @dataclass(eq=False)
@@ -113,10 +126,12 @@ def reinforce(
     weights: Mapping[str, float],
     get_rewards: GetRewards,
     on_step: Callable[[ReinforceLog, int], None] | None = None,
+    to_samples: ToSamples | None = None,
 ) -> Path:
     """Start or resume a run, and return the folder of the exported model.
 
-    ``prompts`` are used in turn. ``weights`` are those of the rewards by name.
+    ``prompts`` are used in turn. ``weights`` are those of the rewards by name. ``to_samples``
+    decodes images of the first prompts for the log, before the first step and at every checkpoint.
     Groups without the rewards of all images are not trained. Raises ConfigError if the model or the
     checkpoint does not fit or if the rewards train nothing, and FloatingPointError if the gradient
     is not finite.
@@ -129,14 +144,20 @@ def reinforce(
     if config.num_threads:
         torch.set_num_threads(config.num_threads)
     output = Path(config.output)
-    with process_group() as ranks, lock_folder(output, ranks):
+    with (
+        process_group() as ranks,
+        lock_folder(output, ranks),
+        TrainingLog(output, config, ranks) as log,
+    ):
         config = for_device(config, ranks.device)
         engine, reference, later, state = _prepare(config, schedule, ranks)
         run = _Run(
             *(config, ranks, engine, reference, later),
             *(prompts, schedule, weights, get_rewards, state),
         )
-        with finish_steps(config, config.steps, engine, state, ranks, on_step) as finish_step:
+        with finish_steps(config, config.steps, engine, state, ranks, log, on_step) as finish_step:
+            if to_samples and not state["step"]:
+                _log_samples(run, log, to_samples)
             while state["step"] < config.steps:
                 entry = _take_step(run)
                 if not math.isfinite(entry.gradient_norm):  # before a checkpoint stores it
@@ -146,6 +167,9 @@ def reinforce(
                         "reschedule_at"
                     )
                 _check_progress(run, entry)
+                is_saved = entry.step % config.checkpoint_every == 0 or entry.step == config.steps
+                if to_samples and is_saved:
+                    _log_samples(run, log, to_samples)
                 finish_step(entry)
         engine.destroy()
         exported = output / f"model-{state['step']:08d}"
@@ -153,6 +177,14 @@ def reinforce(
             export(list_checkpoints(output / "checkpoints")[-1], exported)
         ranks.wait_for_all()
     return exported
+
+
+def _log_samples(run: _Run, log: TrainingLog, to_samples: ToSamples) -> None:
+    """Log images of the first prompts, always with the same seeds. All ranks must call this."""
+    model = _whole_model(run)
+    for prompt in range(min(LOGGED_PROMPTS, len(run.prompts))) if run.ranks.is_first else ():
+        group = _sample_group(run, model, prompt, LOGGED_IMAGES)
+        log.track(run.state["step"], to_samples(group))
 
 
 def _check_progress(run: _Run, entry: ReinforceLog) -> None:
@@ -212,8 +244,6 @@ def _prepare(
     keep_schedule(config, config.steps, state)
     model.recompute = config.recompute
     engine = start_engine(model, config, ranks, newest, state)
-    if ranks.is_first:
-        truncate_log(output / "log.jsonl", lambda entry: entry["step"] <= state["step"])
     reference, later = load_for_sampling(config.model, ranks.device)
     reference.requires_grad_(False)
     return engine, reference, later.get(config.trained_scales, reference), state
@@ -224,7 +254,8 @@ def _take_step(run: _Run) -> ReinforceLog:
     start = time.perf_counter()
     first = (state["step"] * ranks.size + ranks.rank) * config.micro_batches
     model = _whole_model(run)
-    groups = [_sample_group(run, model, first + i) for i in range(config.micro_batches)]
+    numbers = range(first, first + config.micro_batches)
+    groups = [_sample_group(run, model, number, config.group_size) for number in numbers]
     del model
     sampled = time.perf_counter()
     rewards = run.get_rewards(groups)
@@ -312,21 +343,18 @@ def _whole_model(run: _Run) -> Decoder:
     return whole
 
 
-def _sample_group(run: _Run, model: Decoder, number: int) -> ImageGroup:
+def _sample_group(run: _Run, model: Decoder, number: int, size: int) -> ImageGroup:
     """Return the group with this number since the start of the run, always with the same seeds."""
     config, prompt = run.config, number % len(run.prompts)
     # A hash, because PyTorch's generator reads only the lowest 32 bits of a seed.
-    sampling = sampling_of(config, int(digest(str(config.seed), str(number))[:8], 16))
+    seed = int(digest(str(config.seed), str(number))[:8], 16)
+    # The loss needs probabilities without guidance.
+    guidance = (1.0,) * config.trained_scales + (config.guidance,)
+    sampling = Sampling(seed=seed, guidance=guidance, temperature=1.0)
     segments, own_schedule = run.prompts[prompt]
     schedule, later = own_schedule or run.schedule, {config.trained_scales: run.later}
-    codes = sample_images(model, [segments] * config.group_size, schedule, sampling, later)
+    codes = sample_images(model, [segments] * size, schedule, sampling, later)
     return ImageGroup(prompt, codes, segments, schedule)
-
-
-def sampling_of(config: ReinforceConfig, seed: int) -> Sampling:
-    """Return the settings of the sampler. The loss needs probabilities without guidance."""
-    guidance = (1.0,) * config.trained_scales + (config.guidance,)
-    return Sampling(seed=seed, guidance=guidance, temperature=1.0)
 
 
 def _trained_codes(run: _Run, group: ImageGroup) -> PackTensors:

@@ -8,7 +8,7 @@ import gc
 import hashlib
 import math
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from functools import partial
 from itertools import islice
@@ -24,7 +24,8 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.sequence.layout import Text, Vocabulary, layout
 from nextscale.infra.training.checkpoint import list_checkpoints, lock_folder, read_state
 from nextscale.infra.training.distributed import Ranks
-from nextscale.infra.training.log import truncate_log
+from nextscale.infra.training.log import TrainingLog
+from nextscale.infra.training.trackers import Sample
 from nextscale.packing.cost import cost, flop_coefficients
 from nextscale.packing.epochs import packs_at
 from nextscale.packing.packs import Pack, PackMetadata, Packs, open_packs, read_pack
@@ -42,8 +43,8 @@ from nextscale.trainer.pretrained import initialise, with_initial_shape
 
 OnStep = Callable[[StepLog, int], None]
 """Called on the first rank after every step, with the number of steps of the whole run."""
-OnCheckpoint = Callable[[Path], None]
-"""Called on the first rank with the folder of each new checkpoint."""
+OnCheckpoint = Callable[[Path], Mapping[str, Sample]]
+"""Called on the first rank with the folder of each new checkpoint. Returns samples for the log."""
 PrintLine = Callable[[str], None]
 
 
@@ -96,10 +97,14 @@ def train(
     if config.num_threads:
         torch.set_num_threads(config.num_threads)
     output = Path(config.output)
-    with process_group() as ranks, lock_folder(output, ranks):
+    with (
+        process_group() as ranks,
+        lock_folder(output, ranks),
+        TrainingLog(output, config, ranks) as log,
+    ):
         run = prepare_run(config, packs, vectors, ranks, print_line)
         resumed_from = run.state["step"]
-        last = _run_steps(run, on_step, on_checkpoint)
+        last = _run_steps(run, log, on_step, on_checkpoint)
         run.engine.destroy()
     return TrainResult(
         steps=run.state["step"],
@@ -107,16 +112,16 @@ def train(
         resumed_from=resumed_from,
         last=last,
         checkpoint=list_checkpoints(output / "checkpoints")[-1],
-        log=output / "log.jsonl",
+        log=log.path,
     )
 
 
 def _run_steps(
-    run: Run, on_step: OnStep | None, on_checkpoint: OnCheckpoint | None
+    run: Run, log: TrainingLog, on_step: OnStep | None, on_checkpoint: OnCheckpoint | None
 ) -> StepLog | None:
     """Take the remaining steps, with logs and checkpoints, and return the last log entry."""
     config, state, batches, entry = run.config, run.state, _batches(run), None
-    with finish_steps(config, run.steps, run.engine, state, run.ranks, on_step) as finish_step:
+    with finish_steps(config, run.steps, run.engine, state, run.ranks, log, on_step) as finish_step:
         while state["step"] < run.steps:
             start = time.perf_counter()
             batch = next(batches)
@@ -144,7 +149,8 @@ def _run_steps(
                 )
             finish_step(entry)
             if is_saved and on_checkpoint and run.ranks.is_first:
-                on_checkpoint(list_checkpoints(Path(config.output) / "checkpoints")[-1])
+                newest = list_checkpoints(Path(config.output) / "checkpoints")[-1]
+                log.track(entry.step, on_checkpoint(newest))
     return entry
 
 
@@ -282,8 +288,6 @@ def prepare_run(
     if config.compile:
         model.compile_layers()
     engine = start_engine(model, config, ranks, newest, state)
-    if ranks.is_first:
-        truncate_log(output / "log.jsonl", lambda entry: entry["step"] <= state["step"])
     to_tensors = partial(_to_tensors, metadata.vocabulary, config)
     run = Run(config, packs, validation_packs, ranks, engine, to_tensors, steps, state)
     if state["step"] < steps:

@@ -1,13 +1,118 @@
-"""The log of a training run: one JSON object per line, cut to the checkpoint on resume."""
+"""The log of a training run, which only the first rank writes. A resume cuts it to the checkpoint.
+
+OUTPUT/log.jsonl        one JSON object per line, for programs
+OUTPUT/tensorboard/     the same values as curves, and samples
+OUTPUT/wandb/           the files of Weights & Biases, if the settings have a ``wandb_project``
+"""
 
 import json
+import logging
 import os
-from collections.abc import Callable, Mapping
+import shlex
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from operator import itemgetter
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any, Protocol
 
+from nextscale.infra import config
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.training.trackers import Sample, TensorBoard, WeightsAndBiases, check_wandb
+from nextscale.infra.user_errors import require_packages
+
+if TYPE_CHECKING:  # reading a log does not need PyTorch
+    from nextscale.infra.training.distributed import Ranks
+
+logger = logging.getLogger(__name__)
+
+Entry = Mapping[str, Any]
+Curves = Mapping[str, Any]
+"""Numbers by name in groups, as in {"loss": {"text": 2.5}}. A list has a number for each scale.
+
+Values that are None are left out.
+"""
+
+
+class LogSettings(Protocol):
+    """The dataclass with the settings of a training."""
+
+    @property
+    def wandb_project(self) -> str | None: ...
+
+
+class TrainingLog:
+    """The log of a run, with its trackers. Other ranks than the first write nothing."""
+
+    def __init__(self, output: Path, settings: LogSettings, ranks: "Ranks") -> None:
+        """All ranks must call this. Raises ConfigError if Weights & Biases cannot be used."""
+        self.path, self._settings, self._ranks = output / "log.jsonl", settings, ranks
+        self._trackers: dict[str, TensorBoard | WeightsAndBiases] = {}
+        require_packages("tensorboard")
+        with ranks.raise_on_all_ranks():
+            if ranks.is_first and settings.wandb_project:
+                check_wandb(settings.wandb_project)
+
+    def __enter__(self) -> "TrainingLog":
+        return self
+
+    def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
+        for name, tracker in list(self._trackers.items()):
+            with self._tolerate_failure(name):
+                tracker.close(has_failed=error_type is not None)
+
+    def start(self, step: int, step_of: Callable[[Entry], int] = itemgetter("step")) -> None:
+        """Remove all that follows the ``step`` of the checkpoint, which is 0 in a new run.
+
+        All ranks must call this before they write. ``step_of`` returns the steps of the whole run
+        up to an entry. Raises ConfigError if the file contains other lines.
+        """
+        output, self._step_of = self.path.parent, step_of
+        with self._ranks.raise_on_all_ranks():
+            if self._ranks.is_first:
+                truncate_log(self.path, lambda entry: step_of(entry) <= step)
+        if not self._ranks.is_first:
+            return
+        logger.info(f"curves and samples: tensorboard --logdir {shlex.quote(str(output))}")
+        with self._tolerate_failure("TensorBoard"):
+            self._trackers["TensorBoard"] = TensorBoard(output, step)
+        if project := self._settings.wandb_project:
+            settings = config.as_dict(self._settings)
+            self._trackers["Weights & Biases"] = WeightsAndBiases(output, step, project, settings)
+
+    def write(self, entry: Entry, curves: Curves) -> None:
+        """Append ``entry`` to the file, and send ``curves`` to the trackers."""
+        if self._ranks.is_first:
+            append_entry(self.path, entry)
+            self.track(self._step_of(entry), dict(_flatten(curves)))
+
+    def track(self, step: int, values: Mapping[str, float | Sample]) -> None:
+        """Send numbers, images and texts by their tags to the trackers."""
+        for name, tracker in list(self._trackers.items()) if values else ():
+            with self._tolerate_failure(name):
+                tracker.write(step, values)
+
+    @contextmanager
+    def _tolerate_failure(self, name: str) -> Iterator[None]:
+        try:
+            yield
+        except Exception as error:  # noqa: BLE001 - a chart is not worth the end of a long run
+            logger.warning(
+                f"warning: {name} has failed ({error!r}), and receives nothing until the run is "
+                f"resumed. All values are in {self.path}"
+            )
+            if tracker := self._trackers.pop(name, None):
+                with suppress(Exception):
+                    tracker.close(has_failed=True)
+
+
+def _flatten(curves: Curves) -> Iterator[tuple[str, float]]:
+    for group, values in curves.items():
+        if not isinstance(values, Mapping):
+            values = {f"{scale:02d}": value for scale, value in enumerate(values, start=1)}
+        for name, value in values.items():
+            if value is not None:
+                yield f"{group}/{name}", float(value)
 
 
 def append_entry(path: Path, entry: Mapping[str, Any]) -> None:

@@ -7,12 +7,10 @@ counts the bins of a histogram, so that no values are loaded.
 import itertools
 import math
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
+import duckdb
 import pyarrow as pa
-
-if TYPE_CHECKING:  # the page of a training run does not need it
-    import duckdb
 
 WIDTH, HEIGHT = 960.0, 150.0
 MAX_POINTS = 600  # of a line
@@ -94,7 +92,7 @@ class LineChart(NamedTuple):
 
 
 def histogram_chart(
-    con: "duckdb.DuckDBPyConnection",
+    con: duckdb.DuckDBPyConnection,
     rows: str,
     expression: str,
     cuts: Sequence[float] = (),
@@ -106,7 +104,7 @@ def histogram_chart(
 
 
 def histogram(
-    con: "duckdb.DuckDBPyConnection",
+    con: duckdb.DuckDBPyConnection,
     rows: str,
     expression: str,
     cuts: Sequence[float] = (),

@@ -7,7 +7,6 @@ to it.
 import os
 from collections.abc import Sequence
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.parse import quote
 
@@ -24,8 +23,6 @@ from nextscale.pipelines.decisions.snapshot import Decided
 from nextscale.pipelines.pages import html
 from nextscale.pipelines.pages.templates import TEMPLATES
 from nextscale.pipelines.phases.summary import funnel
-from nextscale.pipelines.phases.train.page import training_charts
-from nextscale.pipelines.phases.train.train import train_config
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.reports import coverage, sections
 from nextscale.pipelines.reports.contact_sheets import PICK_ORDER, Choice, Preview, previews
@@ -71,11 +68,10 @@ class DuplicateSection(NamedTuple):
     largest: list[tuple[int, list[Preview]]]  # size of a group, and some samples
 
 
-def write_report(recipe: Recipe, path: str | None = None, log: str | None = None) -> str:
+def write_report(recipe: Recipe, path: str | None = None) -> str:
     """Write the page to ``path`` (default: report.html in the workspace) and return its path.
 
-    ``log`` is a training log (default: that of the dataset's packs, if it exists). Raises
-    ConfigError if decisions are missing, or the given log does not exist.
+    Raises ConfigError if decisions are missing.
     """
     storage = recipe.storage
     decided = snapshot.decided(storage, recipe.dataset, recipe.sources, current=recipe.decide)
@@ -85,7 +81,7 @@ def write_report(recipe: Recipe, path: str | None = None, log: str | None = None
     filmstrip = f"{os.path.splitext(name)[0]}-filmstrip.html"
     has_frames = bool(funnel.frames_of(storage, recipe.dataset))
     with catalog.connect(storage) as con:
-        values = _sections(con, recipe, decided, log)
+        values = _sections(con, recipe, decided)
     link = quote(filmstrip) if has_frames else None
     page = html.render(TEMPLATES, "report.html", filmstrip=link, **values)
     if has_frames:
@@ -93,14 +89,11 @@ def write_report(recipe: Recipe, path: str | None = None, log: str | None = None
     return html.write_page(path, page)
 
 
-def _sections(
-    con: duckdb.DuckDBPyConnection, recipe: Recipe, decided: Decided, log: str | None
-) -> dict[str, Any]:
+def _sections(con: duckdb.DuckDBPyConnection, recipe: Recipe, decided: Decided) -> dict[str, Any]:
     """Return the values of the template."""
     storage, dataset = recipe.storage, recipe.dataset
     steps = funnel.funnel(storage, dataset, con)
     captions = load_record(storage, Tables.CAPTIONS.of(dataset))
-    training = [training_charts(path) for path in _logs(recipe, log)]
 
     def show(choices: list[Choice]) -> list[Preview]:
         return previews(con, recipe.sources, dataset, choices)
@@ -133,7 +126,6 @@ def _sections(
         "packs": [
             sections.pack_section(con, storage, r) for r in funnel.packs_of(storage, dataset)
         ],
-        "training": [charts for charts in training if charts is not None],
     }
 
 
@@ -236,13 +228,3 @@ def _failures(
         known = {failure[:2] for failure in failures}
         failures += [row for row in some if row[:2] not in known]
     return failures[:MAX_FAILURES]
-
-
-def _logs(recipe: Recipe, log: str | None) -> list[str]:
-    """Return the given log, or else that of the recipe's packs if it exists."""
-    if log is not None:
-        return [log]
-    packs = load_record(recipe.storage, Tables.PACKS.of(recipe.tokens_name))
-    config = None if packs is None else train_config(recipe, packs)
-    path = None if config is None else Path(config.output) / "log.jsonl"
-    return [str(path)] if path is not None and path.exists() else []

@@ -27,6 +27,8 @@ from nextscale.infra.sequence.paper_schedules import ROWS
 from nextscale.infra.sequence.schedules import PIXELS_PER_CELL, Schedule
 from nextscale.infra.training.checkpoint import checksum, lock_folder
 from nextscale.infra.training.distributed import Ranks, join_ranks, num_processes
+from nextscale.infra.training.log import TrainingLog
+from nextscale.infra.training.trackers import Sample
 from nextscale.tokenize_offline import checkpoint
 from nextscale.tokenize_offline.codes import to_unit
 from nextscale.tokenize_offline.diffusion.decoder import (
@@ -48,9 +50,11 @@ from nextscale.tokenize_offline.training.stages import Log
 logger = logging.getLogger(__name__)
 
 _STEPS_PER_GROUP = 256  # steps whose images come from the same row group of tokens
+_NUM_SAMPLES = 2  # images in the log
 _NOT_IN_IDENTITY = (
     *("tokenized_dataset", "output", "device", "num_threads", "read_ahead"),
     *("batch_size", "gradient_accumulation", "log_every", "save_every"),
+    *("sample_every", "wandb_project"),
 )
 
 
@@ -74,6 +78,8 @@ class TrainDecoder:
     read_ahead: int = 2  # threads per process that read images
     log_every: int = 100  # steps
     save_every: int = 500  # steps
+    sample_every: int = 0  # steps between sample images in the log; 0: none
+    wandb_project: str | None = None  # also log to this project of Weights & Biases
     decoder: DecoderSettings = field(default_factory=DecoderSettings)
     perceptual: PerceptualSettings = field(default_factory=PerceptualSettings)  # a second loss
 
@@ -81,14 +87,11 @@ class TrainDecoder:
         names = ("steps", "batch_size", "gradient_accumulation", "num_threads", "read_ahead")
         check_range(self, (*names, "log_every", "save_every", "parts_per_image"), 1)
         check_range(self, ("double_steps", "learning_rate", "warmup_steps", "part_size"), 0)
+        check_range(self, ("sample_every",), 0)
 
     @property
     def folder(self) -> Path:
         return Path(self.output)
-
-    @property
-    def log_path(self) -> Path:
-        return self.folder / "log.jsonl"
 
     def is_save_step(self, stage: str, step: int) -> bool:
         return step % self.save_every == 0
@@ -242,6 +245,18 @@ class DecoderTask:
     def on_step(self, stage: str, step: int) -> None:
         """The log contains everything."""
 
+    def samples(self, stage: str, step: int) -> dict[str, Sample]:
+        """Return the same training images at every call, each next to the decoder's version."""
+        if not self.recipe.sample_every or step % self.recipe.sample_every:
+            return {}
+        draws, samples = StepDraws(Learning(seed=self.recipe.seed), stage, 0), dict[str, Sample]()
+        for number in range(_NUM_SAMPLES):
+            rngs = draws.rng("image", number), draws.rng("row group")
+            image = self.draw(*rngs, self.decoder.factor)
+            decoded = self.decoder.draw(image.codes, image.schedule, image.caption)
+            samples[f"samples/{stage}_{number + 1}"] = np.hstack([image.rgb, decoded])
+        return samples
+
     def log_values(self, stage: str) -> dict[str, Any]:
         return {}
 
@@ -262,7 +277,11 @@ def train_decoder(
     table. Raises ConfigError if the network or the checkpoint to resume from is invalid.
     """
     torch.set_num_threads(recipe.num_threads)
-    with join_ranks(recipe.device) as ranks, lock_folder(recipe.folder, ranks):
+    with (
+        join_ranks(recipe.device) as ranks,
+        lock_folder(recipe.folder, ranks),
+        TrainingLog(recipe.folder, recipe, ranks) as training_log,
+    ):
         torch.manual_seed(recipe.seed)  # of the initial weights
         with ranks.raise_on_all_ranks():
             decoder = DiffusionDecoder(recipe.decoder, checkpoint.load(tokenizer))
@@ -275,6 +294,7 @@ def train_decoder(
         # A checkpoint does not contain the frozen networks, whose files may have been replaced.
         frozen = [str(checksum(p)) for p in decoder.parameters() if not p.requires_grad]
         weights = {"frozen": digest(*frozen), "perceptual": content(perceptual)}
-        Loop(recipe, task, say).train(recipe.identity(images, tokenizer_id) | {"weights": weights})
+        loop = Loop(recipe, task, training_log, say)
+        loop.train(recipe.identity(images, tokenizer_id) | {"weights": weights})
         if ranks.is_first:
             save(decoder, recipe.folder, tokenizer_id)

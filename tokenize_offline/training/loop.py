@@ -27,7 +27,8 @@ from nextscale.infra.training.checkpoint import (
     watch_sigterm,
 )
 from nextscale.infra.training.distributed import Ranks
-from nextscale.infra.training.log import append_entry, truncate_log
+from nextscale.infra.training.log import Entry, TrainingLog
+from nextscale.infra.training.trackers import Sample
 from nextscale.tokenize_offline.training.batches import prefetch
 from nextscale.tokenize_offline.training.stages import Log
 
@@ -39,9 +40,6 @@ class RunRecipe(Protocol):
 
     @property
     def folder(self) -> Path: ...  # for checkpoints
-
-    @property
-    def log_path(self) -> Path: ...
 
     @property
     def log_every(self) -> int: ...  # steps
@@ -93,8 +91,12 @@ class Task(Protocol):
     def on_step(self, stage: str, step: int) -> None:
         """Called on every rank after every step, when it is logged and saved."""
 
+    def samples(self, stage: str, step: int) -> Mapping[str, Sample]:
+        """Return images for the log by their tags, if any are due. The first rank calls this."""
+        ...
+
     def log_values(self, stage: str) -> dict[str, Any]:
-        """Return other values for the log since the last call. Every rank calls this."""
+        """Return lists of values by scale since the last call. Every rank calls this."""
         ...
 
     def state_dict(self) -> dict[str, Any]: ...
@@ -124,8 +126,8 @@ class StepMeans:
 class Loop:
     """All training stages of a task."""
 
-    def __init__(self, recipe: RunRecipe, task: Task, log: Log) -> None:
-        self.recipe, self.task, self.log = recipe, task, log
+    def __init__(self, recipe: RunRecipe, task: Task, log: TrainingLog, say: Log) -> None:
+        self.recipe, self.task, self.log, self.say = recipe, task, log, say
         self.ranks = task.ranks
         self._checkpoints = recipe.folder / "checkpoints"
         self._start, self._seconds_before = time.monotonic(), 0.0
@@ -147,16 +149,10 @@ class Loop:
             state = read_state(checkpoint, settings) if checkpoint else None
             networks = _read_networks(checkpoint) if checkpoint else None
         stage, step = (state["stage"], state["step"]) if state else (stages[0], 0)
-        done = stages.index(stage), step
-        with self.ranks.raise_on_all_ranks():
-            if self.ranks.is_first:
-                truncate_log(
-                    self.recipe.log_path,
-                    lambda entry: (stages.index(entry["stage"]), int(entry["step"])) <= done,
-                )
+        self.log.start(self._run_step(stage, step), self._step_of)
         if state:
             self._seconds_before = state["seconds"]
-            self.log(f"resuming after step {step} of {stage}")
+            self.say(f"resuming after step {step} of {stage}")
         for name in stages[stages.index(stage) :]:
             self._optimizer = self._begin(name, networks)
             if checkpoint and state and networks:
@@ -166,6 +162,14 @@ class Loop:
             self._stage(name, step)
             step = 0
         return self.task.network.requires_grad_(False).eval()
+
+    def _run_step(self, stage: str, step: int) -> int:
+        """Return the number of a step from the start of the first stage."""
+        steps = self.task.steps
+        return sum(list(steps.values())[: list(steps).index(stage)]) + step
+
+    def _step_of(self, entry: Entry) -> int:
+        return self._run_step(entry["stage"], int(entry["step"]))
 
     def _begin(self, stage: str, networks: Mapping[str, Any] | None) -> torch.optim.Optimizer:
         """Prepare the stage, or restore it; return its optimizer."""
@@ -192,6 +196,8 @@ class Loop:
                 report = save or taken % recipe.log_every == 0
                 if report:
                     self._report(stage, taken, means)
+                if self.ranks.is_first:  # before the checkpoint, so that no resume repeats them
+                    self.log.track(self._run_step(stage, taken), self.task.samples(stage, taken))
                 if save:
                     self._save(stage, taken)
                 self.task.on_step(stage, taken)
@@ -205,8 +211,6 @@ class Loop:
 
     def _save(self, stage: str, step: int) -> None:
         state = {"settings": self._settings, "stage": stage, "step": step, "seconds": self.seconds}
-        steps = self.task.steps
-        steps_before = sum(list(steps.values())[: list(steps).index(stage)])
         networks = self.task.state_dict()
         state["checksums"] = self._checksums()
 
@@ -215,7 +219,8 @@ class Loop:
                 stored = {"networks": networks, "optimizer": self._optimizer.state_dict()}
                 torch.save(stored, folder / _NETWORKS)
 
-        save_checkpoint(self._checkpoints, steps_before + step, state, write_networks, self.ranks)
+        number = self._run_step(stage, step)
+        save_checkpoint(self._checkpoints, number, state, write_networks, self.ranks)
 
     def _step(self, stage: str, step: int, batches: Iterator[Any], means: StepMeans) -> None:
         task, optimizer = self.task, self._optimizer
@@ -270,11 +275,17 @@ class Loop:
             "learning_rate": task.learning_rate(stage, step - 1),
             "images_per_s": round(means.num_images / seconds, 2),
         }
-        append_entry(recipe.log_path, entry | others)
+        curves = {
+            f"loss_{stage}": losses,
+            "optimizer": {name: entry[name] for name in ("learning_rate", "gradient_norm")},
+            "throughput": {"images_per_s": entry["images_per_s"]},
+            **{f"{name}_by_scale": values for name, values in others.items()},
+        }
+        self.log.write(entry | others, curves)
         summary = ", ".join(f"{name} {value:.3f}" for name, value in losses.items())
         steps = task.steps[stage]
         rate = means.num_steps / seconds
-        self.log(f"{stage} {step}/{steps}: {summary} ({rate:.1f} steps/s)")
+        self.say(f"{stage} {step}/{steps}: {summary} ({rate:.1f} steps/s)")
 
 
 def _read_networks(checkpoint: Path) -> dict[str, Any]:

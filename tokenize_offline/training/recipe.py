@@ -104,7 +104,7 @@ class Learning:
 _NOT_IN_IDENTITY = (
     *("output", "images", "documents", "oversample", "teacher", "max_evaluation_images", "frechet"),
     *("device", "read_ahead", "cache_mib"),
-    *("log_every", "save_every", "sample_every", "evaluate_every"),
+    *("log_every", "save_every", "sample_every", "evaluate_every", "wandb_project"),
 )
 
 
@@ -130,6 +130,7 @@ class TrainTokenizer:
     save_every: int = 500  # steps
     sample_every: int = 0  # steps of the last two stages between sample images; 0: none
     evaluate_every: int = 0  # steps of the last two stages; 0: only after training
+    wandb_project: str | None = None  # also log to this project of Weights & Biases
     tokenizer: TokenizerSettings = field(default_factory=TokenizerSettings)
     learning: Learning = field(default_factory=Learning)
 
@@ -147,11 +148,6 @@ class TrainTokenizer:
     def folder(self) -> Path:
         """The folder for state, log and sample images."""
         return Path(self.output).with_suffix(".training")
-
-    @property
-    def log_path(self) -> Path:
-        """The file that `training_log` writes."""
-        return self.folder / "log.jsonl"
 
     @property
     def levels(self) -> tuple[int, ...]:

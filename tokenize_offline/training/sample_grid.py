@@ -25,8 +25,8 @@ _ERROR_FACTOR = 4  # an error of a quarter of the range is white
 
 def write_sample_grid(
     tokenizer: Tokenizer, images: Iterable[NamedImage], level: int, path: str | Path
-) -> None:
-    """Write the comparison of whole images at ``level`` to ``path``, always as PNG.
+) -> Pixels:
+    """Write the comparison of whole images at ``level`` to ``path``, always as PNG, and return it.
 
     The bytes are reproducible on one machine. Raises ValueError without images.
     """
@@ -45,6 +45,7 @@ def write_sample_grid(
             cell.thumbnail((size, size), Image.Resampling.BOX)  # never enlarges
             sheet.paste(cell, (left + (size - cell.width) // 2, top + _LABEL_HEIGHT))
     sheet.save(path, format="PNG")
+    return np.asarray(sheet)
 
 
 @torch.inference_mode()

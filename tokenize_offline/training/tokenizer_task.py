@@ -7,6 +7,7 @@ from typing import Any
 from torch import Tensor
 
 from nextscale.infra.training.distributed import Ranks
+from nextscale.infra.training.trackers import Sample
 from nextscale.tokenize_offline.model.tokenizer import Tokenizer
 from nextscale.tokenize_offline.training.batches import Batch, StepDraws
 from nextscale.tokenize_offline.training.evaluation import codebook_usage
@@ -23,6 +24,7 @@ class TokenizerTask:
     stages: Stages
     images: ImageDataset
     evaluate: Callable[[Tokenizer, str, int], None]  # called after every step
+    draw: Callable[[Tokenizer, str, int], Mapping[str, Sample]]  # likewise
     read_ahead: int
     log: Log
 
@@ -73,6 +75,9 @@ class TokenizerTask:
 
     def on_step(self, stage: str, step: int) -> None:
         self.evaluate(self.network, stage, step)
+
+    def samples(self, stage: str, step: int) -> Mapping[str, Sample]:
+        return self.draw(self.network, stage, step)
 
     def log_values(self, stage: str) -> dict[str, Any]:
         """Return the shares and perplexities by scale; null without codes of a scale."""

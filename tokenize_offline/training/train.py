@@ -7,7 +7,7 @@ Some images are held out by a hash of their names. They are never trained on, an
 quality is measured on them. After an interruption, the same command resumes the run.
 
 The run writes NAME.safetensors, its settings NAME.json, a record NAME.training.json (recipe, files,
-time, quality), and the folder NAME.training/ with checkpoints/, log.jsonl and samples/.
+time, quality), and the folder NAME.training/ with checkpoints/, samples/ and the logs.
 """
 
 import dataclasses
@@ -26,7 +26,8 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.networks.weight_files import content
 from nextscale.infra.training.checkpoint import lock_folder
 from nextscale.infra.training.distributed import Ranks, join_ranks
-from nextscale.infra.training.log import append_entry
+from nextscale.infra.training.log import TrainingLog
+from nextscale.infra.training.trackers import Sample
 from nextscale.tokenize_offline import checkpoint
 from nextscale.tokenize_offline.model.tokenizer import Tokenizer
 from nextscale.tokenize_offline.training import frechet
@@ -63,6 +64,7 @@ def train_tokenizer(
     torch.set_num_threads(recipe.learning.num_threads)
     with ExitStack() as stack:
         ranks = stack.enter_context(join_ranks(recipe.device))
+        training_log = stack.enter_context(TrainingLog(recipe.folder, recipe, ranks))
         with ranks.raise_on_all_ranks():  # fast checks first
             teacher = load_teacher(recipe.teacher, ranks.device)
             tokenizer = _new_tokenizer(recipe, teacher)
@@ -76,9 +78,10 @@ def train_tokenizer(
         say = log if ranks.is_first else lambda line: None
         say(f"{len(training)} training images, {len(held_out)} held out for evaluation")
         measure = partial(_measure, recipe, held_out, stages, features, say)
-        on_step = partial(_evaluate_step, recipe, held_out, ranks, measure)
-        task = TokenizerTask(stages, training, on_step, recipe.read_ahead, say)
-        loop = Loop(recipe, task, say)
+        on_step = partial(_evaluate_step, recipe, held_out, ranks, training_log, measure)
+        draw = partial(_draw_samples, recipe, held_out)
+        task = TokenizerTask(stages, training, on_step, draw, recipe.read_ahead, say)
+        loop = Loop(recipe, task, training_log, say)
         loop.train(recipe.identity(training, contents))
         tokenizer = task.network
         if ranks.is_first:
@@ -164,32 +167,38 @@ def _features(
     return frechet.efficientnet_features(teacher)
 
 
+def _draw_samples(
+    recipe: TrainTokenizer, held_out: ImageDataset, tokenizer: Tokenizer, stage: str, step: int
+) -> dict[str, Sample]:
+    """Write reconstructions of held-out images if they are due, and return them for the log."""
+    if not (recipe.is_sample_step(stage, step) and held_out):
+        return {}
+    path = recipe.folder / "samples" / f"{stage}-{step:07d}.png"
+    path.parent.mkdir(exist_ok=True)
+    shown = list(islice(held_out.decodable(), _NUM_SAMPLES))
+    return {"samples/reconstructions": write_sample_grid(tokenizer, shown, 256, path)}
+
+
 def _evaluate_step(
     recipe: TrainTokenizer,
     held_out: ImageDataset,
     ranks: Ranks,
+    log: TrainingLog,
     measure: Callable[[Tokenizer, Sequence[int]], list[Quality]],
     tokenizer: Tokenizer,
     stage: str,
     step: int,
 ) -> None:
-    """Write sample images and measure the quality if due, unless an earlier run has done so."""
-    if recipe.is_sample_step(stage, step) and held_out and ranks.is_first:
-        path = recipe.folder / "samples" / f"{stage}-{step:07d}.png"
-        if not path.exists():
-            path.parent.mkdir(exist_ok=True)
-            temporary = path.with_name(f".{path.name}.writing")
-            shown = list(islice(held_out.decodable(), _NUM_SAMPLES))
-            write_sample_grid(tokenizer, shown, 256, temporary)
-            temporary.replace(path)
+    """Measure the quality if it is due, unless an earlier run has done so."""
     if recipe.is_evaluation_step(stage, step) and held_out:
-        measured = _measured_levels(recipe.log_path, stage, step) if ranks.is_first else set()
+        measured = _measured_levels(log.path, stage, step) if ranks.is_first else set()
         measured = ranks.gather_objects(measured)[0]  # only the first rank writes the log
         for level in recipe.levels:
             for quality in measure(tokenizer, [level]) if level not in measured else ():
-                entry = {"stage": stage, "step": step, "quality": dataclasses.asdict(quality)}
-                if ranks.is_first:
-                    append_entry(recipe.log_path, entry)
+                values = dataclasses.asdict(quality)
+                means = {name: value for name, value in values.items() if isinstance(value, float)}
+                entry = {"stage": stage, "step": step, "quality": values}
+                log.write(entry, {f"validation_{level}": means})
 
 
 def _measured_levels(path: Path, stage: str, step: int) -> set[int]:

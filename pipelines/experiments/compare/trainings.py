@@ -24,6 +24,7 @@ from nextscale.infra.schema import digest
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord, canonical
 from nextscale.infra.training.log import read_log
+from nextscale.infra.training.trackers import EVENTS
 from nextscale.packing.packs import open_packs
 from nextscale.pipelines.engine.session import default_gpus
 from nextscale.pipelines.experiments.compare.arms import Arm
@@ -115,7 +116,8 @@ def plan_training(
             f"variant `{arm.name}` would not train on {num_unused} of its {packs.num_rows} packs, "
             f"because train.micro_batches is {config.micro_batches}: lower it, or raise `tokens`"
         )
-    config = replace(config, steps=steps, epochs=1, seed=config.seed + seed, prompts=())
+    config = replace(config, steps=steps, epochs=1, seed=config.seed + seed)
+    config = replace(config, prompts=(), text_prompts=())
     config = replace(config, checkpoint_every=math.ceil(steps / _NUM_CHECKPOINTS))
     config = replace(config, keep_checkpoints=1, packs="", validation_packs=None, num_threads=None)
     data = _content(storage, packs), _content(storage, held_out.packs)
@@ -168,6 +170,7 @@ def time_step(config: TrainConfig) -> float:
     durations: list[float] = []
     with tempfile.TemporaryDirectory() as folder:
         short = replace(config, output=folder, validation_packs=None, verify_packs=False)
+        short = replace(short, wandb_project=None)
         # The rate does not change the time, and a high one might end the run.
         short = replace(short, steps=_NUM_TIMED_STEPS, warmup_steps=0, learning_rate=1e-9)
         train(short, lambda entry, _: durations.append(entry.duration_s))
@@ -189,7 +192,7 @@ def run_training(training: Training, held_out: HeldOut, reference: Reference) ->
 
 @contextmanager
 def _local_folder(storage: Storage, folder: str) -> Iterator[Path]:
-    """Yield a folder of the workspace, or a copy whose log and model are then uploaded."""
+    """Yield a folder of the workspace, or a copy whose logs and model are then uploaded."""
     if storage.is_local:
         yield Path(storage.path(folder))
         return
@@ -200,7 +203,7 @@ def _local_folder(storage: Storage, folder: str) -> Iterator[Path]:
         yield Path(name)
         # The config marks a complete model.
         for path, *_ in sorted(copy.find(), key=lambda file: file[0].endswith("config.json")):
-            if path == "log.jsonl" or path.startswith("model/"):
+            if path == "log.jsonl" or path.startswith(("model/", f"{EVENTS}/")):
                 storage.write(f"{folder}/{path}", copy.read(path))
 
 

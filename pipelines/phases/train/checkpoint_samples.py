@@ -1,14 +1,12 @@
-"""Draw fixed prompts from each checkpoint of a run, for ``training.html``."""
+"""Generate images and texts for fixed prompts from each checkpoint of a run, for its log."""
 
 import tempfile
 from collections.abc import Callable
 from pathlib import Path
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.store.storage import Storage
+from nextscale.infra.training.trackers import Sample, sample_tag
 from nextscale.packing.packs import open_packs
-from nextscale.pipelines.pages.thumbnails import thumbnail
-from nextscale.pipelines.phases.train.page import SAMPLES, write_train_page
 from nextscale.pipelines.phases.train.trained_model import TrainedModel
 from nextscale.tokenize_offline import text
 from nextscale.tokenize_offline.protocol import VisualTokenizer, tokenizer_id
@@ -19,8 +17,8 @@ from nextscale.trainer.export import export
 
 def prepare_samples(
     config: TrainConfig, tokenizer: VisualTokenizer | None, vocabulary: str
-) -> Callable[[Path], None]:
-    """Return a function that draws ``config.prompts`` from a checkpoint, and updates the page.
+) -> Callable[[Path], dict[str, Sample]]:
+    """Return a function that samples the prompts and text prompts from a checkpoint.
 
     It loads a second copy of the model. Raises ConfigError if the packs have other tokenizers.
     """
@@ -30,19 +28,20 @@ def prepare_samples(
     if (packs.tokenizer_id, packs.vocabulary_id) != identities:
         raise ConfigError(
             f"prompts need the tokenizers of {config.packs}, which are not the bundled ones: "
-            "remove `prompts`, or train from the recipe of the dataset"
+            "remove `prompts` and `text_prompts`, or train from the recipe of the dataset"
         )
 
-    def draw(folder: Path) -> None:
+    def generate(folder: Path) -> dict[str, Sample]:
         with tempfile.TemporaryDirectory(dir=config.output) as exported:
             export(folder, exported)
             model = TrainedModel(exported, tokenizer, vocabulary)
-            images = map(thumbnail, model.draw(config.prompts))
-        samples = {
-            "step": model.metadata.step,
-            "images": dict(zip(config.prompts, images, strict=True)),
-        }
-        Storage(config.output).write_json(f"{SAMPLES}/{folder.name}.json", samples)
-        write_train_page(f"{config.output}/log.jsonl", f"{config.output}/training.html")
+            images = model.draw(config.prompts)
+            texts = model.generate(config.text_prompts, mode="text")
+        samples: dict[str, Sample] = {}
+        for number, prompt in enumerate(config.prompts):
+            samples[sample_tag(number, prompt)] = images[number]
+        for number, prompt in enumerate(config.text_prompts):
+            samples[sample_tag(number, prompt, "texts")] = "".join(map(str, texts[number]))
+        return samples
 
-    return draw
+    return generate

@@ -112,7 +112,6 @@ def _train(
     tokenizer: "VisualTokenizer | None" = None,
     vocabulary: str = "",
 ) -> None:
-    from nextscale.pipelines.phases.train.page import write_train_page
     from nextscale.trainer.log import StepLog
     from nextscale.trainer.train import train
 
@@ -124,7 +123,7 @@ def _train(
 
     try:
         draw = None
-        if config.prompts:  # only then are the packages of the tokenizers needed
+        if config.prompts or config.text_prompts:  # only these need the tokenizers' packages
             from nextscale.pipelines.phases.train.checkpoint_samples import prepare_samples
 
             draw = prepare_samples(config, tokenizer, vocabulary)
@@ -137,8 +136,7 @@ def _train(
         progress.close("up to date")
     else:
         progress.close(f"{result.last.tokens_per_s:,.0f} tokens/s at the end")
-        write_train_page(str(result.log), str(result.log.with_name("training.html")))
-    logger.info(f"  the checkpoints and training.html are in {result.log.parent}")
+    logger.info(f"  the checkpoints and logs are in {result.log.parent}")
 
 
 def train_state(recipe: "Recipe", packs: TableRecord) -> State:

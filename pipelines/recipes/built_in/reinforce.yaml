@@ -7,7 +7,7 @@
 
 kind: reinforce
 model: model/sft                            # of `nextscale model export`; also the reference of the KL divergence
-output: workspace/nextflow/train/reinforce  # log, checkpoints, the exported model and rewards.html
+output: workspace/nextflow/train/reinforce  # logs, checkpoints and the exported model
 prompts:                                    # they take turns; also text files with a prompt per line
   - workspace/nextflow/documents/photos
   - workspace/nextflow/documents/edits      # with their input images

@@ -11,6 +11,7 @@ steps: 50_000 # at the size of the images
 double_steps: 10_000 # then at twice the size, with sources that are large enough
 batch_size: 32 # per GPU
 learning_rate: 0.0002
+sample_every: 2_000 # steps between sample images in TensorBoard
 
 decoder: # this small network is trained in full
   channels: [128, 256, 384]

@@ -41,8 +41,9 @@ from nextscale.pipelines.workspace.forget.removal import (
 
 NOT_REACHED = (
     "the sources, the file of --ids, hidden folders, reference images, trained models and their "
-    "checkpoints, the weights of learned scores until the next `curate`, and copies, pages or "
-    "exports outside of the workspace"
+    "checkpoints, training images and prompts in the folders tensorboard/, wandb/ and samples/ of "
+    "a training or uploaded to Weights & Biases, the weights of learned scores until the next "
+    "`curate`, and copies, pages or exports outside of the workspace"
 )
 
 

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.training.log import append_entry, truncate_log
+from nextscale.infra.training.log import append_entry, read_log, truncate_log
 
 STAGES = ("branches", "joint")
 
@@ -53,3 +53,15 @@ def test_a_foreign_line_is_reported_with_its_number(tmp_path: Path, line: bytes)
     with pytest.raises(ConfigError, match=r"log\.jsonl, line 2: not an entry .* Remove the line"):
         truncate_log(path, is_done)
     assert path.read_bytes() == before
+
+
+@pytest.mark.parametrize("line", ["{", "[1]", '{"loss": 1}'])
+def test_reading_rejects_other_files(tmp_path: Path, line: str) -> None:
+    path = tmp_path / "log.jsonl"
+    with pytest.raises(ConfigError, match="does not exist: check the path"):
+        read_log(str(path))
+    path.write_text(f'{{"step": 1}}\n{line}')
+    assert read_log(str(path)) == [{"step": 1}]  # the second line is half written
+    path.write_text(f'{{"step": 1}}\n{line}\n')
+    with pytest.raises(ConfigError, match="line 2: not a training step"):
+        read_log(str(path))

@@ -2,7 +2,6 @@
 
 import base64
 import io
-import json
 import re
 from collections.abc import Callable
 from dataclasses import replace
@@ -183,41 +182,13 @@ def test_rules_on_captions_and_duplicates_are_shown(
     assert any(text.startswith("17 comparisons were skipped") for text in page.texts)
 
 
-def test_tokens_packs_and_training(
-    curated: Recipe, write_tokens: Callable[[Recipe], None], tmp_path: Path
-) -> None:
+def test_tokens_and_packs(curated: Recipe, write_tokens: Callable[[Recipe], None]) -> None:
     write_tokens(curated)
-    log = tmp_path / "log.jsonl"
-    steps = [
-        {
-            "step": i + 1,
-            "loss": 9 - i / 10,
-            "text_loss": None,
-            "vision_loss": 8 - i / 10,
-            "scale_losses": [3.0 - i / 100, None, 5.0],
-        }
-        for i in range(20)
-    ]
-    torn = '{"step": 21, "lo'
-    log.write_text("".join(json.dumps(step) + "\n" for step in steps) + torn, encoding="utf-8")
-    page = Page(Path(write_report(curated, log=str(log))).read_text(encoding="utf-8"))
+    page = Page(Path(write_report(curated)).read_text(encoding="utf-8"))
     for word in ("tokens/mixed-256", "positions per document", "text_too_long", "Packs"):
         assert word in page.texts
     for word in ("1 over_token_cap", "80.0%", "fixed_compute", "cost per pack / budget"):
         assert word in page.texts
-    assert "20 steps" in page.texts
-    lines = page.all("polyline")
-    assert len(lines) == 4  # all, vision; scales 1 and 3
-    assert "text" not in page.texts
-
-
-def test_a_log_that_is_not_there(curated: Recipe, tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="does not exist: check the path"):
-        write_report(curated, log=str(tmp_path / "log.jsonl"))
-    broken = tmp_path / "broken.jsonl"
-    broken.write_text("no json\n")
-    with pytest.raises(ConfigError, match="line 1: not a training step"):
-        write_report(curated, log=str(broken))
 
 
 def test_outdated_decisions(curated: Recipe, outdate_scores: Callable[[Recipe], None]) -> None:

@@ -34,6 +34,7 @@ from nextscale.tokenize_offline.diffusion.training import (
 from nextscale.tokenize_offline.model.tokenizer import Tokenizer
 from nextscale.tokenize_offline.training.images import NamedImage
 from nextscale.tokenize_offline.training.perceptual import PerceptualSettings
+from tests.event_files import curve, image_steps, read_curves
 
 WEIGHTS = Path(__file__).parents[3] / "operators/weights/efficientnet_lite0_fp16.safetensors"
 PERCEPTUAL = PerceptualSettings(network="efficientnet_lite0", weights=str(WEIGHTS), weight=0.03)
@@ -86,7 +87,12 @@ def test_a_killed_run_resumes_exactly(tmp_path: Path, draw: Draw) -> None:
 
     with pytest.raises(KeyboardInterrupt):
         train(tmp_path / "killed", fail_at_twice_the_size)
-    resumed = train(tmp_path / "killed", draw)
+    # Neither samples nor the selection of a tracker change the run.
+    resumed = train(tmp_path / "killed", draw, sample_every=2, wandb_project="")
+    log = read_log(f"{tmp_path}/killed/log.jsonl")
+    norms = curve(enumerate((entry["gradient_norm"] for entry in log), start=1))
+    assert read_curves(tmp_path / "killed")["optimizer/gradient_norm"] == norms
+    assert image_steps(tmp_path / "killed") == {"samples/double_1": [4], "samples/double_2": [4]}
     assert whole.keys() == resumed.keys()
     assert all(torch.equal(whole[name], resumed[name]) for name in whole)
     logs = [(tmp_path / name / "log.jsonl").read_text().count("\n") for name in ("whole", "killed")]

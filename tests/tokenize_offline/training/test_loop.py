@@ -20,6 +20,7 @@ from nextscale.tokenize_offline.training import train as training
 from nextscale.tokenize_offline.training.loop import Loop, StepMeans, warm_cosine
 from nextscale.tokenize_offline.training.recipe import TrainTokenizer
 from nextscale.tokenize_offline.training.train import train_tokenizer
+from tests.event_files import curve, image_steps, read_curves
 from tests.processes import run_code
 
 Tree = dict[str, Any]
@@ -265,6 +266,17 @@ def test_a_run_killed_while_evaluating_evaluates_the_rest(
     )
     assert first == second
     assert [quality["level"] for quality in first] == [256, 512]
+    # Steps count from the start of the first stage.
+    output, log = grid.parents[1], log_of(folders[1])
+    assert image_steps(output) == {"samples/reconstructions": [4]}
+    curves = read_curves(output)
+    for quality in second:
+        assert curves[f"validation_{quality['level']}/psnr_db"] == curve([(4, quality["psnr_db"])])
+    joint = [entry for entry in log if entry["stage"] == "joint" and "losses" in entry]
+    assert curves["loss_joint/commit"] == curve(
+        (1 + e["step"], e["losses"]["commit"]) for e in joint
+    )
+    assert curves["usage_by_scale/01"][:3] == curve((1 + e["step"], e["usage"][0]) for e in joint)
 
 
 @pytest.mark.slow

@@ -57,7 +57,7 @@ def test_the_seed_determines_the_weights(tiny_training: Tree, tmp_path: Path) ->
     assert record["recipe"]["tokenizer"]["num_codes"] == 64
     assert any("restarted" in line for line in log)
 
-    lines = [json.loads(line) for line in settings.log_path.read_text().splitlines()]
+    lines = [json.loads(line) for line in (settings.folder / "log.jsonl").read_text().splitlines()]
     steps = [line for line in lines if "losses" in line]
     assert [(line["stage"], line["step"]) for line in steps] == [
         *(("branches", 1), ("branches", 2)),

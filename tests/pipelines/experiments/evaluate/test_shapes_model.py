@@ -19,6 +19,7 @@ from nextscale.docs.examples.demo import shapes
 from nextscale.docs.examples.demo.model import export_model
 from nextscale.infra.schema import EVALUATIONS, HELD_OUT
 from nextscale.pipelines.commands.cli import main
+from tests.event_files import image_steps
 
 pytestmark = pytest.mark.slow
 
@@ -138,7 +139,7 @@ def test_checkpoints_have_validation_losses_and_images(folder):
     steps = map(json.loads, (folder.parent / "log.jsonl").read_text().splitlines())
     first, second = (step["validation"]["loss"] for step in steps if step["validation"])
     assert second < first
-    assert (folder.parent / "training.html").read_text().count("<img") == 2 * 3
+    assert [len(steps) for steps in image_steps(folder.parent).values()] == [2] * 3
 
 
 def test_evaluate_writes_measures_with_intervals(recipe, overrides, folder):

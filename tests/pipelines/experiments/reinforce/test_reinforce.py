@@ -27,6 +27,7 @@ from nextscale.pipelines.phases.train.trained_model import PromptEncoder
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.run import curate
 from nextscale.trainer.export import read_model_metadata
+from tests.event_files import curve, image_steps, read_curves, read_images
 
 
 @pytest.fixture
@@ -54,17 +55,21 @@ def recipe(model: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path
     return tmp_path / "recipe.yaml"
 
 
-def test_a_run_exports_a_model_and_writes_a_page(
+def test_a_run_exports_a_model_and_logs_rewards_and_images(
     recipe: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["train", str(recipe)]) == 0
     run = recipe.parent / "run"
-    assert f"{run}/model-00000002, {run}/rewards.html" in capsys.readouterr().err
+    printed = capsys.readouterr().err
+    assert f"{run}/model-00000002" in printed
+    assert f"tensorboard --logdir {run}" in printed
     assert read_model_metadata(run / "model-00000002").step == 2
-    page = (run / "rewards.html").read_text()
-    assert page.count("<img src=") == 2 * 2 * 8  # prompts, before and after
-    assert "A &lt;b&gt;fox&lt;/b&gt;" in page
-    assert "weighted sum of the rewards" in page
+    assert image_steps(run) == {"samples/01_A_b_fox_b": [0, 2], "samples/02_A_cat": [0, 2]}
+    assert read_images(run)["samples/02_A_cat"][0][1].shape == (2 * 64, 4 * 64, 3)
+    log, curves = read_log(f"{run}/log.jsonl"), read_curves(run)
+    assert curves["reward/weighted_sum"] == curve((e["step"], e["reward"]) for e in log)
+    assert curves["reward_by_name/red"] == curve((e["step"], e["rewards"]["red"]) for e in log)
+    assert curves["policy/kl_divergence"] == curve((e["step"], e["divergence"]) for e in log)
 
 
 @pytest.mark.parametrize(
@@ -167,7 +172,7 @@ def test_edits_reach_the_model_and_the_rewards(
     assert shape[0] < shape[1]
     assert np.array_equal(first, decode(given["image"]).rgb)
     assert all(step["gradient_norm"] > 0 for step in read_log(f"{tmp_path}/run/log.jsonl"))
-    assert "<h4>input</h4>" in (tmp_path / "run/rewards.html").read_text()
+    assert "samples/01_Add_a_cup_input_1" in read_images(tmp_path / "run")
 
     # The prompt has the tokens with which the document is packed for training.
     tokenized = build_recipe(tree | {"tokenize": {"operator": {"level": 64}}})

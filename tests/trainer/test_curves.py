@@ -1,0 +1,46 @@
+"""TensorBoard has the values of the log, also after a resume from an earlier checkpoint."""
+
+import shutil
+from dataclasses import replace
+
+import numpy as np
+
+from nextscale.infra.tables.records import canonical
+from nextscale.trainer.train import train
+from tests.event_files import curve, image_steps, read_curves
+
+
+def test_curves_equal_the_log_after_a_resume(config, log_of):
+    config = replace(config, zero_stage=0, validation_packs=config.packs, peak_tflops=1.0)
+
+    def draw(checkpoint):
+        return {"samples/black": np.zeros((8, 8, 3), np.uint8)}
+
+    shutil.rmtree(train(config, on_checkpoint=draw).checkpoint)
+    assert train(replace(config, steps=5), on_checkpoint=draw).resumed_from == 4
+    log, curves = log_of(config), read_curves(config.output)
+    assert [entry["step"] for entry in log] == [1, 2, 3, 4, 5]
+    expected = {
+        "loss/all": lambda entry: entry["loss"],
+        "loss/text": lambda entry: entry["text_loss"],
+        "loss/vision": lambda entry: entry["vision_loss"],
+        "loss_by_scale/02": lambda entry: entry["scale_losses"][1],
+        "accuracy_by_scale/01": lambda entry: entry["scale_accuracies"][0],
+        "validation_loss/all": lambda entry: (entry["validation"] or {}).get("loss"),
+        "throughput/tokens_per_s": lambda entry: entry["tokens_per_s"],
+        "throughput/mfu": lambda entry: entry["mfu"],
+        "optimizer/gradient_norm": lambda entry: entry["gradient_norm"],
+        "optimizer/learning_rate": lambda entry: entry["learning_rate"],
+    }
+    for tag, value in expected.items():
+        assert curves[tag] == curve((entry["step"], value(entry)) for entry in log), tag
+    for label in ("task", "source"):
+        for name in log[0][f"{label}s"]:
+            losses = ((e["step"], e[f"{label}s"].get(name, {}).get("loss")) for e in log)
+            assert curves[f"loss_by_{label}/{name}"] == curve(losses)
+    assert "loss_by_scale/18" not in curves
+    assert image_steps(config.output) == {"samples/black": [2, 4, 5]}
+
+
+def test_selecting_wandb_keeps_the_models_of_a_comparison(config):
+    assert canonical(replace(config, wandb_project="photos")) == canonical(config)
