@@ -144,7 +144,7 @@ class WeightsAndBiases:
             reinit="create_new",  # the calling program may have a run of its own
             dir=self._output,
             config=self._settings,
-            settings=wandb.Settings(finish_timeout=_FINISH_TIMEOUT_S),
+            settings=wandb.Settings(quiet=True, finish_timeout=_FINISH_TIMEOUT_S),
         )
         # Its own step cannot decrease, so it would drop the steps that a resumed run repeats.
         run.define_metric("*", step_metric="step")

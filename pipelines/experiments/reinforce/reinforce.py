@@ -4,7 +4,7 @@ torchrun -m nextscale train RECIPE starts a process per GPU.
 """
 
 import os
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -51,7 +51,7 @@ class EncodedPrompts:
         images = decode(encoder.tokenizer, group.codes, group.schedule)
         return RatedGroup(list(images), prompt.text, inputs)
 
-    def to_samples(self, group: ImageGroup) -> dict[str, Sample]:
+    def to_samples(self, group: ImageGroup) -> Mapping[str, Sample]:
         """Return a group's images as one image of two rows, and its input images, for the log."""
         decoded, half = self.decode_group(group), len(group.codes) // 2
         grid = np.vstack([np.hstack(decoded.images[:half]), np.hstack(decoded.images[half:])])
