@@ -5,6 +5,7 @@ Commands import the library when they run, so that ``--help`` is fast and does n
 
 import logging
 import os
+import re
 import shlex
 import signal
 import sys
@@ -136,6 +137,27 @@ class Group(TyperGroup):
 
 class Command(TyperCommand):
     """Finds the recipe if it is left out, and checks what all commands have in common."""
+
+    def collect_usage_pieces(self, ctx: Any) -> list[str]:
+        return [name for name, _ in self.describe(ctx, "argument")] + ["[OPTIONS]"]
+
+    def format_options(self, ctx: Any, formatter: Any) -> None:
+        for kind in ("argument", "option"):
+            with formatter.section(f"{kind.capitalize()}s"):
+                formatter.write_dl(self.describe(ctx, kind))
+
+    def describe(self, ctx: Any, kind: str) -> list[tuple[str, str]]:
+        """Return the usage and the meaning of each argument or option, without Python's types."""
+        rows = []
+        for number, parameter in enumerate(cast(list[Any], self.get_params(ctx))):
+            if parameter.param_type_name == kind == "option":
+                usage, meaning = parameter.get_help_record(ctx)
+                rows.append((re.sub(r"<(list\[)?str]?>", "<text>", usage), meaning))
+            elif parameter.param_type_name == kind:
+                name = (parameter.metavar or parameter.name.upper()) + "..." * (parameter.nargs < 0)
+                has_default = not parameter.required or (number, name) == (0, "RECIPE")
+                rows.append((f"[{name}]" if has_default else name, parameter.help))
+        return rows
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         given = self.make_parser(ctx).parse_args(list(args))[0]

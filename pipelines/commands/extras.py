@@ -20,7 +20,7 @@ BY_COMMAND = {  # the others need `curate`
     "status": "query",
     "explain": "query",
     "explore": "curate explore",
-    "search": "models",
+    "search": "curate",
     "compare": "tokenize train",
     "workspace gc": "query",
     "workspace diff": "query",
@@ -56,6 +56,7 @@ DIFFUSERS_TOKENIZERS = {"var", "switti", "infinity", "tokenflow"}
 LAST_STEP = {
     "curate": "curate",
     "export": "curate",
+    "search": "curate",
     "model serve-rewards": "curate",
     "pack": "tokenize",
     "estimate": "tokenize",

@@ -12,12 +12,14 @@ from urllib.parse import quote
 
 import duckdb
 
+from nextscale.infra.errors import ConfigError, MissingExtraError
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import literal, scan
 from nextscale.infra.sql.results import is_rejection
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.records import TableRecord, load_record
+from nextscale.infra.user_errors import explain_errors, require_extras
 from nextscale.pipelines.decisions import snapshot
 from nextscale.pipelines.decisions.snapshot import Decided
 from nextscale.pipelines.pages import html
@@ -36,6 +38,7 @@ MAX_FAILURES = 100
 FAILURES_PER_TYPE = 10
 MAX_GROUPS = 6  # of duplicates of a kind
 GROUP_PREVIEWS = 4
+RECONSTRUCTIONS = 6
 
 
 @dataclass(frozen=True)
@@ -120,6 +123,7 @@ def _sections(con: duckdb.DuckDBPyConnection, recipe: Recipe, decided: Decided) 
         "lost_words": coverage.almost_removed(con, decided, coverage.word_coverage(con, decided)),
         "topics": [] if is_by_cluster else funnel.topics(con, decided),
         "captions": captions and sections.caption_section(con, storage, captions),
+        **_reconstructions(recipe),
         "tokens": [
             sections.token_section(con, storage, r) for r in funnel.tokens_of(storage, dataset)
         ],
@@ -127,6 +131,22 @@ def _sections(con: duckdb.DuckDBPyConnection, recipe: Recipe, decided: Decided) 
             sections.pack_section(con, storage, r) for r in funnel.packs_of(storage, dataset)
         ],
     }
+
+
+def _reconstructions(recipe: Recipe) -> dict[str, Any]:
+    """Return some images next to those from their codes, or why existing codes cannot be shown."""
+    tokens = load_record(recipe.storage, Tables.TOKENS.of(recipe.tokens_name))
+    pairs, problem = [], None
+    if tokens is not None and recipe.tokenize is not None and recipe.level is not None:
+        try:
+            with explain_errors():
+                require_extras("tokenize")
+                from nextscale.pipelines.reports.inspect.codes import reconstruct_images  # PyTorch
+
+                pairs = reconstruct_images(recipe, RECONSTRUCTIONS)
+        except (ConfigError, MissingExtraError) as error:
+            problem = str(error)
+    return {"reconstructions": pairs, "reconstruction_problem": problem}
 
 
 def funnel_bars(steps: Sequence[tuple[str, int]]) -> list[Bar]:

@@ -14,7 +14,6 @@ from pathlib import Path
 from tempfile import gettempdir
 
 from nextscale.infra.errors import ConfigError, NextscaleError
-from nextscale.infra.networks.hub import explain_download
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.user_errors import explain_errors
 from nextscale.pipelines.recipes.built_in import is_recipe
@@ -137,6 +136,8 @@ def check_hub() -> str:
     if importlib.util.find_spec("huggingface_hub") is None:
         return "not needed without the extra `models`"
     from huggingface_hub import constants, get_hf_file_metadata, hf_hub_url
+
+    from nextscale.infra.networks.hub import explain_download
 
     if constants.HF_HUB_OFFLINE:
         return "HF_HUB_OFFLINE is set: only downloaded models can be used"

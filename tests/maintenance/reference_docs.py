@@ -71,8 +71,8 @@ def _command(name: str, command: typing.Any) -> Iterator[str]:
     yield f"### {name}"
     yield f"`{context.command_path} {' '.join(command.collect_usage_pieces(context))}`"
     yield from map(_markdown, command.help.split("\n\n"))
-    records = (parameter.get_help_record(context) for parameter in command.params)
-    yield table("argument meaning", ((f"`{usage}`", meaning) for usage, meaning in records))
+    rows = [*command.describe(context, "argument"), *command.describe(context, "option")[:-1]]
+    yield table("argument meaning", ((f"`{usage}`", meaning) for usage, meaning in rows))
 
 
 def recipes() -> Iterator[str]:

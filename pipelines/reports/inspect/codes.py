@@ -30,7 +30,7 @@ from nextscale.pipelines.reports.inspect.coded_images import (
     decode_scales,
     find_images,
 )
-from nextscale.tokenize_offline.codes import reduce_by_area
+from nextscale.tokenize_offline.codes import decode, reduce_by_area
 from nextscale.tokenize_offline.diffusion.decoder import DiffusionDecoder, own_weights
 from nextscale.tokenize_offline.diffusion.decoder import load as load_decoder
 from nextscale.tokenize_offline.training.evaluation import mse, psnr_db
@@ -77,14 +77,7 @@ def inspect_codes(
     """
     output = check_options(recipe, num_documents, output)
     tokens, documents = _tables(recipe, noise_variant)
-    assert recipe.tokenize is not None
     described = recipe.tokenizer
-    if (identity := recipe.tokenize.operator.tokenizer_id) != tokens.metadata["tokenizer_id"]:
-        raise ConfigError(
-            f"the recipe's tokenizer is {identity}, but {tokens.table} was created by "
-            f"{tokens.metadata['tokenizer_id']}: use that tokenizer, or run `nextscale run "
-            "--until tokenize`"
-        )
     diffusion = load_decoder(decoder, own_weights(described)) if decoder else None
     tables = tokens, documents
     images = find_images(recipe.storage, *tables, described.schedules, ids, num_documents, seed)
@@ -119,8 +112,27 @@ def inspect_codes(
     return [*lines, f"page      {html.write_page(output, page)}"]
 
 
+def reconstruct_images(recipe: Recipe, num_images: int) -> list[tuple[str, str, float]]:
+    """Return random originals and their reconstructions as data URIs, with the PSNR in dB.
+
+    Raises ConfigError if codes are missing, or if another tokenizer created them.
+    """
+    described, tables = recipe.tokenizer, _tables(recipe, 0)
+    images = find_images(recipe.storage, *tables, described.schedules, (), num_images)
+    tokenizer, pairs = described.load(check_device("")), []
+    for image in images[:num_images]:
+        [rgb] = decode(tokenizer, image.input_codes[None], image.schedule)
+        decibels = psnr_db(mse(image.original, rgb))
+        pairs.append((_uri(image.original, LARGE), _uri(rgb, LARGE), decibels))
+    return pairs
+
+
+def _uri(rgb: Pixels, side: int) -> str:
+    return image_uri(shrink(rgb, side), quality=90)
+
+
 def _tables(recipe: Recipe, noise_variant: int) -> tuple[TableRecord, TableRecord]:
-    """Return tokens and documents. Raises ConfigError if they do not exist or have no images."""
+    """Return tokens and documents. Raises ConfigError unless they are the recipe's, with images."""
     if recipe.level is None:
         plural = recipe.medium.plural
         raise ConfigError(f"dataset {recipe.dataset} contains {plural}: it has no codes to inspect")
@@ -133,35 +145,38 @@ def _tables(recipe: Recipe, noise_variant: int) -> tuple[TableRecord, TableRecor
         )
     table = noise_variant_table(recipe.tokens_name, noise_variant)
     tokens = load_existing(recipe.storage, table, "run `nextscale run --until tokenize`")
+    if (identity := recipe.tokenize.operator.tokenizer_id) != tokens.metadata["tokenizer_id"]:
+        raise ConfigError(
+            f"the recipe's tokenizer is {identity}, but {tokens.table} was created by "
+            f"{tokens.metadata['tokenizer_id']}: use that tokenizer, or run `nextscale run "
+            "--until tokenize`"
+        )
     return tokens, load_input(recipe.storage, tokens, Tables.DOCUMENTS.of(recipe.dataset))
 
 
 def _card(image: CodedImage, decoded: Reconstruction, decoder: DiffusionDecoder | None) -> Card:
-    def uri(rgb: Pixels, side: int) -> str:
-        return image_uri(shrink(rgb, side), quality=90)
-
     drawn = None
     if decoder is not None:
         rgb = decoder.draw(image.input_codes, image.schedule, image.text)
         error = mse(image.original, reduce_by_area(rgb, decoder.factor))
-        drawn = uri(rgb, LARGE), psnr_db(error)
+        drawn = _uri(rgb, LARGE), psnr_db(error)
     flipped = image.flipped / image.num_codes
     steps = [
         (
             f"{height} × {width}",
             float(flipped[scale]),
             float(decoded.target_db[scale]),
-            uri(decoded.from_targets[scale], SMALL),
+            _uri(decoded.from_targets[scale], SMALL),
             float(decoded.input_db[scale]),
-            uri(decoded.from_inputs[scale], SMALL),
+            _uri(decoded.from_inputs[scale], SMALL),
         )
         for scale, (height, width) in enumerate(image.schedule.grids)
     ]
     return Card(
         image,
-        uri(image.original, LARGE),
-        uri(decoded.from_targets[-1], LARGE),
-        uri(decoded.from_inputs[-1], LARGE),
+        _uri(image.original, LARGE),
+        _uri(decoded.from_targets[-1], LARGE),
+        _uri(decoded.from_inputs[-1], LARGE),
         drawn,
         steps,
     )

@@ -154,8 +154,8 @@ def test_the_help_lists_the_commands_in_four_sections(capsys):
 def test_a_missing_package_is_reported_with_its_extra():
     code = "import sys; sys.modules['{}'] = None\n"
     code += "from nextscale.pipelines.commands.cli import main; main()"
-    for package, command, extra in (("duckdb", "run", "query"), ("torch", "search", "models")):
-        arguments = [sys.executable, "-c", code.format(package), command, "demo", "a=1"]
+    for package, command, extra in (("duckdb", "run", "query"), ("torch", "curate", "models")):
+        arguments = [sys.executable, "-c", code.format(package), command, "demo"]
         run_ = subprocess.run(arguments, capture_output=True, text=True)
         [message] = run_.stderr.splitlines()
         assert f"{package} is not installed: pip install 'nextscale[{extra}]'" in message

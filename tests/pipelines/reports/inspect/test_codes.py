@@ -5,6 +5,7 @@ import dataclasses
 import io
 import re
 import shutil
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -37,6 +38,7 @@ from nextscale.pipelines.reports.inspect.coded_images import (
     find_images,
 )
 from nextscale.pipelines.reports.inspect.codes import inspect_codes
+from nextscale.pipelines.reports.report import write_report
 from nextscale.pipelines.sources.source import Source
 from nextscale.tokenize_offline import checkpoint
 from nextscale.tokenize_offline.codes import decode
@@ -152,9 +154,29 @@ def test_numbers_of_the_summary(coded: Recipe, tokenizer: Any) -> None:
         for value in expected:
             assert value in page
     assert page.count('class="complete"') == len(images)
+    assert page.rindex("<img") < page.index("<table")
     every = [code for image in images for code in image["target_codes"]]
     assert shown["all"][0] == f"{len(every):,}"
     assert shown["all"][5] == f"{len(set(every)):,}"
+
+
+def test_the_report_shows_reconstructions(coded: Recipe, monkeypatch: pytest.MonkeyPatch) -> None:
+    page = Path(write_report(coded)).read_text(encoding="utf-8")
+    originals, decoded = (
+        [
+            np.asarray(Image.open(io.BytesIO(base64.b64decode(data))), float)
+            for data in re.findall(f'base64,([^"]*)" alt="{name}"', page)
+        ]
+        for name in ("original", "reconstruction")
+    )
+    shown = [float(value) for value in re.findall(r"from its codes, (\S+) dB", page)]
+    errors = [((a - b) ** 2).mean() for a, b in zip(originals, decoded, strict=True)]
+    assert len(shown) == 6
+    assert 10 * np.log10(255**2 / np.array(errors)) == pytest.approx(shown, abs=1)  # as JPEGs
+    monkeypatch.setitem(sys.modules, "tiktoken", None)
+    page = Path(write_report(coded)).read_text(encoding="utf-8")
+    assert "nextscale[tokenize]" in page
+    assert 'alt="reconstruction"' not in page
 
 
 def test_images_of_a_diffusion_decoder(

@@ -1,0 +1,175 @@
+"""A missing extra is named completely at the first attempt, and the help does not need any."""
+
+import json
+import re
+import shutil
+import subprocess
+import sys
+import tomllib
+from collections.abc import Iterable, Iterator
+from dataclasses import fields, is_dataclass
+from importlib.metadata import PackageNotFoundError, packages_distributions, requires
+from pathlib import Path
+from typing import Any, get_args
+
+import pytest
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
+
+from nextscale.infra.user_errors import EXTRA_OF, INCLUDED
+from nextscale.pipelines.commands import build, model
+from nextscale.pipelines.commands.cli import create_commands
+from nextscale.pipelines.commands.extras import BY_COMMAND, LAST_STEP, command_extras
+from nextscale.pipelines.recipes.built_in import BUILT_IN
+from nextscale.pipelines.recipes.kinds import check_kind
+from nextscale.pipelines.recipes.load import load_recipe
+
+PROJECT = tomllib.loads((Path(__file__).parents[3] / "pyproject.toml").read_text())["project"]
+CODE = """
+import json, sys
+hidden, commands = map(json.loads, sys.argv[1:])
+sys.modules.update({name: None for name in hidden if name not in sys.modules})
+from nextscale.pipelines.commands.cli import main
+sys.exit(max(map(main, commands)))
+"""
+RECIPE = """
+dataset: images
+workspace: workspace
+sources: [{name: mine, kind: folder, path: photos}]
+scores: [{name: all, operators: [perceptual_hash, image_embedding, text_in_image]}]
+duplicates: {semantic: {threshold: 0.9}}
+documents: {text: [a photograph], level: 64}
+tokenize: {operator: {level: 64}}
+pack: {}
+"""
+
+
+def installed_by(extras: Iterable[str]) -> set[str]:
+    """Return the distributions that pip installs for these extras, according to pyproject.toml."""
+    seen: set[tuple[str, str]] = set()
+    queue = [("nextscale", extra) for extra in ("", *extras)]
+    for name, extra in queue:
+        if (name, extra) in seen:
+            continue
+        seen.add((name, extra))
+        if name == "nextscale":
+            lines = PROJECT["optional-dependencies"][extra] if extra else PROJECT["dependencies"]
+        else:
+            try:
+                lines = requires(name) or []
+            except PackageNotFoundError:
+                lines = []
+        for needed in map(Requirement, lines):
+            if needed.marker is None or needed.marker.evaluate({"extra": extra}):
+                queue += [(canonicalize_name(needed.name), e) for e in ("", *needed.extras)]
+    return {name for name, _ in seen}
+
+
+def run_with(extras: Iterable[str], *commands: list[str], cwd: Path) -> Any:
+    """Run commands in a process that can only import what these extras install."""
+    installed = installed_by(extras)
+    hidden = [
+        module
+        for module, names in packages_distributions().items()
+        if not installed & set(map(canonicalize_name, names)) and module != "nextscale"
+    ]
+    arguments = [sys.executable, "-c", CODE, json.dumps(hidden), json.dumps(commands)]
+    return subprocess.run(arguments, cwd=cwd, capture_output=True, text=True)
+
+
+def command_names() -> list[str]:
+    return [
+        f"{name} {member}".strip()
+        for name, command in create_commands().commands.items()
+        for member in ("", *getattr(command, "commands", ()))
+    ]
+
+
+def advised(message: str) -> list[str]:
+    [line] = message.splitlines()
+    return re.findall(r"pip install 'nextscale\[(.*)\]'$", line)[0].split(",")
+
+
+def test_every_help_works_without_extras(tmp_path):
+    commands = [[*name.split(), "--help"] for name in command_names()]
+    done = run_with([], *commands, cwd=tmp_path)
+    assert (done.returncode, done.stderr) == (0, "")
+    assert done.stdout.count("Usage: nextscale") == len(commands) == 39
+    assert BY_COMMAND.keys() | LAST_STEP.keys() <= set(command_names())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("command", "expected"),
+    [("status", None), ("pack", {"tokenize", "semantic", "ocr"})],
+)
+def test_one_installation_is_enough(photos, tmp_path, command, expected):
+    (tmp_path / "photos").mkdir()
+    shutil.copy(photos / "rocket.jpg", tmp_path / "photos")
+    (tmp_path / "images.yaml").write_text(RECIPE)
+    first = run_with([], [command, "images.yaml"], cwd=tmp_path)
+    assert first.returncode == 2
+    extras = advised(first.stderr)
+    assert expected in (None, set(extras))
+    second = run_with(extras, [command, "images.yaml"], cwd=tmp_path)
+    assert second.returncode == 0, second.stderr
+
+
+@pytest.mark.parametrize(
+    ("name", "recipe", "overrides", "expected"),
+    [
+        ("curate", "demo", [], "curate models"),
+        ("run", "demo", ["workspace=s3://bucket/a"], "curate models tokenize train s3"),
+        ("curate", "demo", ["scores=[]", "downloads={}"], "curate download"),
+        ("curate", "demo", ["scores=[]", "captions.operator.engine=openai"], "curate vlm"),
+        ("curate", "demo_clips", [], "curate models video"),
+        ("pack", "demo", ["tokenizer=var"], "curate models tokenize diffusion"),
+        ("stats", "demo", [], "query"),
+        ("train", "train_sft", [], "train"),
+    ],
+)
+def test_the_extras_follow_the_recipe(name, recipe, overrides, expected):
+    extras = command_extras(name, {"recipe": recipe, "overrides": overrides})
+    assert extras == set(expected.split())
+
+
+def test_a_mixture_needs_the_extras_of_its_datasets():
+    assert command_extras("pack", {"recipe": "mixture_sft"}) >= {"tokenize", "models", "text"}
+
+
+def declared_packages(node: Any) -> Iterator[str]:
+    """Yield the packages that the operators of a recipe declare."""
+    if is_dataclass(node):
+        yield from getattr(node, "packages", ())
+        node = tuple(getattr(node, field.name) for field in fields(node))
+    for item in node if isinstance(node, tuple) else ():
+        yield from declared_packages(item)
+
+
+def test_the_extras_contain_what_operators_declare():
+    for path in BUILT_IN.glob("*.yaml"):
+        if check_kind(path) == "dataset":
+            extras = command_extras("run", {"recipe": path.stem})
+            extras |= {INCLUDED.get(extra, extra) for extra in extras}
+            needed = {EXTRA_OF[package] for package in declared_packages(load_recipe(path))}
+            assert needed <= extras, path.stem
+
+
+def test_choices_and_defaults_are_those_of_the_library():
+    """The commands repeat them, because the help must not import the library."""
+    from nextscale.pipelines.experiments.evaluate.benchmarks import PROMPT_FILES
+    from nextscale.pipelines.phases.train.trained_model import Generation, Mode
+    from nextscale.pipelines.reports.simulate.scenario import Scenario
+    from nextscale.pipelines.run import Step
+    from nextscale.pipelines.workspace.export.formats import WRITERS
+
+    assert (build.Step, model.Mode) == (Step, Mode)
+    assert (get_args(build.Format), get_args(model.Benchmark)) == ((*WRITERS,), (*PROMPT_FILES,))
+    commands: Any = create_commands().commands
+    helps = {option.name: option.help for option in commands["model"].commands["sample"].params}
+    for name in ("temperature", "guidance", "batch_size", "max_tokens", "max_images", "seed"):
+        assert f"(default: {getattr(Generation, name)})" in helps[name]
+    for option in commands["packs"].commands["simulate"].params[2:-1]:
+        value = getattr(Scenario, option.name.replace("ratio", "ratios"))
+        text = ",".join(map(str, value)) if isinstance(value, tuple) else str(value)
+        assert str(option.default) == text

@@ -1,0 +1,167 @@
+"""Each test makes a mistake on the command line, and then follows the advice of the message."""
+
+import json
+import re
+import shlex
+import shutil
+from pathlib import Path
+
+import pytest
+import yaml
+
+from nextscale.infra import config
+from nextscale.pipelines.commands.cli import create_commands, main
+from nextscale.pipelines.recipes.built_in import BUILT_IN
+from nextscale.pipelines.recipes.kinds import KINDS, check_kind
+from nextscale.pipelines.recipes.load import load_recipe
+from nextscale.pipelines.recipes.schema import OTHER_RECIPES
+
+RECIPE = """
+dataset: images
+workspace: workspace/images
+sources: [{name: mine, kind: folder, path: photos}]
+scores: [{name: heuristics, operators: [clarity]}]
+documents: {text: [a photograph]}
+"""
+OLD_NAMES = {
+    "schema": "init --schema",
+    "tokenize": "run --until tokenize",
+    "mix": "pack",
+    "export-dataset": "export",
+    "inspect-codes": "report --codes",
+    "score-edits": "edits score",
+    **dict.fromkeys(("train-tokenizer", "train-diffusion", "reinforce"), "train"),
+    **{name: f"workspace {name}" for name in "retry debug compact gc diff audit".split()},
+    **{name: f"packs {name}" for name in "inspect verify simulate calibrate".split()},
+    **{name: f"model {name}" for name in "sample evaluate serve-rewards".split()},
+    **{name: f"edits {name}" for name in "find-subjects benchmark".split()},
+}
+
+
+@pytest.fixture(autouse=True)
+def folder(photos, tmp_path, monkeypatch):
+    """The current folder, with a folder `photos`, which is also the name of a built-in recipe."""
+    monkeypatch.chdir(tmp_path)
+    Path("photos").mkdir()
+    for name in ("rocket.jpg", "china.jpg"):
+        shutil.copy(photos / name, "photos")
+
+
+@pytest.fixture
+def advice(capsys):
+    """Runs a command that must fail with one line, and returns the command that it suggests."""
+
+    def run(line):
+        capsys.readouterr()
+        assert main(shlex.split(line)) == 2
+        [message] = capsys.readouterr().err.splitlines()
+        return shlex.split(re.findall(r"`nextscale ([^`]*)`", message)[-1])
+
+    return run
+
+
+@pytest.fixture
+def curated_here():
+    Path("images.yaml").write_text(RECIPE)
+    assert main(["curate", "images.yaml"]) == 0
+
+
+def test_a_folder_instead_of_a_recipe(advice):
+    assert main([*advice("curate photos"), "--offline"]) == 0  # the tests do not need the hub
+    assert load_recipe("photos.yaml").sources[0].storage.root == str(Path("photos").absolute())
+    assert advice("status photos") == ["status", "photos.yaml"]
+    assert main(["status", "photos.yaml"]) == 0
+
+
+@pytest.mark.parametrize(("file", "media"), [("a.mp4", "videos"), ("a.jsonl", "texts")])
+def test_the_media_of_a_folder_are_guessed(advice, file, media):
+    Path("data").mkdir()
+    Path("data", file).touch()
+    assert advice("curate data")[:3] == ["init", media, "data"]
+
+
+def test_init_with_a_singular_and_a_short_option(advice, demo_clips):
+    Path("clips").mkdir()
+    Path("clips/a.mp4").write_bytes(next(iter(demo_clips.values())).data)
+    assert main([*advice("init video clips"), "--offline", "-o", "mine.yaml"]) == 0
+    assert load_recipe("mine.yaml").media == "video"
+
+
+def test_a_typo_in_a_command_or_a_value(advice):
+    Path("images.yaml").write_text(RECIPE)
+    assert main(advice("curat images.yaml")) == 0
+    assert main(advice("workspace gcc images.yaml --dry-run")) == 0
+    assert main(advice("sql images.yaml 'FROM results' --format jsn")) == 0
+
+
+@pytest.mark.parametrize("name", OLD_NAMES)
+def test_old_names_are_not_aliases(advice, name):
+    assert advice(f"{name} images.yaml") == [*OLD_NAMES[name].split(), "images.yaml"]
+    command = create_commands()
+    for word in OLD_NAMES[name].split():
+        if word.startswith("--"):
+            assert any(word in parameter.opts for parameter in command.params)
+            break
+        command = command.commands[word]
+
+
+@pytest.mark.usefixtures("curated_here")
+def test_export_takes_a_recipe_and_names_the_command_for_a_checkpoint(advice):
+    assert main(["export", "images.yaml"]) == 0
+    assert list(Path("workspace/images").glob("exports/*/data/*.tar"))
+    Path("run/checkpoints/step-00000002").mkdir(parents=True)
+    arguments = ["run/checkpoints/step-00000002", "model"]
+    assert advice(f"export {arguments[0]}") == ["model", "export", *arguments]
+    assert advice(f"export {arguments[0]} mine") == ["model", "export", arguments[0], "mine"]
+
+
+@pytest.mark.usefixtures("curated_here")
+def test_the_recipe_may_be_left_out_if_it_is_the_only_one(advice, capsys):
+    query = "sql --format json 'SELECT count(*) AS n FROM results'"
+    Path("judge.yaml").write_text("model: other")
+    for line in ("status", "stats decide.rules=[]", "explain rocket.jpg", "workspace diff", query):
+        capsys.readouterr()
+        assert main(shlex.split(line)) == 0
+    assert json.loads(capsys.readouterr().out) == {"n": 2}
+    Path("other.yaml").write_text(RECIPE.replace("workspace/images", "elsewhere"))
+    assert main(advice(query)) == 0
+    assert json.loads(capsys.readouterr().out) == {"n": 2}
+
+
+def test_without_any_recipe(advice):
+    arguments = advice("sql 'FROM results'")
+    assert main([*(word.replace("FOLDER", "photos") for word in arguments), "--offline"]) == 0
+
+
+def test_the_next_commands_work(capsys):
+    Path("images.yaml").write_text(RECIPE)
+    arguments, seen = ["status", "images.yaml", "workspace=moved here"], []
+    while arguments[0] != "explore":  # which does not end
+        seen.append(arguments[0])
+        assert main(arguments) == 0
+        last = capsys.readouterr().err.splitlines()[-1]
+        arguments = shlex.split(last.removeprefix("Next: nextscale "))
+    assert seen == ["status", "curate", "report"]
+    assert Path("moved here/report.html").exists()
+
+
+@pytest.mark.parametrize("kind", OTHER_RECIPES)
+def test_a_file_without_its_kind_or_for_another_command(advice, capsys, kind):
+    original = next(path for path in sorted(BUILT_IN.glob("*.yaml")) if check_kind(path) == kind)
+    tree, path = yaml.safe_load(original.read_text()), Path("mine.yaml")
+    path.write_text(yaml.safe_dump({key: value for key, value in tree.items() if key != "kind"}))
+    command = KINDS[kind].command.split()
+    assert main([*command, "mine.yaml"]) == 2
+    [line] = re.findall(r"add the line `(.*)`", capsys.readouterr().err)
+    path.write_text(f"{line}\n{path.read_text()}")
+    assert advice("stats mine.yaml") == [*command, "mine.yaml"]
+    settings = config.load(OTHER_RECIPES[check_kind(path)], path)
+    assert "kind" not in config.as_dict(settings)  # so that checkpoints resume
+
+
+def test_the_kind_of_a_dataset_is_optional():
+    Path("images.yaml").write_text(RECIPE)
+    assert load_recipe("images.yaml", {"kind": "dataset"}) == load_recipe("images.yaml")
+    Path("other.yaml").write_text(f"kind: dataset{RECIPE}")
+    assert load_recipe("other.yaml") == load_recipe("images.yaml")
+    assert list(KINDS) == ["dataset", *OTHER_RECIPES]
