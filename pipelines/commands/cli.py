@@ -36,6 +36,7 @@ OTHER_NAMES = {
     "schema": "init --schema",
     "tokenize": "run --until tokenize",
     "mix": "pack",
+    "verify": "packs verify",
     "export-dataset": "export",
     "inspect-codes": "report --codes",
     "train-tokenizer": "train",

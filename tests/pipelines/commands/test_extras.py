@@ -38,7 +38,7 @@ workspace: workspace
 sources: [{name: mine, kind: folder, path: photos}]
 scores: [{name: all, operators: [perceptual_hash, image_embedding, text_in_image]}]
 duplicates: {semantic: {threshold: 0.9}}
-documents: {text: [a photograph], level: 64}
+documents: {text: ["{key}"], level: 64}
 tokenize: {operator: {level: 64}}
 pack: {}
 """
@@ -101,7 +101,7 @@ def test_every_help_works_without_extras(tmp_path):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "expected"),
-    [("status", None), ("pack", {"tokenize", "semantic", "ocr"})],
+    [("status", {"query", "ocr"}), ("pack", {"tokenize", "semantic", "ocr"})],
 )
 def test_one_installation_is_enough(photos, tmp_path, command, expected):
     (tmp_path / "photos").mkdir()
@@ -110,7 +110,7 @@ def test_one_installation_is_enough(photos, tmp_path, command, expected):
     first = run_with([], [command, "images.yaml"], cwd=tmp_path)
     assert first.returncode == 2
     extras = advised(first.stderr)
-    assert expected in (None, set(extras))
+    assert set(extras) == expected
     second = run_with(extras, [command, "images.yaml"], cwd=tmp_path)
     assert second.returncode == 0, second.stderr
 
@@ -120,8 +120,8 @@ def test_one_installation_is_enough(photos, tmp_path, command, expected):
     [
         ("curate", "demo", [], "curate models"),
         ("run", "demo", ["workspace=s3://bucket/a"], "curate models tokenize train s3"),
-        ("curate", "demo", ["scores=[]", "downloads={}"], "curate download"),
-        ("curate", "demo", ["scores=[]", "captions.operator.engine=openai"], "curate vlm"),
+        ("curate", "demo", ["downloads={}"], "curate models download"),
+        ("curate", "demo", ["captions.operator.engine=openai"], "curate models vlm"),
         ("curate", "demo_clips", [], "curate models video"),
         ("pack", "demo", ["tokenizer=var"], "curate models tokenize diffusion"),
         ("stats", "demo", [], "query"),

@@ -21,7 +21,7 @@ dataset: images
 workspace: workspace/images
 sources: [{name: mine, kind: folder, path: photos}]
 scores: [{name: heuristics, operators: [clarity]}]
-documents: {text: [a photograph]}
+documents: {text: ["{key}"]}
 """
 OLD_NAMES = {
     "schema": "init --schema",
