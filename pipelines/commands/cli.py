@@ -55,7 +55,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     show_messages()
     try:
         # `root.main` would handle interrupts and closed pipes in its own way.
-        with _interrupt_at_sigterm(), root.make_context("nextscale", arguments or ["-h"]) as ctx:
+        with _interrupt_at_sigterm(), root.make_context("nextscale", arguments) as ctx:
             return root.invoke(ctx) or 0
     except typer.Exit as stop:  # after the help or the version
         return stop.exit_code
@@ -112,6 +112,9 @@ def _options(
 
 class Group(TyperGroup):
     """Lists its commands in sections, and suggests one for an unknown name."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        return super().parse_args(ctx, args or ["--help"])
 
     def format_commands(self, ctx: Any, formatter: Any) -> None:
         sections: dict[str, list[tuple[str, str]]] = {}

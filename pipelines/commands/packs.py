@@ -14,6 +14,7 @@ from nextscale.pipelines.commands.options import (
     option,
     output,
     print_lines,
+    print_next,
 )
 from nextscale.pipelines.commands.recipe_argument import find_packs
 
@@ -38,6 +39,7 @@ def inspect(
 
     name, place = find_packs(recipe, workspace)
     print_lines(inspect_pack(name, number, place, output, tokenizer, vocabulary))
+    print_next("packs verify", recipe, *(["-w", workspace] if workspace else []))
 
 
 def verify(

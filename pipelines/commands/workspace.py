@@ -112,6 +112,8 @@ def gc(
     from nextscale.pipelines.workspace.gc import collect_garbage
 
     print_lines(collect_garbage(workspace or recipe, days, dry_run))
+    if dry_run:
+        print_next("workspace gc", workspace or recipe, *([] if days is None else ["--days", days]))
 
 
 def diff(

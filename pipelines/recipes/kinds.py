@@ -17,7 +17,7 @@ class Kind(NamedTuple):
 
 
 KINDS = {
-    "dataset": Kind("run", ""),
+    "dataset": Kind("run", "sources"),
     "mixture": Kind("pack", "components"),
     "comparison": Kind("compare", "variants"),
     "decoder_training": Kind("train", "packs"),
@@ -47,8 +47,8 @@ def check_kind(name: str | Path, *accepted: str) -> str:
         fix = f"run `nextscale {KINDS[kind].command} {shlex.quote(str(name))}`"
         if kind == "mixture":
             fix += ", or name the recipe of one of its datasets"
-        elif "kind" not in tree and "sources" not in tree:
-            fix = f"add the line `kind: {accepted[0]}`"
+        elif kind == "dataset":
+            fix = f"name a file with the line `kind: {accepted[0]}`"
         raise ConfigError(f"{name} is a {kind} recipe, expected {' or '.join(accepted)}: {fix}")
     return kind
 

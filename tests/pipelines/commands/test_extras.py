@@ -25,10 +25,18 @@ from nextscale.pipelines.recipes.kinds import check_kind
 from nextscale.pipelines.recipes.load import load_recipe
 
 PROJECT = tomllib.loads((Path(__file__).parents[3] / "pyproject.toml").read_text())["project"]
+ALWAYS_PRESENT = ("nextscale", "psutil", "colorama")  # Ray contains copies of the last two
 CODE = """
 import json, sys
 hidden, commands = map(json.loads, sys.argv[1:])
-sys.modules.update({name: None for name in hidden if name not in sys.modules})
+from importlib.machinery import PathFinder
+
+class Finder(PathFinder):
+    @classmethod
+    def find_spec(cls, name, path=None, target=None):
+        return None if name in hidden else super().find_spec(name, path, target)
+
+sys.meta_path[sys.meta_path.index(PathFinder)] = Finder
 from nextscale.pipelines.commands.cli import main
 sys.exit(max(map(main, commands)))
 """
@@ -71,7 +79,7 @@ def run_with(extras: Iterable[str], *commands: list[str], cwd: Path) -> Any:
     hidden = [
         module
         for module, names in packages_distributions().items()
-        if not installed & set(map(canonicalize_name, names)) and module != "nextscale"
+        if not installed & set(map(canonicalize_name, names)) and module not in ALWAYS_PRESENT
     ]
     arguments = [sys.executable, "-c", CODE, json.dumps(hidden), json.dumps(commands)]
     return subprocess.run(arguments, cwd=cwd, capture_output=True, text=True)
@@ -98,10 +106,18 @@ def test_every_help_works_without_extras(tmp_path):
     assert BY_COMMAND.keys() | LAST_STEP.keys() <= set(command_names())
 
 
-@pytest.mark.slow
+def test_the_doctor_works_without_extras(tmp_path):
+    done = run_with([], ["doctor"], cwd=tmp_path)
+    assert "Traceback" not in done.stderr
+    assert "PyTorch is not installed" in done.stdout
+
+
 @pytest.mark.parametrize(
     ("command", "expected"),
-    [("status", {"query", "ocr"}), ("pack", {"tokenize", "semantic", "ocr"})],
+    [
+        ("status", {"query", "ocr"}),
+        pytest.param("pack", {"tokenize", "semantic", "ocr"}, marks=pytest.mark.integration),
+    ],
 )
 def test_one_installation_is_enough(photos, tmp_path, command, expected):
     (tmp_path / "photos").mkdir()

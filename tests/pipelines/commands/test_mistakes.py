@@ -80,9 +80,9 @@ def test_the_media_of_a_folder_are_guessed(advice, file, media):
     assert advice("curate data")[:3] == ["init", media, "data"]
 
 
-def test_init_with_a_singular_and_a_short_option(advice, demo_clips):
+def test_init_with_a_singular_and_a_short_option(advice):
     Path("clips").mkdir()
-    Path("clips/a.mp4").write_bytes(next(iter(demo_clips.values())).data)
+    Path("clips/a.mp4").write_bytes(b"only listed")
     assert main([*advice("init video clips"), "--offline", "-o", "mine.yaml"]) == 0
     assert load_recipe("mine.yaml").media == "video"
 
