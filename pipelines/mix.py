@@ -24,7 +24,7 @@ from nextscale.pipelines.decisions.decide import Decide, Decision
 from nextscale.pipelines.decisions.rules import Rule, check_rule
 from nextscale.pipelines.engine.table import load_existing, load_input, load_stored, materialize
 from nextscale.pipelines.phases.curate.expensive_results import protect_results
-from nextscale.pipelines.phases.curate.flow import check_scores, judge
+from nextscale.pipelines.phases.curate.flow import check_scores, score_and_decide
 from nextscale.pipelines.phases.pack.mixture import (
     check_names,
     dataset_of,
@@ -210,7 +210,7 @@ def _prepare_component(
         samples = (
             load_input(storage, decisions, Tables.SAMPLES.of(s.name)) for s in recipe.sources
         )
-        scored = judge(recipe, tuple(samples), load_stored).parts
+        scored = score_and_decide(recipe, tuple(samples), load_stored).parts
         rules = Decide(rules=(Rule(name="where", keep=component.where),))
         name = f"{mixture.name}-{component.name}"
         selection = Decision(name, scored, rules, "component_decisions")

@@ -260,7 +260,10 @@ def _take_step(run: _Run) -> ReinforceLog:
     sampled = time.perf_counter()
     rewards = run.get_rewards(groups)
     rewarded = time.perf_counter()
-    totals = [sum(w * of[name] for name, w in run.weights.items() if name in of) for of in rewards]
+    totals = [
+        sum(w * rated[name] for name, w in run.weights.items() if name in rated)
+        for rated in rewards
+    ]
     state["step"] += 1
     rate = config.learning_rate_at(state["step"], config.steps)
     set_learning_rate(run.engine, rate)
@@ -269,7 +272,7 @@ def _take_step(run: _Run) -> ReinforceLog:
         "reward": totals,
         "divergence": [loss.divergence.mean().cpu() for loss in losses],
         "clipped": [loss.is_clipped.double().mean().cpu() for loss in losses],
-        **{f"rewards.{name}": [of.get(name, ()) for of in rewards] for name in run.weights},
+        **{f"rewards.{name}": [rated.get(name, ()) for rated in rewards] for name in run.weights},
     }
     everywhere = ranks.gather_objects(values)
     means = {name: _mean(group for rank in everywhere for group in rank[name]) for name in values}

@@ -93,7 +93,7 @@ def sample_images(
             pack = image_documents(starts, schedule, codes[:, :end], model.vocabulary)
             states.append(cache.read(pack, without_last=True)[:, start - end :])  # without <eoi>
         for row, generator in enumerate(generators):  # the logits of one image are large enough
-            logits, *unguided = (decoder.code_logits(of[row]).float().cpu() for of in states)
+            logits, *unguided = (decoder.code_logits(state[row]).float().cpu() for state in states)
             if unguided:
                 logits = unguided[0] + guidance * (logits - unguided[0])
             codes[row, start:end] = draw_codes(logits, sampling, generator).numpy()
@@ -217,7 +217,7 @@ class _Cache:
         def attend(layer: int, *heads: Tensor) -> Tensor:
             # [heads, B n, head_dim] -> [B, heads, n, head_dim]
             query, key, value = (
-                torch.unflatten(of, 1, x.shape[:2]).transpose(0, 1) for of in heads
+                torch.unflatten(head, 1, x.shape[:2]).transpose(0, 1) for head in heads
             )
             if before := self.layers.get(layer):
                 key, value = torch.cat([before[0], key], 2), torch.cat([before[1], value], 2)

@@ -29,7 +29,7 @@ PAPER_LEVELS = (256, 512, 1024)
 
 
 @dataclass(frozen=True)
-class Row:
+class ScheduleRow:
     """A row of Table 14. ``grids[s - 1]`` is the grid of scale s."""
 
     grids: tuple[Grid, ...]
@@ -49,11 +49,11 @@ class Row:
         return height * PIXELS_PER_CELL, width * PIXELS_PER_CELL
 
 
-def _read() -> tuple[Row, ...]:
+def _read() -> tuple[ScheduleRow, ...]:
     text = Path(__file__).with_name("scale_schedules.csv").read_text(encoding="utf-8")
     rows = csv.DictReader(line for line in text.splitlines() if not line.startswith("#"))
     texts = (" ".join(row[f"scale_{s}"] for s in range(1, MAX_SCALES + 1)) for row in rows)
-    return tuple(Row(parse_schedule(text).grids) for text in texts)
+    return tuple(ScheduleRow(parse_schedule(text).grids) for text in texts)
 
 
 ROWS = _read()
@@ -61,7 +61,7 @@ ROWS = _read()
 _ROW_OF_GRID = {row.grids[-1]: row for row in ROWS}
 
 
-def nearest_row(height: int, width: int) -> Row:
+def nearest_row(height: int, width: int) -> ScheduleRow:
     """Return the row for an image of this size. See `nearest_size`."""
     return _ROW_OF_GRID[nearest_size(height, width, tuple(_ROW_OF_GRID))]
 

@@ -13,7 +13,7 @@ SMALL_BYTES = 256 << 10  # take about as long to transfer as a request
 MAX_SHARED_BYTES = 2 << 20  # DuckDB 2.0 reads files up to this size as a whole, in each thread
 
 
-class Block(NamedTuple):
+class RequestedRange(NamedTuple):
     """A range of a file that was requested."""
 
     path: str
@@ -35,7 +35,7 @@ class ListedS3(S3Client):
         super().__init__(use_listings_cache=True)
         self.ahead_bytes = ahead_bytes
         self.files: dict[str, dict[str, Any]] = {}
-        self.blocks: deque[Block] = deque(maxlen=64)
+        self.blocks: deque[RequestedRange] = deque(maxlen=64)
         self.lock = threading.Lock()
 
     def list_below(self, root: str) -> None:
@@ -65,7 +65,7 @@ class ListedS3(S3Client):
                 first, last = (0, size) if is_small else (start, min(end + self.ahead_bytes, size))
                 request = self._cat_file(path, start=first, end=last)
                 content = asyncio.run_coroutine_threadsafe(request, self.loop)
-                block = Block(path, first, last, content)
+                block = RequestedRange(path, first, last, content)
                 if last - first <= MAX_SHARED_BYTES:
                     self.blocks.append(block)
         return block.content.result()[start - block.start : end - block.start]

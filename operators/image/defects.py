@@ -78,7 +78,7 @@ def jpeg_quality(luma: Floats) -> int | None:
     counts = [_count_coefficients(luma[top:, left:]) for top, left in corners]
     cosines, is_nonzero = _lattices()
     agreement = np.zeros(len(_QUALITIES))
-    for histograms in (each.ravel() for of in counts for each in (of, of.transpose(1, 0, 2))):
+    for histograms in (each.ravel() for cube in counts for each in (cube, cube.transpose(1, 0, 2))):
         total = is_nonzero @ histograms
         agreement = np.maximum(
             agreement, cosines @ histograms / np.maximum(total, _MIN_COEFFICIENTS)

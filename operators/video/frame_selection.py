@@ -17,7 +17,7 @@ from nextscale.infra.video.frames import Frame, frames_of
 from nextscale.operators.columns import append_rows, compute_rows
 from nextscale.operators.image.level_image import LevelImage
 from nextscale.operators.models.fixed_batches import choose_device
-from nextscale.operators.video.flow.motion_classes import MotionRule, Verdict, may_be_noise
+from nextscale.operators.video.flow.motion_classes import MotionRule, MotionVerdict, may_be_noise
 from nextscale.operators.video.flow.motion_statistics import Pair
 from nextscale.operators.video.flow.optical_flow import Flow, FlowField
 from nextscale.operators.video.motion import SHORT_SIDE, gap_s, mean_length
@@ -243,7 +243,7 @@ class _Clip:
 class _Motion:
     """Motion at a candidate; ``step`` is its distance from the previous candidate."""
 
-    verdict: Verdict
+    verdict: MotionVerdict
     step: float
     grid: list[float] | None
 

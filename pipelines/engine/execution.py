@@ -119,7 +119,7 @@ def _update_parts(job: Job, sized: SizedPool, costs: RunCosts) -> list[Part]:
     to_compute = {number: count for number, count in row_counts.items() if count is not None}
     finished = _compute_parts(job, side, to_compute, sized, costs)
     written = [number for number in outdated if number not in row_counts]  # by an interrupted run
-    finished |= side.map(workers.describe, written)
+    finished |= side.map(workers.describe_part, written)
     for number, (part, num_retried, num_recovered) in finished.items():
         costs.amounts["rows_retried"] += num_retried
         costs.amounts["rows_recovered"] += num_recovered

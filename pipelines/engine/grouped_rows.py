@@ -41,7 +41,7 @@ def read_group(storage: Storage, path: str, group: int) -> pa.Table | None:
     return pa.ipc.open_stream(storage.read(path, start, stop - start)).read_all()
 
 
-def to_matrix(column: pa.ChunkedArray) -> NDArray[Any]:
+def lists_to_array(column: pa.ChunkedArray) -> NDArray[Any]:
     """Return a column of lists as [n, length]. Raises ValueError if their lengths differ."""
     if not len(column):
         return np.empty((0, 0), np.float32)
@@ -52,6 +52,6 @@ def to_matrix(column: pa.ChunkedArray) -> NDArray[Any]:
     return flat.reshape(len(column), lengths[0])
 
 
-def to_lists(matrix: NDArray[Any]) -> pa.FixedSizeListArray:
+def array_to_lists(matrix: NDArray[Any]) -> pa.FixedSizeListArray:
     """[n, length] as an Arrow array of lists."""
     return pa.FixedSizeListArray.from_arrays(pa.array(matrix.reshape(-1)), matrix.shape[1])

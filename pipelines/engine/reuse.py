@@ -21,13 +21,13 @@ from nextscale.operators.vlm.stored_answers import ANSWERS, ESTIMATE, StoredAnsw
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
 from nextscale.pipelines.engine.pool import Retry
 from nextscale.pipelines.engine.row_inputs import (
-    LISTED,
+    CONTENT_DIGEST,
+    FILE_VERSION,
+    INPUT_DIGEST,
     LOCATION,
-    READ,
     ROW_INPUTS,
     SPAN,
-    VERSION,
-    listed_digests,
+    input_digests,
     path_of,
     read_row_inputs,
 )
@@ -40,8 +40,8 @@ OLD = "_old"
 class Split(NamedTuple):
     """The rows of a part to compute, and the rows of the previous version to reuse."""
 
-    rows: pa.Table  # of the input, with the columns LISTED and OLD
-    old: pa.Table  # previous rows: key, LISTED, READ, and their place (``part`` and ``row``)
+    rows: pa.Table  # of the input, with the columns INPUT_DIGEST and OLD
+    old: pa.Table  # previous rows: key, both digests, and their place (``part`` and ``row``)
     reused: pa.Array  # mask over ``old``
     retried: pa.Array  # keys of failed rows that are computed again
 
@@ -125,8 +125,8 @@ class Job:
         rows = self.phase.input.rows(self.storage, number)
         old = self.old_rows(self.old_parts(number))
         if self.phase.key not in rows.column_names:
-            return self._split_files(rows.append_column(LISTED, rows[VERSION]), old)
-        rows = rows.append_column(LISTED, listed_digests(rows, self.listed_columns(rows)))
+            return self._split_files(rows.append_column(INPUT_DIGEST, rows[FILE_VERSION]), old)
+        rows = rows.append_column(INPUT_DIGEST, input_digests(rows, self.listed_columns(rows)))
         place = pc.index_in(rows[self.phase.key], old[self.phase.key].combine_chunks())
         failed = self._failed(old)
         if "error" in rows.column_names:
@@ -134,7 +134,7 @@ class Job:
             inherited = rows.filter(pc.is_valid(rows["error"]))[self.phase.key].combine_chunks()
             failed = pc.and_(failed, pc.invert(pc.is_in(old[self.phase.key], inherited)))
         is_retried = pc.fill_null(failed.take(place), False)
-        is_equal = pc.fill_null(pc.equal(old[LISTED].take(place), rows[LISTED]), False)
+        is_equal = pc.fill_null(pc.equal(old[INPUT_DIGEST].take(place), rows[INPUT_DIGEST]), False)
         is_reused = pc.and_(is_equal, pc.invert(is_retried))
         reused = np.zeros(len(old), np.bool_)
         reused[place.filter(is_reused).to_numpy()] = True
@@ -149,13 +149,13 @@ class Job:
     def _split_files(self, files: pa.Table, old: pa.Table) -> Split:
         """Return the split of a phase whose workers turn each file into any number of rows."""
         failed = self._failed(old)
-        broken = pc.unique(old[LISTED].filter(failed))
-        reused = pc.is_in(old[LISTED], pc.unique(files[LISTED]))
+        broken = pc.unique(old[INPUT_DIGEST].filter(failed))
+        reused = pc.is_in(old[INPUT_DIGEST], pc.unique(files[INPUT_DIGEST]))
         retried = old[self.phase.key].filter(pc.and_(failed, reused)).combine_chunks()
-        reused = pc.and_(reused, pc.invert(pc.is_in(old[LISTED], broken)))
-        done = pc.unique(old[LISTED].filter(reused))
+        reused = pc.and_(reused, pc.invert(pc.is_in(old[INPUT_DIGEST], broken)))
+        done = pc.unique(old[INPUT_DIGEST].filter(reused))
         files = files.append_column(OLD, pa.nulls(len(files), pa.int32()))
-        missing = files.filter(pc.invert(pc.is_in(files[LISTED], done)))
+        missing = files.filter(pc.invert(pc.is_in(files[INPUT_DIGEST], done)))
         return Split(missing, old, reused.combine_chunks(), retried)
 
     def _failed(self, old: pa.Table) -> pa.ChunkedArray:
@@ -213,7 +213,11 @@ class Job:
             else:
                 rows = self.storage.read_rows(path, some["row"].to_pylist())
             rows = rows.select(names).cast(schema)
-            tables.append(rows.append_column(LISTED, some[LISTED]).append_column(READ, some[READ]))
+            tables.append(
+                rows.append_column(INPUT_DIGEST, some[INPUT_DIGEST]).append_column(
+                    CONTENT_DIGEST, some[CONTENT_DIGEST]
+                )
+            )
         return pa.concat_tables(tables)
 
     def keep(self, number: int) -> Part:

@@ -1,10 +1,10 @@
 """What each row of a part was computed from, as two digests in a file beside the part.
 
-    listed   digest of the row's input without its media, but with the version of its file
-    read     digest of everything that the operators read
+    INPUT_DIGEST     of the row's input without its media, but with the version of its file
+    CONTENT_DIGEST   of everything that the operators read
 
-A row whose ``listed`` is unchanged is up to date. Otherwise, its media are read, and the row is
-computed if ``read`` has changed, too: a file may be newer and still have the same content.
+A row whose input is unchanged is up to date. Otherwise, its media are read, and the row is computed
+if its content has changed, too: a file may be newer and still have the same content.
 """
 
 import hashlib
@@ -21,18 +21,18 @@ from nextscale.infra.sql.queries import connect_in_memory
 from nextscale.infra.store.storage import Storage, content_digest
 from nextscale.infra.tables.records import TableRecord
 
-VERSION = "_version"
+FILE_VERSION = "_version"
 """Column of an input's rows: a number that changes with what a row refers to."""
 
-LISTED, READ = "_listed", "_read"
-ROW_INPUTS = pa.schema([(LISTED, pa.uint64()), (READ, pa.uint64())])
-SPAN = ("uri", "start_s", "end_s", VERSION)
+INPUT_DIGEST, CONTENT_DIGEST = "_listed", "_read"
+ROW_INPUTS = pa.schema([(INPUT_DIGEST, pa.uint64()), (CONTENT_DIGEST, pa.uint64())])
+SPAN = ("uri", "start_s", "end_s", FILE_VERSION)
 """Columns that identify a row's part of a video."""
 LOCATION = (*SPAN, "offset", "length")
 """Columns that change if the media of a row may have changed."""
 
 
-def listed_digests(rows: pa.Table, columns: Iterable[str]) -> pa.ChunkedArray:
+def input_digests(rows: pa.Table, columns: Iterable[str]) -> pa.ChunkedArray:
     """Return the digest of each row's values in ``columns``. DuckDB's version may change it."""
     names = ", ".join(f'"{name}"' for name in sorted(columns)) or "0"
     with connect_in_memory() as con:
@@ -41,7 +41,7 @@ def listed_digests(rows: pa.Table, columns: Iterable[str]) -> pa.ChunkedArray:
     return hashes["h"]
 
 
-def read_digests(rows: pa.Table, columns: Iterable[str]) -> pa.Array:
+def content_digests(rows: pa.Table, columns: Iterable[str]) -> pa.Array:
     """Return the digest of each row's values in ``columns``, which may contain media."""
     names = sorted(columns)
     values = zip(*(_values(rows[name]) for name in names), strict=True)
@@ -96,7 +96,7 @@ def row_versions(storage: Storage, record: TableRecord, part: int) -> pa.Array:
     Rows of a table that no phase has computed have the version 0.
     """
     try:
-        read = read_row_inputs(storage, record.path(part))[READ].to_numpy()
+        read = read_row_inputs(storage, record.path(part))[CONTENT_DIGEST].to_numpy()
     except FileNotFoundError:
         return pa.array(np.zeros(record.parts[part].num_rows, np.uint64))
     # Equal inputs give other values if the operators have changed.

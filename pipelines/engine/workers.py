@@ -35,12 +35,12 @@ from nextscale.operators.vlm.stored_answers import (
 from nextscale.pipelines.engine.pool import Retry
 from nextscale.pipelines.engine.reuse import OLD, Job, Split
 from nextscale.pipelines.engine.row_inputs import (
-    LISTED,
-    READ,
+    CONTENT_DIGEST,
+    FILE_VERSION,
+    INPUT_DIGEST,
     ROW_INPUTS,
-    VERSION,
+    content_digests,
     path_of,
-    read_digests,
     read_row_inputs,
     write_row_inputs,
 )
@@ -248,15 +248,17 @@ class UnitWorker:
     ) -> tuple[list[pa.Table], pa.Table]:
         """Return the stored rows of a batch that are still valid, and the rest of the batch."""
         if self.job.phase.key not in rows.column_names:  # files that became any number of rows
-            return [], loaded.append_column(READ, loaded[VERSION])
-        read = read_digests(loaded, self.job.read_columns(loaded))
-        loaded = _set_column(_set_column(loaded, LISTED, rows[LISTED]), READ, read)
+            return [], loaded.append_column(CONTENT_DIGEST, loaded[FILE_VERSION])
+        read = content_digests(loaded, self.job.read_columns(loaded))
+        loaded = _set_column(
+            _set_column(loaded, INPUT_DIGEST, rows[INPUT_DIGEST]), CONTENT_DIGEST, read
+        )
         old = split.old.take(rows[OLD])
-        is_equal = pc.fill_null(pc.equal(old[READ], read), False)
+        is_equal = pc.fill_null(pc.equal(old[CONTENT_DIGEST], read), False)
         if not pc.any(is_equal).as_py():
             return [], loaded
         # The file is newer, but its content is the same.
-        same = _set_column(old, LISTED, rows[LISTED]).filter(is_equal)
+        same = _set_column(old, INPUT_DIGEST, rows[INPUT_DIGEST]).filter(is_equal)
         return [self.job.read_old(same)], loaded.filter(pc.invert(is_equal))
 
     def _fit(self, run: Callable[[pa.Table], pa.Table], batch: pa.Table) -> pa.Table:
@@ -410,7 +412,7 @@ def count(job: Job, part: int) -> int | None:
     return None if job.keeps_file(part, split) else len(split.rows)
 
 
-def describe(job: Job, part: int) -> FinishedPart:
+def describe_part(job: Job, part: int) -> FinishedPart:
     """Return the record of a finished part."""
     inputs = read_row_inputs(job.storage, job.part_path(part))
     metadata = {name.decode(): value.decode() for name, value in inputs.schema.metadata.items()}
@@ -420,7 +422,7 @@ def describe(job: Job, part: int) -> FinishedPart:
 def compact(job: Job, part: int, starts: list[int]) -> FinishedPart:
     """Write a part from its units and the reused rows, and remove the units."""
     if job.storage.exists(path_of(job.part_path(part))):  # a worker died while it removed the units
-        finished = describe(job, part)
+        finished = describe_part(job, part)
     else:
         with ThreadPoolExecutor(1 if job.storage.is_local else 16) as threads:
             units = list(
@@ -447,7 +449,7 @@ def _write_part(job: Job, part: int, split: Split, computed: list[pa.Table]) -> 
         num_recovered = pc.sum(pc.invert(pc.is_in(split.retried, failed))).as_py()
     metadata = {
         # What a row refers to may change without its values, such as the file of a sample.
-        "version": digest(content, *map(str, table[READ].to_pylist())),
+        "version": digest(content, *map(str, table[CONTENT_DIGEST].to_pylist())),
         "num_failed": str(_num_failed(table)),
         "num_retried": str(len(split.retried)),
         "num_recovered": str(num_recovered),

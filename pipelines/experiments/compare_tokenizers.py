@@ -52,7 +52,7 @@ class Reconstructed(NamedTuple):
     similarity: float  # cosine of the encoder's features
 
 
-class Result(NamedTuple):
+class TokenizerResult(NamedTuple):
     """All images of one tokenizer."""
 
     name: str
@@ -96,7 +96,9 @@ def compare_tokenizers(
     encoder = replace(encoder, batch_rows=2)  # an image and its reconstruction, without padding
     measures = ImageMeasures(replace(recipe, evaluate=Evaluate(operators=(), encoder=encoder)))
     images = list(originals.values())
-    results = [_measure(name, of, level, images, measures) for name, of in tokenizers.items()]
+    results = [
+        _measure(name, tokenizer, level, images, measures) for name, tokenizer in tokenizers.items()
+    ]
     side = results[0].side
     page = html.render(
         TEMPLATES,
@@ -148,7 +150,7 @@ def _measure(
     level: int,
     originals: Sequence[Pixels],
     measures: ImageMeasures,
-) -> Result:
+) -> TokenizerResult:
     """Encode and decode the images at that level of the tokenizer which is nearest to ``level``."""
     schedules, network = tokenizer.schedules, tokenizer.load(check_device(""))
     schedule = schedules.nearest(1, 1, min(schedules.levels, key=lambda own: abs(own - level)))
@@ -165,7 +167,7 @@ def _measure(
         progress.add(1)
     num_bits = round(schedule.num_codes * math.log2(tokenizer.num_codes))
     speed = 1 / float(np.median(durations_s))  # the first image is slower
-    return Result(name, size[0], schedule.num_codes, num_bits, speed, images)
+    return TokenizerResult(name, size[0], schedule.num_codes, num_bits, speed, images)
 
 
 def _uri(rgb: Pixels) -> str:

@@ -37,7 +37,7 @@ class Item:
 
 
 @dataclass(frozen=True)
-class Subset:
+class AuditedSubset:
     """A subset with a random sample of its items."""
 
     name: str
@@ -84,7 +84,7 @@ def audit_dataset(
             where = f"{_subset_sql(by)} = {literal(subset.name)} AND {status}"
             command = f"{explore} --where {shlex.quote(where)}"
             yield f"Mark the first {len(subset.items)} samples of: {command}"
-    yield from describe(subsets, by)
+    yield from describe_audit(subsets, by)
 
 
 def _subset_sql(by: str) -> str:
@@ -99,7 +99,7 @@ def draw(
     num_samples: int = 100,
     marks: dict[str, bool] | None = None,
     only_kept: bool = False,
-) -> list[Subset]:
+) -> list[AuditedSubset]:
     """Draw samples that did not fail from each subset. The choice depends only on their ids.
 
     ``by`` and ``bad`` are SQL expressions over the columns for rules. With ``bad``, only samples
@@ -123,7 +123,7 @@ def draw(
     if not rows:
         raise ConfigError(f"no sample has a value for `{bad or by}`: run `nextscale curate` first")
     return [
-        Subset(
+        AuditedSubset(
             name,
             members[0][3],
             tuple(Item(id_, (marks or {}).get(id_, is_bad)) for _, id_, is_bad, _ in members),
@@ -142,7 +142,7 @@ def confidence_interval(count: int, total: int) -> tuple[float, float]:
     return max(0.0, centre - spread), min(1.0, centre + spread)
 
 
-def describe(subsets: Sequence[Subset], by: str) -> Iterable[str]:
+def describe_audit(subsets: Sequence[AuditedSubset], by: str) -> Iterable[str]:
     """Yield a line per subset, and the rule that drops those with too many bad samples."""
     if not any(subset.num_judged for subset in subsets):
         return

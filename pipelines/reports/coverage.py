@@ -55,13 +55,13 @@ def word_coverage(con: duckdb.DuckDBPyConnection, decided: Decided) -> list[Cove
 
 
 def almost_removed(
-    con: duckdb.DuckDBPyConnection, decided: Decided, of: list[Coverage]
+    con: duckdb.DuckDBPyConnection, decided: Decided, groups: list[Coverage]
 ) -> list[Coverage]:
     """Return those of which much fewer samples pass the rules than of the whole dataset."""
     [(share,)] = con.execute(
         f"SELECT avg(passed::INTEGER) FROM ({_outcomes(decided, 'key')})"
     ).fetchall()
-    lost = [c for c in of if c.seen >= MIN_SAMPLES and c.passed < MAX_PASSED * share * c.seen]
+    lost = [c for c in groups if c.seen >= MIN_SAMPLES and c.passed < MAX_PASSED * share * c.seen]
     return lost[:MAX_WARNINGS]
 
 

@@ -42,7 +42,7 @@ RECONSTRUCTIONS = 6
 
 
 @dataclass(frozen=True)
-class Bar:
+class FunnelBar:
     """A step of the funnel. ``start`` and ``width`` are percentages of all samples."""
 
     kind: str
@@ -149,7 +149,7 @@ def _reconstructions(recipe: Recipe) -> dict[str, Any]:
     return {"reconstructions": pairs, "reconstruction_problem": problem}
 
 
-def funnel_bars(steps: Sequence[tuple[str, int]]) -> list[Bar]:
+def funnel_bars(steps: Sequence[tuple[str, int]]) -> list[FunnelBar]:
     """Return the steps that count samples. A loss is drawn at the end of what was left."""
     seen = max(steps[0][1], 1)
     bars = []
@@ -161,7 +161,7 @@ def funnel_bars(steps: Sequence[tuple[str, int]]) -> list[Bar]:
         is_loss = kind in ("failed", "rejected")
         left = left - count if is_loss else count
         start = max(left, 0) if is_loss else 0
-        bars.append(Bar(kind, name, count, 100 * start / seen, 100 * count / seen))
+        bars.append(FunnelBar(kind, name, count, 100 * start / seen, 100 * count / seen))
     return bars
 
 

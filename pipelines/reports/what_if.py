@@ -31,7 +31,7 @@ _TOP = re.compile(r"top\s+(\S+)\s+by\s+(.+)", re.DOTALL | re.IGNORECASE)
 
 
 @dataclass(frozen=True)
-class Outcome:
+class RuleCounts:
     """Counts of samples under some rules. Samples without a topic have the topic None."""
 
     ends: Counter[tuple[str, str | None]] = field(default_factory=Counter)  # by status and reason
@@ -82,10 +82,10 @@ def _change(config: Decide, change: str, new_name: str) -> Decide:
     return replace(config, rules=tuple(rule if r.name == name else r for r in config.rules))
 
 
-def count_outcome(con: duckdb.DuckDBPyConnection, decided: Decided, config: Decide) -> Outcome:
+def count_outcome(con: duckdb.DuckDBPyConnection, decided: Decided, config: Decide) -> RuleCounts:
     """Count what a checked ``config`` would decide, one part at a time."""
     failures = prepare_cuts(con, decided.storage, decided.parts, config)
-    outcome = Outcome()
+    outcome = RuleCounts()
     for part in decided.parts:
         rows = con.execute(
             "SELECT status, if(starts_with(reason, 'balance:'), 'balance:', reason) AS why, "
@@ -141,7 +141,7 @@ def _steps(before: dict[str, int], after: dict[str, int]) -> list[str]:
     return funnel.text_table(("step", "now", "what if", "difference", "of seen"), rows)
 
 
-def _topics(before: Outcome, after: Outcome) -> list[str]:
+def _topics(before: RuleCounts, after: RuleCounts) -> list[str]:
     topics = {topic for topic in before.passed | after.passed if topic is not None}
     order = sorted(topics, key=lambda t: (-max(before.passed[t], after.passed[t]), t))[:MAX_TOPICS]
     heads = ["topic", "passed now", "what if", "selected now", "what if"]

@@ -27,7 +27,7 @@ from nextscale.infra.tables.records import TableRecord, load_record, save_record
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import InputPart, PhaseSpec
 from nextscale.pipelines.engine.pool import Pool, Retry
-from nextscale.pipelines.engine.row_inputs import LISTED, VERSION, text_digests
+from nextscale.pipelines.engine.row_inputs import FILE_VERSION, INPUT_DIGEST, text_digests
 from nextscale.pipelines.sources.archives import contains_images, index_images, list_archives
 from nextscale.pipelines.sources.formats import csv, custom, folder, jsonl, parquet, webdataset
 from nextscale.pipelines.sources.formats.file_types import (
@@ -116,7 +116,7 @@ class IndexInput:
         return _with_versions(storage.read_table(self.listings[part]), tars)
 
     def load(self, storage: Storage, rows: pa.Table) -> pa.Table:
-        """Return the samples in these files, with LISTED and VERSION of their files."""
+        """Return the samples in these files, with INPUT_DIGEST and FILE_VERSION of their files."""
         samples: Iterator[tuple[dict[str, Any], int]]
         if "error" in rows.column_names:  # reading the file ends the process
             [file] = rows.select(["uri", "error"]).to_pylist()
@@ -138,11 +138,11 @@ class IndexInput:
         if not self.source.medium.is_streamed:
             return table
         # Other media are compared when they are read again, but these are never read as a whole.
-        versions = table[VERSION].combine_chunks()
+        versions = table[FILE_VERSION].combine_chunks()
         is_known = pc.not_equal(versions, pa.scalar(_UNKNOWN, pa.uint64()))
         known = video_versions(self.source.storage, table.filter(is_known))
         versions = pc.replace_with_mask(versions, is_known, known)
-        return table.set_column(table.column_names.index(VERSION), VERSION, versions)
+        return table.set_column(table.column_names.index(FILE_VERSION), FILE_VERSION, versions)
 
 
 def files_table(entries: Iterable[Entry]) -> pa.Table:
@@ -156,12 +156,12 @@ def _listing(entries: Iterable[Entry]) -> pa.Table:
 
 
 def _with_versions(files: pa.Table, suffix: str = "") -> pa.Table:
-    """Append VERSION, and _MEDIA_VERSION, which new captions in a sidecar do not change."""
+    """Append FILE_VERSION, and _MEDIA_VERSION, which new captions in a sidecar do not change."""
     names = (files[name].to_pylist() for name in ("uri", "start"))
     places = [f"{uri}|{start}" for uri, start in zip(*names, strict=True)]
     versions = [f"{version}{suffix}" for version in files["version"].to_pylist()]
     media = ("|".join(version.split("|")[:2]) for version in versions)  # size and date
-    for name, values in ((VERSION, versions), (_MEDIA_VERSION, media)):
+    for name, values in ((FILE_VERSION, versions), (_MEDIA_VERSION, media)):
         texts = (f"{place}|{value}" for place, value in zip(places, values, strict=True))
         files = files.append_column(name, text_digests(texts))
     return files
@@ -210,9 +210,9 @@ def _table(samples: list[tuple[dict[str, Any], int]], files: pa.Table) -> pa.Tab
     table = pa.Table.from_pylist([sample for sample, _ in samples], schema=BARE_SAMPLES)
     file = files.take(pa.array([i for _, i in samples], pa.int64()))
     is_in_file = pc.equal(table["uri"], file["uri"])
-    table = table.append_column(LISTED, file[VERSION])
+    table = table.append_column(INPUT_DIGEST, file[FILE_VERSION])
     unknown = pa.scalar(_UNKNOWN, pa.uint64())
-    return table.append_column(VERSION, pc.if_else(is_in_file, file[_MEDIA_VERSION], unknown))
+    return table.append_column(FILE_VERSION, pc.if_else(is_in_file, file[_MEDIA_VERSION], unknown))
 
 
 def index_phase(

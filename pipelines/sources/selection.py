@@ -23,14 +23,14 @@ _WORD = re.compile(rf"(?<![^-._ =\d])(?:{_SPLIT})(?![^-._ /\d])", re.IGNORECASE)
 _FOLDER = re.compile(rf"^(?:{_SPLIT})[-_]?\d*(?:\.zip)?/", re.IGNORECASE)
 
 
-class Selection(NamedTuple):
+class SourceFiles(NamedTuple):
     """The files of a source. Members of ZIP archives replace the archives."""
 
     files: list[File]  # that the source's paths select
     beside: list[File]  # other sidecars and archives in their folders, which samples may need
 
 
-def select_files(source: Source) -> Selection:
+def select_files(source: Source) -> SourceFiles:
     """Return the files of a source, sorted by uri. Raises ConfigError if a path has none."""
     is_selected = _matcher(*source.places)
     selected: list[File] = []
@@ -53,7 +53,7 @@ def select_files(source: Source) -> Selection:
         if place.is_pattern and not any(map(_matcher(place), (file.uri for file in selected))):
             path = source.storage.path(place.name)
             raise ConfigError(f"source `{source.name}`: no file matches {path}: check `path`")
-    return Selection(_training_files(source, sorted(selected)), beside)
+    return SourceFiles(_training_files(source, sorted(selected)), beside)
 
 
 def is_in_source(source: Source) -> Callable[[str], bool]:

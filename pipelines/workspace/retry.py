@@ -36,7 +36,7 @@ logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
-class Outcome:
+class RetryCounts:
     """Failed rows of a table that were computed again, and how many succeeded."""
 
     table: str
@@ -54,7 +54,7 @@ def retry_failed(
     ray_address: str | None = None,
     num_cpus: int | None = None,
     name: str = "",
-) -> list[Outcome]:
+) -> list[RetryCounts]:
     """Compute the chosen failed rows again, and return an outcome for each table that had some.
 
     The other arguments are those of `run`. Raises ConfigError before any work.
@@ -68,12 +68,12 @@ def retry_failed(
     return outcomes
 
 
-def retry(recipe: Recipe, choice: Retry) -> list[Outcome]:
+def retry(recipe: Recipe, choice: Retry) -> list[RetryCounts]:
     """Compute failed rows again, and update the existing tables that depend on them.
 
     Call `check_choice` before it.
     """
-    outcomes: list[Outcome] = []
+    outcomes: list[RetryCounts] = []
 
     def run(storage: Storage, table: Table) -> TableRecord:
         costs = RunCosts()
@@ -81,7 +81,7 @@ def retry(recipe: Recipe, choice: Retry) -> list[Outcome]:
         tried = int(costs.amounts["rows_retried"])
         recovered = int(costs.amounts["rows_recovered"])
         if tried:
-            outcomes.append(Outcome(table.table, tried, recovered))
+            outcomes.append(RetryCounts(table.table, tried, recovered))
             logger.info(f"  {outcomes[-1]}")
         return record
 

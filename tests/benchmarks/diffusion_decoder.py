@@ -49,7 +49,7 @@ from nextscale.tokenize_offline.diffusion.training import (
 )
 from nextscale.tokenize_offline.model.tokenizer import Tokenizer
 from nextscale.tokenize_offline.training.evaluation import mse, psnr_db
-from nextscale.tokenize_offline.training.frechet import ImageFeatures
+from nextscale.tokenize_offline.training.frechet import FeatureNetwork
 from nextscale.tokenize_offline.training.images import NamedImage, random_crop, resize_to_schedule
 
 # COCO images that the bundled tokenizer was not trained on (tokenize_offline/weights/README.md).
@@ -141,7 +141,7 @@ def compare(test: Path, output: Path) -> None:
         Image.fromarray(np.hstack([original, *drawn.values()])).save(output / path.name)
         for name, rgb in drawn.items():
             if name not in distances:
-                features = ImageFeatures("resnet18", 512, extract)
+                features = FeatureNetwork("resnet18", 512, extract)
                 distances[name] = FrechetInceptionDistance(features, normalize=True)
             distances[name].update(parts(original), real=True)
             distances[name].update(parts(rgb), real=False)

@@ -39,7 +39,7 @@ from nextscale.packing.packs import INDEX, METADATA, PackMetadata, open_packs
 from nextscale.packing.shards import shard_name, write_shard
 from nextscale.packing.simulate import Lengths, PackStatistics, plan_lengths, simulate, sum_packs
 from nextscale.packing.strategies import Packing, Strategy
-from nextscale.pipelines.phases.train.calibrate import calibrate, describe
+from nextscale.pipelines.phases.train.calibrate import calibrate, describe_calibration
 from nextscale.trainer.config import ModelConfig, TrainConfig
 from nextscale.trainer.train import train
 from tests.schedules import first_scales
@@ -80,7 +80,7 @@ def work(rank: int, folder: str, runs: int, number: int, seed: int) -> None:
     of = found.fitted.coefficients
     planned: dict[str, PackStatistics] = {}
     if rank == 0:
-        print(*describe(found, packs), sep="\n", flush=True)
+        print(*describe_calibration(found, packs), sep="\n", flush=True)
         for strategy in STRATEGIES:
             how = Packing(strategy, TOKENS_PER_PACK, seed=seed)
             planned[strategy] = write_packs(root / strategy, documents, how, of)

@@ -12,7 +12,7 @@ from nextscale.pipelines.phases.summary.funnel import stats_lines
 from nextscale.pipelines.phases.summary.rejections import loss_lines
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.reports.explain import explain
-from nextscale.pipelines.reports.explore.views import Explorer, Selection
+from nextscale.pipelines.reports.explore.views import Explorer, GridQuery
 from nextscale.pipelines.reports.report import write_report
 from nextscale.pipelines.reports.search.search import search
 from nextscale.pipelines.workspace.export.export import export_dataset
@@ -49,7 +49,7 @@ def test_a_partly_captioned_folder(tmp_path: Path, mixed_photos: Path) -> None:
         (key, str(photos / key), f"Noise {key[0]}.") for key in kept
     ]
     explorer = Explorer(recipe)
-    assert explorer.grid(Selection(where="status = 'kept'"))["total"] == 2
+    assert explorer.grid(GridQuery(where="status = 'kept'"))["total"] == 2
     explorer.close()
     matches = search(recipe, photos / "3.png", where="status = 'kept'")
     assert sorted(matches["key"].to_pylist()) == kept

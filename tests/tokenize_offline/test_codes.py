@@ -2,7 +2,13 @@ import numpy as np
 import pytest
 
 from nextscale.infra.image.pixels import DecodeError, Pixels, encode_jpeg
-from nextscale.infra.sequence.paper_schedules import NUM_SCALES, PAPER, ROWS, Row, nearest_row
+from nextscale.infra.sequence.paper_schedules import (
+    NUM_SCALES,
+    PAPER,
+    ROWS,
+    ScheduleRow,
+    nearest_row,
+)
 from nextscale.tokenize_offline.codes import (
     decode,
     extract,
@@ -84,7 +90,7 @@ def test_stored_images_of_other_sizes_are_rejected(
 
 
 @pytest.mark.parametrize("row", ROWS[::10])
-def test_stored_images_are_read_at_every_level_below(row: Row) -> None:
+def test_stored_images_are_read_at_every_level_below(row: ScheduleRow) -> None:
     data = encode_jpeg(np.full((*row.image_size(1024), 3), 90, np.uint8))
     for level in NUM_SCALES:
         found, rgb = read_stored(data, PAPER, level)
@@ -95,7 +101,9 @@ def test_stored_images_are_read_at_every_level_below(row: Row) -> None:
 
 
 @pytest.mark.parametrize("row", [ROWS[0], ROWS[-1]])
-def test_extreme_ratios(tokenizer: Tokenizer, sample_images: list[NamedImage], row: Row) -> None:
+def test_extreme_ratios(
+    tokenizer: Tokenizer, sample_images: list[NamedImage], row: ScheduleRow
+) -> None:
     size = row.image_size(256)
     assert max(size) == 4 * min(size)
     image = crops(sample_images, size, 1)[0]

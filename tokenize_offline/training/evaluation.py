@@ -19,7 +19,7 @@ from nextscale.infra.sequence.schedules import Grid
 from nextscale.infra.training.distributed import Ranks
 from nextscale.tokenize_offline.codes import to_pixels, to_unit
 from nextscale.tokenize_offline.model.tokenizer import Tokenizer
-from nextscale.tokenize_offline.training.frechet import ImageFeatures
+from nextscale.tokenize_offline.training.frechet import FeatureNetwork
 from nextscale.tokenize_offline.training.images import NamedImage, resize_to_schedule
 from nextscale.tokenize_offline.training.teacher import Teacher
 
@@ -50,7 +50,7 @@ def evaluate(
     images: Iterable[NamedImage],
     level: int,
     teacher: Teacher | None = None,
-    features: ImageFeatures | None = None,
+    features: FeatureNetwork | None = None,
     *,
     by_scale: bool = False,
     ranks: Ranks | None = None,

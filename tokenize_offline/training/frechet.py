@@ -18,7 +18,7 @@ from nextscale.tokenize_offline.training.teacher import EfficientNetTeacher
 _INCEPTION_SIZE = (299, 299)
 
 
-class ImageFeatures(nn.Module):
+class FeatureNetwork(nn.Module):
     """A network from images [B, 3, H, W] in [-1, 1] to features [B, num_features]."""
 
     def __init__(self, name: str, num_features: int, extract: Callable[[Tensor], Tensor]) -> None:
@@ -29,14 +29,14 @@ class ImageFeatures(nn.Module):
         return self.extract(pixels).double()  # the distance has the precision of the features
 
 
-def efficientnet_features(teacher: EfficientNetTeacher) -> ImageFeatures:
+def efficientnet_features(teacher: EfficientNetTeacher) -> FeatureNetwork:
     """Return the teacher's 112 features, averaged over the image at its own size."""
-    return ImageFeatures(
+    return FeatureNetwork(
         "efficientnet_lite0", teacher.dim, lambda pixels: teacher(pixels).mean(dim=(2, 3))
     )
 
 
-def load_inception(path: str | Path, device: str | torch.device = "cpu") -> ImageFeatures:
+def load_inception(path: str | Path, device: str | torch.device = "cpu") -> FeatureNetwork:
     """Load a TorchScript network from [B, 3, 299, 299] in [-1, 1] to [B, d] or [B, d, 1, 1].
 
     Images are resized with antialiased bicubic interpolation, as in clean-fid. The layers of
@@ -63,4 +63,4 @@ def load_inception(path: str | Path, device: str | torch.device = "cpu") -> Imag
 
     with torch.inference_mode():
         num_features = extract(torch.zeros(1, 3, *_INCEPTION_SIZE, device=device)).shape[1]
-    return ImageFeatures(Path(path).stem, num_features, extract)
+    return FeatureNetwork(Path(path).stem, num_features, extract)

@@ -21,7 +21,7 @@ from nextscale.infra import schema
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image import pixels
 from nextscale.infra.image.pixels import DecodeError, Pixels
-from nextscale.infra.sequence.paper_schedules import PAPER, Row
+from nextscale.infra.sequence.paper_schedules import PAPER, ScheduleRow
 from nextscale.infra.sequence.schedules import Schedule
 from nextscale.tokenize_offline.training import oversampling
 from nextscale.tokenize_offline.training.decoded_images import DecodedImages
@@ -196,7 +196,7 @@ def split(
 def draw_crop(
     images: ImageDataset,
     rng: np.random.Generator,
-    row: Row,
+    row: ScheduleRow,
     level: int,
     group_rng: np.random.Generator | None = None,
 ) -> Pixels:

@@ -42,7 +42,7 @@ STAGES = ("branches", "joint", "decoders")
 _TEACHER_STEPS = 16  # steps of images from which the teacher's statistics are computed
 
 
-class Stages:
+class StageLosses:
     """The networks in training and the losses of each stage. All ranks have the same weights."""
 
     def __init__(
@@ -228,7 +228,7 @@ class Stages:
 
 
 def prepare(
-    stages: Stages, stage: str, images: ImageDataset, log: Log, num_threads: int = 0
+    stages: StageLosses, stage: str, images: ImageDataset, log: Log, num_threads: int = 0
 ) -> None:
     """Prepare the networks for the first step of ``stage``; ``num_threads`` decode images."""
     if stage == "branches":
@@ -241,7 +241,7 @@ def prepare(
 
 
 @torch.no_grad()
-def measure_teacher(stages: Stages, images: ImageDataset, num_threads: int) -> None:
+def measure_teacher(stages: StageLosses, images: ImageDataset, num_threads: int) -> None:
     """Store the mean and deviation of the teacher's channels, for `Tokenizer.standardize`."""
     tokenizer, ranks = stages.tokenizer, stages.ranks
     sums = torch.zeros(2, tokenizer.settings.teacher_dim, dtype=torch.float64, device=ranks.device)
@@ -258,7 +258,7 @@ def measure_teacher(stages: Stages, images: ImageDataset, num_threads: int) -> N
 
 
 @torch.no_grad()
-def _fit(stages: Stages, images: ImageDataset, log: Log, num_threads: int) -> None:
+def _fit(stages: StageLosses, images: ImageDataset, log: Log, num_threads: int) -> None:
     """Fit the codebooks to crops of all levels, so that every scale has a unit of length."""
     learning, latents = stages.learning, list[codebook_fit.Latents]()
     for level, count in zip(PAPER_LEVELS, learning.fit_batches, strict=True):
@@ -273,7 +273,12 @@ def _fit(stages: Stages, images: ImageDataset, log: Log, num_threads: int) -> No
 
 
 def _batches(
-    stages: Stages, stage: str, images: ImageDataset, level: int, num_steps: int, num_threads: int
+    stages: StageLosses,
+    stage: str,
+    images: ImageDataset,
+    level: int,
+    num_steps: int,
+    num_threads: int,
 ) -> Iterator[list[Batch]]:
     """Yield this rank's batches of each step, all at one level."""
     learning, ranks = stages.learning, stages.ranks

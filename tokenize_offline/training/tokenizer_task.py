@@ -14,14 +14,14 @@ from nextscale.tokenize_offline.training.evaluation import codebook_usage
 from nextscale.tokenize_offline.training.images import ImageDataset
 from nextscale.tokenize_offline.training.loop import warm_cosine
 from nextscale.tokenize_offline.training.recipe import Learning
-from nextscale.tokenize_offline.training.stages import STAGES, Log, Stages, prepare
+from nextscale.tokenize_offline.training.stages import STAGES, Log, StageLosses, prepare
 
 
 @dataclass(frozen=True, eq=False)
 class TokenizerTask:
     """All stages over one set of images."""
 
-    stages: Stages
+    stages: StageLosses
     images: ImageDataset
     evaluate: Callable[[Tokenizer, str, int], None]  # called after every step
     draw: Callable[[Tokenizer, str, int], Mapping[str, Sample]]  # likewise

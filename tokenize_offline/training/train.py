@@ -37,7 +37,7 @@ from nextscale.tokenize_offline.training.loop import Loop
 from nextscale.tokenize_offline.training.perceptual import load_perceptual
 from nextscale.tokenize_offline.training.recipe import TrainTokenizer
 from nextscale.tokenize_offline.training.sample_grid import write_sample_grid
-from nextscale.tokenize_offline.training.stages import Log, Stages
+from nextscale.tokenize_offline.training.stages import Log, StageLosses
 from nextscale.tokenize_offline.training.teacher import (
     EfficientNetTeacher,
     Teacher,
@@ -74,7 +74,7 @@ def train_tokenizer(
             training, held_out = _open_datasets(recipe, ranks, log)
         stack.enter_context(lock_folder(recipe.folder, ranks))
         contents = {"teacher": content(teacher), "perceptual": content(perceptual)}
-        stages = Stages(tokenizer, recipe.learning, teacher, ranks, perceptual)
+        stages = StageLosses(tokenizer, recipe.learning, teacher, ranks, perceptual)
         say = log if ranks.is_first else lambda line: None
         say(f"{len(training)} training images, {len(held_out)} held out for evaluation")
         measure = partial(_measure, recipe, held_out, stages, features, say)
@@ -156,7 +156,7 @@ def _new_tokenizer(recipe: TrainTokenizer, teacher: Teacher) -> Tokenizer:
 
 def _features(
     recipe: TrainTokenizer, teacher: Teacher, ranks: Ranks
-) -> frechet.ImageFeatures | None:
+) -> frechet.FeatureNetwork | None:
     """Return the feature extractor of the Fréchet distance, if the recipe has one."""
     if recipe.frechet != "teacher":
         return frechet.load_inception(recipe.frechet, ranks.device) if recipe.frechet else None
@@ -216,8 +216,8 @@ def _measured_levels(path: Path, stage: str, step: int) -> set[int]:
 def _measure(
     recipe: TrainTokenizer,
     held_out: ImageDataset,
-    stages: Stages,
-    features: frechet.ImageFeatures | None,
+    stages: StageLosses,
+    features: frechet.FeatureNetwork | None,
     say: Log,
     tokenizer: Tokenizer,
     levels: Sequence[int],

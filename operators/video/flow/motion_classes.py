@@ -34,7 +34,7 @@ _FADING = 1.05  # change of contrast over the short pair; flicker and noise chan
 
 
 @dataclass(frozen=True)
-class Verdict:
+class MotionVerdict:
     """The class of a candidate and the reason for it."""
 
     class_: str  # one of `CLASSES`
@@ -83,16 +83,16 @@ class MotionRule:
         if not self.fade_contrast > 1:
             raise ConfigError(f"fade_contrast is {self.fade_contrast}: choose more than 1")
 
-    def classify(self, short: Pair | None, across: Pair | None) -> Verdict:
+    def classify(self, short: Pair | None, across: Pair | None) -> MotionVerdict:
         """Classify the candidate at which ``short`` starts and ``across`` ends."""
         return self.decide(measure(short, across))
 
-    def decide(self, statistics: Statistics) -> Verdict:
+    def decide(self, statistics: Statistics) -> MotionVerdict:
         """Classify the statistics that `measure` returned."""
         if statistics["short_s"] is None and statistics["across_s"] is None:
-            return Verdict("static", "no other frame to compare with", statistics)
+            return MotionVerdict("static", "no other frame to compare with", statistics)
         class_, evidence = (self._paper if self.rule == "paper" else self._residual)(statistics)
-        return Verdict(class_, evidence, statistics)
+        return MotionVerdict(class_, evidence, statistics)
 
     def _paper(self, values: Statistics) -> tuple[str, str]:
         speed, shift = values["short_speed"] or 0.0, values["across_shift"] or 0.0
@@ -164,7 +164,7 @@ class MotionRule:
         return f"{unlike:.0%} of the detail disappeared {since}, colours differ by {colours:.2f}"
 
 
-def may_be_noise(verdict: Verdict) -> bool:
+def may_be_noise(verdict: MotionVerdict) -> bool:
     """Return whether the object may be an error of DIS, so that RAFT may return another class.
 
     While the camera moves, DIS finds small objects in compression noise.

@@ -30,7 +30,12 @@ from numpy.typing import NDArray
 from nextscale.infra.config import check_range
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
-from nextscale.pipelines.engine.grouped_rows import read_group, to_lists, to_matrix, write_groups
+from nextscale.pipelines.engine.grouped_rows import (
+    array_to_lists,
+    lists_to_array,
+    read_group,
+    write_groups,
+)
 from nextscale.pipelines.engine.progress import Progress
 from nextscale.pipelines.engine.tasks import each
 
@@ -177,7 +182,7 @@ def _read_index(search: Search) -> Any:
 
 def _normalize(table: pa.Table) -> NDArray[np.float32]:
     """Return the embeddings of a table in float32, scaled to length 1."""
-    vectors = to_matrix(table["embedding"]).astype(np.float32)
+    vectors = lists_to_array(table["embedding"]).astype(np.float32)
     import_faiss().normalize_L2(vectors)
     return vectors
 
@@ -197,7 +202,7 @@ def _divide(search: Search, part: int, embeddings: str, members: pa.Table) -> No
     tables = {}
     for group in np.unique(groups[clusters >= 0]).tolist():
         in_group = groups == group
-        column = to_lists(np.where(in_group, clusters, -1))
+        column = array_to_lists(np.where(in_group, clusters, -1))
         tables[group] = table.append_column("clusters", column).filter(in_group.any(axis=1))
     write_groups(search.storage, search.rows(part), tables, search.num_groups)
 
@@ -245,7 +250,7 @@ def _compare(
     New rows are compared with all preferred rows, and the others with the new ones of them.
     """
     ivf_tools = import_faiss().contrib.ivf_tools
-    ranks, clusters = table["rank"].to_numpy(), to_matrix(table["clusters"])
+    ranks, clusters = table["rank"].to_numpy(), lists_to_array(table["clusters"])
     is_new, vectors = table["is_new"].to_numpy(), _normalize(table)
     is_home = clusters[:, 0] >= 0  # the nearest cluster is in this group
     for rows, is_added, is_searched in (

@@ -114,7 +114,7 @@ def _estimate_comparisons(sample: Hashes, total: int, key: Key) -> float:
     return float((counts * pairs).sum() / len(sample))
 
 
-class Pairs(NamedTuple):
+class SimilarHashes(NamedTuple):
     """Similar hashes ``a`` and ``b`` that agree on a key, and what the search for them took."""
 
     a: Hashes
@@ -125,7 +125,7 @@ class Pairs(NamedTuple):
 
 def compare(
     key: Key, permuted: Hashes, radius: int, reach: int = REACH, new: Hashes | None = None
-) -> Pairs:
+) -> SimilarHashes:
     """Return the pairs within the radius among distinct hashes that agree on the key.
 
     Each pair contains one of the ``new`` hashes (default: all are new). A crowded hash is also
@@ -160,7 +160,7 @@ def compare(
             pairs.append(np.stack([a, b])[:, is_near])
             num_compared += len(a)
     a, b = key.restore(np.concatenate(pairs, axis=1))
-    return Pairs(a, b, num_compared, num_crowded)
+    return SimilarHashes(a, b, num_compared, num_crowded)
 
 
 def _ranges(starts: Integers, counts: Integers) -> Integers:
@@ -254,7 +254,7 @@ def _fetch(con: duckdb.DuckDBPyConnection, sql: str) -> Hashes:
     return np.array(con.sql(sql).to_arrow_table()["hash"].to_numpy(), np.uint64)
 
 
-def _write(storage: Storage, path: str, pairs: Pairs) -> None:
+def _write(storage: Storage, path: str, pairs: SimilarHashes) -> None:
     metadata = {"comparisons": str(pairs.num_compared), "crowded": str(pairs.num_crowded)}
     table = pa.table({"a": pairs.a, "b": pairs.b}).replace_schema_metadata(metadata)
     buffer = io.BytesIO()

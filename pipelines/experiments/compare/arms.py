@@ -12,7 +12,7 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
 from nextscale.packing.cost import Coefficients
 from nextscale.pipelines.engine.table import materialize
-from nextscale.pipelines.experiments.compare.union import Selection
+from nextscale.pipelines.experiments.compare.union import VariantDocuments
 from nextscale.pipelines.phases.pack.held_out import validation_packs
 from nextscale.pipelines.phases.pack.mixture import load_component
 from nextscale.pipelines.phases.pack.noise_variants import check_metadata
@@ -33,13 +33,13 @@ class Arm:
     """Data and settings that are trained once with each seed."""
 
     name: str
-    selection: Selection
+    selection: VariantDocuments
     num_documents: int
     references: tuple[str, ...] = ()  # the arms that it is compared with
     subsets: tuple[Subset, ...] = ()  # of the selection, by seed; only for a random subset
 
 
-def make_arms(experiment: Experiment, selections: Sequence[Selection]) -> list[Arm]:
+def make_arms(experiment: Experiment, selections: Sequence[VariantDocuments]) -> list[Arm]:
     """Return the arms, the baseline first. Raises ConfigError if a variant keeps nothing."""
     baseline, arms, controls = selections[0], list[Arm](), dict[int, Arm]()
     storage = baseline.variant.recipe.storage
@@ -62,7 +62,7 @@ def make_arms(experiment: Experiment, selections: Sequence[Selection]) -> list[A
 
 
 def select_table(
-    con: duckdb.DuckDBPyConnection, storage: Storage, selection: Selection, number: int
+    con: duckdb.DuckDBPyConnection, storage: Storage, selection: VariantDocuments, number: int
 ) -> str:
     """Create the table ``selected_<number>`` (doc_id, first sample_id), and return its name."""
     count_copies(con, storage, selection.component, number)

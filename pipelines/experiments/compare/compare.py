@@ -26,11 +26,11 @@ from nextscale.pipelines.experiments.compare.arms import (
     write_validation_packs,
 )
 from nextscale.pipelines.experiments.compare.page import write_page
-from nextscale.pipelines.experiments.compare.results import Comparison
+from nextscale.pipelines.experiments.compare.results import ExperimentResults
 from nextscale.pipelines.experiments.compare.trainings import (
     HeldOut,
-    Result,
     Training,
+    TrainingResult,
     plan_training,
     read_reference,
     run_training,
@@ -74,7 +74,7 @@ def compare(
     num_cpus: int | None = None,
     yes: bool = False,
     dry_run: bool = False,
-) -> Comparison | None:
+) -> ExperimentResults | None:
     """Run the missing trainings of an experiment's file, and write its tables and its page.
 
     ``dry_run`` stops before the trainings, and returns None. The other arguments are those of
@@ -95,9 +95,9 @@ def compare(
         work = _train_all(settings, trainings, held_out, dry_run)
         if dry_run:
             return None
-        results = [(t, Result(**recipe.storage.read_json(t.result))) for t in trainings]
+        results = [(t, TrainingResult(**recipe.storage.read_json(t.result))) for t in trainings]
         runs = {arm.name: [(t, r) for t, r in results if t.arm is arm] for arm in arms}
-        comparison = Comparison(settings, held_out, arms, runs)
+        comparison = ExperimentResults(settings, held_out, arms, runs)
         _check_measure(settings, [name for _, result in results for name in result.measures])
         comparison.write_tables(started, work)
         logger.info(f"  the page is {write_page(comparison)}")
@@ -168,7 +168,7 @@ def _train_all(
     if prices.budget is not None and prices.cost(used) > prices.budget:
         raise ConfigError(f"prices.budget is {prices.budget:g}: raise it, or lower `tokens`")
     _wait([workers.submit(run_training, training, held_out, reference) for training in new])
-    results = [Result(**storage.read_json(training.result)) for training in new]
+    results = [TrainingResult(**storage.read_json(training.result)) for training in new]
     used = workers.used(sum(result.duration_s for result in results))
     return used | {"cpu_s": sum(result.cpu_s for result in results), "cost": prices.cost(used)}
 

@@ -9,7 +9,7 @@ import duckdb
 from nextscale.infra.image.pixels import decode
 from nextscale.infra.sql import catalog
 from nextscale.pipelines.experiments.compare.arms import Arm, select_table
-from nextscale.pipelines.experiments.compare.results import Comparison, format_verdict
+from nextscale.pipelines.experiments.compare.results import ExperimentResults, format_verdict
 from nextscale.pipelines.experiments.compare.trainings import NUM_SHOWN
 from nextscale.pipelines.experiments.evaluate.images import read_documents, read_examples
 from nextscale.pipelines.pages import html
@@ -21,7 +21,7 @@ NUM_EXAMPLES = 6  # of each kind of difference
 _NUM_COMPARED = 48  # documents among which other texts are searched
 
 
-class Preview(NamedTuple):
+class DocumentPreview(NamedTuple):
     """The texts and the last image of a document."""
 
     text: str
@@ -29,7 +29,7 @@ class Preview(NamedTuple):
     baseline_text: str = ""  # if it is different
 
 
-def write_page(comparison: Comparison) -> str:
+def write_page(comparison: ExperimentResults) -> str:
     """Write ``comparison-<experiment>.html`` to the workspace, and return its path."""
     recipe, name = comparison.held_out.recipe, comparison.experiment.name
     limit = recipe.evaluate.num_images
@@ -37,7 +37,7 @@ def write_page(comparison: Comparison) -> str:
     page = html.render(
         TEMPLATES,
         "comparison.html",
-        of=comparison,
+        comparison=comparison,
         format_verdict=format_verdict,
         curves=line_chart((arm.name, _curve(comparison, arm)) for arm in comparison.arms),
         sweeps=dict(_sweeps(comparison)),
@@ -47,14 +47,14 @@ def write_page(comparison: Comparison) -> str:
     return html.write_page(recipe.storage.path(f"comparison-{name}.html"), page)
 
 
-def _curve(comparison: Comparison, arm: Arm) -> list[tuple[float, float]]:
+def _curve(comparison: ExperimentResults, arm: Arm) -> list[tuple[float, float]]:
     """Return the learning curve of an arm: the mean over its seeds."""
     curves = [result.curve for _, result in comparison.runs[arm.name] if result.curve]
     checkpoints = zip(*curves, strict=False)
     return [(mean(x for x, _ in seeds), mean(y for _, y in seeds)) for seeds in checkpoints]
 
 
-def _sweeps(comparison: Comparison) -> Iterator[tuple[str, LineChart]]:
+def _sweeps(comparison: ExperimentResults) -> Iterator[tuple[str, LineChart]]:
     """Yield the primary measure by the percentage of the baseline's data, for each sweep."""
     baseline, arms = comparison.arms[0], {arm.name: arm for arm in comparison.arms}
 
@@ -73,7 +73,7 @@ def _sweeps(comparison: Comparison) -> Iterator[tuple[str, LineChart]]:
             yield sweep, chart
 
 
-def _differences(comparison: Comparison) -> dict[str, dict[str, list[Preview]]]:
+def _differences(comparison: ExperimentResults) -> dict[str, dict[str, list[DocumentPreview]]]:
     """Return examples by variant, and by how they differ from the baseline."""
     baseline, storage = comparison.arms[0], comparison.held_out.recipe.storage
     differences = {}
@@ -101,7 +101,7 @@ def _differences(comparison: Comparison) -> dict[str, dict[str, list[Preview]]]:
 
 def _previews(
     con: duckdb.DuckDBPyConnection, arm: Arm, join: str, limit: int
-) -> dict[str, Preview]:
+) -> dict[str, DocumentPreview]:
     """Return the previews of the first documents of a join, by their sample."""
     query = f"SELECT doc_id, sample_id FROM {join} USING (sample_id) ORDER BY 2, 1 LIMIT {limit}"
     samples, previews = dict(con.execute(query).fetchall()), {}
@@ -110,5 +110,5 @@ def _previews(
         text = " ".join(segment["text"] for segment in segments if segment["text"])
         files = [segment["image"] for segment in segments if segment["image"]]
         image = thumbnail(decode(files[-1]).rgb) if files else None
-        previews[samples[doc_id]] = Preview(text, image)
+        previews[samples[doc_id]] = DocumentPreview(text, image)
     return previews

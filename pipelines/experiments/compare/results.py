@@ -10,12 +10,12 @@ from nextscale.infra.schema import COMPARISONS, TRAININGS
 from nextscale.infra.tables.names import Tables
 from nextscale.pipelines.engine.whole_table import write_results
 from nextscale.pipelines.experiments.compare.arms import Arm
-from nextscale.pipelines.experiments.compare.trainings import HeldOut, Result, Training
+from nextscale.pipelines.experiments.compare.trainings import HeldOut, Training, TrainingResult
 from nextscale.pipelines.experiments.compare.verdicts import MAX_SEEDS, Verdict, judge_difference
 from nextscale.pipelines.recipes.experiment import Experiment
 
 
-class Row(NamedTuple):
+class VerdictRow(NamedTuple):
     """A verdict, and what it is about."""
 
     variant: str
@@ -25,13 +25,15 @@ class Row(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Comparison:
+class ExperimentResults:
     """All trainings of an experiment with their results."""
 
     experiment: Experiment
     held_out: HeldOut
     arms: Sequence[Arm]
-    runs: Mapping[str, Sequence[tuple[Training, Result]]]  # by arm, in the order of the seeds
+    runs: Mapping[
+        str, Sequence[tuple[Training, TrainingResult]]
+    ]  # by arm, in the order of the seeds
 
     def values(self, arm: str, measure: str) -> list[float]:
         """Return a measure for all seeds, or nothing if a seed does not have it."""
@@ -46,7 +48,7 @@ class Comparison:
         return float(self.runs[arm][0][0].packs.metadata["components"][0]["epochs"])
 
     @cached_property
-    def rows(self) -> list[Row]:
+    def rows(self) -> list[VerdictRow]:
         """The verdicts, those of the primary measure first."""
         pairs = [(arm.name, reference) for arm in self.arms for reference in arm.references]
         names = {name for runs in self.runs.values() for _, r in runs for name in r.measures}
@@ -57,12 +59,12 @@ class Comparison:
                 values, reference = (self.values(arm, measure) for arm in pair)
                 if values and reference:
                     verdict = judge_difference(values, reference, len(pairs), is_lower_better)
-                    rows.append(Row(*pair, measure, verdict))
+                    rows.append(VerdictRow(*pair, measure, verdict))
                 elif measure == primary:
                     # The remaining seeds would be a biased sample.
                     is_diverged = any(map(self.divergences, pair))
                     verdict = Verdict("diverged" if is_diverged else "undecided")
-                    rows.append(Row(*pair, measure, verdict))
+                    rows.append(VerdictRow(*pair, measure, verdict))
         return rows
 
     def write_tables(self, started_unix_s: float, work: Mapping[str, float]) -> None:

@@ -82,7 +82,7 @@ class Training:
 
 
 @dataclass(frozen=True)
-class Result:
+class TrainingResult:
     """The measures of a trained model."""
 
     measures: dict[str, float] = field(default_factory=dict)
@@ -178,14 +178,14 @@ def time_step(config: TrainConfig) -> float:
 
 
 def run_training(training: Training, held_out: HeldOut, reference: Reference) -> None:
-    """Train the model unless it exists, measure it, and write its `Result`."""
+    """Train the model unless it exists, measure it, and write its `TrainingResult`."""
     storage, started_s, cpu_s = held_out.recipe.storage, time.monotonic(), time.process_time()
     with _local_folder(storage, training.folder) as folder:
         try:
             _train(training.config, folder)
             result = _measure(training, folder, held_out, reference)
         except FloatingPointError as error:
-            result = Result(divergence=str(error).partition(":")[0])
+            result = TrainingResult(divergence=str(error).partition(":")[0])
     used = {"duration_s": time.monotonic() - started_s, "cpu_s": time.process_time() - cpu_s}
     storage.write_json(training.result, asdict(result) | used)
 
@@ -220,7 +220,9 @@ def _train(config: TrainConfig, folder: Path) -> None:
     export(result.checkpoint, folder / "model")
 
 
-def _measure(training: Training, folder: Path, held_out: HeldOut, reference: Reference) -> Result:
+def _measure(
+    training: Training, folder: Path, held_out: HeldOut, reference: Reference
+) -> TrainingResult:
     recipe, tokenize = held_out.recipe, training.arm.selection.variant.recipe.tokenize
     assert tokenize is not None
     model = TrainedModel(
@@ -240,7 +242,7 @@ def _measure(training: Training, folder: Path, held_out: HeldOut, reference: Ref
         values["mmd"] = [estimate_mmd(measures.features(images), reference.features).value]
         values |= measures.rate(images, reference.prompts)
     means = {name: float(np.nanmean(v)) for name, v in values.items() if np.isfinite(v).any()}
-    return Result(means, list(_curve(folder)), [*map(thumbnail, images[:NUM_SHOWN])])
+    return TrainingResult(means, list(_curve(folder)), [*map(thumbnail, images[:NUM_SHOWN])])
 
 
 def _curve(folder: Path) -> Iterator[list[float]]:

@@ -42,7 +42,7 @@ class Union:
 
 
 @dataclass(frozen=True)
-class Selection:
+class VariantDocuments:
     """The documents of a variant, without the held-out ones."""
 
     variant: Variant
@@ -111,7 +111,7 @@ def find_unions(name: str, variants: Sequence[Variant]) -> list[Union]:
     return unions
 
 
-def select_documents(name: str, unions: Sequence[Union]) -> dict[str, Selection]:
+def select_documents(name: str, unions: Sequence[Union]) -> dict[str, VariantDocuments]:
     """Update all tables up to the tokens, and return the selection of each variant by its name."""
     first, storage = unions[0].recipe, unions[0].recipe.storage
     mixed = {recipe.dataset for union in unions for v in union.variants for recipe, _ in v.mixed}
@@ -134,7 +134,7 @@ def select_documents(name: str, unions: Sequence[Union]) -> dict[str, Selection]
                 decisions[same_rules.name],
                 held_out=(held_out,),
             )
-            selections[variant.name] = Selection(variant, documents, component)
+            selections[variant.name] = VariantDocuments(variant, documents, component)
     return selections
 
 

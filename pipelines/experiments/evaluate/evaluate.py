@@ -66,8 +66,8 @@ def result_lines(evaluation: Evaluation) -> Iterator[str]:
     yield f"{'measure':<30} {'of':<22} {'value':>9}   95% interval"
     for (measure, grouping, group), (value, low, high, count) in evaluation.results.items():
         interval = "" if low is None else f"{low:.3f} to {high:.3f}"
-        of = group if grouping == "images" else f"{grouping} {group}"
-        yield f"{measure:<30} {of:<22} {value:>9.3f}   {interval:<20} n = {count:,}"
+        label = group if grouping == "images" else f"{grouping} {group}"
+        yield f"{measure:<30} {label:<22} {value:>9.3f}   {interval:<20} n = {count:,}"
     yield f"page  {evaluation.page}"
 
 

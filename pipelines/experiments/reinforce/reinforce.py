@@ -75,7 +75,8 @@ def train_on_rewards(recipe: ReinforceRecipe) -> Path:
         decoded = [prompts.decode_group(group) for group in groups]
         values = [rate_images(source, decoded) for source in recipe.rewards]
         return [
-            {k: v for of in group for k, v in of.items()} for group in zip(*values, strict=True)
+            {k: v for rated in group for k, v in rated.items()}
+            for group in zip(*values, strict=True)
         ]
 
     def show(entry: ReinforceLog, steps: int) -> None:

@@ -21,7 +21,12 @@ from nextscale.pipelines.decisions.columns import score_schema
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import InputPart
 from nextscale.pipelines.engine.pool import Pool
-from nextscale.pipelines.engine.row_inputs import LISTED, VERSION, read_digests, row_versions
+from nextscale.pipelines.engine.row_inputs import (
+    FILE_VERSION,
+    INPUT_DIGEST,
+    content_digests,
+    row_versions,
+)
 from nextscale.pipelines.phases.curate.inputs import SampleInput
 from nextscale.pipelines.sources.formats.video_rows import clip_key, fragment
 from nextscale.pipelines.sources.source import Source
@@ -89,15 +94,17 @@ class ClipInput:
         names = {"sample_id": "video_id"}
         videos = videos.rename_columns([names.get(name, name) for name in videos.column_names])
         videos = videos.append_column(FILE, row_versions(storage, self.videos, part))
-        return videos.append_column(VERSION, read_digests(videos, videos.column_names))
+        return videos.append_column(FILE_VERSION, content_digests(videos, videos.column_names))
 
     def load(self, storage: Storage, rows: pa.Table) -> pa.Table:
-        """Return the clips, with LISTED of their video, and VERSION of its file."""
+        """Return the clips, with INPUT_DIGEST of their video, and its FILE_VERSION."""
         clips = [clip for video in rows.to_pylist() for clip in _clips(self.source, video)]
         schema = pa.schema([field.remove_metadata() for field in SAMPLES])
-        schema = schema.append(pa.field(LISTED, pa.uint64())).append(pa.field(FILE, pa.uint64()))
+        schema = schema.append(pa.field(INPUT_DIGEST, pa.uint64())).append(
+            pa.field(FILE, pa.uint64())
+        )
         table = forgotten.drop(storage, pa.Table.from_pylist(clips, schema=schema))
-        return table.rename_columns([*SAMPLES.names, LISTED, VERSION])
+        return table.rename_columns([*SAMPLES.names, INPUT_DIGEST, FILE_VERSION])
 
 
 def _clips(source: Source, video: dict[str, Any]) -> list[dict[str, Any]]:

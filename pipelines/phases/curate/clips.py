@@ -26,11 +26,11 @@ def curate(
     """Update all tables up to the documents, and return the record of the documents."""
     storage = recipe.storage
     samples = index_clips(recipe, run, listings)
-    curated = flow.judge(recipe, samples, run)
+    curated = flow.score_and_decide(recipe, samples, run)
     parts = dataset_parts(recipe.sources, samples, SAMPLES_PER_MEDIA_PART)
     frames = run(storage, frame_phase(recipe, parts, curated.decisions))
     captions = run(storage, transitions.transition_phase(recipe, parts, frames))
-    decisions = flow.judge_captions(recipe, curated, captions, run)
+    decisions = flow.decide_captions(recipe, curated, captions, run)
     return run(storage, transitions.clip_document_phase(recipe, parts, frames, captions, decisions))
 
 

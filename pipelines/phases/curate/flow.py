@@ -89,7 +89,7 @@ def index_sources(recipe: Recipe, run: Run, listings: Listings | None) -> tuple[
     return tuple(samples)
 
 
-def judge(
+def score_and_decide(
     recipe: Recipe,
     samples: tuple[TableRecord, ...],
     run: Run,
@@ -175,7 +175,7 @@ def score(
     return score_sources(recipe, [source], [samples], run)[source.name]
 
 
-def judge_captions(
+def decide_captions(
     recipe: Recipe, curated: Curated, captions: TableRecord, run: Run
 ) -> TableRecord | None:
     """Apply the recipe's rules for captions, if it has any, to the captioned samples."""

@@ -34,9 +34,9 @@ def curate(
 ) -> TableRecord:
     """Update all tables up to the documents, and return the record of the documents."""
     samples = flow.index_sources(recipe, run, listings)
-    curated = flow.judge(recipe, samples, run)
+    curated = flow.score_and_decide(recipe, samples, run)
     captions = run(recipe.storage, caption_phase(recipe, curated))
-    decisions = flow.judge_captions(recipe, curated, captions, run) or curated.decisions
+    decisions = flow.decide_captions(recipe, curated, captions, run) or curated.decisions
     return run(recipe.storage, document_phase(recipe, curated, captions, decisions))
 
 

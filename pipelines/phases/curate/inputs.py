@@ -23,7 +23,7 @@ from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.decisions.columns import EMBEDDING
 from nextscale.pipelines.decisions.values import value_sql
 from nextscale.pipelines.engine.phase_spec import InputPart
-from nextscale.pipelines.engine.row_inputs import VERSION, row_versions, text_digests
+from nextscale.pipelines.engine.row_inputs import FILE_VERSION, row_versions, text_digests
 from nextscale.pipelines.sources.parts import DatasetPart
 from nextscale.pipelines.sources.read import load_order, read_media
 from nextscale.pipelines.sources.source import Source
@@ -47,7 +47,7 @@ class SampleInput:
 
     @property
     def columns(self) -> tuple[str, ...]:
-        return (*SAMPLES.names, VERSION, *self.source.medium.loaded.names)
+        return (*SAMPLES.names, FILE_VERSION, *self.source.medium.loaded.names)
 
     @property
     def is_remote(self) -> bool:
@@ -109,7 +109,11 @@ class StoredInput(SampleInput):
 
     @property
     def columns(self) -> tuple[str, ...]:
-        return (*SAMPLES.names, VERSION, *(name for _, names in self._stored for name in names))
+        return (
+            *SAMPLES.names,
+            FILE_VERSION,
+            *(name for _, names in self._stored for name in names),
+        )
 
     @property
     def is_remote(self) -> bool:
@@ -129,7 +133,7 @@ class StoredInput(SampleInput):
             versions = versions * np.uint64(31) + of_group
             rows = rows.append_column(f"_row_{number}", row)
         rows = rows.append_column("_part", pa.repeat(pa.scalar(part), len(rows)))
-        return rows.append_column(VERSION, pa.array(versions))
+        return rows.append_column(FILE_VERSION, pa.array(versions))
 
     def load(self, storage: Storage, rows: pa.Table) -> pa.Table:
         for number, (record, names) in enumerate(self._stored):
@@ -146,14 +150,14 @@ def _add_to_versions(rows: pa.Table, text: str) -> pa.Table:
     """Return rows whose versions also depend on a text, unless it is empty."""
     if not text:
         return rows
-    versions = text_digests(f"{version}|{text}" for version in rows[VERSION].to_pylist())
-    return rows.set_column(rows.column_names.index(VERSION), VERSION, versions)
+    versions = text_digests(f"{version}|{text}" for version in rows[FILE_VERSION].to_pylist())
+    return rows.set_column(rows.column_names.index(FILE_VERSION), FILE_VERSION, versions)
 
 
 def read_samples(storage: Storage, samples: TableRecord, part: int) -> pa.Table:
     """Return a part of `samples` with the versions of the files that its rows refer to."""
     rows = storage.read_table(samples.path(part))
-    return rows.append_column(VERSION, row_versions(storage, samples, part))
+    return rows.append_column(FILE_VERSION, row_versions(storage, samples, part))
 
 
 @dataclass(frozen=True)
@@ -193,7 +197,7 @@ class KeptInput:
         ]
         names = (name for name, is_added in added if is_added)
         media = self.parts[0].source.medium.loaded.names if self.parts else ["bytes"]
-        return (*SAMPLES.names, VERSION, *names, *(media * self.media), *self.scores.names)
+        return (*SAMPLES.names, FILE_VERSION, *names, *(media * self.media), *self.scores.names)
 
     @cached_property
     def is_remote(self) -> bool:
@@ -286,7 +290,7 @@ class DocumentInput:
         rows = storage.read_table(without_media(self.documents.path(part)), ["doc_id", "error"])
         rows = rows.append_column("_row", pa.array(range(len(rows)), pa.int32()))
         rows = rows.append_column("_part", pa.repeat(pa.scalar(part), len(rows)))
-        return rows.append_column(VERSION, row_versions(storage, self.documents, part))
+        return rows.append_column(FILE_VERSION, row_versions(storage, self.documents, part))
 
     def load(self, storage: Storage, rows: pa.Table) -> pa.Table:
         if not len(rows):

@@ -19,7 +19,7 @@ from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.pairs.pair_document import PAIR_TURN, PairDocument
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import InputPart
-from nextscale.pipelines.engine.row_inputs import VERSION, text_digests
+from nextscale.pipelines.engine.row_inputs import FILE_VERSION, text_digests
 from nextscale.pipelines.engine.table import Run, materialize
 from nextscale.pipelines.phases.curate import flow
 from nextscale.pipelines.phases.curate.inputs import KeptInput
@@ -37,7 +37,7 @@ def curate(
 ) -> TableRecord:
     """Update all tables up to the documents, and return the record of the documents."""
     samples = flow.index_sources(recipe, run, listings)
-    return run(recipe.storage, document_phase(recipe, flow.judge(recipe, samples, run)))
+    return run(recipe.storage, document_phase(recipe, flow.score_and_decide(recipe, samples, run)))
 
 
 def check_rules(recipe: PairRecipe) -> None:
@@ -88,7 +88,7 @@ class ConversationInput:
     dataset: str
     task: str
     instruction: str = "caption"  # the column with the instructions
-    columns = ("doc_id", "task", "source", "turns", VERSION, "error")
+    columns = ("doc_id", "task", "source", "turns", FILE_VERSION, "error")
 
     @property
     def is_remote(self) -> bool:
@@ -113,7 +113,7 @@ class ConversationInput:
         ]
         ids = samples["sample_id"].to_pylist()
         members = [ids[a:b] for a, b in itertools.pairwise([*starts, len(ids)])]
-        versions = samples[VERSION].to_numpy()
+        versions = samples[FILE_VERSION].to_numpy()
         if self.instruction != "caption":  # it may change, although the pair does not
             texts = samples[self.instruction].to_pylist()
             versions = versions + text_digests(text or "" for text in texts).to_numpy()
@@ -122,7 +122,7 @@ class ConversationInput:
                 "doc_id": pa.array([doc_id(self.dataset, self.task, m) for m in members], "string"),
                 "task": pa.array([self.task] * len(starts), "string"),
                 "source": samples["source"].take(pa.array(starts, pa.int64())),
-                VERSION: np.add.reduceat(versions, starts) if starts else versions,
+                FILE_VERSION: np.add.reduceat(versions, starts) if starts else versions,
                 # A list of structs: the rows from each start to the next one
                 "_samples": pa.ListArray.from_arrays(
                     [*starts, len(samples)], samples.to_struct_array().combine_chunks()

@@ -24,7 +24,7 @@ def curate(
 ) -> TableRecord:
     """Update all tables up to the documents, and return the record of the documents."""
     samples = flow.index_sources(recipe, run, listings)
-    return run(recipe.storage, document_phase(recipe, flow.judge(recipe, samples, run)))
+    return run(recipe.storage, document_phase(recipe, flow.score_and_decide(recipe, samples, run)))
 
 
 def check_inputs(recipe: TextRecipe) -> Listings:

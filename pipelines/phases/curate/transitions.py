@@ -21,7 +21,7 @@ from nextscale.operators.video.clip_document import TASK, ClipDocument
 from nextscale.operators.vlm.transitions import TRANSITIONS
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import InputPart
-from nextscale.pipelines.engine.row_inputs import VERSION, row_versions
+from nextscale.pipelines.engine.row_inputs import FILE_VERSION, row_versions
 from nextscale.pipelines.recipes.videos import VideoRecipe
 from nextscale.pipelines.sources.parts import DatasetPart
 
@@ -54,7 +54,7 @@ class FramesInput:
             ("task", self.documents_of is not None),
             ("doc_id", self.documents_of is not None),
         ]
-        return (*SAMPLES.names, VERSION, *(name for name, is_added in added if is_added))
+        return (*SAMPLES.names, FILE_VERSION, *(name for name, is_added in added if is_added))
 
     @property
     def num_parts(self) -> int:
@@ -100,7 +100,7 @@ class FramesInput:
         frames = storage.read_table(without_media(self.frames.path(number)), ["sample_id", "error"])
         rows = _rows_of_clips(samples, frames)
         rows = rows.set_column(rows.column_names.index("error"), "error", frames["error"])
-        rows = rows.append_column(VERSION, row_versions(storage, self.frames, number))
+        rows = rows.append_column(FILE_VERSION, row_versions(storage, self.frames, number))
         rows = rows.append_column("_row", pa.array(range(len(rows)), pa.int64()))
         return rows.append_column("_part", pa.repeat(pa.scalar(number), len(rows)))
 

@@ -33,7 +33,9 @@ def curate(
     """Update all tables up to the documents, and return the record of the documents."""
     samples = flow.index_sources(recipe, run, listings)
     [selection] = [o for o in recipe.images_group.operators if isinstance(o, WebImages)]
-    curated = flow.judge(recipe, samples, run, partial(WebInput, max_images=selection.max_images))
+    curated = flow.score_and_decide(
+        recipe, samples, run, partial(WebInput, max_images=selection.max_images)
+    )
     return run(recipe.storage, document_phase(recipe, curated))
 
 

@@ -76,7 +76,11 @@ def calibrate_packs(
     Storage(folder or ".").check(writable=True)
     calibration = calibrate(packs, config, pieces, repeats)
     write_calibration(output, calibration)
-    return [*describe(calibration, packs), "", f"{output}: set pack.cost_model to this path"]
+    return [
+        *describe_calibration(calibration, packs),
+        "",
+        f"{output}: set pack.cost_model to this path",
+    ]
 
 
 def read_config(packs: str, recipe: str | None, overrides: Sequence[str] = ()) -> TrainConfig:
@@ -213,7 +217,7 @@ def _measure(
     return np.median(passes[WARM_UP:], axis=0), float(np.median(updates[WARM_UP:]))
 
 
-def describe(calibration: Calibration, packs: Packs) -> Iterator[str]:
+def describe_calibration(calibration: Calibration, packs: Packs) -> Iterator[str]:
     """Yield lines of text: the coefficients, and their shares of the time of all packs."""
     fitted, costs = calibration.fitted, calibration.fitted.coefficients
     yield (

@@ -21,7 +21,7 @@ from nextscale.infra.errors import ConfigError, NextscaleError
 from nextscale.pipelines.pages import html
 from nextscale.pipelines.pages.templates import TEMPLATES
 from nextscale.pipelines.recipes.recipe import Recipe
-from nextscale.pipelines.reports.explore.views import Explorer, Selection
+from nextscale.pipelines.reports.explore.views import Explorer, GridQuery
 
 HOST = "127.0.0.1"
 _HEADERS = {
@@ -59,8 +59,8 @@ def create_app(explorer: Explorer, token: str) -> flask.Flask:
     @app.get("/<_>/")
     def grid(_: str) -> tuple[str, int]:
         query = flask.request.args
-        given = {f.name: query.get(f.name, f.default, type(f.default)) for f in fields(Selection)}
-        selection = Selection(**given)  # type: ignore[arg-type]
+        given = {f.name: query.get(f.name, f.default, type(f.default)) for f in fields(GridQuery)}
+        selection = GridQuery(**given)  # type: ignore[arg-type]
         with lock:
             try:
                 values, status = explorer.grid(selection) | {"error": None}, 200
@@ -119,7 +119,7 @@ def serve_dataset(
 
     The arguments choose the samples that the page shows first. The port 0 is any that is free.
     """
-    first = Selection(where, order=order, mark=mark, unmarked="1" if unmarked else "")
+    first = GridQuery(where, order=order, mark=mark, unmarked="1" if unmarked else "")
     with closing(Explorer(recipe)) as explorer:
         explorer.grid(first)  # raises ConfigError for invalid options
         server, address = create_server(explorer, port)

@@ -40,7 +40,7 @@ _MAX_CHARTS, _MAX_CHART_ROWS = 12, 200_000
 
 
 @dataclass(frozen=True)
-class Selection:
+class GridQuery:
     """What the grid shows. These are the parameters of its address."""
 
     where: str = ""  # SQL condition
@@ -98,7 +98,7 @@ class Explorer:
     def _searcher(self) -> Searcher:
         return Searcher(self.recipe)
 
-    def grid(self, selection: Selection) -> dict[str, Any]:
+    def grid(self, selection: GridQuery) -> dict[str, Any]:
         """Return the values of the template for a selection."""
         _check_name(selection.mark)
         if not 0 <= selection.page <= MAX_PAGE:
@@ -130,7 +130,7 @@ class Explorer:
             "rule": self._rule(selection.where),
         }
 
-    def _choose(self, rows: str, selection: Selection) -> list[Choice]:
+    def _choose(self, rows: str, selection: GridQuery) -> list[Choice]:
         first = selection.page * PAGE_SAMPLES
         if selection.text or selection.like:
             searcher, allowed = self._searcher, None
@@ -159,7 +159,7 @@ class Explorer:
         )
         return [Choice(id_, _note(value)) for id_, value in found.fetchall()]
 
-    def _filters(self, rows: str, selection: Selection) -> list[Filter]:
+    def _filters(self, rows: str, selection: GridQuery) -> list[Filter]:
         """Return histograms of a sample of the rows, first of the columns that the user names."""
         names = [
             f.name
@@ -206,7 +206,7 @@ class Explorer:
             {"name": "selection", "keep": f"({where}{end}) IS NOT TRUE"}, ensure_ascii=False
         )
 
-    def listed_clusters(self, selection: Selection) -> list[coverage.Coverage]:
+    def listed_clusters(self, selection: GridQuery) -> list[coverage.Coverage]:
         """Return the clusters of the top level, after the children of a selected one."""
         named = re.search(r"cluster(?:, | = )'([\d.]*)\.", selection.where)
         parents = (named[1], "") if named else ("",)
@@ -215,7 +215,7 @@ class Explorer:
         ]
         return listed[: coverage.MAX_CLUSTERS]
 
-    def cluster_link(self, selection: Selection, label: str) -> str:
+    def cluster_link(self, selection: GridQuery, label: str) -> str:
         is_finest = not any(other.label.startswith(f"{label}.") for other in self.clusters)
         where = (
             f"cluster = {literal(label)}"

@@ -41,7 +41,7 @@ TEXT_CHARACTERS = 4_000
 MAX_IMAGES = 200  # browsers are slow with more
 
 
-class Part(NamedTuple):
+class ShownSegment(NamedTuple):
     """A segment of a document: a text, or an image that is decoded from both kinds of codes."""
 
     number: int  # in the complete document, of which the pack may contain a part
@@ -61,7 +61,7 @@ class Member(NamedTuple):
     num_pairs: int
     cost: float | None
     share: float  # of the pack's cost, or of its tokens if the cost model is unknown
-    parts: list[Part]
+    parts: list[ShownSegment]
 
     @property
     def slice(self) -> str:
@@ -232,14 +232,14 @@ def _loss(segment: Segment) -> str:
     return "predicted" if segment.loss else "not predicted"
 
 
-def _text_part(number: int, segment: Text, tokenizer: TextTokenizer | None) -> Part:
+def _text_part(number: int, segment: Text, tokenizer: TextTokenizer | None) -> ShownSegment:
     ids = segment.ids.tolist()
     words = " ".join(map(str, ids)) if tokenizer is None else tokenizer.decode(ids)
     note = f"the first {TEXT_CHARACTERS:,} characters" if len(words) > TEXT_CHARACTERS else ""
-    return Part(number, f"text, {len(ids):,} ids, {_loss(segment)}", words, note=note)
+    return ShownSegment(number, f"text, {len(ids):,} ids, {_loss(segment)}", words, note=note)
 
 
-def _image_part(number: int, segment: Image, tokenizer: Network | None) -> Part:
+def _image_part(number: int, segment: Image, tokenizer: Network | None) -> ShownSegment:
     schedule = segment.schedule
     height, width = schedule.grids[-1]
     about = (
@@ -255,4 +255,6 @@ def _image_part(number: int, segment: Image, tokenizer: Network | None) -> Part:
         rgb = codes.decode(tokenizer, values[None], schedule)[0]
         return image_uri(shrink(rgb, SIDE), quality=90)
 
-    return Part(number, about, None, uri(segment.input_codes), uri(segment.target_codes), note)
+    return ShownSegment(
+        number, about, None, uri(segment.input_codes), uri(segment.target_codes), note
+    )

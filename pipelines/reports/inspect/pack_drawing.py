@@ -27,7 +27,7 @@ class Piece(NamedTuple):
     colour: str  # a CSS class of the template
 
 
-class Bar(NamedTuple):
+class DividedBar(NamedTuple):
     """A bar that is divided into pieces."""
 
     title: str
@@ -94,7 +94,7 @@ def reduce_mask(sequence: Sequence, max_cells: int = MAX_CELLS) -> Mask:
     return Mask(length, cell, shares)
 
 
-def position_bars(sequence: Sequence) -> list[Bar]:
+def position_bars(sequence: Sequence) -> list[DividedBar]:
     """Return the kinds of positions, and what they predict."""
     is_condition = _of_conditions(sequence)
     is_code = sequence.scale > 0
@@ -118,7 +118,7 @@ def position_bars(sequence: Sequence) -> list[Bar]:
     ]
 
 
-def cost_bar(counts: Counts, coefficients: Coefficients) -> Bar:
+def cost_bar(counts: Counts, coefficients: Coefficients) -> DividedBar:
     """Return the cost of a pack by cause."""
     amounts = [
         ("linear layers", counts.num_tokens * coefficients.per_token, "text"),
@@ -129,14 +129,14 @@ def cost_bar(counts: Counts, coefficients: Coefficients) -> Bar:
     return _bar("Cost", amounts, coefficients.unit)
 
 
-def _bar(title: str, amounts: Items[tuple[str, float, str]], unit: str = "") -> Bar:
+def _bar(title: str, amounts: Items[tuple[str, float, str]], unit: str = "") -> DividedBar:
     total = sum(amount for _, amount, _ in amounts)
     pieces = [
         Piece(name, amount / total, f"{amount:.3g} {unit}" if unit else f"{amount:,}", colour)
         for name, amount, colour in amounts
         if amount
     ]
-    return Bar(title, pieces)
+    return DividedBar(title, pieces)
 
 
 def mask_figure(sequence: Sequence) -> Figure:

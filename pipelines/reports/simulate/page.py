@@ -6,7 +6,11 @@ from nextscale.packing.simulate import split_into_steps
 from nextscale.pipelines.pages import html
 from nextscale.pipelines.pages.charts import WIDTH, Axis
 from nextscale.pipelines.pages.templates import TEMPLATES
-from nextscale.pipelines.reports.simulate.scenario import BASELINE, Outcome, Result
+from nextscale.pipelines.reports.simulate.scenario import (
+    BASELINE,
+    SimulationResult,
+    StrategyOutcome,
+)
 
 MAX_RANKS = 12  # rows of a timeline
 MAX_STEPS = 200  # of a timeline
@@ -14,7 +18,7 @@ BASELINE_STEPS = 4  # length of the time axis, in steps of the baseline
 ROW_HEIGHT = 17.0  # in units of the view box, like all positions and widths
 
 
-class Bar(NamedTuple):
+class RankBar(NamedTuple):
     """A rank in one step: the time for its documents, then for padding."""
 
     x: float
@@ -27,13 +31,13 @@ class Bar(NamedTuple):
 class Timeline(NamedTuple):
     """The first steps of a strategy."""
 
-    outcome: Outcome
-    bars: list[Bar]
+    outcome: StrategyOutcome
+    bars: list[RankBar]
     ends: list[float]  # positions at which steps end
     width: float  # end of the last step, or of the axis
 
 
-def write_simulation(result: Result, path: str) -> str:
+def write_simulation(result: SimulationResult, path: str) -> str:
     """Write the page and return its path."""
     scenario = result.scenario
     all_ranks = [ranks for ranks in sorted(scenario.ranks) if result.baseline(ranks)]
@@ -63,7 +67,9 @@ def write_simulation(result: Result, path: str) -> str:
     return html.write_page(path, page)
 
 
-def _draw_timeline(result: Result, outcome: Outcome, ranks: int, axis: Axis) -> Timeline:
+def _draw_timeline(
+    result: SimulationResult, outcome: StrategyOutcome, ranks: int, axis: Axis
+) -> Timeline:
     """Draw the steps up to the end of the axis, or the micro-steps if ranks wait in each."""
     scenario, packs = result.scenario, outcome.packs
     cost, document_cost = (
@@ -84,7 +90,9 @@ def _draw_timeline(result: Result, outcome: Outcome, ranks: int, axis: Axis) -> 
                 axis.place(min(start + value, axis.high)) for value in (documents, total)
             )
             title = f"rank {rank}: {total / 1e15:.3g} PFLOP, {1 - documents / total:.1%} padding"
-            bars.append(Bar(x, rank * ROW_HEIGHT, documents_end - x, end - documents_end, title))
+            bars.append(
+                RankBar(x, rank * ROW_HEIGHT, documents_end - x, end - documents_end, title)
+            )
         start += float(rank_cost.max())
         if start >= axis.high:
             break

@@ -54,7 +54,7 @@ class Scenario:
 
 
 @dataclass(frozen=True, eq=False)
-class Outcome:
+class StrategyOutcome:
     """The packs of one strategy, and their simulation for each number of ranks."""
 
     name: str
@@ -63,20 +63,20 @@ class Outcome:
 
 
 @dataclass(frozen=True, eq=False)
-class Result:
+class SimulationResult:
     """The outcomes of all strategies for the same documents."""
 
     documents: Documents
     scenario: Scenario
     tokens_per_pack: int
-    outcomes: list[Outcome]
+    outcomes: list[StrategyOutcome]
     num_excluded: int  # documents that a strategy rejects, and that no strategy packs
 
     def baseline(self, ranks: int) -> Simulation | None:
         """Return the simulation of `BASELINE`, to which throughputs are relative."""
         return next(outcome.runs[ranks] for outcome in self.outcomes if outcome.name == BASELINE)
 
-    def relative_throughput(self, outcome: Outcome, ranks: int) -> float | None:
+    def relative_throughput(self, outcome: StrategyOutcome, ranks: int) -> float | None:
         """Return None without a complete step, and for existing packs with other documents."""
         run, baseline = outcome.runs[ranks], self.baseline(ranks)
         num_documents = len(self.documents.lengths) - self.num_excluded
@@ -89,7 +89,7 @@ class Result:
         return run.throughput * self.scenario.tflops * 1e12
 
 
-def simulate_strategies(documents: Documents, scenario: Scenario) -> Result:
+def simulate_strategies(documents: Documents, scenario: Scenario) -> SimulationResult:
     """Pack documents with each strategy, and simulate the packs on each number of ranks.
 
     All strategies pack the same documents: those that fit into the packs of each of them. Raises
@@ -129,10 +129,12 @@ def simulate_strategies(documents: Documents, scenario: Scenario) -> Result:
             f"ranks and {scenario.micro_steps} micro-steps: use fewer ranks or more documents"
         )
     outcomes = [
-        Outcome(name, statistics, {n: _simulate(statistics, n, scenario) for n in scenario.ranks})
+        StrategyOutcome(
+            name, statistics, {n: _simulate(statistics, n, scenario) for n in scenario.ranks}
+        )
         for name, statistics in packs.items()
     ]
-    return Result(documents, scenario, tokens, outcomes, int(excluded.sum()))
+    return SimulationResult(documents, scenario, tokens, outcomes, int(excluded.sum()))
 
 
 def _strategies(scenario: Scenario, tokens: int) -> Iterator[tuple[str, Packing]]:

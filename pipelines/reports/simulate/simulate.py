@@ -17,15 +17,15 @@ from nextscale.pipelines.reports.simulate.lengths import TABLES, read_packs, rea
 from nextscale.pipelines.reports.simulate.page import write_simulation
 from nextscale.pipelines.reports.simulate.scenario import (
     BASELINE,
-    Result,
     Scenario,
+    SimulationResult,
     simulate_strategies,
 )
 
 
 def simulate_packing(
     source: str, workspace: str, scenario: Scenario, output: str | None = None
-) -> tuple[Result, str]:
+) -> tuple[SimulationResult, str]:
     """Simulate packs or a table of lengths, and return the result and the path of its page.
 
     By default, the page is in the workspace, or next to the table of lengths. Raises ConfigError if
@@ -42,7 +42,7 @@ def simulate_packing(
     return result, write_simulation(result, output or page)
 
 
-def format_result(result: Result) -> Iterator[str]:
+def format_result(result: SimulationResult) -> Iterator[str]:
     """Yield the lines of the tables."""
     documents, scenario = result.documents, result.scenario
     num_tokens = documents.lengths.num_tokens

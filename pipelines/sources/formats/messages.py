@@ -64,7 +64,7 @@ _TEMPLATE = re.compile(
 )
 
 
-class Image(NamedTuple):
+class MessageImage(NamedTuple):
     """An image in a message."""
 
     name: str | None = None  # a path, a URL or a data URI; None: the next one of the row's column
@@ -76,7 +76,7 @@ class Message:
     """A message. Operators check its role, and that its other parts are texts."""
 
     role: Any
-    parts: tuple[Any, ...]  # texts and `Image`
+    parts: tuple[Any, ...]  # texts and `MessageImage`
     has_loss: bool = True
     ignored: tuple[str, ...] = ()  # names of unknown fields
 
@@ -122,7 +122,7 @@ def read_messages(source: Source, row: Mapping[str, Any]) -> list[Message] | Non
         raise _has_images(f"the column `{column}`")
     messages = _place_images(messages, images)
     for number, message in enumerate(messages):
-        if not source.names_images and any(isinstance(p, Image) for p in message.parts):
+        if not source.names_images and any(isinstance(p, MessageImage) for p in message.parts):
             raise _has_images(f"message {number}")
     return messages
 
@@ -235,19 +235,19 @@ def _parse_part(part: Any, place: str) -> list[Any]:
     if type_ in ("image", "image_url", "input_image"):
         names = ("image", "image_url", "url", "path", "base64", "source", "value")
         named = (_image(fields[name]) for name in names if name in fields)
-        return [next(named, Image(number=fields.get("index")))]
+        return [next(named, MessageImage(number=fields.get("index")))]
     raise _unsupported(place, type_)
 
 
-def _image(value: Any) -> Image:
+def _image(value: Any) -> MessageImage:
     """Return an image given as a name, as bytes, or as a struct with one of them."""
     if isinstance(value, dict):
         value = next(filter(None, map(value.get, ("bytes", "path", "url", "data"))), None)
     if isinstance(value, bytes):
-        return Image(f"data:;base64,{base64.b64encode(value).decode()}")
+        return MessageImage(f"data:;base64,{base64.b64encode(value).decode()}")
     if not isinstance(value, str) or not value.strip():
         raise TextError("no_image", f"an image is {value!r:.100}: expected a path, a URL or bytes")
-    return Image(value)
+    return MessageImage(value)
 
 
 def _parse_pair(source: Source, row: Mapping[str, Any], first: str, second: str) -> list[Message]:
@@ -325,16 +325,18 @@ def _history(value: Any) -> Iterator[Message]:
             raise TextError("bad_messages", "`history` is not a list of [question, answer]")
 
 
-def _place_images(messages: list[Message], images: list[Image]) -> list[Message]:
+def _place_images(messages: list[Message], images: list[MessageImage]) -> list[Message]:
     """Return the messages with images at their marks, or else before the first question."""
     messages = [replace(message, parts=_join_texts(message.parts)) for message in messages]
-    placed = [part for message in messages for part in message.parts if isinstance(part, Image)]
+    placed = [
+        part for message in messages for part in message.parts if isinstance(part, MessageImage)
+    ]
     if placed and all(image.number is not None for image in placed):
         return [_place_by_index(message, images) for message in messages]
     if placed == images:  # the column repeats them
         images = []
     texts = [part for message in messages for part in message.parts if isinstance(part, str)]
-    num_parts = sum(message.parts.count(Image()) for message in messages)
+    num_parts = sum(message.parts.count(MessageImage()) for message in messages)
     if not images and not num_parts and not any("<" in text for text in texts):
         return messages
     for name in ("<video>", "<audio>"):
@@ -343,26 +345,26 @@ def _place_images(messages: list[Message], images: list[Image]) -> list[Message]
     num_mentions = sum(len(_find_marks(text, _IMAGE_MARK, strict=False)) for text in texts)
     strict = num_parts + num_mentions != len(images)
     parts = [[q for p in message.parts for q in _split(p, strict)] for message in messages]
-    num_marks = sum(some.count(Image()) for some in parts)
+    num_marks = sum(some.count(MessageImage()) for some in parts)
     users = [number for number, message in enumerate(messages) if message.role == "user"]
     if images and not num_marks and num_mentions > 1:  # they are meant as marks
         num_marks = num_mentions
     if images and users and not num_marks:
-        parts[users[0]][:0] = [Image()] * len(images)
+        parts[users[0]][:0] = [MessageImage()] * len(images)
     elif num_marks != len(images):
         counts = f"{num_marks} times `<image>`, but {len(images)} images"
         raise TextError("has_images", f"the chat has {counts}: check `images_column`")
     named = iter(images)
     return [
-        replace(message, parts=tuple(next(named) if p == Image() else p for p in some))
+        replace(message, parts=tuple(next(named) if p == MessageImage() else p for p in some))
         for message, some in zip(messages, parts, strict=True)
     ]
 
 
-def _place_by_index(message: Message, images: list[Image]) -> Message:
+def _place_by_index(message: Message, images: list[MessageImage]) -> Message:
     parts = list(message.parts)
     for number, part in enumerate(parts):
-        if isinstance(part, Image):
+        if isinstance(part, MessageImage):
             if part.number is None or part.number not in range(len(images)):
                 raise TextError("no_image", f"there is no image with the index {part.number!r}")
             parts[number] = images[part.number]
@@ -394,8 +396,8 @@ def _split(part: Any, strict: bool) -> Iterator[Any]:
     if not isinstance(part, str):
         yield part
         return
-    marks = [(*span, Image()) for span in _find_marks(part, _IMAGE_MARK, strict)]
-    marks += [(*m.span(), Image(m[1])) for m in _IMAGE_PATH.finditer(part) if "." in m[1]]
+    marks = [(*span, MessageImage()) for span in _find_marks(part, _IMAGE_MARK, strict)]
+    marks += [(*m.span(), MessageImage(m[1])) for m in _IMAGE_PATH.finditer(part) if "." in m[1]]
     if not marks:
         yield part
         return

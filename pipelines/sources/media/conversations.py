@@ -9,7 +9,7 @@ from nextscale.infra.image.pixels import decode
 from nextscale.infra.video.process import VideoProcess
 from nextscale.operators.text.text_probe import TextError
 from nextscale.operators.web import web_page
-from nextscale.pipelines.sources.formats.messages import Image, Message
+from nextscale.pipelines.sources.formats.messages import Message, MessageImage
 from nextscale.pipelines.sources.media.texts import Chats
 from nextscale.pipelines.sources.media.web import Interleaved
 from nextscale.pipelines.sources.page_images import read_page_images, wanted_names
@@ -40,8 +40,8 @@ class Conversations(Chats, Interleaved):
                 raise TextError("bad_messages", f"message {number} is empty")
         parts = [(message, part) for message in messages for part in message.parts]
         return {
-            "texts": [None if isinstance(part, Image) else part for _, part in parts],
-            "images": [part.name if isinstance(part, Image) else None for _, part in parts],
+            "texts": [None if isinstance(part, MessageImage) else part for _, part in parts],
+            "images": [part.name if isinstance(part, MessageImage) else None for _, part in parts],
             "roles": [message.role for message, _ in parts],
             "losses": [message.has_loss for message, _ in parts],
         }

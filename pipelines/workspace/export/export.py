@@ -30,8 +30,8 @@ from nextscale.pipelines.workspace.export.shards import (
     EXPORTS,
     LISTS,
     MARKER,
+    ExportJob,
     Settings,
-    ShardJob,
     files_except,
     write_shard,
 )
@@ -145,7 +145,7 @@ def _check(recipe: Recipe, settings: Settings, name: str) -> Listings:
 
 def _plan(
     recipe: Recipe, settings: Settings, listings: Listings, export: Storage
-) -> Iterator[ShardJob]:
+) -> Iterator[ExportJob]:
     storage, tables = recipe.storage, dict[str, TableRecord]()
 
     def load(storage: Storage, table: Table) -> TableRecord:
@@ -172,6 +172,6 @@ def _plan(
         version = digest(canonical(settings), export.root, *versions, *not_kept)
         first, second, third, *scores = (record.path(index) for record, index in read)
         held = tuple(record.path(0) for record in held_out)
-        yield ShardJob(
+        yield ExportJob(
             number, version, part.source, first, second, third, tuple(scores), held, not_kept
         )

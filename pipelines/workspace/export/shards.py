@@ -48,7 +48,7 @@ class Settings:
 
 
 @dataclass(frozen=True)
-class ShardJob:
+class ExportJob:
     """The files of the workspace from which a shard is made."""
 
     number: int
@@ -66,7 +66,7 @@ class ShardJob:
         return f"{self.number:06d}-{self.version[:12]}.parquet"
 
 
-def write_shard(storage: Storage, export: Storage, settings: Settings, job: ShardJob) -> None:
+def write_shard(storage: Storage, export: Storage, settings: Settings, job: ExportJob) -> None:
     """Write a shard and its list. Raises StorageError if an original cannot be read any more."""
     rows, images = _read_documents(storage, job)
     samples = _rows_of(storage.read_table(job.samples), rows)
@@ -108,7 +108,7 @@ def _rows_of(table: pa.Table, wanted: pa.Table) -> pa.Table:
 
 
 def _read_documents(
-    storage: Storage, job: ShardJob
+    storage: Storage, job: ExportJob
 ) -> tuple[pa.Table, dict[str, tuple[str, bytes]]]:
     """Return the captions and sizes of the documents for training, and their images."""
     lists = (storage.read_table(path, ["sample_id"])["sample_id"] for path in job.held_out)

@@ -96,7 +96,7 @@ def _remove(recipe: Recipe, request: Request) -> int:
 def _carry_out(recipe: Recipe, removal: Removal, request: Request) -> int:
     """Remove samples and search for remains, also of an unfinished request. Returns the status."""
     storage = recipe.storage
-    for line in describe(storage, removal):
+    for line in describe_removal(storage, removal):
         print(line)
     if request.dry_run:
         return 0
@@ -136,7 +136,7 @@ def _read_names(path: str) -> list[str]:
     return [line.strip() for line in lines if line.strip()]
 
 
-def describe(storage: Storage, removal: Removal) -> Iterator[str]:
+def describe_removal(storage: Storage, removal: Removal) -> Iterator[str]:
     """Yield all that a removal deletes: the rows and packs of each table, and other files."""
     yield f"{len(removal.samples):,} samples"
     if removal.orphans:

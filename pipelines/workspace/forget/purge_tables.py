@@ -17,7 +17,12 @@ from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.own_files import is_own_file
 from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.pipelines.decisions.duplicates.known_pairs import FOLDER as PAIRS
-from nextscale.pipelines.engine.row_inputs import READ, path_of, read_row_inputs, write_row_inputs
+from nextscale.pipelines.engine.row_inputs import (
+    CONTENT_DIGEST,
+    path_of,
+    read_row_inputs,
+    write_row_inputs,
+)
 from nextscale.pipelines.sources.source import listing_path
 from nextscale.pipelines.workspace.forget.removal import Removal, own_files, parquet_files
 
@@ -169,7 +174,7 @@ def _write_without(
         inputs = read_row_inputs(storage, old)
         metadata = {k.decode(): v.decode() for k, v in inputs.schema.metadata.items()}
         inputs = inputs.filter(is_kept)
-        version = digest(version, *map(str, inputs[READ].to_pylist()))
+        version = digest(version, *map(str, inputs[CONTENT_DIGEST].to_pylist()))
         counts = {"version": version, "num_failed": str(num_failed)}
         write_row_inputs(storage, path, inputs, metadata | counts)
     elif "status" in rows.column_names:

@@ -24,7 +24,7 @@ BATCH_ROWS = 10_000
 
 
 @dataclass(frozen=True)
-class Table:
+class StoredTable:
     """Parquet files of a workspace whose rows have a unique ``key``."""
 
     storage: Storage
@@ -62,7 +62,7 @@ def verify_equal(first: str, second: str, workspace: str) -> int:
     return 1 if differences else 0
 
 
-def find_table(name: str, workspace: str) -> Table:
+def find_table(name: str, workspace: str) -> StoredTable:
     """Find a table by its name in the workspace (packs also without ``packs/``), or by its path.
 
     Raises ConfigError if it does not exist.
@@ -76,7 +76,7 @@ def find_table(name: str, workspace: str) -> Table:
         record = records.load_record(storage, table)
         if record is not None and record.table == table:
             files = tuple(record.path(part) for part in range(len(record.parts)))
-            return Table(storage, record, record.key, files)
+            return StoredTable(storage, record, record.key, files)
     raise ConfigError(f"{name} is neither a table of the workspace {workspace} nor a table's path")
 
 
@@ -88,7 +88,7 @@ def compare_facts(left: TableRecord, right: TableRecord) -> Iterator[str]:
             yield f"{name}: {values[0]} and {values[1]}"
 
 
-def compare_rows(label: str, left: Table, right: Table) -> list[str]:
+def compare_rows(label: str, left: StoredTable, right: StoredTable) -> list[str]:
     """Return what differs between the rows of two tables with the same key; [] if nothing does."""
     with (
         catalog.connect(left.storage, views=False) as con,
@@ -142,7 +142,10 @@ def _copy_rows(
 
 
 def _compare_token_values(
-    con: duckdb.DuckDBPyConnection, right_con: duckdb.DuckDBPyConnection, left: Table, right: Table
+    con: duckdb.DuckDBPyConnection,
+    right_con: duckdb.DuckDBPyConnection,
+    left: StoredTable,
+    right: StoredTable,
 ) -> Iterator[str]:
     """Yield how many text ids and codes differ in the documents whose segments differ."""
     changed = "SELECT key FROM a JOIN b USING (key) WHERE a.segments <> b.segments"

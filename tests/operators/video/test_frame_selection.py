@@ -18,7 +18,7 @@ from nextscale.infra.sequence.paper_schedules import nearest_row
 from nextscale.infra.tables.records import describe
 from nextscale.infra.video.frames import Frame, to_frames
 from nextscale.operators.columns import kept_frames
-from nextscale.operators.video.flow.motion_classes import CLASSES, MotionRule, Verdict
+from nextscale.operators.video.flow.motion_classes import CLASSES, MotionRule, MotionVerdict
 from nextscale.operators.video.flow.motion_statistics import STATISTICS, Pair
 from nextscale.operators.video.flow.optical_flow import Flow, FlowField
 from nextscale.operators.video.frame_selection import FrameSelection
@@ -47,13 +47,13 @@ class Marked(MotionRule):
 
     shown: list[tuple[float | None, float | None]] = field(default_factory=list)
 
-    def classify(self, short: Pair | None, across: Pair | None) -> Verdict:
+    def classify(self, short: Pair | None, across: Pair | None) -> MotionVerdict:
         self.shown.append(
             (short and round(short.baseline_s, 3), across and round(across.baseline_s, 3))
         )
         here = short.first if short else across.second if across else None
         class_ = "static" if here is None else CLASSES[int(here[8, 8, 0]) // 64]
-        return Verdict(class_, f"marked as {class_}", {})
+        return MotionVerdict(class_, f"marked as {class_}", {})
 
 
 @dataclass(frozen=True, kw_only=True)

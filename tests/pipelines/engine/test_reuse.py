@@ -19,12 +19,12 @@ from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import InputPart
 from nextscale.pipelines.engine.pool import Pool, Retry
 from nextscale.pipelines.engine.reuse import make_job
-from nextscale.pipelines.engine.row_inputs import LISTED, VERSION
+from nextscale.pipelines.engine.row_inputs import FILE_VERSION, INPUT_DIGEST
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.engine.workers import UnitWorker
 
 SCHEMA = pa.schema([column("id", pa.string(), "", ""), column("v", pa.string(), "", ""), ERROR])
-FILES = pa.schema([("id", pa.string()), (VERSION, pa.uint64()), ERROR.remove_metadata()])
+FILES = pa.schema([("id", pa.string()), (FILE_VERSION, pa.uint64()), ERROR.remove_metadata()])
 
 
 @dataclass(frozen=True)
@@ -58,7 +58,7 @@ class Files:
     def rows(self, storage: Storage, part: int) -> pa.Table:
         errors = {None: None, "bad": {"stage": "index", "type": "bad", "message": "m"}}
         rows = [
-            {"id": name, VERSION: file.version, "error": errors[file.error]}
+            {"id": name, FILE_VERSION: file.version, "error": errors[file.error]}
             for name, file in self._in(part).items()
         ]
         return pa.Table.from_pylist(rows, schema=FILES)
@@ -189,15 +189,20 @@ class Archives(Files):
     columns: ClassVar[tuple[str, ...]] = tuple(SCHEMA.names)
 
     def rows(self, storage: Storage, part: int) -> pa.Table:
-        return super().rows(storage, part).rename_columns(["file", VERSION, "error"])
+        return super().rows(storage, part).rename_columns(["file", FILE_VERSION, "error"])
 
     def load(self, storage: Storage, rows: pa.Table) -> pa.Table:
         made = [
-            {"id": f"{row['file']}/{i}", "v": letter, LISTED: row[LISTED], VERSION: row[VERSION]}
+            {
+                "id": f"{row['file']}/{i}",
+                "v": letter,
+                INPUT_DIGEST: row[INPUT_DIGEST],
+                FILE_VERSION: row[FILE_VERSION],
+            }
             for row in rows.to_pylist()
             for i, letter in enumerate(self.files[row["file"]].content)
         ]
-        added = [(LISTED, pa.uint64()), (VERSION, pa.uint64())]
+        added = [(INPUT_DIGEST, pa.uint64()), (FILE_VERSION, pa.uint64())]
         schema = pa.schema([*(f.remove_metadata() for f in SCHEMA), *added])
         return pa.Table.from_pylist(made, schema=schema)
 

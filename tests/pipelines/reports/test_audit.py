@@ -17,7 +17,7 @@ from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.decisions.snapshot import decided
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.reports import audit
-from nextscale.pipelines.reports.explore.views import Explorer, Selection
+from nextscale.pipelines.reports.explore.views import Explorer, GridQuery
 
 
 def test_confidence_intervals() -> None:
@@ -71,7 +71,7 @@ def test_marks_lead_to_a_rule_that_drops_the_subset(
     advice = [shlex.split(line.partition(": ")[2]) for line in capsys.readouterr().out.splitlines()]
     with closing(Explorer(curated)) as explorer:
         for *_, where in advice:  # as a person would
-            tiles = explorer.grid(Selection(where))["tiles"][:3]
+            tiles = explorer.grid(GridQuery(where))["tiles"][:3]
             explorer.save("bad", {tile.sample_id: "PNG" in where for tile in tiles})
 
     state = decided(curated.storage, curated.dataset, curated.sources)

@@ -42,7 +42,7 @@ from nextscale.pipelines.recipes.images import (
 from nextscale.pipelines.run import curate
 from nextscale.pipelines.sources.index import index_phase, list_source
 from nextscale.pipelines.sources.source import Source
-from nextscale.pipelines.workspace.retry import Outcome, check_choice, failed_rows, retry
+from nextscale.pipelines.workspace.retry import RetryCounts, check_choice, failed_rows, retry
 from tests.chat_server import chat_server, completion
 
 POOL = Pool(unit_rows=2, batch_rows=2)
@@ -63,7 +63,7 @@ def make_recipe(workspace: Path, images: Path, **changes: Any) -> ImageRecipe:
     return ImageRecipe(**(values | changes))
 
 
-def run_retry(recipe: ImageRecipe, choice: Retry) -> list[Outcome]:
+def run_retry(recipe: ImageRecipe, choice: Retry) -> list[RetryCounts]:
     check_choice(recipe, choice)
     return retry(recipe, choice)
 
@@ -116,13 +116,13 @@ def test_missing_files_that_arrive_later(tmp_path: Path, linked: Path) -> None:
     missing = Retry(stage="load", type="missing")
 
     # The files are still missing: no table changes.
-    assert run_retry(recipe, missing) == [Outcome("scores/p/heuristics", 3, 0)]
+    assert run_retry(recipe, missing) == [RetryCounts("scores/p/heuristics", 3, 0)]
     assert computed(recipe) == {"scores/p/heuristics": 3}
     assert {r.table: r for r in catalog.records(recipe.storage)} == before
 
     # One file has arrived: only its row is computed in later tables.
     (linked / "later" / MISSING[0]).rename(linked / MISSING[0])
-    assert run_retry(recipe, missing) == [Outcome("scores/p/heuristics", 3, 1)]
+    assert run_retry(recipe, missing) == [RetryCounts("scores/p/heuristics", 3, 1)]
     assert computed(recipe) == {
         "scores/p/heuristics": 3,
         "captions/photos": 1,
@@ -135,7 +135,7 @@ def test_missing_files_that_arrive_later(tmp_path: Path, linked: Path) -> None:
     for name in MISSING[1:]:
         (linked / "later" / name).rename(linked / name)
     # All failed rows: `none.jpg` is still empty.
-    assert run_retry(recipe, Retry()) == [Outcome("scores/p/heuristics", 3, 2)]
+    assert run_retry(recipe, Retry()) == [RetryCounts("scores/p/heuristics", 3, 2)]
     curate(recipe)
     assert computed(recipe) == {
         "scores/p/heuristics": 3,
@@ -331,7 +331,7 @@ def test_an_interrupted_retry_of_captions(tmp_path: Path, photos: Path, endpoint
     num_requests = len(endpoint.requests)
     endpoint.pause_s = 0.0
     outcomes = run_retry(recipe, Retry(stage="caption"))
-    assert outcomes == [Outcome("captions/photos", 5, 5), Outcome("documents/photos", 5, 5)]
+    assert outcomes == [RetryCounts("captions/photos", 5, 5), RetryCounts("documents/photos", 5, 5)]
     # Only failed rows were requested, and stored answers were not requested again.
     assert set(endpoint.requests) == failed
     assert len(endpoint.requests) - num_requests == 5 - stored

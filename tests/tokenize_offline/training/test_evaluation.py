@@ -17,7 +17,7 @@ from nextscale.tokenize_offline.training.evaluation import (
     psnr_db,
     ssim,
 )
-from nextscale.tokenize_offline.training.frechet import ImageFeatures
+from nextscale.tokenize_offline.training.frechet import FeatureNetwork
 from nextscale.tokenize_offline.training.images import NamedImage, resize_to_schedule
 
 
@@ -90,7 +90,7 @@ def list_perplexity(codes: list[int]) -> float:
 def test_the_frechet_distance_needs_more_photographs_than_features(
     tokenizer: Tokenizer, sample_images: list[NamedImage]
 ) -> None:
-    colours = ImageFeatures("colours", 3, lambda pixels: pixels.mean((2, 3)))
+    colours = FeatureNetwork("colours", 3, lambda pixels: pixels.mean((2, 3)))
     few = evaluate(tokenizer, sample_images[:3], 256, features=colours)
     assert (few.frechet_distance, few.frechet_features) == (None, "colours")
     real, drawn = [], []

@@ -17,7 +17,7 @@ from nextscale.tokenize_offline.training.batches import Batch, StepDraws
 from nextscale.tokenize_offline.training.images import ImageDataset, open_images
 from nextscale.tokenize_offline.training.perceptual import load_perceptual
 from nextscale.tokenize_offline.training.recipe import Learning
-from nextscale.tokenize_offline.training.stages import STAGES, Stages, prepare
+from nextscale.tokenize_offline.training.stages import STAGES, StageLosses, prepare
 from nextscale.tokenize_offline.training.teacher import load_teacher
 
 Tree = dict[str, Any]
@@ -30,19 +30,19 @@ def images(tiny_training: Tree) -> ImageDataset:
 
 
 @pytest.fixture
-def stages(tiny_training: Tree, images: ImageDataset) -> Stages:
+def stages(tiny_training: Tree, images: ImageDataset) -> StageLosses:
     torch.manual_seed(0)
     learning = build(Learning, tiny_training["learning"])
     tokenizer = Tokenizer(build(TokenizerSettings, tiny_training["tokenizer"]))
     teacher = load_teacher(tiny_training["teacher"])
-    return Stages(tokenizer, learning, teacher, Ranks(0, 1, torch.device("cpu")))
+    return StageLosses(tokenizer, learning, teacher, Ranks(0, 1, torch.device("cpu")))
 
 
-def batch(stages: Stages, images: ImageDataset, stage: str, step: int = 0) -> Batch:
+def batch(stages: StageLosses, images: ImageDataset, stage: str, step: int = 0) -> Batch:
     return StepDraws(stages.learning, stage, step).batch(images, 0)
 
 
-def moved(stages: Stages, losses: dict[str, Tensor], *names: str) -> set[str]:
+def moved(stages: StageLosses, losses: dict[str, Tensor], *names: str) -> set[str]:
     """The top-level parts that the sum of these losses has a gradient for."""
     stages.tokenizer.zero_grad()
     torch.stack([losses[name] for name in names]).sum().backward(retain_graph=True)
@@ -55,7 +55,7 @@ def moved(stages: Stages, losses: dict[str, Tensor], *names: str) -> set[str]:
 
 @pytest.mark.parametrize("stage", STAGES)
 def test_the_gradient_of_a_batch_is_the_mean_of_its_parts(
-    stages: Stages, images: ImageDataset, stage: str
+    stages: StageLosses, images: ImageDataset, stage: str
 ) -> None:
     """So processes and passes together take the step of one large batch."""
     for before in STAGES[: STAGES.index(stage) + 1]:
@@ -77,7 +77,7 @@ def test_the_gradient_of_a_batch_is_the_mean_of_its_parts(
         torch.testing.assert_close(gradient, gradients[1][name], rtol=1e-4, atol=1e-6, msg=name)
 
 
-def test_the_branches_learn_apart(stages: Stages, images: ImageDataset) -> None:
+def test_the_branches_learn_apart(stages: StageLosses, images: ImageDataset) -> None:
     prepare(stages, "branches", images, lambda line: None)
     stages.parameter_groups("branches")
     losses = stages.losses("branches", batch(stages, images, "branches"))
@@ -86,7 +86,7 @@ def test_the_branches_learn_apart(stages: Stages, images: ImageDataset) -> None:
     assert moved(stages, losses, "energy") == {"semantic_encoder", "pixel_encoder"}
 
 
-def test_the_energys_gradient_is_that_of_its_value(stages: Stages) -> None:
+def test_the_energys_gradient_is_that_of_its_value(stages: StageLosses) -> None:
     features = torch.randn(2, 3, 4, 4, requires_grad=True)
     energy = stages._energy_loss(features)
     plain = (features.square().mean() - 1).square()
@@ -97,7 +97,7 @@ def test_the_energys_gradient_is_that_of_its_value(stages: Stages) -> None:
 
 
 def test_the_teacher_is_standardised_over_all_its_images(
-    stages: Stages, images: ImageDataset
+    stages: StageLosses, images: ImageDataset
 ) -> None:
     prepare(stages, "branches", images, lambda line: None)
     draws = [StepDraws(stages.learning, "branches-256", step) for step in range(16)]
@@ -109,7 +109,7 @@ def test_the_teacher_is_standardised_over_all_its_images(
 
 
 def test_the_joint_stage_moves_everything_and_counts_codes(
-    stages: Stages, images: ImageDataset
+    stages: StageLosses, images: ImageDataset
 ) -> None:
     prepare(stages, "joint", images, lambda line: None)
     stages.parameter_groups("joint")
@@ -127,7 +127,7 @@ def test_the_joint_stage_moves_everything_and_counts_codes(
 
 
 def test_the_decoders_learn_alone_on_the_codes_of_extraction(
-    stages: Stages, images: ImageDataset
+    stages: StageLosses, images: ImageDataset
 ) -> None:
     prepare(stages, "joint", images, lambda line: None)
     blocks = stages.tokenizer.settings.decoder_blocks
@@ -151,7 +151,7 @@ def test_the_decoders_learn_alone_on_the_codes_of_extraction(
 
 @pytest.mark.parametrize("stage", STAGES[1:])
 def test_perceptual_and_adversarial_losses_join_the_last_two_stages(
-    tiny_training: Tree, stages: Stages, images: ImageDataset, stage: str
+    tiny_training: Tree, stages: StageLosses, images: ImageDataset, stage: str
 ) -> None:
     adversarial = {"weight": 0.5, "start_step": 2, "channels": 8, "layers": 2}
     perceptual = {"network": "efficientnet_lite0", "weights": tiny_training["teacher"]}
@@ -159,7 +159,7 @@ def test_perceptual_and_adversarial_losses_join_the_last_two_stages(
     tree |= {"perceptual": perceptual | {"weight": 0.5}}
     learning = build(Learning, tree)
     distance = load_perceptual(learning.perceptual)
-    stages = Stages(stages.tokenizer, learning, stages.teacher, stages.ranks, distance)
+    stages = StageLosses(stages.tokenizer, learning, stages.teacher, stages.ranks, distance)
     prepare(stages, stage, images, lambda line: None)
     stages.parameter_groups(stage)
     start = 2 if stage == "joint" else 1  # decoder steps come after the one joint step
@@ -179,13 +179,13 @@ def test_perceptual_and_adversarial_losses_join_the_last_two_stages(
     assert torch.equal(weights[1], weights[2])  # nothing was judged between
 
 
-def test_a_state_gives_everything_back(stages: Stages, images: ImageDataset) -> None:
+def test_a_state_gives_everything_back(stages: StageLosses, images: ImageDataset) -> None:
     prepare(stages, "joint", images, lambda line: None)
     stages.losses("joint", batch(stages, images, "joint"))
     prepare(stages, "decoders", images, lambda line: None)
     torch.manual_seed(1)
     fresh = Tokenizer(dataclasses.replace(stages.tokenizer.settings, decoder_blocks=(1, 1, 1)))
-    again = Stages(fresh, stages.learning, stages.teacher, stages.ranks)
+    again = StageLosses(fresh, stages.learning, stages.teacher, stages.ranks)
     again.load_state_dict("decoders", stages.state_dict())
     for name, value in stages.tokenizer.state_dict().items():
         assert torch.equal(again.tokenizer.state_dict()[name], value), name
@@ -215,7 +215,7 @@ def test_threads_decode_the_images_of_the_first_codebooks(
         tokenizer = Tokenizer(build(TokenizerSettings, tiny_training["tokenizer"]))
         teacher = load_teacher(tiny_training["teacher"])
         ranks = Ranks(0, 1, torch.device("cpu"))
-        stages = Stages(tokenizer, build(Learning, tree), teacher, ranks)
+        stages = StageLosses(tokenizer, build(Learning, tree), teacher, ranks)
         for stage in ("branches", "joint"):
             prepare(stages, stage, images, lambda line: None, read_ahead)
         found.append(stages.tokenizer.state_dict())

@@ -11,7 +11,7 @@ import torch
 
 from nextscale.infra.video.decode import read_frames
 from nextscale.infra.video.file import VideoFile
-from nextscale.operators.video.flow.motion_classes import CLASSES, MotionRule, Verdict
+from nextscale.operators.video.flow.motion_classes import CLASSES, MotionRule, MotionVerdict
 from nextscale.operators.video.flow.motion_statistics import STATISTICS, Pair
 from nextscale.operators.video.flow.optical_flow import Flow
 from tests.motion_cases import ACROSS_S, SHORT_S, TRUTH, Case, cases, make
@@ -35,7 +35,7 @@ def pairs_of(case: Case, flow: Flow) -> tuple[Pair, Pair]:
     return Pair(case.now, case.after, short, SHORT_S), Pair(case.before, case.now, across, ACROSS_S)
 
 
-def recalls(made: Sequence[Case], said: Sequence[Verdict]) -> tuple[float, dict[str, float]]:
+def recalls(made: Sequence[Case], said: Sequence[MotionVerdict]) -> tuple[float, dict[str, float]]:
     """Accuracy, and the share of each class that is called so."""
     right = Counter(c.truth for c, v in zip(made, said, strict=True) if v.class_ == c.truth)
     there = Counter(case.truth for case in made)

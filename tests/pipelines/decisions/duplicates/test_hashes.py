@@ -168,7 +168,7 @@ def test_an_interrupted_search_resumes(tmp_path: Path, monkeypatch: pytest.Monke
     files = {path: storage.read(path) for path in paths}
     searched: list[Key] = []
 
-    def count(key: Key, permuted: Hashes, radius: int) -> hash_search.Pairs:
+    def count(key: Key, permuted: Hashes, radius: int) -> hash_search.SimilarHashes:
         searched.append(key)
         return compare(key, permuted, radius)
 

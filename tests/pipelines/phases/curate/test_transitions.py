@@ -26,7 +26,7 @@ from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import check_columns
 from nextscale.pipelines.engine.pool import Pool, Retry
 from nextscale.pipelines.engine.reuse import Job
-from nextscale.pipelines.engine.row_inputs import VERSION
+from nextscale.pipelines.engine.row_inputs import FILE_VERSION
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.phases.curate.inputs import DocumentInput, KeptInput
 from nextscale.pipelines.phases.curate.transitions import (
@@ -218,7 +218,7 @@ def test_every_clip_has_its_own_frames(clips: Clips, whole: bool) -> None:
         for row, frame in zip(loaded.to_pylist(), expected, strict=True):
             assert row.pop("candidates") == frame["candidates"]
             assert row.pop("error") == frame["error"]
-            assert row.pop(VERSION) == 0  # the frames were not computed by a phase
+            assert row.pop(FILE_VERSION) == 0  # the frames were not computed by a phase
             assert row == {k: v for k, v in samples[row["sample_id"]].items() if k != "error"}
         # Any subset of the rows, such as a batch or a retry, gets the same frames.
         some = pa.array([0, len(rows) // 2, len(rows) - 1])

@@ -28,7 +28,7 @@ from nextscale.pipelines.engine.reuse import make_job
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.engine.workers import UnitWorker
 from nextscale.pipelines.phases.curate import vllm as vllm_module
-from nextscale.pipelines.phases.curate.flow import index_sources, judge
+from nextscale.pipelines.phases.curate.flow import index_sources, score_and_decide
 from nextscale.pipelines.phases.curate.images import caption_phase
 from nextscale.pipelines.phases.curate.vllm import (
     Questions,
@@ -51,7 +51,7 @@ def make_phase(recipe: ImageRecipe, run: Run, caption: Caption) -> Phase:
     """Create all tables that the captions need, and return the phase of the captions."""
     rules = Decide(rules=(Rule(name="small", keep="least(width, height) >= 300"),))
     recipe = replace(recipe, decide=rules, captions=Captions(operator=caption, vllm=VLLM))
-    phase = caption_phase(recipe, judge(recipe, index_sources(recipe, run, None), run))
+    phase = caption_phase(recipe, score_and_decide(recipe, index_sources(recipe, run, None), run))
     return replace(phase, prepare=None)  # the tests fetch the answers themselves
 
 
