@@ -22,6 +22,7 @@ EXTRAS = {  # of pyproject.toml, by the modules that they install
     "video": "av scenedetect",
     "download": "aiohttp protego cachetools",
     "s3": "s3fs",
+    "wandb": "wandb",
     "vlm": "openai",
     "ocr": "rapidocr onnxruntime",
     "text": "py3langid",

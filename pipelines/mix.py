@@ -1,4 +1,4 @@
-"""Update several datasets, and pack them together in shares of tokens: ``nextscale pack RECIPE``.
+"""Update several datasets, and pack them together in shares of tokens.
 
     nextscale pack mixture_pretrain_512 num_tokens=10_000_000_000
 

@@ -118,7 +118,7 @@ def parse_tokenizer(value: Any, where: str = "--tokenizer") -> VisualTokenizer:
     """Return the tokenizer of an option. Raises ConfigError.
 
     ``value`` is a name, an import path, a section such as ``{use: var, weights: vae.pth}``, a file
-    of `nextscale train`, or a tokenizer. "" is the bundled one.
+    of a tokenizer's training, or a tokenizer. "" is the bundled one.
     """
     if isinstance(value, str) and value.startswith("{"):
         try:

@@ -57,6 +57,7 @@ LAST_STEP = {
     "curate": "curate",
     "export": "curate",
     "search": "curate",
+    "workspace retry": "curate",
     "model serve-rewards": "curate",
     "pack": "tokenize",
     "estimate": "tokenize",
@@ -84,6 +85,7 @@ def command_extras(name: str, values: Mapping[str, Any]) -> set[str]:
         return extras
     if name == "train":
         extras.update(BY_TRAINING.get(str(tree.get("kind", "dataset")), "").split())
+        extras |= _training_extras(tree.get("train") or tree)
     if name == "init":
         is_text, is_offline = values["media"] in ("texts", "web"), values["offline"]
         extras |= {"video"} if values["media"] == "videos" else {"text"} if is_text else set()
@@ -115,12 +117,17 @@ def recipe_extras(tree: Mapping[str, Any], until: str, path: Path) -> set[str]:
     if until != "curate" and DIFFUSERS_TOKENIZERS & set(_words(tree.get("tokenizer"), "use")):
         extras.add("diffusion")
     if until == "train" and tree.get("train") is not None:
-        extras.add("train")
+        extras |= {"train", *_training_extras(tree["train"])}
     if tree.get("kind") in ("mixture", "comparison"):
         for other in {word for key in ("recipe", "later_recipes") for word in _values(tree, key)}:
             file = recipe_path(other, path.parent)
             extras |= recipe_extras(_read(file) | {"kind": "dataset"}, "tokenize", file)
     return extras
+
+
+def _training_extras(settings: Any) -> set[str]:
+    by_key = {"prompts": "tokenize", "wandb_project": "wandb"}  # prompts are sampled and decoded
+    return {by_key[key] for key in by_key if isinstance(settings, Mapping) and settings.get(key)}
 
 
 def _words(node: Any, key: str = "") -> Iterator[str]:

@@ -13,7 +13,7 @@ class Kind(NamedTuple):
     """What messages state about a kind of file."""
 
     command: str  # that takes it
-    key: str  # that no dataset has, to suggest the kind for a file without one
+    key: str  # typical of it, to suggest the kind for a file without one
 
 
 KINDS = {

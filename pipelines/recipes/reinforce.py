@@ -1,4 +1,4 @@
-"""The recipe of `nextscale train`: a training run with its prompts and rewards."""
+"""A recipe with `kind: reinforce`: a training run with its prompts and rewards."""
 
 import math
 from dataclasses import dataclass

@@ -1,4 +1,4 @@
-"""The recipe of ``nextscale train``: data, teacher, network, learning and output."""
+"""A recipe with ``kind: tokenizer_training``: data, teacher, network, learning and output."""
 
 import os
 from collections.abc import Mapping

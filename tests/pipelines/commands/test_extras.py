@@ -141,7 +141,8 @@ def test_one_installation_is_enough(photos, tmp_path, command, expected):
         ("curate", "demo_clips", [], "curate models video"),
         ("pack", "demo", ["tokenizer=var"], "curate models tokenize diffusion"),
         ("stats", "demo", [], "query"),
-        ("train", "train_sft", [], "train"),
+        ("train", "train_sft", ["prompts=[]"], "train"),
+        ("train", "train_sft", ["prompts=[a]", "wandb_project=b"], "train tokenize wandb"),
     ],
 )
 def test_the_extras_follow_the_recipe(name, recipe, overrides, expected):
