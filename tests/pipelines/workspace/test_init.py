@@ -41,7 +41,7 @@ def test_the_kind_of_the_source_is_detected(tmp_path, monkeypatch, capsys, photo
     }
     for media, (path, kind) in cases.items():
         assert main(["init", media, path, "--offline"]) == 0
-        assert f"nextscale curate {media}.yaml" in capsys.readouterr().out
+        assert f"nextscale curate {media}.yaml" in capsys.readouterr().err
         recipe = load_recipe(f"{media}.yaml")
         assert (recipe.sources[0].kind, recipe.sources[0].path) == (kind, str(tmp_path / path))
         assert (recipe.dataset, recipe.workspace) == (media, f"workspace/{media}")
@@ -53,9 +53,9 @@ def test_images_without_captions_get_a_recipe_that_runs(tmp_path, monkeypatch, c
     (tmp_path / "PATH #1").mkdir()
     shutil.copy(photos / "chelsea.png", "PATH #1")
     assert main(["init", "images", "PATH #1", "--output", "my images.yaml", "--offline"]) == 0
-    text = capsys.readouterr().out
-    assert "no captions found" in text
-    assert "curate 'my images.yaml'" in text
+    notes, following = capsys.readouterr()
+    assert "no captions found" in notes
+    assert "curate 'my images.yaml'" in following
     recipe = load_recipe("my images.yaml")
     assert recipe.documents.text == ("{topic}",)
     assert check(recipe).listings["mine"]
