@@ -51,7 +51,7 @@ def blocks(page: Path | str, language: str) -> list[str]:
     return re.findall(rf"^```{language}\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
 
 
-[RUN_EXAMPLE] = [block for block in blocks("README.md", "python") if "nextscale.run(" in block]
+[RUN_EXAMPLE] = [block for block in blocks("README.md", "python") if "nextscale.open(" in block]
 
 
 def all_blocks(language: str) -> list[object]:
@@ -141,7 +141,6 @@ def test_python_code_runs(block: str, folder: Path, monkeypatch: pytest.MonkeyPa
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("ray_session")
 def test_the_recipe_runs_from_python(
     photos: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -150,7 +149,9 @@ def test_the_recipe_runs_from_python(
     Path("photos.yaml").write_text(blocks("README.md", "yaml")[0], encoding="utf-8")
     names: dict[str, Any] = {}
     exec(RUN_EXAMPLE, names)
-    assert names["packs"].num_packs == names["result"].funnel["packs photos-256"] > 0
+    result = names["dataset"].pack()
+    assert names["packs"].num_packs == result.funnel["packs photos-256"] > 0
+    assert len(names["kept"]) == result.funnel["kept"] > 0
 
 
 def test_example_operators_write_their_columns(photos: Path) -> None:
