@@ -117,10 +117,18 @@ def needs_device(operator: Operator) -> bool | None:
     return None if needs and getattr(operator, "device", "") == "cpu" else needs
 
 
+def encoders_of(operators: Iterable[Operator]) -> tuple[ImageFeatures, ...]:
+    """Return each image encoder that operators need, with its first device and batch size."""
+    encoders: dict[str, ImageFeatures] = {}
+    for encoder in filter(None, map(encoder_of, operators)):
+        encoders.setdefault(encoder.column, encoder)
+    return tuple(encoders.values())
+
+
 def with_encoders(operators: Iterable[Operator]) -> tuple[Operator, ...]:
     """Return the operators, preceded by each image encoder that they need, once."""
     operators = tuple(operators)
-    return (*dict.fromkeys(filter(None, map(encoder_of, operators))), *operators)
+    return (*encoders_of(operators), *operators)
 
 
 @dataclass(frozen=True)

@@ -85,7 +85,6 @@ def run_example(monkeypatch, capsys):
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("ray_session")
 def test_from_a_folder_to_a_training_loop(run_example, photos, tmp_path):
     output = run_example("folder_to_packs", photos, tmp_path)
     assert "rejected aesthetic" in output

@@ -66,7 +66,7 @@ class ExtractCodes:
     )
     version: ClassVar[int] = 5
     needs_device: ClassVar[bool] = True
-    not_in_output: ClassVar[tuple[str, ...]] = ("device",)
+    not_in_output: ClassVar[tuple[str, ...]] = ("batch_rows", "device")
 
     level: int = 256
     tokenizer: NamedTokenizer = field(default_factory=Nextscale)  # set by the recipe's `tokenizer`

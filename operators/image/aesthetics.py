@@ -52,6 +52,7 @@ class Aesthetics:
         column("aesthetic", pa.float32(), "1..10", "mean aesthetic rating the model expects")
     )
     version: ClassVar[int] = 2
+    not_in_output: ClassVar[tuple[str, ...]] = ("batch_rows", "device")
     needs_device: ClassVar[bool] = True
     packages: ClassVar[tuple[str, ...]] = ("torch",)
 

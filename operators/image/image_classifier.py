@@ -41,7 +41,8 @@ class ImageClassifier:
     version: ClassVar[int] = 2
     needs_device: ClassVar[bool] = True
     packages: ClassVar[tuple[str, ...]] = ("torch", "transformers")
-    not_in_output: ClassVar[tuple[str, ...]] = ("model", "revision")  # their hash is the identity
+    # The identity has the hash of the model.
+    not_in_output: ClassVar[tuple[str, ...]] = ("model", "revision", "batch_rows", "device")
 
     model: PathOrName  # a local folder, or a hub id (`organisation/name`) to download
     # Column name -> class or classes, such as {nsfw: [porn, hentai], nsfw_sexy: sexy}.

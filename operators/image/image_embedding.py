@@ -32,6 +32,7 @@ class ImageEmbedding:
         column("embedding", pa.list_(pa.float16()), "", "L2-normalised; compare by cosine")
     )
     version: ClassVar[int] = 2
+    not_in_output: ClassVar[tuple[str, ...]] = ("batch_rows", "device")
     packages: ClassVar[tuple[str, ...]] = ("torch",)
 
     encoder: ImageFeatures | None = None  # default: that of the recipe, if it has one

@@ -86,6 +86,7 @@ class Topics:
     """
 
     version: ClassVar[int] = 4
+    not_in_output: ClassVar[tuple[str, ...]] = ("batch_rows", "device")
     packages: ClassVar[tuple[str, ...]] = ("torch",)
 
     encoder: ImageFeatures | None = None  # default: that of the recipe, if it has one

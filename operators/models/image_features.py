@@ -39,7 +39,7 @@ Features = NDArray[np.float32]
 
 @dataclass(frozen=True)
 class ImageFeatures:
-    """Write L2-normalised image features; operators with equal encoders share the column.
+    """Write L2-normalised image features; operators with equal models share the column.
 
     Raises ConfigError (from ``identity`` and ``prepare``) for a model that cannot be used.
     """
@@ -48,7 +48,8 @@ class ImageFeatures:
     version: ClassVar[int] = 2
     needs_device: ClassVar[bool] = True
     packages: ClassVar[tuple[str, ...]] = ("torch", "transformers", "open_clip")
-    not_in_output: ClassVar[tuple[str, ...]] = ("model", "revision")  # they are in the identity
+    # The identity has the model and its revision.
+    not_in_output: ClassVar[tuple[str, ...]] = ("model", "revision", "batch_rows", "device")
 
     # A hub id or a folder, in the format of transformers or open_clip, or an architecture of the
     # latter
@@ -74,7 +75,8 @@ class ImageFeatures:
     def column(self) -> str:
         """Name of the column, which contains every setting that the features depend on."""
         encoder = "/".join(filter(None, as_written([self.model, self.pretrained, self.revision])))
-        return f"features:{encoder}:{self.device}:{self.precision}:{self.batch_rows}"
+        # Fingerprints of stored tables contain this name, with the default device and batch size.
+        return f"features:{encoder}:auto:{self.precision}:8"
 
     @property
     def writes(self) -> pa.Schema:

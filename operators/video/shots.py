@@ -59,7 +59,8 @@ class Shots:
         column("duration_s", pa.float64(), "s", "decoded length"),
     )
     version: ClassVar[int] = 3
-    not_in_output: ClassVar[tuple[str, ...]] = ("weights", "limit_s")  # the identity has their hash
+    # The identity has the hash of the weights.
+    not_in_output: ClassVar[tuple[str, ...]] = ("weights", "limit_s", "device")
 
     detector: Literal["content", "adaptive", "transnetv2"] = "content"
     # Default: 27 of 255 levels (content), 3 times the change around (adaptive), or a probability of

@@ -35,6 +35,7 @@ from nextscale.operators.operator import (
     Operator,
     check_declaration,
     encoder_of,
+    encoders_of,
     name_of,
     use_encoder,
 )
@@ -424,7 +425,7 @@ class Recipe:
         """All operators that run for a group, in order."""
         if not self.reads_stored(group):
             return self.media_operators(group)
-        encoders = dict.fromkeys(filter(None, map(encoder_of, group.operators)))
+        encoders = encoders_of(group.operators)
         return (*(StoredFeatures(encoder.column) for encoder in encoders), *group.operators)
 
     def media_operators(self, group: ScoreGroup) -> tuple[Operator, ...]:

@@ -51,6 +51,11 @@ def test_a_default_only_changes_with_the_version():
     assert current == recorded, "run python -m tests.operators.test_defaults"
 
 
+def test_devices_and_batch_sizes_are_not_in_fingerprints():
+    names = {name for defaults in list_defaults().values() for name in defaults}
+    assert not {name for name in names if name in ("device", "pool") or name.startswith("batch_")}
+
+
 if __name__ == "__main__":
     lines = (f"{json.dumps(k)}: {json.dumps(v)}" for k, v in sorted(list_defaults().items()))
     PATH.write_text("{\n" + ",\n".join(lines) + "\n}\n", encoding="utf-8")

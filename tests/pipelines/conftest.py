@@ -10,9 +10,11 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pyarrow as pa
 import pytest
@@ -31,6 +33,7 @@ from nextscale.packing.shards import PACK_INDEX
 from nextscale.pipelines.decisions.balance import Balance
 from nextscale.pipelines.decisions.decide import Decide
 from nextscale.pipelines.decisions.rules import Rule
+from nextscale.pipelines.engine import session
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.engine.workers import UnitWorker
 from nextscale.pipelines.mix import check_mixture
@@ -61,6 +64,13 @@ def stored_mixture(mixture: Mixture) -> PackTable:
         for c in mixture.components
     ]
     return mixture_table(mixture, components)
+
+
+@contextmanager
+def this_process() -> Iterator[None]:
+    """Computes in this process although the test has the Ray session."""
+    with patch.object(session, "is_ray_open", return_value=False):
+        yield
 
 
 @pytest.fixture

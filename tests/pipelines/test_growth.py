@@ -240,7 +240,6 @@ def test_texts(tmp_path, update, equals_fresh):
     assert equals_fresh(lambda where: recipe(where, every), workspace)
 
 
-@pytest.mark.usefixtures("ray_session")
 def test_the_compact_command(tmp_path, update, rows_of, monkeypatch, capsys):
     monkeypatch.setattr(index, "MANY_PARTS", 5)
     monkeypatch.setattr(index, "MIN_PART_ROWS", 1)  # each update has its own part

@@ -4,7 +4,6 @@ import re
 import shutil
 from pathlib import Path
 
-import pytest
 from PIL import Image
 
 import nextscale
@@ -18,7 +17,6 @@ from nextscale.pipelines.reports.search.search import search
 from nextscale.pipelines.workspace.export.export import export_dataset
 
 
-@pytest.mark.usefixtures("ray_session")
 def test_a_partly_captioned_folder(tmp_path: Path, mixed_photos: Path) -> None:
     photos = tmp_path / "photos"
     photos.mkdir()

@@ -48,7 +48,8 @@ class Flow:
     """
 
     version: ClassVar[int] = 2
-    not_in_output: ClassVar[tuple[str, ...]] = ("weights",)  # their hash is the identity
+    # The identity has the hash of the weights.
+    not_in_output: ClassVar[tuple[str, ...]] = ("weights", "batch_pairs", "device")
 
     method: Literal["raft_small", "raft_large", "dis", "farneback"] = "raft_small"
     # Of RAFT: a path, `torchvision` to download them, or "" for the bundled ones of raft_small.

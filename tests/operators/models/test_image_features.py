@@ -14,11 +14,13 @@ from safetensors.torch import save_file
 
 from nextscale.infra.image.pixels import Pixels, decode, to_struct
 from nextscale.infra.schema import ERROR
+from nextscale.infra.tables.records import canonical
 from nextscale.operators.image.aesthetics import Aesthetics
 from nextscale.operators.image.image_embedding import ImageEmbedding
 from nextscale.operators.image.similarity import CaptionSimilarity
 from nextscale.operators.image.topics import Topics
 from nextscale.operators.models.image_features import ImageFeatures, features_of
+from nextscale.operators.operator import with_encoders
 from nextscale.pipelines.engine.phase_spec import is_transient
 
 
@@ -117,12 +119,16 @@ def test_heads_with_equal_settings_share_a_tower(model: str, other: str) -> None
     assert all(head.reads[0] in columns for head in heads[:4])
     assert all(head.reads == ("image", "error") for head in heads[4:])
     apart = (
-        ImageFeatures(model, batch_rows=16),
-        ImageFeatures(model, device="cuda"),
         ImageFeatures(model, precision="bf16"),
         ImageFeatures(model, "tag"),
     )
-    assert len({encoder.column for encoder in apart} - columns) == 4
+    assert len({encoder.column for encoder in apart} - columns) == 2
+    # The device and the batch size are used, but do not change any fingerprint.
+    tuned = ImageFeatures(model, batch_rows=16, device="cuda")
+    operators = with_encoders([Topics(tuned, batch_rows=2), Similarity(ImageFeatures(model))])
+    untuned = with_encoders([Topics(ImageFeatures(model)), Similarity(ImageFeatures(model))])
+    assert (operators[0], tuned.column) == (tuned, ImageFeatures(model).column)
+    assert canonical(operators) == canonical(untuned)
 
 
 def test_the_column_lives_inside_a_phase_only(model: str) -> None:

@@ -144,6 +144,7 @@ def test_a_process_of_each_stage_is_killed(recipe, tmp_path, capsys):
     assert {gpus for gpus, *_ in calls["preprocess"] | calls["finish"]} == {"0"}
     assert max(int(rows) for _, rows, _ in calls["infer"]) == 6  # of several units
     run = run_of(recipe.storage, record)
+    assert run["device_class"].endswith(" cuda")
     assert run["gpu_s"] == pytest.approx(run["device_s"] + run["waited_s"])
     print(*run_lines(recipe.storage, run["dataset"]), sep="\n")
     assert "busy: prepare " in capsys.readouterr().out

@@ -1,6 +1,7 @@
 """Errors of operators, as the driver reports them."""
 
 import sys
+from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from types import SimpleNamespace
 from typing import ClassVar
@@ -19,6 +20,7 @@ from nextscale.pipelines.engine.phase_spec import InputPart
 from nextscale.pipelines.engine.pool import Pool
 from nextscale.pipelines.engine.reuse import make_job
 from nextscale.pipelines.engine.workers import MAX_BATCH_BYTES, UnitWorker, split_batches
+from tests.pipelines.conftest import this_process
 
 ray.cloudpickle.register_pickle_by_value(sys.modules[__name__])
 
@@ -85,9 +87,10 @@ def make_phase(operator):
         ("rows", "returned 4 rows for 5: keep every row, in its order. Rep"),
     ],
 )
+@pytest.mark.parametrize("on_ray", [False, True])
 @pytest.mark.usefixtures("ray_session")
-def test_a_mistake_in_a_custom_operator_is_one_message(tmp_path, capfd, mistake, message):
-    with pytest.raises(PluginError) as raised:
+def test_a_mistake_in_a_custom_operator_is_one_message(tmp_path, capfd, mistake, message, on_ray):
+    with pytest.raises(PluginError) as raised, nullcontext() if on_ray else this_process():
         run_phase(Storage(str(tmp_path)), make_phase(Half(mistake)))
     text = str(raised.value)
     assert text.startswith(f"operator {__name__}:Half {message}")

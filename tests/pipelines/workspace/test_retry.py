@@ -106,7 +106,6 @@ def linked(photos: Path, tmp_path: Path) -> Path:
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("ray_session")
 def test_missing_files_that_arrive_later(tmp_path: Path, linked: Path) -> None:
     recipe = make_recipe(tmp_path / "ws", linked)
     curate(recipe)
@@ -152,7 +151,6 @@ def test_missing_files_that_arrive_later(tmp_path: Path, linked: Path) -> None:
         assert ours.version == theirs.version
 
 
-@pytest.mark.usefixtures("ray_session")
 def test_a_repaired_sidecar(tmp_path: Path, photos: Path) -> None:
     """Only its file is indexed again."""
     folder = tmp_path / "images"

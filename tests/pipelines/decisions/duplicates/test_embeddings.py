@@ -20,6 +20,7 @@ from nextscale.pipelines.decisions.duplicates.embeddings import (
     find_pairs,
     import_faiss,
 )
+from tests.pipelines.conftest import this_process
 
 FAILED = {"stage": "probe", "type": "corrupt", "message": ""}
 SCHEMA = pa.schema(
@@ -137,10 +138,9 @@ def test_a_crowd_of_similar_images_costs_linear_time(tmp_path, monkeypatch):
     assert pairs == {(a, b) for b in members for a in members[:MAX_PAIRS] if a < b}
 
 
-def test_workers_write_the_same_files(tmp_path, vectors, ray_session, monkeypatch):
+def test_workers_write_the_same_files(tmp_path, vectors, ray_session):
     dataset = Dataset(tmp_path, vectors[:500])
-    with monkeypatch.context() as patch:
-        patch.setattr("nextscale.pipelines.engine.session.is_ray_open", lambda: False)
+    with this_process():
         alone = dataset.find(Semantic(threshold=0.85), "alone")
     with_workers = dataset.find(Semantic(threshold=0.85), "workers")
     read = dataset.storage.read

@@ -98,7 +98,6 @@ def test_from_pages_to_documents(
 def test_images_of_a_document_belong_together(
     photos: Path,
     tmp_path: Path,
-    ray_session: None,
     capsys: Any,
 ) -> None:
     """Documents of web pages and of clips have the same table."""

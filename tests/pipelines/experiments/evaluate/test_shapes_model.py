@@ -50,7 +50,7 @@ def overrides(tmp_path_factory):
 
 
 @pytest.fixture(scope="module")
-def recipe(overrides, ray_session):
+def recipe(overrides):
     recipe = nextscale.load_recipe("demo_model", overrides)
     nextscale.run(recipe)
     return recipe

@@ -156,7 +156,7 @@ QUESTIONS = {"colour": "Which colour is it?", "position": "Where is it?"}
 
 
 @pytest.mark.slow
-def test_a_model_answers_questions_about_new_images(tmp_path, ray_session):
+def test_a_model_answers_questions_about_new_images(tmp_path):
     rows, rng = [], random.Random(0)
     for number, scene in enumerate(shapes.PLAIN * 8):
         Image.fromarray(shapes.draw(scene, rng)).save(tmp_path / f"{number}.png")

@@ -25,6 +25,7 @@ from nextscale.pipelines.recipes.texts import TextRecipe
 from nextscale.pipelines.reports.report import write_report
 from nextscale.pipelines.run import check, compare_recipe
 from nextscale.tokenize_offline import text
+from tests.pipelines.conftest import this_process
 
 pytest.importorskip("py3langid")
 
@@ -190,7 +191,8 @@ def _decoded(words: text.TextTokenizer, segments: list[dict[str, Any]]) -> str:
 def local(texts: Path, tmp_path_factory: pytest.TempPathFactory) -> TextRecipe:
     """The recipe with all of its tables. Do not change them."""
     recipe = make_recipe(tmp_path_factory.mktemp("local"), texts)
-    text_pipeline.curate(recipe, run=materialize)
+    with this_process():
+        text_pipeline.curate(recipe, run=materialize)
     return recipe
 
 

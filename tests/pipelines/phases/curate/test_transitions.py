@@ -40,6 +40,7 @@ from nextscale.pipelines.sources.parts import DatasetPart, dataset_parts
 from nextscale.pipelines.sources.source import Source
 from nextscale.tokenize_offline.extract_codes import ExtractCodes
 from tests.chat_server import chat_server, completion
+from tests.pipelines.conftest import this_process
 from tests.pipelines.phases.curate.test_captions import HOSTILE
 
 ANSWER = "The cup slides to the left."
@@ -436,7 +437,8 @@ def test_captions_of_different_clips_are_a_bug(clips: Clips) -> None:
 def test_tables_do_not_depend_on_ray(clips: Clips, endpoint: Any, ray_session: None) -> None:
     settings, _ = endpoint
     storage = clips.storage
-    captions = materialize(storage, clips.transitions(**settings))
+    with this_process():
+        captions = materialize(storage, clips.transitions(**settings))
     written = [storage.read(captions.path(n)) for n in range(4)]
     storage.remove("captions")
     again = run_phase(storage, clips.transitions(**settings))  # in units and batches

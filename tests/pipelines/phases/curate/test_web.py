@@ -23,6 +23,7 @@ from nextscale.pipelines.phases.tokenize import token_phases
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.recipes.web import WebRecipe
 from nextscale.pipelines.run import check, compare_recipe, pack_table
+from tests.pipelines.conftest import this_process
 
 pytest.importorskip("py3langid")
 
@@ -137,7 +138,8 @@ def storage(web: Path, tmp_path_factory: pytest.TempPathFactory) -> Storage:
     """The workspace of the recipe with all of its tables. Do not change them."""
     recipe = make_recipe(tmp_path_factory.mktemp("local"), web)
     check(recipe)
-    record = curate(recipe, run=materialize)
+    with this_process():
+        record = curate(recipe, run=materialize)
     assert record.metadata == {"level": 256, "dataset": "pages"}
     return recipe.storage
 

@@ -123,7 +123,7 @@ def test_the_report_warns_about_what_the_rules_remove():
     assert main(["explain", "007.png", "-w", "workspace"]) == 0
 
 
-def test_a_learned_score_from_sql_and_marks_forgets_a_sample(caplog, ray_session):
+def test_a_learned_score_from_sql_and_marks_forgets_a_sample(caplog):
     caplog.set_level(logging.INFO, "nextscale")
     add_shapes(range(120))
     labels = "CASE WHEN key < '080' THEN contains(caption, 'triangle') END"

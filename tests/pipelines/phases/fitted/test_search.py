@@ -47,7 +47,7 @@ def test_results_are_those_of_sql(capsys):
         nextscale.open(other).search(Path("images/007.png"))
 
 
-def test_the_index_grows_and_forgets(monkeypatch, ray_session):
+def test_the_index_grows_and_forgets(monkeypatch):
     monkeypatch.setattr(search, "MIN_INDEXED_ROWS", 10)
     monkeypatch.setattr(index, "_PROBED_SHARE", 0.5)
     add_shapes(range(50))

@@ -254,7 +254,6 @@ def test_missing_tables_and_overlapping_components_are_reported(workspace):
         stored_mixture(twice).materialize(workspace)
 
 
-@pytest.mark.usefixtures("ray_session")
 def test_the_command_prints_a_summary(workspace, tmp_path, capsys):
     path = tmp_path / "mix.yaml"
     path.write_text(

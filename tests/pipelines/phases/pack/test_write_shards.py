@@ -172,10 +172,8 @@ def local(tmp_path: Path) -> Storage:
 
 
 @pytest.fixture(autouse=True)
-def small(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+def small(monkeypatch: pytest.MonkeyPatch) -> None:
     shrink(monkeypatch.setattr)
-    if "ray_session" not in request.fixturenames:  # workers would not know of the sizes
-        monkeypatch.setattr("ray.is_initialized", lambda: False)
 
 
 def shrink(

@@ -74,7 +74,6 @@ def recipe(tmp_path: Path, photos: Path) -> str:
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("ray_session")
 def test_a_sample_runs_through_all_phases_up_to_the_packs(
     recipe: str,
     tmp_path: Path,

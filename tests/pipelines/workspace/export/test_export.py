@@ -29,8 +29,6 @@ RECIPE = {
     "documents": {"level": 64, "inversion": 0.5, "prompts": ["What is this?"]},
 }
 
-pytestmark = pytest.mark.usefixtures("ray_session")
-
 
 @pytest.fixture
 def curate(tmp_path, monkeypatch, photos, curate_here):

@@ -271,9 +271,7 @@ def test_damage_is_reported(storage: Storage, damage: Callable[[Storage], None])
 
 
 @pytest.mark.parametrize("mixed", [False, True])
-def test_intact_packs_pass(
-    tmp_path: Path, token_table: Any, ray_session: None, capsys: Any, mixed: bool
-) -> None:
+def test_intact_packs_pass(tmp_path: Path, token_table: Any, capsys: Any, mixed: bool) -> None:
     storage = Storage(str(tmp_path))
     pack(storage, token_table, mixed)
     files = storage.find()
@@ -291,9 +289,7 @@ def test_intact_packs_pass(
     assert storage.find() == files
 
 
-def test_only_the_first_errors_are_printed(
-    storage: Storage, capsys: Any, ray_session: None
-) -> None:
+def test_only_the_first_errors_are_printed(storage: Storage, capsys: Any) -> None:
     edit_index(storage, lambda rows: [row | {"num_tokens": 1} for row in rows])
     assert run_cli(["packs", "verify", storage.path("packs/all")]) == 1
     lines = capsys.readouterr().out.splitlines()

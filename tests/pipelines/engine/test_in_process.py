@@ -1,0 +1,243 @@
+"""Small work runs in the calling process, and moves to Ray if it is long or has crashed."""
+
+import json
+import os
+import subprocess
+import sys
+import threading
+import time
+from dataclasses import dataclass, replace
+from functools import cached_property
+from pathlib import Path
+from typing import ClassVar
+
+import cv2
+import pyarrow as pa
+import pytest
+import torch
+from threadpoolctl import threadpool_info, threadpool_limits
+
+from nextscale.infra.errors import PluginError
+from nextscale.infra.networks.memory import max_batch_rows
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import run_of
+from nextscale.operators.image.aesthetics import Aesthetics
+from nextscale.operators.models.mobilenets import load_nima
+from nextscale.pipelines.engine import in_process, session, sizing
+from nextscale.pipelines.engine.execution import run_phase
+from nextscale.pipelines.engine.pool import Pool
+from nextscale.pipelines.engine.progress import UnitProgress
+from nextscale.pipelines.engine.session import is_ray_faster, lazy_session
+from nextscale.pipelines.engine.tasks import each
+from tests.pipelines.conftest import this_process
+from tests.pipelines.engine.test_resume import Hash, computed, content, make_phase
+
+ROOT = Path(__file__).parents[3]
+
+
+def run_python(code: str, *arguments: object) -> subprocess.CompletedProcess[str]:
+    command = [sys.executable, "-c", code, *map(str, arguments)]
+    return subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
+
+
+@dataclass(frozen=True)
+class HashWithModel(Hash):
+    """Keeps a model that cannot be pickled, as sessions of ONNX Runtime."""
+
+    @cached_property
+    def model(self):
+        return threading.Lock()
+
+    def __call__(self, batch: pa.Table) -> pa.Table:
+        with self.model:
+            return super().__call__(batch)
+
+
+@pytest.mark.parametrize(
+    ("elapsed_s", "left_s", "num_workers", "expected"),
+    [(20, 40, 2, True), (20, 39, 2, False), (19, 9999, 64, False), (9999, 9999, 1, False)],
+)
+def test_when_ray_is_faster(monkeypatch, elapsed_s, left_s, num_workers, expected):
+    monkeypatch.setattr(session, "MIN_SECONDS", 20.0)
+    with lazy_session():
+        assert is_ray_faster(elapsed_s, left_s, num_workers) == expected
+    assert not is_ray_faster(elapsed_s, left_s, num_workers)  # nobody would end the session
+
+
+@pytest.mark.usefixtures("ray_session")
+def test_long_work_moves_to_ray_and_has_the_same_bytes(tmp_path, monkeypatch):
+    def run(name):
+        log, storage = tmp_path / f"{name}.log", Storage(str(tmp_path / name))
+        phase = replace(make_phase(log, workers=2), operators=(HashWithModel(str(log), 0.0),))
+        with this_process(), lazy_session(num_cpus=2):
+            record = run_phase(storage, phase)
+            assert session.uses_ray() == (name == "moved")  # it stays for later work
+        assert set(computed(log).values()) == {1}
+        num_here = log.read_text().count(f"{os.getpid()} ")
+        return content(storage), num_here, run_of(storage, record)
+
+    parts, num_here, record = run("here")
+    assert (num_here, record["session"], record["pool"]["workers"]) == (22, "this process", 1)
+    monkeypatch.setattr(session, "MIN_SECONDS", 1e-9)
+    moved, num_here, record = run("moved")
+    assert (moved, num_here, record["rows_computed"], record["pool"]["workers"]) == (
+        parts,
+        2,
+        22,
+        2,
+    )
+    assert record["device_class"].endswith(" cpu")
+    with this_process(), lazy_session(num_cpus=2):
+        processes = list(each(lambda: os.getpid(), [(), (), ()]))
+    assert [process == os.getpid() for process in processes] == [True, False, False]
+
+
+CRASH = """
+import sys
+from nextscale.infra.store.storage import Storage
+from tests.pipelines.engine.test_resume import make_phase, run_phase
+run_phase(Storage(sys.argv[1]), make_phase(sys.argv[2], poison=True))
+"""
+
+
+@pytest.mark.usefixtures("ray_session")
+def test_after_a_crash_of_the_command_only_the_row_fails(tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr("nextscale.pipelines.engine.on_ray.MAX_CRASHES", 1)
+    storage, log = Storage(str(tmp_path / "ws")), tmp_path / "log"
+    crashed = run_python(CRASH, storage.root, log)
+    assert (crashed.returncode, crashed.stderr, computed(log).total()) == (1, "", 5)
+    with this_process(), lazy_session():
+        record = run_phase(storage, make_phase(log, poison=True))
+    assert (record.num_rows, record.num_failed) == (22, 1)
+    assert "the last run was killed here" in capsys.readouterr().err
+    assert storage.names(f"{record.table}/_units") == []
+
+
+@pytest.mark.parametrize("error", [KeyboardInterrupt, PluginError])
+def test_an_interruption_is_not_a_crash(tmp_path, monkeypatch, error):
+    def interrupt(*_):
+        raise error
+
+    storage, phase = Storage(str(tmp_path)), make_phase(tmp_path / "log")
+    with monkeypatch.context() as patch, pytest.raises(error):
+        patch.setattr(Hash, "__call__", interrupt)
+        run_phase(storage, phase)
+    monkeypatch.setattr(in_process, "start_ray", pytest.fail)
+    assert run_phase(storage, phase).num_rows == 22
+
+
+@dataclass(frozen=True)
+class WaitForProgress(Hash):
+    """Only computes the second batch when the driver knows of the first."""
+
+    def __call__(self, batch: pa.Table) -> pa.Table:
+        deadline = time.monotonic() + 180
+        while os.path.exists(self.log) and not os.path.exists(f"{self.log}.seen"):
+            assert time.monotonic() < deadline
+            time.sleep(0.05)
+        return super().__call__(batch)
+
+
+def check_progress(tmp_path, monkeypatch):
+    """Run units of 13 and 9 batches, and return the rows that the progress has shown."""
+    log, shown, add = tmp_path / "log", [], UnitProgress.add
+
+    def note(progress, count):
+        add(progress, count)
+        shown.append(progress.done)
+        Path(f"{log}.seen").touch()
+
+    monkeypatch.setattr(UnitProgress, "add", note)
+    phase = replace(make_phase(log, unit_rows=13), operators=(WaitForProgress(str(log), 0.0),))
+    run_phase(Storage(str(tmp_path)), phase)
+    return shown
+
+
+def test_progress_moves_with_each_batch(tmp_path, monkeypatch):
+    assert check_progress(tmp_path, monkeypatch) == list(range(1, 23))
+
+
+@pytest.mark.usefixtures("ray_session")
+def test_progress_on_ray_moves_before_a_unit_ends(tmp_path, monkeypatch):
+    shown = check_progress(tmp_path, monkeypatch)
+    assert (shown[0], shown[-1]) == (1, 22)
+
+
+def settings():
+    blas = {
+        library["num_threads"] for library in threadpool_info() if library["user_api"] == "blas"
+    }
+    threads = [torch.get_num_threads(), cv2.getNumThreads(), pa.cpu_count(), max(blas)]
+    return threads, os.environ.get("OMP_NUM_THREADS"), max_batch_rows()
+
+
+@dataclass(frozen=True)
+class LoadAndNote(Hash):
+    """Loads a model, and notes the threads of libraries."""
+
+    noted: ClassVar[list[object]] = []
+
+    def __call__(self, batch: pa.Table) -> pa.Table:
+        if not self.noted:
+            load_nima()
+            self.noted.append(settings()[0])
+        return super().__call__(batch)
+
+
+def test_a_phase_has_the_threads_of_a_worker_and_leaves_nothing(tmp_path, request):
+    request.addfinalizer(lambda n=torch.get_num_threads(): torch.set_num_threads(n))
+    torch.set_num_threads(3)
+    log = tmp_path / "log"
+    with threadpool_limits(2, "blas"), lazy_session():
+        before = settings()
+        phase = replace(make_phase(log), operators=(LoadAndNote(str(log), 0.0),))
+        run_phase(Storage(str(tmp_path)), phase)
+        assert (LoadAndNote.noted, settings()) == ([[1, 1, 1, 1]], before)
+    assert load_nima.cache_info().currsize == 0
+
+
+def test_models_use_ray_if_the_machine_has_gpus(monkeypatch):
+    starts = []
+    monkeypatch.setattr(sizing, "start_ray", lambda: starts.append(True))
+    sizing.size_pool("phase", Pool(), (Aesthetics(),))
+    monkeypatch.setattr(sizing, "has_local_gpus", lambda: True)
+    sizing.size_pool("phase", Pool(), ())
+    assert not starts
+    sizing.size_pool("phase", Pool(num_gpus=0), (Aesthetics(),))  # it must not see the GPU
+    assert starts
+
+
+RUN = """
+import json, sys
+import nextscale
+from nextscale.pipelines.engine import session
+from nextscale.pipelines.recipes.load import build_recipe
+
+session.MIN_SECONDS, session.has_local_gpus = 600, lambda: False  # on any machine
+assert nextscale.run(build_recipe(json.loads(sys.argv[1]))).packs
+print(*sorted({"ray", "torch"} & sys.modules.keys()))
+"""
+
+
+@pytest.mark.slow
+def test_a_small_run_does_not_import_ray_and_a_second_one_not_even_torch(photos, tmp_path):
+    def run(aesthetics, tokenize):
+        recipe = {
+            "dataset": "d",
+            "workspace": str(tmp_path),
+            "sources": [{"name": "s", "kind": "folder", "path": str(photos)}],
+            "scores": [{"name": "g", "operators": ["perceptual_hash", aesthetics]}],
+            "duplicates": {},
+            "documents": {"level": 64},
+            "tokenize": tokenize,
+            "pack": {},
+        }
+        done = run_python(RUN, json.dumps(recipe))
+        assert done.returncode == 0, done.stderr
+        return done.stdout.split(), sorted(os.listdir(tmp_path / "runs"))
+
+    imported, runs = run("aesthetics", {"operator": {"level": 64}})
+    assert imported == ["torch"]
+    tuned = {"batch_rows": 2, "device": "cpu"}
+    tokenize = {"operator": {"level": 64, **tuned}, "pool": {"unit_rows": 3}}
+    assert run({"use": "aesthetics", **tuned}, tokenize) == ([], runs)
