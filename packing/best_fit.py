@@ -1,4 +1,4 @@
-"""Two-dimensional best-fit bin packing, compiled by Numba.
+"""Two-dimensional best-fit bin packing, compiled by Numba for many items.
 
 Items are placed in their given order. Sorting them by size would fill bins slightly better, but
 each bin would contain items of one size, and thus documents of one kind.
@@ -7,7 +7,9 @@ Every item has two sizes (compute and tokens), and every bin has the same capaci
 are integers, so that the result does not depend on the machine.
 """
 
-import numba
+from collections.abc import Callable
+from functools import cache
+
 import numpy as np
 from numpy.typing import NDArray
 
@@ -18,7 +20,9 @@ MAX_CARRIES = 2  # times that an item moves to the next window, so that windows 
 MAX_EMPTIED = 16  # only this many bins at the end of a window may be emptied
 MAX_SCANNED = 32  # bins to inspect for a tight fit before taking one that fits for certain
 LEVELS = 4096  # bins are listed by their free room, rounded to this many levels
+MIN_COMPILED = 5000  # items of a process, of which fewer take less time than importing Numba
 _GROUP = 64  # levels per group; empty groups are skipped
+_num_items = 0  # that this process has placed
 
 
 def best_fit(first: Int64, second: Int64, capacity: int) -> Int64:
@@ -31,11 +35,23 @@ def best_fit(first: Int64, second: Int64, capacity: int) -> Int64:
     size is certain to fit. A few bins in the lists below may fit more tightly, if the item is small
     in the size that is scarce. The number of steps per item is bounded.
     """
+    global _num_items
     smallest = int(np.minimum(first, second).min(initial=capacity))
-    return _place(first, second, capacity, smallest)
+    _num_items += len(first)
+    place = _place if _num_items < MIN_COMPILED else _compile()
+    return place(first, second, capacity, smallest)
 
 
-@numba.njit(cache=True)
+@cache
+def _compile() -> Callable[[Int64, Int64, int, int], Int64]:
+    import numba.extending
+
+    numba.extending.register_jitable(inline="always")(_level)
+    numba.extending.register_jitable(_next_list)
+    compiled: Callable[[Int64, Int64, int, int], Int64] = numba.njit(cache=True)(_place)
+    return compiled
+
+
 def _place(first: Int64, second: Int64, capacity: int, smallest: int) -> Int64:
     # Without NumPy's functions for arrays, which take Numba many seconds to compile.
     n = len(first)
@@ -86,13 +102,11 @@ def _place(first: Int64, second: Int64, capacity: int, smallest: int) -> Int64:
     return bins
 
 
-@numba.njit(cache=True, inline="always")
 def _level(room: int, capacity: int) -> int:
     # In floating point, because room * LEVELS may exceed 2^63. It only has to be monotonic.
     return min(int(room / capacity * LEVELS), LEVELS - 1)
 
 
-@numba.njit(cache=True)
 def _next_list(heads: Int64, num_lists: Int64, level: int) -> int:
     """Return the first level at or above ``level`` whose list has a bin, or -1."""
     while level < LEVELS:

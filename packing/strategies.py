@@ -13,6 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from nextscale.infra.errors import ConfigError
+from nextscale.packing.best_fit import pack_window
 
 Int64 = NDArray[np.int64]
 Float64 = NDArray[np.float64]
@@ -113,8 +114,6 @@ def assign_window(
     if packing.strategy == "batch_padding":
         packs = _assign_batches(tokens, packing)
         return packs if is_last else np.where(packs == packs.max(initial=-1), -1, packs)
-    from nextscale.packing.best_fit import pack_window  # readers do not need Numba
-
     return pack_window(*scale_sizes(tokens, costs, packing, budget), num_carries, is_last)
 
 

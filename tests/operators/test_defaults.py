@@ -53,7 +53,7 @@ def test_a_default_only_changes_with_the_version():
 
 def test_devices_and_batch_sizes_are_not_in_fingerprints():
     names = {name for defaults in list_defaults().values() for name in defaults}
-    assert not {name for name in names if name in ("device", "pool") or name.startswith("batch_")}
+    assert names.isdisjoint(["device", "pool", "batch_rows", "batch_pairs"])
 
 
 if __name__ == "__main__":

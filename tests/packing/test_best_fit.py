@@ -71,3 +71,11 @@ def test_no_input_makes_it_quadratic(kind: str) -> None:
 
     short, long = (min(run(n) for _ in range(3)) for n in (8_000, 32_000))
     assert long < 8 * max(short, 0.01)  # linear is 4, quadratic 16
+
+
+def test_compiled_code_gives_the_same_bins(monkeypatch: pytest.MonkeyPatch) -> None:
+    first, second = np.random.default_rng(0).integers(1, CAPACITY // 3, (2, 4000))
+    monkeypatch.setattr("nextscale.packing.best_fit._num_items", 0)
+    interpreted = best_fit(first, second, CAPACITY)
+    monkeypatch.setattr("nextscale.packing.best_fit.MIN_COMPILED", 0)
+    assert np.array_equal(best_fit(first, second, CAPACITY), interpreted)

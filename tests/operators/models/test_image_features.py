@@ -125,8 +125,10 @@ def test_heads_with_equal_settings_share_a_tower(model: str, other: str) -> None
     assert len({encoder.column for encoder in apart} - columns) == 2
     # The device and the batch size are used, but do not change any fingerprint.
     tuned = ImageFeatures(model, batch_rows=16, device="cuda")
-    operators = with_encoders([Topics(tuned, batch_rows=2), Similarity(ImageFeatures(model))])
-    untuned = with_encoders([Topics(ImageFeatures(model)), Similarity(ImageFeatures(model))])
+    operators = with_encoders(
+        [Topics(tuned, batch_rows=2), CaptionSimilarity(ImageFeatures(model))]
+    )
+    untuned = with_encoders([Topics(ImageFeatures(model)), CaptionSimilarity(ImageFeatures(model))])
     assert (operators[0], tuned.column) == (tuned, ImageFeatures(model).column)
     assert canonical(operators) == canonical(untuned)
 

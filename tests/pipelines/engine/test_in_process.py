@@ -7,9 +7,10 @@ import sys
 import threading
 import time
 from dataclasses import dataclass, replace
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import ClassVar
+from unittest.mock import patch
 
 import cv2
 import pyarrow as pa
@@ -119,8 +120,7 @@ def test_an_interruption_is_not_a_crash(tmp_path, monkeypatch, error):
         raise error
 
     storage, phase = Storage(str(tmp_path)), make_phase(tmp_path / "log")
-    with monkeypatch.context() as patch, pytest.raises(error):
-        patch.setattr(Hash, "__call__", interrupt)
+    with patch.object(Hash, "__call__", interrupt), pytest.raises(error):
         run_phase(storage, phase)
     monkeypatch.setattr(in_process, "start_ray", pytest.fail)
     assert run_phase(storage, phase).num_rows == 22
@@ -185,7 +185,7 @@ class LoadAndNote(Hash):
 
 
 def test_a_phase_has_the_threads_of_a_worker_and_leaves_nothing(tmp_path, request):
-    request.addfinalizer(lambda n=torch.get_num_threads(): torch.set_num_threads(n))
+    request.addfinalizer(partial(torch.set_num_threads, torch.get_num_threads()))
     torch.set_num_threads(3)
     log = tmp_path / "log"
     with threadpool_limits(2, "blas"), lazy_session():
