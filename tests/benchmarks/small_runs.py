@@ -26,7 +26,7 @@ REPEATS = 3
 
 
 def measure(checkout: Path, folder: Path, *arguments: str) -> float:
-    """Return the CPU seconds of Python with these arguments, and of the processes that it starts."""
+    """Return the CPU seconds of Python with these arguments, and of all of its children."""
     before, seconds = resource.getrusage(resource.RUSAGE_CHILDREN), {}
     variables = os.environ | {"PYTHONPATH": str(checkout.parent), "OMP_NUM_THREADS": "1"}
     quiet = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
