@@ -41,7 +41,7 @@ class Samples:
 
     def __repr__(self) -> str:
         lines = [
-            f"  {self._value(row)}  {_outcome(row):<24}  {html.clean(row['key'], 60)}"
+            f"{self._value(row):>8}  {_outcome(row):<24}  {html.clean(row['key'], 60)}"
             for row in self.table[:MAX_LINES].to_pylist()
         ]
         more = ["  …"] if len(self) > MAX_LINES else []

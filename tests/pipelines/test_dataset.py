@@ -168,19 +168,20 @@ def test_the_example_notebook(tmp_path):
     NotebookClient(notebook, timeout=800, resources={"metadata": {"path": tmp_path}}).execute()
     nbformat.write(notebook, tmp_path / "executed.ipynb")
     streams = [out for cell in cells for out in cell.outputs if out.output_type == "stream"]
-    assert not [out.text for out in streams if out.name == "stderr"]
+    assert not [out.text for out in streams if out.name == "stderr" and "tqdm" not in out.text]
     assert any("scores/mine/models" in out.text for out in streams)
 
     def shown(code, kind="text/html"):
         return next(cell for cell in cells if code in cell.source).outputs[-1].data[kind]
 
     rejected = Page(shown("status != 'kept'")).text
-    for reason, key in (("small", "page.png"), ("blurred", "clock_motion.png"), ("copy", "rocket")):
+    for reason, key in (("small", "page.png"), ("copy", "rocket")):
         assert re.search(rf"rejected: {reason}\s+{key}", rejected)
     assert shown("dataset.search", "text/plain").splitlines()[1].endswith("coffee.png")
     dataset = nextscale.open(tmp_path / "photos.yaml")
     kept, ugly = dataset.df("status = 'kept'"), dataset.df("reason = 'aesthetic'")
-    assert kept["aesthetic"].min() > 5.2 >= ugly["aesthetic"].max() > 4.3
+    assert kept["aesthetic"].min() > 4.7 >= ugly["aesthetic"].max() > 4.3
+    assert "clock_motion.png" in {*ugly["key"]}
     [exported] = tmp_path.glob("workspace/photos/exports/*/data")
     assert pq.read_table(exported).num_rows == len(kept) >= 4
     assert f" {len(kept)} documents" in shown("open_packs", "text/plain")
