@@ -23,6 +23,12 @@ import psutil
 
 CHECKOUT = Path(__file__).parents[2]
 REPEATS = 3
+START_RAY = """
+import ray
+from nextscale.infra.cluster import session
+with session(num_cpus=1):
+    ray.data.range(1).map(lambda row: __import__("torch") and row).take()
+"""
 
 
 def measure(checkout: Path, folder: Path, *arguments: str) -> float:
@@ -135,6 +141,7 @@ def main(source: Path, earlier: Path) -> None:
             shutil.rmtree(folder / "workspace")
         ours_s, loop_s = min(ours), min(loops)
         print(f"10 images    {ours_s:5.1f} s, a loop  {loop_s:5.1f} s: {ours_s / loop_s:.2f}")
+        print(f"Ray and a worker with PyTorch {measure(CHECKOUT, folder, '-c', START_RAY):.1f} s")
 
 
 if __name__ == "__main__":
