@@ -3,6 +3,7 @@
 from typing import Annotated, Literal
 
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.tables.names import Tables
 from nextscale.pipelines.commands.options import (
     TOKENIZER_HELP,
     NumCpus,
@@ -53,7 +54,7 @@ def verify(
     from nextscale.pipelines.workspace.verify.verify import verify_packs
 
     packs = find_table(*find_packs(recipe, workspace))
-    if not packs.record.table.startswith("packs/"):
+    if not Tables.PACKS.includes(packs.record.table):
         raise ConfigError(
             f"{recipe} does not contain packs: `nextscale workspace verify` compares it with a "
             "second table"

@@ -10,6 +10,8 @@ from tests.test_imports import PRODUCT, ROOT, tree
 
 # The start of a path, but not a unit such as tokens/s or a sentence.
 WRITTEN_OUT = re.compile(rf"\^?/?({'|'.join(Tables)})/(?!s\b)\S*")
+# Their "samples/…" are tags of images in TensorBoard.
+WRITE_TAGS = ("tokenize_offline/diffusion/training.py", "tokenize_offline/training/train.py")
 
 
 def written_out(module: ast.AST) -> list[int]:
@@ -46,6 +48,9 @@ def test_written_out_paths_are_found(code: str) -> None:
 
 def test_the_product_does_not_write_out_paths_of_tables() -> None:
     found = [
-        f"{path.relative_to(ROOT)}:{line}" for path in PRODUCT for line in written_out(tree(path))
+        f"{path.relative_to(ROOT)}:{line}"
+        for path in PRODUCT
+        if str(path.relative_to(ROOT)) not in WRITE_TAGS
+        for line in written_out(tree(path))
     ]
     assert not found, "use `Tables` and `parse_table` of infra/tables/names.py"
