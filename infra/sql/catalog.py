@@ -17,6 +17,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql.queries import KEEP_TRY, View, literal, quote, scan, scan_files
 from nextscale.infra.sql.results import KINDS, has_only_embeddings, results_sql
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.current_files import show_current_files
 from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.records import TableRecord, load_record, record_at, runs_of
 
@@ -236,7 +237,9 @@ def make_views(
         ]
         views.append(View("pack_plan", "\nUNION ALL BY NAME\n".join(plans)))
     if "runs" in kinds and storage.names("runs"):
-        runs = literal(storage.path("runs/*.json") if absolute else "runs/*.json")
+        # DuckDB would not search a relative pattern in the current folder (see `write_catalog`).
+        files = [] if absolute else [f"runs/{name}" for name in storage.names("runs")]
+        runs = f"[{', '.join(map(literal, files or [storage.path('runs/*.json')]))}]"
         ended = "make_timestamp(((started_unix_s + duration_s) * 1e6)::BIGINT) AS ended"
         times = f"make_timestamp((started_unix_s * 1e6)::BIGINT) AS started, {ended}"
         types = {name: type_ for type_, names in _RUN_COLUMNS.items() for name in names.split()}
@@ -288,12 +291,19 @@ _CANDIDATES = (
 
 
 def write_catalog(storage: Storage) -> str:
-    """Write ``catalog.sql`` to the workspace, for the DuckDB command line. Returns its path."""
-    note = (
-        "-- All tables of this workspace as views. From this folder: duckdb -init catalog.sql\n"
-        if storage.is_local
-        else "-- All tables of this workspace as views. Needs DuckDB's httpfs: INSTALL httpfs;\n"
-    )
-    views = make_views(storage, absolute=False)
-    storage.write("catalog.sql", (note + "\n".join(v.statement for v in views)).encode())
+    """Update what other programs read: ``catalog.sql``, and the current files of each table.
+
+    Returns the path of ``catalog.sql``.
+    """
+    for table in table_paths(storage):
+        show_current_files(storage, table, load_record(storage, table))
+    is_relative = storage.is_local and "," not in storage.root  # a comma would separate two folders
+    lines = ["-- All tables of this workspace as views: duckdb -init catalog.sql"]
+    if is_relative:
+        lines.append("-- If you move the workspace, change the next line or run its recipe again.")
+        lines.append(f"SET file_search_path = {literal(storage.root)};")
+    elif not storage.is_local:
+        lines.append("-- Needs DuckDB's httpfs: INSTALL httpfs;")
+    lines += [view.statement for view in make_views(storage, absolute=not is_relative)]
+    storage.write("catalog.sql", "\n".join(lines).encode())
     return storage.path("catalog.sql")

@@ -9,8 +9,15 @@ import pyarrow.parquet as pq
 # Row groups are large for fast scans, and small for tables with media, to save readers' memory.
 ROW_GROUP_ROWS = 16_384
 ROW_GROUP_ROWS_WITH_MEDIA = 64
+PARTS = "_parts"
+"""The folder of a table with the files of all its versions (see `tables.current_files`)."""
 WITHOUT_MEDIA = "_without_media"
-"""The folder of a table with copies of its parts that lack the columns with media."""
+"""The folder in it with copies of its parts that lack the columns with media."""
+
+
+def part_file(origin: str, digest: str) -> str:
+    """Return the file of a part, relative to its table."""
+    return f"{PARTS}/{origin.replace('/', '-')}-{digest[:12]}.parquet"
 
 
 def encode_part(table: pa.Table, schema: pa.Schema, key: str, name: str = "a part") -> bytes:

@@ -187,6 +187,13 @@ class Storage:
             # Ray 2.60 replaces the attribute `filename` of errors in workers by its own message.
             raise OSError(error.errno, f"{error.strerror}: {target}") from None
 
+    def copy(self, source: str, target: str) -> None:
+        """Copy a file atomically. An object store does this without a download."""
+        if self.is_local:
+            self.write(target, self.read(source))
+        else:
+            self.fs.cp_file(self.path(source), self.path(target))
+
     def create(self, relative: str, data: bytes) -> None:
         """Write a small file. Raises FileExistsError, so only one of several processes succeeds.
 

@@ -18,7 +18,7 @@ import pyarrow.parquet as pq
 
 from nextscale.infra.errors import WorkspaceBusyError
 from nextscale.infra.schema import WORKSPACE
-from nextscale.infra.store.part_files import WITHOUT_MEDIA
+from nextscale.infra.store.part_files import without_media
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import leases
 from nextscale.infra.tables.names import Tables
@@ -109,8 +109,8 @@ def _files_of(record: dict[str, Any]) -> set[str]:
     """Return the files and folders that a version of a table uses, relative to the table."""
     files = [part["file"] for part in record["parts"]]
     names = {name for file in files for name in (file, f"{file.removesuffix('.parquet')}.rows")}
-    names |= {file.partition("/")[0] for file in files if "/" in file}  # folders of packs
-    names |= {f"{WITHOUT_MEDIA}/{file}" for file in files}
+    names |= {file.partition("/")[0] for file in files if file.startswith("v-")}  # packs
+    names |= {without_media(f"/{file}")[1:] for file in files}
     listed = record["metadata"].get("files", [])
     return names | {path.removeprefix(f"{record['table']}/") for path in listed}
 

@@ -19,6 +19,7 @@ from dataclasses import replace
 from functools import lru_cache
 from typing import Any
 
+from nextscale.infra.store.part_files import PARTS
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
 from nextscale.infra.tables.accounting import Prices, current_account, take_used
@@ -63,6 +64,8 @@ def run_phase(
     is_current = old is not None and old.fingerprint == fingerprint
     if old is not None and is_current and (retry is None or not old.num_failed):
         logger.info(f"  {phase.table:<28} up to date ({old.num_rows:,} rows)")
+        if "path" in old.metadata:  # the source may have moved, and `results` locates its files
+            old = replace(old, metadata=old.metadata | {"path": phase.metadata["path"]})
         records.save_record(storage, old)  # a recipe with other settings may have run since
         return old
     sized = size_pool(f"phase {phase.table}", phase.pool, phase.operators)
@@ -105,7 +108,7 @@ def run_phase(
 
 def _update_parts(job: Job, sized: SizedPool, costs: RunCosts) -> list[Part]:
     """Compute the outdated parts, and return all parts of the table in order."""
-    existing = set(job.storage.names(job.phase.table))
+    existing = set(job.storage.names(f"{job.phase.table}/{PARTS}"))
     side = SideTasks(job)
     parts = {number: job.current(number) for number in range(job.phase.num_parts)}
     outdated = [

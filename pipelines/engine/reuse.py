@@ -15,6 +15,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from nextscale.infra.schema import ERROR_TYPE, digest
+from nextscale.infra.store.part_files import PARTS, part_file
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.operators.vlm.stored_answers import ANSWERS, ESTIMATE, StoredAnswers
@@ -87,8 +88,8 @@ class Job:
         current = self.current(number)
         # An interrupted retry can only resume with the same choice of rows.
         retry = (current.version, str(self.retry)) if current is not None else ()
-        name = digest(self.phase.part_fingerprint(number), *retry)[:12]
-        return f"{self.phase.input.part(number).origin.replace('/', '-')}-{name}.parquet"
+        name = digest(self.phase.part_fingerprint(number), *retry)
+        return part_file(self.phase.input.part(number).origin, name)
 
     def part_path(self, number: int) -> str:
         return f"{self.phase.table}/{self.file(number)}"
@@ -105,7 +106,7 @@ class Job:
         It depends on the previous version, because that determines which rows are missing.
         """
         old = [self.previous.parts[n].version for n in self.old_parts(number) if self.previous]
-        stem = self.file(number).removesuffix(".parquet")
+        stem = self.file(number).removeprefix(f"{PARTS}/").removesuffix(".parquet")
         return f"{self.phase.table}/_units/{stem}-{digest(*old)[:8]}"
 
     def unit_path(self, number: int, start: int) -> str:

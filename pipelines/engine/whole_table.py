@@ -13,7 +13,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from nextscale.infra.schema import digest
-from nextscale.infra.store.part_files import encode_part
+from nextscale.infra.store.part_files import PARTS, encode_part, part_file
 from nextscale.infra.store.storage import Storage, content_digest
 from nextscale.infra.tables.records import Part, TableRecord, finish, load_record, row_spec
 
@@ -28,10 +28,10 @@ class WholeTable:
         self.schema, self.key = schema, key
         previous = load_record(storage, table)
         self._old = {part.origin: part for part in previous.parts} if previous else {}
-        self._existing = set(storage.names(table))
+        self._existing = {f"{PARTS}/{name}" for name in storage.names(f"{table}/{PARTS}")}
 
     def _file(self, origin: str) -> str:
-        return f"{origin.replace('/', '-')}-{self.fingerprint[:12]}.parquet"
+        return part_file(origin, self.fingerprint)
 
     def is_written(self, origin: str) -> bool:
         return self._file(origin) in self._existing

@@ -108,7 +108,9 @@ def test_a_run_does_not_delete_tables_of_other_settings(texts, photos, tmp_path)
     recipe = texts(**images, captions=rules, tokenize={"noise_variants": 2})
     run.run(recipe)
     storage = recipe.storage
-    files = {path for path, *_ in storage.find() if path.endswith(".parquet")}
+    files = {
+        path for path, *_ in storage.find() if "/current." not in path and path.endswith(".parquet")
+    }
     run.run(texts(**images, tokenize={}))
     assert files <= {path for path, *_ in storage.find()}
     assert load_record(storage, "caption_decisions/d") is None  # the results would apply them

@@ -11,6 +11,7 @@ import pyarrow.parquet as pq
 from nextscale.infra.schema import WORKSPACE, digest
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import scan_files
+from nextscale.infra.store.part_files import part_file
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
 from nextscale.infra.tables.names import Tables, parse_table
@@ -165,8 +166,7 @@ def _write_without(
     old = f"{record.table}/{part.file}"
     is_kept = pc.invert(_removed_rows(storage, old, removal))
     rows = storage.read_table(old).filter(is_kept)
-    name = digest(part.file, *rows[record.key].to_pylist())[:12]
-    file = f"{part.origin.replace('/', '-')}-{name}.parquet"
+    file = part_file(part.origin, digest(part.file, *rows[record.key].to_pylist()))
     path = f"{record.table}/{file}"
     version = storage.write_part(path, rows, rows.schema, record.key)
     num_failed = len(rows) - rows["error"].null_count if "error" in rows.column_names else 0

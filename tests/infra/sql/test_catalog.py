@@ -202,16 +202,20 @@ def test_a_neighbour_with_a_longer_name_is_outside(tmp_path: Path) -> None:
         rows(con, f"SELECT * FROM {scan(neighbour, record)}")
 
 
-def test_catalog_sql_works_from_the_workspace(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_catalog_sql_works_from_any_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     storage = Storage(str(tmp_path / "ws"))
     fill(storage)
     path = catalog.write_catalog(storage)
     assert path == str(tmp_path / "ws/catalog.sql")
+    storage.write_json("runs/1.json", {"table": "a"})
+    catalog.write_catalog(storage)
+    with duckdb.connect() as con:
+        con.execute(Path(path).read_text())
+        assert rows(con, "SELECT count(*) FROM results, runs") == [(6,)]
     # The workspace may move: its paths are relative.
     (tmp_path / "ws").rename(tmp_path / "moved")
     monkeypatch.chdir(tmp_path / "moved")
     with duckdb.connect() as con:
         con.execute((tmp_path / "moved/catalog.sql").read_text())
         assert rows(con, "SELECT count(*) FROM results") == [(6,)]
+        assert rows(con, "SELECT count(*) FROM runs") == [(1,)]

@@ -173,9 +173,10 @@ def test_all_rows_are_stored_in_order_of_their_ids(tmp_path: Path, log: Path) ->
     assert squares[hashlib.md5(b"0/14").hexdigest()] is None
     assert set(computed(log).values()) == {1}
     # The units are removed, and the run has a record.
-    files = {part.file for part in record.parts}
+    files = {part.file.removeprefix("_parts/") for part in record.parts}
     inputs = {file.replace(".parquet", ".rows") for file in files}
-    assert {*storage.names(record.table)} == {"_table.json", "_units", *files, *inputs}
+    assert {*storage.names(record.table)} == {"_table.json", "_units", "_parts"}
+    assert {*storage.names(f"{record.table}/_parts")} == files | inputs
     assert not storage.names(f"{record.table}/_units")
     [run] = storage.names("runs")
     costs = storage.read_json(f"runs/{run}")

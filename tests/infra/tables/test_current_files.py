@@ -1,0 +1,68 @@
+"""Other programs find each row of a table once, and readers of an old version keep its files."""
+
+import os
+import shutil
+import time
+from pathlib import Path
+
+import duckdb
+import pandas as pd
+import pyarrow as pa
+import pytest
+
+from nextscale.infra.sql.catalog import write_catalog
+from nextscale.infra.store.part_files import part_file
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import Part, TableRecord, hide_table, save_record
+from nextscale.infra.tables.versions import remove_unused
+
+
+def write_version(storage: Storage, value: int, table: str = "marks/d") -> TableRecord:
+    """Write two parts with a row each. Only the second depends on ``value``."""
+    parts = []
+    for number, cell in enumerate((0, value)):
+        rows = pa.table({"sample_id": [f"s{number}"], "value": [cell]})
+        file = part_file(f"a/{number:05d}", f"{cell:012x}")
+        version = storage.write_part(f"{table}/{file}", rows, rows.schema, "sample_id")
+        parts.append(Part(file, 1, version=version))
+    save_record(storage, record := TableRecord(table, str(value), "", "sample_id", tuple(parts)))
+    return record
+
+
+def shown(storage: Storage, table: str = "marks/d") -> list[int]:
+    files = (f"{table}/{name}" for name in storage.names(table) if name.endswith(".parquet"))
+    return [value for file in files for value in storage.read_table(file)["value"].to_pylist()]
+
+
+@pytest.mark.parametrize("store", ["local", "without links", "s3"])
+def test_only_the_current_version_is_shown(
+    store: str, tmp_path: Path, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    storage = Storage(f"{request.getfixturevalue('s3')}/ws" if store == "s3" else str(tmp_path))
+    if store == "without links":
+        monkeypatch.setattr(os, "symlink", lambda *_: os.mkdir(tmp_path / "no/folder"))
+    first = write_version(storage, 1)
+    write_version(storage, 1, "tokens/d-256-r1")
+    write_catalog(storage)
+    assert shown(storage, "tokens/d-256-r1") == ([0, 1] if store == "local" else [])
+    write_version(storage, 2)
+    assert shown(storage) == [0, 1]  # as after a killed run
+    write_catalog(storage)
+    assert shown(storage) == [0, 2]
+    assert storage.exists(first.path(1))
+    remove_unused(storage, "marks/d", 7, time.time() + 1e6)
+    assert not storage.exists(first.path(1))
+    assert shown(storage) == [0, 2]
+    hide_table(storage, "marks/d")
+    write_catalog(storage)
+    assert shown(storage) == []
+
+
+def test_duckdb_and_pandas_read_a_moved_workspace(tmp_path: Path) -> None:
+    storage = Storage(str(tmp_path / "ws"))
+    for value in 1, 2:
+        write_version(storage, value)
+        write_catalog(storage)
+    table = f"{shutil.move(storage.root, tmp_path / 'moved')}/marks/d"
+    assert duckdb.sql(f"SELECT value FROM '{table}/*.parquet'").fetchall() == [(0,), (2,)]
+    assert pd.read_parquet(table)["value"].tolist() == [0, 2]
