@@ -54,7 +54,7 @@ FilePath = Annotated[str, PathField(must_exist=False)]
 PathOrName = Annotated[str, PathField(must_exist=True)]
 """A file or a folder if it exists, and else a name or a text."""
 
-yaml.SafeDumper.add_representer(Marked, yaml.SafeDumper.represent_str)  # type: ignore[arg-type]
+yaml.SafeDumper.add_representer(Marked, yaml.SafeDumper.represent_str)
 
 
 def mark_texts(tree: Any, file: Path) -> Any:
