@@ -155,8 +155,9 @@ def test_the_recipe_runs_from_python(
 
 
 def test_example_operators_write_their_columns(photos: Path) -> None:
-    [block] = [block for block in blocks(OWN_OPERATOR, "yaml") if "my_lab" in block]
-    recipe = build_recipe(yaml.safe_load(block))
+    with_class, with_function = map(yaml.safe_load, blocks(OWN_OPERATOR, "yaml"))
+    with_class["scores"][0]["operators"] += with_function["scores"][0]["operators"]
+    recipe = build_recipe(with_class)
     data = pa.array([(photos / "rocket.jpg").read_bytes()], pa.large_binary())
     batch = pa.table({"bytes": data, "caption": ["A rocket"], "error": pa.nulls(1, ERROR_TYPE)})
     for operator in recipe.score_operators(recipe.scores[0]):
