@@ -172,7 +172,7 @@ def test_edits_reach_the_model_and_the_rewards(
     assert shape[0] < shape[1]
     assert np.array_equal(first, decode(given["image"]).rgb)
     assert all(step["gradient_norm"] > 0 for step in read_log(f"{tmp_path}/run/log.jsonl"))
-    assert "samples/01_Add_a_cup_input_1" in read_images(tmp_path / "run")
+    assert "samples/02_Add_a_cup_input_1" in read_images(tmp_path / "run")
 
     # The prompt has the tokens with which the document is packed for training.
     tokenized = build_recipe(tree | {"tokenize": {"operator": {"level": 64}}})
