@@ -4,8 +4,8 @@ from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
-from scipy import stats
 
+Z_95 = 1.959963984540054  # the 97.5% quantile of the normal distribution
 _BANDWIDTH = 1.0  # of the Gaussian kernel; distances of unit vectors are between 0 and 2
 
 
@@ -28,9 +28,20 @@ def estimate_mean(values: ArrayLike) -> Estimate | None:
     if len(numbers) < 2:
         return Estimate(float(numbers[0]), None, None, 1) if len(numbers) else None
     if np.isin(numbers, (0, 1)).all():
-        low, high = stats.binomtest(int(numbers.sum()), len(numbers)).proportion_ci(method="wilson")
-        return Estimate(float(numbers.mean()), float(low), float(high), len(numbers))
-    return _student(float(numbers.mean()), float(stats.sem(numbers)), len(numbers))
+        low, high = share_interval(int(numbers.sum()), len(numbers))
+        return Estimate(float(numbers.mean()), low, high, len(numbers))
+    standard_error = float(numbers.std(ddof=1) / len(numbers) ** 0.5)
+    return _student(float(numbers.mean()), standard_error, len(numbers))
+
+
+def share_interval(count: int, total: int) -> tuple[float, float]:
+    """Return the 95% interval of a share (E. B. Wilson, "Probable inference", 1927)."""
+    if total == 0:
+        return 0.0, 1.0
+    share, z2 = count / total, Z_95**2
+    centre = (share + z2 / (2 * total)) / (1 + z2 / total)
+    spread = Z_95 / (1 + z2 / total) * (share * (1 - share) / total + z2 / (4 * total**2)) ** 0.5
+    return centre - spread if count else 0.0, centre + spread if count < total else 1.0
 
 
 def estimate_mmd(first: NDArray[np.floating], second: NDArray[np.floating]) -> Estimate:
@@ -59,5 +70,7 @@ def estimate_mmd(first: NDArray[np.floating], second: NDArray[np.floating]) -> E
 
 
 def _student(value: float, standard_error: float, num_observations: int) -> Estimate:
+    from scipy import stats  # which `audit` does not need
+
     margin = float(stats.t.ppf(0.975, num_observations - 1)) * standard_error
     return Estimate(value, value - margin, value + margin, num_observations)

@@ -6,6 +6,7 @@ from typing import Any, ClassVar
 
 import numpy as np
 import pyarrow as pa
+import pyarrow.compute as pc
 from numpy.typing import NDArray
 
 from nextscale.infra.store.storage import Storage
@@ -17,12 +18,16 @@ _BLOCK_ROWS = 256
 
 
 def to_matrix(column: pa.ChunkedArray | pa.Array) -> tuple[Matrix, Mask]:
-    """Return the vectors [n, d] of the rows that have one, and which rows these are."""
-    lists = column.combine_chunks() if isinstance(column, pa.ChunkedArray) else column
-    has_vector = lists.is_valid().to_numpy(zero_copy_only=False)
+    """Return the vectors [n, d] of the rows that have one, and which rows these are.
+
+    Raises ValueError if their lengths differ.
+    """
+    has_vector = column.is_valid().to_numpy(zero_copy_only=False)
     if not has_vector.any():
         return np.zeros((0, 0), np.float32), has_vector
-    values = lists.flatten().to_numpy()
+    if (count := pc.count_distinct(pc.list_value_length(column)).as_py()) > 1:
+        raise ValueError(f"lists of {count} lengths: compute them all with one operator")
+    values = pc.list_flatten(column).to_numpy()
     if values.dtype == np.float16:
         values = _to_float32(values)
     return values.reshape(int(has_vector.sum()), -1), has_vector

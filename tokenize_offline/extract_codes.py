@@ -1,6 +1,5 @@
 """The operator that converts documents to tokens: images to codes, text to ids."""
 
-import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, fields, replace
@@ -13,6 +12,7 @@ import pyarrow as pa
 from nextscale.infra.config import check_range, convert
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import DecodeError, Pixels
+from nextscale.infra.networks.devices import check_device, choose_device
 from nextscale.infra.recipe_paths import PathOrName
 from nextscale.infra.schema import TOKENS, digest
 from nextscale.infra.sequence import layout
@@ -82,14 +82,13 @@ class ExtractCodes:
     # Whether prompts are messages of the user, and only the responses have loss (paper, 3.2.4).
     chat: bool = False
     batch_rows: int | None = None  # images per batch; null: 1 on a CPU, 16 on a GPU
-    device: str = ""  # cpu, cuda or cuda:N; "": a GPU if one is available
+    device: str = "auto"  # cpu, cuda or cuda:N; auto: a GPU if one is available
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "tokenizer", convert(self.tokenizer, NamedTokenizer, "tokenizer"))
         check_attributes(self.tokenizer, ("schedules", "bitwise"))  # the others need its weights
         check_range(self, ("batch_rows",), 1)
-        if self.device and not re.fullmatch(r"cpu|cuda(:\d+)?", self.device):
-            raise ConfigError(f"device is {self.device!r}: use cpu, cuda, or '' for any")
+        check_device(self.device)
         for rate in self._rates.values():
             replace(self.correction, rate=rate)  # validates the rate
 
@@ -148,17 +147,12 @@ class ExtractCodes:
 
     @cached_property
     def _network(self) -> "Network":
-        import torch
-
-        has_gpu = torch.cuda.is_available()
-        if self.device.startswith("cuda") and not has_gpu:
-            raise ConfigError(f"device is {self.device}, but no GPU is visible: set pool.num_gpus")
         if (expected := vars(self).get("_id_on_driver", self.tokenizer_id)) != self.tokenizer_id:
             raise ConfigError(
                 f"this worker has the tokenizer {self.tokenizer_id}, the driver has {expected}: "
                 "copy the same weights to all nodes, or append @COMMIT to `tokenizer.weights`"
             )
-        return self.tokenizer.load(torch.device(self.device or ("cuda" if has_gpu else "cpu")))
+        return self.tokenizer.load(choose_device(self.device))
 
     @property
     def _batch_rows(self) -> int:

@@ -14,6 +14,7 @@ import torch
 from torch import Tensor, distributed, nn
 
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.networks.devices import choose_device
 
 _TIMEOUT = timedelta(hours=12)  # ranks read and check their data for hours before the first step
 
@@ -100,13 +101,13 @@ class Ranks(NamedTuple):
 
 
 @contextmanager
-def join_ranks(device: str = "") -> Iterator[Ranks]:
-    """Join the launcher's processes or form a group of one, on ``device`` ("": a GPU if available).
+def join_ranks(device: str = "auto") -> Iterator[Ranks]:
+    """Join the launcher's processes or form a group of one, on ``device``.
 
     A process group that already exists is used and left open. Raises ConfigError for a device that
     this machine does not have.
     """
-    chosen = check_device(device)
+    chosen = choose_device(device)
     if chosen.type == "cuda":
         torch.cuda.set_device(chosen)
     is_new = not distributed.is_initialized()
@@ -126,22 +127,3 @@ def join_ranks(device: str = "") -> Iterator[Ranks]:
 def num_processes() -> int:
     """Return the number of processes that the launcher started, or 1 without a launcher."""
     return int(os.environ.get("WORLD_SIZE", "1"))
-
-
-def check_device(name: str) -> torch.device:
-    """Return the device of this process. Raises ConfigError if it is not available."""
-    try:
-        device = torch.device(name or ("cuda" if torch.cuda.is_available() else "cpu"))
-    except RuntimeError:
-        device = torch.device("meta")
-    if device.type not in ("cpu", "cuda"):
-        raise ConfigError(f'device is {name!r}: use cpu, cuda, cuda:N or ""')
-    if device.type == "cuda":
-        index = int(os.environ["LOCAL_RANK"]) if num_processes() > 1 else device.index or 0
-        if index >= torch.cuda.device_count():
-            raise ConfigError(
-                f"device is {name!r}, but GPU {index} is not among the {torch.cuda.device_count()} "
-                'available GPUs: use cpu, fewer processes, or "" for an available device'
-            )
-        device = torch.device("cuda", index)
-    return device

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
+from nextscale.infra.networks.devices import choose_device
 from nextscale.infra.networks.memory import max_batch_rows, to_device
 
 if TYPE_CHECKING:  # torch takes seconds to import, and recipes import all operators
@@ -29,15 +30,6 @@ Inputs = Iterable[NDArray[Any] | None]
 def prepare_rows(prepare: Callable[[Row], ArrayLike], rows: Iterable[Row | None]) -> Inputs:
     """Yield the input of each row. Images should stay bytes, which are normalised on the device."""
     return (None if row is None else np.asarray(prepare(row)) for row in rows)
-
-
-def choose_device(device: str) -> str:
-    """Return the device, which for `auto` is a GPU if this process can use one."""
-    import torch
-
-    if device != "auto":
-        return device
-    return "cuda" if torch.cuda.is_available() else "cpu"
 
 
 def choose_dtype(precision: str, device: str) -> "torch.dtype":
@@ -66,7 +58,7 @@ def run_fixed(
         return [None] * len(rows)
     import torch
 
-    device = choose_device(device)
+    device = str(choose_device(device))
     network, batch_rows = load(device), min(batch_rows, max_batch_rows())
     exact = torch.backends.cudnn.flags(
         enabled=True, benchmark=False, deterministic=True, allow_tf32=False

@@ -20,6 +20,7 @@ from numpy.typing import NDArray
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import images_of
+from nextscale.infra.networks.devices import check_device
 from nextscale.infra.networks.hub import Checkpoint, explain_loading, find_checkpoint
 from nextscale.infra.networks.memory import cache_models
 from nextscale.infra.recipe_paths import PathOrName, as_written
@@ -65,6 +66,7 @@ class ImageFeatures:
     def __post_init__(self) -> None:
         if not self.model:
             raise ConfigError(f"`model` is empty: set a folder, or a hub id such as {SIGLIP2}")
+        check_device(self.device)
         # open_clip's own prefixes for hub ids and folders
         if self.model.startswith(("hf-hub:", "local-dir:")):
             object.__setattr__(self, "model", self.model.partition(":")[2])

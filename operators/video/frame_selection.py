@@ -11,12 +11,12 @@ import pyarrow as pa
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import DecodeError, Pixels
 from nextscale.infra.lazy_modules import cv2
+from nextscale.infra.networks.devices import choose_device
 from nextscale.infra.schema import FRAMES
 from nextscale.infra.sequence.schedules import Size
 from nextscale.infra.video.frames import Frame, frames_of
 from nextscale.operators.columns import append_rows, compute_rows
 from nextscale.operators.image.level_image import LevelImage
-from nextscale.operators.models.fixed_batches import choose_device
 from nextscale.operators.video.flow.motion_classes import MotionRule, MotionVerdict, may_be_noise
 from nextscale.operators.video.flow.motion_statistics import Pair
 from nextscale.operators.video.flow.optical_flow import Flow, FlowField
@@ -135,7 +135,9 @@ class FrameSelection:
     def _measure(self, candidates: Sequence["_Candidate"]) -> list["_Motion"]:
         """Classify candidates by the flow of their pairs."""
         pairs = [pair for c in candidates for pair in (c.short, c.across)]
-        if not (self.dis_first and self.flow.is_raft and choose_device(self.flow.device) == "cpu"):
+        if not (
+            self.dis_first and self.flow.is_raft and choose_device(self.flow.device).type == "cpu"
+        ):
             flows = iter(_flows(self.flow, pairs))
             return [_classify(self.rule, c, next(flows), next(flows)) for c in candidates]
         flows = iter(_flows(replace(self.flow, method="dis", weights=""), pairs))

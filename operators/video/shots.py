@@ -18,6 +18,7 @@ import pyarrow as pa
 from nextscale.infra.config import check_positive, check_range
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import DecodeError
+from nextscale.infra.networks.devices import choose_device
 from nextscale.infra.networks.hub import hash_file
 from nextscale.infra.recipe_paths import FilePath
 from nextscale.infra.schema import column, make_schema
@@ -25,7 +26,6 @@ from nextscale.infra.video.decode import probe, small_frames, span_in_file
 from nextscale.infra.video.file import VideoFile
 from nextscale.infra.video.process import worker_process
 from nextscale.operators.columns import append_rows, compute_rows
-from nextscale.operators.models.fixed_batches import choose_device
 from nextscale.operators.video.shot_cuts import (
     Cut,
     Detected,
@@ -182,7 +182,7 @@ class Shots:
     def _detect(self, portions: Iterator[tuple[Times, Frames]]) -> Detected:
         threshold = self.threshold or _THRESHOLDS[self.detector]
         if self.detector == "transnetv2":
-            device = choose_device(self.device)
+            device = str(choose_device(self.device))
             return transnet_cuts(portions, self.weights, threshold, self.min_shot_s, device)
         return scene_cuts(portions, self.detector, threshold, self.min_shot_s)
 

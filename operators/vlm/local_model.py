@@ -13,9 +13,10 @@ import transformers
 from PIL import Image
 
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.networks.devices import choose_device
 from nextscale.infra.networks.hub import explain_loading, quiet_transformers
 from nextscale.infra.networks.memory import cache_models, max_batch_rows
-from nextscale.operators.models.fixed_batches import choose_device, choose_dtype
+from nextscale.operators.models.fixed_batches import choose_dtype
 from nextscale.operators.models.transformers_encoder import load_weights
 from nextscale.operators.vlm.request import Question, RequestParameters, shrink
 from nextscale.operators.vlm.stored_answers import Answer
@@ -114,7 +115,7 @@ class LocalModel:
 def load_model(parameters: RequestParameters, device: str | None = None) -> LocalModel:
     """Return the model of these parameters, which is loaded once. Raises ConfigError."""
     folder = parameters.checkpoint.download()
-    network, processor = _load(folder, choose_device(device or parameters.device))
+    network, processor = _load(folder, str(choose_device(device or parameters.device)))
     known = processor.image_processor.to_dict()
     if unknown := [name for name in parameters.processor_options if name not in known]:
         raise ConfigError(

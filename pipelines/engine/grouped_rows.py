@@ -5,12 +5,9 @@ Layout: [groups + 1] little-endian int64 offsets, then an Arrow stream per group
 """
 
 from collections.abc import Mapping
-from typing import Any
 
 import numpy as np
 import pyarrow as pa
-import pyarrow.compute as pc
-from numpy.typing import NDArray
 
 from nextscale.infra.store.storage import Storage
 
@@ -39,19 +36,3 @@ def read_group(storage: Storage, path: str, group: int) -> pa.Table | None:
     if start == stop:
         return None
     return pa.ipc.open_stream(storage.read(path, start, stop - start)).read_all()
-
-
-def lists_to_array(column: pa.ChunkedArray) -> NDArray[Any]:
-    """Return a column of lists as [n, length]. Raises ValueError if their lengths differ."""
-    if not len(column):
-        return np.empty((0, 0), np.float32)
-    lengths = pc.unique(pc.list_value_length(column)).to_pylist()
-    if len(lengths) != 1:
-        raise ValueError(f"lists of {len(lengths)} lengths: compute them all with one operator")
-    flat = np.concatenate([chunk.flatten().to_numpy() for chunk in column.chunks])
-    return flat.reshape(len(column), lengths[0])
-
-
-def array_to_lists(matrix: NDArray[Any]) -> pa.FixedSizeListArray:
-    """[n, length] as an Arrow array of lists."""
-    return pa.FixedSizeListArray.from_arrays(pa.array(matrix.reshape(-1)), matrix.shape[1])

@@ -5,8 +5,12 @@ version, so that later tables stay up to date.
 """
 
 import copy
+import logging
+import time
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
+from functools import cached_property
 from typing import Any
 
 import pyarrow as pa
@@ -15,7 +19,12 @@ import pyarrow.compute as pc
 from nextscale.infra.schema import digest
 from nextscale.infra.store.part_files import PARTS, encode_part, part_file
 from nextscale.infra.store.storage import Storage, content_digest
-from nextscale.infra.tables.records import Part, TableRecord, finish, load_record, row_spec
+from nextscale.infra.tables import records
+from nextscale.infra.tables.records import Part, TableRecord, load_record
+from nextscale.pipelines.engine.pool import Retry, RunCosts
+from nextscale.pipelines.engine.table import stored
+
+logger = logging.getLogger(__name__)
 
 
 class WholeTable:
@@ -61,6 +70,48 @@ class WholeTable:
         return Part(file, len(rows), num_failed, origin, self.fingerprint, version)
 
 
+def write_rows(storage: Storage, table: str, version: str, rows: pa.Table) -> TableRecord:
+    """Write a table with one part and a unique first column. Returns its record, not yet saved.
+
+    ``version`` names the file, and is the fingerprint. It must differ if the rows differ.
+    """
+    key = rows.column_names[0]
+    part = WholeTable(storage, table, version, rows.schema, key).write("all", lambda: rows)
+    return TableRecord(table, version, "", key, (part,))
+
+
+@dataclass(frozen=True)
+class DriverTable(ABC):
+    """A `Table` that the driver computes at once, whenever its ``spec`` or its inputs change."""
+
+    table: str
+    spec: Mapping[str, Any]
+    inputs: tuple[TableRecord, ...]
+
+    @cached_property
+    def row_spec(self) -> str:
+        return records.row_spec(self.spec)
+
+    @cached_property
+    def fingerprint(self) -> str:
+        return records.fingerprint(self.row_spec, self.inputs)
+
+    @abstractmethod
+    def write(self, storage: Storage) -> TableRecord:
+        """Compute and write the parts. Returns their record, not yet saved."""
+
+    def materialize(
+        self, storage: Storage, retry: Retry | None = None, costs: RunCosts | None = None
+    ) -> TableRecord:
+        old, started = stored(storage, self), time.time()
+        if old is not None and old.fingerprint == self.fingerprint:
+            logger.info(f"  {self.table:<28} up to date ({old.num_rows:,} rows)")
+            records.save_record(storage, old)  # a recipe with other settings may have run since
+            return old
+        record = replace(self.write(storage), row_spec=self.row_spec)
+        return records.finish(storage, record, self.spec, self.inputs, started)
+
+
 def write_results(
     storage: Storage,
     table: str,
@@ -71,9 +122,8 @@ def write_results(
     started_unix_s: float,
     work: Mapping[str, Any] | None = None,
 ) -> None:
-    """Write a small table whose first column is unique. For the record, see `records.finish`."""
-    key, version = schema.names[0], digest(repr(rows))
+    """Replace the results of an experiment. For the record, see `records.finish`."""
     values = pa.Table.from_pylist([dict(zip(schema.names, r, strict=True)) for r in rows], schema)
-    parts = (WholeTable(storage, table, version, schema, key).write("all", lambda: values),)
-    record = TableRecord(table, version, row_spec(spec), key, parts)
-    finish(storage, record, spec, inputs, started_unix_s, work)
+    record = write_rows(storage, table, digest(repr(rows)), values)
+    record = replace(record, row_spec=records.row_spec(spec))
+    records.finish(storage, record, spec, inputs, started_unix_s, work)

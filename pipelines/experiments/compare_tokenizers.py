@@ -16,11 +16,11 @@ import pyarrow.compute as pc
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import DecodeError, Pixels, resize_crop
 from nextscale.infra.image.pixels import decode as decode_file
+from nextscale.infra.networks.devices import choose_device
 from nextscale.infra.schema import uniform_sql
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import scan
 from nextscale.infra.tables.names import Tables
-from nextscale.infra.training.distributed import check_device
 from nextscale.infra.user_errors import require_packages
 from nextscale.operators.models.image_features import ImageFeatures
 from nextscale.operators.models.thresholds import SIGLIP2
@@ -152,7 +152,7 @@ def _measure(
     measures: ImageMeasures,
 ) -> TokenizerResult:
     """Encode and decode the images at that level of the tokenizer which is nearest to ``level``."""
-    schedules, network = tokenizer.schedules, tokenizer.load(check_device(""))
+    schedules, network = tokenizer.schedules, tokenizer.load(choose_device())
     schedule = schedules.nearest(1, 1, min(schedules.levels, key=lambda own: abs(own - level)))
     size, progress = schedules.image_size(schedule), Progress(name, len(originals), "images")
     images, durations_s = [], []

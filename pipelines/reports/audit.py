@@ -13,6 +13,7 @@ from itertools import groupby
 import duckdb
 
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.intervals import share_interval
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import literal
 from nextscale.pipelines.decisions import snapshot
@@ -25,7 +26,6 @@ from nextscale.pipelines.reports.contact_sheets import PICK_ORDER
 
 MAX_BAD_SHARE = 0.05
 MARK = "bad"
-_Z = 1.959964  # of the normal distribution, for 95%
 
 
 @dataclass(frozen=True)
@@ -54,7 +54,7 @@ class AuditedSubset:
 
     @property
     def interval(self) -> tuple[float, float]:
-        return confidence_interval(self.num_bad, self.num_judged)
+        return share_interval(self.num_bad, self.num_judged)
 
 
 def audit_dataset(
@@ -130,16 +130,6 @@ def draw(
         )
         for name, members in ((name, list(group)) for name, group in groupby(rows, lambda r: r[0]))
     ]
-
-
-def confidence_interval(count: int, total: int) -> tuple[float, float]:
-    """Return the 95% interval of a share (E. B. Wilson, "Probable inference", 1927)."""
-    if total == 0:
-        return 0.0, 1.0
-    share, z2 = count / total, _Z**2
-    centre = (share + z2 / (2 * total)) / (1 + z2 / total)
-    spread = _Z / (1 + z2 / total) * (share * (1 - share) / total + z2 / (4 * total**2)) ** 0.5
-    return max(0.0, centre - spread), min(1.0, centre + spread)
 
 
 def describe_audit(subsets: Sequence[AuditedSubset], by: str) -> Iterable[str]:

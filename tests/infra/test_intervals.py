@@ -2,8 +2,9 @@
 
 import numpy as np
 import pytest
+from scipy import stats
 
-from nextscale.infra.intervals import estimate_mean, estimate_mmd
+from nextscale.infra.intervals import estimate_mean, estimate_mmd, share_interval
 
 
 def unit_vectors(rng, count, shift=0.0):
@@ -32,3 +33,10 @@ def test_the_mmd_of_small_sets_is_unbiased_and_its_interval_has_its_coverage():
     truth = np.mean([estimate.value for estimate in different])
     assert truth > 50
     assert 0.92 < np.mean([e.low < truth < e.high for e in different]) < 0.995
+
+
+def test_intervals_of_shares() -> None:
+    for count, total in ((0, 10), (3, 10), (5, 100), (100, 100)):
+        expected = stats.binomtest(count, total).proportion_ci(method="wilson")
+        assert share_interval(count, total) == pytest.approx(tuple(expected), abs=1e-6)
+    assert share_interval(0, 0) == (0, 1)

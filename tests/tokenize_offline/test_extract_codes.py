@@ -341,5 +341,5 @@ def test_the_output_does_not_depend_on_the_device() -> None:
 
 @pytest.mark.skipif(torch.cuda.is_available(), reason="has a GPU")
 def test_a_missing_device_is_rejected(sample_images: list[NamedImage]) -> None:
-    with pytest.raises(ConfigError, match="no GPU is visible"):
+    with pytest.raises(ConfigError, match=r"not among the 0 visible GPUs: .*pool.num_gpus"):
         ExtractCodes(device="cuda")(table([image_segment(sample_images[0])]))

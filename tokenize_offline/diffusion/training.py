@@ -74,7 +74,7 @@ class TrainDecoder:
     warmup_steps: int = 100  # in each stage
     seed: int = 0
     num_threads: int = 1  # per process, on the CPU
-    device: str = ""  # cpu, cuda, cuda:N; "": a GPU if one is available
+    device: str = "auto"  # cpu, cuda or cuda:N; auto: a GPU if one is available
     read_ahead: int = 2  # threads per process that read images
     log_every: int = 100  # steps
     save_every: int = 500  # steps

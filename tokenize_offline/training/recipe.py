@@ -9,9 +9,10 @@ from typing import Any
 from nextscale.infra import config
 from nextscale.infra.config import check_range
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.networks.devices import choose_device
 from nextscale.infra.recipe_paths import FilePath, PathOrName
 from nextscale.infra.sequence.paper_schedules import PAPER_LEVELS
-from nextscale.infra.training.distributed import check_device, num_processes
+from nextscale.infra.training.distributed import num_processes
 from nextscale.tokenize_offline.model.settings import TokenizerSettings
 from nextscale.tokenize_offline.training.images import ImageDataset
 from nextscale.tokenize_offline.training.oversampling import Oversample
@@ -123,7 +124,7 @@ class TrainTokenizer:
     max_evaluation_images: int = 2_500  # selected from the held-out images by the seed
     frechet: PathOrName = ""  # network of the Fréchet distance: a TorchScript file, or "teacher"
     short_side: int = 1_600  # pixels; larger images are reduced when they are decoded
-    device: str = ""  # cpu, cuda, cuda:N; "": a GPU if one is available
+    device: str = "auto"  # cpu, cuda or cuda:N; auto: a GPU if one is available
     read_ahead: int = 2  # threads per process that prepare batches
     cache_mib: int = 1_024  # per process, for decoded images, and again for encoded row groups
     log_every: int = 200  # steps
@@ -171,7 +172,7 @@ class TrainTokenizer:
 
     def check(self) -> None:
         """Raise ConfigError if the device does not exist or the output cannot be written."""
-        check_device(self.device)
+        choose_device(self.device)
         if Path(self.output).is_dir():
             raise ConfigError(f"output {self.output} is a folder: use a file name")
         for path in (Path(self.output), Path(self.output).with_suffix(".json")):

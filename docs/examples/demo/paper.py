@@ -125,7 +125,7 @@ def serve_rewards() -> Iterator[str]:
     with create_server(operators, "127.0.0.1", 0) as server:
         Thread(target=server.serve_forever, daemon=True).start()
         try:
-            yield f"http://127.0.0.1:{server.server_port}"
+            yield f"http://127.0.0.1:{server.port}"
         finally:
             server.shutdown()
 

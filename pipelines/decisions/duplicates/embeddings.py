@@ -30,12 +30,8 @@ from numpy.typing import NDArray
 from nextscale.infra.config import check_range
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
-from nextscale.pipelines.engine.grouped_rows import (
-    array_to_lists,
-    lists_to_array,
-    read_group,
-    write_groups,
-)
+from nextscale.operators.vectors import to_matrix
+from nextscale.pipelines.engine.grouped_rows import read_group, write_groups
 from nextscale.pipelines.engine.progress import Progress
 from nextscale.pipelines.engine.tasks import each
 
@@ -182,7 +178,7 @@ def _read_index(search: Search) -> Any:
 
 def _normalize(table: pa.Table) -> NDArray[np.float32]:
     """Return the embeddings of a table in float32, scaled to length 1."""
-    vectors = lists_to_array(table["embedding"]).astype(np.float32)
+    vectors = to_matrix(table["embedding"])[0].astype(np.float32)
     import_faiss().normalize_L2(vectors)
     return vectors
 
@@ -202,7 +198,8 @@ def _divide(search: Search, part: int, embeddings: str, members: pa.Table) -> No
     tables = {}
     for group in np.unique(groups[clusters >= 0]).tolist():
         in_group = groups == group
-        column = array_to_lists(np.where(in_group, clusters, -1))
+        own = np.where(in_group, clusters, -1)
+        column = pa.FixedSizeListArray.from_arrays(own.ravel(), own.shape[1])
         tables[group] = table.append_column("clusters", column).filter(in_group.any(axis=1))
     write_groups(search.storage, search.rows(part), tables, search.num_groups)
 
@@ -250,7 +247,7 @@ def _compare(
     New rows are compared with all preferred rows, and the others with the new ones of them.
     """
     ivf_tools = import_faiss().contrib.ivf_tools
-    ranks, clusters = table["rank"].to_numpy(), lists_to_array(table["clusters"])
+    ranks, clusters = table["rank"].to_numpy(), to_matrix(table["clusters"])[0]
     is_new, vectors = table["is_new"].to_numpy(), _normalize(table)
     is_home = clusters[:, 0] >= 0  # the nearest cluster is in this group
     for rows, is_added, is_searched in (

@@ -4,10 +4,9 @@ Each variant has its own decisions, ``decisions/<experiment>-<variant>``. Varian
 captions and documents share the dataset ``<experiment>-union``, which keeps what any of them keeps.
 """
 
-import time
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import cached_property, partial
 
 import pyarrow as pa
 
@@ -20,9 +19,8 @@ from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.decisions.decide import Decide, Decision
 from nextscale.pipelines.decisions.duplicates.find import DuplicatesPhase
-from nextscale.pipelines.engine.pool import Retry, RunCosts
 from nextscale.pipelines.engine.table import Table, load_existing, materialize
-from nextscale.pipelines.engine.whole_table import WholeTable
+from nextscale.pipelines.engine.whole_table import DriverTable, WholeTable
 from nextscale.pipelines.experiments.compare.variants import Variant
 from nextscale.pipelines.phases.curate.inputs import KnownCodesInput
 from nextscale.pipelines.phases.pack.held_out import HeldOutTable, Split, load_split
@@ -51,34 +49,26 @@ class VariantDocuments:
 
 
 @dataclass(frozen=True)
-class UnionDecision:
-    """Decisions that keep the samples of any variant, and those that are held out."""
+class UnionDecision(DriverTable):
+    """Decisions that keep the samples of any of the ``inputs``, and those that are held out."""
 
-    table: str
-    inputs: tuple[TableRecord, ...]  # the decisions of the variants
     held_out: tuple[TableRecord, ...]  # empty if another union contains the held-out samples
 
-    @property
+    @cached_property
     def row_spec(self) -> str:
-        return records.row_spec({})
+        return records.row_spec({})  # `spec` is only for the record of the run
 
-    @property
+    @cached_property
     def fingerprint(self) -> str:
         return records.fingerprint(self.row_spec, (*self.inputs, *self.held_out))
 
-    def materialize(
-        self, storage: Storage, retry: Retry | None = None, costs: RunCosts | None = None
-    ) -> TableRecord:
-        old, started = records.load_record(storage, self.table), time.time()
-        if old is not None and old.fingerprint == self.fingerprint:
-            return old
+    def write(self, storage: Storage) -> TableRecord:
         writer = WholeTable(storage, self.table, self.fingerprint, DECISIONS, "sample_id")
         parts = tuple(
             writer.write(part.origin, partial(self._decide, storage, number))
             for number, part in enumerate(self.inputs[0].parts)
         )
-        record = TableRecord(self.table, self.fingerprint, self.row_spec, "sample_id", parts)
-        return records.finish(storage, record, {"decide": Decide()}, self.inputs, started)
+        return TableRecord(self.table, self.fingerprint, self.row_spec, "sample_id", parts)
 
     def _decide(self, storage: Storage, part: int) -> pa.Table:
         decisions = scan_files(storage, [record.path(part) for record in self.inputs])
@@ -162,9 +152,12 @@ def _curate_union(
             held_out: tuple[TableRecord, ...] = ()
             if union.recipe is first:
                 split = Split(first.dataset, table.inputs, first.hold_out, first.hold_out_by)
-                chosen = HeldOutTable(Tables.HELD_OUT.of(first.dataset), (split, *others))
+                chosen = HeldOutTable.from_splits(
+                    Tables.HELD_OUT.of(first.dataset), (split, *others)
+                )
                 held_out = (materialize(storage, chosen),)
-            table = UnionDecision(table.table, tuple(r for _, r in decisions.values()), held_out)
+            decided = tuple(record for _, record in decisions.values())
+            table = UnionDecision(table.table, {"decide": Decide()}, decided, held_out)
         tables[table.table] = materialize(storage, table)
         return tables[table.table]
 

@@ -19,6 +19,7 @@ import yaml
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import DecodeError, Pixels, decode, to_struct
+from nextscale.infra.intervals import Z_95
 from nextscale.infra.schema import ERROR_TYPE
 from nextscale.operators.vlm.request import SHORT_SIDE
 from nextscale.pipelines.experiments.edits.published import Benchmark, BenchmarkEdit, read_benchmark
@@ -28,7 +29,6 @@ logger = logging.getLogger(__name__)
 
 BATCH_ROWS = 64
 SUFFIXES = (".png", ".jpg", ".jpeg", ".webp")
-_Z = 1.959964  # of the normal distribution, for 95%
 
 
 def score_edits(
@@ -136,6 +136,6 @@ def _line(name: str, tasks: Sequence[Sequence[Mapping[str, float]]]) -> str:
         text = f"{statistics.fmean(map(statistics.fmean, values)):.2f}"
         if min(map(len, values)) > 1:
             variance = sum(statistics.variance(task) / len(task) for task in values)
-            text += f" ± {_Z * variance**0.5 / len(tasks):.2f}"
+            text += f" ± {Z_95 * variance**0.5 / len(tasks):.2f}"
         line += f"{text:>14}"
     return f"{line}  ({count:,} pairs)"

@@ -12,11 +12,12 @@ prompt. The answer for a prompt without input images does not contain their rewa
 import base64
 import json
 from collections.abc import Mapping
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from threading import Lock
 from typing import Any
 
+import flask
 import numpy as np
+from werkzeug.serving import BaseWSGIServer
 
 from nextscale.infra.config import load as load_config
 from nextscale.infra.errors import ConfigError
@@ -25,6 +26,7 @@ from nextscale.operators.operator import (
     prepare_operators,
     with_encoders,
 )
+from nextscale.pipelines.pages.server import listen
 from nextscale.pipelines.recipes.kinds import find_recipe
 from nextscale.pipelines.recipes.rewards import RewardOperators
 
@@ -41,47 +43,27 @@ def serve_rewards(name: str, host: str = "127.0.0.1", port: int = 8100) -> None:
     except (ValueError, RuntimeError) as error:  # open_clip raises the latter for hub models
         message = " ".join(str(error).split())[:300]
         raise ConfigError(f"{name}: {message}") from None
-    try:
-        server = create_server(operators, host, port)
-    except OSError as error:
-        raise ConfigError(f"cannot listen on {host}:{port}: {error.strerror}") from None
-    with server:
-        print(f"http://{host}:{server.server_port} returns {', '.join(operators.names)}")
+    with create_server(operators, host, port) as server:
+        print(f"http://{host}:{server.port} returns {', '.join(operators.names)}")
         server.serve_forever()
 
 
-def create_server(operators: RewardOperators, host: str, port: int) -> ThreadingHTTPServer:
-    """Return a server that answers the requests of `rewards`, one at a time."""
-    lock = Lock()
+def create_server(operators: RewardOperators, host: str, port: int) -> BaseWSGIServer:
+    """Return a server that answers the requests of `rewards`, one at a time. Raises ConfigError."""
+    app, lock = flask.Flask(__name__, static_folder=None), Lock()
 
-    class Handler(BaseHTTPRequestHandler):
-        def do_POST(self) -> None:
-            body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
-            try:
-                images, prompts, inputs = _read(json.loads(body))
-            except (ValueError, KeyError, TypeError) as error:
-                self._answer(400, {"error": f"expected `images` and `prompts`: {error!r}"})
-                return
-            try:
-                with lock:
-                    rewards = operators.rate(images, prompts, inputs)
-            except Exception as error:
-                self._answer(500, {"error": repr(error)})
-                raise
-            self._answer(200, rewards)
+    @app.post("/")
+    @app.post("/<path:_path>")
+    def rate(_path: str = "") -> tuple[Mapping[str, Any], int]:
+        try:
+            images, prompts, inputs = _read(json.loads(flask.request.get_data()))
+        except (ValueError, KeyError, TypeError) as error:
+            return {"error": f"expected `images` and `prompts`: {error!r}"}, 400
+        with lock:
+            return operators.rate(images, prompts, inputs), 200
 
-        def _answer(self, status: int, content: Mapping[str, Any]) -> None:
-            data = json.dumps(content).encode()
-            self.send_response(status)
-            self.send_header("Content-Type", "application/json")
-            self.send_header("Content-Length", str(len(data)))
-            self.end_headers()
-            self.wfile.write(data)
-
-        def log_message(self, format: str, *args: Any) -> None:
-            """Requests are frequent, and errors are in the log of the client."""
-
-    return ThreadingHTTPServer((host, port), Handler)
+    app.register_error_handler(500, lambda error: ({"error": repr(error.original_exception)}, 500))
+    return listen(app, host, port)
 
 
 def _read(body: Any) -> tuple[list[bytes], list[str], list[list[bytes]]]:

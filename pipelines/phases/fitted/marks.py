@@ -9,9 +9,9 @@ from nextscale.infra.schema import MARKS, digest
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import leases
 from nextscale.infra.tables.names import Tables
-from nextscale.infra.tables.records import TableRecord, load_record, save_record
+from nextscale.infra.tables.records import load_record, save_record
 from nextscale.pipelines.engine.progress import latest_line
-from nextscale.pipelines.engine.whole_table import WholeTable
+from nextscale.pipelines.engine.whole_table import write_rows
 
 
 def load_marks(storage: Storage, dataset: str, name: str) -> dict[str, bool]:
@@ -32,8 +32,7 @@ def save_marks(
             rows[key] = {"mark_id": key, "sample_id": id_, "name": name, "value": value}
         kept = [row for _, row in sorted(rows.items()) if row["value"] is not None]
         version, marks = digest(repr(kept)), pa.Table.from_pylist(kept, MARKS)
-        part = WholeTable(storage, table, version, MARKS, "mark_id").write("all", lambda: marks)
-        save_record(storage, TableRecord(table, version, "", "mark_id", (part,)))
+        save_record(storage, write_rows(storage, table, version, marks))
 
 
 def _read(storage: Storage, dataset: str) -> pa.Table:

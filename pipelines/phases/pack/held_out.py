@@ -9,10 +9,8 @@ packs.
 """
 
 import logging
-import time
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
-from typing import Any
 
 import duckdb
 import pyarrow as pa
@@ -22,13 +20,11 @@ from nextscale.infra.schema import HELD_OUT, uniform_sql
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import scan
 from nextscale.infra.store.storage import Storage
-from nextscale.infra.tables import records
 from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.decisions.values import value_sql
-from nextscale.pipelines.engine.pool import Retry, RunCosts
 from nextscale.pipelines.engine.table import load_existing, load_input
-from nextscale.pipelines.engine.whole_table import WholeTable
+from nextscale.pipelines.engine.whole_table import DriverTable, write_rows
 from nextscale.pipelines.phases.pack.write_packs import PackTable
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.sources.source import find_medium
@@ -57,44 +53,23 @@ class Split:
 
 
 @dataclass(frozen=True)
-class HeldOutTable:
+class HeldOutTable(DriverTable):
     """The table ``held_out/<name>``, for one dataset or for all datasets of a mixture."""
 
-    table: str
     splits: tuple[Split, ...]
 
-    @property
-    def inputs(self) -> tuple[TableRecord, ...]:
-        return tuple(record for split in self.splits for record in split.tables)
+    @classmethod
+    def from_splits(cls, table: str, splits: tuple[Split, ...]) -> "HeldOutTable":
+        spec = {"splits": [{"share": split.share, "by": split.by} for split in splits]}
+        return cls(table, spec, tuple(r for split in splits for r in split.tables), splits)
 
-    @property
-    def spec(self) -> dict[str, Any]:
-        return {"splits": [{"share": split.share, "by": split.by} for split in self.splits]}
-
-    @property
-    def row_spec(self) -> str:
-        return records.row_spec(self.spec)
-
-    @property
-    def fingerprint(self) -> str:
-        return records.fingerprint(self.row_spec, self.inputs)
-
-    def materialize(
-        self, storage: Storage, retry: Retry | None = None, costs: RunCosts | None = None
-    ) -> TableRecord:
-        """Write the table if it is outdated. Raises ConfigError if ``by`` is always null."""
-        old, started = records.load_record(storage, self.table), time.time()
-        if old is not None and old.fingerprint == self.fingerprint:
-            return old
+    def write(self, storage: Storage) -> TableRecord:
+        """Raises ConfigError if ``by`` is always null."""
         with catalog.connect(storage, *catalog.machine_limits(), views=False) as con:
             _create_links(con, storage, self.splits)
-            rows = _select_roles(con)
-        writer = WholeTable(storage, self.table, self.fingerprint, HELD_OUT, "sample_id")
-        parts = (writer.write("all", lambda: rows),)
-        record = TableRecord(
-            self.table, self.fingerprint, self.row_spec, "sample_id", parts, self.spec
-        )
-        return records.finish(storage, record, self.spec, self.inputs, started)
+            rows = _select_roles(con).cast(HELD_OUT)
+        record = write_rows(storage, self.table, self.fingerprint, rows)
+        return replace(record, metadata=dict(self.spec))
 
 
 def _create_links(
@@ -204,7 +179,7 @@ def load_split(storage: Storage, dataset: str, share: float = 0.0, by: str | Non
 def held_out_table(recipe: Recipe) -> HeldOutTable:
     """Return the held-out samples of a recipe whose decisions are up to date."""
     split = load_split(recipe.storage, recipe.dataset, recipe.hold_out, recipe.hold_out_by)
-    return HeldOutTable(Tables.HELD_OUT.of(recipe.dataset), (split,))
+    return HeldOutTable.from_splits(Tables.HELD_OUT.of(recipe.dataset), (split,))
 
 
 def validation_packs(name: str, training: PackTable) -> PackTable:

@@ -97,7 +97,7 @@ def held_out_of(mixture: Mixture, datasets: Sequence[str]) -> HeldOutTable | Non
         load_split(storage, name, **(record.metadata["splits"][0] if record else {}))
         for name, record in own.items()
     )
-    return HeldOutTable(mixture.held_out_table, tuple(splits))
+    return HeldOutTable.from_splits(mixture.held_out_table, tuple(splits))
 
 
 def mixture_table(

@@ -16,11 +16,11 @@ from nextscale.infra.config import check_range
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import DecodeError, Pixels, encode_jpeg
 from nextscale.infra.image.pixels import decode as decode_file
+from nextscale.infra.networks.devices import choose_device
 from nextscale.infra.networks.hub import hash_folder
 from nextscale.infra.schema import digest
 from nextscale.infra.sequence.schedules import Schedule
 from nextscale.infra.sequence.segments import Image, Segment, Text
-from nextscale.infra.training.distributed import check_device
 from nextscale.operators.image.level_image import LevelImage
 from nextscale.tokenize_offline import chats, text
 from nextscale.tokenize_offline.codes import decode, extract, read_stored
@@ -78,9 +78,9 @@ class PromptEncoder:
         folder: str | os.PathLike[str],
         tokenizer: VisualTokenizer | str | None = "",
         vocabulary: str = "",
-        device: str = "",
+        device: str = "auto",
     ) -> None:
-        self.device = check_device(device)
+        self.device = choose_device(device)
         self.described = match_tokenizers(os.fspath(folder), tokenizer, vocabulary)
         self.metadata = read_model_metadata(Path(folder))
         self.tokenizer, self.schedules = self.described.load(self.device), self.described.schedules
@@ -141,7 +141,7 @@ class TrainedModel(PromptEncoder):
         tokenizer: its visual tokenizer, see `parse_tokenizer`; "": the built-in one that it names.
         vocabulary: folder or hub id of its text tokenizer; "": Qwen2.5's.
         decoder: folder of a diffusion decoder; "": the decoder of the tokenizer.
-        device: cpu or cuda; "": a GPU if one is available.
+        device: cpu, cuda or cuda:N; auto: a GPU if one is available.
 
     Raises:
         ConfigError: if a file is missing, or the model was trained with other tokenizers.
@@ -153,7 +153,7 @@ class TrainedModel(PromptEncoder):
         tokenizer: VisualTokenizer | str = "",
         vocabulary: str = "",
         decoder: str = "",
-        device: str = "",
+        device: str = "auto",
     ) -> None:
         super().__init__(folder, tokenizer, vocabulary, device)
         self.network, self._later = load_for_sampling(Path(folder), self.device)

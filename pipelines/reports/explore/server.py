@@ -5,9 +5,7 @@ other users of the machine nor other pages in the browser can use it.
 """
 
 import hmac
-import logging
 import secrets
-import socket
 import threading
 from contextlib import closing, suppress
 from dataclasses import fields
@@ -15,10 +13,11 @@ from typing import Any
 
 import duckdb
 import flask
-from werkzeug.serving import BaseWSGIServer, make_server
+from werkzeug.serving import BaseWSGIServer
 
-from nextscale.infra.errors import ConfigError, NextscaleError
+from nextscale.infra.errors import NextscaleError
 from nextscale.pipelines.pages import html
+from nextscale.pipelines.pages.server import listen
 from nextscale.pipelines.pages.templates import TEMPLATES
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.reports.explore.views import Explorer, GridQuery
@@ -97,14 +96,8 @@ def create_app(explorer: Explorer, token: str) -> flask.Flask:
 def create_server(explorer: Explorer, port: int = 0) -> tuple[BaseWSGIServer, str]:
     """Return a server that is not running yet, and the address of its page. Raises ConfigError."""
     token = secrets.token_urlsafe(24)
-    logging.getLogger("werkzeug").setLevel(logging.ERROR)  # it would print each address
-    try:
-        listener = socket.create_server((HOST, port))
-    except (OSError, OverflowError) as error:
-        raise ConfigError(f"--port {port}: {error}: choose another one, or 0 for any") from None
-    with listener:  # the server has a copy of it
-        server = make_server(HOST, port, create_app(explorer, token), True, fd=listener.fileno())
-        return server, f"http://{HOST}:{listener.getsockname()[1]}/{token}/"
+    server = listen(create_app(explorer, token), HOST, port)
+    return server, f"http://{HOST}:{server.port}/{token}/"
 
 
 def serve_dataset(

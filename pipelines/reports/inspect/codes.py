@@ -11,9 +11,9 @@ from typing import NamedTuple
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import Pixels
+from nextscale.infra.networks.devices import choose_device
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
-from nextscale.infra.training.distributed import check_device
 from nextscale.pipelines.engine.progress import Progress
 from nextscale.pipelines.engine.table import load_existing, load_input
 from nextscale.pipelines.pages import html
@@ -81,7 +81,7 @@ def inspect_codes(
     diffusion = load_decoder(decoder, own_weights(described)) if decoder else None
     tables = tokens, documents
     images = find_images(recipe.storage, *tables, described.schedules, ids, num_documents, seed)
-    tokenizer = described.load(check_device(""))
+    tokenizer = described.load(choose_device())
     cards: list[Card] = []
     by_role: dict[str, list[tuple[CodedImage, Reconstruction]]] = {}
     progress = Progress(tokens.table, len(images), "images")

@@ -8,7 +8,8 @@ import pytest
 import torch
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.training.distributed import Ranks, check_device, join_ranks
+from nextscale.infra.networks.devices import choose_device
+from nextscale.infra.training.distributed import Ranks, join_ranks
 from tests.processes import run_code
 
 ROOT = Path(__file__).parents[3]
@@ -74,13 +75,13 @@ def test_a_single_process_does_not_communicate() -> None:
 
 
 def test_devices() -> None:
-    assert check_device("cpu") == torch.device("cpu")
-    assert check_device("").type == ("cuda" if torch.cuda.is_available() else "cpu")
+    assert choose_device("cpu") == torch.device("cpu")
+    assert choose_device().type == ("cuda" if torch.cuda.is_available() else "cpu")
     for name in ("tpu", "mps", "cuda:x", "meta"):
         with pytest.raises(ConfigError, match=f"device is '{name}': use cpu"):
-            check_device(name)
+            choose_device(name)
     with pytest.raises(ConfigError, match="GPU 99 is not among"):
-        check_device("cuda:99")
+        choose_device("cuda:99")
 
 
 def test_a_single_process_raises_its_own_error() -> None:

@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 import yaml
-from scipy.stats import binomtest
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import catalog
@@ -18,13 +17,6 @@ from nextscale.pipelines.decisions.snapshot import decided
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.reports import audit
 from nextscale.pipelines.reports.explore.views import Explorer, GridQuery
-
-
-def test_confidence_intervals() -> None:
-    for count, total in ((0, 10), (3, 10), (5, 100), (100, 100)):
-        expected = binomtest(count, total).proportion_ci(method="wilson")
-        assert audit.confidence_interval(count, total) == pytest.approx(tuple(expected), abs=1e-6)
-    assert audit.confidence_interval(0, 0) == (0, 1)
 
 
 def test_a_seeded_sample_of_each_subset(curated: Recipe) -> None:
