@@ -30,7 +30,7 @@ BY_COMMAND = {  # the others need `curate`
     "model export": "train",
     "model sample": "tokenize",
     "model evaluate": "tokenize",
-    "model serve-rewards": "models",
+    "model serve-rewards": "models explore",
 }
 BY_TRAINING = {
     "dataset": "query train",

@@ -36,7 +36,7 @@ Model = Annotated[str, argument("the folder of an exported model")]
 Tokenizer = Annotated[str | None, option(f"{TOKENIZER_HELP} (default: that of the model)")]
 Vocabulary = Annotated[str | None, option("text vocabulary (default: Qwen2.5's)")]
 Decoder = Annotated[str | None, option("folder of a diffusion decoder")]
-Device = Annotated[str, option("cpu or cuda (default: cuda if available)")]
+Device = Annotated[str, option("cpu, cuda or cuda:N; auto: a GPU if one is available")]
 # Options with the name of a field of `Generation` are read by `_generation`.
 Level = Annotated[int | None, option("default: as in training")]
 Aspect = Annotated[str | None, option("default: that of the last image, or 1:1", metavar="W:H")]
@@ -131,7 +131,7 @@ def sample(
     tokenizer: Tokenizer = None,
     vocabulary: Vocabulary = None,
     decoder: Decoder = None,
-    device: Device = "",
+    device: Device = "auto",
     output: Annotated[str, output("a folder")] = "samples",
 ) -> None:
     """Generate images and texts with an exported model.
@@ -178,7 +178,7 @@ def evaluate(
     tokenizer: Tokenizer = None,
     vocabulary: Vocabulary = None,
     decoder: Decoder = None,
-    device: Device = "",
+    device: Device = "auto",
     yes: Yes = False,
 ) -> None:
     """Measure an exported model on held-out samples."""
