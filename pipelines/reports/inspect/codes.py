@@ -119,7 +119,7 @@ def reconstruct_images(recipe: Recipe, num_images: int) -> list[tuple[str, str, 
     """
     described, tables = recipe.tokenizer, _tables(recipe, 0)
     images = find_images(recipe.storage, *tables, described.schedules, (), num_images)
-    tokenizer, pairs = described.load(check_device("")), []
+    tokenizer, pairs = described.load(choose_device()), []
     for image in images[:num_images]:
         [rgb] = decode(tokenizer, image.input_codes[None], image.schedule)
         decibels = psnr_db(mse(image.original, rgb))
