@@ -22,6 +22,8 @@ from typing import Any
 
 import pytest
 
+from nextscale.docs.examples.demo.clips import make_clips
+from nextscale.docs.examples.demo.images import DemoFile
 from nextscale.infra.networks.hub import HubOfflineError, find_checkpoint
 from nextscale.pipelines.commands.cli import show_messages
 from nextscale.pipelines.engine import session
@@ -170,6 +172,12 @@ def photos(tmp_path_factory: pytest.TempPathFactory) -> Path:
             metadata = {"caption": caption, "package": package}
             (folder / f"{image.stem}.json").write_text(json.dumps(metadata))
     return folder
+
+
+@pytest.fixture(scope="session")
+def demo_clips() -> dict[str, DemoFile]:
+    """The clips of the demo by name. Encoding them takes 7 s."""
+    return {clip.name: clip for clip in make_clips()}
 
 
 @pytest.fixture(scope="session")

@@ -20,8 +20,6 @@ import pyarrow as pa
 import pytest
 from PIL import Image, ImageFilter
 
-from nextscale.docs.examples.demo.clips import make_clips
-from nextscale.docs.examples.demo.images import DemoFile
 from nextscale.infra.schema import FRAMES, TOKENS
 from nextscale.infra.sequence.segments import Segment, Text, count
 from nextscale.infra.sql import catalog
@@ -102,12 +100,6 @@ def put(request: pytest.FixtureRequest, tmp_path: Path) -> Callable[[dict[str, b
         return root
 
     return write
-
-
-@pytest.fixture(scope="session")
-def demo_clips() -> dict[str, DemoFile]:
-    """The clips of the demo by name. Encoding them takes 7 s."""
-    return {clip.name: clip for clip in make_clips()}
 
 
 @pytest.fixture(scope="session")
