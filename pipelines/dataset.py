@@ -58,7 +58,10 @@ def open(recipe: Recipe | str | os.PathLike[str], overrides: Overrides = ()) -> 
         ConfigError: for a mistake in the recipe.
     """
     with _from_python():
-        return Dataset(load_recipe(recipe, overrides))
+        loaded = load_recipe(recipe, overrides)
+        if loaded.storage.is_local:  # a later cell may change the current folder
+            loaded = replace(loaded, workspace=loaded.storage.root)
+        return Dataset(loaded)
 
 
 def init(

@@ -80,6 +80,15 @@ def test_rows_have_the_status_of_their_files(dataset):
     assert counts["n"][0] == sum(width < 600 for width in widths) > 0
 
 
+def test_a_dataset_keeps_its_workspace_in_another_current_folder(folder, tmp_path, monkeypatch):
+    monkeypatch.chdir(folder)
+    dataset = nextscale.open("scenes.yaml")
+    monkeypatch.chdir(tmp_path)
+    assert len(Page(dataset.show(limit=20)._repr_html_()).images) == 9
+    assert dataset.curate().funnel["kept"] == len(dataset.df("status = 'kept'"))
+    assert not list(tmp_path.iterdir())
+
+
 def test_samples_are_displayed_with_their_images(dataset, folder):
     samples = dataset.show(order_by="width DESC")
     assert samples.df().equals(dataset.df(order_by="width DESC"))
