@@ -26,6 +26,7 @@ from nextscale.infra.user_errors import explain_errors
 from nextscale.pipelines.decisions import snapshot
 from nextscale.pipelines.phases.summary.funnel import STALE
 from nextscale.pipelines.phases.summary.result import RunResult
+from nextscale.pipelines.recipes.built_in import recipe_path
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.reports.notebook import Report, Samples, Text
@@ -57,6 +58,11 @@ def open(recipe: Recipe | str | os.PathLike[str], overrides: Overrides = ()) -> 
     Raises:
         ConfigError: for a mistake in the recipe.
     """
+    if isinstance(recipe, str | os.PathLike) and recipe_path(os.fspath(recipe)).is_dir():
+        raise ConfigError(
+            f"{recipe} is a folder, not a recipe: pass a YAML file, or write one with "
+            f"nextscale.init('images', {os.fspath(recipe)!r})"
+        )
     with _from_python():
         loaded = load_recipe(recipe, overrides)
         if loaded.storage.is_local:  # a later cell may change the current folder

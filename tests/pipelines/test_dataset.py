@@ -133,6 +133,7 @@ def test_mistakes_name_methods_and_arguments(dataset, folder, tmp_path):
         with pytest.raises(nextscale.ConfigError, match=re.escape("call `dataset.curate()`")):
             method()
     for mistake, message in (
+        (lambda: nextscale.open(folder / "images"), r"is a folder.*nextscale\.init\('images', '/"),
         (lambda: dataset.df("widht > 1"), "did you mean `width`"),
         (lambda: dataset.show(order_by="widht"), "widht"),
         (lambda: dataset.sql("FROM result"), "results"),
