@@ -30,9 +30,19 @@ def default_recipe(
         return []
     first = given.get("recipe") or "="
     is_complete = all(given.get(str(argument.name)) is not None for argument in arguments)
+    last = given.get(str(arguments[-1].name))
+    if is_complete and str(last).endswith(RECIPE_SUFFIXES) and _is_misplaced(str(last), first):
+        ordered = shlex.join([str(last), *(word for word in words if word != last)])
+        raise ConfigError(f"the recipe must be the first argument: run `{name} {ordered}`")
     if first.endswith(RECIPE_SUFFIXES) or (is_complete and not re.match(r"[\w.-]*=", first)):
         return []
     return [given.get("workspace") or only_recipe(name, words)]
+
+
+def _is_misplaced(recipe: str, first: str) -> bool:
+    """Return whether ``recipe`` is a file, and the first argument is not a recipe or workspace."""
+    is_place = is_recipe(first) or os.path.isdir(first) or "://" in first
+    return os.path.isfile(recipe) and not is_place
 
 
 def only_recipe(name: str, words: Sequence[str] = ()) -> str:

@@ -128,6 +128,13 @@ def test_the_recipe_may_be_left_out_if_it_is_the_only_one(advice, capsys):
     assert json.loads(capsys.readouterr().out) == {"n": 2}
 
 
+@pytest.mark.usefixtures("curated_here")
+def test_the_recipe_after_a_query_or_a_sample(advice):
+    assert main(advice("sql 'FROM results' images.yaml --format json")) == 0
+    assert main(advice(f"sql 'SELECT {'1, ' * 200}key FROM results' images.yaml")) == 0
+    assert main(advice("explain photos/rocket.jpg images.yaml")) == 0
+
+
 def test_without_any_recipe(advice):
     arguments = advice("sql 'FROM results'")
     assert main([*(word.replace("FOLDER", "photos") for word in arguments), "--offline"]) == 0
