@@ -130,7 +130,7 @@ def search(
 
 def sql(
     recipe: RecipeFile,
-    query: Annotated[str, argument("such as: SELECT status, count(*) FROM decisions GROUP BY 1")],
+    query: Annotated[str, argument("such as: SELECT status, count(*) FROM results GROUP BY 1")],
     workspace: Workspace = None,
     as_of: Annotated[
         str | None,
