@@ -58,10 +58,11 @@ def open(recipe: Recipe | str | os.PathLike[str], overrides: Overrides = ()) -> 
     Raises:
         ConfigError: for a mistake in the recipe.
     """
-    if isinstance(recipe, str | os.PathLike) and recipe_path(os.fspath(recipe)).is_dir():
+    is_folder = isinstance(recipe, str | os.PathLike) and os.path.isdir(recipe)
+    if is_folder and not (overrides and recipe_path(str(recipe)).is_file()):  # as in commands
         raise ConfigError(
             f"{recipe} is a folder, not a recipe: pass a YAML file, or write one with "
-            f"nextscale.init('images', {os.fspath(recipe)!r})"
+            f"nextscale.init('images', {str(recipe)!r})"
         )
     with _from_python():
         loaded = load_recipe(recipe, overrides)

@@ -89,6 +89,14 @@ def test_a_dataset_keeps_its_workspace_in_another_current_folder(folder, tmp_pat
     assert not list(tmp_path.iterdir())
 
 
+def test_a_folder_is_not_taken_for_the_built_in_recipe_of_its_name(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("photos").mkdir()
+    with pytest.raises(nextscale.ConfigError, match="photos is a folder"):
+        nextscale.open("photos")
+    assert nextscale.open("photos", {"dataset": "mine"}).recipe.dataset == "mine"
+
+
 def test_samples_are_displayed_with_their_images(dataset, folder):
     samples = dataset.show(order_by="width DESC")
     assert samples.df().equals(dataset.df(order_by="width DESC"))
