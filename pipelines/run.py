@@ -196,7 +196,13 @@ def open_run(
         forgotten.require_finished(storage)  # after the lease, which waits for a running removal
         with open_session([recipe], ray_address, num_cpus):
             versions.save_keep_days(storage, recipe.dataset, recipe.keep_versions_days)
-            yield confirm_lease
+            try:
+                yield confirm_lease
+            except ConfigError:  # such as outdated packs, after the decisions have changed
+                if storage.exists("catalog.sql"):
+                    confirm_lease()
+                    catalog.write_catalog(storage)
+                raise
         storage.remove(f"{SPENT}/{recipe.dataset}")  # the next run has the full budget
         if not recipe.caption_rules:  # `results` would still apply them
             hide_table(storage, Tables.CAPTION_DECISIONS.of(recipe.dataset))

@@ -6,10 +6,12 @@ import shlex
 import shutil
 from pathlib import Path
 
+import pandas as pd
 import pytest
 import yaml
 
 from nextscale.infra import config
+from nextscale.infra.errors import ConfigError
 from nextscale.pipelines.commands.cli import create_commands, main
 from nextscale.pipelines.recipes.built_in import BUILT_IN
 from nextscale.pipelines.recipes.kinds import KINDS, check_kind
@@ -133,6 +135,17 @@ def test_the_recipe_after_a_query_or_a_sample(advice):
     assert main(advice("sql 'FROM results' images.yaml --format json")) == 0
     assert main(advice(f"sql 'SELECT {'1, ' * 200}key FROM results' images.yaml")) == 0
     assert main(advice("explain photos/rocket.jpg images.yaml")) == 0
+
+
+@pytest.mark.usefixtures("curated_here")
+def test_other_programs_see_new_decisions_if_a_later_step_is_refused(monkeypatch):
+    def refuse(*_):
+        raise ConfigError("the packs are outdated")
+
+    monkeypatch.setattr("nextscale.pipelines.run.update_held_out", refuse)
+    assert main(["curate", "decide.rules=[{name: rocket, keep: key = 'rocket.jpg'}]"]) == 2
+    statuses = pd.read_parquet("workspace/images/decisions/images")["status"]
+    assert sorted(statuses) == ["kept", "rejected"]
 
 
 def test_without_any_recipe(advice):
