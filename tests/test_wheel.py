@@ -38,8 +38,12 @@ def run(*command, cwd=None, status=0):
 @pytest.fixture
 def wheel(tmp_path):
     """Built from a copy, because setuptools writes into the project."""
-    ignored = shutil.ignore_patterns(".*", "workspace", "build", "*.egg-info")
-    shutil.copytree(ROOT, tmp_path / "project", ignore=ignored)
+    outputs = shutil.ignore_patterns(".*", "workspace", "build", "*.egg-info")
+
+    def ignore(folder, names):
+        return outputs(folder, names) if Path(folder) == ROOT else ()
+
+    shutil.copytree(ROOT, tmp_path / "project", ignore=ignore)
     run(sys.executable, "-m", "pip", "wheel", "--no-deps", "./project", cwd=tmp_path)
     [path] = tmp_path.glob("nextscale-*.whl")
     return path

@@ -164,11 +164,14 @@ def test_images(photos, tmp_path, update, equals_fresh):
     assert update(recipe(workspace)) == {}
     strict = update(recipe(workspace, "width >= 600"))
     assert strict == {}
-    looser = update(recipe(workspace, "width >= 1"))
+    assert update(recipe(workspace)) == {}  # the parts of the earlier version are still stored
+    assert update(recipe(workspace, "width >= 600")) == {}
+    keep = "key != 'china.jpg'"
+    looser = update(recipe(workspace, keep))
     assert set(looser) == {"captions", "documents", "tokens"}
     assert len(set(looser.values())) == 1
     assert looser["captions"] < 6
-    assert equals_fresh(lambda where: recipe(where, "width >= 1"), workspace)
+    assert equals_fresh(lambda where: recipe(where, keep), workspace)
 
 
 def test_tars(photos, tmp_path, update, equals_fresh):

@@ -347,7 +347,7 @@ def test_too_few_packs_are_rejected_before_work(config, tmp_path):
 def test_fast_checks_come_before_all_packs_are_read(config, tmp_path):
     shard = next(Path(config.packs).glob("*.tar"))
     shard.write_bytes(bytes(shard.stat().st_size))
-    with pytest.raises(ConfigError, match="nowhere is neither a folder nor available"):
+    with pytest.raises(ConfigError, match="nowhere' is neither a folder nor a hub id"):
         train(replace(config, initialise_from=str(tmp_path / "nowhere")))
     with pytest.raises(PackError, match="pack again"):
         train(config)

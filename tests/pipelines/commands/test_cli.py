@@ -251,7 +251,7 @@ def test_a_recipe_names_its_workspace_and_packs(capsys, recipe, tmp_path):
     assert find_packs("a", path) == ("a", str(tmp_path / "workspace"))
     mixture = tmp_path / "mixture.yaml"
     mixture.write_text("{kind: mixture, name: m, workspace: shared, components: []}")
-    assert find_packs(str(mixture), "elsewhere") == ("m", "shared")
+    assert find_packs(str(mixture), "elsewhere") == ("m", str(tmp_path / "shared"))
     assert "packs/photos-256 does not exist" in error_of(capsys, "packs", "inspect", path)
 
 

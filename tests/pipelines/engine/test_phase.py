@@ -70,7 +70,7 @@ def test_columns_are_followed_through_all_operators() -> None:
 def test_a_missing_image_encoder_is_reported() -> None:
     head = Aesthetics(ImageFeatures("ViT-L-14", "openai"), "head.pth")
     assert head.encoder is not None
-    other = dataclasses.replace(head.encoder, batch_rows=4)
+    other = dataclasses.replace(head.encoder, pretrained="laion400m_e32")
 
     def check(*operators: Operator) -> None:
         schema = pa.schema([("id", pa.string()), ("aesthetic", pa.float32())])

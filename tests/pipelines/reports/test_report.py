@@ -152,7 +152,7 @@ def test_rules_on_captions_and_duplicates_are_shown(
     with catalog.connect(storage) as con:
         ends = dict(con.execute("SELECT key, reason FROM results").fetchall())
         made = decided(storage, recipe.dataset, recipe.sources)
-        sections = reporting._sections(con, recipe, made, None)
+        sections = reporting._sections(con, recipe, made)
     shown = {
         sheet.name: (sheet.total, [preview.key for preview in sheet.previews])
         for sheet in sections["sheets"]

@@ -8,7 +8,7 @@ import numpy as np
 import torch
 from nextscale.infra.training.distributed import join_ranks
 from nextscale.tokenize_offline.training.evaluation import evaluate
-from nextscale.tokenize_offline.training.frechet import ImageFeatures
+from nextscale.tokenize_offline.training.frechet import FeatureNetwork
 from nextscale.tokenize_offline.model.tokenizer import Tokenizer, TokenizerSettings
 from nextscale.tokenize_offline.training.images import NamedImage
 with join_ranks("cpu") as us:
@@ -17,7 +17,7 @@ with join_ranks("cpu") as us:
     torch.manual_seed(0)
     small = {"encoder_channels": (8, 8, 8), "decoder_channels": (8, 8, 8), "num_codes": 32}
     tokenizer = Tokenizer(TokenizerSettings(semantic_channels=(8, 8), **small)).eval()
-    colours = ImageFeatures("colours", 2, lambda pixels: pixels[:, :2].mean((2, 3)))
+    colours = FeatureNetwork("colours", 2, lambda pixels: pixels[:, :2].mean((2, 3)))
     for shown in (photos, photos[:1]):
         share = shown[us.rank :: 2]
         ours = evaluate(tokenizer, share, 256, features=colours, by_scale=True, ranks=us)

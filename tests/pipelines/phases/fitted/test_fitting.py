@@ -174,7 +174,7 @@ def test_the_results_name_the_reference_image(photos):
     reference = group({"use": "reference_images", "paths": ["benchmark"]})
     decide = {"rules": [{"name": "benchmark", "keep": "reference IS NULL"}]}
     recipe = curate_scenes(reference, decide=decide)
-    sql = "SELECT l.key, l.reference, reference_by FROM results l JOIN scores USING (sample_id)"
+    sql = "SELECT key, reference, reference_by FROM results"
     assert query(recipe, f"{sql} WHERE reason = 'benchmark' ORDER BY 1") == [
         ("astronaut.png", "same.png", "file"),
         ("chelsea.png", "small.jpg", "hash"),

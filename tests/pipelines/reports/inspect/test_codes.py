@@ -337,7 +337,7 @@ def test_the_output_is_checked_before_any_work(
 def test_outdated_tokens(coded: Recipe) -> None:
     changed = dataclasses.replace(coded, tokenize=Tokenize(operator=ExtractCodes(rate=0.1)))
     page, lines = page_of(changed, num_documents=1)
-    assert lines[0].startswith("note: documents or parameters have changed")
+    assert lines[0].startswith("note: these tokens are outdated")
     assert lines[0].split("`")[0] in page
 
 
