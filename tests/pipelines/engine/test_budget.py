@@ -11,7 +11,7 @@ import yaml
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
-from nextscale.infra.tables.accounting import USES, Account, Prices, charge_to
+from nextscale.infra.tables.accounting import USED, USES, Account, Prices, charge_to
 from nextscale.pipelines.commands.cli import main
 from nextscale.pipelines.engine.budget import Allowance
 from nextscale.pipelines.engine.pool import Pool, RunCosts
@@ -45,6 +45,7 @@ def test_a_run_stops_at_its_budget(
             "prices": {"million_tokens": 1000, "budget": 2.5},  # each caption costs 1
         }
         (tmp_path / "photos.yaml").write_text(yaml.safe_dump(recipe))
+        USED["vlm_tokens"] += 100  # of an operator that the program has called before
         status, message = curate()
         assert status == 2
         assert "this run has cost 3.00 of 2.50 (captions/photos: 3.00)" in message
