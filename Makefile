@@ -9,12 +9,10 @@ PROGRESS := { grep --line-buffered -oE 'Downloading.*[MG]B\)|^Installing collect
 SHELL := bash
 PACKAGE ?=
 # Three processes for two cores, because many tests wait for Ray or a server.
-TEST_OPTIONS ?= -n 3 --dist loadgroup --no-loadscope-reorder
-# Folders whose tests rarely start Ray or load a network.
-FAST := packing infra/sequence infra/sql infra/tables operators/text operators/pairs pipelines/decisions pipelines/recipes pipelines/pages
+TEST_OPTIONS ?= -n 3 --dist loadgroup --no-loadscope-reorder --durations 20
 PACKAGES := __main__.py __init__.py __init__.pyi docs infra operators tokenize_offline packing trainer pipelines
 
-.PHONY: help setup lint check test test-integration test-fast test-gpu demo demo-model demo-compare demo-paper site docs bench peers clean
+.PHONY: help setup lint check test test-integration test-gpu demo demo-model demo-compare demo-paper site docs bench peers clean
 
 help:  ## list the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 18
@@ -59,14 +57,11 @@ check: setup  ## formatting, lint and types; changes nothing
 	$(BIN)/ruff check $(PACKAGES) tests
 	$(BIN)/mypy
 
-test: setup  ## the tests, or those of one package: make test PACKAGE=packing
+test: setup  ## the fast tests, or those of one package: make test PACKAGE=packing
 	$(BIN)/pytest $(TEST_OPTIONS) -m 'not integration' tests/$(PACKAGE)
 
-test-integration: setup  ## the long tests: all stages of the paper in a row
-	$(BIN)/pytest -m integration tests/demo
-
-test-fast: setup  ## the quick tests of the core, or of one package
-	$(BIN)/pytest $(TEST_OPTIONS) -m 'not slow and not integration' $(addprefix tests/,$(or $(PACKAGE),$(FAST)))
+test-integration: setup  ## the long tests: clusters, learning, published models and the wheel
+	$(BIN)/pytest $(TEST_OPTIONS) -m integration tests/$(PACKAGE)
 
 test-gpu: setup  ## compare all GPU code with the CPU on your GPU, and measure how busy it is
 	$(BIN)/python -c "import sys, torch; torch.cuda.is_available() or sys.exit('make: PyTorch finds no GPU: make test uses a simulated one')"

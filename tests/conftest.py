@@ -1,6 +1,6 @@
 """Fixtures of all tests: real images, one Ray session, one S3 server.
 
-`make test` runs three processes. All tests that use the Ray session share one of them.
+The tests run in three processes. All tests that use the Ray session share one of them.
 """
 
 import gc
@@ -39,6 +39,7 @@ CAPTIONS = {
     "sklearn/datasets/images/china.jpg": "A Chinese palace behind trees.",
     "sklearn/datasets/images/flower.jpg": "A pink dahlia.",
 }
+INTEGRATION_FIXTURES = {"ray_session", "siglip2", "smolvlm"}  # a cluster, or a published model
 
 
 # Images for containers often set this. Hundreds of processes would compile all modules again.
@@ -107,22 +108,24 @@ def messages() -> None:
     show_messages()
 
 
+@pytest.hookimpl(tryfirst=True)  # before `-m` selects tests
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Keep the tests of a file in one process, and those that share an expensive fixture.
 
-    Groups with slow tests start first, so that all processes end at the same time.
+    These groups start first, so that all processes end at the same time.
     """
     groups = {}
     for item in items:
         fixtures = getattr(item, "fixturenames", ())
+        if INTEGRATION_FIXTURES.intersection(fixtures):
+            item.add_marker(pytest.mark.integration)
         shared = [name for name in ("ray_session", "qwen", "demo_clips") if name in fixtures]
         if "table_runs" in fixtures or hasattr(getattr(item, "module", None), "run_code"):
             shared.append("processes")  # their server imports PyTorch and DeepSpeed once
         groups[item] = shared[0] if shared else str(item.path)
         item.add_marker(pytest.mark.xdist_group(groups[item]))
     if "PYTEST_XDIST_WORKER" in os.environ:
-        slow = {group for item, group in groups.items() if item.get_closest_marker("slow")}
-        items.sort(key=lambda item: groups[item] not in slow)
+        items.sort(key=lambda item: groups[item] == str(item.path))
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -84,7 +84,6 @@ def run_example(monkeypatch, capsys):
     return run
 
 
-@pytest.mark.slow
 def test_from_a_folder_to_a_training_loop(run_example, photos, tmp_path):
     output = run_example("folder_to_packs", photos, tmp_path)
     assert "rejected aesthetic" in output
@@ -93,7 +92,7 @@ def test_from_a_folder_to_a_training_loop(run_example, photos, tmp_path):
     assert losses[-1] < losses[0] - 1
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.usefixtures("ray_session")
 def test_an_operator_in_the_script(run_example, photos, tmp_path):
     output = run_example("own_operator", photos, tmp_path)
@@ -101,7 +100,7 @@ def test_an_operator_in_the_script(run_example, photos, tmp_path):
     assert nextscale.connect(tmp_path).sql("FROM results WHERE reason = 'dark'").fetchall()
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.usefixtures("ray_session")
 def test_operators_in_a_ray_data_pipeline(run_example, photos, tmp_path):
     (tmp_path / "photos").mkdir()  # with one file, so that only one worker imports PyTorch
@@ -125,7 +124,7 @@ class CountsLoads:
         return batch.append_column("model", [[self.model] * len(batch)])
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.usefixtures("ray_session")
 @pytest.mark.parametrize("options", [{}, {"num_gpus": 1}])
 def test_score_images(photos, options):
@@ -191,7 +190,7 @@ result
 """
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_a_run_in_a_notebook_prints_nothing_and_restores_the_settings(photos, tmp_path):
     cell = nbformat.v4.new_code_cell(NOTEBOOK.format(photos=str(photos)))
     notebook = nbformat.v4.new_notebook(cells=[cell])

@@ -124,6 +124,7 @@ def test_the_edits_of_the_tutorial_fit_the_starter(tmp_path: Path) -> None:
     config.load(OTHER_RECIPES[check_kind(tmp_path / "strict.yaml")], tmp_path / "strict.yaml")
 
 
+@pytest.mark.integration
 def test_the_generated_references_are_current() -> None:
     for name, text in reference_docs.pages().items():
         stored = (reference_docs.FOLDER / name).read_text(encoding="utf-8")
@@ -140,7 +141,7 @@ def test_python_code_runs(block: str, folder: Path, monkeypatch: pytest.MonkeyPa
         exec(block, {"__name__": "my_lab"})
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_the_recipe_runs_from_python(
     photos: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

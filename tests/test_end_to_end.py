@@ -16,7 +16,7 @@ from nextscale.infra.sql import catalog
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.run import run
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.integration
 
 
 @pytest.fixture(scope="module")

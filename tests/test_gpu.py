@@ -136,7 +136,7 @@ def test_raft(batch):
     np.testing.assert_allclose(*results, atol=0.05)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_transnet(assets):
     frames = np.random.default_rng(0).integers(0, 256, (8, 27, 48, 3), np.uint8)
     file = assets / "weights/transnetv2_fp16.safetensors"
@@ -146,7 +146,7 @@ def test_transnet(assets):
     np.testing.assert_allclose(*results, atol=0.01)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_a_local_captioner(batch, tmp_path):
     save_tiny_qwen(tmp_path)
 

@@ -62,6 +62,7 @@ def imported(path: Path) -> set[str]:
     return {name.removeprefix("nextscale.") for name in names}
 
 
+@pytest.mark.integration
 def test_imports_between_packages() -> None:
     for package, allowed in MAY_IMPORT.items():
         assert modules(package)
@@ -99,6 +100,7 @@ def loaded_packages(code: str, *arguments: str) -> set[str]:
     return set(line.split()[1:])
 
 
+@pytest.mark.integration
 def test_light_modules_stay_light() -> None:
     """The modules are imported in order of weight, so that one process checks all of them."""
     code = "\n".join(
@@ -118,7 +120,7 @@ def test_operators_are_imported_without_torch() -> None:
     assert not loaded_packages(f"import {names}") & {"torch", "ray", "transformers"}
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_only_pipelines_and_the_cluster_start_ray() -> None:
     names = [
         module_name(path)
@@ -130,7 +132,7 @@ def test_only_pipelines_and_the_cluster_start_ray() -> None:
     assert "ray" not in loaded_packages(f"import {', '.join(names)}")
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_imports_do_not_change_the_program() -> None:
     """Other libraries are imported before the snapshot, because their effects are not ours."""
     libraries = {

@@ -49,7 +49,7 @@ def wheel(tmp_path):
     return path
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_install_and_use_the_wheel(wheel, tmp_path):
     with zipfile.ZipFile(wheel) as archive:
         names = {name for name in archive.namelist() if ".dist-info/" not in name}

@@ -24,4 +24,4 @@ jobs:
           python-version: ${{ matrix.python }}
       - run: truncate --size 0 constraints.txt
       - run: make setup && .venv/bin/pip freeze
-      - run: make test
+      - run: make test test-integration

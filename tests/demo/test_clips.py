@@ -101,6 +101,7 @@ def test_sound_only_is_sound(folder: Path) -> None:
         assert float(container.duration or 0) / av.time_base == pytest.approx(2.0, abs=0.2)
 
 
+@pytest.mark.integration
 def test_time_stamps_are_even(folder: Path) -> None:
     for path in folder.glob("*.mp4"):
         if path.name in UNUSABLE or "film" in path.name or "bunny" in path.name:
@@ -112,6 +113,7 @@ def test_time_stamps_are_even(folder: Path) -> None:
     assert len(read(folder / "rocket_short.mp4")[0]) < 2 * FPS
 
 
+@pytest.mark.integration
 def test_what_is_said_to_move_moves(folder: Path) -> None:
     _, still = read(folder / "coffee_still.mp4")
     assert all(np.abs(frame - still[0].astype(int)).mean() < 1 for frame in still)

@@ -120,6 +120,7 @@ def test_a_complete_folder_is_left_alone(folder: Path, monkeypatch: pytest.Monke
     write_demo_source(folder)
 
 
+@pytest.mark.integration
 def test_an_incomplete_or_outdated_folder_is_made_anew(
     folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -106,7 +106,7 @@ def test_auto_does_not_join_the_session_of_another_user(
         cluster._check_owner("auto")
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_a_cluster_that_cannot_be_reached() -> None:
     """In another process, because this one has a session."""
     code = (

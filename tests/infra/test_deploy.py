@@ -125,7 +125,7 @@ def test_slurm_starts_a_cluster_and_waits_for_its_nodes(slurm):
     assert sum("--address node1:6379" in line for line in lines) == 1
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_tasks_of_a_slurm_array_join_one_cluster(tmp_path, photos):
     """Both tasks run Ray on this machine. The run needs the second one, which starts later."""
     (tmp_path / ".venv").symlink_to(sys.prefix)

@@ -25,6 +25,7 @@ from nextscale.tokenize_offline import text
 TEXT = st.text(st.characters(exclude_categories=["Cs"], exclude_characters="\0"), max_size=40)
 
 
+@pytest.mark.integration
 @given(st.lists(TEXT, min_size=1, max_size=20), st.integers(-(2**63), 2**63))
 @settings(max_examples=50, deadline=None)
 def test_uniform_is_equal_in_sql(ids: list[str], seed: int) -> None:

@@ -13,6 +13,7 @@ CAPACITY = 1_000
 items = st.lists(st.tuples(st.integers(0, CAPACITY), st.integers(1, CAPACITY)), min_size=1)
 
 
+@pytest.mark.integration
 @settings(max_examples=200, deadline=None)
 @given(items, st.booleans())
 def test_every_item_is_in_one_bin_and_no_bin_overflows(

@@ -209,6 +209,7 @@ def test_a_store_that_is_slow_once_is_asked_again(
     assert injected.met == ["", fault]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("file", "fault"),
     [(".tar", "silent"), (".tar", "drip"), ("packs.json", "stall"), ("index.parquet", "drip")],

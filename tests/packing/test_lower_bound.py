@@ -64,6 +64,7 @@ def fewest_packs(items: list[tuple[int, int]], cap: int, budget: int) -> int:
     return place(sorted(items, reverse=True), (), len(items))
 
 
+@pytest.mark.integration
 @settings(max_examples=200, deadline=None)
 @given(st.lists(st.tuples(st.integers(1, 20), st.integers(1, 20)), min_size=1, max_size=7))
 def test_no_packing_of_both_sizes_beats_the_bound(items: list[tuple[int, int]]) -> None:

@@ -228,6 +228,7 @@ def test_members_that_lie_are_refused() -> None:
             decode_documents(members | {name: data})
 
 
+@pytest.mark.integration
 def test_packs_are_read_by_many_threads_at_once() -> None:
     # Python 3.11's `ast`, with which NumPy reads headers, fails if a collection of garbage gives
     # way to a second thread that parses as well.

@@ -254,6 +254,7 @@ def digest(pack: Pack) -> str:
     return hasher.hexdigest()
 
 
+@pytest.mark.integration
 @settings(max_examples=12, deadline=None)
 @given(
     st.lists(
@@ -326,6 +327,7 @@ def test_loader_workers_free_only_their_own_garbage(packs: Packs, is_stream: boo
     assert inherited() is None
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("num_workers", [0, 2])
 def test_a_damaged_pack_raises_or_comes_empty(tmp_path: Path, num_workers: int) -> None:
     write_packs(tmp_path)
@@ -390,6 +392,7 @@ print(num_packs, [name for name in ("duckdb", "ray", "cv2", "open_clip") if name
 """
 
 
+@pytest.mark.integration
 def test_packs_are_read_in_a_repository_with_folders_of_the_same_names(tmp_path: Path) -> None:
     write_packs(tmp_path / "data")
     for name in ("infra", "packing", "trainer"):

@@ -107,7 +107,7 @@ def test_plain_webdataset_reads_a_shard(tmp_path: Path) -> None:
         assert len(sample["layout.json"]["documents"]) == len(documents)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_ray_reads_a_shard(tmp_path: Path, ray_session: None) -> None:
     import ray.data
 

@@ -105,7 +105,7 @@ def contents(storage):
     }
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_nodes_and_the_driver_die_in_each_phase(cluster, store, photos, tmp_path, curate_here):
     """The run starts with one node, and others join late."""
     source = Storage("s3://test/photos")

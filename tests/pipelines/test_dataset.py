@@ -153,6 +153,7 @@ def test_mistakes_name_methods_and_arguments(dataset, folder, tmp_path):
             mistake()
 
 
+@pytest.mark.integration
 def test_a_threshold_changes_in_an_event_loop_and_the_program_does_not(
     folder, tmp_path, unconfigured, capsys
 ):

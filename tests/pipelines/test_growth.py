@@ -79,6 +79,7 @@ def write_samples(folder, media, numbers, size=280):
             (folder / f"{number}.jsonl").write_text(json.dumps(page))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("media", ["image", "text", "video", "web"])
 def test_each_change_only_computes_its_rows(media, tmp_path, update, equals_fresh, capsys):
     length = "num_chars" if media in ("text", "web") else "width"
@@ -125,6 +126,7 @@ def test_each_change_only_computes_its_rows(media, tmp_path, update, equals_fres
     assert equals_fresh(recipe, tmp_path / "workspace")
 
 
+@pytest.mark.integration
 def test_images(photos, tmp_path, update, equals_fresh):
     root, workspace = tmp_path / "images", tmp_path / "workspace"
     root.mkdir()

@@ -30,7 +30,7 @@ KILL_EVERY = int(os.environ.get("NEXTSCALE_KILL_EVERY", "31"))
 DATASETS = ("texts", "others")
 WORDS = "harbour morning boats leave before first light old stones water cold wind".split()
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("in_stages")]
+pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("in_stages")]
 
 
 class KilledError(BaseException):

@@ -4,6 +4,7 @@ import re
 import shutil
 from pathlib import Path
 
+import pytest
 from PIL import Image
 
 import nextscale
@@ -17,6 +18,7 @@ from nextscale.pipelines.reports.search.search import search
 from nextscale.pipelines.workspace.export.export import export_dataset
 
 
+@pytest.mark.integration
 def test_a_partly_captioned_folder(tmp_path: Path, mixed_photos: Path) -> None:
     photos = tmp_path / "photos"
     photos.mkdir()

@@ -66,6 +66,7 @@ class ProgramRecipe(TextRecipe):
     media: ClassVar[str] = "program"
 
 
+@pytest.mark.integration
 def test_a_new_medium_only_needs_its_registration(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, curate_here: Callable[[Recipe], TableRecord]
 ) -> None:

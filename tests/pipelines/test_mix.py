@@ -229,7 +229,7 @@ def encoded(monkeypatch):
     return counts
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_packs_contain_the_current_documents_of_every_medium():
     expected = {
         "photos": write_photos(range(4)),
@@ -265,6 +265,7 @@ def test_packs_contain_the_current_documents_of_every_medium():
     assert main(["packs", "verify", "all", "-w", "workspace"]) == 0
 
 
+@pytest.mark.integration
 def test_stored_tokens_are_only_mixed_while_they_match_their_documents():
     documents = write_photos(range(3))
     recipe = nextscale.load_recipe(write_recipe("photos"))
@@ -285,6 +286,7 @@ def test_stored_tokens_are_only_mixed_while_they_match_their_documents():
     assert documents[1] not in packed("all")
 
 
+@pytest.mark.integration
 def test_a_later_stage_neither_shrinks_an_earlier_one_nor_tokenizes_again(encoded, capsys):
     write_photos(range(3))
     write_photos(range(3, 8), side=128)
@@ -316,6 +318,7 @@ def test_a_later_stage_neither_shrinks_an_earlier_one_nor_tokenizes_again(encode
     assert query("SELECT DISTINCT status FROM results") == [("kept",)]
 
 
+@pytest.mark.integration
 def test_chats_have_loss_on_the_response_only_and_reuse_the_codes(encoded):
     write_photos(range(6))
     write_edits([(10, 11, 12)])
@@ -345,7 +348,7 @@ def test_chats_have_loss_on_the_response_only_and_reuse_the_codes(encoded):
     assert pictures_in(packed("sft")) == {0, 1, 2, 4, 5, 10, 11, 12}
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_no_held_out_image_is_trained_on_in_any_component():
     """Pictures 0 to 19 are in all datasets, as files of other names and in all roles."""
     write_photos(range(20))
@@ -381,6 +384,7 @@ def test_no_held_out_image_is_trained_on_in_any_component():
     assert load_record(Storage("workspace"), "packs/all-validation") is None
 
 
+@pytest.mark.integration
 def test_an_earlier_stage_leaves_out_the_held_out_targets_of_a_later_one():
     write_photos(range(10))
     write_edits([(20 + n, n) for n in range(10)])
@@ -393,6 +397,7 @@ def test_an_earlier_stage_leaves_out_the_held_out_targets_of_a_later_one():
     assert pictures_in(packed("first")) == {*range(10)} - targets
 
 
+@pytest.mark.integration
 def test_edits_and_conversations_that_exceed_a_pack_are_rejected_whole():
     short = [*write_edits([(10, 11), (12, 13, 14)])[:1], *write_talks([(20,), (21, 22, 23)])[:1]]
     for dataset in ("edits", "talks"):
@@ -409,6 +414,7 @@ def held_out_keys(dataset, role="validation", **sections):
     return {key for (key,) in rows}
 
 
+@pytest.mark.integration
 def test_the_split_stays_when_files_are_renamed_or_added():
     write_photos(range(20))
     before = held_out_keys("photos", hold_out=0.3)

@@ -101,7 +101,7 @@ def wait_for(find: Callable[[], T | None]) -> T:
     return value
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_a_second_job_continues_when_the_first_is_stopped(
     client: JobSubmissionClient, s3: str, photos: Path, tmp_path: Path
 ) -> None:

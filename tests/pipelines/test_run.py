@@ -95,6 +95,7 @@ def test_the_gate_of_the_first_group_applies(texts):
     assert run.run(texts(scores=scores)).tables["scores/s/g"] == 1
 
 
+@pytest.mark.integration
 def test_a_run_does_not_delete_tables_of_other_settings(texts, photos, tmp_path):
     (tmp_path / "images").mkdir()
     for name in ("chelsea.png", "chelsea.txt"):

@@ -132,6 +132,7 @@ def test_frames_of_one_clip_draw_noise_of_their_own(
     assert second["input_codes"] != alone["input_codes"]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("batch_rows", [1, 3])
 def test_rows_do_not_depend_on_their_neighbours(
     sample_images: list[NamedImage], batch_rows: int, monkeypatch: pytest.MonkeyPatch

@@ -14,6 +14,7 @@ from nextscale.trainer.train import train
 from tests.processes import run_code
 
 
+@pytest.mark.integration
 def test_a_damaged_checkpoint_is_reported(config):
     short = replace(config, steps=2, checkpoint_every=1)
     train(short)
@@ -122,11 +123,12 @@ def uninterrupted(run_config, tmp_path_factory):
     return config, train(config)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("moment", "resumed_from"),
     [
         ("after a step", 4),
-        pytest.param("in a file of DeepSpeed's", 2, marks=pytest.mark.slow),
+        pytest.param("in a file of DeepSpeed's", 2, marks=pytest.mark.integration),
     ],
 )
 def test_killed_and_resumed_equals_uninterrupted_bit_for_bit(
@@ -166,7 +168,7 @@ def test_sigterm_ends_a_run_with_a_checkpoint(uninterrupted, log_of, tmp_path):
     assert_equal(resumed.checkpoint, expected.checkpoint)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_a_conversion_that_was_killed_is_repeated(config, write_recipe, killed, log_of, tmp_path):
     """A run of two ranks resumes on one rank, which converts its checkpoint."""
     two = replace(config, micro_batches=1)

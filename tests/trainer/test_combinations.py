@@ -46,7 +46,7 @@ def table_runs(tmp_path_factory):
     return folder
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize("row", TABLE, ids=str)
 def test_weights_and_log_equal_those_of_a_plain_loop(table_runs, row):
     check_row(table_runs, row)

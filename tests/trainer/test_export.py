@@ -58,6 +58,7 @@ def test_weights_are_stored_in_bf16_unless_asked_otherwise(config, tmp_path):
     assert {p.dtype for p in load_model(tmp_path / "model").parameters()} == {torch.bfloat16}
 
 
+@pytest.mark.integration
 def test_a_large_model_is_split_into_several_files(config, tmp_path, monkeypatch):
     checkpoint = train(replace(config, steps=1, zero_stage=3)).checkpoint
     export(checkpoint, tmp_path / "one")
@@ -129,6 +130,7 @@ def test_errors_of_an_export_are_reported(config, exported, tmp_path):
     assert not (tmp_path / "model").exists()
 
 
+@pytest.mark.integration
 def test_a_restricted_text_vocabulary_is_exported_and_resumed(config, tmp_path):
     lines = []
     restricted = replace(

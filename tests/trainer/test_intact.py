@@ -95,7 +95,7 @@ def test_ids_beyond_the_vocabulary_stop_before_the_first_step(config, fact, mess
         train(replace(config, verify_packs=False))
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_all_ranks_stop_with_the_same_line(config, write_recipe, tmp_path):
     """The second rank reads the damaged pack, and both ranks report it."""
     damage(config.packs, 3)

@@ -120,7 +120,7 @@ def test_the_shape_is_that_of_the_model_and_other_values_are_rejected(tmp_path):
         with_initial_shape(replace(start, model=ModelConfig(num_layers=3)))
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_smollm2_has_its_own_logits_and_alignment_trains_only_the_new_parts(
     config, log_of, weights_of
 ):

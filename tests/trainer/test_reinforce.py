@@ -57,6 +57,7 @@ def run(config, rewards=few):
     return sorted((Path(config.output) / "checkpoints").iterdir())[-1], log
 
 
+@pytest.mark.integration
 def test_a_resumed_run_has_the_same_weights_and_exports_them(config, tmp_path, weights_of):
     whole, log = run(replace(config, output=str(tmp_path / "whole")))
     run(replace(config, steps=2))
@@ -76,6 +77,7 @@ def test_a_resumed_run_has_the_same_weights_and_exports_them(config, tmp_path, w
         run(replace(config, group_size=5))
 
 
+@pytest.mark.integration
 def test_each_seed_samples_other_images(config, tmp_path):
     images = []
 
@@ -88,6 +90,7 @@ def test_each_seed_samples_other_images(config, tmp_path):
     assert len(set(images)) == len(images) == 3 * 2 * 4
 
 
+@pytest.mark.integration
 def test_a_run_does_not_resume_with_other_rates_or_another_reference(config, model, tmp_path):
     reference = shutil.copytree(model, tmp_path / "reference")
     config = replace(config, steps=1, decay="cosine", model=str(reference))
@@ -110,6 +113,7 @@ def test_only_the_first_scales_are_trained(config, model, weights_of):
     assert rows.nonzero().flatten().tolist() == [1, 2]  # <boi> has none
 
 
+@pytest.mark.integration
 def test_later_scales_keep_their_distributions(config, model, tmp_path, cached_logits):
     """Every logit of a later scale equals a forward pass of the initial model."""
     start, end = load_model(model), SCHEDULE.code_ends[2]
@@ -168,6 +172,7 @@ def test_edits_are_sampled_and_trained_with_their_input_images(config, model, ca
     assert entry["gradient_norm"] == pytest.approx(norm.item(), rel=1e-3)
 
 
+@pytest.mark.integration
 def test_groups_without_all_rewards_are_not_trained(config, tmp_path, weights_of):
     def incomplete(groups):
         rewards = few(groups)
@@ -183,6 +188,7 @@ def test_groups_without_all_rewards_are_not_trained(config, tmp_path, weights_of
         torch.testing.assert_close(values, expected[name], atol=1e-6, rtol=1e-5)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("reward", "steps", "message"),
     [
@@ -219,7 +225,7 @@ reinforce(load(ReinforceConfig, sys.argv[1]), prompts, first_scales(7, 5), {"few
 """
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_two_ranks_with_zero_3_train_the_same_weights(config, tmp_path, write_recipe, weights_of):
     alone, [entry] = run(replace(config, steps=1))
     two = replace(config, steps=1, micro_batches=1, zero_stage=3, output=str(tmp_path / "two"))

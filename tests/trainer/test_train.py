@@ -31,6 +31,7 @@ NO_COST = Coefficients(1.0, 0.0, 0.0)
 SCALES, NUM_CODES = 4, 40  # of `write_packs`
 
 
+@pytest.mark.integration
 def test_loss_goes_down_in_both_modalities_and_every_scale(config, log_of):
     seen = []
     result = train(replace(config, steps=30), lambda entry, steps: seen.append((entry, steps)))
@@ -137,7 +138,7 @@ def test_recomputing_and_reader_processes_change_no_loss(trained, tmp_path, sett
         assert ours["loss"] == pytest.approx(theirs["loss"], abs=1e-5)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.filterwarnings("ignore:The .grad attribute of a Tensor")  # torch's compiler looks
 def test_compiled_layers_give_the_same_losses_from_two_graphs(
     trained, tmp_path, log_of, monkeypatch

@@ -227,6 +227,7 @@ def test_an_unreachable_store(monkeypatch: pytest.MonkeyPatch) -> None:
     S3Client.clear_instance_cache()
 
 
+@pytest.mark.integration
 def test_faults_of_s3(monkeypatch: pytest.MonkeyPatch) -> None:
     """A run waits for the end of an outage, also with more requests than `botocore` repeats."""
     for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"):

@@ -46,6 +46,7 @@ def test_written_out_paths_are_found(code: str) -> None:
     assert written_out(ast.parse(code)) == [1]
 
 
+@pytest.mark.integration
 def test_the_product_does_not_write_out_paths_of_tables() -> None:
     found = [
         f"{path.relative_to(ROOT)}:{line}"

@@ -124,6 +124,7 @@ def test_a_folder_of_packs_is_used_as_a_whole(tmp_path: Path) -> None:
     assert [file.path for file in unused] == ["samples/s/v-222222222222/shard-000000.tar"]
 
 
+@pytest.mark.integration
 def test_the_command_reports_sizes_first(
     s3: str, capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:

@@ -70,6 +70,7 @@ def test_a_damaged_state_is_reported_with_the_remedy(tmp_path: Path, text: str |
     assert "\n" not in str(damaged_checkpoint(tmp_path, "two\nlines"))
 
 
+@pytest.mark.integration
 def test_only_one_process_writes_to_a_folder(tmp_path: Path) -> None:
     code = f"""
 import torch

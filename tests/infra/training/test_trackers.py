@@ -152,6 +152,7 @@ def test_wandb_continues_the_same_run(wandb, tmp_path: Path, monkeypatch, caplog
     assert Storage(str(tmp_path)).find()  # as `forget` does, although wandb creates links
 
 
+@pytest.mark.integration
 def test_a_missing_login_or_package_stops_a_run_before_it_starts(
     wandb, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -106,6 +106,7 @@ def test_flipped_bits(name: str, clips: dict[str, bytes], judge: Judge) -> None:
         assert type_ == "read" or type_ in TYPES - {"timeout"}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", CLIPS)
 def test_damaged_headers(name: str, clips: dict[str, bytes], judge: Judge) -> None:
     """All flips where they hurt: in the first 600 and the last 1,500 bytes."""
@@ -242,6 +243,7 @@ def test_large_frames_are_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPat
     assert caught.value.type == "too_many_pixels"
 
 
+@pytest.mark.integration
 def test_memory_is_bounded_by_the_returned_frames(tmp_path: Path) -> None:
     """300 frames of 640 x 384 would be 221 MB as RGB."""
     write_clip(tmp_path / "clip.mp4", [40 * i for i in range(300)], size=(640, 384))

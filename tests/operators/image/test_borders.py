@@ -89,6 +89,7 @@ def test_one_frame_within_another(images: dict[str, Pixels]) -> None:
     assert border_scores(as_jpeg(made, 75)).border_share == pytest.approx(share, abs=0.02)
 
 
+@pytest.mark.integration
 def test_missing_part_of_an_interrupted_download(images: dict[str, Pixels]) -> None:
     """Other tools store such an image again, with grey pixels in place of the missing ones."""
     for name, rgb in images.items():
@@ -110,6 +111,7 @@ def test_missing_part_of_an_interrupted_download(images: dict[str, Pixels]) -> N
     assert border_scores(as_jpeg(floor, 90)).border_share == 0
 
 
+@pytest.mark.integration
 def test_images_have_no_bars(assets: Path) -> None:
     paths = sorted((assets / "images").iterdir())
     assert len(paths) >= 50

@@ -54,6 +54,7 @@ def written(
     return (rgb * (1 - alpha) + 255 * alpha).astype(np.uint8)
 
 
+@pytest.mark.integration
 def test_a_page_is_read(reader: TextInImage, assets: Path) -> None:
     (row,) = rows(reader, [read(assets / "images/tesseract_phototest.tif")])
     text = str(row["ocr_text"])
@@ -67,6 +68,7 @@ def test_a_page_is_read(reader: TextInImage, assets: Path) -> None:
     assert float(str(row["ocr_score"])) > 0.95
 
 
+@pytest.mark.integration
 def test_photographed_pages_are_text_and_images_are_not(reader: TextInImage, photos: Path) -> None:
     import skimage.data
 

@@ -60,7 +60,7 @@ def test_architectures(name, config, processor, photos, tmp_path):
         encoder.prepare()
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_siglip2(siglip2, photos):
     encoder = ImageFeatures(siglip2, batch_rows=1, precision="fp32")
     paths = [photos / name for name in ("chelsea.png", "china.jpg", "retina.jpg")]

@@ -116,6 +116,7 @@ def test_a_topic_is_that_of_the_greatest_total(
     assert done["topic_score"].to_pylist() == [pytest.approx(score)]
 
 
+@pytest.mark.integration
 def test_topics_of_photographs(images: list[Pixels]) -> None:
     scorer = FrameScores(Topics())
     each = of_images(Topics(), images)

@@ -314,6 +314,7 @@ def test_a_clip_does_not_depend_on_its_neighbours(photo: Pixels) -> None:
         assert alone.equals(together.slice(row, 1))
 
 
+@pytest.mark.integration
 def test_raft_only_checks_small_objects_while_the_camera_moves(photo: Pixels) -> None:
     """DIS finds such objects in compression noise, too."""
     num_pairs: list[int] = []

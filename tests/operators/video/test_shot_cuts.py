@@ -80,6 +80,7 @@ def test_uneven_times_are_kept(shots: list[Frames]) -> None:
     assert found.cuts == [Cut(times[48], times[48])]
 
 
+@pytest.mark.integration
 def test_a_dissolve_is_seen_by_transnet_alone(assets: Path, shots: list[Frames]) -> None:
     weights = str(assets / "weights/transnetv2_fp16.safetensors")
     video = dissolve(shots[0], shots[2], 16)
@@ -89,6 +90,7 @@ def test_a_dissolve_is_seen_by_transnet_alone(assets: Path, shots: list[Frames])
     assert 32 / FPS <= cut.end_s < cut.start_s <= 49 / FPS
 
 
+@pytest.mark.integration
 def test_transnet_on_hard_cuts(assets: Path, shots: list[Frames]) -> None:
     weights = str(assets / "weights/transnetv2_fp16.safetensors")
     video = small(np.concatenate([shots[0][:20], shots[1], shots[2][:20]]))

@@ -122,6 +122,7 @@ def test_a_real_video(assets: Path) -> None:
     np.testing.assert_allclose(starts, [0, 283 / 24, 376 / 24, 551 / 24], atol=0.05)
 
 
+@pytest.mark.integration
 def test_a_video_of_many_cuts(assets: Path) -> None:
     """The assets' notes count about 21 cuts in its first 1,600 frames."""
     place = {"root": str(assets / "videos"), "uri": "tears_of_steel_cuts.webm"}

@@ -47,6 +47,7 @@ def weights(tmp_path_factory: pytest.TempPathFactory) -> str:
     return str(path)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("num", [1, 51])
 def test_every_frame_gets_a_probability(weights: str, num: int) -> None:
     frames = np.random.default_rng(num).integers(0, 256, (num, 27, 48, 3), np.uint8)
@@ -64,6 +65,7 @@ def test_every_frame_gets_a_probability(weights: str, num: int) -> None:
     np.testing.assert_array_equal(once, np.concatenate(windows)[:num])
 
 
+@pytest.mark.integration
 def test_portions_do_not_matter(weights: str) -> None:
     frames = np.random.default_rng(7).integers(0, 256, (49, 27, 48, 3), np.uint8)
     results = []

@@ -120,6 +120,7 @@ def test_no_seed_is_not_sent(chat_server: Any) -> None:
     assert "seed" not in chat_server.requests[0]
 
 
+@pytest.mark.integration
 def test_a_failed_request_fails_only_its_row(chat_server: Any) -> None:
     def by_size(body: dict[str, Any]) -> Any:
         url = body["messages"][0]["content"][0]["image_url"]["url"]
@@ -531,7 +532,7 @@ def test_invalid_parameters(parameters: dict[str, Any], message: str) -> None:
     assert "\n" not in str(caught.value)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize("kind", ["threaded", "async"])
 def test_inside_a_ray_actor(chat_server: Any, kind: str, ray_session: None) -> None:
     caption = endpoint(chat_server)

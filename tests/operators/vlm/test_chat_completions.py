@@ -275,7 +275,7 @@ def test_check_of_an_unreachable_address() -> None:
             check_endpoint(f"http://{host}/v1", "seer")
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_transformers_serve_captions_images(qwen: tuple[str, str]) -> None:
     base_url, model = qwen
     check_endpoint(base_url, model)

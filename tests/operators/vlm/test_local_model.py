@@ -16,7 +16,7 @@ def test_loops():
     assert not is_loop(start + sentence * 3 + [99])
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize("section", ["processor_options", "extra_body"])
 def test_misspelled_options_are_found_before_the_work(smolvlm, section):
     caption = Caption(engine="transformers", model=smolvlm, **{section: {"spilt": True}})

@@ -217,6 +217,7 @@ def test_the_language_is_checked(server: Any) -> None:
     assert endpoint(server)(batch)["checks"].to_pylist() == [[]]
 
 
+@pytest.mark.integration
 def test_a_failed_request_fails_only_its_clip(server: Any) -> None:
     server.default = lambda body: {
         31: (400, {}, b"too odd"),
@@ -359,7 +360,7 @@ def test_it_is_configured_described_and_sent_to_workers(server: Any) -> None:
         assert canonical(dataclasses.replace(transitions, **change)) != canonical(transitions)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_transformers_serve_bridges_frames(qwen: tuple[str, str]) -> None:
     base_url, model = qwen
     data = pytest.importorskip("skimage.data")

@@ -207,6 +207,7 @@ def test_a_repeat_of_what_is_missing_is_missing_too() -> None:
     assert reasons(first) == reasons(second) == [None]
 
 
+@pytest.mark.integration
 def test_results_do_not_depend_on_neighbours_or_chunks(
     real: dict[str, bytes], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -112,6 +112,7 @@ def test_the_doctor_works_without_extras(tmp_path):
     assert "PyTorch is not installed" in done.stdout
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("command", "expected"),
     [

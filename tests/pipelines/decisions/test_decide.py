@@ -257,6 +257,7 @@ TARGETED = st.builds(
 BALANCES = st.none() | THINNED | TARGETED
 
 
+@pytest.mark.integration
 @given(RULES, BALANCES, st.integers(0, 10**6), st.integers(0, 60), st.sampled_from([7, 25, 100]))
 @settings(max_examples=30, deadline=None)
 def test_against_plain_python(

@@ -219,7 +219,7 @@ print(*sorted({"ray", "torch"} & sys.modules.keys()))
 """
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_a_small_run_does_not_import_ray_and_a_second_one_not_even_torch(photos, tmp_path):
     def run(aesthetics, tokenize):
         recipe = {

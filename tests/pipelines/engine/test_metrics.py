@@ -138,7 +138,7 @@ def prometheus(ray_session, tmp_path):
     server.wait()
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_prometheus_shows_what_a_phase_has_counted(prometheus):
     amounts: dict[str, float] = dict.fromkeys(AMOUNTS, 0.0)
     amounts |= {name: 7.0 * number for number, name in enumerate(metrics.COUNTERS, 1)}

@@ -130,7 +130,7 @@ def check_hashes(storage: Storage, tmp_path: Path) -> None:
     assert content(storage) == content(fresh)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.usefixtures("ray_session")
 def test_a_killed_actor(tmp_path: Path) -> None:
     log, storage = tmp_path / "log", Storage(str(tmp_path / "ws"))
@@ -147,7 +147,7 @@ def test_a_killed_actor(tmp_path: Path) -> None:
     check_hashes(storage, tmp_path)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.usefixtures("ray_session")
 def test_a_row_that_kills_every_worker_fails(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

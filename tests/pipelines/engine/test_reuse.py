@@ -121,6 +121,7 @@ IDS = st.sampled_from([f"{n}" for n in range(9)])
 LISTINGS = st.dictionaries(IDS, st.builds(File.newer, st.integers(0, 5)))
 
 
+@pytest.mark.integration
 @settings(max_examples=15, deadline=None)
 @given(history=st.lists(LISTINGS, min_size=2, max_size=4))
 def test_rows_are_computed_if_their_content_has_changed(

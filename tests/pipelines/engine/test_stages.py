@@ -123,7 +123,7 @@ def score(recipe, workspace, run, operators, **pool):
     return recipe, record, parts
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.usefixtures("ray_session")
 def test_a_process_of_each_stage_is_killed(recipe, tmp_path, capsys):
     def operators(model):
@@ -150,7 +150,7 @@ def test_a_process_of_each_stage_is_killed(recipe, tmp_path, capsys):
     assert "busy: prepare " in capsys.readouterr().out
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_a_node_without_a_gpu_is_killed_while_it_has_prepared_units(recipe, tmp_path, second_node):
     *_, fused = score(recipe, tmp_path / "fused", materialize, (Width(),))
     model = Width(str(tmp_path), ("infer",), second_node.pid)

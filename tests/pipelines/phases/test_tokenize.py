@@ -112,6 +112,7 @@ def check_orientation(decoded: Pixels, image: Image.Image) -> None:
     assert all(similarity > psnr(decoded, other) + 3 for other in others)
 
 
+@pytest.mark.integration
 def test_all_kinds_of_files_keep_their_orientation(
     tokenizer: Tokenizer, upright: Image.Image
 ) -> None:
@@ -164,6 +165,7 @@ def test_extreme_ratios(tokenizer: Tokenizer, upright: Image.Image, is_tall: boo
     check_orientation(reconstruct(tokenizer, cut), images[-1])
 
 
+@pytest.mark.integration
 def test_noise_variants_are_counted_once(curated: ImageRecipe) -> None:
     sums = "SELECT dataset, task, count(*), sum(num_tokens) FROM tokens GROUP BY ALL ORDER BY ALL"
     documents = records.load_record(curated.storage, "documents/mixed")

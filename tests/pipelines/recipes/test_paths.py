@@ -55,6 +55,7 @@ def project(tmp_path: Path, photos: Path, monkeypatch: pytest.MonkeyPatch) -> Pa
     return folder
 
 
+@pytest.mark.integration
 def test_a_recipe_works_from_any_folder(
     project: Path, monkeypatch: pytest.MonkeyPatch, curate_here: Callable[[Recipe], object]
 ) -> None:

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import nbformat
 import numpy as np
+import pytest
 from nbclient import NotebookClient
 from PIL import Image
 
@@ -25,6 +26,7 @@ def charts(notebook):
                 yield np.asarray(image.convert("RGB"), np.int16)
 
 
+@pytest.mark.integration
 def test_ten_questions_have_a_chart(curated, curate_here, write_tokens, monkeypatch):
     curate_here(replace(curated, duplicates=Duplicates()))
     write_tokens(curated)

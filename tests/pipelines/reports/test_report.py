@@ -123,6 +123,7 @@ def test_the_same_tables_give_the_same_page(
     assert Path(again).read_bytes() == report.read_bytes()
 
 
+@pytest.mark.integration
 def test_reports_in_one_folder_keep_their_pages(
     curated: Recipe, write_frames: Callable[..., TableRecord], tmp_path: Path
 ) -> None:
@@ -209,6 +210,7 @@ def test_without_rules_and_without_a_source(
         write_report(other)
 
 
+@pytest.mark.integration
 def test_a_missing_image_is_reported_also_in_a_workspace_on_s3(
     recipe: Recipe, curate_here: Callable[[Recipe], None], photos: Path, tmp_path: Path, s3: str
 ) -> None:
@@ -252,6 +254,7 @@ def test_the_page_counts_what_the_funnel_counts(curated_once: Recipe, report: Pa
     assert re.search(rf"<b>{seen}</b><span class=\"soft\">samples seen", text)
 
 
+@pytest.mark.integration
 def test_clips_have_a_page_of_filmstrips(
     curated: Recipe, report: Path, write_frames: Callable[..., TableRecord]
 ) -> None:

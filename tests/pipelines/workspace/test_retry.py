@@ -105,7 +105,7 @@ def linked(photos: Path, tmp_path: Path) -> Path:
     return folder
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_missing_files_that_arrive_later(tmp_path: Path, linked: Path) -> None:
     recipe = make_recipe(tmp_path / "ws", linked)
     curate(recipe)
@@ -287,7 +287,7 @@ def captioned_recipe(workspace: Path, photos: Path, url: str) -> ImageRecipe:
     )
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.usefixtures("ray_session")
 def test_an_interrupted_retry_of_captions(tmp_path: Path, photos: Path, endpoint: Endpoint) -> None:
     workspace = tmp_path / "ws"

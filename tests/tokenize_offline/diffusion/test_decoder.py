@@ -75,6 +75,7 @@ def train(
     return load_file(folder / "decoder.safetensors")
 
 
+@pytest.mark.integration
 def test_a_killed_run_resumes_exactly(tmp_path: Path, draw: Draw) -> None:
     whole = train(tmp_path / "whole", draw)
 
@@ -107,6 +108,7 @@ def test_a_killed_run_resumes_exactly(tmp_path: Path, draw: Draw) -> None:
     assert (first != other).any()
 
 
+@pytest.mark.integration
 def test_the_seed_changes_a_run_and_the_size_of_a_batch_does_not(
     tmp_path: Path, draw: Draw
 ) -> None:
@@ -147,6 +149,7 @@ def test_an_untrained_unet_returns_the_image_of_the_tokenizer(
     assert np.abs(drawn.astype(int) - expected).max() <= 1
 
 
+@pytest.mark.integration
 def test_errors_name_the_cause(tmp_path: Path, tokenizer: Tokenizer, draw: Draw) -> None:
     with pytest.raises(ConfigError, match=r"is not a diffusion decoder: .*No such file"):
         load(tmp_path)
@@ -197,6 +200,7 @@ def pipeline(tmp_path_factory: pytest.TempPathFactory) -> str:
     return str(folder)
 
 
+@pytest.mark.integration
 def test_a_revision_of_a_hub_id(hub, tmp_path: Path, pipeline: str) -> None:
     folder = shutil.copytree(pipeline, tmp_path / "pipeline")
     for unused in ("sd3.safetensors", "vae/diffusion_pytorch_model.fp16.safetensors"):
@@ -213,6 +217,7 @@ def test_a_revision_of_a_hub_id(hub, tmp_path: Path, pipeline: str) -> None:
     assert not any(name.endswith(("sd3.safetensors", "fp16.safetensors")) for name in hub.requests)
 
 
+@pytest.mark.integration
 def test_a_pretrained_network_learns_with_lora(
     tmp_path: Path, draw: Draw, pipeline: str, tokenizer: Tokenizer
 ) -> None:

@@ -243,6 +243,7 @@ def test_impossible_sizes_are_rejected(changes: dict[str, int], message: str) ->
         Siglip2Settings(**sizes | changes)
 
 
+@pytest.mark.integration
 def test_published_model_with_a_fixed_resolution(request: pytest.FixtureRequest) -> None:
     name = request.getfixturevalue("siglip2")
     settings, encoder = siglip2.read(name)

@@ -56,7 +56,7 @@ def test_tensors_of_the_published_size_fit(narrow, name, monkeypatch):
     assert network.decode(network.encode(pixels)).shape == pixels.shape
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize("name", LEVELS)
 def test_published_weights_reconstruct_a_photograph(name, photos):
     use, _, encoder = name.partition("_")
@@ -148,7 +148,7 @@ def test_the_id_depends_on_the_weights_but_not_on_their_place(narrow, tmp_path):
     assert tokenizer_id(moved) != tokenizer_id(tokenizer)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 class TestProtocol(TokenizerTests):
     is_trained = False
 

@@ -19,7 +19,7 @@ from nextscale.pipelines.recipes.mixture import Mixture, MixtureComponent
 from nextscale.tokenize_offline.protocol import parse_tokenizer, tokenizer_id
 from tests.pipelines.conftest import stored_mixture
 
-pytestmark = [pytest.mark.slow]
+pytestmark = [pytest.mark.integration]
 
 MOSAIC = "tests.tokenize_offline.tokenizers.test_protocol:Mosaic"
 MODEL = {"hidden_size": 16, "intermediate_size": 16, "num_layers": 1, "num_heads": 2}

@@ -27,6 +27,7 @@ def test_psnr_of_known_errors() -> None:
     assert psnr_db(51**2) == pytest.approx(20 * np.log10(5))
 
 
+@pytest.mark.integration
 def test_ssim_agrees_with_scikit_image(sample_images: list[NamedImage]) -> None:
     metrics = pytest.importorskip("skimage.metrics")
     a = sample_images[0].rgb
@@ -46,6 +47,7 @@ def test_psnr_agrees_with_scikit_image(sample_images: list[NamedImage]) -> None:
     assert psnr_db(mse(a, b)) == pytest.approx(theirs)
 
 
+@pytest.mark.integration
 def test_the_bundled_tokenizer_beats_a_thumbnail(
     tokenizer: Tokenizer, sample_images: list[NamedImage]
 ) -> None:
@@ -87,6 +89,7 @@ def list_perplexity(codes: list[int]) -> float:
     return math.prod(share**-share for share in shares)
 
 
+@pytest.mark.integration
 def test_the_frechet_distance_needs_more_photographs_than_features(
     tokenizer: Tokenizer, sample_images: list[NamedImage]
 ) -> None:

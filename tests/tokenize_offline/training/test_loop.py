@@ -162,6 +162,7 @@ def log_of(folder: Path) -> list[dict[str, Any]]:
     return [json.loads(line) for line in lines]
 
 
+@pytest.mark.integration
 def test_seeds_give_different_weights_and_a_changed_weight_stops_a_resume(
     tiny_training: Tree, tmp_path: Path
 ) -> None:
@@ -179,7 +180,7 @@ def test_seeds_give_different_weights_and_a_changed_weight_stops_a_resume(
 ADVERSARIAL = {"weight": 0.5, "start_step": 2, "channels": 8, "layers": 2}
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_a_run_killed_in_every_stage_resumes_bit_for_bit(
     tiny_training: Tree, tmp_path: Path
 ) -> None:
@@ -202,7 +203,7 @@ def test_a_run_killed_in_every_stage_resumes_bit_for_bit(
         assert entries == [(s, i + 1) for s, n in counts.items() for i in range(n)]
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_two_processes_killed_between_restarts_of_codes_resume_bit_for_bit(
     tiny_training: Tree, tmp_path: Path
 ) -> None:
@@ -232,6 +233,7 @@ def test_two_processes_killed_between_restarts_of_codes_resume_bit_for_bit(
     ]
 
 
+@pytest.mark.integration
 def test_a_run_killed_while_evaluating_evaluates_the_rest(
     tiny_training: Tree, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -279,7 +281,7 @@ def test_a_run_killed_while_evaluating_evaluates_the_rest(
     assert curves["usage_by_scale/01"][:3] == curve((1 + e["step"], e["usage"][0]) for e in joint)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_two_processes_equal_one_with_the_same_images(
     tiny_training: Tree, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -318,6 +320,7 @@ def test_two_processes_equal_one_with_the_same_images(
         assert together.get("usage") == alone.get("usage")
 
 
+@pytest.mark.integration
 def test_two_passes_equal_one_with_the_same_images(tiny_training: Tree, tmp_path: Path) -> None:
     logs, steps = [], {"branch_steps": 2, "joint_steps": 1, "decoder_steps": 1}
     for passes in (1, 2):
@@ -348,6 +351,7 @@ def test_a_complete_run_trains_no_more(tiny_training: Tree, tmp_path: Path, comp
     assert log_of(tmp_path / "run") == log
 
 
+@pytest.mark.integration
 def test_sigterm_ends_a_run_with_a_checkpoint(
     tiny_training: Tree, tmp_path: Path, complete: Path
 ) -> None:

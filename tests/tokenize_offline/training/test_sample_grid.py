@@ -19,6 +19,7 @@ def odd(sample_images: list[NamedImage]) -> list[NamedImage]:
     return [sample_images[0], NamedImage(name, tall), NamedImage("wide", wide)]
 
 
+@pytest.mark.integration
 def test_the_first_column_shows_the_photographs(
     tokenizer: Tokenizer, odd: list[NamedImage], tmp_path: Path
 ) -> None:
@@ -35,6 +36,7 @@ def test_the_first_column_shows_the_photographs(
     assert (sheet[top : top + 256, left : left + 256] == square).all()
 
 
+@pytest.mark.integration
 def test_same_bytes_and_a_single_pass(
     tokenizer: Tokenizer, odd: list[NamedImage], tmp_path: Path
 ) -> None:

@@ -195,6 +195,7 @@ def test_a_state_gives_everything_back(stages: StageLosses, images: ImageDataset
 Tree = dict[str, Any]
 
 
+@pytest.mark.integration
 def test_threads_decode_the_images_of_the_first_codebooks(
     tiny_training: Tree, monkeypatch: pytest.MonkeyPatch
 ) -> None:

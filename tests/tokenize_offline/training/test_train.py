@@ -35,6 +35,7 @@ def recipe(tree: Tree, folder: Path, **changes: Any) -> TrainTokenizer:
     )
 
 
+@pytest.mark.integration
 def test_the_seed_determines_the_weights(tiny_training: Tree, tmp_path: Path) -> None:
     log: list[str] = []
     outputs = []
@@ -76,6 +77,7 @@ def test_the_seed_determines_the_weights(tiny_training: Tree, tmp_path: Path) ->
     assert [path.stem for path in (settings.folder / "samples").iterdir()] == ["joint-0000002"]
 
 
+@pytest.mark.integration
 def test_siglip2_starts_as_published_and_learns_in_the_joint_stage(
     tiny_training: Tree, siglip2_folder: Path, tmp_path: Path
 ) -> None:

@@ -50,7 +50,7 @@ def test_cases_are_the_same_each_time_and_differ_by_seed() -> None:
     assert set(TRUTH.values()) == set(CLASSES)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_known_motion_with_a_cheap_flow() -> None:
     """Both rules on cases of the reported half, from both pairs and from the one 2 s apart."""
     made = cases("report", seeds=range(200, 202))
@@ -159,6 +159,7 @@ def test_settings_that_cannot_be(settings: dict[str, object], message: str) -> N
         MotionRule(**settings)  # type: ignore[arg-type]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("name", "time_s", "class_"),
     [

@@ -107,6 +107,7 @@ NEVER_FOUND = {"mirrored", "rotated by 90 degrees", "cropped 20%", "white border
 RARELY_FOUND = {"cropped 5%, one corner", "cropped 10%", "black bars of 10%"}
 
 
+@pytest.mark.integration
 def test_recall_of_each_alteration(benchmark, photos):
     files = [path for path in sorted(photos.iterdir()) if path.suffix in (".png", ".jpg")]
     images = [benchmark.decode(file.read_bytes(), 256).rgb for file in files]

@@ -180,6 +180,7 @@ def group_in_a_loop(rows, kind, radius=4):
     return groups
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("kind", ["exact", "near_text", "perceptual", "semantic"])
 @given(st.integers(0, 10**6), st.integers(1, 40), st.sampled_from([3, 17, 100]))
 @settings(max_examples=4, deadline=None)
@@ -205,6 +206,7 @@ class Killed(BaseException):
     """Simulates the end of the process, so product code must not catch it."""
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("kind", ["exact", "near_text", "perceptual", "semantic"])
 def test_a_run_that_is_killed_after_every_write(tmp_path, kind, monkeypatch):
     rows = {"a": make_rows(2, 30, "a"), "b": make_rows(2, 10, "b")}
@@ -237,6 +239,7 @@ def test_a_run_that_is_killed_after_every_write(tmp_path, kind, monkeypatch):
     assert not any("_units" in path for path in files)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("kind", ["near_text", "perceptual", "semantic"])
 def test_only_new_rows_are_compared_with_all_others(tmp_path, kind):
     """Add, remove and change rows at random, and compare the groups with those of a new table."""
@@ -337,6 +340,7 @@ def test_metadata_counts_hashes_that_may_lack_pairs(tmp_path, monkeypatch):
     assert make_phase(records, "perceptual").materialize(storage).metadata["crowded"] > 0
 
 
+@pytest.mark.integration
 def test_a_gate_that_rejects_all_rows(tmp_path):
     storage = Storage(str(tmp_path))
     records = write_tables(storage, {"closed": make_rows(1, 20, "closed")}, 7)

@@ -74,6 +74,7 @@ def finish(con: duckdb.DuckDBPyConnection, selects: list[str]) -> list[pa.Table]
     return [group_part(con, number, sql) for number, sql in enumerate(selects)]
 
 
+@pytest.mark.integration
 @given(
     st.integers(0, 60),
     st.integers(1, 30),
@@ -134,6 +135,7 @@ def test_long_chains_and_large_groups_are_linear() -> None:
     assert {*second["group_size"].to_pylist(), *second["group_captions"].to_pylist()} == {count, 1}
 
 
+@pytest.mark.integration
 def test_the_database_is_on_disk_and_reads_only_the_workspace(tmp_path: Path) -> None:
     outside = tmp_path / "outside.csv"
     outside.write_text("secret\n1\n")

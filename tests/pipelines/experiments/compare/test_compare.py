@@ -84,7 +84,7 @@ def packed(sql, record):
     """)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_no_variant_trains_on_the_held_out_set_which_no_rule_has_changed(comparison, sql):
     held_out = dict(packed(sql, comparison.held_out.packs))
     assert any("top" in caption for caption in held_out.values())  # all variants reject these
@@ -96,7 +96,7 @@ def test_no_variant_trains_on_the_held_out_set_which_no_rule_has_changed(compari
             assert not any("top" in caption for caption in images.values())
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_all_trainings_have_the_same_tokens_and_state_their_epochs(comparison, sql):
     rows = sql("SELECT variant, num_tokens, num_documents, epochs FROM trainings")
     assert len(rows) == 10
@@ -108,7 +108,7 @@ def test_all_trainings_have_the_same_tokens_and_state_their_epochs(comparison, s
     assert texts["share"] == pytest.approx(0.25, abs=0.01)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_a_rule_is_compared_with_another_random_subset_of_its_size_for_each_seed(comparison, sql):
     def documents(arm, seed):
         name = comparison.runs[arm][seed][0].packs.table[6:]
@@ -121,7 +121,7 @@ def test_a_rule_is_compared_with_another_random_subset_of_its_size_for_each_seed
     assert documents(random, 0) <= documents("baseline", 0)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_a_diverged_training_is_reported_and_the_others_are_measured(comparison, sql, folder):
     verdicts = sql("SELECT variant, verdict, low <= high FROM comparisons WHERE is_primary")
     assert Counter(variant for variant, *_ in verdicts) == {
@@ -142,7 +142,7 @@ def test_a_diverged_training_is_reported_and_the_others_are_measured(comparison,
         )
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_the_page_shows_samples_and_the_differences_of_the_data(comparison, folder):
     page = (folder / "workspace/comparison-trial.html").read_text()
     removed = page.partition("<h4>removed</h4>")[2].partition("<h4>")[0]
@@ -153,7 +153,7 @@ def test_the_page_shows_samples_and_the_differences_of_the_data(comparison, fold
     assert page.count("<polyline") == 4
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_new_captions_reuse_the_codes_of_images(comparison, sql):
     codes = sql("""
         SELECT count(DISTINCT list_filter(segments, lambda s: s.kind = 'image')), count(*)
@@ -172,7 +172,7 @@ def test_new_captions_reuse_the_codes_of_images(comparison, sql):
     assert operator(batch)["num_tokens"].null_count == 0
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_only_new_variants_are_trained_although_the_union_grows(comparison, folder, capsys):
     storage = comparison.held_out.recipe.storage
     before = {path: time for path, _, time in storage.ages("train") if "result-" in path}
@@ -188,7 +188,7 @@ def test_only_new_variants_are_trained_although_the_union_grows(comparison, fold
     assert "<h2>Sweep more</h2>" in storage.read("comparison-trial.html").decode()
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("variant", "settings", "message"),
     [

@@ -37,6 +37,7 @@ def write_pages(folder: Path, photos: Path) -> None:
             image.save(folder / page / f"{name}.png")
 
 
+@pytest.mark.integration
 def test_from_pages_to_documents(
     photos: Path,
     tmp_path: Path,

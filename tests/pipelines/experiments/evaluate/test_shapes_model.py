@@ -21,7 +21,7 @@ from nextscale.infra.schema import EVALUATIONS, HELD_OUT
 from nextscale.pipelines.commands.cli import main
 from tests.event_files import image_steps
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.integration
 
 SCENES = shapes.PLAIN
 

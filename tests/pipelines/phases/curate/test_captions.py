@@ -80,6 +80,7 @@ def openai(url: str, **settings: Any) -> Caption:
     return Caption(engine="openai", base_url=url, **values)
 
 
+@pytest.mark.integration
 def test_hostile_answers_are_only_text(
     recipe: ImageRecipe, endpoint: tuple[str, list[Any]]
 ) -> None:
@@ -127,6 +128,7 @@ RULES = (
 )
 
 
+@pytest.mark.integration
 def test_rules_for_captions(recipe: ImageRecipe, endpoint: tuple[str, list[Any]]) -> None:
     url, answers = endpoint
     answers += [f"A quiet grey harbour{' by night' * n}." for n in range(4)]
@@ -190,6 +192,7 @@ def test_given_captions_need_images_only_for_scores(recipe: ImageRecipe) -> None
     assert scored.schema.names[-2:] == ["text_similarity", "error"]
 
 
+@pytest.mark.integration
 def test_judges_are_checked_before_the_scores_and_their_columns_are_in_rules(
     recipe: ImageRecipe, endpoint: tuple[str, list[Any]]
 ) -> None:

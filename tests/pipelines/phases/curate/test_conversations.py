@@ -97,6 +97,7 @@ def render(recipe, record):
     return sorted(rendered)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("layout", "media"),
     [(".", "images"), ("zip", "conversations"), ("tar.gz", "texts"), ("parquet", "images")],
@@ -119,6 +120,7 @@ def test_init_recognises_the_layout_and_only_answers_have_loss(
         assert preview.caption.startswith("user: ")
 
 
+@pytest.mark.integration
 def test_the_advice_for_images_in_another_folder_works(tmp_path, monkeypatch, files, curate_here):
     monkeypatch.chdir(tmp_path)
     write_layout(tmp_path / "data", "pictures", files)
@@ -155,7 +157,7 @@ def test_no_document_lacks_an_image_and_forget_removes_one(
 QUESTIONS = {"colour": "Which colour is it?", "position": "Where is it?"}
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_a_model_answers_questions_about_new_images(tmp_path):
     rows, rng = [], random.Random(0)
     for number, scene in enumerate(shapes.PLAIN * 8):

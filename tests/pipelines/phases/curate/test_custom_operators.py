@@ -155,7 +155,7 @@ def test_custom_scores_work_in_all_places(
 RAY_JOB = json.dumps({"runtime_env": {"env_vars": {"AWS_REGION": "eu-north-1"}}})
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.usefixtures("second_node")
 def test_workers_of_two_nodes_receive_the_module(lab: Path, tmp_path: Path) -> None:
     """Another process joins the session, whose workers cannot import from the folder ``lab``."""

@@ -128,6 +128,7 @@ def server() -> Iterator[Server]:
         yield server
 
 
+@pytest.mark.integration
 def test_from_published_files_to_an_edited_image(
     photos: Path,
     server: Server,

@@ -253,6 +253,7 @@ def recipe(corpus: Corpus, tmp_path_factory: pytest.TempPathFactory) -> ImageRec
     )
 
 
+@pytest.mark.integration
 @pytest.mark.timeout(TIME_LIMIT_S, func_only=True)
 def test_every_file_has_the_expected_result(corpus: Corpus, recipe: ImageRecipe) -> None:
     assert len(corpus.expected) >= 500
@@ -296,6 +297,7 @@ def _outcomes(storage: Storage, samples: str, scores: str) -> dict[str, str]:
     return {keys[row["sample_id"]]: row["error"]["type"] if row["error"] else OK for row in table}
 
 
+@pytest.mark.integration
 def test_no_hostile_file_takes_more_memory_than_the_limit(corpus: Corpus) -> None:
     done = subprocess.run(
         [sys.executable, "-c", _ALONE, str(corpus.folder)],

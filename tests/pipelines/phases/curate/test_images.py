@@ -125,6 +125,7 @@ def test_every_row_ends_exactly_once(tmp_path: Path, broken: Path, curate: Any) 
     assert documents == [(counts["kept"],)]
 
 
+@pytest.mark.integration
 def test_only_what_depends_on_a_change_runs_again(
     tmp_path: Path, photos: Path, curate: Any
 ) -> None:
@@ -164,6 +165,7 @@ def test_only_what_depends_on_a_change_runs_again(
     assert ran(workspace) == {"documents/photos"}
 
 
+@pytest.mark.integration
 def test_two_sources_and_balancing(tmp_path: Path, photos: Path, broken: Path, curate: Any) -> None:
     sources = (
         Source(name="a", kind="folder", path=str(photos), part_rows=3),

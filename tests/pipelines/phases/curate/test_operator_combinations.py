@@ -97,6 +97,7 @@ def test_the_lists_contain_all_documented_operators():
     }
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("media", OPERATORS)
 def test_every_pair_is_a_valid_group(make_tree, media):
     for names in itertools.product(OPERATORS[media], repeat=2):  # also each one alone
@@ -107,7 +108,7 @@ def test_every_pair_is_a_valid_group(make_tree, media):
         pipeline_of(recipe).check_rules(recipe)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("media", "names"),
     [*OPERATORS.items(), ("image", ["image_embedding"])],

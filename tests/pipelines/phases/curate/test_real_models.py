@@ -8,7 +8,7 @@ from nextscale.infra.sql import catalog
 from nextscale.pipelines.commands.cli import main
 from nextscale.pipelines.recipes.load import load_recipe
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("siglip2")]
+pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("siglip2")]
 TOPICS = {"astronaut.png": "human", "chelsea.png": "animal", "coffee.png": "food"}
 
 

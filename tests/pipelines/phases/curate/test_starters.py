@@ -135,6 +135,7 @@ def test_padding_is_cropped_and_enlarged_images_are_small(curate, photo):
     assert nextscale.connect(recipe).sql(query).fetchall() == [("900x598+0+151", 598)]
 
 
+@pytest.mark.integration
 def test_the_last_lines_name_the_rules_for_photographs(curate):
     for number in range(6):
         drawing = Image.new("RGB", (400, 400), "white")

@@ -133,7 +133,7 @@ def expected_ends(folder: Path) -> dict[str, tuple[str, str | None]]:
     return found
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.usefixtures("ray_session")
 def test_from_jsonl_and_parquet_to_tokens(texts: Path, local: TextRecipe, tmp_path: Path) -> None:
     recipe = make_recipe(tmp_path / "ws", texts, documents={"loss_on": "responses"})
@@ -196,6 +196,7 @@ def local(texts: Path, tmp_path_factory: pytest.TempPathFactory) -> TextRecipe:
     return recipe
 
 
+@pytest.mark.integration
 def test_similar_texts_are_rejected(texts: Path, tmp_path: Path) -> None:
     recipe = make_recipe(
         tmp_path / "ws",
@@ -226,6 +227,7 @@ def test_stats_and_report_of_texts(local: TextRecipe) -> None:
     assert "<script>alert" not in page
 
 
+@pytest.mark.integration
 def test_only_what_depends_on_a_change_runs_again(texts: Path, tmp_path: Path) -> None:
     recipe = make_recipe(tmp_path / "ws", texts)
     ran: list[str] = []

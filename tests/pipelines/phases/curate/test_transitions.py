@@ -269,6 +269,7 @@ def test_without_a_model(clips: Clips, engine: str) -> None:
     assert count == len(by_sample)
 
 
+@pytest.mark.integration
 def test_from_frames_to_tokens(clips: Clips, endpoint: Any) -> None:
     settings, _ = endpoint
     captions = materialize(clips.storage, clips.transitions(**settings))
@@ -298,6 +299,7 @@ def test_from_frames_to_tokens(clips: Clips, endpoint: Any) -> None:
         assert row["num_loss"] == row["num_tokens"] - 1
 
 
+@pytest.mark.integration
 def test_a_retry_only_requests_failed_clips(clips: Clips, endpoint: Any) -> None:
     settings, answers = endpoint
     settings |= {"concurrency": 1, "max_retries": 0}
@@ -336,6 +338,7 @@ def test_a_retry_only_requests_failed_clips(clips: Clips, endpoint: Any) -> None
     assert tried == own
 
 
+@pytest.mark.integration
 def test_new_clips_do_not_change_the_others(tmp_path: Path) -> None:
     storage = Storage(str(tmp_path / "workspace"))
     few = make_clips(storage, num_kept=8)
@@ -371,6 +374,7 @@ def test_captions_depend_on_the_frames(clips: Clips) -> None:
     assert same.row_spec in specs
 
 
+@pytest.mark.integration
 def test_rules_for_captions_of_clips(clips: Clips, endpoint: Any) -> None:
     settings, answers = endpoint
     refusal = "I'm sorry, but I can't help with that."
@@ -401,6 +405,7 @@ def test_rules_for_captions_of_clips(clips: Clips, endpoint: Any) -> None:
     assert refusal not in texts
 
 
+@pytest.mark.integration
 def test_hostile_answers_are_only_text(clips: Clips, endpoint: Any) -> None:
     settings, answers = endpoint
     answers += HOSTILE

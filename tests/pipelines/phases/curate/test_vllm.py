@@ -55,7 +55,7 @@ def make_phase(recipe: ImageRecipe, run: Run, caption: Caption) -> Phase:
     return replace(phase, prepare=None)  # the tests fetch the answers themselves
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.usefixtures("ray_session")
 def test_the_processor_of_vllm_without_its_engine(recipe: ImageRecipe, tmp_path: Path) -> None:
     with ray_llm():

@@ -170,7 +170,7 @@ def test_every_line_ends_once_and_documents_keep_order(storage: Storage) -> None
     }
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.usefixtures("ray_session")
 def test_with_ray_to_tokens(web: Path, storage: Storage, tmp_path: Path) -> None:
     recipe = make_recipe(tmp_path / "ws", web, documents={})
@@ -202,6 +202,7 @@ def test_with_ray_to_tokens(web: Path, storage: Storage, tmp_path: Path) -> None
     assert num_loss > 500
 
 
+@pytest.mark.integration
 def test_only_what_depends_on_a_change_runs_again(web: Path, tmp_path: Path) -> None:
     recipe = make_recipe(tmp_path / "ws", web)
     ran: list[str] = []
@@ -241,6 +242,7 @@ def test_only_what_depends_on_a_change_runs_again(web: Path, tmp_path: Path) -> 
     assert small[0] > 3
 
 
+@pytest.mark.integration
 def test_sources_on_s3_give_the_same_tables(s3: str, web: Path, storage: Storage) -> None:
     for file in web.rglob("*.*"):
         Storage(s3).write(f"web/{file.relative_to(web)}", file.read_bytes())
@@ -254,6 +256,7 @@ def test_sources_on_s3_give_the_same_tables(s3: str, web: Path, storage: Storage
     ]
 
 
+@pytest.mark.integration
 def test_real_pages_with_defects(assets: Path, tmp_path: Path) -> None:
     lines = (assets / "docs/interleaved.jsonl").read_text().splitlines()
     (tmp_path / "web").mkdir()
@@ -298,6 +301,7 @@ def test_mistakes_are_reported_before_any_work(web: Path, tmp_path: Path) -> Non
     assert not (workspace / "samples").exists()
 
 
+@pytest.mark.integration
 def test_a_page_that_loses_an_image_is_outdated_in_its_pack(web: Path, tmp_path: Path) -> None:
     def count_images(min_side: int, outdated: str = "stop") -> int:
         operators = ["web_text", {"use": "web_images", "min_side": min_side}]

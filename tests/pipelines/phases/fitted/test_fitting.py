@@ -37,6 +37,7 @@ class Area:
         return batch.append_column("area", pc.multiply(batch["width"], batch["height"]))
 
 
+@pytest.mark.integration
 def test_a_group_of_stored_columns_opens_no_file_and_follows_changes(monkeypatch):
     add_shapes(range(50))
     curate_scenes()
@@ -55,7 +56,7 @@ def test_a_group_of_stored_columns_opens_no_file_and_follows_changes(monkeypatch
     assert query(recipe, "SELECT area FROM scores WHERE key = '007.png'") == [(20_000,)]
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_topics_from_stored_embeddings_equal_those_from_images(photos, siglip2):
     add_photos(photos)
     embedding = {"name": "a", "operators": ["image_embedding"]}
@@ -69,6 +70,7 @@ def test_topics_from_stored_embeddings_equal_those_from_images(photos, siglip2):
         assert ours == pytest.approx(expected, abs=0.005)
 
 
+@pytest.mark.integration
 def test_clusters_keep_their_numbers_until_they_are_fitted_again():
     add_shapes(range(60))
     clusters = {"use": "clusters", "levels": [3, 12]}
@@ -111,6 +113,7 @@ def test_a_frequent_subject_does_not_get_more_clusters_at_the_top():
     assert shares[subject > 0].mean() >= 0.9
 
 
+@pytest.mark.integration
 def test_the_report_warns_about_what_the_rules_remove():
     add_shapes(range(90))
     rules = [{"name": "colour", "keep": "NOT contains(caption, 'red')"}]
@@ -123,6 +126,7 @@ def test_the_report_warns_about_what_the_rules_remove():
     assert main(["explain", "007.png", "-w", "workspace"]) == 0
 
 
+@pytest.mark.integration
 def test_a_learned_score_from_sql_and_marks_forgets_a_sample(caplog):
     caplog.set_level(logging.INFO, "nextscale")
     add_shapes(range(120))
@@ -163,6 +167,7 @@ def test_copies_do_not_raise_the_results_of_cross_validation():
     assert accuracy(rng.permutation(240)) > 0.9
 
 
+@pytest.mark.integration
 def test_the_results_name_the_reference_image(photos):
     add_photos(photos)
     Path("benchmark").mkdir()
@@ -202,6 +207,7 @@ def test_mistakes(scores, message):
         curate_scenes(scores=scores)
 
 
+@pytest.mark.integration
 def test_forget_removes_names_and_centres_but_not_the_blocklist():
     add_shapes(range(40))
     for name in "003", "004":
@@ -228,6 +234,7 @@ def test_forget_removes_names_and_centres_but_not_the_blocklist():
     assert query(recipe, "SELECT count(cluster) FROM scores") == [(43,)]
 
 
+@pytest.mark.integration
 def test_forget_uses_the_scores_of_its_own_dataset():
     add_shapes(range(60))
     for colour in "red", "blue":

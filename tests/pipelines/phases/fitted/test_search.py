@@ -20,6 +20,7 @@ def keys(recipe, *arguments, **options):
     return nextscale.open(recipe).search(*arguments, **options).table["key"].to_pylist()
 
 
+@pytest.mark.integration
 def test_results_are_those_of_sql(capsys):
     add_shapes(range(60))
     recipe = curate_scenes(decide={"rules": [{"name": "red", "keep": "caption NOT LIKE '%red%'"}]})
@@ -47,6 +48,7 @@ def test_results_are_those_of_sql(capsys):
         nextscale.open(other).search(Path("images/007.png"))
 
 
+@pytest.mark.integration
 def test_the_index_grows_and_forgets(monkeypatch):
     monkeypatch.setattr(search, "MIN_INDEXED_ROWS", 10)
     monkeypatch.setattr(index, "_PROBED_SHARE", 0.5)
@@ -70,7 +72,7 @@ def test_the_index_grows_and_forgets(monkeypatch):
     assert "060.png" not in keys(recipe, Path("old.png"))
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_texts_find_photographs_frames_and_images_of_documents(photos, siglip2):
     add_photos(photos)
     encoder = {"model": siglip2, "batch_rows": 1}

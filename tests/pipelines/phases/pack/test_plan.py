@@ -46,7 +46,7 @@ print(status, runs)
 """
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_repeatedly_killed_runs_write_the_same_bytes(tmp_path, token_table, monkeypatch):
     """Run n is killed before its write 4n, until a run completes."""
 

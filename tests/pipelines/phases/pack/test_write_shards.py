@@ -191,6 +191,7 @@ def shrink(
         setattr_(module, name, value)
 
 
+@pytest.mark.integration
 def test_shards_are_those_of_documents_read_one_by_one(
     storage: Storage, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -102,6 +102,7 @@ def test_tables_of_several_levels_come_in_their_order(
     assert found == ["frames/mixed-256", "frames/mixed-512", "frames/mixed-1024"]
 
 
+@pytest.mark.integration
 def test_missing_scores_are_a_separate_step(
     recipe: Recipe, curate_here: Callable[[Recipe], None]
 ) -> None:
@@ -160,6 +161,7 @@ class CountFaces:
         return batch.append_column("faces", pa.array(faces, pa.float32()))
 
 
+@pytest.mark.integration
 def test_printed_tables(recipe: Recipe, curate_here: Callable[[Recipe], None]) -> None:
     custom = ScoreGroup(name="mine", operators=(CountFaces(),))
     recipe = replace(recipe, scores=(*recipe.scores, custom))

@@ -98,6 +98,7 @@ def test_other_codes_and_text_ids_are_rejected(
     assert message in capsys.readouterr().err
 
 
+@pytest.mark.integration
 def test_a_diffusion_decoder_draws_the_image(
     model: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

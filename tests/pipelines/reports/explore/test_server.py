@@ -60,6 +60,7 @@ def total(page):
     return int(page.inner_text("#total"))
 
 
+@pytest.mark.integration
 def test_conditions_histograms_and_clusters_filter_the_grid(page, recipe):
     assert (total(page), page.locator("figure img").count()) == (69, 48)
     show(page, "status = 'rejected' OR width > 500")
@@ -83,6 +84,7 @@ def test_conditions_histograms_and_clusters_filter_the_grid(page, recipe):
     ]
 
 
+@pytest.mark.integration
 def test_a_click_finds_similar_images_and_the_history(page):
     clicked = page.locator("figure").nth(5).get_attribute("data-id")
     page.locator("a.similar").nth(5).click()
@@ -92,6 +94,7 @@ def test_a_click_finds_similar_images_and_the_history(page):
     expect(page.locator("main")).to_contain_text("decisions/scenes")
 
 
+@pytest.mark.integration
 def test_keys_write_marks(page, recipe):
     show(page, "key LIKE '00%'")
     ids = [tile.get_attribute("data-id") for tile in page.locator("figure").all()]
@@ -107,6 +110,7 @@ def test_keys_write_marks(page, recipe):
     assert total(page) == 1
 
 
+@pytest.mark.integration
 def test_captions_names_and_conditions_are_not_html(page):
     show(page, f"caption = '{HOSTILE}'")
     assert page.inner_text(".caption") == HOSTILE

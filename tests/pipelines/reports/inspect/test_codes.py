@@ -114,6 +114,7 @@ def page_of(recipe: Recipe, **more: Any) -> tuple[str, list[str]]:
     return (Path(recipe.workspace) / "report-codes.html").read_text(encoding="utf-8"), lines
 
 
+@pytest.mark.integration
 def test_numbers_of_the_summary(coded: Recipe, tokenizer: Any) -> None:
     rows = [row for row in rows_of(coded, tokens_of(coded)) if images_of([row])][:2]
     images = images_of(rows)
@@ -160,6 +161,7 @@ def test_numbers_of_the_summary(coded: Recipe, tokenizer: Any) -> None:
     assert shown["all"][5] == f"{len(set(every)):,}"
 
 
+@pytest.mark.integration
 def test_the_report_shows_reconstructions(coded: Recipe, monkeypatch: pytest.MonkeyPatch) -> None:
     page = Path(write_report(coded)).read_text(encoding="utf-8")
     originals, decoded = (
@@ -179,6 +181,7 @@ def test_the_report_shows_reconstructions(coded: Recipe, monkeypatch: pytest.Mon
     assert 'alt="reconstruction"' not in page
 
 
+@pytest.mark.integration
 def test_images_of_a_diffusion_decoder(
     coded: Recipe, tokenizer: Any, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -208,6 +211,7 @@ def test_images_of_a_diffusion_decoder(
         assert psnr_db(mse(image.rgb, drawn)) > 16  # the codes belong to the image
 
 
+@pytest.mark.integration
 def test_more_scales_are_better_and_inputs_are_not_worse(coded: Recipe, tokenizer: Any) -> None:
     tokens = tokens_of(coded)
     assert tokens is not None
@@ -225,6 +229,7 @@ def test_more_scales_are_better_and_inputs_are_not_worse(coded: Recipe, tokenize
         assert image.num_codes.sum() == len(image.target_codes)
 
 
+@pytest.mark.integration
 def test_data_cannot_inject_html(coded: Recipe) -> None:
     rows = rows_of(coded, documents_of(coded))
     evil = '<script>alert(1)</script>"><img src=x onerror=alert(2)>\u202e'
@@ -244,6 +249,7 @@ def test_data_cannot_inject_html(coded: Recipe) -> None:
         assert max(Image.open(io.BytesIO(base64.b64decode(uri.partition(",")[2]))).size) <= 640
 
 
+@pytest.mark.integration
 def test_images_by_the_start_of_their_ids(coded: Recipe) -> None:
     tokens = tokens_of(coded)
     assert tokens is not None
@@ -281,6 +287,7 @@ def test_the_random_choice_depends_on_the_seed(coded: Recipe) -> None:
     assert all(set(draw) <= set(every) and len(draw) == 2 for draw in draws)
 
 
+@pytest.mark.integration
 def test_roles_are_summarized_separately(coded: Recipe) -> None:
     rows = rows_of(coded, tokens_of(coded))
     for image in images_of(rows):
@@ -303,6 +310,7 @@ def test_roles_are_summarized_separately(coded: Recipe) -> None:
     assert ">1 condition image</h2>" in page
 
 
+@pytest.mark.integration
 def test_noise_variants(coded: Recipe) -> None:
     assert coded.tokenize is not None
     coded = dataclasses.replace(coded, tokenize=Tokenize(noise_variants=3))
@@ -334,6 +342,7 @@ def test_the_output_is_checked_before_any_work(
     assert sorted(tmp_path.rglob("*")) == before
 
 
+@pytest.mark.integration
 def test_outdated_tokens(coded: Recipe) -> None:
     changed = dataclasses.replace(coded, tokenize=Tokenize(operator=ExtractCodes(rate=0.1)))
     page, lines = page_of(changed, num_documents=1)

@@ -177,6 +177,7 @@ def test_sparse_members(tmp_path, read_tar, options, jpegs):
     assert read_tar(data)[0] == {"0": expected, "1": jpegs[0]}
 
 
+@pytest.mark.integration
 def test_headers_that_request_any_size(read_tar, jpegs):
     """The samples before such a header are kept."""
     good = tar_of({"0.jpg": jpegs[0]})[: 512 + -(-len(jpegs[0]) // 512) * 512]

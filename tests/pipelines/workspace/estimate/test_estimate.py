@@ -21,6 +21,7 @@ from nextscale.pipelines.workspace.estimate.estimate import scale_table, value_r
 from nextscale.pipelines.workspace.estimate.sample import sample_sources
 
 
+@pytest.mark.integration
 def test_ranges_contain_the_truth_as_often_as_they_claim(tmp_path: Path) -> None:
     """Scales 100 samples of a table of 250 rows, and counts how often each range is right."""
     (tmp_path / "images").mkdir()
@@ -73,7 +74,7 @@ def recipe(tmp_path: Path, photos: Path) -> str:
     return str(path)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_a_sample_runs_through_all_phases_up_to_the_packs(
     recipe: str,
     tmp_path: Path,

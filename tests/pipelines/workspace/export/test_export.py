@@ -106,6 +106,7 @@ class TestReaders:
         sizes = json.loads((folder / "data/sizes.json").read_text())
         assert (len(sizes), sum(sizes.values())) == (3, expected.total())
 
+    @pytest.mark.integration
     def test_only_changed_shards_are_written_and_forget_reaches_them(self, curate, capsys):
         curate(range(24), decide={})
         folder = export("webdataset")

@@ -98,6 +98,7 @@ def documents_in(packs):
     return [d.doc_id for i in range(packs.num_packs) for d in read_pack(packs, i).documents]
 
 
+@pytest.mark.integration
 def test_forget(recipe_file, update, images, capsys):
     assert update() > 0
     storage = load_recipe(recipe_file).storage
@@ -158,6 +159,7 @@ def files_in(folder):
     return {str(p.relative_to(folder)): p.read_bytes() for p in folder.rglob("*") if p.is_file()}
 
 
+@pytest.mark.integration
 def test_a_project_as_the_workspace(recipe_file, update, images, tmp_path, capsys):
     """The user's files stay, also in folders that have the names of ours."""
     path = Path(recipe_file)
@@ -195,6 +197,7 @@ def test_a_project_as_the_workspace(recipe_file, update, images, tmp_path, capsy
         write_page(storage.path("my_notes.html"), render(TEMPLATES, "page.html"))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("other", ["cats/2.jpg", "my 2.jpg", "2.jpg"])
 def test_the_key_of_another_sample_is_not_a_remainder(photos, tmp_path, other):
     for name, photo in (("a/2.jpg", "china.jpg"), (f"b/{other}", "rocket.jpg")):
@@ -216,6 +219,7 @@ sources:
     assert list(find_remains(recipe.storage, removal)) == ["rows.json"] * (other != "2.jpg")
 
 
+@pytest.mark.integration
 def test_copies_leases_and_cut_offs(recipe_file, update, capsys):
     with open(recipe_file, "a") as file:  # the record names the last image of each owner
         file.write('decide: {balance: {by: "left(key, 4)", cap: 1}}\n')
@@ -234,6 +238,7 @@ def test_copies_leases_and_cut_offs(recipe_file, update, capsys):
     assert main(["forget", recipe_file, "--where", ANNA]) == 0
 
 
+@pytest.mark.integration
 def test_a_request_after_an_unfinished_one(recipe_file, update, images, capsys):
     update()
     storage = load_recipe(recipe_file).storage
@@ -256,6 +261,7 @@ def test_a_request_after_an_unfinished_one(recipe_file, update, images, capsys):
         assert rows(storage, "SELECT count(*) FROM samples") == [(2,)]
 
 
+@pytest.mark.integration
 def test_samples_whose_files_were_deleted_before(recipe_file, update, images):
     """They have left the tables, but not the packs and the earlier versions."""
     path = Path(recipe_file)
@@ -270,6 +276,7 @@ def test_samples_whose_files_were_deleted_before(recipe_file, update, images):
     assert len(documents_in(open_packs(storage.path("packs/photos-256")))) == 3  # of Ben
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("option", ["--where", "--ids"])
 def test_packed_samples_that_no_table_knows(recipe_file, update, images, option, capsys):
     path = Path(recipe_file)
@@ -287,6 +294,7 @@ def test_packed_samples_that_no_table_knows(recipe_file, update, images, option,
     assert len(documents_in(packs)) == (3 if option == "--where" else 4)
 
 
+@pytest.mark.integration
 def test_a_conversation_that_a_rule_has_rejected_since(update, photos, tmp_path):
     folder = tmp_path / "pairs"
     folder.mkdir()
@@ -319,6 +327,7 @@ pack: {{packing: {{tokens_per_pack: 8192}}}}
     assert len(documents_in(open_packs(packs))) == 1
 
 
+@pytest.mark.integration
 def test_runs_wait_for_an_unfinished_removal(recipe_file, update, capsys):
     update()
     storage = load_recipe(recipe_file).storage
@@ -331,6 +340,7 @@ def test_runs_wait_for_an_unfinished_removal(recipe_file, update, capsys):
     forgotten.require_finished(storage)
 
 
+@pytest.mark.integration
 def test_all_samples_of_a_file(update, tmp_path):
     """Its name remains, because the source still contains it, and an empty pack is valid."""
     for name, count in (("00000.jsonl", 20), ("00001.jsonl", 3)):
@@ -398,6 +408,7 @@ def test_keys_are_whole_names(tmp_path, text, is_found):
     assert bool(list(find_remains(storage, removal))) == is_found
 
 
+@pytest.mark.integration
 def test_earlier_versions_without_the_samples_are_kept(recipe_file, update, images):
     [anna, *others] = sorted((images / "anna").glob("*.[jp][pn]g"))
     hidden = {path: path.read_bytes() for path in (anna, *others)}
@@ -414,6 +425,7 @@ def test_earlier_versions_without_the_samples_are_kept(recipe_file, update, imag
     assert storage.names("samples/a/_versions") == versions
 
 
+@pytest.mark.integration
 def test_an_interrupted_removal(recipe_file, update, monkeypatch):
     """Stop before every write and deletion, and resume."""
     update()

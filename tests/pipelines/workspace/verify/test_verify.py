@@ -297,6 +297,7 @@ def test_only_the_first_errors_are_printed(storage: Storage, capsys: Any) -> Non
     assert lines[-1].endswith("more")
 
 
+@pytest.mark.integration
 def test_packs_on_s3_are_verified(
     packed_once: Path, s3: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
