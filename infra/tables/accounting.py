@@ -70,6 +70,7 @@ def current_account() -> Account:
 @contextmanager
 def charge_to(account: Account) -> Iterator[None]:
     """Assign all tables that the block computes to a recipe."""
+    USED.clear()  # the program may have called operators itself, which the recipe must not pay for
     _accounts.append(account)
     try:
         yield

@@ -15,7 +15,6 @@ import pyarrow as pa
 
 from nextscale.infra.errors import PluginError
 from nextscale.infra.store.storage import client_errors
-from nextscale.infra.tables.accounting import take_used
 from nextscale.pipelines.engine.budget import Allowance
 from nextscale.pipelines.engine.progress import UnitProgress
 from nextscale.pipelines.engine.reuse import Job
@@ -40,7 +39,6 @@ def run_in_process(
     rows_left, started_s = sum(unit["num_rows"] for unit in units), time.monotonic()
     # A copy, because operators may keep their models, which must not stay or travel to Ray.
     worker = UnitWorker(replace(job, phase=copy.deepcopy(job.phase)), progress.advance)
-    take_used()  # the program may have called operators itself, which this table must not pay for
     with worker.settings, _marked(job):
         for num_done, unit in enumerate(units, 1):
             allowance.start_round(1)
