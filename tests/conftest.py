@@ -4,9 +4,11 @@ The tests run in three processes. All tests that use the Ray session share one o
 """
 
 import gc
+import itertools
 import json
 import math
 import os
+import pickle
 import shutil
 import socket
 import subprocess
@@ -20,6 +22,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
+import pyarrow as pa
 import pytest
 
 from nextscale.docs.examples.demo.clips import make_clips
@@ -27,6 +30,7 @@ from nextscale.docs.examples.demo.images import DemoFile
 from nextscale.infra.networks.hub import HubOfflineError, find_checkpoint
 from nextscale.pipelines.commands.cli import show_messages
 from nextscale.pipelines.engine import session
+from nextscale.pipelines.engine.workers import UnitWorker
 from nextscale.tests.model_hub import Hub, serve_hub
 
 CAPTIONS = {
@@ -181,6 +185,21 @@ def photos(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def demo_clips() -> dict[str, DemoFile]:
     """The clips of the demo by name. Encoding them takes 7 s."""
     return {clip.name: clip for clip in make_clips()}
+
+
+@pytest.fixture
+def in_stages(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Lets every second unit of this process pass through separate stages, as with GPUs."""
+    counter, run_unit = itertools.count(), UnitWorker.run_unit
+
+    def alternate(worker: UnitWorker, unit: pa.Table) -> pa.Table:
+        if next(counter) % 2:
+            return run_unit(worker, unit)
+        work = pickle.loads(pickle.dumps(worker.prepare(unit.to_pylist()[0])))
+        UnitWorker(worker.job).infer([work])
+        return UnitWorker(worker.job).finish(pickle.loads(pickle.dumps(work)))
+
+    monkeypatch.setattr(UnitWorker, "run_unit", alternate)
 
 
 @pytest.fixture(scope="session")

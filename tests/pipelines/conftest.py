@@ -1,9 +1,7 @@
 """A small curated dataset with everything in it, made by the real operators without Ray."""
 
 import io
-import itertools
 import json
-import pickle
 import shutil
 import subprocess
 import sys
@@ -33,7 +31,6 @@ from nextscale.pipelines.decisions.decide import Decide
 from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.engine import session
 from nextscale.pipelines.engine.table import materialize
-from nextscale.pipelines.engine.workers import UnitWorker
 from nextscale.pipelines.mix import check_mixture
 from nextscale.pipelines.phases.curate.flow import score
 from nextscale.pipelines.phases.pack.mixture import dataset_of, load_component, mixture_table
@@ -69,21 +66,6 @@ def this_process() -> Iterator[None]:
     """Computes in this process although the test has the Ray session."""
     with patch.object(session, "is_ray_open", return_value=False):
         yield
-
-
-@pytest.fixture
-def in_stages(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Lets every second unit of this process pass through separate stages, as with GPUs."""
-    counter, run_unit = itertools.count(), UnitWorker.run_unit
-
-    def alternate(worker: UnitWorker, unit: pa.Table) -> pa.Table:
-        if next(counter) % 2:
-            return run_unit(worker, unit)
-        work = pickle.loads(pickle.dumps(worker.prepare(unit.to_pylist()[0])))
-        UnitWorker(worker.job).infer([work])
-        return UnitWorker(worker.job).finish(pickle.loads(pickle.dumps(work)))
-
-    monkeypatch.setattr(UnitWorker, "run_unit", alternate)
 
 
 @pytest.fixture(params=["local", "s3"])
