@@ -27,7 +27,7 @@ import pytest
 
 from nextscale.docs.examples.demo.clips import make_clips
 from nextscale.docs.examples.demo.images import DemoFile
-from nextscale.infra.networks.hub import HubOfflineError, find_checkpoint
+from nextscale.infra.networks.hub import WEIGHTS, HubOfflineError, find_checkpoint
 from nextscale.pipelines.commands.cli import show_messages
 from nextscale.pipelines.engine import session
 from nextscale.pipelines.engine.workers import UnitWorker
@@ -43,7 +43,7 @@ CAPTIONS = {
     "sklearn/datasets/images/china.jpg": "A Chinese palace behind trees.",
     "sklearn/datasets/images/flower.jpg": "A pink dahlia.",
 }
-INTEGRATION_FIXTURES = {"ray_session", "siglip2", "smolvlm"}  # a cluster, or a published model
+INTEGRATION_FIXTURES = {"ray_session", "siglip2", "smolvlm", "sd_vae"}  # Ray, or published models
 
 
 # Images for containers often set this. Hundreds of processes would compile all modules again.
@@ -75,10 +75,10 @@ def ray_folder() -> Iterator[None]:
         yield
 
 
-def published(model: str) -> str:
+def published(model: str, weights: tuple[str, ...] = WEIGHTS) -> str:
     """Download a model, or skip the test if the hub is not reachable."""
     try:
-        find_checkpoint(model).download()
+        find_checkpoint(model).download(weights)
     except HubOfflineError as error:
         pytest.skip(str(error))
     return model
@@ -98,6 +98,11 @@ def siglip2() -> str:
 @pytest.fixture(scope="session")
 def smolvlm() -> str:
     return published("HuggingFaceTB/SmolVLM-256M-Instruct")
+
+
+@pytest.fixture(scope="session")
+def sd_vae() -> str:
+    return published("stabilityai/sd-vae-ft-mse", ("diffusion_pytorch_model.safetensors",))
 
 
 @pytest.fixture(autouse=True)

@@ -7,7 +7,8 @@ to correct its own mistakes (paper, section 3.2; Infinity). The last scale is sa
 input codes are not used for generation, but a condition image contains them.
 
 A sampled code of a bitwise tokenizer has random bits flipped instead. Their share is drawn for each
-scale, as in Infinity (arXiv:2412.04431, section 3.4), which has the rate 1.
+scale, as in Infinity (arXiv:2412.04431, section 3.4), which has the rate 1. A codebook may reduce
+this share for its more significant bits.
 
 The noise of an image depends on its id and the seed only, not on its batch or worker.
 """
@@ -89,7 +90,8 @@ def encode(
         tokens = slice(ends[scale] - rows.shape[1], ends[scale])
         arguments = sampled[:, tokens], noise[:, 1:, tokens], correction
         if codebook.bitwise:
-            chosen, target = _flip_bits(rows @ codebook.vectors.T > 0, *arguments)
+            bits = codebook.nearest_bits(rows, scale, grids)
+            chosen, target = _flip_bits(bits, codebook.flip_factors(scale, grids), *arguments)
         else:
             k = min(correction.top_k, len(codebook.vectors)) if max(rates) > 0 else 1
             index, distance = cast("SearchingNetwork", network).nearest(rows, scale, k)
@@ -126,12 +128,16 @@ def _sample_codes(
 
 
 def _flip_bits(
-    bits: "Tensor", sampled: NDArray[np.bool_], noise: NDArray[np.float64], correction: Correction
+    bits: "Tensor",
+    factors: NDArray[np.float32],
+    sampled: NDArray[np.bool_],
+    noise: NDArray[np.float64],
+    correction: Correction,
 ) -> tuple["Tensor", "Tensor"]:
     """Return input and target codes [B, n] from the bits [B, n, bits] of a scale."""
     from nextscale.infra.networks.codebook import from_bits
 
-    share = correction.max_flipped * noise[:, :1, :1]
+    share = correction.max_flipped * noise[:, :1, :1] * factors[:, None]
     is_flipped = (noise[:, 1:] < share) & sampled[:, None]
     return from_bits(bits ^ bits.new_tensor(is_flipped).mT), from_bits(bits)
 

@@ -150,7 +150,7 @@ class ExtractCodes:
         if (expected := vars(self).get("_id_on_driver", self.tokenizer_id)) != self.tokenizer_id:
             raise ConfigError(
                 f"this worker has the tokenizer {self.tokenizer_id}, the driver has {expected}: "
-                "copy the same weights to all nodes, or append @COMMIT to `tokenizer.weights`"
+                "copy the same weights to all nodes, or append @COMMIT to the tokenizer's hub id"
             )
         return self.tokenizer.load(choose_device(self.device))
 

@@ -140,7 +140,8 @@ def find_tokenizer(value: Any, expected_id: str, owner: str) -> VisualTokenizer:
     """
     name = expected_id.rpartition("-")[0]
     is_built_in = name in BUILT_IN.names()
-    example = f"'{{use: {name}, weights: PATH}}'" if is_built_in else "MODULE:CLASS"
+    key = "model" if name == "latent" else "weights"
+    example = f"'{{use: {name}, {key}: PATH}}'" if is_built_in else "MODULE:CLASS"
     fix = f"set --tokenizer as in its recipe, such as {example}"
     try:
         tokenizer = parse_tokenizer(value or (name if is_built_in else ""))

@@ -14,7 +14,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from nextscale.infra.sequence.layout import NO_TARGET, Sequence
+from nextscale.infra.sequence.layout import NO_TARGET, ImageSpan, Sequence
 from nextscale.infra.sequence.schedules import Schedule
 from nextscale.trainer.config import ModelConfig
 from nextscale.trainer.loss import scale_weights
@@ -48,6 +48,7 @@ class PackTensors:
     weights: Tensor  # [T_l] fp32: 1 for text, equation 2 for codes
     target_scale: Tensor  # [T_l] 0 for text, s for a code of scale s
     loss_document: Tensor  # [T_l] index of the document in the pack
+    images: tuple[ImageSpan, ...]
     labels: tuple[Label, ...] = ()  # one per document, or empty
 
     @property
@@ -97,6 +98,7 @@ def pack_tensors(
         weights=torch.from_numpy(loss_weights(sequence, scale_alpha, answer_weight)[has_target]),
         target_scale=integers(sequence.target_scale[has_target]),
         loss_document=integers(sequence.document[has_target]),
+        images=sequence.images,
         labels=tuple(labels),
     )
 

@@ -27,6 +27,8 @@ from nextscale.infra.training.checkpoint import (
 )
 from nextscale.infra.training.distributed import Ranks
 from nextscale.infra.training.log import TrainingLog
+from nextscale.packing.packs import CODEBOOK
+from nextscale.trainer import codebook
 from nextscale.trainer.config import LoopConfig
 from nextscale.trainer.engine import build_engine
 from nextscale.trainer.export import stored_weights
@@ -71,11 +73,15 @@ def save_engine(
     folder: Path, engine: Any, state: Mapping[str, Any], ranks: Ranks, keep: int
 ) -> None:
     """Write a checkpoint of ``engine`` and keep the newest ``keep``. All ranks must call this."""
+    latents = engine.module.vision.latents
 
     def write_files(temporary: Path) -> None:
         engine.save_checkpoint(str(temporary), _TAG, save_latest=False)
+        if latents is not None and ranks.is_first:
+            codebook.write(temporary / CODEBOOK, latents, state["settings"]["tokenizer"])
 
     state = {**state, "ranks": ranks.size, "checksums": _checksums(engine)}
+    state["has_calibration"] = latents is not None
     save_checkpoint(folder, state["step"], state, write_files, ranks, keep)
 
 

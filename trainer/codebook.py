@@ -1,7 +1,8 @@
 """The codebook file, from which the visual embeddings are initialised.
 
 A safetensors file next to ``packs.json``, with the tensors of a `Codebook` and the id of its
-tokenizer as metadata.
+tokenizer as metadata. For the tokenizer `latent`, it is the `Calibration`, and checkpoints and
+exported models have a copy.
 """
 
 import json
@@ -15,7 +16,9 @@ from safetensors.torch import load, save
 from torch import Tensor
 
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.networks.calibration import parse_calibration
 from nextscale.infra.networks.codebook import Codebook
+from nextscale.infra.networks.latent_codebook import LatentCodebook
 from nextscale.infra.store.storage import Storage, client_errors
 from nextscale.packing.packs import Packs
 
@@ -23,6 +26,9 @@ from nextscale.packing.packs import Packs
 def write(path: str | Path, codebook: Codebook, tokenizer: str) -> None:
     """Write a codebook with the id of its tokenizer."""
     folder, name = os.path.split(path)
+    if isinstance(codebook, LatentCodebook):
+        Storage(folder).write(name, codebook.calibration.to_bytes({"tokenizer": tokenizer}))
+        return
     tensors = {
         name: value.detach().to("cpu", torch.float32, copy=True).contiguous()
         for name, value in vars(codebook).items()
@@ -60,10 +66,7 @@ def read(path: str | Path, num_codes: int, tokenizer: str) -> Codebook:
     )
     try:
         data = storage.read(name)
-        tensors: dict[str, Any] = load(data)
-        tensors["bitwise"] = bool(tensors["bitwise"])
-        tensors["interpolation"] = "bilinear" if tensors.pop("bilinear") else "bicubic"
-        codebook = Codebook(**tensors)
+        codebook = _parse(data)
         header = json.loads(data[8 : 8 + int.from_bytes(data[:8], "little")])
         owner = header.get("__metadata__", {}).get("tokenizer")
     except unreadable as error:
@@ -81,3 +84,12 @@ def read(path: str | Path, num_codes: int, tokenizer: str) -> Codebook:
             "export the codebook of the packs' tokenizer"
         )
     return codebook
+
+
+def _parse(data: bytes) -> Codebook:
+    tensors: dict[str, Any] = load(data)
+    if "weights_hash" in tensors:
+        return LatentCodebook.from_calibration(parse_calibration(data))
+    tensors["bitwise"] = bool(tensors["bitwise"])
+    tensors["interpolation"] = "bilinear" if tensors.pop("bilinear") else "bicubic"
+    return Codebook(**tensors)

@@ -32,7 +32,8 @@ class ModelConfig:
     attention_bias: bool = True  # of queries, keys and values, as in Qwen2
     qk_norm: bool = False  # RMSNorm of queries and keys, as in Qwen3
     # Input of a scale: the codes of the previous one (paper, section 2.2), or the sum of all
-    # earlier ones, similar to VAR. Small models learn much faster from the sum.
+    # earlier ones, similar to VAR. Small models learn much faster from the sum. With the
+    # tokenizer `latent`, it is always the exact sum, and the embeddings of codes are not trained.
     image_inputs: Literal["previous_scale", "accumulated"] = "previous_scale"
     # "shared": a row for each text id and code, in one softmax (paper, section 2.2). "codebook":
     # the model predicts a vector, and the logits of codes are its products with the fixed codebook.

@@ -22,6 +22,7 @@ from safetensors.torch import save_file
 
 from nextscale.infra.config import build
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.networks.latent_codebook import LatentCodebook
 from nextscale.infra.sequence.layout import Vocabulary
 from nextscale.infra.training.checkpoint import (
     checksum,
@@ -29,6 +30,8 @@ from nextscale.infra.training.checkpoint import (
     read_state,
     verify_checksums,
 )
+from nextscale.packing.packs import CODEBOOK
+from nextscale.trainer import codebook
 from nextscale.trainer.config import ModelConfig
 from nextscale.trainer.model import Decoder
 
@@ -55,6 +58,7 @@ class ModelMetadata:
     bitwise: bool = False  # whether the codes consist of bits, and `num_codes` is 2 ** bits
     schedules: tuple[str, ...] = ()  # the grids of `level`, for each aspect ratio
     chat: bool = False  # whether its prompts were messages in ChatML, and the default of sampling
+    has_calibration: bool = False  # of the tokenizer `latent`, in codebook.safetensors
     model_type: Literal["nextscale"] = "nextscale"
 
     @property
@@ -107,7 +111,9 @@ def export(checkpoint: str | Path, folder: str | Path, dtype: torch.dtype = torc
         bitwise,
         tuple(state["schedules"]),
         state.get("chat", False),
+        state.get("has_calibration", False),
     )
+    latents = _read_latents(checkpoint, metadata)
     folder.mkdir(parents=True, exist_ok=True)
     temporary.touch()
     if metadata.trained_scales:
@@ -115,9 +121,20 @@ def export(checkpoint: str | Path, folder: str | Path, dtype: torch.dtype = torc
         later.mkdir(exist_ok=True)
         for path in (*source.glob("*.safetensors*"), source / CONFIG):
             shutil.copyfile(path, later / path.name)
+    if latents is not None:
+        codebook.write(folder / CODEBOOK, latents, metadata.tokenizer_id)
     _save(weights, folder, dtype)
     temporary.write_text(json.dumps(asdict(metadata), indent=2) + "\n", encoding="utf-8")
     os.replace(temporary, folder / CONFIG)
+
+
+def _read_latents(folder: Path, metadata: ModelMetadata) -> LatentCodebook | None:
+    """Return the calibration of a checkpoint or a model, if it needs one. Raises ConfigError."""
+    if not metadata.has_calibration:
+        return None
+    stored = codebook.read(folder / CODEBOOK, metadata.vocabulary.code_rows, metadata.tokenizer_id)
+    assert isinstance(stored, LatentCodebook)
+    return stored
 
 
 def _save(weights: dict[str, Any], folder: Path, dtype: torch.dtype) -> None:
@@ -173,8 +190,11 @@ def load_model(folder: str | Path, device: str | torch.device = "cpu") -> Decode
     Raises ConfigError if weights are missing or damaged, or their shapes differ from the config.
     """
     metadata = read_model_metadata(folder)
+    latents = _read_latents(Path(folder), metadata)
     with torch.device("meta"):
-        model = Decoder(metadata.model, metadata.vocabulary, metadata.code_dim, metadata.text_ids)
+        model = Decoder(
+            metadata.model, metadata.vocabulary, metadata.code_dim, metadata.text_ids, latents
+        )
     weights = {name: read() for name, read in stored_tensors(folder).items()}
     try:
         model.load_state_dict(weights, assign=True)
@@ -213,7 +233,7 @@ def stored_tensors(folder: str | Path) -> dict[str, Any]:
 
     Raises ConfigError if the folder has no such file, or a file is damaged.
     """
-    files = sorted(Path(folder).glob("*.safetensors"))
+    files = sorted(path for path in Path(folder).glob("*.safetensors") if path.name != CODEBOOK)
     if not files:
         raise ConfigError(f"{folder} has no .safetensors file: use the folder of a model")
     readers: dict[str, Any] = {}

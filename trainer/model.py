@@ -14,12 +14,14 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 from torch.utils.checkpoint import checkpoint
 
-from nextscale.infra.networks.codebook import embed_codes
+from nextscale.infra.networks.codebook import embed_codes, to_bits
+from nextscale.infra.networks.latent_codebook import LatentCodebook
 from nextscale.infra.sequence.layout import Vocabulary
 from nextscale.infra.sequence.schedules import MAX_SCALES
 from nextscale.trainer import attention
 from nextscale.trainer.batch import PackTensors
 from nextscale.trainer.config import ModelConfig
+from nextscale.trainer.latent_head import bit_logits, bit_parameters
 from nextscale.trainer.loss import TokenLoss, bit_cross_entropy, fused_linear_cross_entropy
 from nextscale.trainer.rope import NUM_CELL_FEATURES, cell_features, rotary, rotate, sinusoid
 
@@ -97,10 +99,18 @@ class Block(nn.Module):
 class VisionInputs(nn.Module):
     """Visual embeddings, the connector to the decoder's width, and embeddings of the cells."""
 
-    def __init__(self, config: ModelConfig, vocabulary: Vocabulary, code_dim: int) -> None:
+    def __init__(
+        self,
+        config: ModelConfig,
+        vocabulary: Vocabulary,
+        code_dim: int,
+        latents: LatentCodebook | None,
+    ) -> None:
         super().__init__()
+        self.latents = latents  # if there are any, they replace the embeddings in `codebook`
         self.bitwise, codebook = vocabulary.bitwise, torch.empty(vocabulary.code_rows, code_dim)
-        self.codebook = nn.Buffer(codebook) if config.head == "codebook" else nn.Parameter(codebook)
+        is_fixed = config.head == "codebook" or latents is not None
+        self.codebook = nn.Buffer(codebook) if is_fixed else nn.Parameter(codebook)
         self.connector = nn.Sequential(
             nn.Linear(code_dim, config.hidden_size),
             nn.GELU(),
@@ -111,13 +121,25 @@ class VisionInputs(nn.Module):
 
     def forward(self, pack: PackTensors) -> Tensor:
         """Return [T_v, hidden]: embeddings upsampled in fp32, then passed to the connector."""
-        vectors = embed_codes(pack.input_codes, self.codebook.float(), self.bitwise)
-        codes = F.embedding_bag(
-            pack.tap_index, vectors, mode="sum", per_sample_weights=pack.tap_weights
-        )
-        vision = self.connector(codes.to(self.scale_embedding.weight.dtype))
+        vision = self.connector(self.upsample(pack).to(self.scale_embedding.weight.dtype))
         position = self.position_embedding(cell_features(pack.cell_centres).to(vision.dtype))
         return vision + position + self.scale_embedding(pack.scale - 1)
+
+    def upsample(self, pack: PackTensors) -> Tensor:
+        """Return [T_v, code_dim]: the codes that each position reads, on its own grid."""
+        if self.latents is None:
+            vectors = embed_codes(pack.input_codes, self.codebook.float(), self.bitwise)
+            return F.embedding_bag(
+                pack.tap_index, vectors, mode="sum", per_sample_weights=pack.tap_weights
+            )
+        if self.latents.device != pack.input_codes.device:
+            self.latents = self.latents.to(pack.input_codes.device)
+        inputs = [self.latents.vectors[:0]]
+        for image in pack.images:
+            codes = pack.input_codes[image.first_code :][: image.schedule.num_codes]
+            grids = (image.whole_schedule or image.schedule).grids
+            inputs.append(self.latents.model_inputs(codes, grids, image.role == "target"))
+        return torch.cat(inputs)
 
 
 class Head(nn.Linear):
@@ -134,7 +156,8 @@ class Decoder(nn.Module):
     """The whole model. Its call returns the loss of a pack.
 
     With ``text_ids`` (sorted), its tables have rows for only these text ids, and one more that all
-    others share. Packs always contain the ids of ``vocabulary``.
+    others share. Packs always contain the ids of ``vocabulary``. With ``latents``, its inputs are
+    the latents that the codes describe, instead of embeddings.
     """
 
     def __init__(
@@ -143,6 +166,7 @@ class Decoder(nn.Module):
         vocabulary: Vocabulary,
         code_dim: int,
         text_ids: Sequence[int] | None = None,
+        latents: LatentCodebook | None = None,
     ) -> None:
         super().__init__()
         self.config = config
@@ -154,7 +178,7 @@ class Decoder(nn.Module):
         self.recompute = False  # activation checkpointing
         # The codebook embeds the codes, so this table ends with <boi> and <eoi>.
         self.embed_tokens = nn.Embedding(self.rows.first_code, config.hidden_size)
-        self.vision = VisionInputs(config, vocabulary, code_dim)
+        self.vision = VisionInputs(config, vocabulary, code_dim, latents)
         self.length_gain = nn.Parameter(torch.tensor([config.init_std]))
         self.layers = nn.ModuleList(Block(config) for _ in range(config.num_layers))
         self.norm = nn.RMSNorm(config.hidden_size, config.rms_norm_eps)
@@ -162,6 +186,7 @@ class Decoder(nn.Module):
         num_rows = self.rows.size if is_shared else self.rows.first_code
         self.lm_head = Head(config.hidden_size, num_rows, bias=False)
         outputs = vocabulary.code_rows if vocabulary.bitwise else code_dim
+        outputs += 0 if latents is None else code_dim  # see `latent_head`
         self.code_head = None if is_shared else nn.Linear(config.hidden_size, outputs, bias=False)
         self._initialise()
 
@@ -230,7 +255,7 @@ class Decoder(nn.Module):
         return F.linear(hidden, self.lm_head.weight[: self.rows.first_code])
 
     def code_logits(self, hidden: Tensor) -> Tensor:
-        """Return [..., code_rows] logits of the codes, or of their bits."""
+        """Return [..., code_rows] logits of the codes or bits, or the outputs for `latent_head`."""
         if self.code_head is None:
             return F.linear(hidden, self.lm_head.weight[self.rows.first_code :])
         if self.vocabulary.bitwise:
@@ -256,6 +281,8 @@ class Decoder(nn.Module):
         )
         of_text = self.lm_head(hidden[text], targets[text], weights[text])
         predicted = self.code_head(hidden[codes])
+        if self.vision.latents is not None:
+            predicted = _latent_logits(self.vision.latents, predicted, pack, codes)
         if self.vocabulary.bitwise:
             of_codes = bit_cross_entropy(predicted, pack.target_codes, weights[codes])
         else:
@@ -269,6 +296,16 @@ class Decoder(nn.Module):
             torch.cat([of_text.cross_entropy, of_codes.cross_entropy])[order],
             torch.cat([of_text.correct, of_codes.correct])[order],
         )
+
+
+def _latent_logits(
+    latents: LatentCodebook, outputs: Tensor, pack: PackTensors, codes: Tensor
+) -> Tensor:
+    """Return the logits [n, bits] of the target codes. ``codes`` index the targets of the pack."""
+    num_scales = torch.zeros_like(pack.key_end).index_copy(0, pack.length_index, pack.length)
+    vectors = latents.table[num_scales[pack.loss_index[codes]], pack.target_scale[codes] - 1]
+    bits = to_bits(pack.target_codes, vectors.shape[1])
+    return bit_logits(bit_parameters(outputs, vectors), vectors, bits)
 
 
 def _rows_of_ids(vocabulary: Vocabulary, text_ids: Sequence[int] | None) -> Tensor:

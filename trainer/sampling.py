@@ -4,7 +4,7 @@ An image is sampled scale by scale, all codes of a scale in parallel. Positions 
 layout as in training, so that the logits equal those of a forward pass over the whole document.
 """
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
@@ -21,6 +21,7 @@ from nextscale.infra.sequence.layout import Image, Segment, Text, Vocabulary, la
 from nextscale.infra.sequence.layout import Sequence as Pack
 from nextscale.infra.sequence.schedules import Schedule
 from nextscale.trainer.batch import pack_tensors
+from nextscale.trainer.latent_head import bit_logits, bit_parameters
 from nextscale.trainer.model import Attend, Decoder
 
 Prompt = Sequence[Segment]
@@ -59,6 +60,9 @@ class Sampling:
         return [torch.Generator().manual_seed(self.seed + i) for i in range(num_prompts)]
 
 
+Draw = Callable[[Tensor, Sampling, torch.Generator], Tensor]
+
+
 @torch.inference_mode()
 def sample_images(
     model: Decoder,
@@ -81,7 +85,8 @@ def sample_images(
     generators = generators or sampling.generators(len(prompts))
     without_text = [[s for s in prompt if isinstance(s, Image)] for prompt in prompts]
     has_text = any(isinstance(segment, Text) for prompt in prompts for segment in prompt)
-    draw_codes = draw_bits if model.vocabulary.bitwise else draw
+    draw_codes: Draw = draw_bits if model.vocabulary.bitwise else draw
+    latents = model.vision.latents
     decoders = {0: model, **(later or {})}
     for scale in range(schedule.num_scales):
         if scale in decoders:
@@ -94,6 +99,10 @@ def sample_images(
             states.append(cache.read(pack, without_last=True)[:, start - end :])  # without <eoi>
         for row, generator in enumerate(generators):  # the logits of one image are large enough
             logits, *unguided = (decoder.code_logits(state[row]).float().cpu() for state in states)
+            if latents is not None:
+                vectors = latents.table[schedule.num_scales, scale, None].cpu()
+                logits, *unguided = (bit_parameters(x, vectors) for x in (logits, *unguided))
+                draw_codes = partial(draw_successive_bits, vectors)
             if unguided:
                 logits = unguided[0] + guidance * (logits - unguided[0])
             codes[row, start:end] = draw_codes(logits, sampling, generator).numpy()
@@ -150,7 +159,11 @@ def image_documents(
     last_images = {span.document: span for span in sequence.images}
     for span in last_images.values():
         sequence.num_scales[span.start : span.stop - 1] = schedule.num_scales
-    return sequence
+    spans = (
+        span._replace(whole_schedule=schedule) if span is last_images[span.document] else span
+        for span in sequence.images
+    )
+    return replace(sequence, images=tuple(spans))
 
 
 def draw(logits: Tensor, sampling: Sampling, generator: torch.Generator) -> Tensor:
@@ -178,6 +191,18 @@ def draw_bits(logits: Tensor, sampling: Sampling, generator: torch.Generator) ->
     """Sample codes [n] from the logits [n, bits] of their bits, which are independent."""
     choices = torch.stack([torch.zeros_like(logits), logits], dim=-1).flatten(0, 1)
     return from_bits(draw(choices, sampling, generator).view_as(logits))
+
+
+def draw_successive_bits(
+    vectors: Tensor, parameters: Tensor, sampling: Sampling, generator: torch.Generator
+) -> Tensor:
+    """Sample codes [n] bit after bit, from the `bit_parameters` of a scale with these vectors."""
+    bits = torch.zeros_like(parameters[:, 0], dtype=torch.bool)
+    for index in range(bits.shape[1]):
+        known = slice(index + 1)
+        logits = bit_logits(parameters[..., known], vectors[:, known], bits[:, known])
+        bits[:, index] = draw_bits(logits[:, -1:], sampling, generator).bool()
+    return from_bits(bits)
 
 
 class _Cache:

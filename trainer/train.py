@@ -17,10 +17,11 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import torch
-from torch import Tensor
 from torch.utils.data import DataLoader
 
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.networks.codebook import Codebook
+from nextscale.infra.networks.latent_codebook import LatentCodebook
 from nextscale.infra.sequence.layout import Text, Vocabulary, layout
 from nextscale.infra.training.checkpoint import list_checkpoints, lock_folder, read_state
 from nextscale.infra.training.distributed import Ranks
@@ -88,10 +89,14 @@ def train(
     """
     packs = open_packs(config.packs)
     check_shards(packs)
-    vectors = None
+    stored = None
     if path := config.codebook or codebook.of_packs(packs):
         stored = codebook.load_codebook(packs, path)
-        vectors = stored.vectors if stored.embeddings is None else stored.embeddings
+    elif packs.metadata.tokenizer_id.startswith("latent-"):
+        raise ConfigError(
+            f"{config.packs} has no codebook, which the tokenizer `latent` needs: set `tokenizer` "
+            "in the mixture and pack it again, or set `codebook` to that of its datasets' packs"
+        )
     elif config.model.head == "codebook":
         raise ConfigError(f"model.head is `codebook`, but {config.packs} has none: set `codebook`")
     if config.num_threads:
@@ -102,7 +107,7 @@ def train(
         lock_folder(output, ranks),
         TrainingLog(output, config, ranks) as log,
     ):
-        run = prepare_run(config, packs, vectors, ranks, print_line)
+        run = prepare_run(config, packs, stored, ranks, print_line)
         resumed_from = run.state["step"]
         last = _run_steps(run, log, on_step, on_checkpoint)
         run.engine.destroy()
@@ -249,7 +254,7 @@ def _mfu(run: Run, duration_s: float) -> float | None:
 def prepare_run(
     config: TrainConfig,
     packs: Packs,
-    codebook: Tensor | None,
+    codebook: Codebook | None,
     ranks: Ranks,
     print_line: PrintLine | None = None,
 ) -> Run:
@@ -262,7 +267,10 @@ def prepare_run(
     validation_packs = _open_validation_packs(config, metadata)
     newest = next(reversed(list_checkpoints(output / "checkpoints")), None)
     config = for_device(with_initial_shape(config, newest), ranks.device)
-    code_dim = config.code_dim if codebook is None else codebook.shape[1]
+    vectors = None
+    if codebook is not None:
+        vectors = codebook.vectors if codebook.embeddings is None else codebook.embeddings
+    code_dim = config.code_dim if vectors is None else vectors.shape[1]
     state = _load_state(config, packs, ranks, newest, code_dim)
     steps, per_step = _num_steps(config, packs, ranks, state), ranks.size * config.micro_batches
     keep_schedule(config, steps, state)
@@ -274,10 +282,11 @@ def prepare_run(
     state["packs_per_step"] = per_step
 
     torch.manual_seed(config.seed)
-    model = Decoder(config.model, metadata.vocabulary, code_dim, state["text_ids"])
+    latents = codebook if isinstance(codebook, LatentCodebook) else None
+    model = Decoder(config.model, metadata.vocabulary, code_dim, state["text_ids"], latents)
     model.recompute = config.recompute
-    if codebook is not None:
-        model.load_codebook(codebook)
+    if vectors is not None:
+        model.load_codebook(vectors)
     if config.initialise_from is not None and not newest:
         initialise(model, config, metadata)
     # This may take hours for large packs, so it comes after all fast checks.

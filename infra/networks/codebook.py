@@ -6,12 +6,13 @@ algorithms 1 and 2). Packs contain their codebook, so a trainer does not need th
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
-from typing import Literal
+from dataclasses import dataclass, fields, replace
+from typing import Literal, Self
 
 import numpy as np
 import torch
 import torch.nn.functional as F
+from numpy.typing import NDArray
 from torch import Tensor
 
 from nextscale.infra.sequence.schedules import Grid
@@ -38,8 +39,9 @@ class Codebook:
     def device(self) -> torch.device:
         return self.vectors.device
 
-    def to(self, device: str | torch.device) -> "Codebook":
-        moved = {name: v.to(device) for name, v in vars(self).items() if isinstance(v, Tensor)}
+    def to(self, device: str | torch.device) -> Self:
+        values = {field.name: getattr(self, field.name) for field in fields(self)}
+        moved = {name: v.to(device) for name, v in values.items() if isinstance(v, Tensor)}
         return replace(self, **moved)  # type: ignore[arg-type]
 
     def embed(self, codes: Tensor, scale: int) -> Tensor:
@@ -58,6 +60,18 @@ class Codebook:
         kernel, bias = self.kernels[shared], self.biases[shared]
         # One by one, because the size of a batch affects the last bits of the result.
         return torch.cat([F.conv2d(one, kernel, bias, padding=1) for one in torch.split(cells, 1)])
+
+    def downsample(self, features: Tensor, grid: Grid) -> Tensor:
+        """Return the cells [B, h*w, D] of features [B, D, H, W] on a grid."""
+        return average_cells(features, grid)
+
+    def nearest_bits(self, rows: Tensor, scale: int, grids: Sequence[Grid]) -> Tensor:
+        """Return the bits [B, n, bits] of a bitwise scale for its residual cells [B, n, D]."""
+        return rows @ self.vectors.T > 0
+
+    def flip_factors(self, scale: int, grids: Sequence[Grid]) -> NDArray[np.float32]:
+        """Return how often self-correction flips each bit [bits], from 0 to 1."""
+        return np.ones(len(self.vectors), np.float32)
 
     def accumulate(self, codes: Tensor, grids: Sequence[Grid]) -> list[Tensor]:
         """Return the features [B, D, H, W] of codes [B, N] after each scale.
@@ -81,7 +95,7 @@ class Codebook:
         with exact_float32(features.device):
             residual = features.float()
             for scale, grid in enumerate(grids):
-                codes = choose(scale, average_cells(residual, grid))
+                codes = choose(scale, self.downsample(residual, grid))
                 residual = residual - self.upsample(codes, scale, grids)
         return residual
 

@@ -214,6 +214,12 @@ def _matches(folder: Path, *patterns: str) -> list[Path]:
     return sorted({file for pattern in patterns for file in folder.glob(pattern)})
 
 
+def hash_weights(path: Path) -> str:
+    """Return `hash_file`, without reading a file that the hub's cache has named by this hash."""
+    name = path.resolve().name
+    return name if re.fullmatch("[0-9a-f]{64}", name) else hash_file(path)
+
+
 def hash_file(path: str | Path) -> str:
     """SHA-256 of a file as hex, which identifies the weights in it.
 

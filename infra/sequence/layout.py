@@ -58,6 +58,7 @@ class ImageSpan(NamedTuple):
     start: int
     stop: int
     first_code: int  # start of its codes in `Sequence.input_codes`
+    whole_schedule: Schedule | None = None  # during sampling, `schedule` has only its first scales
 
 
 @dataclass(frozen=True, eq=False)

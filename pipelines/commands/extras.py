@@ -51,7 +51,6 @@ BY_WORD = {
     "download": "downloads",
 }
 DEFAULT_SCORES = {"image": {"models"}, "video": {"models"}, "text": {"text"}, "web": {"text"}}
-DIFFUSERS_TOKENIZERS = {"var", "switti", "infinity", "tokenflow"}
 # The commands that run or check the operators of a recipe, and the last step that they reach.
 LAST_STEP = {
     "curate": "curate",
@@ -114,8 +113,6 @@ def recipe_extras(tree: Mapping[str, Any], until: str, path: Path) -> set[str]:
         extras |= DEFAULT_SCORES.get(str(tree.get("media", "image")), set())
     if until != "curate" and (tree.get("tokenize") is not None or tree.get("kind") == "mixture"):
         extras.add("tokenize")
-    if until != "curate" and DIFFUSERS_TOKENIZERS & set(_words(tree.get("tokenizer"), "use")):
-        extras.add("diffusion")
     if until == "train" and tree.get("train") is not None:
         extras |= {"train", *_training_extras(tree["train"])}
     if tree.get("kind") in ("mixture", "comparison"):

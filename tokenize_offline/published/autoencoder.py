@@ -50,7 +50,7 @@ class Architecture:
         blocks = (*["DownEncoderBlock2D"] * 4, last)
         with torch.device("meta"):
             encoder = Encoder(3, self.latent_channels, blocks, double_z=False, **self._sizes(width))
-        return _speed_up(tensors.fill(encoder, "encoder.", (*self.names, *_IN_BLOCKS)))
+        return speed_up(tensors.fill(encoder, "encoder.", (*self.names, *_IN_BLOCKS)))
 
     def load_decoder(self, tensors: Tensors, num_blocks: int = 2) -> nn.Module:
         width = tensors.width("decoder.norm_out.weight", _GROUPS)
@@ -58,7 +58,7 @@ class Architecture:
         blocks = (first, *["UpDecoderBlock2D"] * 4)
         with torch.device("meta"):
             decoder = Decoder(self.latent_channels, 3, blocks, **self._sizes(width, num_blocks))
-        return _speed_up(tensors.fill(decoder, "decoder.", (*self.names, *_IN_BLOCKS)))
+        return speed_up(tensors.fill(decoder, "decoder.", (*self.names, *_IN_BLOCKS)))
 
     def _sizes(self, width: int, num_blocks: int = 2) -> dict[str, Any]:
         return {
@@ -91,7 +91,8 @@ class _Winograd(nn.Module):
         return torch._nnpack_spatial_convolution(x, weight, bias, padding=(1, 1))
 
 
-def _speed_up(network: nn.Module) -> nn.Module:
+def speed_up(network: nn.Module) -> nn.Module:
+    """Replace the 3 x 3 convolutions, which must have a padding of 1, by faster ones."""
     for name, layer in list(network.named_modules()):
         if isinstance(layer, nn.Conv2d) and (layer.kernel_size, layer.stride) == ((3, 3), (1, 1)):
             network.set_submodule(name, _Winograd(layer))

@@ -1,12 +1,11 @@
 """The parameters that locate the published weights of a tokenizer. Does not import PyTorch."""
 
-import re
 from dataclasses import dataclass
 from pathlib import Path
 from typing import ClassVar
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.networks.hub import find_checkpoint, hash_file
+from nextscale.infra.networks.hub import find_checkpoint, hash_weights
 from nextscale.infra.recipe_paths import PathOrName
 
 _SUFFIXES = (".pt", ".pth", ".bin", ".ckpt", ".safetensors")
@@ -46,5 +45,4 @@ class PublishedWeights:
     @property
     def identity(self) -> str:
         """The SHA-256 of the file, wherever it is."""
-        path = self.path.resolve()  # the hub's cache names large files by this hash
-        return path.name if re.fullmatch("[0-9a-f]{64}", path.name) else hash_file(path)
+        return hash_weights(self.path)

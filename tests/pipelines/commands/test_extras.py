@@ -140,7 +140,7 @@ def test_one_installation_is_enough(photos, tmp_path, command, expected):
         ("curate", "demo", ["downloads={}"], "curate models download"),
         ("curate", "demo", ["captions.operator.engine=openai"], "curate models vlm"),
         ("curate", "demo_clips", [], "curate models video"),
-        ("pack", "demo", ["tokenizer=var"], "curate models tokenize diffusion"),
+        ("pack", "demo", ["tokenizer=var"], "curate models tokenize"),
         ("stats", "demo", [], "query"),
         ("train", "train_sft", ["prompts=[]"], "train"),
         ("train", "train_sft", ["prompts=[a]", "wandb_project=b"], "train tokenize wandb"),
