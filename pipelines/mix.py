@@ -38,7 +38,7 @@ from nextscale.pipelines.phases.pack.removals import count_removals, format_remo
 from nextscale.pipelines.phases.pack.spec import PackComponent
 from nextscale.pipelines.phases.pack.write_packs import PackTable
 from nextscale.pipelines.phases.summary.rejections import count_kept
-from nextscale.pipelines.phases.tokenize import chat_phases, chat_recipe
+from nextscale.pipelines.phases.tokenize import chat_phases, chat_recipe, note_demonstration_codes
 from nextscale.pipelines.recipes.built_in import recipe_path
 from nextscale.pipelines.recipes.kinds import find_recipe
 from nextscale.pipelines.recipes.mixture import (
@@ -94,6 +94,7 @@ def mix(
                 result = _write_packs(mixture, recipes, later)
                 _show_own_levels(mixture, path.parent, recipes)
                 catalog.write_catalog(storage)
+    note_demonstration_codes(datasets)
     return result
 
 

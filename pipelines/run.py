@@ -27,6 +27,7 @@ from nextscale.pipelines.engine.pool import SPENT
 from nextscale.pipelines.engine.session import WAIT_S, count_workers, lazy_session
 from nextscale.pipelines.engine.status import Comparison, compare_tables
 from nextscale.pipelines.engine.table import Run, Table, materialize
+from nextscale.pipelines.phases.calibrate_tokenizer import calibrate_tokenizer
 from nextscale.pipelines.phases.curate.endpoints import (
     check_endpoints,
     prepare_models,
@@ -41,7 +42,7 @@ from nextscale.pipelines.phases.pack.write_packs import PackTable
 from nextscale.pipelines.phases.summary.funnel import funnel
 from nextscale.pipelines.phases.summary.rejections import loss_lines
 from nextscale.pipelines.phases.summary.result import RunResult
-from nextscale.pipelines.phases.tokenize import token_phases
+from nextscale.pipelines.phases.tokenize import note_demonstration_codes, token_phases
 from nextscale.pipelines.phases.train.train import train_config, train_packs
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
@@ -101,6 +102,8 @@ def run(
             tables = _update_tables(recipe, steps, plan.listings, confirm_lease)
         versions.remove_expired(recipe.storage, tables)
         packs = tables.get(Tables.PACKS.of(recipe.tokens_name))
+        if packs is not None:
+            note_demonstration_codes([recipe])
         if "train" in steps and packs is not None:
             train_packs(recipe, packs)
         log_losses(recipe)
@@ -147,6 +150,7 @@ def _update_tables(
     # If no document is left, those in existing packs are outdated.
     has_packs = load_record(recipe.storage, Tables.PACKS.of(recipe.tokens_name)) is not None
     if "tokenize" in steps and (has_packs or documents.num_failed < documents.num_rows):
+        calibrate_tokenizer(recipe, documents)
         tokens = [update(recipe.storage, phase) for phase in token_phases(recipe, documents)]
         if "pack" in steps:
             update_packs(recipe, tokens, update)

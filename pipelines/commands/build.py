@@ -49,7 +49,7 @@ def init(
     path: Annotated[str, argument("a folder, a file or a pattern; local, or a URL such as s3://…")],
     output: Annotated[str | None, output("the recipe to write (default: MEDIA.yaml)")] = None,
     offline: Annotated[
-        bool, option("use the small bundled models instead of SigLIP 2", "--offline")
+        bool, option("use the small bundled models, which need no download", "--offline")
     ] = False,
     captions: Annotated[
         bool, option("let a small local model write captions of images", "--captions")
@@ -94,7 +94,9 @@ def doctor(
 def estimate(
     recipe: RecipeFile,
     overrides: Overrides = None,
-    rows: Annotated[int, option("rows to run")] = 500,
+    rows: Annotated[
+        int | None, option("rows to run (default: 500; 64 to tokenize without a GPU)")
+    ] = None,
     seed: Annotated[int, option("of the sample")] = 0,
     cpu_hour_price: Price = None,
     gpu_hour_price: Price = None,

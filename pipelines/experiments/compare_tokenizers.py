@@ -37,6 +37,7 @@ from nextscale.pipelines.sources.read import read_media
 from nextscale.tokenize_offline.codes import decode, extract
 from nextscale.tokenize_offline.correction import Correction
 from nextscale.tokenize_offline.protocol import VisualTokenizer, tokenizer_id
+from nextscale.tokenize_offline.tokenizers.latent import in_workspace
 from nextscale.tokenize_offline.training.evaluation import mse, psnr_db, ssim
 
 _SHORT_SIDE = 1536  # pixels, to which larger originals may be reduced
@@ -88,7 +89,7 @@ def compare_tokenizers(
     assert recipe.level is not None
     level = recipe.tokenize.operator.level if recipe.tokenize else recipe.level
     tokenizers = {}
-    for tokenizer in (recipe.tokenizer, *others):
+    for tokenizer in (recipe.tokenizer, *(in_workspace(t, recipe.storage.root) for t in others)):
         require_packages(*getattr(tokenizer, "packages", ()))
         tokenizers[tokenizer_id(tokenizer)] = tokenizer
     originals = _read_originals(recipe, ids, num_images, seed)

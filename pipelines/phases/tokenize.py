@@ -1,6 +1,7 @@
 """Documents -> text tokens and multi-scale visual codes."""
 
-from collections.abc import Sequence
+import logging
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
 from nextscale.infra.errors import ConfigError
@@ -11,6 +12,9 @@ from nextscale.pipelines.phases.curate.inputs import DocumentInput, KnownCodesIn
 from nextscale.pipelines.phases.pack.noise_variants import noise_variant_table
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.tokenize_offline import text
+from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
+
+logger = logging.getLogger(__name__)
 
 
 def token_phases(recipe: Recipe, documents: TableRecord) -> list[Phase]:
@@ -36,6 +40,15 @@ def token_phases(recipe: Recipe, documents: TableRecord) -> list[Phase]:
         )
         phases.append(phase)
     return phases
+
+
+def note_demonstration_codes(recipes: Iterable[Recipe]) -> None:
+    """Log one line if any of these recipes converts images with the bundled tokenizer."""
+    if any(recipe.level and recipe.tokenizer == Nextscale() for recipe in recipes):
+        logger.warning(
+            "note: the codes of the bundled tokenizer are only for demonstrations, because they "
+            "lose faces and letters. For training, set `tokenizer: latent`"
+        )
 
 
 def chat_recipe(recipe: Recipe) -> Recipe:

@@ -18,6 +18,7 @@ from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.recipes.recipe import PackOptions, Recipe, check_unique
 from nextscale.pipelines.sources.source import check_name
 from nextscale.tokenize_offline.protocol import NamedTokenizer
+from nextscale.tokenize_offline.tokenizers.latent import in_workspace
 
 _UNUSED: dict[str, Any] = {"pack": None, "train": None}  # sections of a dataset's recipe
 
@@ -77,6 +78,8 @@ class Mixture(PackOptions):
         check_range(self, ("num_tokens",), 1)
         if self.cost_model == TRAINED:
             raise ConfigError("cost_model is `trained`, but a mixture has no model: name a preset")
+        if self.tokenizer is not None:
+            object.__setattr__(self, "tokenizer", in_workspace(self.tokenizer, self.storage.root))
 
     @property
     def storage(self) -> Storage:

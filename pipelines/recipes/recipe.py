@@ -53,6 +53,7 @@ from nextscale.pipelines.engine.pool import Pool
 from nextscale.pipelines.sources.source import Medium, Source, check_name, find_medium
 from nextscale.tokenize_offline.extract_codes import ExtractCodes
 from nextscale.tokenize_offline.protocol import NamedTokenizer, check_attributes
+from nextscale.tokenize_offline.tokenizers.latent import in_workspace
 from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
 
 
@@ -309,6 +310,7 @@ class Recipe:
 
     def _use_tokenizer(self) -> None:
         """Give the recipe's tokenizer to the operator, and check that it has the levels."""
+        object.__setattr__(self, "tokenizer", in_workspace(self.tokenizer, self.storage.root))
         check_attributes(self.tokenizer, ("schedules", "bitwise"))
         levels = {} if self.level is None else {"documents": self.level}
         if self.tokenize:

@@ -19,6 +19,7 @@ from nextscale.infra.tables.records import TableRecord, load_record
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
 from nextscale.pipelines.engine.pool import Retry, RunCosts
 from nextscale.pipelines.engine.table import Table, materialize
+from nextscale.pipelines.phases.calibrate_tokenizer import calibrate_tokenizer
 from nextscale.pipelines.phases.tokenize import token_phases
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.run import (
@@ -88,6 +89,7 @@ def retry(recipe: Recipe, choice: Retry) -> list[RetryCounts]:
     documents = curate(recipe, run)
     update_held_out(recipe, documents, run)
     if _stored(recipe, Tables.TOKENS) is not None:
+        calibrate_tokenizer(recipe, documents)
         tokens = [run(recipe.storage, phase) for phase in token_phases(recipe, documents)]
         if _stored(recipe, Tables.PACKS) is not None and recipe.pack is not None:
             update_packs(recipe, tokens, run)

@@ -22,6 +22,7 @@ from nextscale.pipelines.decisions.duplicates.find import DuplicatesPhase
 from nextscale.pipelines.engine.table import Table, load_existing, materialize
 from nextscale.pipelines.engine.whole_table import DriverTable, WholeTable
 from nextscale.pipelines.experiments.compare.variants import Variant
+from nextscale.pipelines.phases.calibrate_tokenizer import calibrate_tokenizer
 from nextscale.pipelines.phases.curate.inputs import KnownCodesInput
 from nextscale.pipelines.phases.pack.held_out import HeldOutTable, Split, load_split
 from nextscale.pipelines.phases.pack.spec import PackComponent
@@ -192,6 +193,7 @@ def _tokenize(
     recipe: Recipe, documents: TableRecord, tokenized: list[tuple[TableRecord, TableRecord]]
 ) -> list[TableRecord]:
     """Return the tokens and their noise variants, and add them to ``tokenized``."""
+    calibrate_tokenizer(recipe, documents)
     tables = []
     for phase in token_phases(recipe, documents):
         equal = tuple(pair for pair in tokenized if pair[1].row_spec == phase.row_spec)

@@ -7,7 +7,7 @@ from pathlib import Path
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.training.trackers import Sample, sample_tag
 from nextscale.packing.packs import open_packs
-from nextscale.pipelines.phases.train.trained_model import TrainedModel
+from nextscale.pipelines.phases.train.trained_model import TrainedModel, calibrated_tokenizer
 from nextscale.tokenize_offline import text
 from nextscale.tokenize_offline.protocol import VisualTokenizer, tokenizer_id
 from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
@@ -22,10 +22,10 @@ def prepare_samples(
 
     It loads a second copy of the model. Raises ConfigError if the packs have other tokenizers.
     """
-    packs = open_packs(config.packs).metadata
-    tokenizer = tokenizer or Nextscale()
+    packs = open_packs(config.packs)
+    tokenizer = tokenizer or calibrated_tokenizer(packs) or Nextscale()
     identities = tokenizer_id(tokenizer), text.identity(vocabulary)
-    if (packs.tokenizer_id, packs.vocabulary_id) != identities:
+    if (packs.metadata.tokenizer_id, packs.metadata.vocabulary_id) != identities:
         raise ConfigError(
             f"prompts need the tokenizers of {config.packs}, which are not the bundled ones: "
             "remove `prompts` and `text_prompts`, or train from the recipe of the dataset"

@@ -22,12 +22,15 @@ from nextscale.infra.schema import digest
 from nextscale.infra.sequence.schedules import Schedule
 from nextscale.infra.sequence.segments import Image, Segment, Text
 from nextscale.operators.image.level_image import LevelImage
+from nextscale.packing.packs import CODEBOOK, Packs
 from nextscale.tokenize_offline import chats, text
 from nextscale.tokenize_offline.codes import decode, extract, read_stored
 from nextscale.tokenize_offline.correction import Correction
 from nextscale.tokenize_offline.diffusion.decoder import load as load_decoder
 from nextscale.tokenize_offline.diffusion.decoder import own_weights
-from nextscale.tokenize_offline.protocol import VisualTokenizer, find_tokenizer
+from nextscale.tokenize_offline.protocol import VisualTokenizer, find_tokenizer, parse_tokenizer
+from nextscale.tokenize_offline.tokenizers.latent import with_codebook
+from nextscale.trainer.codebook import of_packs
 from nextscale.trainer.export import load_for_sampling, read_model_metadata
 from nextscale.trainer.sampling import Sampling, sample_images, sample_texts
 
@@ -277,4 +280,16 @@ def match_tokenizers(
             f"{model} was trained with the text vocabulary {metadata.vocabulary_id}, not with "
             f"{given}: set --vocabulary"
         )
+    if metadata.has_calibration:
+        named = parse_tokenizer(tokenizer) if tokenizer else None
+        tokenizer = with_codebook(named, str(Path(model) / CODEBOOK))
     return find_tokenizer(tokenizer, metadata.tokenizer_id, model)
+
+
+def calibrated_tokenizer(packs: Packs, named: str | None = None) -> VisualTokenizer | None:
+    """Return the tokenizer `latent` of packs that contain its calibration. Raises ConfigError.
+
+    ``named`` is a text for `parse_tokenizer`, for another location of the autoencoder.
+    """
+    path = of_packs(packs) if packs.metadata.tokenizer_id.startswith("latent-") else None
+    return with_codebook(parse_tokenizer(named) if named else None, path) if path else None

@@ -48,6 +48,12 @@ class CodedImage:
         return np.diff([0, *self.schedule.code_ends])
 
     @property
+    def corrected_codes(self) -> Ints:
+        """The input codes [N], but the targets of the last scale, whose noise nothing corrects."""
+        start = self.schedule.num_codes - int(self.num_codes[-1])
+        return np.concatenate([self.input_codes[:start], self.target_codes[start:]])
+
+    @property
     def flipped(self) -> Ints:
         """The number of codes at each scale [K] whose input is not the target."""
         marks = self.input_codes != self.target_codes

@@ -121,7 +121,7 @@ def reconstruct_images(recipe: Recipe, num_images: int) -> list[tuple[str, str, 
     images = find_images(recipe.storage, *tables, described.schedules, (), num_images)
     tokenizer, pairs = described.load(choose_device()), []
     for image in images[:num_images]:
-        [rgb] = decode(tokenizer, image.input_codes[None], image.schedule)
+        [rgb] = decode(tokenizer, image.corrected_codes[None], image.schedule)
         decibels = psnr_db(mse(image.original, rgb))
         pairs.append((_uri(image.original, LARGE), _uri(rgb, LARGE), decibels))
     return pairs

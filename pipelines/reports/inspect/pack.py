@@ -24,11 +24,13 @@ from nextscale.packing.packs import open_packs, read_pack
 from nextscale.pipelines.engine.table import build_described
 from nextscale.pipelines.pages import html
 from nextscale.pipelines.pages.templates import TEMPLATES
+from nextscale.pipelines.phases.train.trained_model import calibrated_tokenizer
 from nextscale.pipelines.reports.contact_sheets import image_uri, shrink
 from nextscale.pipelines.reports.inspect import pack_drawing
 from nextscale.tokenize_offline import codes, text
 from nextscale.tokenize_offline.protocol import (
     Network,
+    VisualTokenizer,
     parse_tokenizer,
     tokenizer_id,
 )
@@ -103,13 +105,17 @@ def inspect_pack(
         raise ConfigError(f"{table}: {error}: run `nextscale packs verify`") from None
     notes: list[str] = []
     settings = _tokenize_settings(storage, table, record)
+
+    def find(value: str) -> VisualTokenizer:
+        return calibrated_tokenizer(packs, value) or parse_tokenizer(value)
+
     image_tokenizer = _load_matching(
         "tokenizer",
         packs.metadata.tokenizer_id,
         tokenizer,
         _built_in_section(settings.get("tokenizer", {})),
-        lambda value: tokenizer_id(parse_tokenizer(value)),
-        lambda value: parse_tokenizer(value).load(torch.device("cpu")),
+        lambda value: tokenizer_id(find(value)),
+        lambda value: find(value).load(torch.device("cpu")),
         notes,
     )
     text_tokenizer = _load_matching(

@@ -9,6 +9,7 @@ times are then scaled to the whole sources, with a bootstrap range.
 import io
 import logging
 import math
+import os
 import uuid
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
@@ -24,15 +25,17 @@ from nextscale.infra.schema import REJECTIONS, SAMPLES
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import leases
 from nextscale.infra.tables.accounting import Prices
-from nextscale.infra.tables.names import parse_table
+from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.records import Part, TableRecord, save_record
 from nextscale.operators.vlm.stored_answers import copy_answers
+from nextscale.pipelines.engine import session
 from nextscale.pipelines.engine.execution import run_phase
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
 from nextscale.pipelines.engine.pool import RunCosts
 from nextscale.pipelines.engine.session import lazy_session, start_ray
 from nextscale.pipelines.engine.sizing import size_pool
 from nextscale.pipelines.engine.table import Table
+from nextscale.pipelines.phases.calibrate_tokenizer import calibrate_tokenizer
 from nextscale.pipelines.phases.curate.endpoints import vllm_engines
 from nextscale.pipelines.phases.curate.vllm_engine import engine_gpus
 from nextscale.pipelines.phases.pack.spec import PackPhase
@@ -55,6 +58,7 @@ VLM_NUMBERS = {
     "answer_tokens": "num_tokens",
     "answer_s": "latency_s",
 }
+ROWS, SLOW_ROWS = 500, 64  # by default, and if each takes seconds to tokenize
 BATCHES = 8  # that each phase runs at least
 Units = tuple[tuple[float, str], ...]
 
@@ -85,7 +89,7 @@ class PhaseEstimate:
 
 def estimate_recipe(
     recipe: Recipe,
-    rows: int = 500,
+    rows: int | None = None,
     seed: int = 0,
     prices: Prices | None = None,
     ray_address: str | None = None,
@@ -95,6 +99,9 @@ def estimate_recipe(
 
     ``prices`` replace those of the recipe. Raises ConfigError before any work.
     """
+    is_slow = _tokenizes_slowly(recipe, ray_address)
+    if rows is None:
+        rows = SLOW_ROWS if is_slow else ROWS
     if rows < MIN_GROUPS:
         raise ConfigError(f"--rows is {rows}: use at least {MIN_GROUPS} to estimate a range")
     recipe.check_sampling()
@@ -103,10 +110,23 @@ def estimate_recipe(
     with leases.use_workspace(recipe.storage), joined:
         require_pools(recipe, plan.outdated)
         phases, notes = estimate(recipe, rows, seed)
+    if is_slow:
+        cores = num_cpus or os.cpu_count() or 1
+        cpu_s = sum((phase.cpu_s for phase in phases if Tables.TOKENS.includes(phase.table)), ZERO)
+        notes.append(
+            f"without a GPU, tokenizing takes {format_range(cpu_s / cores, TIME)} on {cores} "
+            "cores. `curate` and `export` do not need it"
+        )
     prices = prices or recipe.prices
     by_field = {"cpu_s": prices.cpu_hour / 3600, "gpu_s": prices.gpu_hour / 3600}
     by_field |= dict.fromkeys(("prompt_tokens", "answer_tokens"), prices.million_tokens / 1e6)
     return [*estimate_lines(phases, notes, by_field)]
+
+
+def _tokenizes_slowly(recipe: Recipe, ray_address: str | None) -> bool:
+    """Return whether a large autoencoder would run on the CPUs of this machine."""
+    is_large = "diffusers" in getattr(recipe.tokenizer, "packages", ())
+    return bool(recipe.tokenize and is_large and not ray_address and not session.has_local_gpus())
 
 
 def estimate(recipe: Recipe, rows: int, seed: int = 0) -> tuple[list[PhaseEstimate], list[str]]:
@@ -182,6 +202,7 @@ def _run_sample(recipe: Recipe, sample: Sample) -> list[PhaseEstimate]:
 
     records = curate(recipe, run)
     if recipe.tokenize is not None:
+        calibrate_tokenizer(recipe, records)
         tokens = [run(recipe.storage, phase) for phase in token_phases(recipe, records)]
         if recipe.pack is not None:
             try:
