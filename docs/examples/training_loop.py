@@ -1,19 +1,19 @@
-"""Read packs in your own training loop. This model predicts a code from its scale alone.
+"""Read packs in your own training loop. This model predicts codes or bits from their scale alone.
 
 python docs/examples/training_loop.py workspace/photos/packs/photos-256
 """
 
 import sys
 
+import numpy as np
 import torch
+import torch.nn.functional as F
 
 import nextscale
 
 packs = nextscale.open_packs(sys.argv[1])
 vocabulary = packs.metadata.vocabulary
-if vocabulary.bitwise:
-    sys.exit("These codes consist of bits: predict those of `sequence.target_codes` instead.")
-model = torch.nn.Embedding(19, packs.metadata.num_codes)  # an image has up to 18 scales
+model = torch.nn.Embedding(19, vocabulary.code_rows)  # an image has up to 18 scales
 optimizer = torch.optim.Adam(model.parameters(), lr=0.1)
 
 for epoch in range(5):
@@ -22,8 +22,14 @@ for epoch in range(5):
         sequence = nextscale.layout(pack.segments, vocabulary)  # inputs, targets and attention
         is_code = sequence.target_scale > 0
         scales = torch.tensor(sequence.target_scale[is_code]).long()
-        codes = torch.tensor(sequence.targets[is_code] - vocabulary.first_code).long()
-        loss = torch.nn.functional.cross_entropy(model(scales), codes)
+        predicted = (image for image in sequence.images if image.loss)
+        parts = [sequence.target_codes[i.first_code :][: i.schedule.num_codes] for i in predicted]
+        codes = torch.from_numpy(np.concatenate([np.zeros(0, np.int64), *parts]))
+        if vocabulary.bitwise:
+            bits = (codes[:, None] >> torch.arange(vocabulary.code_rows)) & 1
+            loss = F.binary_cross_entropy_with_logits(model(scales), bits.float())
+        else:
+            loss = F.cross_entropy(model(scales), codes)
         optimizer.zero_grad()
         loss.backward()
         optimizer.step()

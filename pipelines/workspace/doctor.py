@@ -35,6 +35,7 @@ def run_checks(
     checks: dict[str, Callable[[], str]] = {
         "extras": check_extras,
         "devices": check_devices,
+        "tokenize": check_tokenizer_speed,
         "memory": check_memory,
         "disk": partial(check_disk, storage),
         "hub": check_hub,
@@ -91,6 +92,21 @@ def check_devices() -> str:
             f"nvidia-smi lists a GPU, but PyTorch {torch.__version__} has none: {fix}"
         )
     return f"{cores}, {', '.join(names) or 'no GPU'}; PyTorch {torch.__version__}"
+
+
+def check_tokenizer_speed() -> str:
+    """State what the default tokenizer costs without a GPU."""
+    if importlib.util.find_spec("diffusers") is None:
+        return "needs the extra `tokenize`"
+    if _driver_lists_gpus():
+        return "uses the GPU: `nextscale estimate` measures its speed"
+    from nextscale.tokenize_offline.tokenizers.latent import CPU_SECONDS
+
+    hours = 10_000 * CPU_SECONDS / 3600 / (os.cpu_count() or 1)
+    return (
+        f"without a GPU, `latent` takes about {CPU_SECONDS:.0f} CPU seconds per image at level "
+        f"256, or {hours:.1f} hours for 10,000 images here. `nextscale estimate` measures it"
+    )
 
 
 def _driver_lists_gpus() -> bool:

@@ -65,7 +65,7 @@ def create_recipe(
         media: images, videos, texts, web, conversations or pairs.
         path: a folder, a file or a pattern; local, or a URL such as ``s3://bucket/photos``.
         output: the file to write. Default: ``images.yaml``, for example.
-        offline: use the small bundled models instead of SigLIP 2.
+        offline: use the small bundled models instead of SigLIP 2 and the tokenizer `latent`.
         captions: let a small local model write captions of images.
 
     Raises ConfigError if the file exists, or ``path`` does not contain such data.
@@ -114,7 +114,7 @@ def create_recipe(
                 "write captions, create the recipe with --captions"
             )
         text = adapt_images(text, is_captioned, captions, offline)
-    text = re.sub(r"encoder:.*\n.*\n\n", "", text) if offline else pin_models(text)
+    text = use_bundled_models(text) if offline else pin_models(text)
     is_table = medium.image_names_in and kind in ("parquet", "jsonl", "csv")
     if is_table and has_urls(path, kind, medium.name):
         section = "downloads: {}                      # downloads the images, which are URLs"
@@ -123,7 +123,7 @@ def create_recipe(
     output.write_text(text, encoding="utf-8")
     notes.append(f"{output}: a recipe for {path} ({kind})")
     try:
-        check(load_recipe(str(output)))
+        check(load_recipe(str(output)), with_tokens=False)
     except ConfigError as error:
         notes.append(f"First, change {output}: {error}")
     return NewRecipe(output, notes)
@@ -148,6 +148,12 @@ def adapt_images(text: str, is_captioned: bool, writes_captions: bool, is_offlin
         text = re.sub(r"\n  (rules: \[\{name: bad_caption.*)", r"\n  # \1", text)
         return text.replace("{level: 256}            #", '{level: 256, text: ["{topic}"]}  #', 1)
     return text
+
+
+def use_bundled_models(text: str) -> str:
+    """Return a starter without the encoder and the tokenizer that need a download."""
+    bundled = "tokenizer: {use: nextscale}        # only for demonstrations: train with `latent`"
+    return re.sub(r"tokenizer: \{use: latent.*", bundled, re.sub(r"encoder:.*\n.*\n\n", "", text))
 
 
 def pin_models(text: str) -> str:

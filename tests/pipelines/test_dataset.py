@@ -179,7 +179,7 @@ def test_a_threshold_changes_in_an_event_loop_and_the_program_does_not(
 
 
 @pytest.mark.integration
-@pytest.mark.usefixtures("siglip2")
+@pytest.mark.usefixtures("siglip2", "sd_vae")
 def test_the_example_notebook(tmp_path):
     notebook = nbformat.read(NOTEBOOK, as_version=4)
     cells = [cell for cell in notebook.cells if cell.cell_type == "code"]

@@ -5,9 +5,10 @@ python -m nextscale.docs.examples.demo [key=value ...]
 
 import sys
 from collections.abc import Sequence
+from pathlib import Path
 
 from nextscale.docs.examples.demo.clips import write_demo_clips
-from nextscale.docs.examples.demo.images import write_demo_source
+from nextscale.docs.examples.demo.images import DemoFile, write_demo_source, write_folder
 from nextscale.infra.errors import NextscaleError
 from nextscale.infra.networks.hub import HubOfflineError
 from nextscale.infra.sql import catalog
@@ -21,6 +22,7 @@ from nextscale.pipelines.reports.report import write_report
 from nextscale.pipelines.run import run
 
 OFFLINE = ("encoder=null", "scores.models.operators=[aesthetics, topics]")
+FOR_LATENT = ("astronaut.png", "chelsea.png", "china.jpg", "coffee.png", "flower.jpg", "rocket.jpg")
 QUERIES = (
     "SELECT topic, status, count(*) FROM results GROUP BY ALL ORDER BY ALL",
     "SELECT key, aesthetic, clarity FROM scores ORDER BY aesthetic DESC NULLS LAST LIMIT 5",
@@ -39,11 +41,15 @@ def main(overrides: Sequence[str]) -> int:
         run(recipe)
         page = write_report(recipe)
         clips = run_clips(recipe)
+        latent = run_latent(recipe)
     except NextscaleError as error:
         print(f"demo: {error}", file=sys.stderr)
         return 2
     print_results(recipe)
-    print(f"\nopen in a browser\n  {page}\n  {write_report(clips)}\n\n{NEXT_STEPS}")
+    print(f"\nopen in a browser\n  {page}\n  {write_report(clips)}")
+    if latent is not None:
+        print(f"  {latent}   (photographs from the codes of the default tokenizer)")
+    print(f"\n{NEXT_STEPS}")
     return 0
 
 
@@ -67,6 +73,25 @@ def run_clips(images: Recipe) -> Recipe:
     recipe = load_recipe("demo_clips", overrides)
     run(recipe, until="pack")
     return recipe
+
+
+def run_latent(images: Recipe) -> str | None:
+    """Pack some photographs with the default tokenizer, and return the path of their report."""
+    source = images.sources[0].storage
+    path = f"{source.root}-latent"
+    files = (
+        DemoFile(name, source.read(name), source.read_json(f"{Path(name).stem}.json"))
+        for name in FOR_LATENT
+    )
+    write_folder(Path(path), " ".join(FOR_LATENT), files)
+    overrides = [f"workspace={images.workspace}-latent", f"sources.photographs.path={path}"]
+    recipe = load_recipe("demo_latent", overrides)
+    try:
+        run(recipe)
+    except HubOfflineError:
+        print("Hugging Face is not reachable: the demo leaves out the default tokenizer")
+        return None
+    return write_report(recipe)
 
 
 def print_results(recipe: Recipe) -> None:

@@ -66,6 +66,7 @@ transitions:                 # what happens between two frames: written by a VLM
 documents:
   level: 512
 
+tokenizer: {use: latent}           # codes of a published autoencoder (0.3 GB, downloaded once)
 tokenize:
   operator: {level: 512}
 

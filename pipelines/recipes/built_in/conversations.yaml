@@ -20,5 +20,6 @@ hold_out: 0.0001
 
 documents: {level: 256}
 
+tokenizer: {use: latent}           # codes of a published autoencoder (0.3 GB, downloaded once)
 tokenize:
   operator: {level: 256}

@@ -50,6 +50,7 @@ hold_out: 0.0001               # of the input images, with all of their edits
 
 documents: {level: 1024, task: edit}
 
+tokenizer: {use: latent}           # codes of a published autoencoder (0.3 GB, downloaded once)
 tokenize:
   operator: {level: 1024}
   pool: {batch_rows: 16}

@@ -46,5 +46,6 @@ documents:
   level: 1024                  # the tokenizer is trained on these
   inversion: 0.1               # this share becomes captioning documents (6.7)
 
+tokenizer: {use: latent}           # codes of a published autoencoder (0.3 GB, downloaded once)
 tokenize:
   operator: {level: 1024}

@@ -33,6 +33,7 @@ hold_out: 0.0001
 
 documents: {level: 512, task: subject, instruction: subject_instruction}
 
+tokenizer: {use: latent}           # codes of a published autoencoder (0.3 GB, downloaded once)
 tokenize:
   operator: {level: 512}
 

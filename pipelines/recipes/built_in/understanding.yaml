@@ -32,5 +32,6 @@ captions:
 
 documents: {level: 256, task: i2t}
 
+tokenizer: {use: latent}           # codes of a published autoencoder (0.3 GB, downloaded once)
 tokenize:
   operator: {level: 256}

@@ -47,6 +47,7 @@ documents:
   level: 256                 # an image that is too small for it is removed, the page stays
   pool: {unit_rows: 64, batch_rows: 16}
 
+tokenizer: {use: latent}           # codes of a published autoencoder (0.3 GB, downloaded once)
 tokenize:
   operator: {level: 256}
 

@@ -24,5 +24,6 @@ decide:
     - {name: copy, keep: "NOT exact_duplicate"}
 
 documents: {level: 256}            # smaller images are rejected
+tokenizer: {use: latent}           # codes of a published autoencoder (0.3 GB, downloaded once)
 tokenize: {operator: {level: 256}}
 pack: {packing: {tokens_per_pack: 20480}}

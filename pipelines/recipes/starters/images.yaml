@@ -47,5 +47,6 @@ captions:
   rules: [{name: bad_caption, keep: "len(checks) = 0"}]        # no loops, file names or markup
 
 documents: {level: 256}            # 256, 512 or 1024: images are stored at this size
+tokenizer: {use: latent}           # codes of a published autoencoder (0.3 GB, downloaded once)
 tokenize: {operator: {level: 256}}
 pack: {packing: {tokens_per_pack: 20480}}

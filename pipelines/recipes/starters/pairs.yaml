@@ -26,5 +26,6 @@ decide:
   # balance: {by: edit_category, target: {Local: 0.5, Global: 0.2, Style: 0.1}, max_copies: 2}
 
 documents: {level: 256, task: edit}          # subject: images of a subject in another scene
+tokenizer: {use: latent}           # codes of a published autoencoder (0.3 GB, downloaded once)
 tokenize: {operator: {level: 256}}
 pack: {packing: {tokens_per_pack: 20480}}

@@ -38,5 +38,6 @@ transitions:
   operator: {engine: none}         # `transformers` or `openai`: a model describes what happens
   rules: [{name: bad_text, keep: "len(checks) = 0"}]           # no loops, refusals or markup
 documents: {level: 256}
+tokenizer: {use: latent}           # codes of a published autoencoder (0.3 GB, downloaded once)
 tokenize: {operator: {level: 256}}
 pack: {packing: {tokens_per_pack: 20480}, split_at_images: true}

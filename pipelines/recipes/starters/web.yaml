@@ -24,5 +24,6 @@ decide:
     - {name: english, keep: "language = 'en' AND language_score > 0.3"}
 
 documents: {level: 256}
+tokenizer: {use: latent}           # codes of a published autoencoder (0.3 GB, downloaded once)
 tokenize: {operator: {level: 256}}
 pack: {packing: {tokens_per_pack: 20480}, split_at_images: true}

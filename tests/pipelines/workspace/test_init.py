@@ -13,6 +13,8 @@ import pytest
 from nextscale.pipelines.commands.cli import main
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.run import check
+from nextscale.tokenize_offline.tokenizers.latent import Latent
+from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
 
 
 def write_tar(folder, name):
@@ -46,6 +48,16 @@ def test_the_kind_of_the_source_is_detected(tmp_path, monkeypatch, capsys, photo
         assert (recipe.sources[0].kind, recipe.sources[0].path) == (kind, str(tmp_path / path))
         assert (recipe.dataset, recipe.workspace) == (media, f"workspace/{media}")
         assert check(recipe).listings["mine"]
+        assert recipe.tokenizer == Nextscale()
+
+
+def test_the_default_tokenizer_is_latent(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    page = {"texts": ["A cat.", None], "images": [None, "a.png"]}
+    (tmp_path / "pages.jsonl").write_text(json.dumps(page))
+    assert main(["init", "web", "pages.jsonl"]) == 0
+    tokenizer = load_recipe("web.yaml", ["tokenizer.bits=64"]).tokenizer
+    assert tokenizer == Latent(bits=64, workspace=str(tmp_path / "workspace/web"))
 
 
 def test_images_without_captions_get_a_recipe_that_runs(tmp_path, monkeypatch, capsys, photos):

@@ -116,6 +116,7 @@ def overrides(root: Path, workspace: Path, judge_url: str) -> list[str]:
         f"images: [input_image, image], base_url: '{judge_url}'}}]",
         "decide.balance=null",
         "documents.level=256",
+        "tokenizer=nextscale",
         "tokenize={operator: {level: 256}}",
         "pack.packing.tokens_per_pack=4096",
     ]
