@@ -152,7 +152,7 @@ def test_a_small_document_in_full() -> None:
     assert sequence.num_scales.tolist() == [0, 0, 2, 2, 2, 2, 2, 0, 0]
     assert sequence.image.tolist() == [-1, -1, 0, 0, 0, 0, 0, 0, -1]
     assert sequence.input_codes.tolist() == [10, 11, 12, 13, 14]
-    assert sequence.images == ((0, image.schedule, "target", True, 2, 8, 0),)
+    assert sequence.images == ((0, image.schedule, "target", True, 2, 8, 0, None),)
 
 
 def test_the_last_code_of_the_largest_codebook_is_the_last_int32() -> None:
