@@ -112,6 +112,7 @@ def test_light_modules_stay_light() -> None:
     assert loaded_packages(code) <= {"torch"}
 
 
+@pytest.mark.integration
 def test_operators_are_imported_without_torch() -> None:
     """Recipes import all operators, so commands that only read tables would wait for PyTorch."""
     operators = [module_name(path) for path in modules("operators") if has_operator(path)]

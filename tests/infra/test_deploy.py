@@ -47,6 +47,7 @@ def _load(name):
     return yaml.safe_load((DEPLOY / "kubernetes" / name).read_text())
 
 
+@pytest.mark.integration
 def test_kuberay_accepts_the_job(ray_job_schema):
     job = _load("job.yaml")
     metadata = job.pop("metadata")  # Kubernetes has its own schema for it

@@ -7,6 +7,7 @@ from fractions import Fraction
 
 import numpy as np
 import pyarrow as pa
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -45,6 +46,7 @@ def merged(
     ]
 
 
+@pytest.mark.integration
 @settings(max_examples=150, deadline=None)
 @given(mixtures, st.data())
 def test_quotas_hold_after_every_document(

@@ -229,6 +229,7 @@ def test_a_store_that_goes_on_without_a_whole_answer_is_given_up(
     assert 0 < len(injected.met) < 10
 
 
+@pytest.mark.integration
 def test_faults_of_facts_and_index_are_passed_over(faults: tuple[str, Faults]) -> None:
     root, injected = faults
     for injected.of in ("packs.json", "index.parquet"):

@@ -21,6 +21,7 @@ rows = st.lists(
 )
 
 
+@pytest.mark.integration
 @settings(max_examples=100, deadline=None)
 @given(rows, st.integers(-(2**63), 2**63 - 1), st.randoms(use_true_random=False))
 def test_a_key_is_of_its_row_alone(

@@ -304,6 +304,7 @@ class Cycle:
         self.itself = self
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("is_stream", [False, True])
 def test_loader_workers_free_only_their_own_garbage(packs: Packs, is_stream: bool) -> None:
     """After training with DeepSpeed, garbage can hold a process group of PyTorch 2.14.

@@ -115,6 +115,7 @@ pages = documents.map(predicted).filter(lambda d: count(d).num_loss > 0)
 limits = st.tuples(st.integers(5, 120), st.sampled_from([30.0, 200.0, 1e9]))
 
 
+@pytest.mark.integration
 @settings(max_examples=150, deadline=None)
 @given(pages, limits)
 def test_a_cut_has_as_few_pieces_as_can_be(
@@ -209,6 +210,7 @@ def test_text_at_the_start_of_a_slice_has_no_predictor() -> None:
 tasks = st.sampled_from(["t2i", "interleaved", "edit"])
 
 
+@pytest.mark.integration
 @settings(max_examples=80, deadline=None)
 @given(
     st.lists(st.tuples(tasks, documents | pages, st.integers(0, 3)), min_size=1, max_size=5),

@@ -206,6 +206,7 @@ def test_tars(photos, tmp_path, update, equals_fresh):
     assert equals_fresh(recipe, workspace)
 
 
+@pytest.mark.integration
 def test_texts(tmp_path, update, equals_fresh):
     root, workspace = tmp_path / "texts", tmp_path / "workspace"
     for kind in ("lines", "tables", "more"):

@@ -426,6 +426,7 @@ def test_the_split_stays_when_files_are_renamed_or_added():
     assert {key for key in after if key.startswith("moved/")} == {f"moved/{k}" for k in before}
 
 
+@pytest.mark.integration
 def test_tokenizers_and_decoders_are_not_trained_on_held_out_images():
     write_photos(range(10))
     recipe = nextscale.load_recipe(write_recipe("photos", hold_out=0.4))
@@ -449,6 +450,7 @@ def test_a_key_of_the_user_holds_samples_out_together():
         held_out_keys("photos", hold_out=0.4, hold_out_by="metadata->>'vidoe_id'")
 
 
+@pytest.mark.integration
 def test_a_logo_does_not_take_all_pages_from_training(monkeypatch):
     write_pages([(0, n) for n in range(1, 13)])
     related = held_out_keys("pages", "related", hold_out=0.3)

@@ -22,6 +22,7 @@ from nextscale.pipelines.recipes.recipe import Pack
 from nextscale.pipelines.run import curate, outdated_tables, require_pools
 
 
+@pytest.mark.integration
 @pytest.mark.usefixtures("in_stages")
 def test_files_that_change_during_a_run_are_read_again(tmp_path, photos, monkeypatch):
     source = tmp_path / "source"
@@ -119,6 +120,7 @@ def test_a_run_does_not_delete_tables_of_other_settings(texts, photos, tmp_path)
     assert len(list(runs_of(storage, "tokens/d-256-r1"))) == 1
 
 
+@pytest.mark.integration
 def test_packs_are_outdated_if_a_rule_rejects_everything(texts):
     recipe = texts(tokenize={}, pack={})
     assert run.run(recipe).packs

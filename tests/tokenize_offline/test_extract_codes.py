@@ -221,6 +221,7 @@ def test_counts_per_scale_are_those_of_the_codes(
     assert drawn == pytest.approx({"target": 0.6, "condition": 0.3}, abs=0.03)
 
 
+@pytest.mark.integration
 def test_a_wide_codebook_goes_through_packs_to_the_vocabulary(
     tmp_path: Path, sample_images: list[NamedImage]
 ) -> None:

@@ -45,6 +45,7 @@ segment = st.one_of(
 )
 
 
+@pytest.mark.integration
 @settings(max_examples=25, deadline=None)
 @given(st.lists(st.lists(segment, min_size=1, max_size=3), min_size=1, max_size=4))
 def test_output_and_gradients_equal_softmax_under_the_dense_mask(documents):

@@ -4,12 +4,14 @@ import shutil
 from dataclasses import replace
 
 import numpy as np
+import pytest
 
 from nextscale.infra.tables.records import canonical
 from nextscale.trainer.train import train
 from tests.event_files import curve, image_steps, read_curves
 
 
+@pytest.mark.integration
 def test_curves_equal_the_log_after_a_resume(config, log_of):
     config = replace(config, zero_stage=0, validation_packs=config.packs, peak_tflops=1.0)
 

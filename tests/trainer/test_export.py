@@ -26,6 +26,7 @@ def exported(tmp_path_factory, run_config):
     return folder / "model"
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("zero_stage", [0, 2, 3])
 def test_the_loaded_model_gives_the_loss_of_the_next_step(config, tmp_path, zero_stage):
     config = replace(config, steps=2, zero_stage=zero_stage, micro_batches=1)

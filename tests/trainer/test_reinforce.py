@@ -135,6 +135,7 @@ def test_later_scales_keep_their_distributions(config, model, tmp_path, cached_l
         assert difference[:end].max() > 0.1
 
 
+@pytest.mark.integration
 def test_edits_are_sampled_and_trained_with_their_input_images(config, model, cached_logits):
     """The reference is REINFORCE with a whole forward pass over each document, and autograd."""
     rng, wide, groups = np.random.default_rng(0), first_scales(20, 5), []

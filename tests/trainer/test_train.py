@@ -127,6 +127,7 @@ def trained(run_config, tmp_path_factory) -> TrainConfig:
     return config
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "settings",
     [{"recompute": True, "zero_stage": 3}, {"reader_workers": 1}],
@@ -252,6 +253,7 @@ def test_a_run_continues_with_packs_that_were_appended_and_purged(config):
     assert (result.resumed_from, result.steps, result.packs_consumed) == (2, 4, 8)
 
 
+@pytest.mark.integration
 def test_packs_that_are_appended_in_a_later_epoch_are_read_at_its_end(config, log_of):
     assert train(replace(config, steps=4, epochs=2)).packs_consumed == 6 + 2
     packs = open_packs(config.packs)
@@ -267,6 +269,7 @@ def test_packs_that_are_appended_in_a_later_epoch_are_read_at_its_end(config, lo
     assert [entry["num_tokens"] for entry in log_of(config)] == steps
 
 
+@pytest.mark.integration
 def test_the_learning_rates_of_a_run_only_change_on_request(config, log_of):
     def stop(entry, _):
         if entry.step in (2, 3):

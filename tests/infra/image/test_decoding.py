@@ -93,6 +93,7 @@ def test_reduced_size(size: tuple[int, int], format_: str) -> None:
     assert max(height, width) <= pixels.MAX_ASPECT * 512
 
 
+@pytest.mark.integration
 def test_extreme_shapes() -> None:
     for width, height in [(1, 1), (65500, 1), (1, 65500), (65500, 512)]:
         for format_ in ("JPEG", "PNG"):

@@ -59,6 +59,7 @@ with distributed.join_ranks("cpu") as us:
 """
 
 
+@pytest.mark.integration
 def test_two_processes_exchange() -> None:
     run_code(TWO_PROCESSES, num_ranks=2)
 

@@ -165,6 +165,7 @@ def test_the_last_frame_of_a_slow_video_is_as_long_as_the_others(tmp_path: Path)
     assert (number_of(first.rgb), number_of(last.rgb)) == (0, 2)  # type: ignore[arg-type]
 
 
+@pytest.mark.integration
 def test_long_gaps_are_skipped(tmp_path: Path) -> None:
     shown_ms = [200 * i for i in range(450)]  # 90 s
     file = in_file(write_clip(tmp_path / "long.mp4", shown_ms, gop=20))

@@ -95,6 +95,7 @@ def test_truncated_files(name: str, clips: dict[str, bytes], judge: Judge) -> No
             assert right >= 5
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", CLIPS)
 def test_flipped_bits(name: str, clips: dict[str, bytes], judge: Judge) -> None:
     for seed in range(12):

@@ -119,6 +119,7 @@ def test_images_have_no_bars(assets: Path) -> None:
         assert border_scores(decode(path.read_bytes(), 512).rgb).border_share == 0, path.name
 
 
+@pytest.mark.integration
 def test_images_have_little_plain_ground(assets: Path) -> None:
     plain = {}
     for path in sorted((assets / "images").iterdir()):

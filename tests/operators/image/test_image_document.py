@@ -200,6 +200,7 @@ def test_an_image_of_which_too_much_would_go_is_refused():
     assert row["error"]["type"] == "too_small_for_level"
 
 
+@pytest.mark.integration
 def test_between_the_grids_at_most_7_percent_is_cropped_away():
     # Ratios in steps of 0.02%, from the tallest schedule to the widest.
     ratios = np.geomspace(0.25, 4, 13_863)

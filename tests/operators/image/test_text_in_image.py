@@ -105,6 +105,7 @@ def test_lines_come_in_reading_order(reader: TextInImage) -> None:
     assert row["num_text_boxes"] == 4
 
 
+@pytest.mark.integration
 def test_a_row_does_not_depend_on_its_batch(reader: TextInImage, photos: Path) -> None:
     coffee = read(photos / "coffee.png")
     images = [written(coffee, "one line", (40, 40), 30), read(photos / "chelsea.png")]

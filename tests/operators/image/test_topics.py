@@ -51,6 +51,7 @@ def test_topics_of_images(topics: Topics, images: list[Pixels | None]) -> None:
         assert batch.schema.field(field.name).equals(field, check_metadata=True)
 
 
+@pytest.mark.integration
 def test_topics_of_the_assets(topics: Topics, assets: Path) -> None:
     """All images, the hard ones too, against what a person sees in them."""
     labels = json.loads((Path(__file__).parent / "photograph_topics.json").read_text())

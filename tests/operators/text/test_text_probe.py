@@ -142,6 +142,7 @@ def test_an_empty_batch_gives_the_columns() -> None:
     assert all(made.schema.field(f.name).type == f.type for f in TextProbe.writes)
 
 
+@pytest.mark.integration
 @settings(max_examples=200, deadline=None)
 @given(text=st.text())
 def test_any_text_is_measured_within_its_ranges(text: str) -> None:

@@ -279,6 +279,7 @@ def styled(count: int, captions: list[str | None], metadata: list[str | None]) -
     return batch.append_column("metadata", pa.array(metadata, pa.string()))
 
 
+@pytest.mark.integration
 def test_each_sample_gets_styles_of_its_own(chat_server: Any, tmp_path: Path) -> None:
     chat_server.default = lambda body: chat_server.answer(f"Asked: {asked(body)}", "stop", 4)
     caption = endpoint(chat_server, styles=STYLES, per_image=2)
@@ -426,6 +427,7 @@ def test_long_metadata_is_cut(chat_server: Any) -> None:
     assert sizes == [len('Facts: {"x": "short"}. Describe it.'), 500 + len(prompt) - 10]
 
 
+@pytest.mark.integration
 def test_a_rerun_writes_the_first_latency(chat_server: Any, tmp_path: Path) -> None:
     chat_server.replies = [None]
     batch = rows([noise(i) for i in range(3)])

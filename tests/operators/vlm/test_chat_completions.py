@@ -77,6 +77,7 @@ def test_retry_after_is_respected(chat_server: Any) -> None:
     assert time.monotonic() - start > 0.9
 
 
+@pytest.mark.integration
 def test_a_hanging_endpoint_times_out(chat_server: Any) -> None:
     chat_server.replies = [None]
     assert ask(chat_server, timeout_s=3.0) == [HARBOUR]
@@ -298,6 +299,7 @@ def test_transformers_serve_captions_images(qwen: tuple[str, str]) -> None:
     assert caption(batch).equals(first)
 
 
+@pytest.mark.integration
 def test_a_server_that_answers_one_request_at_a_time(chat_server: Any) -> None:
     """All 16 requests at once would need 3.2 s, and the server completes abandoned ones."""
     lock = threading.Lock()

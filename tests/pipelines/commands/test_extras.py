@@ -98,6 +98,7 @@ def advised(message: str) -> list[str]:
     return re.findall(r"pip install 'nextscale\[(.*)\]'$", line)[0].split(",")
 
 
+@pytest.mark.integration
 def test_every_help_works_without_extras(tmp_path):
     commands = [[*name.split(), "--help"] for name in command_names()]
     done = run_with([], *commands, cwd=tmp_path)

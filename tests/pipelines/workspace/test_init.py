@@ -24,6 +24,7 @@ def write_tar(folder, name):
         tar.addfile(info, io.BytesIO(b"x"))
 
 
+@pytest.mark.integration
 def test_the_kind_of_the_source_is_detected(tmp_path, monkeypatch, capsys, photos):
     monkeypatch.chdir(tmp_path)
     for name in ("tars", "lines", "pages", "edits"):

@@ -225,6 +225,7 @@ def test_mistakes_are_reported_before_the_work(curated: ImageRecipe) -> None:
     assert "decisions/other does not exist: run `nextscale curate`" in error_of(new, Retry())
 
 
+@pytest.mark.integration
 def test_a_retry_requires_unchanged_rules(
     recipe: ImageRecipe, curate_here: Callable[[ImageRecipe], TableRecord]
 ) -> None:

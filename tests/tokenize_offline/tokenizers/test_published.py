@@ -32,6 +32,7 @@ def architecture(name):
     return "var" if name == "switti" else name
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", LEVELS)
 def test_codes_and_pixels_are_those_of_the_authors(narrow, name):
     tokenizer, expected = parse_tokenizer(narrow(name)), np.load(DATA / f"{architecture(name)}.npz")

@@ -1,5 +1,7 @@
 """Two processes measure the same quality as a single process with all images."""
 
+import pytest
+
 from tests.processes import run_code
 
 TWO_PROCESSES = """
@@ -35,5 +37,6 @@ with join_ranks("cpu") as us:
 """
 
 
+@pytest.mark.integration
 def test_two_processes_measure_as_one() -> None:
     run_code(TWO_PROCESSES, num_ranks=2)

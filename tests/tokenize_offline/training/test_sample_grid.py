@@ -45,6 +45,7 @@ def test_same_bytes_and_a_single_pass(
     assert (tmp_path / "one.png").read_bytes() == (tmp_path / "two.png").read_bytes()
 
 
+@pytest.mark.integration
 def test_large_levels_are_bounded(
     tokenizer: Tokenizer, odd: list[NamedImage], tmp_path: Path
 ) -> None:

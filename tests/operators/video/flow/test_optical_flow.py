@@ -71,6 +71,7 @@ def test_large_weights_by_path(photo: Pixels, assets: Path) -> None:
     assert error(flow, 7, -4) < min(0.1, error(by_small, 7, -4))
 
 
+@pytest.mark.integration
 def test_a_pair_does_not_depend_on_its_neighbours(photo: Pixels) -> None:
     flow = Flow(short_side=128, batch_pairs=3)
     wide = [moved(photo, dx, 3, 128, 160) for dx in range(5)]

@@ -319,6 +319,7 @@ def test_fingerprints_depend_only_on_the_settings_of_the_kind(tmp_path):
     assert changed_by(gate="height > 1") == changed_by(prefer=("height",)) == set(CONFIG.kinds)
 
 
+@pytest.mark.integration
 def test_radius(tmp_path):
     storage = Storage(str(tmp_path))
     rows = make_rows(5, 60, "a")

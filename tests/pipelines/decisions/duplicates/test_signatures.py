@@ -72,6 +72,7 @@ def test_bands_find_most_pairs_at_the_threshold(threshold):
         NearText(threshold=0.4)
 
 
+@pytest.mark.integration
 def test_crowds_cost_linear_time_and_batches_do_not_matter(tmp_path, monkeypatch):
     draw = np.random.default_rng(1)
     rows = draw.integers(0, 1 << 16, (900, VALUES), np.uint16)

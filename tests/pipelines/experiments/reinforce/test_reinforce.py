@@ -138,6 +138,7 @@ def test_prompts_of_documents(tmp_path: Path) -> None:
         Prompts([save_table(storage, "documents/captions", rows[1:2], DOCUMENTS)], 64)
 
 
+@pytest.mark.integration
 def test_edits_reach_the_model_and_the_rewards(
     recipe: Path, model: Path, photos: Path, tmp_path: Path
 ) -> None:

@@ -226,6 +226,7 @@ def test_judges_are_checked_before_the_scores_and_their_columns_are_in_rules(
     assert "dark" in stored_answers()
 
 
+@pytest.mark.integration
 def test_images_are_generated_from_a_table_of_captions(
     photos: Path, tmp_path: Path, endpoint: tuple[str, list[Any]]
 ) -> None:

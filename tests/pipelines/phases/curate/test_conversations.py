@@ -139,6 +139,7 @@ def test_a_damaged_archive_is_named(tmp_path, monkeypatch, files, curate_here):
     assert "images.zip: it is damaged" in "".join(loss_lines(recipe))
 
 
+@pytest.mark.integration
 def test_no_document_lacks_an_image_and_forget_removes_one(
     tmp_path, monkeypatch, files, curate_here, rows_of
 ):

@@ -92,6 +92,7 @@ def versions(workspace: Path) -> dict[str, str]:
     return {record.table: record.version for record in catalog.records(Storage(str(workspace)))}
 
 
+@pytest.mark.integration
 def test_every_row_ends_exactly_once(tmp_path: Path, broken: Path, curate: Any) -> None:
     curate(make_recipe(tmp_path / "ws", broken))
     con = catalog.connect(Storage(str(tmp_path / "ws")))

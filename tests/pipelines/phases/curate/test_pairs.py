@@ -85,6 +85,7 @@ def edit(*numbers):
     return "".join(f"[condition]Add ball {number}.[target]" for number in numbers)
 
 
+@pytest.mark.integration
 def test_from_files_to_packs(imgedit, tmp_path):
     recipe = make_recipe(imgedit, tmp_path)
     assert [len(files) for files in check(recipe).listings.values()] == [3]

@@ -122,6 +122,7 @@ def test_a_notice_with_many_captions_is_not_kept_once(curate, photo):
     assert nextscale.connect(recipe).sql(sizes).fetchall() == [(3,)]
 
 
+@pytest.mark.integration
 def test_padding_is_cropped_and_enlarged_images_are_small(curate, photo):
     save("padded", ImageOps.pad(photo, (900, 900), color="white"))  # as img2dataset does
     enlarged = ImageOps.flip(photo)
@@ -159,6 +160,7 @@ def test_a_prompt_its_reasoning_and_the_image(curate, photo):
     assert texts == [("What Italians drink.", False), ("That is espresso.", True), (None, True)]
 
 
+@pytest.mark.integration
 def test_commoncatalog_has_encoded_titles_and_better_captions(curate, photo, capsys):
     photo.save(file := io.BytesIO(), "JPEG")
     row = {
@@ -190,6 +192,7 @@ def time_s(rgb):
     return round(rgb[8:24, 8:24].mean() / 10)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("shots", [None, {}])
 @pytest.mark.parametrize("is_cut", [False, True])
 def test_koala_with_whole_videos_and_with_cut_clips(curate, photo, is_cut, shots):

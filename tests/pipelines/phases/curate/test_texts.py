@@ -212,6 +212,7 @@ def test_similar_texts_are_rejected(texts: Path, tmp_path: Path) -> None:
     assert sorted(similar) == [("kept", None)] + [("rejected", "copy")] * 23
 
 
+@pytest.mark.integration
 def test_stats_and_report_of_texts(local: TextRecipe) -> None:
     steps = dict(funnel.funnel(local.storage, "words"))
     assert (steps["seen"], steps["selected"], steps["kept"]) == (46, 33, 32)

@@ -235,6 +235,7 @@ def test_images_are_read_only_for_requests(clips: Clips, endpoint: Any) -> None:
     assert "candidates" in clips.transitions(**settings).input.columns
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("engine", ["none", "given"])
 def test_without_a_model(clips: Clips, engine: str) -> None:
     phase = clips.transitions(engine=engine)

@@ -142,6 +142,7 @@ def test_too_few_gpus_are_reported_at_once(recipe: ImageRecipe) -> None:
         answer_with_vllm(Vllm(engines=2), recipe.storage, phase)
 
 
+@pytest.mark.integration
 def test_duplicate_images_have_their_own_answers(recipe: ImageRecipe) -> None:
     recipe = replace(recipe, sources=(replace(recipe.sources[0], part_rows=100),))
     caption = Caption(engine="vllm", model="m", prompt="Say it.")

@@ -140,6 +140,7 @@ def test_topics_before_and_after_balancing(curated: Recipe) -> None:
     assert max(t.selected for t in counts.values()) == 4
 
 
+@pytest.mark.integration
 def test_topics_need_balancing_or_a_score(
     recipe: Recipe, curate_here: Callable[[Recipe], None]
 ) -> None:

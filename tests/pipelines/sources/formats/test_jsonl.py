@@ -212,6 +212,7 @@ ROWS = st.fixed_dictionaries(
 )
 
 
+@pytest.mark.integration
 @settings(max_examples=30, deadline=None, suppress_health_check=list(HealthCheck))
 @given(rows=st.lists(ROWS.map(lambda row: json.dumps(row).encode()) | st.binary(), max_size=8))
 def test_any_line_gives_a_sample_or_an_error(tmp_path, rows, index):

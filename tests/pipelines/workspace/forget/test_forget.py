@@ -467,6 +467,7 @@ def test_an_interrupted_removal(recipe_file, update, monkeypatch):
             assert all(read_pack(packs, i) for i in range(packs.num_packs))
 
 
+@pytest.mark.integration
 def test_wrong_arguments(recipe_file, update, capsys, tmp_path):
     assert main(["forget", recipe_file, "--where", ANNA]) == 2
     assert "does not contain any samples" in capsys.readouterr().err
