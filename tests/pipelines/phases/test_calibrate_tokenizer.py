@@ -155,7 +155,7 @@ def test_a_model_needs_only_its_folder_and_the_autoencoder():
 
     next(Path("packs").rglob("codebook.safetensors")).unlink()
     with pytest.raises(ConfigError, match="no codebook, which the tokenizer `latent` needs"):
-        train_model(TrainConfig(packs="packs", output="without"))
+        train_model(TrainConfig(packs="packs", output="without", steps=1))
 
     shutil.move("vae", "elsewhere")
     with pytest.raises(ConfigError, match="folder vae, which does not exist here: add --tokenizer"):
@@ -177,7 +177,9 @@ def test_estimate_states_the_time_without_a_gpu(capsys):
 def test_variants_of_a_comparison_share_the_calibration_and_the_codes():
     data.write_photos(range(20, 40))
     changes = {"tokenizer": TOKENIZER | {"model": str(Path("vae").absolute())}, "hold_out": 0.2}
-    evaluate = {"num_images": 2, "num_documents": 4}
+    changes |= {"scores": [{"name": "files", "operators": ["perceptual_hash"]}]}
+    changes |= {"workspace": str(Path("workspace").absolute())}  # for the shared Ray session
+    evaluate = {"num_images": 4, "num_documents": 4}
     recipe = data.write_recipe("photos", train=TRAIN | {"steps": 4}, evaluate=evaluate, **changes)
     variants = {"baseline": {}, "later": {"decide.rules": [{"name": "a", "keep": "key > '2'"}]}}
     experiment = {"kind": "comparison", "recipe": recipe, "variants": variants, "tokens": 1200}
