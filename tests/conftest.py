@@ -27,11 +27,13 @@ import pytest
 
 from nextscale.docs.examples.demo.clips import make_clips
 from nextscale.docs.examples.demo.images import DemoFile
-from nextscale.infra.networks.hub import WEIGHTS, HubOfflineError, find_checkpoint
+from nextscale.infra.errors import ConfigError
+from nextscale.infra.networks.hub import HubOfflineError, find_checkpoint
 from nextscale.pipelines.commands.cli import show_messages
 from nextscale.pipelines.engine import session
 from nextscale.pipelines.engine.workers import UnitWorker
 from nextscale.tests.model_hub import Hub, serve_hub
+from nextscale.tokenize_offline.tokenizers.latent import Latent
 
 CAPTIONS = {
     "skimage/data/astronaut.png": "An astronaut in an orange suit before a flag and a shuttle.",
@@ -75,10 +77,10 @@ def ray_folder() -> Iterator[None]:
         yield
 
 
-def published(model: str, weights: tuple[str, ...] = WEIGHTS) -> str:
+def published(model: str) -> str:
     """Download a model, or skip the test if the hub is not reachable."""
     try:
-        find_checkpoint(model).download(weights)
+        find_checkpoint(model).download()
     except HubOfflineError as error:
         pytest.skip(str(error))
     return model
@@ -102,7 +104,13 @@ def smolvlm() -> str:
 
 @pytest.fixture(scope="session")
 def sd_vae() -> str:
-    return published("stabilityai/sd-vae-ft-mse", ("diffusion_pytorch_model.safetensors",))
+    """Download the default autoencoder, or skip the test if the hub does not provide it."""
+    tokenizer = Latent()
+    try:
+        _ = tokenizer.files.folder
+    except ConfigError as error:
+        pytest.skip(str(error))
+    return tokenizer.model
 
 
 @pytest.fixture(autouse=True)

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     import torch
 
 DEFAULT_MODEL = "stabilityai/sd-vae-ft-mse"
+DEFAULT_COMMIT = "31f26fdeee1355a5c34592e401dd41e45d25a493"  # that the calibrations are for
 CPU_SECONDS = 2.3  # that it needs for an image at level 256 (BENCHMARKS.md)
 
 
@@ -53,7 +54,8 @@ class Latent:
 
     @cached_property
     def files(self) -> Autoencoder:
-        return Autoencoder(find_checkpoint(self.model))
+        revision = DEFAULT_COMMIT if self.model == DEFAULT_MODEL else None
+        return Autoencoder(find_checkpoint(self.model, revision))
 
     @property
     def is_default_model(self) -> bool:
