@@ -214,7 +214,7 @@ CAPTIONS = make_schema(
     column("sample_id", pa.string(), "", "the sample"),
     column("text", pa.string(), "", "the caption"),
     column("style", pa.string(), "", "name of its style; null without styles"),
-    column("engine", pa.string(), "", "given, openai (an endpoint) or vllm"),
+    column("engine", pa.string(), "", "given, none (no caption), or the engine of the model"),
     column("model", pa.string(), "", "name of the model; null for given captions"),
     column("prompt_hash", pa.string(), "", "hash of the request without image and values"),
     column("num_tokens", pa.int32(), "tokens", "length of the answer"),

@@ -77,7 +77,7 @@ def init(
     output: str | Path | None = None,
     *,
     offline: bool = False,
-    captions: bool = False,
+    captions: bool | None = None,
 ) -> "Dataset":
     """Write a commented recipe for your data, and return its dataset. Later, `open` the file.
 
@@ -86,7 +86,8 @@ def init(
         path: a folder, a file or a pattern; local, or a URL such as ``s3://bucket/photos``.
         output: the file to write. Default: ``images.yaml``, for example.
         offline: use the small bundled models instead of SigLIP 2.
-        captions: let a small local model write captions of images.
+        captions: whether a small local model writes the missing captions of images. Default: if
+            more than 5% but at most 1,000 are missing.
 
     Raises:
         ConfigError: if the file exists, or ``path`` does not contain such data.

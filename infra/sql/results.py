@@ -142,7 +142,9 @@ def _dataset_sql(
         # Documents contain the errors of the frames of their own level; other levels may differ.
         errors.append(f"CASE WHEN NOT ({has_document}) THEN frames.error END")
         columns.append("frames.num_kept")
+    caption = "s.caption"
     if captions:
+        caption = "if(c.engine = 'none', NULL, coalesce(c.text, s.caption))"
         joins["c"] = scan(storage, captions, absolute)
         # A document may use other text if the caption is missing.
         is_complete = f"{has_document} AND documents.error IS NULL" if documents else "false"
@@ -179,7 +181,7 @@ def _dataset_sql(
         f"  CASE WHEN {is_rejection(failure)} THEN 'rejected'\n"
         f"    WHEN {failure} IS NOT NULL THEN 'failed' ELSE {status} END AS status,\n"
         f"  coalesce({reason}, {failure}.stage || ':' || {failure}.type) AS reason, s.location,\n"
-        f"  {'coalesce(c.text, s.caption)' if captions else 's.caption'} AS caption,\n"
+        f"  {caption} AS caption,\n"
         f"  {rules} AS failed_rules, d.topic, {copies} AS copies,\n"
         f"  {failure}.stage AS failed_stage, {failure}.type AS failed_type,\n"
         f"  {', '.join([f'{failure}.message AS failed_message', *columns])},\n"

@@ -29,7 +29,8 @@ class ImageText:
 
     The image is cropped by `operators.image.level_image`. A row fails with type
     ``too_small_for_level`` if its image would have to be enlarged, ``too_elongated`` if too much
-    would be cropped away, and ``no_text`` if its text is empty.
+    would be cropped away, and ``no_text`` if its text is empty. With ``allow_no_text``, such a
+    ``t2i`` document is the image alone, as if packing had dropped its prompt.
 
     Raises ValueError for an unknown level, a quality outside 1 to 100, a share outside 0 to 1, and
     templates whose fields are not column names.
@@ -50,6 +51,7 @@ class ImageText:
     # The small grids of the levels 64 and 128 crop more.
     max_cropped: float = 0.5
     reasoning: tuple[str, ...] = ()  # templates as in `text`
+    allow_no_text: bool = False  # for t2i
     crop_bars: bool = False  # whether to use the column `crop` of `Probe`
     sizes: tuple[Size, ...] = ()  # to which images are cropped; see `LevelImage`
 
@@ -91,7 +93,9 @@ class ImageText:
         if row["task"] not in TASKS:
             raise AssertionError(f"task {row['task']!r} is not one of {', '.join(TASKS)}")
         sample = {"sample_id": row["sample_id"]}
-        text = {"kind": "text", "text": self._text(row), "loss": True} | sample
+        text = {"kind": "text", "text": _fill(self.text, row), "loss": True} | sample
+        if not (text["text"] or (self.allow_no_text and row["task"] == "t2i")):
+            raise DecodeError("no_text", f"{', '.join(self.text_columns)}: no text")
         image = {
             "kind": "image",
             **self._at_level().of_file(data.as_py(), row.get("crop")),
@@ -99,7 +103,7 @@ class ImageText:
         if row["task"] == "t2i":
             thoughts = _fill(self.reasoning, row)
             texts = [text | {"loss": False}, text | {"text": thoughts}] if thoughts else [text]
-            return [*texts, image | {"role": "target", "loss": True}]
+            return [*(texts if text["text"] else ()), image | {"role": "target", "loss": True}]
         questions = []
         if self.prompts:
             # The bare id may already have decided the task.
@@ -107,11 +111,6 @@ class ImageText:
             prompt = self.prompts[int(u * len(self.prompts))]
             questions = [{"kind": "text", "text": prompt, "loss": False} | sample]
         return [image | {"role": "condition", "loss": False}, *questions, text]
-
-    def _text(self, row: Mapping[str, str | None]) -> str:
-        if not (text := _fill(self.text, row)):
-            raise DecodeError("no_text", f"{', '.join(self.text_columns)}: no text")
-        return text
 
     def _at_level(self) -> LevelImage:
         return LevelImage(self.level, self.jpeg_quality, self.max_cropped, self.sizes)

@@ -40,6 +40,9 @@ SPEED_SETTINGS = frozenset(
 )
 """Settings of vLLM that do not change its answers."""
 
+_GIVEN_STYLE = Style(name=GIVEN)
+_NO_CAPTION = {"engine": "none", "checks": []}
+
 Plan = list[tuple[FilledStyle, Question | None]]
 """The styles of a row with their questions. A given caption has no question."""
 
@@ -49,7 +52,8 @@ class Caption(RequestParameters):
     """Write the columns of CAPTIONS for each image.
 
     With several styles, ``variants`` contains all captions of an image, and ``text`` is the first
-    that passes its checks, or else the first.
+    that passes its checks, or else the first. ``engine`` states where it comes from: `given`, the
+    engine of a model, or `none` for an image that is kept without a caption.
 
     Row errors have the stage ``caption`` and the type no_caption, missing_variable (the sample has
     no value for a variable of the prompt), no_image, not_answered, or that of an `EndpointError`.
@@ -59,13 +63,18 @@ class Caption(RequestParameters):
     writes: ClassVar[pa.Schema] = pa.schema(
         [CAPTIONS.field(n) for n in CAPTIONS.names if n not in ("sample_id", "error")]
     )
-    version: ClassVar[int] = 5
+    version: ClassVar[int] = 6
     not_in_output: ClassVar[tuple[str, ...]] = (*RequestParameters.not_in_output, "engine_kwargs")
 
     # `given`: the caption that came with the sample. `openai`: an OpenAI-compatible endpoint.
     # `transformers`: the model runs in the workers. `vllm`: vLLM in the cluster, whose answers are
     # stored before.
     engine: Literal["given", "openai", "transformers", "vllm"] = "given"
+    # Whether the model only describes images whose given caption is missing or fails a check.
+    keep_given: bool = False
+    # Whether an image without a caption gets a null text instead of the error no_caption. With the
+    # engine `given`, so does one whose caption fails a check. Set by `documents.allow_no_text`.
+    optional: bool = False
     styles: tuple[Style, ...] = ()  # kinds of captions; they replace `prompt` and `max_tokens`
     per_image: int = 1  # number of styles that each image draws, by weight
     style_seed: int = 0  # seed for drawing styles
@@ -97,13 +106,14 @@ class Caption(RequestParameters):
     def all_styles(self) -> tuple[Style, ...]:
         """The styles. A single prompt is a style without a name."""
         if self.engine == "given":
-            return (Style(name=GIVEN),)
+            return (_GIVEN_STYLE,)
         return self.styles or (Style(name="", prompt=self.prompt, max_tokens=self.max_tokens),)
 
     @property
     def _value_columns(self) -> tuple[str, ...]:
         """Columns whose values select and fill the styles."""
-        columns = dict.fromkeys(name for style in self.all_styles for name in style.reads)
+        styles = (*self.all_styles, _GIVEN_STYLE) if self.keep_given else self.all_styles
+        columns = dict.fromkeys(name for style in styles for name in style.reads)
         return (*columns, *(("sample_id",) if len(self.all_styles) > 1 else ()))
 
     @property
@@ -120,16 +130,21 @@ class Caption(RequestParameters):
         plans = self._plan(batch, errors)
         questions = [(row, question) for row, plan in plans.items() for _, question in plan]
         answers = answer_questions(self, batch, [(row, q) for row, q in questions if q])
-        styles = {style.name or None: style for style in self.all_styles}
+        styles = {style.name or None: style for style in (_GIVEN_STYLE, *self.all_styles)}
         rows: list[dict[str, Any]] = [{} for _ in errors]
         for row, plan in plans.items():
+            if not plan:
+                rows[row] = _NO_CAPTION
+                continue
             variants = [
                 to_variant(filled, answers[row, question.key] if question else None, self.language)
                 for filled, question in plan
             ]
             selected = _select_variant(variants)
             errors[row] = selected["error"]
-            if errors[row] is None:
+            if self.optional and self.engine == "given" and selected["checks"]:
+                rows[row] = _NO_CAPTION | {"checks": selected["checks"]}
+            elif errors[row] is None:
                 rows[row] = selected | self._source(styles[selected["style"]])
             if len(variants) > 1:
                 rows[row]["variants"] = variants
@@ -145,17 +160,26 @@ class Caption(RequestParameters):
         ]
 
     def _plan(self, batch: pa.Table, errors: list[Failure | None]) -> dict[int, Plan]:
-        """Return the drawn styles of each row. Rows without a style or an image fail."""
+        """Return the drawn styles of each row. Rows without a style or an image fail.
+
+        The plan of a row that is kept without a caption is empty.
+        """
         plans: dict[int, Plan] = {}
         rows = batch.select(list(self._value_columns)).to_pylist()
         images = [None] * len(batch) if self.engine == "given" else images_of(batch)
         for row, values in enumerate(rows):
             if errors[row] is not None:
                 continue
+            if self.keep_given and (given := self._usable_given(values)):
+                plans[row] = given
+                continue
             try:
                 filled_styles = fill_styles(self.all_styles, values, self.max_value_characters)
             except MissingValueError as error:
-                errors[row] = failure(error.type, str(error))
+                if self.optional and error.type == "no_caption":
+                    plans[row] = []
+                else:
+                    errors[row] = failure(error.type, str(error))
                 continue
             if len(self.all_styles) > 1:
                 filled_styles = draw_styles(
@@ -172,6 +196,14 @@ class Caption(RequestParameters):
                     for f in filled_styles
                 ]
         return plans
+
+    def _usable_given(self, values: dict[str, Any]) -> Plan:
+        """Return the plan that keeps the given caption, or an empty one if it is not usable."""
+        try:
+            given = fill_styles((_GIVEN_STYLE,), values, self.max_value_characters)
+        except MissingValueError:
+            return []
+        return [(f, None) for f in given if not to_variant(f, None, self.language)["checks"]]
 
     def _source(self, style: Style) -> dict[str, str | None]:
         if style.is_given:

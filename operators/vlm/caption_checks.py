@@ -1,7 +1,8 @@
 """Fast checks of a caption. A failed check does not reject the sample; a rule can.
 
 empty       white space only; no other check runs
-too_short   fewer characters than the style allows (default 12)
+too_short   fewer characters than the style allows (default 12); those of Chinese, Japanese and
+            Korean count twice
 too_long    more characters than the style allows (default 4,000)
 truncated   the answer was cut at ``max_tokens``
 refusal     starts like a model that refuses to answer, in one of nine languages
@@ -15,9 +16,14 @@ echo        repeats eight consecutive words of the prompt
 paraphrase  takes at least 85% of its content words, and at least three, from the prompt
 language    py3langid is at least 80% sure that it is not in the expected language
 value_cut   a value in the prompt was too long (set by `caption_style`)
+
+A given caption may be a trigger word, a list of tags or the text of a sign. By default, it is only
+`too_short` without any letter or digit. It is only a `refusal` if it declines a task, and `markup`
+if it has HTML elements or control characters.
 """
 
 import re
+import unicodedata
 from functools import lru_cache
 
 from nextscale.infra.errors import ConfigError
@@ -43,6 +49,13 @@ _REFUSAL = re.compile(
     r"|申し訳(ありません|ございません)|죄송(합니다|하지만))",
     re.IGNORECASE,
 )
+# A model may also have written a given caption.
+_GIVEN_REFUSAL = re.compile(
+    r"(.{0,20}sorry\W+(but )?)?i(['’]?m unable to| am unable to| can['’]?t| cannot) "
+    r"((assist|help) with|(describe|identify|provide) (th|an?y? |people))"
+    r"|as an? (ai|large|language) (language )?model",
+    re.IGNORECASE,
+)
 _RUN = re.compile(r"(\S)\1{19}")
 _FILE_NAME = re.compile(r"https?://\S+|.*\.(jpe?g|png|gif|webp|tiff?|heic)", re.IGNORECASE)
 _ENCODED = re.compile(r"(?=[!-~]+$)(?!https?://).*([A-Za-z]{2}\+\w|%[0-9A-F]{2})")
@@ -52,9 +65,13 @@ _CAMERA = re.compile(
     r"|(_?dsc[nf]?|_?img|_mg|imgp|cimg|pict|gopr|dji|pxl|p)[_ -]?\d{3,}[\d_ -]*(\(\w+\)|\w+)?",
     re.IGNORECASE,
 )
+_CONTROL = r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f]"
 _MARKUP = re.compile(
-    r"</?[a-z][a-z0-9]*(\s[^<>]*)?/?>|```|^#{1,6} |[\x00-\x08\x0b\x0c\x0e-\x1f\x7f]",
-    re.IGNORECASE | re.MULTILINE,
+    rf"</?[a-z][a-z0-9]*(\s[^<>]*)?/?>|```|^#{{1,6}} |{_CONTROL}", re.IGNORECASE | re.MULTILINE
+)
+# Unlike `<sks>` and `<o>_<o>`, HTML has an end tag, an attribute or a common element.
+_GIVEN_MARKUP = re.compile(
+    rf"</[a-z][a-z0-9]*>|<[a-z]+ [a-z-]+=|<(br|hr|p|div|span|li) ?/?>|{_CONTROL}", re.IGNORECASE
 )
 
 
@@ -62,7 +79,8 @@ def failed_checks(
     text: str,
     finish_reason: str | None = None,
     *,
-    min_characters: int = MIN_CHARACTERS,
+    is_given: bool = False,
+    min_characters: int | None = None,
     max_characters: int = MAX_CHARACTERS,
     prompt: str = "",
     language: str | None = None,
@@ -75,13 +93,17 @@ def failed_checks(
     text = text.strip()
     if not text:
         return ["empty"]
+    if is_given and min_characters is None:
+        is_short = not any(map(str.isalnum, text))
+    else:
+        is_short = _is_shorter(text, MIN_CHARACTERS if min_characters is None else min_characters)
     results = {
-        "too_short": len(text) < min_characters,
+        "too_short": is_short,
         "too_long": len(text) > max_characters,
         "truncated": finish_reason == "length",
-        "refusal": _REFUSAL.match(text) is not None,
+        "refusal": (_GIVEN_REFUSAL if is_given else _REFUSAL).match(text) is not None,
         "repeated": finish_reason == "loop" or _is_repeated(text),
-        "markup": _MARKUP.search(text) is not None,
+        "markup": (_GIVEN_MARKUP if is_given else _MARKUP).search(text) is not None,
         "file_name": _FILE_NAME.fullmatch(text) is not None,
         "encoded": _ENCODED.match(text) is not None,
         "camera": _CAMERA.fullmatch(text) is not None,
@@ -97,6 +119,10 @@ def check_language(language: str) -> None:
     known = load_identifier().labels
     if language not in known:
         raise ConfigError(f"`language` is {language!r}: choose one of {', '.join(known)}")
+
+
+def _is_shorter(text: str, length: int) -> bool:
+    return sum(1 + (unicodedata.east_asian_width(c) == "W") for c in text[:length]) < length
 
 
 def _is_repeated(text: str) -> bool:

@@ -14,7 +14,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.recipe_paths import PathOrName
 from nextscale.infra.schema import uniform
 from nextscale.operators.metadata_fields import parse_metadata
-from nextscale.operators.vlm.caption_checks import MAX_CHARACTERS, MIN_CHARACTERS, failed_checks
+from nextscale.operators.vlm.caption_checks import MAX_CHARACTERS, failed_checks
 from nextscale.operators.vlm.prompt import (
     columns_of,
     fill,
@@ -34,7 +34,8 @@ class Style:
     prompt: PathOrName = ""
     weight: float = 1.0  # relative frequency
     max_tokens: int = 200  # maximum length of an answer in tokens
-    min_characters: int = MIN_CHARACTERS  # shorter captions fail the check `too_short`
+    # Shorter captions fail the check `too_short`. Default: 12, but one letter for `given`.
+    min_characters: int | None = None
     max_characters: int = MAX_CHARACTERS  # longer captions fail the check `too_long`
 
     def __post_init__(self) -> None:
@@ -80,6 +81,7 @@ class FilledStyle(NamedTuple):
         names = failed_checks(
             text,
             finish_reason,
+            is_given=self.style.is_given,
             min_characters=self.style.min_characters,
             max_characters=self.style.max_characters,
             prompt=without_variables(self.style.prompt),

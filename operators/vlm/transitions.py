@@ -55,7 +55,7 @@ class Transitions(RequestParameters):
         *(CAPTIONS.field(n) for n in CAPTIONS.names if n not in ("sample_id", "error")),
         TRANSITIONS,
     )
-    version: ClassVar[int] = 3
+    version: ClassVar[int] = 4
 
     # `none`: no transitions. `given`: no transitions, and clips without a given caption fail.
     # `openai` and `transformers`: as for `Caption`, with a model that accepts two images.

@@ -52,8 +52,13 @@ def init(
         bool, option("use the small bundled models, which need no download", "--offline")
     ] = False,
     captions: Annotated[
-        bool, option("let a small local model write captions of images", "--captions")
-    ] = False,
+        bool | None,
+        option(
+            "let a small local model write the missing captions of images "
+            "(default: if more than 5% but at most 1,000 are missing)",
+            "--captions/--no-captions",
+        ),
+    ] = None,
     schema: Annotated[
         bool,
         typer.Option(

@@ -66,6 +66,9 @@ class ImageDocuments(LevelDocuments):
     prompts: tuple[str, ...] = ()  # questions of i2t documents
     text: tuple[str, ...] = ("{text}",)  # templates over columns, or `{metadata.name}`
     reasoning: tuple[str, ...] = ()  # templates of a text between the prompt and the image
+    # Whether a t2i document without text is the image alone, instead of an error. A given caption
+    # that fails a check then counts as missing.
+    allow_no_text: bool = False
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -83,7 +86,13 @@ class ImageDocuments(LevelDocuments):
             text=self.text,
             max_cropped=self.max_cropped,
             reasoning=self.reasoning,
+            allow_no_text=self.allow_no_text,
         )
+
+    @property
+    def has_other_text(self) -> bool:
+        """Whether the text can come from another column than the caption."""
+        return {*self.operator.text_columns} != {"text"}
 
     @property
     def tasks(self) -> str:

@@ -139,7 +139,8 @@ def caption_section(
     """Return the section on a table of captions."""
     table_scan = scan(storage, record)
     engines = con.execute(
-        "SELECT coalesce(engine, 'none'), coalesce(model, ''), count(*), count(error), "
+        "SELECT coalesce(engine, 'none'), coalesce(model, ''), "
+        "count(*) FILTER (error IS NULL AND coalesce(engine, 'none') <> 'none'), count(error), "
         f"count(*) FILTER (len(checks) > 0) FROM {table_scan} "
         "GROUP BY ALL ORDER BY 3 DESC, 1, 2 LIMIT 20"
     ).fetchall()
@@ -159,12 +160,12 @@ def caption_section(
         "coalesce(sum(num_prompt_tokens), 0)::BIGINT, coalesce(sum(num_tokens), 0)::BIGINT, "
         "approx_quantile(latency_s, 0.5), approx_quantile(latency_s, 0.95) FROM ("
         f"SELECT {columns}, true AS used FROM {table_scan} "
-        "WHERE variants IS NULL AND error IS NULL "
+        "WHERE variants IS NULL AND error IS NULL AND engine <> 'none' "
         f"UNION ALL SELECT {variant_columns}, v.style IS NOT DISTINCT FROM chosen AS used FROM ("
         f"SELECT if(error IS NULL, style, NULL) AS chosen, unnest(variants) AS v FROM {table_scan})"
         ") GROUP BY style ORDER BY requested DESC, style LIMIT 20"
     ).fetchall()
-    texts = f"SELECT length(text) AS characters FROM {table_scan} WHERE error IS NULL"
+    texts = f"SELECT length(text) AS characters FROM {table_scan} WHERE text IS NOT NULL"
     lengths = histogram_chart(con, texts, "characters")
     return CaptionSection(engines, styles, checks, failures, lengths)
 

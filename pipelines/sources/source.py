@@ -294,6 +294,7 @@ class Medium(ABC):
     # Tables that name its files, as (kind, columns by option). `init` prefers them to the files.
     layouts: tuple[tuple[str, dict[str, str]], ...] = ()
     without_captions = ""  # how a recipe can do without the captions of its sources
+    with_captioner = ""  # how a recipe lets a model write the missing texts
     max_parquet_bytes = math.inf  # of the files of one part
 
     # For folders and tars, which have one file per sample:

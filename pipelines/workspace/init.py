@@ -1,6 +1,5 @@
 """``nextscale init KIND PATH``: write a commented recipe for a folder of your data."""
 
-import json
 import os
 import re
 import shlex
@@ -18,10 +17,10 @@ from nextscale.pipelines.phases.curate.downloads import find_url
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.run import check
 from nextscale.pipelines.sources.archives import split_archives
-from nextscale.pipelines.sources.first_samples import samples_to_check
 from nextscale.pipelines.sources.index import files_table, index_files, list_source
 from nextscale.pipelines.sources.pair_columns import PRESETS, PairColumns
 from nextscale.pipelines.sources.source import Source, all_media, find_medium
+from nextscale.pipelines.workspace.caption_count import CaptionCount, count_captions
 from nextscale.pipelines.workspace.layouts import detect_layout
 
 # What a recipe contains for pairs without a published layout, by the pattern of their files.
@@ -29,19 +28,24 @@ OTHER_PAIRS = {
     "": "columns: {images: [before, after], instruction: text}",
     "*.tar": 'columns: {tables: "*.tar", images: [input, output], instruction: json.instruction}',
 }
-CAPTIONS = "\ncaptions:"  # starters with this section are adapted to the captions that exist
-CAPTIONER = """\
+# Starters with these sections are adapted to the captions that exist.
+CAPTIONS, TRANSITIONS = "\ncaptions:", "\ntransitions:"
+CAPTIONER = """
+captions:
   operator:                        # seconds per image on a CPU; larger models write better captions
     engine: transformers
     model: HuggingFaceTB/SmolVLM-256M-Instruct
-    prompt: Describe this image in one sentence.
+    prompt: caption.txt
     max_tokens: 80
-  similarity: {}                   # of the new caption and the image
+    keep_given: true               # only write missing captions; false: replace all
+  similarity: {}                   # of the caption and the image
   rules:
     - {name: bad_caption, keep: "len(checks) = 0"}             # no loops, refusals or markup
     - {name: wrong_caption, keep: "text_similarity > $caption_threshold"}
   pool: {unit_rows: 16}
 """
+MAX_LEFT_OUT = 0.05  # share of images without a caption that is not worth a model
+MAX_WRITTEN = 1_000  # captions that are written without --captions: about two hours on a CPU core
 
 
 class NewRecipe(NamedTuple):
@@ -57,7 +61,7 @@ def create_recipe(
     output: str | Path | None = None,
     *,
     offline: bool = False,
-    captions: bool = False,
+    captions: bool | None = None,
 ) -> NewRecipe:
     """Write a commented recipe for your data.
 
@@ -66,7 +70,8 @@ def create_recipe(
         path: a folder, a file or a pattern; local, or a URL such as ``s3://bucket/photos``.
         output: the file to write. Default: ``images.yaml``, for example.
         offline: use the small bundled models instead of SigLIP 2 and the tokenizer `latent`.
-        captions: let a small local model write captions of images.
+        captions: whether a small local model writes the missing captions of images. Default: if
+            more than 5% but at most 1,000 are missing.
 
     Raises ConfigError if the file exists, or ``path`` does not contain such data.
     """
@@ -104,16 +109,23 @@ def create_recipe(
         "DATASET": name,
     }
     text = re.sub("|".join(values), lambda word: values[word[0]], text)
-    if CAPTIONS in text:
-        is_captioned = kind in ("parquet", "csv") or has_texts(path, kind)
-        if names := other_captions(path, kind):
-            notes.append(f"other captions: {names}. To use one, set `caption_column` to it")
-        if not is_captioned and not captions:
-            notes.append(
-                "no captions found: the text of each image is its topic. To let a local model "
-                "write captions, create the recipe with --captions"
+    if CAPTIONS in text or TRANSITIONS in text:
+        count = CaptionCount()
+        with suppress(ConfigError):  # `check` reports it
+            source = {"name": "mine", "kind": kind, "path": path, "media": medium.name}
+            count = count_captions(build(Source, source | columns))
+        if CAPTIONS in text:
+            text, outcome = adapt_images(text, count, captions, offline)
+        else:
+            outcome = (
+                "the documents of the others contain only frames. For a model to write texts "
+                f"between the frames, {medium.with_captioner}"
             )
-        text = adapt_images(text, is_captioned, captions, offline)
+        if count.num_samples:
+            is_relevant = count.num_missing or captions
+            notes.append(count.describe(medium.plural) + (f": {outcome}" if is_relevant else ""))
+        if names := ", ".join(count.other_fields):
+            notes.append(f"other texts: {names}. To use one as caption, set `caption_column` to it")
     text = use_bundled_models(text) if offline else pin_models(text)
     is_table = medium.image_names_in and kind in ("parquet", "jsonl", "csv")
     if is_table and has_urls(path, kind, medium.name):
@@ -136,18 +148,29 @@ def _path_from(recipe: Path, path: str) -> str:
     return path if is_unchanged else os.path.relpath(path, folder)
 
 
-def adapt_images(text: str, is_captioned: bool, writes_captions: bool, is_offline: bool) -> str:
-    """Return the starter for images with the chosen models and source of texts."""
+def adapt_images(
+    text: str, count: CaptionCount, captions: bool | None, is_offline: bool
+) -> tuple[str, str]:
+    """Return the starter for these images, and in words what it does with those without caption."""
+    lacks_many = count.num_missing > MAX_LEFT_OUT * count.num_samples
+    if captions is None:
+        is_small = count.is_complete and count.num_missing <= MAX_WRITTEN
+        captions = lacks_many and is_small and not is_offline
     if is_offline:
         text = re.sub(r".*- image_embedding.*\n| +# this and the next.*", "", text)
-    if is_offline or writes_captions or not is_captioned:
+    if is_offline or captions or (lacks_many and not count.num_usable):
         text = re.sub(r".*(- similarity|caption_similarity).*\n", "", text)
-    if writes_captions:
-        return re.sub(r"  operator: \{engine: given.*\n.*\n", CAPTIONER, text)
-    if not is_captioned:
-        text = re.sub(r"\n  (rules: \[\{name: bad_caption.*)", r"\n  # \1", text)
-        return text.replace("{level: 256}            #", '{level: 256, text: ["{topic}"]}  #', 1)
-    return text
+    if captions:
+        return re.sub(r"\ncaptions:\n(.+\n)+", CAPTIONER, text), (
+            "a small local model writes the missing ones, in some seconds each on a CPU. "
+            "With --no-captions, it does not"
+        )
+    option = "use --captions" + " instead of --offline" * is_offline
+    if not lacks_many:
+        return text, f"the others are left out. For a model to write theirs, {option}"
+    text = re.sub(r"\n  (rules: \[\{name: bad_caption.*)", r"\n  # \1", text)
+    text = re.sub(r"(\ndocuments: \{.*?)\} +#", r"\1, allow_no_text: true}  #", text)
+    return text, f"the others are kept without text. For a model to write theirs, {option}"
 
 
 def use_bundled_models(text: str) -> str:
@@ -168,26 +191,6 @@ def pin_models(text: str) -> str:
         raise ConfigError(
             "Hugging Face is not reachable: try again, or add --offline to use the bundled models"
         ) from None
-
-
-def has_texts(path: str, kind: str) -> bool:
-    """Return whether one of the first images has a caption, or metadata that may contain one."""
-    source = Source(name="mine", kind=kind, path=path)
-    first = [*samples_to_check(source, list_source(source))]
-    if all(sample.get("error") for sample in first):
-        return True  # unknown until the recipe names other columns
-    return any(sample.get("caption") or sample.get("metadata") for sample in first)
-
-
-def other_captions(path: str, kind: str) -> str:
-    """Return the names of the columns that may have better captions than the one that is used."""
-    source = Source(name="mine", kind=kind, path=path)
-    with suppress(ConfigError):  # `check` reports it
-        first = next(samples_to_check(source, list_source(source)), {})
-        names = [name for name in json.loads(first.get("metadata") or "{}") if "caption" in name]
-        if first.get("caption"):
-            return ", ".join(names)
-    return ""
 
 
 def has_urls(path: str, kind: str, media: str) -> bool:

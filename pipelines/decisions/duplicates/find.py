@@ -47,7 +47,7 @@ logger = logging.getLogger(__name__)
 
 Kind = Literal["exact", "near_text", "perceptual", "semantic"]
 
-PREFER = ("width * height", "aesthetic", "num_chars")
+PREFER = ("if(caption <> '', 1, 0)", "width * height", "aesthetic", "num_chars")
 KEYS: dict[Kind, str] = {
     "exact": "sha256",
     "near_text": "minhash",
@@ -131,7 +131,8 @@ class Duplicates:
         """Return ``prefer``, without the default expressions whose columns do not exist."""
         if self.prefer != PREFER:
             return self.prefer
-        return tuple(sql for sql in PREFER if {*re.findall(r"\w+", sql)} <= {*columns.names})
+        known = {"if", *columns.names}
+        return tuple(sql for sql in PREFER if {*re.findall(r"[a-z_]+", sql)} <= known)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -57,11 +57,15 @@ def check_inputs(recipe: ImageRecipe) -> Listings:
 
 def reads_given_captions(recipe: ImageRecipe) -> bool:
     """Return whether documents or scores need the captions of the sources."""
+    if recipe.documents.allow_no_text:
+        return False
     operators = [operator for group in recipe.scores for operator in group.operators]
     is_given = recipe.captions.operator.engine == "given"
     in_text = {"text"} if is_given else {"caption"}
-    return bool(in_text & {*recipe.documents.operator.text_columns}) or any(
-        "caption" in operator.reads for operator in operators
+    is_scored = any("caption" in operator.reads for operator in operators)
+    writes_missing = recipe.captions.operator.keep_given and not is_given
+    return bool(in_text & {*recipe.documents.operator.text_columns}) or (
+        is_scored and not writes_missing
     )
 
 
@@ -108,7 +112,7 @@ def document_phase(
             inversion=section.inversion,
             inversion_seed=section.inversion_seed,
             scores=scores,
-            has_other_text={*section.operator.text_columns} != {"text"},
+            has_other_text=section.has_other_text,
         ),
         num_parts=len(parts),
         operators=(
@@ -134,6 +138,10 @@ def caption_phase(recipe: ImageRecipe, curated: flow.Curated) -> Phase:
     """
     section = recipe.captions
     caption, scorers = section.operator, caption_scorers(recipe)
+    documents = recipe.documents
+    # Rules for captions would otherwise exclude the images without one, as they have failed.
+    if documents.allow_no_text or (documents.has_other_text and caption.engine == "given"):
+        caption = replace(caption, optional=True)
     needs_images = caption.engine != "given" or bool(scorers)
     scores = flow.score_columns(recipe, curated, prompt_scores(recipe))
     parts = dataset_parts(recipe.sources, curated.samples)

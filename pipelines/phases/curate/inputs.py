@@ -252,6 +252,10 @@ class KeptInput:
         if task == "t2i":
             u = (uniform(sample, self.inversion_seed) for sample in samples)
             tasks = ["i2t" if number < self.inversion else task for number in u]
+            if "text" in rows.column_names and not self.has_other_text:
+                # An image that is kept without a caption has nothing to predict as i2t.
+                is_bare = pc.and_(rows["text"].is_null(), rows["error"].is_null())
+                tasks = pc.if_else(is_bare, task, pa.array(tasks, pa.string())).to_pylist()
         ids = [doc_id(dataset, task, [s]) for task, s in zip(tasks, samples, strict=True)]
         rows = rows.append_column("task", pa.array(tasks, pa.string()))
         return rows.append_column("doc_id", pa.array(ids, pa.string()))

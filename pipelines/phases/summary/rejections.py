@@ -4,12 +4,14 @@ import re
 from collections.abc import Iterator
 
 from nextscale.infra.sql import catalog
-from nextscale.infra.sql.queries import scan
+from nextscale.infra.sql.queries import scan, scan_without_media
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.records import load_record
 from nextscale.pipelines.decisions import snapshot
+from nextscale.pipelines.engine.table import load_existing
 from nextscale.pipelines.phases.summary.funnel import funnel, tokens_of
+from nextscale.pipelines.recipes.images import ImageRecipe
 from nextscale.pipelines.recipes.recipe import Recipe
 
 """Exit status of a command that keeps no sample, unless the user passes --allow-empty."""
@@ -28,8 +30,7 @@ _FIXES = dict.fromkeys(("corrupt", "truncated", "unknown_format"), _DOWNLOAD) | 
     "balance": "change decide.balance",
     "certificate": "install the package ca-certificates, and run `nextscale workspace retry`",
     "connection": "check the network, and run `nextscale workspace retry`",
-    "no_caption": "set `caption_column` of the source, or create captions (captions.operator), "
-    'or set documents.text, for example to ["{topic}"]',
+    "no_caption": "set `caption_column` of the source",
     "no_image": "set `image_column` of the source",
     "outside_source": "if you trust the table, add the folder to `allowed_folders` of the source",
     "private_address": "set downloads.operator.allow_private, and run `nextscale workspace retry`",
@@ -59,6 +60,7 @@ def loss_lines(recipe: Recipe) -> list[str]:
     lines = [f"{dataset}: {in_words}" if num_documents else f"no sample of {dataset} was kept"]
     lines += _image_losses(recipe) if "page_images" in recipe.media_columns else []
     lines += _archive_losses(recipe)
+    lines += _missing_texts(recipe) if num_documents and recipe.medium.with_captioner else []
     num_selected = dict(steps)["selected"]
     decided = steps.index(("selected", num_selected))
     losses = [
@@ -98,6 +100,26 @@ def _rule_lines(recipe: Recipe, steps: dict[str, int], num_seen: int) -> list[st
             "screenshots, lower their limits or remove these rules"
         )
     return lines
+
+
+def _missing_texts(recipe: Recipe) -> Iterator[str]:
+    """Yield how many documents only contain images, because this does not fail them."""
+    if isinstance(recipe, ImageRecipe) and recipe.documents.has_other_text:
+        return
+    storage = recipe.storage
+    captions = load_existing(storage, Tables.CAPTIONS.of(recipe.dataset))
+    documents = load_existing(storage, Tables.DOCUMENTS.of(recipe.dataset))
+    with catalog.connect(storage, views=False) as con:
+        [(count,)] = con.execute(
+            f"SELECT count(*) FROM {scan_without_media(storage, documents)} WHERE error IS NULL "
+            f"AND sample_ids[1] IN (SELECT sample_id FROM {scan(storage, captions)} "
+            "WHERE coalesce(engine, 'none') = 'none')"
+        ).fetchall()
+    if count:
+        yield (
+            f"{count:,} of {count_kept(recipe):,} documents of {recipe.dataset} have no text: "
+            f"for a model to write it, {recipe.medium.with_captioner}"
+        )
 
 
 def _archive_losses(recipe: Recipe) -> Iterator[str]:
@@ -161,4 +183,6 @@ def _fix(recipe: Recipe, status: str, reason: str, key: str) -> str:
         return (
             f"{'raise `top` of' if rule.top else 'change'} the rule `{rule.keep or name}`; {look}"
         )
+    if reason in ("caption:no_caption", "documents:no_text") and recipe.medium.without_captions:
+        return f"{_FIXES['no_caption']}, or {recipe.medium.without_captions}"
     return _FIXES.get(type_ or name, look)

@@ -43,7 +43,9 @@ decide:
   # balance: {cap: 10000}          # at most this many images per topic
 
 captions:
-  operator: {engine: given}        # of the source; `transformers` or `openai`: a model writes them
+  operator:
+    engine: given                  # of the source; `transformers` or `openai`: a model writes them
+    keep_given: true               # a model only writes missing captions; false: it replaces all
   rules: [{name: bad_caption, keep: "len(checks) = 0"}]        # no loops, file names or markup
 
 documents: {level: 256}            # 256, 512 or 1024: images are stored at this size

@@ -35,7 +35,9 @@ decide:
 
 frames: {every_s: 2}               # candidates; their motion decides which are kept
 transitions:
-  operator: {engine: none}         # `transformers` or `openai`: a model describes what happens
+  # With `none`, the only text of a clip is its given caption, if it has one. `given` leaves out
+  # clips without one. With `transformers` or `openai`, a model describes what happens.
+  operator: {engine: none}
   rules: [{name: bad_text, keep: "len(checks) = 0"}]           # no loops, refusals or markup
 documents: {level: 256}
 tokenizer: {use: latent}           # codes of a published autoencoder (0.3 GB, downloaded once)

@@ -47,9 +47,11 @@ class Images(Medium):
     kinds = ("folder", "webdataset", "parquet", "csv")
     custom_type = bytes
     layouts = (("parquet", {}), ("csv", {}))
-    without_captions = (
-        'change `captions.operator.engine`, or set `documents.text`, for example to ["{topic}"]'
+    with_captioner = (
+        "set `captions.operator` to {engine: transformers, keep_given: true, "
+        "model: HuggingFaceTB/SmolVLM-256M-Instruct, prompt: caption.txt}"
     )
+    without_captions = f"set `documents.allow_no_text` to true (task t2i), or {with_captioner}"
     suffixes = IMAGES
     signature = re.compile(
         rb"\xff\xd8\xff|\x89PNG\r\n|GIF8|RIFF....WEBP|BM....\0\0\0\0|II\*\0|MM\0\*|\0\0\0\x0cjP  "

@@ -45,7 +45,8 @@ class Videos(Medium):
     kinds = ("folder", "webdataset", "parquet", "jsonl", "csv")
     settings = ("video_stream",)
     layouts = tuple((kind, c) for kind in ("parquet", "jsonl", "csv") for c in ({}, _CLIPS))
-    without_captions = "change `transitions.operator.engine`"
+    without_captions = "set `transitions.operator.engine` to none"
+    with_captioner = "set `engine` (openai), `base_url` and `model` of `transitions.operator`"
     suffixes = VIDEOS
     signature = re.compile(
         rb"....ftyp(?!avi[fs]|hei[cxf]|mif1)|\x1aE\xdf\xa3|RIFF....AVI |\0\0\x01\xba|FLV\x01|OggS"

@@ -121,7 +121,7 @@ def _read_documents(
     for document in documents.to_pylist():
         [id_], segments = document["sample_ids"], document["segments"]
         [image] = (segment for segment in segments if segment["kind"] == "image")
-        caption = segments[0 if document["task"] == "t2i" else -1]["text"]
+        caption = segments[0 if document["task"] == "t2i" else -1]["text"] or ""
         rows.append({"sample_id": id_, "caption": caption} | image)
         images[id_] = "jpg", image["image"]
     texts = [(name, pa.string()) for name in ("sample_id", "caption")]

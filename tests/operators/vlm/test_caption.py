@@ -69,13 +69,40 @@ def test_given_captions() -> None:
     out = Caption()(batch)
     assert out["text"].to_pylist() == ["A cat sits on a wall.", None, None, "Cat.", None]
     assert out["engine"].to_pylist() == ["given", None, None, "given", None]
-    assert out["checks"].to_pylist() == [[], None, None, ["too_short"], None]
+    assert out["checks"].to_pylist() == [[], None, None, [], None]
     assert out["style"].to_pylist() == ["given", None, None, "given", None]
     for name in ("model", "prompt_hash", "num_tokens", "latency_s", "variants"):
         assert out[name].null_count == 5
     assert error_types(out) == [None, "no_caption", "no_caption", None, "truncated"]
     assert out["error"][1].as_py()["stage"] == "caption"
     assert out["error"][4].as_py() == FAILED
+
+
+MIXED = ["ohwx cat", None, " ", "OLYMPUS DIGITAL CAMERA", "IMG_1.jpg"]
+
+
+def test_a_model_only_writes_missing_captions_and_replaces_junk(chat_server: Any) -> None:
+    chat_server.default = lambda body: chat_server.answer("A room full of noise.")
+    batch = rows([noise(i) for i in range(5)], MIXED)
+    caption = endpoint(chat_server, keep_given=True)
+    out = caption(batch)
+    assert out["text"].to_pylist() == ["ohwx cat", *["A room full of noise."] * 4]
+    assert out["engine"].to_pylist() == ["given", *["openai"] * 4]
+    assert out["model"].to_pylist() == [None, *["seer"] * 4]
+    assert len(chat_server.requests) == 4
+    assert [row for row, *_ in caption.questions(batch)] == [1, 2, 3, 4]  # for vLLM
+    assert endpoint(chat_server)(batch)["engine"].to_pylist() == ["openai"] * 5
+
+
+def test_optional_captions(chat_server: Any) -> None:
+    out = Caption(optional=True)(rows([None] * 5, MIXED))
+    assert out["text"].to_pylist() == ["ohwx cat", *[None] * 4]
+    assert out["engine"].to_pylist() == ["given", *["none"] * 4]
+    assert out["checks"].to_pylist() == [[], [], [], ["camera"], ["file_name"]]
+    assert out["error"].null_count == 5
+    refine = endpoint(chat_server, prompt="Improve {caption}", optional=True)
+    out = refine(rows([noise(0), noise(1)], MIXED[:2]))
+    assert out["engine"].to_pylist() == ["openai", "none"]
 
 
 def test_the_table_keeps_its_columns_and_order(chat_server: Any) -> None:

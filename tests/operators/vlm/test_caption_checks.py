@@ -64,6 +64,45 @@ def test_defects_are_named(text: str, expected: list[str]) -> None:
     assert failed_checks(text) == expected
 
 
+@pytest.mark.parametrize(
+    "text",
+    [
+        *("橘猫在沙发上睡觉", "猫", "ソファで眠る猫", "소파 위의 고양이", "ohwx cat", "a red fox"),
+        *("1girl, <o>_<o>, :<, >_<, smile", "a photo of <sks> dog", "<s0><s1>, <lora:cat:0.8>"),
+        *("Sorry, We're Closed", "I'm sorry, written on a card", "I can't help falling in love"),
+        "# 1 fan at a football match",
+    ],
+)
+def test_given_captions_pass(text: str) -> None:
+    assert failed_checks(text, is_given=True) == []
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("...", "too_short"),
+        ("IMG_2024.JPG", "file_name"),
+        ("OLYMPUS DIGITAL CAMERA", "camera"),
+        ("Our+cat", "encoded"),
+        ("A <b>cat</b>", "markup"),
+        ("A cat<br>on a mat", "markup"),
+        ('<img src="cat.jpg"> cat', "markup"),
+        ("I'm sorry, but I can't help with that.", "refusal"),
+        ("I’m unable to identify people in pictures.", "refusal"),
+        ("As an AI language model I see no picture.", "refusal"),
+    ],
+)
+def test_junk_among_given_captions_is_named(text: str, expected: str) -> None:
+    assert failed_checks(text, is_given=True) == [expected]
+
+
+def test_short_answers_in_dense_scripts_pass() -> None:
+    assert failed_checks("橘猫在沙发上睡觉") == failed_checks("소파 위의 고양이") == []
+    assert (
+        failed_checks("猫") == failed_checks("猫", is_given=True, min_characters=5) == ["too_short"]
+    )
+
+
 def test_a_cut_answer_is_truncated() -> None:
     assert failed_checks(GOOD, "length") == ["truncated"]
     assert failed_checks(GOOD, "stop") == []

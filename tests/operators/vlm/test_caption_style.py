@@ -96,7 +96,7 @@ def test_a_cut_value_is_noted_after_the_checks() -> None:
             {"name": "x", "prompt": "Say.", "max_tokens": 0},
             "max_tokens is 0: use at least 1",
         ),
-        ({"name": "x", "prompt": "Say.", "max_characters": 3}, "min_characters is 12: use 0 to 3"),
+        ({"name": "given", "min_characters": 5, "max_characters": 3}, "is 5: use 0 to 3"),
     ],
 )
 def test_impossible_styles(values: dict[str, Any], message: str) -> None:

@@ -34,6 +34,7 @@ def test_files_are_read(tmp_path: Path) -> None:
 def test_included_prompts_are_valid() -> None:
     texts = {path.name: read_prompt(path.name) for path in PROMPTS.iterdir()}
     assert {name: columns_of(text) for name, text in texts.items()} == {
+        "caption.txt": (),
         "describe.txt": (),
         "describe_short.txt": (),
         "describe_detailed.txt": (),
@@ -134,7 +135,7 @@ def test_its_wording_holds_no_variables() -> None:
 @pytest.mark.parametrize(
     ("prompt", "message"),
     [
-        ("missing.txt", "missing.txt does not exist. Included prompts: describe.txt,"),
+        ("missing.txt", "missing.txt does not exist. Included prompts: caption.txt,"),
         (" \n", "the prompt is empty"),
         ("A {captoin}", "unknown variable {captoin} in the prompt. Use {caption}, {key},"),
         ("A {caption.first}", "unknown variable {caption.first} in the prompt"),

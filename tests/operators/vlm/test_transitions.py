@@ -105,7 +105,7 @@ def test_without_a_model(engine: Any) -> None:
     assert out["engine"].to_pylist() == ["given", None, None, "given", None]
     assert out["style"].to_pylist() == ["given", None, None, "given", None]
     checks = out["checks"].to_pylist()
-    assert checks == [[], said, said, ["too_short"], None]
+    assert checks == [[], said, said, [], None]
     for name in ("model", "prompt_hash", "num_tokens", "latency_s", "variants"):
         assert out[name].null_count == 5
     assert out["error"][4].as_py() == FAILED
@@ -206,7 +206,7 @@ def test_checks_are_of_all_texts(server: Any) -> None:
     assert texts(out) == [[refusal, "The cup falls and", "", SAID], [SAID]]
     each = [one["checks"] for one in out["transitions"][0].as_py()]
     assert each == [["refusal"], ["truncated"], ["empty"], []]
-    assert out["checks"].to_pylist() == [["too_short", "refusal", "truncated", "empty"], []]
+    assert out["checks"].to_pylist() == [["refusal", "truncated", "empty"], []]
 
 
 def test_the_language_is_checked(server: Any) -> None:

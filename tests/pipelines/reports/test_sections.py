@@ -44,12 +44,14 @@ def test_captions_by_engine_and_style(tmp_path: Path) -> None:
         {**long, **engine},
         {"error": failed, "variants": [lost, {**lost, "style": "short"}]},
         {"error": {**failed, "type": "no_image"}},
+        {"engine": "none", "checks": []},  # kept without a caption
+        {"checks": []},  # a clip without any text
     ]
     found = section(Storage(str(tmp_path)), rows)
     assert found.engines == [
         ("openai", "<b>seer</b>", 3, 0, 1),
-        ("none", "", 2, 2, 0),
         ("given", "", 1, 0, 1),
+        ("none", "", 0, 2, 0),
     ]
     assert found.checks == [("too_short", 2), ("echo", 1)]
     assert found.failures == [("no_image", 1), ("timeout", 1)]

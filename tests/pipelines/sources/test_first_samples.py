@@ -31,7 +31,7 @@ def test_a_source_without_captions(put, workspace, jpegs, monkeypatch):
         check_samples(storage, source, list_source(source), needs_captions=True)
     put({"5.json": b'{"title": "A palace.", "n": 1}'})
     with pytest.raises(
-        ConfigError, match="set `caption_column` to one of title, or change `captions"
+        ConfigError, match="set `caption_column` to one of title, or set `documents"
     ):
         check_samples(storage, source, list_source(source), needs_captions=True)
     put({"6.txt": b"A palace."})

@@ -67,10 +67,10 @@ def test_images_without_captions_get_a_recipe_that_runs(tmp_path, monkeypatch, c
     shutil.copy(photos / "chelsea.png", "PATH #1")
     assert main(["init", "images", "PATH #1", "--output", "my images.yaml", "--offline"]) == 0
     notes, following = capsys.readouterr()
-    assert "no captions found" in notes
+    assert "0 of 1 images have a caption: the others are kept without text" in notes
     assert "curate 'my images.yaml'" in following
     recipe = load_recipe("my images.yaml")
-    assert recipe.documents.text == ("{topic}",)
+    assert recipe.documents.allow_no_text
     assert check(recipe).listings["mine"]
 
 

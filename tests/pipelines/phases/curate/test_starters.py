@@ -170,8 +170,9 @@ def test_commoncatalog_has_encoded_titles_and_better_captions(curate, photo, cap
     }
     pq.write_table(pa.Table.from_pylist([row]), "data/part-0.parquet")
     changes = NO_MODELS | {"decide.rules": []}
-    assert curate("images", changes)[2] == []
-    assert "other captions: blip2_caption" in capsys.readouterr().out
+    *_, [segments] = curate("images", changes)
+    assert [segment["kind"] for segment in segments] == ["image"]
+    assert "other texts: blip2_caption" in capsys.readouterr().out
     *_, [segments] = curate("images", changes | {"sources.mine.caption_column": "blip2_caption"})
     assert segments[0]["text"] == "a cup of coffee"
 

@@ -1,0 +1,183 @@
+"""Folders in which some images have a caption, from `nextscale init` to packs and exports."""
+
+import re
+from pathlib import Path
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+import yaml
+from PIL import Image
+
+import nextscale
+from nextscale.infra.errors import ConfigError
+from nextscale.pipelines.phases.summary.rejections import loss_lines
+from nextscale.pipelines.run import check
+from nextscale.pipelines.sources.source import Source
+from nextscale.pipelines.workspace import caption_count, init
+from nextscale.pipelines.workspace.export.export import export_dataset
+from nextscale.tests.chat_server import chat_server, completion
+
+GIVEN, JUNK, WRITTEN = "ohwx cat", "OLYMPUS DIGITAL CAMERA", "A mosaic of coloured squares."
+CHEAP = {
+    "scores": [{"name": "files", "operators": ["perceptual_hash"]}],
+    "duplicates": {},
+    "decide.rules": [{"name": "copy", "keep": "NOT (exact_duplicate OR perceptual_duplicate)"}],
+    "documents.level": 64,
+    "tokenize.operator.level": 64,
+    "pack.packing.tokens_per_pack": 256,
+}
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(init, "pin_models", lambda text: text)  # it asks Hugging Face
+    Path("data").mkdir()
+
+
+def save(*captions):
+    for number, caption in enumerate(captions):
+        cells = np.random.default_rng(number).integers(0, 255, (6, 6, 3), np.uint8)
+        Image.fromarray(cells).resize((96, 96)).save(f"data/{number}.png")
+        if caption:
+            Path(f"data/{number}.txt").write_text(caption)
+
+
+def starter(changes=None):
+    if not Path("images.yaml").exists():
+        init.create_recipe("images", "data", offline=True)
+    return nextscale.load_recipe("images.yaml", CHEAP | (changes or {}))
+
+
+def texts_of(recipe):
+    """Return the texts of each document, by the name of its file."""
+    sql = (
+        "SELECT key, [s.text FOR s IN segments IF s.kind = 'text'] FROM results "
+        "JOIN documents USING (doc_id) WHERE status = 'kept' ORDER BY key"
+    )
+    return dict(nextscale.connect(recipe).sql(sql).fetchall())
+
+
+def test_every_image_becomes_a_document(curate_here):
+    save(GIVEN, JUNK, None)
+    curate_here(recipe := starter())
+    assert texts_of(recipe) == {"0.png": [GIVEN], "1.png": [], "2.png": []}
+    sql = "SELECT engine, caption FROM results JOIN captions USING (sample_id) ORDER BY key"
+    rows = nextscale.connect(recipe).sql(sql).fetchall()
+    assert rows == [("given", GIVEN), ("none", None), ("none", None)]
+    assert loss_lines(recipe)[1].startswith("2 of 3 documents of images have no text")
+
+    export = export_dataset(recipe, "parquet")
+    captions = pq.read_table(f"{export.path}/data")["caption"].to_pylist()
+    assert sorted(captions) == ["", "", GIVEN]
+
+    curate_here(recipe := starter({"documents.inversion": 1.0}))
+    tasks = nextscale.connect(recipe).sql("SELECT task FROM documents WHERE error IS NULL")
+    assert sorted(tasks.fetchall()) == [("i2t",), ("t2i",), ("t2i",)]
+
+
+@pytest.mark.integration
+def test_images_without_text_are_packed_like_those_whose_prompt_is_dropped():
+    save(GIVEN, None)
+    packs = nextscale.open_packs(nextscale.run(starter({"pack.drop_captions": 1.0})).packs)
+    documents = [document for i in range(len(packs)) for document in packs[i].documents]
+    kinds = [[type(segment).__name__ for segment in d.segments] for d in documents]
+    assert kinds == [["Image", "Text"]] * 2  # the text is the end token
+
+
+def test_a_model_is_only_asked_for_the_missing_captions(curate_here):
+    save(GIVEN, JUNK, None)
+    requests = []
+    with chat_server(lambda body: requests.append(body) or (200, completion(WRITTEN))) as url:
+        model = {"engine": "openai", "base_url": url, "model": "seer"}
+        changes = {f"captions.operator.{name}": value for name, value in model.items()}
+        curate_here(recipe := starter(changes))
+        assert texts_of(recipe) == {"0.png": [GIVEN], "1.png": [WRITTEN], "2.png": [WRITTEN]}
+        assert len(requests) == 2
+        assert len(loss_lines(recipe)) == 1
+
+        Path("data/2.txt").write_text("A quilt")
+        curate_here(recipe)
+        assert texts_of(recipe)["2.png"] == ["A quilt"]
+        assert len(requests) == 2
+
+        curate_here(recipe := starter(changes | {"captions.operator.keep_given": False}))
+        assert [*texts_of(recipe).values()] == [[WRITTEN]] * 3
+        assert len(requests) == 3  # the other answers are stored
+
+
+def test_the_printed_fixes_work_with_rules_for_captions(curate_here):
+    save(GIVEN)
+    starter()
+    save(GIVEN, None, None)
+    curate_here(recipe := starter())
+    fix = loss_lines(recipe)[-1]
+    assert "set `documents.allow_no_text` to true" in fix
+    for changes in {"documents.allow_no_text": True}, {"documents.text": ["{key}"]}:
+        curate_here(recipe := starter(changes))
+        assert len(texts_of(recipe)) == 3
+    operator = yaml.safe_load(re.search(r"\{.*\}", fix)[0])
+    assert starter({"captions.operator": operator}).captions.operator.keep_given
+
+
+def test_a_source_without_any_caption_needs_the_setting():
+    save(None, None)
+    check(starter())
+    with pytest.raises(ConfigError, match="allow_no_text"):
+        check(starter({"documents.allow_no_text": False}))
+
+
+def test_a_larger_copy_without_caption_does_not_replace_the_captioned_one(curate_here):
+    save(GIVEN)
+    Image.open("data/0.png").resize((192, 192)).save("data/larger.png")
+    curate_here(recipe := starter())
+    assert texts_of(recipe) == {"0.png": [GIVEN]}
+
+
+@pytest.mark.parametrize(
+    ("captions", "options", "engine", "allows_no_text", "note"),
+    [
+        ([GIVEN] * 2, {}, "given", False, "2 of 2 images have a caption"),
+        ([GIVEN] * 20 + [None], {}, "given", False, "the others are left out"),
+        ([GIVEN, JUNK], {}, "transformers", False, "1 of 2 images have a caption (1 more with"),
+        ([None], {}, "transformers", False, "0 of 1 images have a caption: a small local model"),
+        ([None] * 4, {}, "given", True, "use --captions"),
+        ([None] * 4, {"captions": True}, "transformers", False, "a small local model"),
+        ([GIVEN, None], {"captions": False}, "given", True, "kept without text"),
+        ([GIVEN, None], {"offline": True}, "given", True, "--captions instead of --offline"),
+    ],
+)
+def test_init_chooses_by_the_count(monkeypatch, captions, options, engine, allows_no_text, note):
+    monkeypatch.setattr(init, "MAX_WRITTEN", 3)
+    monkeypatch.setattr(init, "check", lambda *_, **__: None)  # it would load the models
+    save(*captions)
+    notes = init.create_recipe("images", "data", **options).notes
+    assert note in notes[0]
+    assert len(notes) == 2
+    recipe = nextscale.load_recipe("images.yaml")
+    assert (recipe.captions.operator.engine, recipe.captions.operator.keep_given) == (engine, True)
+    assert recipe.documents.allow_no_text == allows_no_text
+
+
+def test_init_states_that_videos_have_no_text():
+    for name in "a.mp4", "b.mp4", "b.txt":
+        Path("data", name).write_text("A pan.")
+    [note, *_] = init.create_recipe("videos", "data", offline=True).notes
+    assert note.startswith("1 of 2 videos have a caption: the documents of the others contain only")
+
+
+def test_large_sources_are_sampled_from_start_to_end(monkeypatch):
+    monkeypatch.setattr(caption_count, "MAX_SAMPLES", 100)
+    for number in range(400):
+        Path(f"data/{number:03}.jpg").touch()
+        Path(f"data/{number:03}.txt").write_text(GIVEN * (number >= 200))
+    count = caption_count.count_captions(Source(name="s", kind="folder", path="data"))
+    assert (count.num_samples, count.is_complete) == (100, False)
+    assert 35 < count.num_usable < 65
+    for number, caption in enumerate(["", GIVEN]):
+        table = pa.table({"image": [b"x"] * 80, "caption": [caption] * 80})
+        pq.write_table(table, f"data/{number}.parquet")
+    count = caption_count.count_captions(Source(name="s", kind="parquet", path="data"))
+    assert count.describe("images") == "50 of 100 sampled images have a caption"
