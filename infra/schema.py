@@ -60,6 +60,9 @@ FRAME_TYPE = pa.struct(
     ]
 )
 
+ALL_IMAGES = pa.field("all_images", pa.list_(FRAME_TYPE))
+"""The decoded images that the document of a clip, pair or page may contain. Not stored."""
+
 WORKSPACE = "workspace:"
 """Start of a sample's `uri` if its file is in the workspace, because it was downloaded."""
 

@@ -9,8 +9,9 @@ from typing import Any, TypeVar
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from nextscale.infra.image.pixels import DecodeError
-from nextscale.infra.schema import DOCUMENTS
+from nextscale.infra.image.pixels import DecodeError, decode
+from nextscale.infra.schema import ALL_IMAGES, DOCUMENTS
+from nextscale.infra.video.frames import Frame, to_frames
 
 Value = TypeVar("Value")
 Result = TypeVar("Result")
@@ -76,6 +77,19 @@ def append_documents(
     """Do the same as `append_results` for the segments of documents with one sample each."""
     samples = [[sample] for sample in batch["sample_id"].to_pylist()]
     return append_results(batch, DOCUMENT, {"sample_ids": samples, "segments": documents}, errors)
+
+
+def append_all_images(
+    batch: pa.Table, files_of_row: Callable[[int], Iterable[bytes]], short_side: int
+) -> pa.Table:
+    """Decode the image files of each row into ``all_images``. A DecodeError fails its row."""
+
+    def decode_row(row: int) -> list[Frame]:
+        return [Frame(None, decode(data, short_side).rgb) for data in files_of_row(row)]
+
+    errors = batch["error"].to_pylist()
+    images = to_frames(compute_rows(errors, "probe", range(len(batch)), decode_row))
+    return append_results(batch, pa.schema([]), {}, errors).append_column(ALL_IMAGES, images)
 
 
 def given_numbers(batch: pa.Table, key: str) -> list[float | None]:

@@ -46,6 +46,9 @@ class OptionalAttributes(Operator, Protocol):
     takes_encoder: bool
     # The short side in pixels that images need, so that they are decoded faster. Default: all.
     enough_pixels: int
+    # Whether it looks for something that must not be in any image of a clip, pair or page, so that
+    # the highest score of all images counts. Default: True for custom ones that write a number.
+    is_detector: bool
     # Whether a model answers its questions, so that the answers are stored. Default: False.
     asks_model: bool
     # Packages of optional extras that it imports later, checked before a run. Default: none.

@@ -14,7 +14,7 @@ from nextscale.infra.schema import ERROR_TYPE, FRAME_TYPE, IMAGE_TYPE
 class Frame:
     """A decoded frame [h, w, 3] uint8, and optionally a partner frame shortly after it."""
 
-    timestamp_s: float | None  # seconds in the file; None for images of web documents
+    timestamp_s: float | None  # seconds in the file; None for images of pairs and pages
     rgb: Pixels | None  # None if there is an error
     partner_s: float | None = None
     partner: Pixels | None = None  # may be smaller

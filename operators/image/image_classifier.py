@@ -40,6 +40,7 @@ class ImageClassifier:
     reads: ClassVar[tuple[str, ...]] = ("image", "error")
     version: ClassVar[int] = 2
     needs_device: ClassVar[bool] = True
+    is_detector: ClassVar[bool] = True
     packages: ClassVar[tuple[str, ...]] = ("torch", "transformers")
     # The identity has the hash of the model.
     not_in_output: ClassVar[tuple[str, ...]] = ("model", "revision", "batch_rows", "device")

@@ -26,7 +26,8 @@ INPUT = make_schema(
 class PairProbe:
     """Write the columns of `Probe` for the output image, and ``input_image`` for the first input.
 
-    All operators for images therefore score the output. Row errors are those of `Probe`.
+    Operators for images therefore score the output, unless they need all images (see
+    `FrameScores`). Row errors are those of `Probe`.
     """
 
     reads: ClassVar[tuple[str, ...]] = ("bytes", "input_bytes", "error")

@@ -17,7 +17,8 @@ from nextscale.operators.operator import Operator, name_of
 from nextscale.pipelines.engine.pool import Pool, Retry
 
 _OF_PAIRS = ("input_bytes", "input_image", "mask_bytes")
-TRANSIENT = ("bytes", "image", "thumbnail", "file", "frames", "page_images", *_OF_PAIRS)
+_SEVERAL_IMAGES = ("frames", "page_images", "all_images")
+TRANSIENT = ("bytes", "image", "thumbnail", "file", *_SEVERAL_IMAGES, *_OF_PAIRS)
 
 
 def is_transient(column: str) -> bool:

@@ -3,8 +3,10 @@
 from dataclasses import dataclass, field
 from typing import ClassVar, Literal
 
+from nextscale.operators.image.frame_scores import FrameScores, needs_all_images, with_decoder
 from nextscale.operators.image.perceptual_hash import PerceptualHash
-from nextscale.operators.operator import Operator, with_encoders
+from nextscale.operators.operator import Operator
+from nextscale.operators.pairs.decoded_pair import DecodedPair
 from nextscale.operators.pairs.edit_types import EditTypes
 from nextscale.operators.pairs.pair_changes import PairChanges
 from nextscale.operators.pairs.pair_probe import PairProbe
@@ -50,4 +52,10 @@ class PairRecipe(Recipe):
         return ("rate", "condition_rate")
 
     def media_operators(self, group: ScoreGroup) -> tuple[Operator, ...]:
-        return (self.probe, *with_encoders(group.operators))
+        """Image operators score the output, unless they need all images."""
+        operators = [
+            FrameScores(op, all_images=True) if needs_all_images(op, group.all_images) else op
+            for op in group.operators
+        ]
+        decoder = DecodedPair(self.probe.probe.short_side)
+        return (self.probe, *with_decoder(decoder, operators))

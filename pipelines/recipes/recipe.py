@@ -64,6 +64,8 @@ class ScoreGroup:
     name: str
     operators: tuple[NamedOperator, ...]
     gate: str | None = None  # SQL condition over earlier groups; other samples are not scored
+    # Whether image operators score all images of a clip or pair. Default: only detectors do.
+    all_images: bool | None = None
     pool: Pool = field(default_factory=Pool)
 
     def __post_init__(self) -> None:

@@ -6,12 +6,18 @@ from typing import Any, ClassVar
 from nextscale.infra.errors import ConfigError
 from nextscale.operators.image.aesthetics import Aesthetics
 from nextscale.operators.image.clarity import Clarity
+from nextscale.operators.image.frame_scores import (
+    FrameScores,
+    is_for_images,
+    needs_all_images,
+    with_decoder,
+)
 from nextscale.operators.image.topics import Topics
-from nextscale.operators.operator import Operator, with_encoders
+from nextscale.operators.operator import Operator
+from nextscale.operators.video.candidate_frames import CandidateFrames
 from nextscale.operators.video.clip_probe import ClipProbe
 from nextscale.operators.video.flow.motion_classes import MotionRule
 from nextscale.operators.video.flow.optical_flow import Flow
-from nextscale.operators.video.frame_scores import FrameScores
 from nextscale.operators.video.motion import Motion
 from nextscale.operators.video.shots import Shots
 from nextscale.operators.vlm.transitions import Transitions
@@ -108,7 +114,25 @@ class VideoRecipe(Recipe):
             )
 
     def media_operators(self, group: ScoreGroup) -> tuple[Operator, ...]:
-        return (self._probe, *with_encoders(map(self._for_clips, group.operators)))
+        operators = [self._for_clips(operator, group) for operator in group.operators]
+        return (self._probe, *with_decoder(self._candidates, operators))
+
+    @property
+    def _candidates(self) -> CandidateFrames:
+        """The decoder of the frames among which `frames` selects, at the size for scores."""
+        section, probe = self.frames, self.clips.probe
+        try:
+            times = ClipProbe(
+                short_side=probe.short_side,
+                crop_bars=probe.crop_bars,
+                every_s=section.every_s,
+                max_candidates=section.max_candidates,
+                partner_gap_s=None,
+                limit_s=section.limit_s,
+            )
+        except ValueError as error:
+            raise ConfigError(f"`frames`: {error}") from None
+        return CandidateFrames(times)
 
     @property
     def _probe(self) -> ClipProbe:
@@ -118,12 +142,12 @@ class VideoRecipe(Recipe):
         side = max([probe.partner_short_side, *(flow.short_side for flow in flows)])
         return replace(probe, partner_short_side=side)
 
-    def _for_clips(self, operator: Operator) -> Operator:
+    def _for_clips(self, operator: Operator, group: ScoreGroup) -> Operator:
         """Image operators run on each frame; operators that read frames or metadata run as is."""
         keys = [self.clips.given[n] for n in operator.writes.names if n in self.clips.given]
         given = keys[0] if keys else None
         if isinstance(operator, Motion):
             return replace(operator, given=given)
-        if "image" in operator.reads or hasattr(operator, "encoder"):
-            return FrameScores(operator, given)
+        if is_for_images(operator):
+            return FrameScores(operator, given, needs_all_images(operator, group.all_images))
         return operator

@@ -4,8 +4,10 @@ from dataclasses import dataclass, field, replace
 from typing import ClassVar
 
 from nextscale.infra.errors import ConfigError
-from nextscale.operators.operator import Operator
+from nextscale.operators.image.frame_scores import FrameScores, is_for_images, with_decoder
+from nextscale.operators.operator import Operator, name_of
 from nextscale.operators.web.conversation_document import ConversationDocument
+from nextscale.operators.web.decoded_page import DecodedPage
 from nextscale.operators.web.web_document import WebDocument
 from nextscale.operators.web.web_images import WebImages
 from nextscale.operators.web.web_text import WebText
@@ -32,9 +34,14 @@ class WebRecipe(Recipe):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        for operator in self.images_group.operators:
-            if isinstance(operator, WebImages) and operator.level is not None:
-                raise ConfigError("`web_images` has a `level`: set documents.level instead")
+        if self.selection.level is not None:
+            raise ConfigError("`web_images` has a `level`: set documents.level instead")
+        operators = [operator for group in self.scores for operator in group.operators]
+        for operator in filter(is_for_images, operators[: operators.index(self.selection)]):
+            raise ConfigError(
+                f"scores: {name_of(operator)} scores the images that `web_images` keeps: move it "
+                "after this operator, or to a later group"
+            )
 
     @property
     def level(self) -> int:
@@ -42,7 +49,7 @@ class WebRecipe(Recipe):
 
     @property
     def media_columns(self) -> tuple[str, ...]:
-        return (*super().media_columns, "page_images")
+        return (*super().media_columns, "page_images", "images")
 
     @property
     def images_group(self) -> ScoreGroup:
@@ -52,20 +59,21 @@ class WebRecipe(Recipe):
                 return group
         raise ConfigError("no score group contains `web_images`, which selects the images: add it")
 
+    @property
+    def selection(self) -> WebImages:
+        """The operator that decides which images of a page are kept."""
+        return next(op for op in self.images_group.operators if isinstance(op, WebImages))
+
     def media_operators(self, group: ScoreGroup) -> tuple[Operator, ...]:
-        """The group's operators; images are judged by the size that the documents need."""
-        documents = self.documents
-        return tuple(
-            replace(
-                operator,
-                level=documents.level,
-                max_cropped=documents.max_cropped,
-                sizes=self.image_sizes,
-            )
-            if isinstance(operator, WebImages)
-            else operator
-            for operator in group.operators
-        )
+        """The group's operators. Those for images score all that the document will contain."""
+        decoder = DecodedPage(self.selection.probe.short_side)
+        return with_decoder(decoder, list(map(self._for_pages, group.operators)))
+
+    def _for_pages(self, operator: Operator) -> Operator:
+        if isinstance(operator, WebImages):  # it judges images by the size that documents need
+            level, max_cropped = self.documents.level, self.documents.max_cropped
+            return replace(operator, level=level, max_cropped=max_cropped, sizes=self.image_sizes)
+        return FrameScores(operator, all_images=True) if is_for_images(operator) else operator
 
 
 @dataclass(frozen=True, kw_only=True, repr=False)

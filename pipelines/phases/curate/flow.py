@@ -8,7 +8,7 @@ from typing import Generic, NamedTuple, TypeVar
 import pyarrow as pa
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.schema import SAMPLES, unit_and_meaning
+from nextscale.infra.schema import ALL_IMAGES, SAMPLES, unit_and_meaning
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.image.topics import OTHER, Topics
@@ -42,6 +42,8 @@ R = TypeVar("R", bound=Recipe)
 
 # Of groups that read stored columns, whose rows take microseconds.
 STORED_POOL = Pool(num_gpus=0, batch_rows=8192, unit_rows=32_768)
+# Of groups that decode all images of a sample, which may be a hundred.
+ALL_IMAGES_POOL = Pool(batch_rows=8, unit_rows=64)
 
 
 @dataclass(frozen=True)
@@ -148,6 +150,8 @@ def score_sources(
             create_input = partial(StoredInput, reads=reads)
             if pool == Pool() and "caption" not in reads:  # encoding texts is slow
                 pool = STORED_POOL
+        elif pool == Pool() and any(ALL_IMAGES.name in op.reads for op in operators):
+            pool = ALL_IMAGES_POOL
         # For reports, whose recipe may have other operators by now
         columns = [[f.name, str(f.type), *unit_and_meaning(f)] for f in list(schema)[1:-1]]
         for source, record in zip(sources, samples, strict=True):

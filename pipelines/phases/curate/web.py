@@ -10,10 +10,10 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from nextscale.infra.schema import DOCUMENTS
+from nextscale.infra.sql.results import score_names
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
-from nextscale.operators.web.web_images import WebImages
 from nextscale.operators.web.web_page import PAGE_IMAGE_TYPE
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.table import Run, materialize
@@ -32,9 +32,8 @@ def curate(
 ) -> TableRecord:
     """Update all tables up to the documents, and return the record of the documents."""
     samples = flow.index_sources(recipe, run, listings)
-    [selection] = [o for o in recipe.images_group.operators if isinstance(o, WebImages)]
     curated = flow.score_and_decide(
-        recipe, samples, run, partial(WebInput, max_images=selection.max_images)
+        recipe, samples, run, partial(WebInput, max_images=recipe.selection.max_images)
     )
     return run(recipe.storage, document_phase(recipe, curated))
 
@@ -66,13 +65,24 @@ def document_phase(recipe: WebRecipe, curated: flow.Curated) -> Phase:
 
 @dataclass(frozen=True)
 class WebInput(SampleInput):
-    """Samples of a source with ``page_images``, the files that `WebImages` scores."""
+    """Samples of a source with ``page_images``, the files that `WebImages` scores.
+
+    Groups after that of `WebImages` also get its column ``images``.
+    """
 
     max_images: int = 0
 
     @property
     def columns(self) -> tuple[str, ...]:
-        return (*super().columns, "page_images")
+        return (*super().columns, "page_images", *(["images"] if self._verdicts else []))
+
+    @property
+    def _verdicts(self) -> TableRecord | None:
+        return next((group for group in self.earlier if "images" in score_names(group)), None)
+
+    def rows(self, storage: Storage, part: int) -> pa.Table:
+        rows = super().rows(storage, part)
+        return _with_verdicts(storage, self._verdicts.path(part), rows) if self._verdicts else rows
 
     @cached_property
     def _places(self) -> str:
@@ -100,9 +110,7 @@ class KeptWebInput(KeptInput):
         rows = super().rows(storage, part)
         place = self.parts[part]
         [record] = self.scores.of(place.source)
-        scores = storage.read_table(record.path(place.part), ["sample_id", "images"])
-        indices = pc.index_in(rows["sample_id"], scores["sample_id"].combine_chunks())
-        return rows.append_column("images", scores["images"].take(indices))
+        return _with_verdicts(storage, record.path(place.part), rows)
 
     def load(self, storage: Storage, rows: pa.Table) -> pa.Table:
         if not len(rows):
@@ -117,6 +125,13 @@ class KeptWebInput(KeptInput):
             names = wanted_names(data.as_py(), len(images or ()))
             wanted.append([(place, name) for place, name in names if place in kept])
         return rows.append_column("page_images", read_page_images(source, rows, wanted))
+
+
+def _with_verdicts(storage: Storage, path: str, rows: pa.Table) -> pa.Table:
+    """Return samples with the column ``images`` of a part of their scores."""
+    scores = storage.read_table(path, ["sample_id", "images"])
+    indices = pc.index_in(rows["sample_id"], scores["sample_id"].combine_chunks())
+    return rows.append_column("images", scores["images"].take(indices))
 
 
 PIPELINE = flow.Pipeline[WebRecipe](flow.check_scores, flow.check_workspace, curate)

@@ -17,11 +17,11 @@ from nextscale.operators.image.aesthetics import Aesthetics
 from nextscale.operators.image.borders import Borders
 from nextscale.operators.image.clarity import Clarity
 from nextscale.operators.image.colour import Colour
+from nextscale.operators.image.frame_scores import FrameEncoder, FrameScores
 from nextscale.operators.image.perceptual_hash import PerceptualHash
 from nextscale.operators.image.similarity import CaptionSimilarity
 from nextscale.operators.image.topics import Topics
 from nextscale.operators.models.image_features import ImageFeatures, to_lists
-from nextscale.operators.video.frame_scores import FrameEncoder, FrameScores
 from nextscale.pipelines.engine.phase_spec import is_transient
 
 LOST = {"stage": "probe", "type": "corrupt", "message": "half of it is missing"}
@@ -222,3 +222,23 @@ def test_unsupported_operators_are_rejected() -> None:
         FrameScores(PerceptualHash(), given="hash")
     with pytest.raises(ValueError, match="`given` is empty"):
         FrameScores(Clarity(), given="")
+
+
+def test_all_images_have_extremes_and_share_an_encoder(images: list[Pixels]) -> None:
+    scorer = FrameScores(Reddest(), all_images=True)
+    batch = table([clip(*images[:3], None), clip(), clip(None)])
+    batch = batch.rename_columns(["all_images", "error"])
+    assert scorer.encoder is not None
+    rows = scorer(scorer.encoder(batch)).select(["red", "red_min", "red_max"]).to_pylist()
+    reds = [float(p[..., 0].mean()) for p in images[:3]]
+    expected = {"red": max(reds), "red_min": min(reds), "red_max": max(reds)}
+    assert rows == [pytest.approx(expected, 1e-3), *(dict.fromkeys(expected, v) for v in (0, None))]
+
+
+def test_a_detector_describes_the_image_with_its_highest_score() -> None:
+    batch = table([clip(saying(1, 0.5), saying(2, 0.9), saying(1, 0.6))])
+    done = FrameScores(Named(), all_images=True)(batch.rename_columns(["all_images", "error"]))
+    assert (done["topic"][0].as_py(), done["topic_score"][0].as_py()) == (
+        "topic 2",
+        pytest.approx(0.9),
+    )
