@@ -30,7 +30,13 @@ def unit_and_meaning(field: pa.Field) -> tuple[str, str]:
 ERROR_TYPE = pa.struct([("stage", pa.string()), ("type", pa.string()), ("message", pa.string())])
 ERROR = column("error", ERROR_TYPE, "", "why the row failed; null if it did not")
 
-REJECTIONS = ("too_small_for_level", "too_elongated", "too_few_frames")
+REJECTIONS = (
+    "too_small_for_level",
+    "too_elongated",
+    "too_few_frames",
+    "coordinates_cropped",
+    "coordinates_unclear",
+)
 """Types of errors that reject a row for its content; a retry would not change them."""
 
 # A decoded image inside a phase: RGB, uint8, row-major. Not stored.

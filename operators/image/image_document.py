@@ -12,7 +12,7 @@ from nextscale.infra.image.pixels import DecodeError
 from nextscale.infra.schema import uniform
 from nextscale.infra.sequence.schedules import Size
 from nextscale.operators.columns import DOCUMENT, append_documents, compute_rows
-from nextscale.operators.image.level_image import LevelImage
+from nextscale.operators.image.level_image import MAX_CROPPED, LevelImage
 from nextscale.operators.metadata_fields import parse_metadata, text_at
 
 TASKS = ("t2i", "i2t")
@@ -37,7 +37,7 @@ class ImageText:
     """
 
     writes: ClassVar[pa.Schema] = DOCUMENT
-    version: ClassVar[int] = 4
+    version: ClassVar[int] = 5
 
     level: int = 256
     jpeg_quality: int = 95
@@ -46,10 +46,7 @@ class ImageText:
     # field of its metadata, and `{{` a brace. A template is left out if a value is null or empty.
     text: tuple[str, ...] = ("{text}",)
     seed: int = 0  # of the choice among `prompts`
-    # Share of an image that may be cropped away. Images between 1:4 and 4:1 lose at most 7.4%, and
-    # longer ones more: 0.5 excludes those beyond 1:8, whose text would describe missing parts.
-    # The small grids of the levels 64 and 128 crop more.
-    max_cropped: float = 0.5
+    max_cropped: float = MAX_CROPPED  # share of an image that may be cropped away
     reasoning: tuple[str, ...] = ()  # templates as in `text`
     allow_no_text: bool = False  # for t2i
     crop_bars: bool = False  # whether to use the column `crop` of `Probe`

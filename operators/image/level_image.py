@@ -5,13 +5,25 @@ centre-cropped to it. Images are never enlarged.
 """
 
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 from nextscale.infra.config import check_range
 from nextscale.infra.image.pixels import DecodeError, Pixels, decode, encode_jpeg, resize_crop
 from nextscale.infra.sequence.paper_schedules import PAPER
 from nextscale.infra.sequence.schedules import Size, nearest_size
 from nextscale.operators.image.borders import Bars
+
+# Images between 1:4 and 4:1 lose at most 7.4% from level 256, and 18% at level 64. The limit
+# rejects those beyond 1:5.7, or beyond 1:1.4 if the tokenizer only has squares.
+MAX_CROPPED = 0.3
+
+
+class Placement(NamedTuple):
+    """Which part of a file an image shows, in pixels of the upright original."""
+
+    full: Size
+    box: tuple[float, float, float, float]  # top, left, height and width of the part
+    target: Size  # to which the part was resized
 
 
 @dataclass(frozen=True)
@@ -63,13 +75,21 @@ class LevelImage:
         return {"image": data, "width": width, "height": height, "cropped": cropped}
 
     def of_file(self, data: bytes, crop: str | None = None) -> dict[str, Any]:
-        """Decode and `cut` a file, or its part ``crop`` (see `Probe`); raises DecodeError."""
+        """Decode and `cut` a file, or its part ``crop`` (see `Probe`); raises DecodeError.
+
+        The result also has a ``placement``, which segments do not store.
+        """
         # 1.5 times the target's short side is enough for an accurate reduction, and JPEGs can still
         # be decoded at a reduced scale.
         decoded, bars = decode(data, self.level * 3 // 2), Bars.parse(crop)
-        full = bars.box(decoded.height, decoded.width)[2:]
+        top, left, height, width = bars.box(decoded.height, decoded.width)
+        full = height, width
         target = self.target(*full)
         rgb = bars.crop(decoded.rgb)
         if rgb.shape[0] < target[0] or rgb.shape[1] < target[1]:
             rgb = bars.crop(decode(data).rgb)  # extreme ratios: the reduced image is too small
-        return self.cut(rgb, target, full)
+        scale = min(height / target[0], width / target[1])
+        size = scale * target[0], scale * target[1]
+        box = top + (height - size[0]) / 2, left + (width - size[1]) / 2, *size
+        placement = Placement((decoded.height, decoded.width), box, target)
+        return self.cut(rgb, target, full) | {"placement": placement}

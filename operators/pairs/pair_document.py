@@ -8,7 +8,8 @@ import pyarrow as pa
 
 from nextscale.infra.sequence.schedules import Size
 from nextscale.operators.columns import DOCUMENT, append_results, compute_rows
-from nextscale.operators.image.level_image import LevelImage
+from nextscale.operators.coordinates import Unit, move_coordinates
+from nextscale.operators.image.level_image import MAX_CROPPED, LevelImage
 
 PAIR_TURN = pa.struct(
     [
@@ -28,17 +29,18 @@ class PairDocument:
     one, because a target does not show the model its own finest scale.
 
     All images have the size of ``level``. Row errors have the stage ``documents`` and the types of
-    `LevelImage`. Raises ValueError for invalid parameters.
+    `LevelImage` and `move_coordinates`. Raises ValueError for invalid parameters.
     """
 
     reads: ClassVar[tuple[str, ...]] = ("doc_id", "source", "task", "turns", "error")
     writes: ClassVar[pa.Schema] = DOCUMENT
-    version: ClassVar[int] = 2
+    version: ClassVar[int] = 3
 
     level: int = 256
     jpeg_quality: int = 95
-    max_cropped: float = 0.5  # reject a pair if a larger share of an image would be cut off
+    max_cropped: float = MAX_CROPPED  # share of each image that may be cropped away
     sizes: tuple[Size, ...] = ()  # to which images are cropped; see `LevelImage`
+    coordinates: Unit = "auto"  # of boxes and points in the texts whose notation has no unit
 
     def __post_init__(self) -> None:
         _ = self._cropper  # checks the parameters
@@ -62,8 +64,9 @@ class PairDocument:
         *inputs, output = (
             {"kind": "image"} | self._cropper.of_file(data) | sample for data in turn["images"]
         )
+        [instruction] = move_coordinates([turn["instruction"]], inputs, self.coordinates)
         return [
             *(image | {"role": "condition", "loss": False} for image in inputs),
-            {"kind": "text", "text": turn["instruction"], "loss": False} | sample,
+            {"kind": "text", "text": instruction, "loss": False} | sample,
             output | {"role": "target", "loss": True},
         ]

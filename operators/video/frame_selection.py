@@ -16,7 +16,7 @@ from nextscale.infra.schema import FRAMES
 from nextscale.infra.sequence.schedules import Size
 from nextscale.infra.video.frames import Frame, frames_of
 from nextscale.operators.columns import append_rows, compute_rows
-from nextscale.operators.image.level_image import LevelImage
+from nextscale.operators.image.level_image import MAX_CROPPED, LevelImage
 from nextscale.operators.video.flow.motion_classes import MotionRule, MotionVerdict, may_be_noise
 from nextscale.operators.video.flow.motion_statistics import Pair
 from nextscale.operators.video.flow.optical_flow import Flow, FlowField
@@ -53,7 +53,7 @@ class FrameSelection:
     writes: ClassVar[pa.Schema] = pa.schema(
         [FRAMES.field(name) for name in ("candidates", "num_candidates", "num_kept")]
     )
-    version: ClassVar[int] = 5
+    version: ClassVar[int] = 6
 
     level: int = 512
     max_frames: int | None = None  # default: 5 up to level 512, 3 above (paper, 5.4)
@@ -62,7 +62,7 @@ class FrameSelection:
     dis_first: bool = True  # if `flow` is RAFT on a CPU: use it only where DIS is uncertain
     rule: MotionRule = field(default_factory=MotionRule)
     jpeg_quality: int = 95
-    max_cropped: float = 0.5  # share of a frame that may be cropped away
+    max_cropped: float = MAX_CROPPED  # share of a frame that may be cropped away
     sizes: tuple[Size, ...] = ()  # to which images are cropped; see `LevelImage`
 
     def __post_init__(self) -> None:

@@ -5,6 +5,7 @@ from typing import Any, ClassVar
 
 import pyarrow as pa
 
+from nextscale.operators.coordinates import Unit, move_coordinates
 from nextscale.operators.text.text_probe import TextError
 from nextscale.operators.web.web_document import WebDocument, read_file
 from nextscale.operators.web.web_page import parse, wanted_images
@@ -17,11 +18,13 @@ class ConversationDocument(WebDocument):
     Images of the user are conditions, and images of the assistant are targets. The texts refer to
     the images, so a row fails as ``rejected_image`` unless `WebImages` has kept all of them. Other
     types of row errors are ``no_response``, ``unsupported`` for an image in a system message, and
-    those of `WebDocument`.
+    those of `WebDocument` and `move_coordinates`.
     """
 
     task: ClassVar[str] = "conversation"
-    version: ClassVar[int] = 1
+    version: ClassVar[int] = 2
+
+    coordinates: Unit = "auto"  # of boxes and points in the texts whose notation has no unit
 
     def _segments(
         self, sample: pa.Scalar, page: pa.Scalar, images: pa.Scalar, page_images: pa.Scalar
@@ -36,14 +39,17 @@ class ConversationDocument(WebDocument):
             name: self._cropper.of_file(read_file(files[place], verdicts[place]))
             for place, name in wanted_images(parts, len(verdicts))
         }
+        texts = move_coordinates(
+            [p.text or "" for p in parts], [*cropped.values()], self.coordinates
+        )
         segments: list[dict[str, Any]] = []
-        for part in parts:
+        for part, text in zip(parts, texts, strict=True):
             shared = {
                 "loss": part.role == "assistant" and part.has_loss,
                 "sample_id": sample.as_py(),
             }
             if part.image is None:
-                segments.append({"kind": "text", "text": part.text, "role": part.role} | shared)
+                segments.append({"kind": "text", "text": text, "role": part.role} | shared)
             elif part.role == "system":
                 raise TextError("unsupported", "the system message contains an image")
             else:

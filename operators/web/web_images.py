@@ -20,7 +20,7 @@ from nextscale.operators.columns import append_rows, compute_rows
 from nextscale.operators.image.aesthetics import Aesthetics
 from nextscale.operators.image.clarity import Clarity
 from nextscale.operators.image.image_classifier import ImageClassifier
-from nextscale.operators.image.level_image import LevelImage
+from nextscale.operators.image.level_image import MAX_CROPPED, LevelImage
 from nextscale.operators.image.probe import Probe
 from nextscale.operators.operator import encoder_of
 from nextscale.operators.web.web_page import PagePart, content_hash, parse, wanted_images
@@ -84,7 +84,7 @@ class WebImages:
         column("num_images_kept", pa.int32(), "count", "images that are kept"),
         column("sha256", pa.string(), "", "SHA-256 of the normalized texts and the images"),
     )
-    version: ClassVar[int] = 3
+    version: ClassVar[int] = 4
 
     probe: Probe = field(default_factory=Probe)  # decoder of the images
     clarity: Clarity | None = field(default_factory=Clarity)  # sharpness score; null: not computed
@@ -99,7 +99,7 @@ class WebImages:
     max_images: int = 100  # number of images of a document to read
     keep_repeated: bool = False  # whether to keep later copies of an image, as conversations do
     level: int | None = None  # level of the documents, for the limits on size and shape
-    max_cropped: float = 0.5  # maximum share of pixels that cropping to the level removes, 0 to 1
+    max_cropped: float = MAX_CROPPED  # share of an image that cropping to the level may remove
     sizes: tuple[Size, ...] = ()  # to which images are cropped; see `LevelImage`
 
     def __post_init__(self) -> None:

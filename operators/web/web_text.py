@@ -10,6 +10,7 @@ import pyarrow as pa
 
 from nextscale.infra.schema import ERROR_TYPE, column
 from nextscale.operators.columns import append_results, compute_rows
+from nextscale.operators.coordinates import count_coordinates
 from nextscale.operators.text.language import Language
 from nextscale.operators.text.minhash import Minhash, combine
 from nextscale.operators.text.text_probe import TextProbe
@@ -31,7 +32,7 @@ class WebText:
     """
 
     reads: ClassVar[tuple[str, ...]] = ("bytes", "error")
-    version: ClassVar[int] = 3
+    version: ClassVar[int] = 4
 
     # Language identification. Null: not computed.
     language: Language | None = field(default_factory=Language)
@@ -40,10 +41,11 @@ class WebText:
     @property
     def writes(self) -> pa.Schema:
         num_texts = column("num_texts", pa.int32(), "count", "texts that are not blank")
+        num_coordinates = column("num_coordinates", pa.int32(), "count", "boxes and points")
         # A document has its own kind and hash (see `WebImages`), and its texts are not turns.
         probed = [f for f in self.probe.writes if f.name not in ("kind", "sha256", "num_turns")]
         language = self.language.writes if self.language else ()
-        return pa.schema([num_texts, *probed, *Minhash.writes, *language])
+        return pa.schema([num_texts, num_coordinates, *probed, *Minhash.writes, *language])
 
     def __call__(self, batch: pa.Table) -> pa.Table:
         errors = batch["error"].to_pylist()
@@ -58,8 +60,12 @@ class WebText:
         if self.language is not None:
             measured = self.language(measured)
         columns: dict[str, list[Any]] = {
-            name: measured[name].to_pylist() for name in self.writes.names if name != "num_texts"
+            name: measured[name].to_pylist() for name in self.writes.names[2:]
         }
+        columns["num_coordinates"] = [
+            count_coordinates([part.text or "" for part in page]) if page else None
+            for page in pages
+        ]
         columns["minhash"] = list(map(_with_images, columns["minhash"], pages))
         for name in _COUNTS:
             columns[name] = [0 if n == 0 else v for v, n in zip(columns[name], counts, strict=True)]

@@ -3,6 +3,7 @@
 from dataclasses import dataclass, field
 from typing import ClassVar, Literal
 
+from nextscale.operators.coordinates import Unit
 from nextscale.operators.image.frame_scores import FrameScores, needs_all_images, with_decoder
 from nextscale.operators.image.perceptual_hash import PerceptualHash
 from nextscale.operators.operator import Operator
@@ -30,6 +31,7 @@ class PairDocuments(LevelDocuments):
 
     task: Literal["edit", "subject"] = "edit"  # subject: a new image of the subject in the inputs
     instruction: str = ""  # a column of `scores` with the instructions; "": those of the source
+    coordinates: Unit = "auto"  # of boxes and points in the instructions, which follow the crop
     pool: Pool = field(default_factory=pair_pool)
 
 

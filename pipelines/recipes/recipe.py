@@ -27,6 +27,7 @@ from nextscale.infra.tables.versions import KEEP_DAYS
 from nextscale.operators.embeddings.inner_embeddings import InnerEmbeddings
 from nextscale.operators.embeddings.stored_features import StoredFeatures
 from nextscale.operators.image.image_embedding import ImageEmbedding
+from nextscale.operators.image.level_image import MAX_CROPPED
 from nextscale.operators.models.image_features import ImageFeatures
 from nextscale.operators.models.thresholds import default_threshold
 from nextscale.operators.operator import (
@@ -90,7 +91,7 @@ class LevelDocuments:
 
     level: int = 256  # the highest level that will be tokenized
     jpeg_quality: int = 95
-    max_cropped: float = 0.5  # reject an image if a larger share of it would be cut off
+    max_cropped: float = MAX_CROPPED  # reject an image if a larger share of it would be cut off
     pool: Pool = field(default_factory=Pool)
 
     def __post_init__(self) -> None:

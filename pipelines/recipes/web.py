@@ -4,6 +4,7 @@ from dataclasses import dataclass, field, replace
 from typing import ClassVar
 
 from nextscale.infra.errors import ConfigError
+from nextscale.operators.coordinates import Unit
 from nextscale.operators.image.frame_scores import FrameScores, is_for_images, with_decoder
 from nextscale.operators.operator import Operator, name_of
 from nextscale.operators.web.conversation_document import ConversationDocument
@@ -26,7 +27,6 @@ class WebRecipe(Recipe):
     """A recipe whose sources contain web documents."""
 
     media: ClassVar[str] = "web"
-    document_class: ClassVar[type[WebDocument]] = WebDocument
 
     scores: tuple[ScoreGroup, ...] = field(default_factory=default_scores)
     duplicates: TextDuplicates | None = None
@@ -46,6 +46,10 @@ class WebRecipe(Recipe):
     @property
     def level(self) -> int:
         return self.documents.level
+
+    @property
+    def document_operator(self) -> WebDocument:
+        return WebDocument(self.level, self.documents.jpeg_quality, self.image_sizes)
 
     @property
     def media_columns(self) -> tuple[str, ...]:
@@ -76,12 +80,27 @@ class WebRecipe(Recipe):
         return FrameScores(operator, all_images=True) if is_for_images(operator) else operator
 
 
+@dataclass(frozen=True, kw_only=True)
+class ConversationDocuments(LevelDocuments):
+    """Documents of conversations. All images are stored at the same level."""
+
+    coordinates: Unit = "auto"  # of boxes and points in the messages, which follow the crop
+
+
 @dataclass(frozen=True, kw_only=True, repr=False)
 class ConversationRecipe(WebRecipe):
     """A recipe whose sources contain conversations with images."""
 
     media: ClassVar[str] = "conversation"
-    document_class: ClassVar[type[WebDocument]] = ConversationDocument
+
+    documents: ConversationDocuments = field(default_factory=ConversationDocuments)
+
+    @property
+    def document_operator(self) -> WebDocument:
+        section = self.documents
+        return ConversationDocument(
+            self.level, section.jpeg_quality, self.image_sizes, section.coordinates
+        )
 
     @property
     def noise_rates(self) -> tuple[str, ...]:

@@ -97,6 +97,7 @@ def _sections(con: duckdb.DuckDBPyConnection, recipe: Recipe, decided: Decided) 
     storage, dataset = recipe.storage, recipe.dataset
     steps = funnel.funnel(storage, dataset, con)
     captions = load_record(storage, Tables.CAPTIONS.of(dataset))
+    documents = load_record(storage, Tables.DOCUMENTS.of(dataset)) if recipe.level else None
 
     def show(choices: list[Choice]) -> list[Preview]:
         return previews(con, recipe.sources, dataset, choices)
@@ -116,6 +117,7 @@ def _sections(con: duckdb.DuckDBPyConnection, recipe: Recipe, decided: Decided) 
             for arrivals in decided.arrivals(con)
         ],
         "sheets": _sheets(con, storage, dataset, show),
+        "crops": documents and sections.crop_section(storage, documents, show),
         "duplicates": [_duplicates(con, storage, r, show) for r in duplicates.values()],
         "failures": _failures(con, storage, decided),
         "clusters": [c for c in clusters if "." not in c.label][: coverage.MAX_CLUSTERS],

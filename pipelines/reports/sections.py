@@ -1,17 +1,20 @@
-"""The sections of the report on rules, captions, tokens and packs."""
+"""The sections of the report on rules, crops, captions, tokens and packs."""
 
 from collections.abc import Callable
+from dataclasses import replace
 from typing import NamedTuple
 
 import duckdb
 
+from nextscale.infra.image.pixels import decode
 from nextscale.infra.sql.queries import scan
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.decisions.snapshot import Arrivals
 from nextscale.pipelines.decisions.values import value_sql
 from nextscale.pipelines.pages.charts import BarChart, histogram_chart, number
-from nextscale.pipelines.reports.contact_sheets import Choice, Preview
+from nextscale.pipelines.phases.summary.crops import STRONG_CROP, strong_crops
+from nextscale.pipelines.reports.contact_sheets import THUMBNAIL, Choice, Preview, image_uri, shrink
 from nextscale.pipelines.reports.thresholds import Side, Threshold, thresholds
 
 Show = Callable[[list[Choice]], list[Preview]]
@@ -43,6 +46,16 @@ class RuleSection(NamedTuple):
     num_passed: int
     num_missing: int  # rows without a value
     scores: list[ScoreChart]
+
+
+class CropSection(NamedTuple):
+    """Documents that lack more than the share ``limit`` of an image."""
+
+    limit: float
+    num_cropped: int
+    num_documents: int
+    originals: list[Preview]  # of the strongest crops
+    crops: list[Preview]  # their images in the documents
 
 
 class CaptionSection(NamedTuple):
@@ -131,6 +144,20 @@ def _edge(
     wrong_side = f"v {'<=' if side.above else '>='} {side.at!r}"
     rejected = nearest(f"failure IS NOT NULL AND {wrong_side}")
     return Edge(number(side.at), nearest("failure IS NULL"), rejected)
+
+
+def crop_section(storage: Storage, documents: TableRecord, show: Show) -> CropSection:
+    """Return the section on the strong crops in a table of documents."""
+    num_cropped, num_documents, strongest = strong_crops(storage, documents)
+    choices, uris = [], []
+    for cropped, part, row in strongest:
+        [segments] = storage.read_rows(documents.path(part), [row])["segments"].to_pylist()
+        image = max(segments, key=lambda segment: segment["cropped"] or 0)
+        choices.append(Choice(image["sample_id"], f"{cropped:.0%}"))
+        uris.append(image_uri(shrink(decode(image["image"]).rgb, THUMBNAIL)))
+    originals = show(choices) if choices else []
+    crops = [replace(preview, uri=uri) for preview, uri in zip(originals, uris, strict=True)]
+    return CropSection(STRONG_CROP, num_cropped, num_documents, originals, crops)
 
 
 def caption_section(

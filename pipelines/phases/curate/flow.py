@@ -11,6 +11,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import ALL_IMAGES, SAMPLES, unit_and_meaning
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
+from nextscale.operators.image.frame_scores import FrameScores
 from nextscale.operators.image.topics import OTHER, Topics
 from nextscale.operators.operator import Operator, name_of
 from nextscale.pipelines.decisions.balance import check_topics
@@ -233,8 +234,9 @@ def _check_operators(recipe: Recipe) -> None:
         # The decoder writes the same in all groups.
         if not is_stored and type(decoder) not in map(type, group.operators):
             writers |= dict.fromkeys(decoder.writes.names, name_of(decoder))
+        wrappers = {id(op.operator): op for op in operators if isinstance(op, FrameScores)}
         for operator in group.operators:
-            for name in operator.writes.names:
+            for name in wrappers.get(id(operator), operator).writes.names:
                 if name in writers:
                     raise ConfigError(
                         f"{place}: {name_of(operator)} and {writers[name]} both write `{name}`: "

@@ -67,7 +67,11 @@ def document_phase(recipe: PairRecipe, curated: flow.Curated) -> Phase:
         num_parts=len(parts),
         operators=(
             PairDocument(
-                section.level, section.jpeg_quality, section.max_cropped, recipe.image_sizes
+                section.level,
+                section.jpeg_quality,
+                section.max_cropped,
+                recipe.image_sizes,
+                section.coordinates,
             ),
         ),
         pool=section.pool,

@@ -51,11 +51,11 @@ def document_phase(recipe: WebRecipe, curated: flow.Curated) -> Phase:
         input=KeptWebInput(
             parts,
             curated.decisions,
-            document=(recipe.dataset, recipe.document_class.task),
+            document=(recipe.dataset, recipe.document_operator.task),
             scores=ScoreColumns(groups=verdicts),
         ),
         num_parts=len(parts),
-        operators=(recipe.document_class(section.level, section.jpeg_quality, recipe.image_sizes),),
+        operators=(recipe.document_operator,),
         pool=section.pool,
         inputs=(*curated.samples, *verdicts, curated.decisions),
         spec={"dataset": recipe.dataset},

@@ -10,12 +10,14 @@ from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.records import load_record
 from nextscale.pipelines.decisions import snapshot
 from nextscale.pipelines.engine.table import load_existing
+from nextscale.pipelines.phases.summary.crops import STRONG_CROP, strong_crops
 from nextscale.pipelines.phases.summary.funnel import funnel, tokens_of
 from nextscale.pipelines.recipes.images import ImageRecipe
 from nextscale.pipelines.recipes.recipe import Recipe
 
 """Exit status of a command that keeps no sample, unless the user passes --allow-empty."""
 MAX_MESSAGE = 300  # characters
+MAX_CROP_PARTS = 8  # of the documents; each run reads them, also if it has computed nothing
 _LOSS = re.compile(r"(failed|rejected) (?:later |tokens/\S+ )?(.+)", re.DOTALL)
 _PHOTOGRAPHIC = re.compile(r"\b(aesthetic|clarity)\b")
 _DOWNLOAD = "these files are damaged or not what their names say: download them again"
@@ -31,12 +33,15 @@ _FIXES = dict.fromkeys(("corrupt", "truncated", "unknown_format"), _DOWNLOAD) | 
     "certificate": "install the package ca-certificates, and run `nextscale workspace retry`",
     "connection": "check the network, and run `nextscale workspace retry`",
     "no_caption": "set `caption_column` of the source",
+    "coordinates_cropped": "use a tokenizer with more aspect ratios, or a higher documents.level",
+    "coordinates_unclear": "set documents.coordinates to `pixels` or `thousandths`, as the dataset "
+    "states, or to `ignore` if the numbers are not positions",
     "no_image": "set `image_column` of the source",
     "outside_source": "if you trust the table, add the folder to `allowed_folders` of the source",
     "private_address": "set downloads.operator.allow_private, and run `nextscale workspace retry`",
     "timeout": "if the server is slow, raise `timeout_s` or use fewer workers, and run "
     "`nextscale workspace retry`",
-    "too_elongated": "raise documents.max_cropped",
+    "too_elongated": "raise documents.max_cropped, if the texts do not describe the edges",
     "too_small_for_level": "use larger images, or lower documents.level",
     "unknown_host": "check the network, and run `nextscale workspace retry`",
 }
@@ -61,6 +66,7 @@ def loss_lines(recipe: Recipe) -> list[str]:
     lines += _image_losses(recipe) if "page_images" in recipe.media_columns else []
     lines += _archive_losses(recipe)
     lines += _missing_texts(recipe) if num_documents and recipe.medium.with_captioner else []
+    lines += _crop_lines(recipe)
     num_selected = dict(steps)["selected"]
     decided = steps.index(("selected", num_selected))
     losses = [
@@ -120,6 +126,21 @@ def _missing_texts(recipe: Recipe) -> Iterator[str]:
             f"{count:,} of {count_kept(recipe):,} documents of {recipe.dataset} have no text: "
             f"for a model to write it, {recipe.medium.with_captioner}"
         )
+
+
+def _crop_lines(recipe: Recipe) -> list[str]:
+    """Return how many documents lack a large part of an image, if there are any."""
+    documents = load_record(recipe.storage, Tables.DOCUMENTS.of(recipe.dataset))
+    if documents is None or recipe.level is None:
+        return []
+    num_cropped, num_checked, _ = strong_crops(recipe.storage, documents, MAX_CROP_PARTS)
+    checked = "checked " * (len(documents.parts) > MAX_CROP_PARTS)
+    line = (
+        f"{num_cropped:,} of {num_checked:,} {checked}documents of {recipe.dataset} lack more than "
+        f"{STRONG_CROP:.0%} of an image, which their text may describe: see `nextscale report`, "
+        f"or reject them with documents.max_cropped={STRONG_CROP}"
+    )
+    return [line] if num_cropped else []
 
 
 def _archive_losses(recipe: Recipe) -> Iterator[str]:

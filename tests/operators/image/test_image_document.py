@@ -172,7 +172,7 @@ def test_an_image_of_exactly_the_level_is_kept_and_one_pixel_less_is_not(schedul
 def test_what_is_cut_away_is_told():
     sizes = {(256, 256): 0.0, (300, 400): 0.0, (256, 2048): 0.5, (1300, 260): 0.2}
     files = [png(np.zeros((*size, 3), np.uint8)) for size in sizes]
-    rows = ImageText()(batch(files)).to_pylist()
+    rows = ImageText(max_cropped=0.5)(batch(files)).to_pylist()
     for (height, width), row in zip(sizes, rows, strict=True):
         text, image = row["segments"]
         assert text["cropped"] is None
@@ -192,9 +192,9 @@ def test_an_image_of_which_too_much_would_go_is_refused():
         rows = ImageText(**settings)(batch(files + turned)).to_pylist()
         return [row["error"] and row["error"]["type"] for row in rows]
 
-    assert types() == [None, None, None, "too_elongated", None, "too_elongated"]
+    assert types() == [None, None, *["too_elongated"] * 4]
+    assert types(max_cropped=0.5) == [None, None, None, "too_elongated", None, "too_elongated"]
     assert types(max_cropped=1.0) == [None] * 6
-    assert types(max_cropped=0.1) == [None, None, *["too_elongated"] * 4]
     # The size is checked first, because it is known first.
     [row] = ImageText()(batch([png(np.zeros((100, 900, 3), np.uint8))])).to_pylist()
     assert row["error"]["type"] == "too_small_for_level"
@@ -209,7 +209,7 @@ def test_between_the_grids_at_most_7_percent_is_cropped_away():
         sizes = [schedule.image_size(level) for schedule in schedules]
         covered = np.array([height / width for height, width in sizes])
         cropped = 1 - np.minimum(ratios / covered, covered / ratios)
-        assert f"{100 * cropped.max():.1f}" == "7.4"  # as the comment at `max_cropped` states
+        assert f"{100 * cropped.max():.1f}" == "7.4"  # as the comment at `MAX_CROPPED` states
 
 
 def test_damaged_and_failed_rows_stay_with_their_error():

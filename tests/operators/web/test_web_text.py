@@ -27,7 +27,7 @@ def test_all_texts_are_one_text() -> None:
     assert row["num_texts"] == 2
     assert (row["language"], row["num_words"]) == ("en", 16)
     for name in WebText().writes.names:
-        if name != "num_texts":
+        if name not in ("num_texts", "num_coordinates"):
             assert row[name] == expected[name]
 
 

@@ -157,7 +157,7 @@ def test_extreme_ratios(tokenizer: Tokenizer, upright: Image.Image, is_tall: boo
     sizes = [(short, n * short) if is_tall else (n * short, short) for n in (4, 8, 9)]
     images = [ImageOps.fit(large, size) for size in sizes]
     files = [stored(image, "PNG") for image in images]
-    *valid, beyond = tokenized(files)
+    *valid, beyond = tokenized(files, max_cropped=0.5)
     for row, image in zip(valid, images, strict=False):
         check_orientation(reconstruct(tokenizer, row), image)
     assert (beyond["error"]["stage"], beyond["error"]["type"]) == ("documents", "too_elongated")

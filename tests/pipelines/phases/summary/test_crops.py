@@ -1,0 +1,73 @@
+"""Strong crops and coordinates, from sources to the last lines of a run and the report."""
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+from PIL import Image
+
+from nextscale.infra.sql import catalog
+from nextscale.pipelines.engine.table import materialize
+from nextscale.pipelines.phases.summary.crops import strong_crops
+from nextscale.pipelines.phases.summary.funnel import funnel
+from nextscale.pipelines.phases.summary.rejections import loss_lines
+from nextscale.pipelines.recipes.load import build_recipe
+from nextscale.pipelines.reports.report import write_report
+from nextscale.pipelines.run import pipeline_of
+from tests.pipelines.conftest import this_process
+
+
+def curate(folder: Path, source: dict[str, Any], **sections: Any) -> Any:
+    sources = [{"name": "s", "path": str(folder / "data")} | source]
+    recipe = build_recipe(
+        {"dataset": "d", "workspace": str(folder / "w"), "sources": sources} | sections
+    )
+    with this_process():
+        return recipe, pipeline_of(recipe).curate(recipe, materialize, None)
+
+
+def test_strong_crops_are_counted_and_shown(tmp_path: Path) -> None:
+    (tmp_path / "data").mkdir()
+    for ratio in (1, 4, 5, 6):
+        Image.new("RGB", (300, 300 * ratio), "red").save(tmp_path / f"data/{ratio}.png")
+        (tmp_path / f"data/{ratio}.txt").write_text("A poster with a headline at its top.")
+    recipe, documents = curate(tmp_path, {"kind": "folder"}, scores=[])
+    num_cropped, num_checked, [crop] = strong_crops(recipe.storage, documents)
+    assert (num_cropped, num_checked, crop.cropped) == (1, 3, pytest.approx(1 - 4 / 5, abs=0.01))
+    assert dict(funnel(recipe.storage, "d"))["rejected later documents:too_elongated"] == 1
+    assert "1 of 3 documents of d lack more than 10% of an image" in loss_lines(recipe)[1]
+    section = Path(write_report(recipe)).read_text().partition('id="crops"')[2]
+    assert "1 of 3 documents" in section
+    assert "5.png" in section.partition("What the model sees")[2]
+    recipe, _ = curate(tmp_path, {"kind": "folder"}, scores=[], documents={"max_cropped": 0.1})
+    assert len(loss_lines(recipe)) == 1
+
+
+@pytest.mark.parametrize("media", ["conversation", "pair"])
+def test_unclear_coordinates_are_rejected_with_a_fix(tmp_path: Path, media: str) -> None:
+    (tmp_path / "data").mkdir()
+    Image.new("RGB", (512, 512), "red").save(tmp_path / "data/a.png")
+    text = 'Remove {"bbox_2d": [100, 200, 300, 400]}.'
+    messages = [
+        {"role": "user", "content": f"<image>{text}"},
+        {"role": "assistant", "content": "No."},
+    ]
+    row = {"image": "a.png", "messages": messages, "text": text, "output": "a.png"}
+    (tmp_path / "data/rows.jsonl").write_text(json.dumps(row))
+    (tmp_path / "data/a.txt").write_text(text)
+    source = {
+        "conversation": {"kind": "jsonl"},
+        "pair": {
+            "kind": "pairs",
+            "columns": {"images": ["image", "output"], "instruction": "text"},
+        },
+        "image": {"kind": "folder"},
+    }[media]
+    recipe, _ = curate(tmp_path, source, media=media)
+    assert dict(funnel(recipe.storage, "d"))["rejected later documents:coordinates_unclear"] == 1
+    assert "set documents.coordinates to `pixels`" in loss_lines(recipe)[-1]
+    curate(tmp_path, source, media=media, documents={"coordinates": "pixels"})
+    with catalog.connect(recipe.storage) as con:
+        texts = con.sql("SELECT unnest(segments).text FROM documents").fetchall()
+    assert ('Remove {"bbox_2d": [50, 100, 150, 200]}.',) in texts
