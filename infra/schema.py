@@ -216,6 +216,7 @@ CAPTION_VARIANT = pa.struct(
         ("latency_s", pa.float32()),
         ("checks", pa.list_(pa.string())),
         ("error", ERROR_TYPE),
+        ("weight", pa.float64()),
     ]
 )
 
@@ -234,7 +235,7 @@ CAPTIONS = make_schema(
         "variants",
         pa.list_(CAPTION_VARIANT),
         "",
-        "all sampled styles with their texts or errors; null for one style",
+        "all given captions and sampled styles, with texts or errors, and weights; null for one",
     ),
     ERROR,
 )
@@ -261,6 +262,11 @@ FILTERS = make_schema(
     column("score", pa.float32(), "0..1", "of a head that has seen neither it nor its copies"),
 )
 
+CHOICES = "choices"
+"""The field of a text segment with all of its alternatives, or null if it has only one text."""
+TEXT_CHOICES = pa.list_(pa.struct([("text", pa.string()), ("weight", pa.float64())]))
+TOKEN_CHOICES = pa.list_(pa.struct([("text_ids", pa.list_(pa.int32())), ("weight", pa.float64())]))
+
 DOCUMENT_SEGMENT = pa.struct(
     [
         ("kind", pa.string()),
@@ -272,6 +278,7 @@ DOCUMENT_SEGMENT = pa.struct(
         ("role", pa.string()),
         ("loss", pa.bool_()),
         ("sample_id", pa.string()),
+        (CHOICES, TEXT_CHOICES),
     ]
 )
 
@@ -287,7 +294,8 @@ DOCUMENTS = make_schema(
         "",
         "ordered text and image segments; images encoded at the highest level's size; `role`: "
         "target or condition for an image, system, user or assistant for a message, otherwise "
-        "null; `cropped`: share of the original image that was cropped away, null for text",
+        "null; `cropped`: share of the original image that was cropped away, null for text; "
+        "`choices`: with several captions, all of them with their weights, and `text` is the first",
     ),
 )
 
@@ -304,6 +312,7 @@ TOKEN_SEGMENT = pa.struct(
         ("sampled", pa.list_(pa.int32())),
         ("flipped", pa.list_(pa.int32())),
         ("sample_id", pa.string()),
+        (CHOICES, TOKEN_CHOICES),
     ]
 )
 
@@ -318,7 +327,8 @@ TOKENS = make_schema(
         "",
         "text ids, or schedule (grids, as in `1x1 2x2 3x4`) with the codes of all scales; "
         "counts per scale: `sampled` tokens with a sampled input code, and the `flipped` ones "
-        "among them, whose code changed",
+        "among them, whose code changed; `choices`: with several captions, the ids and weight "
+        "of each, and `text_ids` and the counts are those of the longest",
     ),
     column("num_tokens", pa.int32(), "positions", "T, length of the sequence"),
     column("num_loss", pa.int32(), "positions", "positions with a target"),

@@ -19,6 +19,7 @@ from numpy.typing import ArrayLike, NDArray
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import make_schema, uniform
 from nextscale.infra.sequence.segments import Counts
+from nextscale.packing.choices import CHOICE_COLUMN, choose_texts, has_choices
 from nextscale.packing.cost import Coefficients, cost
 from nextscale.packing.measures import SEGMENT_COLUMNS, Measures, measure_rows
 from nextscale.packing.strategies import REASONS, Int64, rejection_codes
@@ -30,7 +31,7 @@ CANNOT_BE_CUT = "cannot_be_cut"
 """Reason for a document with images that does not fit into a pack, and needs all its segments."""
 
 COUNTS = Counts._fields
-COLUMNS = ["doc_id", "task", *COUNTS, *SEGMENT_COLUMNS]
+COLUMNS = ["doc_id", "task", *COUNTS, *SEGMENT_COLUMNS, CHOICE_COLUMN]
 """Parquet columns of the tokens that `slice_documents` needs, without the codes."""
 
 SLICES = make_schema(
@@ -84,6 +85,11 @@ def slice_documents(
     segments = tokens["segments"].combine_chunks()
     if (num_copies[segments.is_null().to_numpy(zero_copy_only=False)] > 0).any():
         raise ValueError("a row of tokens has no segments: exclude failed documents")
+    if has_choices(tokens):  # the copies of a document have different lengths
+        chosen = _with_counts(choose_texts(tokens.take(pa.array(row)), copy))
+        limits = token_cap, budget, coefficients
+        slices = slice_documents(chosen, 1, slicing, *limits, first_copy=copy)
+        return slices.set_column(0, "row", pa.array(row[slices["row"].to_numpy()]))
     row_counts = np.stack(
         [pc.fill_null(tokens[name], 0).to_numpy().astype(np.int64) for name in COUNTS], axis=1
     )
@@ -140,6 +146,14 @@ def slice_documents(
     columns = (row[source], copy[source], piece, first, stop - first, loses_text[source], *counts.T)
     reasons = pa.array([None, *REASONS[1:], CANNOT_BE_CUT]).take(pa.array(rejections[source]))
     return pa.table([*map(pa.array, columns), reasons], names=SLICES.names).cast(SLICES)
+
+
+def _with_counts(tokens: pa.Table) -> pa.Table:
+    """Return rows of tokens with the counts of their segments."""
+    measures, starts = measure_rows(tokens["segments"].combine_chunks())
+    for name, counts in zip(COUNTS, measures.count(starts[:-1], starts[1:]).T, strict=True):
+        tokens = tokens.set_column(tokens.column_names.index(name), name, pa.array(counts))
+    return tokens
 
 
 def _sample_caption_drops(

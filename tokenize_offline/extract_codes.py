@@ -14,7 +14,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import DecodeError, Pixels
 from nextscale.infra.networks.devices import check_device, choose_device
 from nextscale.infra.recipe_paths import PathOrName
-from nextscale.infra.schema import TOKENS, digest
+from nextscale.infra.schema import CHOICES, TOKENS, digest
 from nextscale.infra.sequence import layout
 from nextscale.infra.sequence.schedules import Schedule, parse_schedule
 from nextscale.tokenize_offline import chats, text
@@ -57,7 +57,8 @@ class ExtractCodes:
     Every document ends with ``<|endoftext|>`` (see `chats.add_end`). A text with a role is a chat
     message. Its loss covers the content and the end mark, but not the header. The images of a
     conversation are in its messages (see `chats.Transcript`). With ``chat``, so are those of all
-    other documents (see `chats.as_messages`).
+    other documents (see `chats.as_messages`). All ``choices`` of a text are converted, but the
+    images only once.
     """
 
     reads: ClassVar[tuple[str, ...]] = ("doc_id", "task", "source", "segments", "error")
@@ -228,10 +229,49 @@ class ExtractCodes:
 
         if not stored:
             raise DecodeError("empty", "the document has no segments")
+        segments = self._transcribe_choices(stored, task)
+        images = [(index, s) for index, s in enumerate(stored) if s["kind"] == "image"]
+        pending: list[tuple[Schedule, _PendingImage]] = []
+        for (index, segment), coded in zip(
+            images, (s for s in segments if s["kind"] == "image"), strict=True
+        ):
+            schedule, rgb = read_stored(
+                segment["image"] or b"", self.tokenizer.schedules, self.level
+            )
+            name, role = segment["sample_id"] or doc_id, segment["role"]
+            if any(image.sample_id == name and image.role == role for _, image in pending):
+                name = f"{name}/{index}"  # the frames of a clip have different noise
+            coded["schedule"] = str(schedule)
+            pending.append((schedule, _PendingImage(coded, rgb, name, role)))
+        return _Converted(segments, pending)
+
+    def _transcribe_choices(
+        self, stored: Sequence[dict[str, Any]], task: str
+    ) -> list[dict[str, Any]]:
+        """Return `_transcribe` of a document, with the ids of all choices of its texts."""
+        choices = next(filter(None, (segment.get(CHOICES) for segment in stored)), None)
+        if choices is None:
+            return self._transcribe(stored, task)
+        # The whole document, because chats join a text with the marks around it.
+        versions = [
+            self._transcribe([s | s[CHOICES][i] if s.get(CHOICES) else s for s in stored], task)
+            for i in range(len(choices))
+        ]
+        # The budget of a pack is raised to the highest cost of a row, so that all copies fit.
+        longest = max(versions, key=lambda some: sum(len(s.get("text_ids", ())) for s in some))
+        for segment, *others in zip(longest, *versions, strict=True):
+            if any(other != segment for other in others):
+                segment[CHOICES] = [
+                    {"text_ids": other["text_ids"], "weight": choice["weight"]}
+                    for other, choice in zip(others, choices, strict=True)
+                ]
+        return longest
+
+    def _transcribe(self, stored: Sequence[dict[str, Any]], task: str) -> list[dict[str, Any]]:
+        """Return the token segments of a document, without schedules and codes."""
         has_messages = task == "conversation" or self.chat
         stored = chats.as_messages(stored, task) if self.chat else stored
         transcript = chats.Transcript(self._text)
-        pending: list[tuple[Schedule, _PendingImage]] = []
         for index, segment in enumerate(stored):
             loss, role = segment["loss"] is not False, segment["role"]
             if segment["kind"] == "text":
@@ -245,24 +285,11 @@ class ExtractCodes:
                 )
             if role not in self._rates:
                 raise DecodeError("bad_segment", f"image {index} has the role {role!r}")
-            schedule, rgb = read_stored(
-                segment["image"] or b"", self.tokenizer.schedules, self.level
-            )
-            name = segment["sample_id"] or doc_id
-            if any(image.sample_id == name and image.role == role for _, image in pending):
-                name = f"{name}/{index}"  # the frames of a clip have different noise
-            coded = {
-                "kind": "image",
-                "role": role,
-                "loss": loss,
-                "schedule": str(schedule),
-                "sample_id": segment["sample_id"],
-            }
+            coded = {"kind": "image", "role": role, "loss": loss, "sample_id": segment["sample_id"]}
             transcript.add_image(coded, chats.SPEAKERS[role] if has_messages else None)
-            pending.append((schedule, _PendingImage(coded, rgb, name, role)))
         is_chat = transcript.end_message()
         chats.add_end(transcript.segments, self._text, is_chat)
-        return _Converted(transcript.segments, pending)
+        return transcript.segments
 
     def _encode(self, schedule: Schedule, images: Sequence[_PendingImage]) -> None:
         """Add the codes of all images of one schedule to their segments."""

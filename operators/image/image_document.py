@@ -9,7 +9,7 @@ import pyarrow as pa
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import DecodeError
-from nextscale.infra.schema import uniform
+from nextscale.infra.schema import CHOICES, uniform
 from nextscale.infra.sequence.schedules import Size
 from nextscale.operators.columns import DOCUMENT, append_documents, compute_rows
 from nextscale.operators.image.level_image import MAX_CROPPED, LevelImage
@@ -26,6 +26,8 @@ class ImageText:
       them, and the text has no loss (paper, 3.2.4).
     - ``i2t``: the image as condition, one of ``prompts`` (if there are any), then the text. Only
       the text has loss.
+
+    If the row has ``choices`` for its ``text``, the templates are filled with each of them.
 
     The image is cropped by `operators.image.level_image`. A row fails with type
     ``too_small_for_level`` if its image would have to be enlarged, ``too_elongated`` if too much
@@ -81,25 +83,28 @@ class ImageText:
 
     def __call__(self, batch: pa.Table) -> pa.Table:
         errors = batch["error"].to_pylist()
-        names = dict.fromkeys(("sample_id", "task", *self._columns))
+        choices = {CHOICES} & {*batch.column_names}
+        names = dict.fromkeys(("sample_id", "task", *self._columns, *choices))
         rows = zip(batch.select(list(names)).to_pylist(), batch["bytes"], strict=True)
         documents = compute_rows(errors, "documents", rows, lambda row: self._document(*row))
         return append_documents(batch, documents, errors)
 
-    def _document(self, row: Mapping[str, str | None], data: pa.Scalar) -> list[dict[str, Any]]:
+    def _document(self, row: Mapping[str, Any], data: pa.Scalar) -> list[dict[str, Any]]:
         if row["task"] not in TASKS:
             raise AssertionError(f"task {row['task']!r} is not one of {', '.join(TASKS)}")
         sample = {"sample_id": row["sample_id"]}
         text = {"kind": "text", "text": _fill(self.text, row), "loss": True} | sample
         if not (text["text"] or (self.allow_no_text and row["task"] == "t2i")):
             raise DecodeError("no_text", f"{', '.join(self.text_columns)}: no text")
+        text[CHOICES] = _fill_choices(self.text, row)
         image = {
             "kind": "image",
             **self._at_level().of_file(data.as_py(), row.get("crop")),
         } | sample
         if row["task"] == "t2i":
             thoughts = _fill(self.reasoning, row)
-            texts = [text | {"loss": False}, text | {"text": thoughts}] if thoughts else [text]
+            reasoning = text | {"text": thoughts, CHOICES: _fill_choices(self.reasoning, row)}
+            texts = [text | {"loss": False}, reasoning] if thoughts else [text]
             return [*(texts if text["text"] else ()), image | {"role": "target", "loss": True}]
         questions = []
         if self.prompts:
@@ -126,6 +131,14 @@ def _fill(templates: tuple[str, ...], row: Mapping[str, str | None]) -> str:
             for text, name, _, _ in string.Formatter().parse(template):
                 parts += [text, value_of(name) or ""] if name else [text]
     return "".join(parts)
+
+
+def _fill_choices(templates: tuple[str, ...], row: Mapping[str, Any]) -> list[Any] | None:
+    """Return the text and weight for each caption of the row, or None if all texts are equal."""
+    choices = [
+        c | {"text": _fill(templates, {**row, "text": c["text"]})} for c in row.get(CHOICES) or ()
+    ]
+    return choices if len({choice["text"] for choice in choices}) > 1 else None
 
 
 def template_fields(template: str) -> list[str]:

@@ -111,7 +111,7 @@ def to_variant(
 ) -> dict[str, Any]:
     """Return the result of a style as CAPTION_VARIANT. A given caption does not need an answer."""
     variant: dict[str, Any] = dict.fromkeys(CAPTION_VARIANT.names)
-    variant["style"] = filled.style.name or None
+    variant |= {"style": filled.style.name or None, "weight": filled.weight}
     if filled.style.is_given:
         answer = Answer(filled.text, None, None)
     assert answer is not None

@@ -11,7 +11,7 @@ from nextscale.infra.config import check_range
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import images_of
 from nextscale.infra.recipe_paths import as_written
-from nextscale.infra.schema import CAPTIONS
+from nextscale.infra.schema import CAPTIONS, CHOICES
 from nextscale.operators.columns import append_rows
 from nextscale.operators.vlm.answers import (
     Failure,
@@ -51,9 +51,9 @@ Plan = list[tuple[FilledStyle, Question | None]]
 class Caption(RequestParameters):
     """Write the columns of CAPTIONS for each image.
 
-    With several styles, ``variants`` contains all captions of an image, and ``text`` is the first
-    that passes its checks, or else the first. ``engine`` states where it comes from: `given`, the
-    engine of a model, or `none` for an image that is kept without a caption.
+    With several styles or given ``choices``, ``variants`` contains all captions of an image, and
+    ``text`` is the first that passes its checks, or else the first. ``engine`` states where it
+    comes from: `given`, the engine of a model, or `none` for an image that is kept without one.
 
     Row errors have the stage ``caption`` and the type no_caption, missing_variable (the sample has
     no value for a variable of the prompt), no_image, not_answered, or that of an `EndpointError`.
@@ -63,7 +63,7 @@ class Caption(RequestParameters):
     writes: ClassVar[pa.Schema] = pa.schema(
         [CAPTIONS.field(n) for n in CAPTIONS.names if n not in ("sample_id", "error")]
     )
-    version: ClassVar[int] = 6
+    version: ClassVar[int] = 7
     not_in_output: ClassVar[tuple[str, ...]] = (*RequestParameters.not_in_output, "engine_kwargs")
 
     # `given`: the caption that came with the sample. `openai`: an OpenAI-compatible endpoint.
@@ -165,7 +165,7 @@ class Caption(RequestParameters):
         The plan of a row that is kept without a caption is empty.
         """
         plans: dict[int, Plan] = {}
-        rows = batch.select(list(self._value_columns)).to_pylist()
+        rows = batch.select([*self._value_columns, *{CHOICES} & {*batch.column_names}]).to_pylist()
         images = [None] * len(batch) if self.engine == "given" else images_of(batch)
         for row, values in enumerate(rows):
             if errors[row] is not None:

@@ -7,12 +7,13 @@ recaptioning therefore mix long captions, short captions, tags and given caption
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import cache
 from typing import Any, NamedTuple
 
 from nextscale.infra.config import check_positive, check_range
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.recipe_paths import PathOrName
-from nextscale.infra.schema import uniform
+from nextscale.infra.schema import CHOICES, uniform
 from nextscale.operators.metadata_fields import parse_metadata
 from nextscale.operators.vlm.caption_checks import MAX_CHARACTERS, failed_checks
 from nextscale.operators.vlm.prompt import (
@@ -73,6 +74,7 @@ class FilledStyle(NamedTuple):
     style: Style
     text: str  # the filled prompt, or the given caption for the style `given`
     is_cut: bool = False  # whether a value in the prompt was too long
+    weight: float = 1.0  # share of this caption among those of its image
 
     def failed_checks(
         self, text: str, finish_reason: str | None, language: str | None
@@ -104,8 +106,11 @@ def fill_styles(
     """Return the styles for which a row has all values. Raises MissingValueError if there are none.
 
     ``row`` contains the columns that the styles read. Values are cut after ``max_characters``.
+    The style `given` occurs once for each of the row's ``choices``, if it has any.
     """
     values = {**row, "metadata": parse_metadata(row.get("metadata"))}
+    if row.get(CHOICES):  # of repeated rows, the one that is kept may lack a caption
+        values["caption"] = row[CHOICES][0]["text"]
     filled_styles: list[FilledStyle] = []
     missing: set[str] = set()
     for style in styles:
@@ -113,7 +118,12 @@ def fill_styles(
         if filled.missing:
             missing.add(filled.missing[0])
         elif style.is_given:
-            filled_styles.append(FilledStyle(style, values["caption"].strip()))
+            choices = row.get(CHOICES) or [{"text": values["caption"].strip(), "weight": 1.0}]
+            total = sum(choice["weight"] for choice in choices)
+            filled_styles += [
+                FilledStyle(style, choice["text"], weight=choice["weight"] / total)
+                for choice in choices
+            ]
         else:
             filled_styles.append(FilledStyle(style, filled.text, filled.is_cut))
     if not filled_styles:
@@ -132,8 +142,35 @@ def draw_styles(
     with a reservoir", 2006).
     """
 
-    def order(filled: FilledStyle) -> tuple[float, str]:
-        u = uniform(f"{sample_id}/{filled.style.name}", seed)
-        return (-math.log(u) / filled.style.weight if u > 0 else math.inf, filled.style.name)
+    weights = {filled.style.name: filled.style.weight for filled in styles}
 
-    return sorted(styles, key=order)[:count]
+    def order(name: str) -> tuple[float, str]:
+        u = uniform(f"{sample_id}/{name}", seed)
+        return (-math.log(u) / weights[name] if u > 0 else math.inf, name)
+
+    names = sorted(weights, key=order)
+    drawn, others = ([weights[name] for name in some] for some in (names[:count], names[count:]))
+    chances = _chances(tuple(drawn), sum(others))
+    return [
+        filled._replace(weight=filled.weight * chance / sum(chances))
+        for name, chance in zip(names, chances, strict=False)
+        for filled in styles
+        if filled.style.name == name
+    ]
+
+
+@cache
+def _chances(drawn: tuple[float, ...], others: float) -> tuple[float, ...]:
+    """Return for each drawn weight the probability that it is drawn first, and then the rest.
+
+    ``others`` is the sum of the remaining weights. If an image uses its styles in these
+    proportions, each style has its weight in the dataset. Its plain weight would count twice
+    (M. N. Murthy, "Ordered and unordered estimators in sampling without replacement", 1957).
+    """
+    total = sum(drawn) + others
+    if len(drawn) == 1 or not others:
+        return tuple(weight / total for weight in drawn)
+    return tuple(
+        weight / total * sum(_chances(tuple(sorted(drawn[:i] + drawn[i + 1 :])), others))
+        for i, weight in enumerate(drawn)
+    )

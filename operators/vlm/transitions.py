@@ -29,7 +29,9 @@ from nextscale.operators.vlm.prompt import columns_of
 from nextscale.operators.vlm.request import SHORT_SIDE, Question, RequestParameters
 from nextscale.operators.vlm.stored_answers import Answer
 
-TRANSITION = pa.struct([field for field in CAPTION_VARIANT if field.name != "style"])
+TRANSITION = pa.struct(
+    [field for field in CAPTION_VARIANT if field.name not in ("style", "weight")]
+)
 TRANSITIONS = column(
     "transitions",
     pa.list_(TRANSITION),

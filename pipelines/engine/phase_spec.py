@@ -8,7 +8,7 @@ from typing import Any, NamedTuple, Protocol
 import pyarrow as pa
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.schema import digest
+from nextscale.infra.schema import CHOICES, digest
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
 from nextscale.infra.tables.records import TableRecord
@@ -94,7 +94,8 @@ class PhaseSpec:
     @cached_property
     def read_columns(self) -> frozenset[str]:
         """The columns of the input that determine a row's values, besides its key."""
-        read, written = {"error"}, {self.key}
+        # Operators do not declare `CHOICES`, because they also work without it.
+        read, written = {"error"} | ({CHOICES} & {*self.input.columns}), {self.key}
         for operator in self.operators:
             read.update(set(operator.reads) - written)
             written.update(operator.writes.names)

@@ -16,7 +16,7 @@ import numpy as np
 import pyarrow as pa
 import xxhash
 
-from nextscale.infra.schema import digest
+from nextscale.infra.schema import CHOICES, DOCUMENTS, digest
 from nextscale.infra.sql.queries import connect_in_memory
 from nextscale.infra.store.storage import Storage, content_digest
 from nextscale.infra.tables.records import TableRecord
@@ -42,15 +42,31 @@ def input_digests(rows: pa.Table, columns: Iterable[str]) -> pa.ChunkedArray:
 
 
 def content_digests(rows: pa.Table, columns: Iterable[str]) -> pa.Array:
-    """Return the digest of each row's values in ``columns``, which may contain media."""
+    """Return the digest of each row's values in ``columns``, which may contain media.
+
+    `CHOICES` do not count while they are null, so that rows of files without them stay valid.
+    """
     names = sorted(columns)
-    values = zip(*(_values(rows[name]) for name in names), strict=True)
+    values: Iterable[tuple[object, ...]] = zip(
+        *(_values(rows[name]) for name in names), strict=True
+    )
+    if CHOICES in names:
+        values = (_without_null(row, names.index(CHOICES)) for row in values)
     digests = [_number(json.dumps(row, default=content_digest).encode()) for row in values]
     return pa.array(digests if names else [0] * len(rows), pa.uint64())
 
 
+def _without_null(row: tuple[object, ...], index: int) -> tuple[object, ...]:
+    return row if row[index] is not None else row[:index] + row[index + 1 :]
+
+
 def _values(column: pa.ChunkedArray) -> list[object]:
     """Return the values of a column, with a hash for each vector, whose text would be slow."""
+    if column.type == DOCUMENTS.field("segments").type:
+        return [
+            segments and [{k: v for k, v in s.items() if v or k != CHOICES} for s in segments]
+            for segments in column.to_pylist()
+        ]
     if not (pa.types.is_list(column.type) and pa.types.is_floating(column.type.value_type)):
         return column.to_pylist()
     vectors = column.combine_chunks()

@@ -49,8 +49,18 @@ def explain(storage: Storage, sample: str, dataset: str = "") -> Iterator[str]:
                     row["group"] = " ".join([row["group"], *(key for _, key in kept)])
                 yield f"\n{record.table}"
                 for name, value in row.items():
-                    if value is not None and name != "sample_id":
+                    if name == "variants":
+                        yield from map(_describe_variant, value or ())
+                    elif value is not None and name != "sample_id":
                         yield f"  {name:<24} {_shorten(value)}"
+
+
+def _describe_variant(variant: dict[str, Any]) -> str:
+    """Return the line of one of several captions."""
+    problems = [variant["error"]["type"]] if variant["error"] else variant["checks"]
+    weight = f"weight {variant['weight']:.3g}" if variant.get("weight") else None
+    facts = ", ".join(filter(None, (variant["style"], weight, *problems)))
+    return f"  {'variant':<24} ({facts}) {_shorten(variant['text'] or '')}"
 
 
 def _find_sample(

@@ -181,6 +181,7 @@ def caption_section(
     ).fetchall()
     columns = "style, checks, num_prompt_tokens, num_tokens, latency_s, error"
     variant_columns = ", ".join(f"v.{name}" for name in columns.split(", "))
+    is_used = "chosen IS NOT NULL AND ([v.style, v.text] = chosen OR len(v.checks) = 0)"
     styles = con.execute(
         "SELECT coalesce(style, 'the prompt'), count(*) AS requested, count(*) FILTER (used), "
         "count(error), count(*) FILTER (len(checks) > 0), "
@@ -188,8 +189,9 @@ def caption_section(
         "approx_quantile(latency_s, 0.5), approx_quantile(latency_s, 0.95) FROM ("
         f"SELECT {columns}, true AS used FROM {table_scan} "
         "WHERE variants IS NULL AND error IS NULL AND engine <> 'none' "
-        f"UNION ALL SELECT {variant_columns}, v.style IS NOT DISTINCT FROM chosen AS used FROM ("
-        f"SELECT if(error IS NULL, style, NULL) AS chosen, unnest(variants) AS v FROM {table_scan})"
+        f"UNION ALL SELECT {variant_columns}, {is_used} AS used FROM ("
+        f"SELECT if(error IS NULL, [style, text], NULL) AS chosen, unnest(variants) AS v "
+        f"FROM {table_scan})"
         ") GROUP BY style ORDER BY requested DESC, style LIMIT 20"
     ).fetchall()
     texts = f"SELECT length(text) AS characters FROM {table_scan} WHERE text IS NOT NULL"

@@ -112,6 +112,9 @@ class Source:
     options: dict[str, Any] = field(default_factory=dict, hash=False)  # parameters of a class
     image_column: str = "image"  # Parquet: a file or its URI; tars: NAME in 1.NAME.jpg; "": none
     caption_column: str = "caption"  # tars: NAME in 1.NAME.txt; optional, unless renamed
+    # Whether each line of the text file of an image is a caption. auto: unless they look like
+    # paragraphs, a list or wrapped lines.
+    caption_lines: Literal["auto", "separate", "together"] = "auto"
     text_column: str = "text"
     messages_column: str = "messages"
     prompt_column: str = "prompt"

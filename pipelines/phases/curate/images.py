@@ -22,7 +22,11 @@ from nextscale.pipelines.engine.phase_spec import PhaseSpec, is_transient
 from nextscale.pipelines.engine.pool import Retry
 from nextscale.pipelines.engine.table import Run, materialize
 from nextscale.pipelines.phases.curate import flow
-from nextscale.pipelines.phases.curate.inputs import KeptInput
+from nextscale.pipelines.phases.curate.choices import (
+    GivenChoicesInput,
+    UsableChoicesInput,
+    variant_conditions,
+)
 from nextscale.pipelines.recipes.images import ImageRecipe, Vllm
 from nextscale.pipelines.sources.first_samples import samples_to_check
 from nextscale.pipelines.sources.index import Listings
@@ -104,13 +108,14 @@ def document_phase(
         table=Tables.DOCUMENTS.of(recipe.dataset),
         key="doc_id",
         schema=DOCUMENTS,
-        input=KeptInput(
+        input=UsableChoicesInput(
             parts,
             decisions,
             captions,
             document=(recipe.dataset, section.task),
             inversion=section.inversion,
             inversion_seed=section.inversion_seed,
+            conditions=variant_conditions(recipe.captions.rules),
             scores=scores,
             has_other_text=section.has_other_text,
         ),
@@ -145,7 +150,11 @@ def caption_phase(recipe: ImageRecipe, curated: flow.Curated) -> Phase:
     needs_images = caption.engine != "given" or bool(scorers)
     scores = flow.score_columns(recipe, curated, prompt_scores(recipe))
     parts = dataset_parts(recipe.sources, curated.samples)
-    kept = KeptInput(parts, curated.decisions, media=needs_images, scores=scores)
+    kept = GivenChoicesInput(parts, curated.decisions, media=needs_images, scores=scores)
+    if recipe.duplicates is not None and recipe.duplicates.exact and curated.parts:
+        rules = filter(recipe.duplicates.is_used_by, recipe.decide.rules)
+        exact = curated.parts[0].duplicates[recipe.duplicates.kinds.index("exact")]
+        kept = replace(kept, duplicates=exact, duplicate_rules=frozenset(r.name for r in rules))
     probe = (recipe.probe,) if needs_images else ()
     return Phase(
         table=Tables.CAPTIONS.of(recipe.dataset),

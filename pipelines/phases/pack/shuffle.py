@@ -24,6 +24,7 @@ from numpy.typing import NDArray
 from nextscale.infra.schema import TOKEN_SEGMENT
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
+from nextscale.packing.choices import CHOICE_COLUMN, choose_texts
 from nextscale.packing.members import code_dtype
 from nextscale.pipelines.engine.grouped_rows import read_group, write_groups
 from nextscale.pipelines.engine.tasks import each
@@ -39,7 +40,7 @@ _PLACE = ["pack", "position", "copy", "first_segment", "without_text"]  # column
 _DOCUMENT = ["doc_id", "task", "source"]
 _CODES = ("input_codes", "target_codes")
 _SEGMENT = ("kind", "role", "loss", "text_ids", "schedule", *_CODES)
-_COLUMNS = [*_DOCUMENT, *(f"segments.list.element.{name}" for name in _SEGMENT)]
+_COLUMNS = [*_DOCUMENT, *(f"segments.list.element.{name}" for name in _SEGMENT), CHOICE_COLUMN]
 
 
 def shuffle_documents(
@@ -192,10 +193,12 @@ def _select_segments(batch: pa.RecordBatch, first: int, rows: pa.Table, num_code
     code = pa.from_numpy_dtype(code_dtype(num_codes))
     types = {name: TOKEN_SEGMENT.field(name).type for name in _SEGMENT}
     types |= dict.fromkeys(_CODES, pa.list_(code))
-    values = segments.values.take(pa.array(index)).cast(pa.struct(list(types.items())))
+    values = segments.values.take(pa.array(index))
     table = pa.Table.from_batches([batch.select(_DOCUMENT).take(pa.array(row - first))])
     lists = pa.ListArray.from_arrays(pa.array(new_offsets, pa.int32()), values)
-    table = table.append_column("segments", lists)
+    table = choose_texts(table.append_column("segments", lists), rows["copy"].to_numpy())
+    packed = table["segments"].cast(pa.list_(pa.struct(list(types.items()))))
+    table = table.set_column(len(_DOCUMENT), "segments", packed)
     for name in _PLACE:
         table = table.append_column(name, rows[name])
     return table.combine_chunks()

@@ -6,13 +6,14 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from nextscale.infra.schema import digest
+from nextscale.infra.schema import CHOICES, digest
 from nextscale.infra.sql.queries import literal
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
 from nextscale.packing import members
+from nextscale.packing.choices import CHOICE_COLUMN, has_choices
 from nextscale.packing.cost import Coefficients
 from nextscale.packing.slices import Slicing
 from nextscale.packing.strategies import Packing
@@ -161,8 +162,12 @@ def count_text_ids(storage: Storage, tokens: TableRecord) -> int:
     """
     occurs = np.zeros(tokens.metadata["text_vocab_size"], np.bool_)
     for part in range(len(tokens.parts)):
-        rows = storage.read_table(tokens.path(part), ["segments.list.element.text_ids"])
+        columns = ["segments.list.element.text_ids", CHOICE_COLUMN]
+        rows = storage.read_table(tokens.path(part), columns)
         for segments in rows["segments"].chunks:
             ids = segments.values.field("text_ids").values
+            occurs[ids.to_numpy()] = True
+        for segments in rows["segments"].chunks if has_choices(rows) else ():
+            ids = segments.values.field(CHOICES).values.field("text_ids").values
             occurs[ids.to_numpy()] = True
     return max(int(occurs.sum()), 1)

@@ -1,7 +1,7 @@
 """Files that describe all images or videos of a folder (`imagefolder` of `datasets`).
 
 ``metadata.jsonl``, ``.csv`` or ``.parquet`` has a row per file, named by ``file_name`` relative to
-the folder of the metadata.
+the folder of the metadata. An image with several captions may have several rows.
 """
 
 import json
@@ -17,7 +17,12 @@ from nextscale.infra.store.storage import Storage
 from nextscale.operators.text.text_probe import TextError
 from nextscale.pipelines.sources.formats.csv import AHEAD_BYTES, parse_cell, read_cells
 from nextscale.pipelines.sources.formats.jsonl import parse_object
-from nextscale.pipelines.sources.formats.metadata import Note, caption_column, read_sidecar
+from nextscale.pipelines.sources.formats.metadata import (
+    Note,
+    caption_column,
+    given_choices,
+    read_sidecar,
+)
 from nextscale.pipelines.sources.formats.parquet import explain
 from nextscale.pipelines.sources.formats.parquet_rows import UNREADABLE, iterate_rows
 from nextscale.pipelines.sources.media_files import MISSING
@@ -42,32 +47,39 @@ def note_of(source: Source, storage: Storage, table: str, uri: str) -> Note:
         rows = _read_rows(source, storage, table, source.storage.version(table))
     except MISSING as error:
         return Note(problem=f"{table}: {error}")
-    row = rows.get(_normalize(posixpath.relpath(uri, posixpath.dirname(table) or ".")))
-    if row is None:
-        return Note(problem=rows.get("", b"").decode() or None)
-    return read_sidecar(source, f"{table} ({uri}).json", row)
+    own = rows.get(_normalize(posixpath.relpath(uri, posixpath.dirname(table) or ".")))
+    if own is None:
+        return Note(problem=rows.get("", [b""])[0].decode() or None)
+    notes = [read_sidecar(source, f"{table} ({uri}).json", row) for row in own]
+    if len(notes) == 1 or not source.medium.is_image:
+        return notes[-1]
+    several = given_choices(source, ((note.caption, note.metadata) for note in notes))
+    return notes[-1]._replace(several=tuple(several))
 
 
 @lru_cache(maxsize=2)
-def _read_rows(source: Source, storage: Storage, table: str, version: str) -> dict[str, bytes]:
-    """Return the row of each file as JSON, and under "" why some rows have no file."""
+def _read_rows(
+    source: Source, storage: Storage, table: str, version: str
+) -> dict[str, list[bytes]]:
+    """Return the rows of each file as JSON, and under "" why some rows have no file."""
     option = source.medium.file_option
     names = ("file_name", f"{source.media}_file_name", getattr(source, option))
-    rows: dict[str, bytes] = {}
+    rows: dict[str, list[bytes]] = {}
     number = 0
     try:
         with storage.open(table, AHEAD_BYTES) as file:
             for number, row in enumerate(_iterate(source, file, table)):
                 name = next((row.pop(name) for name in names if name in row), None) if row else None
                 if isinstance(name, str):
-                    rows[_normalize(name)] = json.dumps(row, default=str).encode()
+                    encoded = json.dumps(row, default=str).encode()
+                    rows.setdefault(_normalize(name), []).append(encoded)
                 else:
                     fix = f"set `{option}` to one of {', '.join(row or ())}"
                     problem = f"has no valid `file_name`: {fix}" if row else "is damaged"
-                    rows.setdefault("", f"{table}: row {number} {problem}".encode())
+                    rows.setdefault("", [f"{table}: row {number} {problem}".encode()])
     except (ValueError, *UNREADABLE) as error:  # earlier rows are valid
         message = explain(error, "index", f"{table} after row {number}")["message"]
-        rows.setdefault("", message.encode())
+        rows.setdefault("", [message.encode()])
     return rows
 
 

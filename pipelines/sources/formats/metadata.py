@@ -7,10 +7,12 @@ import re
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any, NamedTuple
 
+from nextscale.pipelines.sources.formats.caption_lines import split_lines
 from nextscale.pipelines.sources.source import Source, failure
 
 # What datasets on the Hugging Face Hub call the column, in order of preference.
 CAPTION_COLUMNS = ("caption", "text", "txt", "prompt")
+SEVERAL = "captions"  # the field of the metadata with the captions of several lines or rows
 # In order of preference. Trainers of kohya-ss/sd-scripts read `.caption` by default.
 SIDECARS = ("json", "txt", "caption", "text")
 MAX_SIDECAR_BYTES = 16 << 20
@@ -29,6 +31,7 @@ class Note(NamedTuple):
     caption: str | None = None
     metadata: str | None = None  # JSON, or "" for a JSON file that only contains the caption
     problem: str | None = None  # why the file was ignored
+    several: tuple[Any, ...] = ()  # texts, or objects with text and weight; they replace `caption`
 
 
 def caption_column(source: Source, names: Collection[str]) -> str | None:
@@ -48,7 +51,7 @@ def split_caption(
     """
     caption = None if name is None else values[name]
     if isinstance(caption, list):  # as in COCO and Flickr30k; the list remains in the metadata
-        texts = [text for text in caption if isinstance(text, str) and text.strip()]
+        texts = [text for text in map(_text_of, caption) if text.strip()]
         count = len(texts) if re.search("tag|keyword|label", name or "", re.IGNORECASE) else 1
         return check_text(", ".join(texts[:count]) or None), values
     if isinstance(caption, float) and math.isnan(caption):  # pandas writes missing texts as NaN
@@ -56,6 +59,36 @@ def split_caption(
     if not isinstance(caption, str | None):
         raise ValueError(f"`{name}` is {type(caption).__name__}, expected text")
     return check_text(caption), {key: values[key] for key in values if key != name}
+
+
+def given_choices(
+    source: Source, rows: Iterable[tuple[str | None, str | None]]
+) -> list[dict[str, Any]]:
+    """Return text and weight of the different captions of an image, given its rows.
+
+    A row is a caption with its metadata, which may contain the list that the caption is the first
+    of. Rows and items have the weight 1 unless they have a number ``weight``. 0 leaves them out.
+    """
+    names = {*CAPTION_COLUMNS, SEVERAL, source.caption_column.lower()}
+    weights: dict[str, float] = {}
+    for caption, metadata in rows:
+        values = json.loads(metadata or "{}")
+        lists = (v for k, v in values.items() if k.lower() in names and isinstance(v, list))
+        with_texts = ([item for item in items if _text_of(item).strip()] for items in lists)
+        single = [{"text": caption, "weight": values.get("weight")}]
+        for item in next((i for i in with_texts if i and _text_of(i[0]) == caption), single):
+            weight = item.get("weight") if isinstance(item, dict) else None
+            weight = weight if isinstance(weight, int | float) and 0 <= weight < 1e30 else 1
+            if weight and (text := _text_of(item).replace("\0", "").strip()):
+                weights[text] = weights.get(text, 0) + weight
+    return [{"text": text, "weight": weight} for text, weight in weights.items()]
+
+
+def _text_of(item: Any) -> str:
+    """Return the text of an item in a list of captions, or ""."""
+    if isinstance(item, dict):
+        item = next((item[name] for name in CAPTION_COLUMNS if name in item), None)
+    return item if isinstance(item, str) else ""
 
 
 def parse_json(text: str) -> Any:
@@ -125,10 +158,14 @@ def read_sidecar(source: Source, name: str, content: bytes | BaseException) -> N
             lines = text.strip().splitlines()
             if lines and all(map(_YOLO_BOX.fullmatch, lines)):
                 return Note(metadata=to_json({"annotations": lines}))
-            return Note(check_text(text.strip()) or None)
+            caption = check_text(text.strip()) or None
+            mode = source.caption_lines if source.medium.is_image else "together"
+            return Note(caption, several=split_lines(caption or "", mode))
         values = parse_json(text) if text.strip() else {}
         if isinstance(values, list) and values and isinstance(values[0], str):
-            values = values[0]  # the first of several captions
+            texts = [check_text(_text_of(item).strip()) or None for item in values]
+            is_several = source.medium.is_image and len(texts) > 1
+            return Note(texts[0], several=tuple(filter(None, texts)) if is_several else ())
         if isinstance(values, str):
             return Note(check_text(values.strip()) or None)
         if isinstance(values, list) and values and all(isinstance(v, dict) for v in values):
@@ -148,11 +185,14 @@ def combine(notes: Iterable[Note]) -> dict[str, Any]:
     the field ``sidecar_error`` of the metadata.
     """
     notes = list(notes)
-    caption = next((note.caption for note in notes if (note.caption or "").strip()), None)
+    best = next((note for note in notes if note.several or (note.caption or "").strip()), Note())
+    caption = _text_of(best.several[0]) if best.several else best.caption
     problem = next((note.problem for note in notes if note.problem), None)
     if problem and not caption:
         return {"error": failure("index", "bad_sidecar", problem)}
     texts = [note.metadata for note in notes if note.metadata]
+    if best.several:
+        texts.insert(0, to_json({SEVERAL: best.several}) or "")
     if problem:
         texts.insert(0, json.dumps({"sidecar_error": problem}))
     if len(texts) < 2:

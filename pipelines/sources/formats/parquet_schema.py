@@ -89,6 +89,8 @@ def is_messages(type_: pa.DataType) -> bool:
 
 def is_caption(type_: pa.DataType) -> bool:
     item = item_type(type_)
+    if item is not None and pa.types.is_struct(item):
+        return {"text", "weight"} <= {*item.names}
     return is_text(type_ if item is None else item)
 
 

@@ -1,5 +1,6 @@
 """Images: files in folders and tars, and bytes, base64 or URIs in tables."""
 
+import json
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -11,7 +12,12 @@ from nextscale.infra.image.pixels import decode
 from nextscale.infra.video.process import VideoProcess
 from nextscale.pipelines.sources.dropped_orientation import restore_orientation
 from nextscale.pipelines.sources.formats.folder import IMAGES
-from nextscale.pipelines.sources.formats.metadata import caption_column, split_caption, to_json
+from nextscale.pipelines.sources.formats.metadata import (
+    SEVERAL,
+    caption_column,
+    split_caption,
+    to_json,
+)
 from nextscale.pipelines.sources.formats.parquet import BASE64, image_of
 from nextscale.pipelines.sources.formats.parquet_schema import (
     WrongSchemaError,
@@ -38,6 +44,7 @@ from nextscale.pipelines.sources.source import (
 
 # What datasets call the column of images or their URLs, in order of preference.
 IMAGE_COLUMNS = ("image", "img", "jpg", "image_url", "url")
+_WITH_SIDECARS = ("folder", "webdataset")
 
 
 class Images(Medium):
@@ -63,6 +70,29 @@ class Images(Medium):
 
     def columns(self, source: Source) -> tuple[str, ...]:
         return (source.image_column,) if source.image_column else ()
+
+    def identity(self, source: Source) -> dict[str, Any]:
+        lines = {"caption_lines": source.caption_lines} if source.kind in _WITH_SIDECARS else {}
+        return super().identity(source) | lines
+
+    def describe_unused(self, source: Source, samples: list[Row]) -> str:
+        if source.caption_lines != "auto" or source.kind not in _WITH_SIDECARS:
+            return ""
+        for sample in samples:
+            several = json.loads(sample.get("metadata") or "{}").get(SEVERAL)
+            if several and isinstance(several, list) and isinstance(several[0], str):
+                return (
+                    f"images such as {sample['key']} have several captions, which their copies use "
+                    "in turn: if the lines of a text file are one caption, set `caption_lines: "
+                    "together`"
+                )
+        for sample in samples:
+            if "\n" in (sample.get("caption") or ""):
+                return (
+                    f"the lines of the caption of {sample['key']} stay together: if each line of a "
+                    "text file is a caption, set `caption_lines: separate`"
+                )
+        return ""
 
     def read(self, source: Source, rows: pa.Table, errors: Errors) -> list[list[Any]]:
         data = read_bytes(source, rows, errors)

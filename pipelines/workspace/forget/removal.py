@@ -79,6 +79,8 @@ def select_samples(
                 raise ConfigError(f"no sample matches: nothing was removed. {METADATA}")
         orphans = _find_orphans(con, storage)
         _select_by_name(con, storage, list(names), orphans)
+        if "duplicates_exact" in views:
+            _add_repeated_rows(con)
         if with_copies:
             _add_copies(con, views)
         conditions = frozenset(() if where is None else (where,))
@@ -157,6 +159,20 @@ def _select_by_name(
             con.executemany("INSERT INTO removed VALUES (?)", ids)
         elif not forgotten.find(storage, possible):
             raise ConfigError(f"--ids: no sample has the id or key `{name}`: nothing was removed")
+
+
+def _add_repeated_rows(con: duckdb.DuckDBPyConnection) -> None:
+    """Add the rows of a table that repeat an image with other captions. They share a document."""
+    con.execute(r"""
+        INSERT INTO removed
+        WITH repeated AS (
+            SELECT sample_id, (d."group", s.source, rtrim(s.key, '0123456789')) AS image
+            FROM duplicates_exact AS d JOIN samples AS s USING (sample_id)
+            WHERE group_captions > 1 AND media = 'image' AND regexp_matches(s.key, '#\d+$')
+        )
+        SELECT sample_id FROM repeated
+        WHERE image IN (SELECT image FROM repeated SEMI JOIN removed USING (sample_id))
+    """)
 
 
 def _add_copies(con: duckdb.DuckDBPyConnection, views: set[str]) -> None:

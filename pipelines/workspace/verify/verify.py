@@ -20,6 +20,7 @@ from nextscale.infra.sql.queries import scan_files
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
 from nextscale.infra.tables.names import Tables
+from nextscale.packing.choices import choose_texts
 from nextscale.packing.cost import Coefficients
 from nextscale.packing.members import decode_documents, documents_from_tokens, encode_documents
 from nextscale.packing.packs import PackMetadata, Packs, open_packs
@@ -252,7 +253,8 @@ def compare_documents(
     errors = []
     try:
         token_rows = storage.read_rows(tokens, [row["token_row"] for row in rows])
-        documents = documents_from_tokens(token_rows, [row["copy"] for row in rows])
+        copies = [row["copy"] for row in rows]
+        documents = documents_from_tokens(choose_texts(token_rows, copies), copies)
         for row, document in zip(rows, documents, strict=True):
             data = folder.read(row["shard"], row["offset"], row["length"])
             packed = decode_documents(split_members(data, row["pack"]))[row["position"]]

@@ -82,6 +82,7 @@ def test_texts_and_frames_take_turns() -> None:
         "sample_id": "s0",
     }
     assert image == {
+        "choices": None,
         "kind": "image",
         "text": None,
         "image": b"jpeg 0",

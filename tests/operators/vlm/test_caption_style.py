@@ -38,6 +38,16 @@ def test_the_first_is_drawn_by_weight_and_the_second_among_the_rest() -> None:
         assert abs(pairs[first, second] / 20_000 - expected) < 0.012, (first, second)
 
 
+@pytest.mark.parametrize("count", [1, 2, 3, 4])
+def test_drawn_styles_are_used_by_their_weights(count: int) -> None:
+    weights = {"long": 0.6, "short": 0.25, "tags": 0.1, "poem": 0.05}
+    styles, used = drafts(**weights), dict.fromkeys(weights, 0.0)
+    for number in range(5_000):
+        for filled in draw_styles(styles, str(number), 0, count):
+            used[filled.style.name] += filled.weight / 5_000
+    assert used == pytest.approx(weights, abs=0.02)
+
+
 def test_a_draw_is_the_samples_own() -> None:
     styles = drafts(a=1, b=2, c=0.5, d=1)
     for number in range(200):

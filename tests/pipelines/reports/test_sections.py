@@ -56,7 +56,7 @@ def test_captions_by_engine_and_style(tmp_path: Path) -> None:
     assert found.checks == [("too_short", 2), ("echo", 1)]
     assert found.failures == [("no_image", 1), ("timeout", 1)]
     assert found.styles == [
-        ("long", 5, 2, 2, 0, 1500, 30, 2.0, 2.0),
+        ("long", 5, 3, 2, 0, 1500, 30, 2.0, 2.0),
         ("short", 3, 1, 1, 2, 1000, 20, 1.0, 1.0),
         ("given", 1, 1, 0, 1, 0, 0, None, None),
     ]

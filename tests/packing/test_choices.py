@@ -1,0 +1,76 @@
+"""The captions of copies against counting, and their slices against documents with one text."""
+
+import io
+from collections import Counter
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+
+from nextscale.infra.schema import TOKENS
+from nextscale.infra.sequence.layout import count
+from nextscale.packing.choices import choice_of, choose_texts
+from nextscale.packing.members import documents_from_tokens
+from nextscale.packing.slices import COLUMNS, COUNTS, Slicing, slice_documents
+from tests.packing.test_measures import make_image
+from tests.packing.test_slices import COST, NONE, light, table, words
+
+LENGTHS = 2, 9, 5
+
+
+@pytest.mark.parametrize("weights", [(1, 1), (1, 1, 1), (3, 1), (2, 5, 1), (1,) * 7])
+def test_any_round_of_copies_has_the_weights(weights):
+    shares = tuple(weight / sum(weights) for weight in weights)
+    for doc_id in map(str, range(50)):
+        for first in (0, 5):
+            copies = range(first, first + sum(weights))
+            used = Counter(choice_of(doc_id, copy, shares) for copy in copies)
+            assert used == dict(enumerate(weights))
+
+
+def test_single_copies_follow_the_weights():
+    weights = 0.613, 0.337, 0.05
+    used = np.bincount([choice_of(str(i), 0, weights) for i in range(20_000)]) / 20_000
+    assert used == pytest.approx(weights, abs=0.011)  # 3 standard deviations
+
+
+@pytest.fixture
+def tokens():
+    """A document with one text, a failed one, and one with three texts."""
+    image = make_image(0, 2, "target", True)
+    rows = table(
+        [("t2i", [words(4, True), image]), ("t2i", None), ("t2i", [words(9, True), image])]
+    )
+    rows = rows.to_pylist()
+    rows[2]["segments"][0]["choices"] = [{"text_ids": [*range(n)], "weight": 1} for n in LENGTHS]
+    return pa.Table.from_pylist(rows, TOKENS)
+
+
+def test_slices_have_the_counts_of_their_captions_also_without_prompts(tokens):
+    slicing = Slicing(drop_captions=0.4)
+    slices = slice_documents(light(tokens), [2, 0, 12], slicing, 100, 1e9, COST, first_copy=3)
+    chosen = choose_texts(tokens.take(slices["row"]), slices["copy"].to_numpy())
+    documents = documents_from_tokens(chosen)
+    assert Counter(d.segments[0].length for d in documents) == {4: 2, 2: 4, 9: 4, 5: 4}
+    assert slices["copy"].to_pylist() == [3, 4, *range(3, 15)]
+    assert set(slices["first_segment"].to_pylist()) == {0, 1}
+    for row, document in zip(slices.to_pylist(), documents, strict=True):
+        packed = document.slice(row["first_segment"], row["num_segments"])
+        assert tuple(row[name] for name in COUNTS) == count(packed.segments)
+
+
+def test_only_the_copies_with_a_too_long_caption_are_rejected(tokens):
+    cap = tokens["num_tokens"][2].as_py() - 1
+    slices = slice_documents(light(tokens), [0, 0, 3], NONE, cap, 1e9, COST)
+    assert Counter(slices["reason"].to_pylist()) == {None: 2, "over_token_cap": 1}
+
+
+def test_files_without_the_field_have_the_same_slices(tokens):
+    fields = [f for f in TOKENS.field("segments").type.value_type if f.name != "choices"]
+    place = TOKENS.names.index("segments")
+    schema = TOKENS.set(place, pa.field("segments", pa.list_(pa.struct(fields))))
+    pq.write_table(tokens.slice(0, 1).cast(schema), file := io.BytesIO())
+    old = pq.ParquetFile(file).read(columns=COLUMNS)
+    slices = [slice_documents(t, 3, NONE, 100, 1e9, COST) for t in (old, light(tokens[:1]))]
+    assert slices[0] == slices[1]

@@ -1,0 +1,187 @@
+"""Images with several captions, from their sources to the packs."""
+
+import io
+import json
+from collections import Counter
+from pathlib import Path
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+from PIL import Image
+
+import nextscale
+from nextscale.infra.schema import DOCUMENTS, TEXT_CHOICES
+from nextscale.pipelines.commands.cli import main
+from nextscale.pipelines.engine.row_inputs import content_digests
+from nextscale.tests.chat_server import chat_server, completion
+from nextscale.tokenize_offline import codes, text
+
+TAGS, SHORT, LONG = CAPTIONS = (
+    "cat, tabby, green eyes",
+    "A tabby cat sleeps.",
+    "A tabby cat with green eyes lies on a red sofa and looks past the camera.",
+)
+pytestmark = pytest.mark.integration
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("data").mkdir()
+
+
+def jpeg(seed):
+    cells = np.random.default_rng(seed).integers(40, 200, (6, 6, 3), np.uint8)
+    Image.fromarray(cells).resize((64, 64)).save(file := io.BytesIO(), "jpeg")
+    return file.getvalue()
+
+
+def save(name, content):
+    """Write an image with a sidecar."""
+    path = Path("data", name)
+    path.with_suffix(".jpg").write_bytes(jpeg([*name.encode()]))
+    path.write_text("\n".join(content) if path.suffix == ".txt" else json.dumps(content))
+
+
+def write_recipe(source=(), rules=(), **sections):
+    recipe = {
+        "dataset": "cats",
+        "workspace": "workspace",
+        "sources": [{"name": "mine", "kind": "folder", "path": "data", **dict(source)}],
+        "scores": [{"name": "hashes", "operators": ["perceptual_hash"]}],
+        "duplicates": {"perceptual": None},
+        "decide": {"rules": [*rules, {"name": "copy", "keep": "NOT exact_duplicate"}]},
+        "captions": {"rules": [{"name": "bad_caption", "keep": "len(checks) = 0"}]},
+        "documents": {"level": 64},
+        "tokenizer": {"use": "nextscale"},
+        "tokenize": {"operator": {"level": 64}},
+        "pack": {"packing": {"tokens_per_pack": 256}, "copies": 6},
+    }
+    Path("cats.yaml").write_text(json.dumps(recipe | sections))
+
+
+def curate():
+    """Return the captions of each document with their weights."""
+    assert main(["curate", "cats.yaml"]) == 0
+    rows = nextscale.connect(nextscale.load_recipe("cats.yaml")).sql(
+        "SELECT key, segments[1] FROM documents JOIN samples ON sample_id = sample_ids[1]"
+    )
+    return {
+        key: {c["text"]: round(c["weight"], 3) for c in s["choices"] or [s | {"weight": 1}]}
+        for key, s in rows.fetchall()
+    }
+
+
+def packed_texts(name):
+    """Return the texts of each document's copies, including dropped prompts."""
+    packs, texts = nextscale.open_packs(f"workspace/packs/{name}"), {}
+    for document in (d for i in range(len(packs)) for d in packs[i].documents):
+        segments = (s for s in (*document.dropped, *document.segments) if s.kind == "text")
+        decoded = text.load().decode([id_ for s in segments for id_ in s.ids.tolist()])
+        texts.setdefault(document.doc_id, Counter())[decoded.removesuffix("<|endoftext|>")] += 1
+    return sorted(texts.values(), key=len)
+
+
+def test_documents_have_the_usable_captions_of_all_layouts(capsys):
+    save("lines.txt", CAPTIONS)
+    save("paragraphs.txt", [SHORT, "", LONG])
+    save("bare.json", CAPTIONS[:2])
+    save(
+        "weights.json", {"text": [{"text": TAGS, "weight": 3}, {"text": LONG, "weight": 0}, SHORT]}
+    )
+    save("labels.json", {"caption": SHORT, "tags": [SHORT, "cute"]})
+    save("bad_first.txt", ["OLYMPUS DIGITAL CAMERA", SHORT, LONG, "Buy this cat today."])
+    save("all_bad.json", ["IMG_0001.jpg", "IMG_0002.jpg"])
+    Path("data/rows.jpg").write_bytes(jpeg(0))
+    rows = [f'rows.jpg,"{caption}",{weight}' for weight, caption in enumerate(CAPTIONS, 1)]
+    Path("data/metadata.csv").write_text("\n".join(["file_name,text,weight", *rows]))
+    rules = {"bad_caption": "len(checks) = 0", "advert": "text NOT LIKE 'Buy%'", "key": "key > ''"}
+    write_recipe(captions={"rules": [{"name": k, "keep": v} for k, v in rules.items()]})
+    assert curate() == {
+        "lines.jpg": dict.fromkeys(CAPTIONS, 0.333),
+        "paragraphs.jpg": {f"{SHORT}\n\n{LONG}": 1},
+        "bare.jpg": {TAGS: 0.5, SHORT: 0.5},
+        "weights.jpg": {TAGS: 0.75, SHORT: 0.25},
+        "labels.jpg": {SHORT: 1},
+        "bad_first.jpg": {SHORT: 0.25, LONG: 0.25},
+        "rows.jpg": {TAGS: 0.167, SHORT: 0.333, LONG: 0.5},
+    }
+    assert main(["explain", "cats.yaml", "bad_first.jpg"]) == 0
+    assert "(given, weight 0.25, camera) OLYMPUS" in capsys.readouterr().out
+
+    write_recipe({"caption_lines": "together"})
+    assert curate()["lines.jpg"] == {"\n".join(CAPTIONS): 1}
+
+
+def test_styles_of_a_model_join_the_given_captions():
+    save("a.txt", [TAGS, SHORT])
+    styles = [{"name": "given"}, {"name": "long", "prompt": "Describe it.", "weight": 3}]
+    with chat_server(lambda body: (200, completion(LONG))) as url:
+        model = {"engine": "openai", "base_url": url, "model": "seer"}
+        write_recipe(captions={"operator": model | {"styles": styles, "per_image": 2}})
+        assert curate() == {"a.jpg": {TAGS: 0.125, SHORT: 0.125, LONG: 0.75}}
+
+
+def test_repeated_rows_share_a_document_and_are_forgotten_together():
+    captions = [*CAPTIONS, "A dog, which a rule rejects.", "Another image of a cat."]
+    table = pa.table({"image": [jpeg(1)] * 4 + [jpeg(2)], "caption": captions})
+    pq.write_table(table, "data/train.parquet")
+    write_recipe({"kind": "parquet"}, [{"name": "dog", "keep": "caption NOT LIKE '%dog%'"}])
+    documents = curate()
+    assert documents.pop("train.parquet#4") == {captions[4]: 1}
+    [(key, choices)] = documents.items()
+    assert choices == dict.fromkeys(CAPTIONS, 0.333)
+
+    other = next(f"train.parquet#{row}" for row in range(3) if not key.endswith(str(row)))
+    Path("ids.txt").write_text(other)
+    assert main(["forget", "cats.yaml", "--ids", "ids.txt"]) == 0
+    for path in Path("workspace").rglob("*.parquet"):
+        assert "tabby" not in str(pq.read_table(path).to_pylist()), path
+    assert curate() == {"train.parquet#4": {captions[4]: 1}}
+
+
+def test_copies_epochs_and_appended_packs_use_all_captions_with_one_encoding(monkeypatch):
+    encoded, extract = [], codes.extract
+    monkeypatch.setattr(codes, "extract", lambda *a: encoded.extend(a[2]) or extract(*a))
+    save("a.txt", CAPTIONS)
+    pack = {
+        "packing": {"tokens_per_pack": 256},
+        "copies": 6,
+        "drop_captions": 0.3,
+        "mode": "append",
+    }
+    write_recipe(pack=pack)
+    assert main(["pack", "cats.yaml"]) == 0
+    assert packed_texts("cats-64") == [dict.fromkeys(CAPTIONS, 2)]
+    assert main(["packs", "verify", "cats.yaml"]) == 0
+
+    save("b.json", {"caption": [{"text": SHORT, "weight": 2}, TAGS]})
+    assert main(["pack", "cats.yaml"]) == 0
+    assert packed_texts("cats-64") == [{SHORT: 4, TAGS: 2}, dict.fromkeys(CAPTIONS, 2)]
+
+    component = {"name": "cats", "recipe": "cats.yaml", "share": 1, "max_epochs": 3, "chat": True}
+    mixture = {
+        "kind": "mixture",
+        "name": "mixed",
+        "workspace": "workspace",
+        "components": [component],
+    }
+    Path("mixed.yaml").write_text(json.dumps(mixture | {"packing": pack["packing"]}))
+    assert main(["pack", "mixed.yaml"]) == 0
+    chat = "<|im_start|>user\n{}<|im_end|>\n<|im_start|>assistant\n<|im_end|>\n".format
+    assert packed_texts("mixed") == [
+        {chat(SHORT): 2, chat(TAGS): 1},
+        dict.fromkeys(map(chat, CAPTIONS), 1),
+    ]
+    assert len(encoded) == 2
+
+
+def test_rows_without_choices_keep_the_digests_of_files_without_the_field():
+    segments = [[{"kind": "text", "text": SHORT}], None]
+    type_ = DOCUMENTS.field("segments").type
+    old = pa.list_(pa.struct([field for field in type_.value_type if field.name != "choices"]))
+    rows = pa.table({"segments": pa.array(segments, type_), "choices": pa.nulls(2, TEXT_CHOICES)})
+    before = content_digests(pa.table({"segments": pa.array(segments, old)}), ["segments"])
+    assert content_digests(rows, rows.column_names) == before
