@@ -21,6 +21,7 @@ EXTRAS = {  # of pyproject.toml, by the modules that they install
     "explore": "flask",
     "video": "av scenedetect",
     "download": "aiohttp protego cachetools",
+    "pdq": "pdqhash",
     "s3": "s3fs",
     "wandb": "wandb",
     "vlm": "openai",

@@ -28,6 +28,7 @@ from nextscale.pipelines.engine.session import WAIT_S, count_workers, lazy_sessi
 from nextscale.pipelines.engine.status import Comparison, compare_tables
 from nextscale.pipelines.engine.table import Run, Table, materialize
 from nextscale.pipelines.phases.calibrate_tokenizer import calibrate_tokenizer
+from nextscale.pipelines.phases.curate.blocked import require_no_copies
 from nextscale.pipelines.phases.curate.endpoints import (
     check_endpoints,
     prepare_models,
@@ -99,7 +100,7 @@ def run(
             protect_results(recipe.storage, plan.outdated)
         with open_run(recipe, name, ray_address, num_cpus) as confirm_lease:
             require_pools(recipe, plan.outdated, curate_only="tokenize" not in steps)
-            tables = _update_tables(recipe, steps, plan.listings, confirm_lease)
+            tables = _update_tables(recipe, steps, plan.listings, confirm_lease, name)
         versions.remove_expired(recipe.storage, tables)
         packs = tables.get(Tables.PACKS.of(recipe.tokens_name))
         if packs is not None:
@@ -130,7 +131,11 @@ def _steps(recipe: Recipe, until: Step | None) -> tuple[Step, ...]:
 
 
 def _update_tables(
-    recipe: Recipe, steps: Sequence[Step], listings: Listings, confirm_lease: Callable[[], None]
+    recipe: Recipe,
+    steps: Sequence[Step],
+    listings: Listings,
+    confirm_lease: Callable[[], None],
+    name: str,
 ) -> dict[str, TableRecord]:
     """Update the tables of these steps, and return their records by name."""
     tables: dict[str, TableRecord] = {}
@@ -146,6 +151,7 @@ def _update_tables(
         # Files may have changed while they were read.
         current = list_sources(recipe.sources)
         documents = documents if current == listings else curate(recipe, update, current)
+    require_no_copies(recipe, name)
     update_held_out(recipe, documents, update)
     # If no document is left, those in existing packs are outdated.
     has_packs = load_record(recipe.storage, Tables.PACKS.of(recipe.tokens_name)) is not None

@@ -77,6 +77,13 @@ def ray_folder() -> Iterator[None]:
         yield
 
 
+@pytest.fixture
+def list_cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """The folder of the prepared blocklists, instead of that of the user."""
+    monkeypatch.setenv("NEXTSCALE_CACHE", str(tmp_path / "cache"))
+    return tmp_path / "cache"
+
+
 def published(model: str) -> str:
     """Download a model, or skip the test if the hub is not reachable."""
     try:

@@ -18,6 +18,7 @@ class Server(ThreadingHTTPServer):
     def __init__(self, images: dict[str, bytes]) -> None:
         super().__init__(("127.0.0.1", 0), Handler)
         self.images, self.requests = images, Counter[str]()
+        self.redirects: dict[str, str] = {}  # the target by path
         self.robots: bytes | int = ROBOTS  # or an HTTP status
         self.lock, self.active, self.most_active = Lock(), 0, 0
         self.recent: list[float] = []  # times of answers to `/few-at-once`
@@ -64,6 +65,8 @@ class Handler(BaseHTTPRequestHandler):
             self.answer(robots) if isinstance(robots, int) else self.answer(200, robots)
         elif path in self.server.images:
             self.answer(200, self.server.images[path])
+        elif path in self.server.redirects:
+            self.answer(302, Location=self.server.redirects[path])
         elif path == "/wrong-type":
             self.answer(200, image, Content_Type="text/plain")
         elif path == "/web-page":

@@ -6,7 +6,7 @@ of the user. The names of our files contain a hash, or start with an underscore.
 
 import re
 
-from nextscale.infra.store.storage import TEMPORARY
+from nextscale.infra.store.storage import TEMPORARY, Storage
 
 _NAMES = (
     r"_(table|index)\.json",
@@ -27,3 +27,14 @@ def is_own_file(path: str) -> bool:
     """Return whether a file in a table, ``media``, ``responses`` or ``indexes`` is ours."""
     names = _DOWNLOADS if path.startswith("media/") else _OWN
     return bool(names.search(path) or TEMPORARY.search(path))
+
+
+def own_files(storage: Storage, folder: str) -> list[str]:
+    """Return the files below a folder, without those of the user."""
+    return [path for path, _, _ in storage.find(folder) if is_own_file(path)]
+
+
+def parquet_files(storage: Storage, folder: str, column: str) -> list[str]:
+    """Return the files with a column in a folder, of all versions and unfinished runs."""
+    files = (path for path in own_files(storage, folder) if path.endswith(".parquet"))
+    return [path for path in files if column in storage.read_rows(path, []).column_names]

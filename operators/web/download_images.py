@@ -18,8 +18,9 @@ from nextscale.infra.event_loop import run_coroutine
 from nextscale.infra.schema import WORKSPACE, column
 from nextscale.infra.store.storage import Storage, content_digest
 from nextscale.operators.columns import append_results
+from nextscale.operators.image.blocklist import Blocklist, Matcher, listed_error
 from nextscale.operators.text.text_probe import TextError
-from nextscale.operators.web.http_options import HttpOptions
+from nextscale.operators.web.http_options import BLOCKED, HttpOptions
 from nextscale.operators.web.web_page import parse, wanted_images
 
 DOWNLOAD = pa.struct(
@@ -49,9 +50,12 @@ class DownloadImages(HttpOptions):
     failed download fails the row of an image or a pair, with the stage ``download`` and the type of
     `operators.web.http_images.Download`. A web document fails if no image can be downloaded, so
     that it can be retried. Names that are not URLs do not change.
+
+    With a ``blocklist``, no listed URL is requested, also not after a redirect, and no listed image
+    is written. One such image fails its row, with the error of `Blocklist`.
     """
 
-    reads: ClassVar[tuple[str, ...]] = (*LOCATION, "files", "bytes", "error")
+    reads: ClassVar[tuple[str, ...]] = (*LOCATION, "files", "bytes", "metadata", "error")
     writes: ClassVar[pa.Schema] = pa.schema(
         [column("downloads", pa.list_(DOWNLOAD), "", "what happened to each URL of the sample")]
     )
@@ -64,13 +68,18 @@ class DownloadImages(HttpOptions):
         "timeout_s",
         "retries",
         "workspace",
+        "blocklist",
     )
 
     max_images: int = 100  # number of images of a web document to download
     workspace: str = ""  # where the images are written; the recipe sets it
+    blocklist: Blocklist | None = None  # the recipe sets it
 
     def __call__(self, batch: pa.Table) -> pa.Table:
         errors, pairs = batch["error"].to_pylist(), batch["files"].to_pylist()
+        if matcher := self.blocklist.open() if self.blocklist else None:
+            kinds = map(matcher.match_metadata, batch["metadata"].to_pylist())
+            errors = [listed_error(k) if k else e for k, e in zip(kinds, errors, strict=True)]
         names = [
             [] if error else _image_names(uri.as_py(), files, page.as_py(), self.max_images)
             for error, uri, files, page in zip(
@@ -78,18 +87,21 @@ class DownloadImages(HttpOptions):
             )
         ]
         urls = {name for row in names for name in row if is_url(name)}
-        downloads = run_coroutine(self._download(urls)) if urls else {}
+        downloads = run_coroutine(self._download(urls, matcher)) if urls else {}
         places = {}
         results = [[downloads[name] for name in row if name in downloads] for row in names]
         for i, (row, page) in enumerate(zip(results, batch["bytes"], strict=True)):
             failed = [image for image in row if image["status"] != "ok"]
-            if failed and (len(failed) == len(row) or not page.is_valid):
+            if listed := [image["message"] for image in failed if image["status"] == BLOCKED]:
+                errors[i] = listed_error(listed[0])
+            elif failed and (len(failed) == len(row) or not page.is_valid):
                 message = f"{failed[0]['url'][:1000]}: {failed[0]['message']}"
                 errors[i] = {"stage": "download", "type": failed[0]["status"], "message": message}
             if not row or page.is_valid:
                 continue
             if pairs[i]:
-                moved = {image["url"]: {name: image[name] for name in LOCATION} for image in row}
+                stored = (image for image in row if image["status"] == "ok")
+                moved = {image["url"]: {n: image[n] for n in LOCATION} for image in stored}
                 pairs[i] = [file | moved.get(file["uri"], {}) for file in pairs[i]]
             elif errors[i] is None:
                 [places[i]] = row
@@ -98,7 +110,9 @@ class DownloadImages(HttpOptions):
         batch = batch.set_column(index, "files", pa.array(pairs, batch["files"].type))
         return append_results(batch, self.writes, {"downloads": results}, errors)
 
-    async def _download(self, urls: Iterable[str]) -> dict[str, dict[str, Any]]:
+    async def _download(
+        self, urls: Iterable[str], matcher: Matcher | None
+    ) -> dict[str, dict[str, Any]]:
         """Download the images and write them to files. Returns the `DOWNLOAD` of each URL."""
         from nextscale.operators.web.http_images import Downloader  # needs the extra `download`
 
@@ -122,7 +136,7 @@ class DownloadImages(HttpOptions):
                 if sum(map(len, images.values())) > FILE_BYTES:
                     write()
 
-        async with Downloader(self) as downloader:
+        async with Downloader(self, matcher) as downloader:
             await asyncio.gather(*map(download, urls))
         if images:
             write()

@@ -24,7 +24,8 @@ from cachetools import TTLCache
 from protego import Protego
 from yarl import URL
 
-from nextscale.operators.web.http_options import HttpOptions
+from nextscale.operators.image.blocklist import Matcher
+from nextscale.operators.web.http_options import BLOCKED, HttpOptions
 
 MAX_REDIRECTS = 5
 MAX_WAIT_S = 60.0  # between two requests; if a server asks for more, the image fails
@@ -69,7 +70,8 @@ class _Host:
 class Downloader:
     """Downloads images in one event loop. Use it with ``async with``."""
 
-    def __init__(self, options: HttpOptions) -> None:
+    def __init__(self, options: HttpOptions, blocklist: Matcher | None = None) -> None:
+        self._blocklist = blocklist
         self.options, self._hosts = options, dict[str, _Host]()
         self._started_s = time.monotonic()
         self._unreadable = dict[str, DownloadError]()  # origins whose robots.txt cannot be read
@@ -99,6 +101,8 @@ class Downloader:
             data, final_url = await self._fetch(url)
         except DownloadError as error:
             return Download(error.type, _clean(str(error)), error.http_status, None, None)
+        if self._blocklist and (kind := self._blocklist.match_file(data)):
+            return Download(BLOCKED, kind, 200, _clean(final_url), None)
         return Download("ok", None, 200, _clean(final_url), data)
 
     async def _fetch(self, url: str, is_robots: bool = False) -> tuple[bytes, str]:
@@ -129,6 +133,9 @@ class Downloader:
             origin, name = str(url.origin()), url.raw_host or ""
         except ValueError as error:
             raise DownloadError("bad_url", str(error)) from None
+        for spelling in (text, str(url)):
+            if self._blocklist and (kind := self._blocklist.match_url(spelling)):
+                raise DownloadError(BLOCKED, kind)
         host = self._hosts.setdefault(name, _Host(asyncio.Semaphore(self.options.per_host)))
         delay_s = 0.0
         if self.options.robots and not is_robots:
@@ -222,7 +229,8 @@ class Downloader:
             data, _ = await self._fetch(f"{origin}/robots.txt", is_robots=True)
         except DownloadError as error:
             is_unavailable = error.http_status and error.http_status < 500
-            if error.type != "redirects" and (not is_unavailable or error.http_status == 429):
+            has_no_end = error.type in ("redirects", BLOCKED)
+            if not has_no_end and (not is_unavailable or error.http_status == 429):
                 message = f"robots.txt cannot be read: {error}"
                 self._unreadable[origin] = DownloadError(error.type, message, error.http_status)
                 raise self._unreadable[origin] from None

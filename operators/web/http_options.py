@@ -5,6 +5,9 @@ from dataclasses import dataclass
 from nextscale.infra.config import check_range
 from nextscale.infra.errors import ConfigError
 
+BLOCKED = "blocked"
+"""The status of a download that is on a blocklist. Its message is the kind of the list."""
+
 
 @dataclass(frozen=True, kw_only=True)
 class HttpOptions:

@@ -49,6 +49,7 @@ BY_WORD = {
     "text": "language web_text",
     "video": "video",
     "download": "downloads",
+    "pdq": "pdq",
 }
 DEFAULT_SCORES = {"image": {"models"}, "video": {"models"}, "text": {"text"}, "web": {"text"}}
 # The commands that run or check the operators of a recipe, and the last step that they reach.
@@ -131,7 +132,13 @@ def _words(node: Any, key: str = "") -> Iterator[str]:
     """Yield the keys of sections that are set, and the values that name code or a location."""
     if isinstance(node, Mapping):
         for name, value in node.items():
-            if value is not None and name in ("encoder", "semantic", "downloads", "base_url"):
+            if value is not None and name in (
+                "encoder",
+                "semantic",
+                "downloads",
+                "base_url",
+                "pdq",
+            ):
                 yield name
             yield from _words(value, name)
     elif isinstance(node, list):

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 import pyarrow as pa
 
-from nextscale.infra.schema import ERROR, SAMPLES, column
+from nextscale.infra.schema import ERROR, SAMPLES, column, unit_and_meaning
 from nextscale.infra.sql.queries import literal, quote
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import parse_table
@@ -43,6 +43,14 @@ def score_schema(operators: Sequence[Operator], stored: Sequence[pa.Schema] = ()
     known = {name for schema in stored for name in schema.names}
     written = [f for operator in operators for f in operator.writes if not is_transient(f.name)]
     return pa.schema([SAMPLE_ID, *(f for f in written if f.name not in known), ERROR])
+
+
+def describe_columns(schema: pa.Schema) -> list[list[str]]:
+    """Return name, type, unit and meaning of a group's scores, which its record contains.
+
+    Reports need them, because their recipe may have other operators by now.
+    """
+    return [[f.name, str(f.type), *unit_and_meaning(f)] for f in list(schema)[1:-1]]
 
 
 def rule_columns(*groups: pa.Schema) -> pa.Schema:

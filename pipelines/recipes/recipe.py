@@ -26,6 +26,7 @@ from nextscale.infra.tables.accounting import Prices
 from nextscale.infra.tables.versions import KEEP_DAYS
 from nextscale.operators.embeddings.inner_embeddings import InnerEmbeddings
 from nextscale.operators.embeddings.stored_features import StoredFeatures
+from nextscale.operators.image.blocklist import Blocklist
 from nextscale.operators.image.image_embedding import ImageEmbedding
 from nextscale.operators.image.level_image import MAX_CROPPED
 from nextscale.operators.models.image_features import ImageFeatures
@@ -206,6 +207,7 @@ class Recipe:
     workspace: FilePath  # a folder or an s3:// prefix
     sources: tuple[Source, ...]
     downloads: Downloads | None = None  # for samples whose images are URLs
+    blocklist: Blocklist | None = None  # images that must never be downloaded, stored or shown
     generate: Generate | None = None  # for tables of captions without images
     # For all operators that take an encoder and have none. Without it, they use bundled models.
     encoder: ImageFeatures | None = None

@@ -11,8 +11,10 @@ import pyarrow.compute as pc
 from nextscale.infra.image.pixels import DecodeError, Pixels, decode, encode_jpeg, resize_crop
 from nextscale.infra.schema import uniform_sql
 from nextscale.infra.video.process import VideoProcess
+from nextscale.operators.image.blocklist import Blocklist
 from nextscale.operators.text.text_probe import TextError
 from nextscale.pipelines.pages.html import jpeg_uri
+from nextscale.pipelines.sources.image_files import read_image_files
 from nextscale.pipelines.sources.look_up import look_up
 from nextscale.pipelines.sources.read import read_media
 from nextscale.pipelines.sources.source import Source
@@ -53,6 +55,7 @@ def previews(
     sources: Sequence[Source],
     dataset: str,
     choices: Sequence[Choice],
+    blocklist: Blocklist | None = None,
 ) -> list[Preview]:
     """Return previews of the chosen samples, in their order. ``con`` has the catalog's views."""
     ids = [choice.sample_id for choice in choices]
@@ -60,7 +63,7 @@ def previews(
     with VideoProcess() as process:
         by_id = {
             row["sample_id"]: _preview(process, by_name[row["source"]], row)
-            for row in read_samples(con, sources, dataset, ids)
+            for row in read_samples(con, sources, dataset, ids, blocklist)
         }
     return [
         replace(
@@ -73,14 +76,25 @@ def previews(
 
 
 def read_samples(
-    con: duckdb.DuckDBPyConnection, sources: Sequence[Source], dataset: str, ids: Sequence[str]
+    con: duckdb.DuckDBPyConnection,
+    sources: Sequence[Source],
+    dataset: str,
+    ids: Sequence[str],
+    blocklist: Blocklist | None = None,
 ) -> Iterator[dict[str, Any]]:
-    """Yield the rows of `look_up` with their media. Samples of other sources are left out."""
+    """Yield the rows of `look_up` with their media. Samples of other sources are left out.
+
+    Those on the ``blocklist`` have an error instead, also if no run has applied it yet.
+    """
     samples = look_up(con, dataset, ids)
     for source in sources:
         rows = samples.filter(pc.equal(samples["source"], source.name))
         for start in range(0, len(rows), LOAD_ROWS):
-            yield from read_media(source, rows.slice(start, LOAD_ROWS)).to_pylist()
+            some = rows.slice(start, LOAD_ROWS)
+            if blocklist:
+                errors = blocklist(read_image_files(source, some))["error"]
+                some = some.drop_columns("error").append_column("error", errors)
+            yield from read_media(source, some).to_pylist()
 
 
 def _preview(process: VideoProcess, source: Source, row: dict[str, Any]) -> Preview:

@@ -52,7 +52,7 @@ class Samples:
         choices = [Choice(row["sample_id"], self._value(row)) for row in rows]
         with explain_errors():
             with catalog.connect(recipe.storage, query="samples captions") as con:
-                shown = previews(con, recipe.sources, recipe.dataset, choices)
+                shown = previews(con, recipe.sources, recipe.dataset, choices, recipe.blocklist)
             samples = zip(shown, [row["status"] for row in rows], map(_outcome, rows), strict=True)
             return html.render(TEMPLATES, "samples.html", samples=[*samples], total=len(self))
 

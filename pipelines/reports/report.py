@@ -100,7 +100,7 @@ def _sections(con: duckdb.DuckDBPyConnection, recipe: Recipe, decided: Decided) 
     documents = load_record(storage, Tables.DOCUMENTS.of(dataset)) if recipe.level else None
 
     def show(choices: list[Choice]) -> list[Preview]:
-        return previews(con, recipe.sources, dataset, choices)
+        return previews(con, recipe.sources, dataset, choices, recipe.blocklist)
 
     duplicates = {record.table: record for part in decided.parts for record in part.duplicates}
     clusters = coverage.cluster_coverage(con, decided)

@@ -22,18 +22,23 @@ def look_up(con: duckdb.DuckDBPyConnection, dataset: str, ids: Sequence[str]) ->
         text = "coalesce(c.text, s.caption)"
         join = "LEFT JOIN captions AS c ON c.sample_id = s.sample_id AND c.dataset = $dataset"
 
+    error = "s.error"
+    if "scores_blocklist" in views:  # so that no page reads a listed image
+        error = "coalesce(s.error, if(b.error.stage = 'blocklist', b.error, NULL))"
+        join += " LEFT JOIN scores_blocklist AS b ON b.sample_id = s.sample_id"
+
     def first_of(keys: Sequence[str]) -> str:
         values = ", ".join(f"try_cast(s.metadata AS JSON) ->> '$.{key}'" for key in keys)
         return f"nullif(substr(coalesce({values}), 1, 500), '')"
 
-    names = [name for name in SAMPLES.names if name not in ("caption", "metadata")]
+    names = [name for name in SAMPLES.names if name not in ("caption", "metadata", "error")]
     columns = ", ".join(f's."{name}"' for name in names)
     # `read_media` needs the metadata of some images to turn them upright.
     turned = "CASE WHEN contains(s.metadata, 'Image Orientation') THEN s.metadata END AS metadata"
     sql = (
-        f"SELECT {columns}, {turned}, substr({text}, 1, 1000) AS shown, "
+        f"SELECT {columns}, {error} AS error, {turned}, substr({text}, 1, 1000) AS shown, "
         f"concat_ws(', ', {first_of(CREDIT_KEYS)}, {first_of(LICENCE_KEYS)}) AS credit "
         f"FROM samples AS s {join} WHERE s.sample_id IN (SELECT unnest($ids::VARCHAR[]))"
     )
-    parameters = {"ids": list(ids)} | ({"dataset": dataset} if join else {})
+    parameters = {"ids": list(ids)} | ({"dataset": dataset} if "captions" in views else {})
     return con.sql(sql, params=parameters).to_arrow_table()

@@ -53,6 +53,12 @@ def stored_archives(source: Source) -> TableRecord | None:
     return load_record(Storage(source.workspace), Tables.ARCHIVES.of(source.name))
 
 
+def image_places(source: Source) -> str:
+    """Return a text that changes if the names in documents may lead to other files."""
+    archives = stored_archives(source)
+    return source.image_folder + (archives.version if archives else "")
+
+
 def wanted_names(data: bytes | None, max_images: int) -> list[tuple[int, str]]:
     """Return (place, name) of a document's images, or nothing if its operator will reject it."""
     try:

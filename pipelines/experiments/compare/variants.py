@@ -22,7 +22,7 @@ HOLD_OUT = 0.05  # if the recipe has no `hold_out`
 # Sections that determine the samples, the held-out set and the measures
 _SHARED = (
     *("dataset", "workspace", "media", "sources", "downloads", "generate", "encoder", "probe"),
-    *("scores", "duplicates", "hold_out", "hold_out_by", "evaluate"),
+    *("blocklist", "scores", "duplicates", "hold_out", "hold_out_by", "evaluate"),
 )
 _SECTIONS = ("train", "tokenize", "pack", "documents", "captions")
 _SET_BY_TOKENS = ("train.steps", "train.epochs", "pack.copies")

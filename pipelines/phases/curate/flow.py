@@ -8,7 +8,7 @@ from typing import Generic, NamedTuple, TypeVar
 import pyarrow as pa
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.schema import ALL_IMAGES, SAMPLES, unit_and_meaning
+from nextscale.infra.schema import ALL_IMAGES, SAMPLES
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.image.frame_scores import FrameScores
@@ -17,6 +17,7 @@ from nextscale.operators.operator import Operator, name_of
 from nextscale.pipelines.decisions.balance import check_topics
 from nextscale.pipelines.decisions.columns import (
     ScoredPart,
+    describe_columns,
     duplicate_columns,
     is_for_rules,
     rule_columns,
@@ -29,6 +30,7 @@ from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import check_reads, check_weights
 from nextscale.pipelines.engine.pool import Pool
 from nextscale.pipelines.engine.table import Run, materialize
+from nextscale.pipelines.phases.curate.blocked import blocklist_phase, check_blocklist
 from nextscale.pipelines.phases.curate.downloads import check_downloads, download_phase
 from nextscale.pipelines.phases.curate.inputs import SampleInput, ScoreColumns, StoredInput
 from nextscale.pipelines.phases.fitted.fitting import check_fitted, fit_operator
@@ -102,10 +104,17 @@ def score_and_decide(
 
     ``score_input`` is `SampleInput`, or a subclass that adds what operators need besides the file.
     """
-    groups = score_sources(recipe, recipe.sources, samples, run, score_input)
+    blocked = {
+        source.name: run(recipe.storage, blocklist_phase(recipe.blocklist, source, record))
+        for source, record in zip(recipe.sources, samples, strict=True)
+        if recipe.blocklist
+    }
+    groups = score_sources(recipe, recipe.sources, samples, run, score_input, blocked)
     for_rules = [is_for_rules(schema.names) for schema in score_schemas(recipe)]
     parts = tuple(
-        ScoredPart(part, tuple(_choose(groups[part.source.name], for_rules)))
+        ScoredPart(
+            part, (*_of(blocked, part.source), *_choose(groups[part.source.name], for_rules))
+        )
         for part in dataset_parts(recipe.sources, samples)
     )
     if recipe.duplicates is not None:
@@ -131,14 +140,22 @@ def _choose(groups: Iterable[TableRecord], mask: Iterable[bool]) -> Iterable[Tab
     return (group for group, chosen in zip(groups, mask, strict=True) if chosen)
 
 
+def _of(tables: Mapping[str, TableRecord] | None, source: Source) -> tuple[TableRecord, ...]:
+    return (tables[source.name],) if tables else ()
+
+
 def score_sources(
     recipe: Recipe,
     sources: Sequence[Source],
     samples: Sequence[TableRecord],
     run: Run = materialize,
     score_input: Callable[..., SampleInput] = SampleInput,
+    blocked: Mapping[str, TableRecord] | None = None,
 ) -> dict[str, tuple[TableRecord, ...]]:
-    """Compute the score groups in the recipe's order, and return their tables by source."""
+    """Compute the score groups in the recipe's order, and return their tables by source.
+
+    ``blocked`` contains the table of the blocklist for each source. Its failed rows are skipped.
+    """
     tables: dict[str, tuple[TableRecord, ...]] = {source.name: () for source in sources}
     for group, schema in zip(recipe.scores, score_schemas(recipe), strict=True):
         operators = tuple(
@@ -153,21 +170,20 @@ def score_sources(
                 pool = STORED_POOL
         elif pool == Pool() and any(ALL_IMAGES.name in op.reads for op in operators):
             pool = ALL_IMAGES_POOL
-        # For reports, whose recipe may have other operators by now
-        columns = [[f.name, str(f.type), *unit_and_meaning(f)] for f in list(schema)[1:-1]]
         for source, record in zip(sources, samples, strict=True):
+            earlier = (*_of(blocked, source), *tables[source.name])
             phase = Phase(
                 table=Tables.SCORES.of(source.name, group.name),
                 key="sample_id",
                 schema=schema,
-                input=create_input(source, record, tables[source.name], group.gate),
+                input=create_input(source, record, earlier, group.gate),
                 num_parts=len(record.parts),
                 operators=operators,
                 pool=pool,
-                inputs=(record, *tables[source.name]),
+                inputs=(record, *earlier),
                 spec={"group": group.name},
                 row_filter=group.gate and f"{group.gate} {VERSION}",
-                metadata={"columns": columns},
+                metadata={"columns": describe_columns(schema)},
             )
             tables[source.name] += (run(recipe.storage, phase),)
     return tables
@@ -203,6 +219,7 @@ def score_columns(recipe: Recipe, curated: Curated, names: Sequence[str]) -> Sco
 
 def check_scores(recipe: Recipe) -> pa.Schema:
     """Return the columns that rules may name. Raises ConfigError for invalid gates and rules."""
+    check_blocklist(recipe)
     _check_operators(recipe)
     schemas: list[pa.Schema] = []
     for group, schema in zip(recipe.scores, score_schemas(recipe), strict=True):
@@ -266,7 +283,7 @@ def check_workspace(
     documents or scores need the captions of the sources. Raises ConfigError.
     """
     scores = [operator for group in recipe.scores for operator in group.operators]
-    check_weights((*scores, *operators))
+    check_weights((*scores, *operators, *filter(None, [recipe.blocklist])))
     recipe.storage.check(writable=True)
     listings = list_sources(recipe.sources)
     for source in recipe.sources:

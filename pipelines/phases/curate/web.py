@@ -21,7 +21,7 @@ from nextscale.pipelines.phases.curate import flow
 from nextscale.pipelines.phases.curate.inputs import KeptInput, SampleInput, ScoreColumns
 from nextscale.pipelines.recipes.web import WebRecipe
 from nextscale.pipelines.sources.index import Listings
-from nextscale.pipelines.sources.page_images import read_page_images, stored_archives, wanted_names
+from nextscale.pipelines.sources.page_images import image_places, read_page_images, wanted_names
 from nextscale.pipelines.sources.parts import dataset_parts
 
 SAMPLES_PER_PART = 512  # with 4 images of 100 kB per page, about 200 MB per file
@@ -86,8 +86,7 @@ class WebInput(SampleInput):
 
     @cached_property
     def _places(self) -> str:
-        archives = stored_archives(self.source)
-        return super()._places + self.source.image_folder + (archives.version if archives else "")
+        return super()._places + image_places(self.source)
 
     def load(self, storage: Storage, rows: pa.Table) -> pa.Table:
         rows = super().load(storage, rows)

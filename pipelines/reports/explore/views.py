@@ -118,7 +118,11 @@ class Explorer:
                 [ids],
             ).fetchall()
         )
-        shown = zip(ids, previews(con, recipe.sources, recipe.dataset, chosen), strict=True)
+        shown = zip(
+            ids,
+            previews(con, recipe.sources, recipe.dataset, chosen, recipe.blocklist),
+            strict=True,
+        )
         [(total,)] = con.execute(f"SELECT count(*) FROM ({rows})").fetchall()
         return {
             "tiles": [
@@ -228,7 +232,9 @@ class Explorer:
         """Return the values of the template for one sample."""
         recipe = self.recipe
         lines = list(explain(recipe.storage, sample_id, recipe.dataset))
-        rows = read_samples(self._con, recipe.sources, recipe.dataset, [sample_id])
+        rows = read_samples(
+            self._con, recipe.sources, recipe.dataset, [sample_id], recipe.blocklist
+        )
         has_images = recipe.medium.is_image
         return {
             "lines": lines,

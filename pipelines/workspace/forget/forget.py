@@ -5,7 +5,6 @@ rows are removed from the tables, and their documents from the packs. An interru
 resumes when the command runs again. No other sample is computed again.
 """
 
-import os
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import NamedTuple
@@ -15,6 +14,7 @@ from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import TEMPORARY, Storage
 from nextscale.infra.tables import forgotten, leases
 from nextscale.infra.tables.names import Tables, parse_table
+from nextscale.infra.tables.own_files import own_files
 from nextscale.infra.tables.records import load_record
 from nextscale.operators.vlm.stored_answers import ANSWERS
 from nextscale.pipelines.pages.html import is_own_page
@@ -35,7 +35,6 @@ from nextscale.pipelines.workspace.forget.purge_tables import (
 from nextscale.pipelines.workspace.forget.removal import (
     Removal,
     load_pending,
-    own_files,
     select_samples,
 )
 
@@ -122,10 +121,11 @@ def _carry_out(recipe: Recipe, removal: Removal, request: Request) -> int:
 
 
 def _input_test(recipe: Recipe, ids_file: str | None) -> Callable[[str], bool]:
-    """Return a test whether a full path is the file of the request, or belongs to a source."""
+    """Return a test whether a full path is the request, a blocklist, or part of a source."""
     tests = [is_in_source(source) for source in recipe.sources if not source.is_custom]
-    request = os.path.abspath(ids_file) if ids_file else None
-    return lambda path: path == request or any(test(path) for test in tests)
+    lists = [*filter(None, [ids_file]), *(recipe.blocklist.paths if recipe.blocklist else ())]
+    files = {Storage(path).root for path in lists}
+    return lambda path: path in files or any(test(path) for test in tests)
 
 
 def _read_names(path: str) -> list[str]:

@@ -14,7 +14,8 @@ import pyarrow.parquet as pq
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten, leases
 from nextscale.infra.tables.names import Tables
-from nextscale.pipelines.workspace.forget.removal import Removal, parquet_files
+from nextscale.infra.tables.own_files import parquet_files
+from nextscale.pipelines.workspace.forget.removal import Removal
 
 _HEX = re.compile(rb"[0-9a-f]{32,64}")
 # A blocklist in `reference_images` must still find the image. Hidden folders are those of tools.

@@ -6,10 +6,11 @@ import pyarrow.compute as pc
 
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables
+from nextscale.infra.tables.own_files import parquet_files
 from nextscale.operators.embeddings.clusters import ancestor
 from nextscale.operators.vectors import Matrix, best_matches, to_matrix
 from nextscale.pipelines.phases.fitted.stored import read_ids
-from nextscale.pipelines.workspace.forget.removal import Removal, parquet_files
+from nextscale.pipelines.workspace.forget.removal import Removal
 
 _MIN_IMAGES = 10  # in a centre that stays, so that it does not resemble a single one
 

@@ -15,7 +15,7 @@ from nextscale.infra.store.part_files import part_file
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
 from nextscale.infra.tables.names import Tables, parse_table
-from nextscale.infra.tables.own_files import is_own_file
+from nextscale.infra.tables.own_files import is_own_file, own_files, parquet_files
 from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.pipelines.decisions.duplicates.known_pairs import FOLDER as PAIRS
 from nextscale.pipelines.engine.row_inputs import (
@@ -25,7 +25,7 @@ from nextscale.pipelines.engine.row_inputs import (
     write_row_inputs,
 )
 from nextscale.pipelines.sources.source import listing_path
-from nextscale.pipelines.workspace.forget.removal import Removal, own_files, parquet_files
+from nextscale.pipelines.workspace.forget.removal import Removal
 
 _IDS = ("sample_id", "sample_ids", "doc_id", "uri")
 """Columns that identify the samples of a row; ``uri`` in the lists of a source's files."""

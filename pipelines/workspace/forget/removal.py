@@ -16,7 +16,7 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten
 from nextscale.infra.tables.forgotten import PENDING
 from nextscale.infra.tables.names import Tables, parse_table
-from nextscale.infra.tables.own_files import is_own_file
+from nextscale.infra.tables.own_files import parquet_files
 from nextscale.infra.tables.records import load_versions
 
 METADATA = "Other fields of a sample are in `metadata`: use metadata->>'user' = 'anna'"
@@ -87,17 +87,6 @@ def select_samples(
         removal = _describe(con, storage, views)
         documents, orphans = removal.documents | orphans, orphans - removal.documents
         return replace(removal, documents=documents, conditions=conditions, orphans=orphans)
-
-
-def own_files(storage: Storage, folder: str) -> list[str]:
-    """Return the files below a folder, without those of the user."""
-    return [path for path, _, _ in storage.find(folder) if is_own_file(path)]
-
-
-def parquet_files(storage: Storage, folder: str, column: str) -> list[str]:
-    """Return the files with a column in a folder, of all versions and unfinished runs."""
-    files = (path for path in own_files(storage, folder) if path.endswith(".parquet"))
-    return [path for path in files if column in storage.read_rows(path, []).column_names]
 
 
 def _find_orphans(con: duckdb.DuckDBPyConnection, storage: Storage) -> frozenset[str]:

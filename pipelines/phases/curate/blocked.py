@@ -1,0 +1,125 @@
+"""The `blocklist` of a recipe: a score group before all others, which fails the listed samples.
+
+    samples/<source>  ─►  scores/<source>/blocklist  ─►  the other score groups
+
+No later phase reads a failed sample. A changed list only computes this table again. Downloads use
+the same lists, so that a listed image is not written to the workspace.
+"""
+
+import shlex
+from dataclasses import dataclass
+from functools import cached_property
+
+import pyarrow as pa
+
+from nextscale.infra.errors import ConfigError
+from nextscale.infra.sql import catalog
+from nextscale.infra.sql.queries import scan, scan_files
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.names import Tables, parse_table
+from nextscale.infra.tables.own_files import parquet_files
+from nextscale.infra.tables.records import TableRecord
+from nextscale.operators.image.blocklist import STAGE, Blocklist
+from nextscale.operators.image.prepared_lists import KINDS
+from nextscale.pipelines.decisions.columns import describe_columns, score_schema
+from nextscale.pipelines.engine.phase import Phase
+from nextscale.pipelines.engine.pool import Pool
+from nextscale.pipelines.engine.table import load_existing
+from nextscale.pipelines.phases.curate.inputs import SampleInput
+from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.sources.image_files import read_image_files
+from nextscale.pipelines.sources.page_images import image_places
+from nextscale.pipelines.sources.source import Source
+
+CONDITION = "blocked IS NOT NULL"  # of the listed samples, for `forget`
+
+
+@dataclass(frozen=True)
+class ImageFilesInput(SampleInput):
+    """Samples of a source with the files and URLs of all their images."""
+
+    @property
+    def columns(self) -> tuple[str, ...]:
+        return (*super().columns, "image_files", "image_urls")
+
+    @cached_property
+    def _places(self) -> str:
+        return super()._places + image_places(self.source)
+
+    def load(self, storage: Storage, rows: pa.Table) -> pa.Table:
+        return read_image_files(self.source, rows)
+
+
+def blocklist_phase(blocklist: Blocklist, source: Source, samples: TableRecord) -> Phase:
+    """Return the phase that compares all images of a source with the lists."""
+    schema = score_schema([blocklist])
+    return Phase(
+        table=Tables.SCORES.of(source.name, STAGE),
+        key="sample_id",
+        schema=schema,
+        input=ImageFilesInput(source, samples),
+        num_parts=len(samples.parts),
+        operators=(blocklist,),
+        pool=Pool(batch_rows=16),  # a page may have many images
+        inputs=(samples,),
+        metadata={"columns": describe_columns(schema)},
+    )
+
+
+def check_blocklist(recipe: Recipe) -> None:
+    """Raise ConfigError if the recipe cannot apply its lists, or has them in a score group."""
+    if recipe.blocklist:
+        recipe.require_media("`blocklist`", "image", "pair", "web", "conversation")
+        if not recipe.blocklist.paths:
+            raise ConfigError(f"`blocklist` has no list: set one of {', '.join(KINDS)} to a file")
+    for group in recipe.scores:
+        if any(isinstance(operator, Blocklist) for operator in group.operators):
+            raise ConfigError(
+                f"scores.{group.name}: `blocklist` also applies to downloads and reports: move it "
+                "to the top of the recipe, as in `blocklist: {md5: FILE}`"
+            )
+        if group.name == STAGE and recipe.blocklist:
+            raise ConfigError(f"score group `{STAGE}` has the table of `blocklist`: rename it")
+
+
+def require_no_copies(recipe: Recipe, name: str = "") -> None:
+    """Raise ConfigError if the workspace has data of samples from before they were listed.
+
+    Call this when the decisions are up to date. A run cannot delete these data itself, because
+    other runs may be reading their files. ``name`` is the recipe's file, for the message.
+    """
+    if recipe.blocklist is None:
+        return
+    storage = recipe.storage
+    records = [load_existing(storage, Tables.SCORES.of(s.name, STAGE)) for s in recipe.sources]
+    listed = " UNION ALL ".join(
+        f"SELECT sample_id FROM {scan(storage, record)} WHERE {CONDITION}"
+        for record in records
+        if record.num_failed
+    )
+    if not listed or not (stored := _stored_samples(storage)):
+        return
+    with catalog.connect(storage, views=False) as con:
+        sql = f"SELECT count(*) FROM ({listed}) SEMI JOIN ({stored}) USING (sample_id)"
+        [(count,)] = con.execute(sql).fetchall()
+    if count:
+        command = f'nextscale forget {shlex.quote(name or "RECIPE")} --where "{CONDITION}"'
+        raise ConfigError(
+            f"the workspace still has data of {count:,} samples of dataset {recipe.dataset} that "
+            f"are on its blocklist now: run `{command}`, and then this command again"
+        )
+
+
+def _stored_samples(storage: Storage) -> str:
+    """Return a query for the samples with downloads, scores or documents in any version."""
+    has_file = "len(list_filter(downloads, lambda image: image.uri IS NOT NULL)) > 0"
+    selects = []
+    for kind, column, select in (
+        (Tables.SAMPLES, "downloads", f"SELECT sample_id FROM {{}} WHERE {has_file}"),
+        (Tables.SCORES, "sample_id", "SELECT sample_id FROM {}"),
+        (Tables.DOCUMENTS, "sample_ids", "SELECT unnest(sample_ids) AS sample_id FROM {}"),
+    ):
+        files = [f for f in parquet_files(storage, kind, column) if parse_table(f).group != STAGE]
+        if files:
+            selects.append(select.format(scan_files(storage, files, by_name=True)))
+    return " UNION ALL ".join(selects)
