@@ -309,6 +309,7 @@ class Medium(ABC):
     is_streamed = False
 
     loaded = pa.schema([("bytes", pa.large_binary())])  # the columns that `read` returns
+    is_crawled = False  # whether it comes from the web, so that `init` adds a rule for safety
     is_image = False  # whether `bytes` is an encoded image
     # The column that contains the paths or URLs of a sample's images, if it has any.
     image_names_in: Literal["uri", "files", "bytes"] | None = None

@@ -44,6 +44,8 @@ captions:
     - {name: wrong_caption, keep: "text_similarity > $caption_threshold"}
   pool: {unit_rows: 16}
 """
+# The score group and the rule against unsafe images, which are comments in the starters.
+SAFETY = re.compile(r"  # - name: safety.*\n(?:  #   .*\n)+|    # - \{name: unsafe.*\n")
 MAX_LEFT_OUT = 0.05  # share of images without a caption that is not worth a model
 MAX_WRITTEN = 1_000  # captions that are written without --captions: about two hours on a CPU core
 
@@ -128,9 +130,12 @@ def create_recipe(
             notes.append(f"other texts: {names}. To use one as caption, set `caption_column` to it")
     text = use_bundled_models(text) if offline else pin_models(text)
     is_table = medium.image_names_in and kind in ("parquet", "jsonl", "csv")
-    if is_table and has_urls(path, kind, medium.name):
+    if needs_downloads := is_table and has_urls(path, kind, medium.name):
         section = "downloads: {}                      # downloads the images, which are URLs"
         text = text.replace("\nscores:", f"\n{section}\n\nscores:", 1)
+    if needs_downloads or medium.is_crawled:
+        text, note = enable_safety(text, offline)
+        notes.append(note)
     output.parent.mkdir(parents=True, exist_ok=True)
     output.write_text(text, encoding="utf-8")
     notes.append(f"{output}: a recipe for {path} ({kind})")
@@ -191,6 +196,26 @@ def pin_models(text: str) -> str:
         raise ConfigError(
             "Hugging Face is not reachable: try again, or add --offline to use the bundled models"
         ) from None
+
+
+def enable_safety(text: str, is_offline: bool) -> tuple[str, str]:
+    """Return a starter whose rule `unsafe` is not a comment, if its model exists, and a note."""
+    problem = "--offline has no model for it"
+    if not is_offline:
+        [model] = re.findall(r"# +model: (\S+)", "".join(SAFETY.findall(text)))
+        try:
+            text = text.replace(model, find_checkpoint(model).identity)
+        except ConfigError as error:
+            problem = str(error)
+        else:
+            text = SAFETY.sub(lambda lines: re.sub(r"(?m)^( +)# ", r"\1", lines[0]), text)
+            return text, (
+                f"the rule `unsafe` uses {model}, which needs seconds per image without a GPU"
+            )
+    return text, (
+        "warning: no rule rejects unsafe (NSFW) images. To add it, uncomment the score group "
+        f"`safety` and the rule `unsafe`. They are off because: {problem}"
+    )
 
 
 def has_urls(path: str, kind: str, media: str) -> bool:

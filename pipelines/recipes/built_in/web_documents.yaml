@@ -4,6 +4,7 @@
 # Each line is {"texts": [...], "images": [...]}: at each position, either a text or the name of an
 # image (a file relative to `path`) and null in the other list. All other keys are metadata.
 # If the names are URLs, as in the published datasets, add: downloads: {}
+# No rule here rejects unsafe images. `nextscale init web` writes one, see docs/guides/safety.md.
 
 media: web
 dataset: pages

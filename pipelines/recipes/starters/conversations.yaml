@@ -11,15 +11,23 @@ sources:
     path: PATH
     # image_folder: images         # if the paths of the images start in another folder
 
+# blocklist: {domains: domains.txt, md5: md5.txt}     # also urls, sha256 and pdq
+
 scores:
   - name: turns
     operators: [web_text, web_images]          # measure the texts, and each image
     pool: {unit_rows: 64, batch_rows: 16}
+  # - name: safety                 # for the rule `unsafe`; seconds per image without a GPU
+  #   operators:
+  #     - use: image_classifier    # the highest score of all images
+  #       model: Freepik/nsfw_image_detector
+  #       columns: {nsfw: [medium, high]}
 
 duplicates: {}                     # equal texts about equal images
 
 decide:
   rules:                           # applied in order
+    # - {name: unsafe, keep: "nsfw < 0.5"}     # needs the score group `safety`
     - {name: images, keep: "num_images_kept = num_images"}     # the texts need all of them
     - {name: copy, keep: "NOT exact_duplicate"}
 

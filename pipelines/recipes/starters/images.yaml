@@ -10,6 +10,8 @@ sources:
     kind: KIND                     # folder, webdataset, parquet or csv
     path: PATH
 
+# blocklist: {domains: domains.txt, md5: md5.txt}     # also urls, sha256 and pdq
+
 encoder:                           # a hub id or a folder
   model: google/siglip2-base-patch16-224  # 1.5 GB, downloaded once
 
@@ -26,6 +28,12 @@ scores:                            # one table per group; adding a group recompu
       - similarity                 # of the image and its caption
       - image_embedding            # for `duplicates: {semantic: {}}`
     pool: {unit_rows: 64}          # uses all GPUs, or else all cores
+  # - name: safety                 # for the rule `unsafe`; seconds per image without a GPU
+  #   gate: least(width, height) >= 256
+  #   operators:
+  #     - use: image_classifier    # sexual content; add the class `low` for suggestive images
+  #       model: Freepik/nsfw_image_detector
+  #       columns: {nsfw: [medium, high]}
 
 duplicates: {}                     # exact and perceptual; the largest that passes the rules stays
 
@@ -35,6 +43,7 @@ decide:
       keep: >-
         least(width, height, (metadata ->> 'original_width')::INT,
         (metadata ->> 'original_height')::INT) >= 256
+    # - {name: unsafe, keep: "nsfw < 0.5"}     # needs the score group `safety`
     - {name: blurred, keep: "clarity > 0.3"}
     - {name: copy, keep: "NOT (exact_duplicate OR perceptual_duplicate)"}
     # - {name: placeholder, keep: "perceptual_group_captions < 20"}     # such as "image removed"

@@ -11,13 +11,21 @@ sources:
     format: KIND                   # of a published dataset, or `columns` of others
     path: PATH
 
+# blocklist: {domains: domains.txt, md5: md5.txt}     # also urls, sha256 and pdq
+
 scores:
   - name: heuristics               # no models
     operators: [perceptual_hash, clarity, pair_changes, edit_types]
     pool: {unit_rows: 128, batch_rows: 16}
+  # - name: safety                 # for the rule `unsafe`; seconds per image without a GPU
+  #   operators:
+  #     - use: image_classifier    # the highest score of the inputs and the output
+  #       model: Freepik/nsfw_image_detector
+  #       columns: {nsfw: [medium, high]}
 
 decide:
   rules:                           # applied in order
+    # - {name: unsafe, keep: "nsfw < 0.5"}     # needs the score group `safety`
     - {name: small, keep: "least(width, height, input_width, input_height) >= 256"}
     - {name: other_ratio, keep: "aspect_change < 1.02"}
     - {name: moved, keep: "shift < 1.5 AND abs(zoom - 1) < 0.005"}     # the whole image

@@ -25,12 +25,19 @@ scores:
     gate: duration_s BETWEEN 2 AND 20 AND motion > 4
     operators: [topics]
     pool: {unit_rows: 16, batch_rows: 8}
+  # - name: safety                 # for the rule `unsafe`; seconds per image without a GPU
+  #   gate: duration_s BETWEEN 2 AND 20 AND motion > 4
+  #   operators:
+  #     - use: image_classifier    # the highest score of all candidate frames
+  #       model: Freepik/nsfw_image_detector
+  #       columns: {nsfw: [medium, high]}
 
 decide:
   rules:                           # applied in order
     - {name: short, keep: "duration_s >= 2"}
     - {name: long, keep: "duration_s <= 20"}
     - {name: still, keep: "motion > 4"}        # pixels per second at a short side of 256
+    # - {name: unsafe, keep: "nsfw < 0.5"}     # needs the score group `safety`
   # balance: {keep_rates: {human: 0.5}}
 
 frames: {every_s: 2}               # candidates; their motion decides which are kept

@@ -10,15 +10,23 @@ sources:
     kind: KIND                     # jsonl or parquet
     path: PATH                     # columns: texts and images, two lists of equal length
 
+# blocklist: {domains: domains.txt, md5: md5.txt}     # also urls, sha256 and pdq
+
 scores:
   - name: pages
     operators:
       - web_text
       - {use: web_images, min_side: 150, max_ratio: 2.0, min_clarity: 0.3}   # selects images
     pool: {unit_rows: 64, batch_rows: 16}
+  # - name: safety                 # for the rule `unsafe`; seconds per image without a GPU
+  #   operators:
+  #     - use: image_classifier    # the highest score of the kept images
+  #       model: Freepik/nsfw_image_detector
+  #       columns: {nsfw: [medium, high]}
 
 decide:
   rules:                           # applied in order
+    # - {name: unsafe, keep: "nsfw < 0.5"}     # needs the score group `safety`
     - {name: images, keep: "num_images_kept BETWEEN 1 AND 30"}
     - {name: words, keep: "num_words BETWEEN 20 AND 20000"}
     - {name: english, keep: "language = 'en' AND language_score > 0.3"}

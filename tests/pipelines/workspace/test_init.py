@@ -84,7 +84,9 @@ def test_images_with_urls_are_downloaded(tmp_path, monkeypatch, capsys):
         (tmp_path / name).mkdir()
         pq.write_table(pa.table(table), f"{name}/a.parquet")
         assert main(["init", name, name, "--offline"]) == 0
-        assert "First, change" not in capsys.readouterr().out
+        notes = capsys.readouterr().out
+        assert "First, change" not in notes
+        assert "no rule rejects unsafe (NSFW) images" in notes
         assert load_recipe(f"{name}.yaml").downloads is not None
     (tmp_path / "lists").mkdir()
     (tmp_path / "lists/a.tsv").write_text(f"A cat\t{url}\n")  # Conceptual Captions

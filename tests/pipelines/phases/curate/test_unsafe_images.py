@@ -1,0 +1,96 @@
+"""The starters' rule `unsafe`. A classifier of cats stands in for the published model."""
+
+import re
+from pathlib import Path
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+
+import nextscale
+from nextscale.infra.errors import ConfigError
+from nextscale.infra.networks.hub import Checkpoint
+from nextscale.operators.web import http_images
+from nextscale.pipelines.run import pipeline_of
+from nextscale.pipelines.sources.source import all_media
+from nextscale.pipelines.workspace import init
+from tests.conftest import published
+from tests.misbehaving_server import misbehaving_server
+
+MODEL = "Freepik/nsfw_image_detector"
+TEXT = "The lava lamp stands in the living room, and the bottle contains coloured wax. " * 3
+
+
+@pytest.fixture(autouse=True)
+def hub_with_all_models(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(init, "find_checkpoint", lambda name: Checkpoint(name, "a" * 40))
+
+
+def write_table(media, urls):
+    images = {"url": urls, "caption": [TEXT] * len(urls)}
+    pages = {
+        "texts": [[TEXT, None, None]] * len(urls),
+        "images": [[None, urls[-1], u] for u in urls],
+    }
+    pq.write_table(pa.table(images if media == "images" else pages), "rows.parquet")
+
+
+@pytest.mark.parametrize("medium", all_media(), ids=lambda medium: medium.plural)
+def test_the_comments_of_each_starter_with_images_are_a_valid_rule(medium):
+    if medium.plural == "texts":
+        return
+    text = medium.starter.read_text().replace("format: KIND", "format: magicbrush")
+    Path("off.yaml").write_text(text := text.replace("KIND", medium.kinds[0]))
+    text = re.sub("# blocklist: ", "blocklist: ", init.enable_safety(text, is_offline=False)[0])
+    Path("on.yaml").write_text(text)
+    off, on = nextscale.load_recipe("off.yaml"), nextscale.load_recipe("on.yaml")
+    pipeline_of(on).check_rules(on)
+    assert on.scores[:-1] == off.scores
+    assert {rule.name for rule in {*on.decide.rules} - {*off.decide.rules}} == {"unsafe"}
+
+
+@pytest.mark.parametrize(
+    ("media", "name", "has_rule"),
+    [("images", "http://a.org/1.jpg", True), ("images", "1.jpg", False), ("web", "1.jpg", True)],
+)
+def test_init_adds_the_rule_for_urls_and_pages(media, name, has_rule, monkeypatch):
+    monkeypatch.setattr(init, "check", lambda *args, **options: None)
+    write_table(media, [name])
+    path, notes = init.create_recipe(media, "rows.parquet")
+    recipe = nextscale.load_recipe(path)
+    assert ("unsafe" in [rule.name for rule in recipe.decide.rules]) == has_rule
+    assert (f"{MODEL}@{'a' * 40}" in path.read_text()) == has_rule
+    assert any("unsafe" in note for note in notes) == has_rule
+
+
+def test_init_warns_if_the_model_is_not_available(monkeypatch):
+    def refuse(name):
+        raise ConfigError(f"cannot download the model {name}")
+
+    monkeypatch.setattr(init, "find_checkpoint", refuse)
+    write_table("web", ["http://a.org/1.jpg"])
+    path, [warning, _] = init.create_recipe("web", "rows.parquet")
+    assert re.fullmatch(
+        f"warning: no rule rejects unsafe.*cannot download the model {MODEL}", warning
+    )
+    assert [group.name for group in nextscale.load_recipe(path).scores] == ["pages"]
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("media", ["images", "web"])
+def test_the_rule_rejects_what_the_classifier_finds(media, photos, curate_here):
+    """The stand-in is a model of timm, like the published one."""
+    stand_in = published("timm/resnet18.a1_in1k")
+    cats = '["tabby, tabby cat", tiger cat, Egyptian cat]'
+    files = {f"/{name}": (photos / name).read_bytes() for name in ("chelsea.png", "coffee.png")}
+    http_images._ROBOTS.clear()
+    with misbehaving_server(files) as server:
+        write_table(media, [server.url + name for name in files])
+        path = init.create_recipe(media, "rows.parquet", offline=True).path
+        text = init.enable_safety(path.read_text(), is_offline=False)[0]
+        path.write_text(re.sub(rf"{MODEL}\S*", stand_in, text).replace("[medium, high]", cats))
+        recipe = nextscale.load_recipe(path, {"downloads.operator.allow_private": True})
+        curate_here(recipe)
+    sql = "SELECT 'unsafe' IN failed_rules, nsfw > 0.5 FROM results ORDER BY key"
+    assert nextscale.connect(recipe).sql(sql).fetchall() == [(True, True), (False, False)]
