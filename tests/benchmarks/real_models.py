@@ -29,7 +29,7 @@ from nextscale.operators.vlm.caption import Caption
 from nextscale.operators.vlm.chat_completions import check_endpoint
 
 SMOLVLM = "HuggingFaceTB/SmolVLM-256M-Instruct"
-REQUEST = {"prompt": "Describe this image in one sentence.", "max_tokens": 80}  # as `init`
+REQUEST = {"prompt": "caption.txt", "max_tokens": 80}  # as `init`
 
 
 def table(images):

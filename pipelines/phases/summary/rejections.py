@@ -12,7 +12,6 @@ from nextscale.pipelines.decisions import snapshot
 from nextscale.pipelines.engine.table import load_existing
 from nextscale.pipelines.phases.summary.crops import STRONG_CROP, strong_crops
 from nextscale.pipelines.phases.summary.funnel import funnel, tokens_of
-from nextscale.pipelines.recipes.images import ImageRecipe
 from nextscale.pipelines.recipes.recipe import Recipe
 
 """Exit status of a command that keeps no sample, unless the user passes --allow-empty."""
@@ -109,9 +108,7 @@ def _rule_lines(recipe: Recipe, steps: dict[str, int], num_seen: int) -> list[st
 
 
 def _missing_texts(recipe: Recipe) -> Iterator[str]:
-    """Yield how many documents only contain images, because this does not fail them."""
-    if isinstance(recipe, ImageRecipe) and recipe.documents.has_other_text:
-        return
+    """Yield how many documents have no caption or transitions, because this does not fail them."""
     storage = recipe.storage
     captions = load_existing(storage, Tables.CAPTIONS.of(recipe.dataset))
     documents = load_existing(storage, Tables.DOCUMENTS.of(recipe.dataset))
@@ -123,8 +120,8 @@ def _missing_texts(recipe: Recipe) -> Iterator[str]:
         ).fetchall()
     if count:
         yield (
-            f"{count:,} of {count_kept(recipe):,} documents of {recipe.dataset} have no text: "
-            f"for a model to write it, {recipe.medium.with_captioner}"
+            f"{count:,} of {count_kept(recipe):,} documents of {recipe.dataset} have no given or "
+            f"generated text: for a model to write it, {recipe.medium.with_captioner}"
         )
 
 

@@ -58,6 +58,7 @@ def document_phase(recipe: Recipe, decisions: TableRecord, ocr: TableRecord, sha
             inversion=share,
             inversion_seed=SEED,
             scores=ScoreColumns(("ocr_text",), (ocr,)),
+            has_other_text=True,
         ),
         num_parts=len(parts),
         operators=(operator,),

@@ -67,7 +67,7 @@ def test_every_image_becomes_a_document(curate_here):
     sql = "SELECT engine, caption FROM results JOIN captions USING (sample_id) ORDER BY key"
     rows = nextscale.connect(recipe).sql(sql).fetchall()
     assert rows == [("given", GIVEN), ("none", None), ("none", None)]
-    assert loss_lines(recipe)[1].startswith("2 of 3 documents of images have no text")
+    assert loss_lines(recipe)[1].startswith("2 of 3 documents of images have no given or")
 
     export = export_dataset(recipe, "parquet")
     captions = pq.read_table(f"{export.path}/data")["caption"].to_pylist()
