@@ -1,10 +1,7 @@
 """Detect and read the text in images (OCR)."""
 
-import importlib.util
 from dataclasses import dataclass
-from importlib.metadata import version as version_of
-from pathlib import Path
-from typing import Any, ClassVar, NamedTuple
+from typing import ClassVar, NamedTuple
 
 import numpy as np
 import pyarrow as pa
@@ -13,13 +10,10 @@ from numpy.typing import NDArray
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import Pixels, images_of
 from nextscale.infra.lazy_modules import cv2
-from nextscale.infra.networks.hub import hash_file
-from nextscale.infra.networks.memory import cache_models
 from nextscale.infra.schema import column, make_schema
 from nextscale.operators.columns import append_rows
+from nextscale.operators.models.ocr import load_ocr, ocr_identity
 
-_DETECTOR = "PP-OCRv6_det_small.onnx"
-_RECOGNIZER = "PP-OCRv6_rec_small.onnx"
 _MIN_SIDE = 8  # pixels; letters are not legible in smaller images
 _MIN_OBJECT_SHARE = 0.1  # of the image area; see `is_object`
 _MAX_OBJECT_RATIO = 2.0  # long side / short side
@@ -67,10 +61,7 @@ class TextInImage:
     @property
     def identity(self) -> str:
         """Package version and hashes of the models. Raises ConfigError if it is not installed."""
-        models = _models()
-        names = (_DETECTOR, _RECOGNIZER) if self.recognize else (_DETECTOR,)
-        hashes = " ".join(hash_file(models / name) for name in names)
-        return f"rapidocr {version_of('rapidocr')} {hashes}"
+        return ocr_identity(self.recognize)
 
     def __call__(self, batch: pa.Table) -> pa.Table:
         images, names = images_of(batch), self.writes.names
@@ -83,7 +74,7 @@ class TextInImage:
         if min(rgb.shape[:2]) < _MIN_SIDE:
             return no_text
         bgr = np.ascontiguousarray(rgb[..., ::-1])  # the channel order of PaddleOCR
-        output = _load_engine(self.min_score)(bgr, use_rec=self.recognize)
+        output = load_ocr(self.min_score)(bgr, use_rec=self.recognize)
         if output.boxes is None or len(output.boxes) == 0:
             return no_text
         boxes = np.asarray(output.boxes, np.float64)
@@ -144,39 +135,3 @@ def covered(boxes: NDArray[np.float64], height: int, width: int) -> float:
     for box in boxes:
         cv2.fillConvexPoly(mask, np.round(box).astype(np.int32), 1)
     return cv2.countNonZero(mask) / mask.size
-
-
-def _models() -> Path:
-    """Return the folder of rapidocr's models. Raises ConfigError if it is not installed."""
-    for package in ("rapidocr", "onnxruntime"):
-        if importlib.util.find_spec(package) is None:
-            raise ConfigError(f"{package} is not installed: pip install 'nextscale[ocr]'")
-    spec = importlib.util.find_spec("rapidocr")
-    assert spec is not None
-    assert spec.origin is not None
-    models = Path(spec.origin).parent / "models"
-    for name in (_DETECTOR, _RECOGNIZER):
-        if not (models / name).is_file():
-            raise ConfigError(f"{models / name} is missing: reinstall 'nextscale[ocr]'")
-    return models
-
-
-@cache_models(1)
-def _load_engine(min_score: float) -> Any:
-    from rapidocr import RapidOCR
-
-    models = _models()
-    return RapidOCR(
-        params={
-            "Global.log_level": "critical",  # else a warning for each image without text
-            "Global.text_score": min_score,
-            "Global.use_cls": False,  # images are upright
-            "Global.use_preprocess_img": False,  # keep the size
-            "Global.width_height_ratio": -1,  # no padding, except below 30 pixels
-            "Det.limit_side_len": 32,  # stride of the network, so no enlargement
-            "Det.model_path": str(models / _DETECTOR),
-            "Rec.model_path": str(models / _RECOGNIZER),
-            "EngineConfig.onnxruntime.intra_op_num_threads": 1,
-            "EngineConfig.onnxruntime.inter_op_num_threads": 1,
-        }
-    )

@@ -117,7 +117,7 @@ def test_a_row_does_not_depend_on_its_batch(reader: TextInImage, photos: Path) -
 
 
 def test_failed_rows_do_not_load_the_models(photos: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("nextscale.operators.image.text_in_image._load_engine", None)
+    monkeypatch.setattr("nextscale.operators.image.text_in_image.load_ocr", None)
     operator = TextInImage()
     failed = {"stage": "probe", "type": "empty", "message": ""}
     batch = table([read(photos / "rocket.jpg"), None])

@@ -1,0 +1,59 @@
+"""The detector and the recogniser of PP-OCRv6 small (PaddleOCR), from the package rapidocr."""
+
+import importlib.util
+from importlib.metadata import version
+from pathlib import Path
+from typing import Any
+
+from nextscale.infra.errors import ConfigError
+from nextscale.infra.networks.hub import hash_file
+from nextscale.infra.networks.memory import cache_models
+
+_DETECTOR = "PP-OCRv6_det_small.onnx"
+_RECOGNIZER = "PP-OCRv6_rec_small.onnx"
+
+
+def ocr_identity(recognize: bool = True) -> str:
+    """Return the package's version and the models' hashes. Raises ConfigError if it is missing."""
+    models = _models()
+    names = (_DETECTOR, _RECOGNIZER) if recognize else (_DETECTOR,)
+    hashes = " ".join(hash_file(models / name) for name in names)
+    return f"rapidocr {version('rapidocr')} {hashes}"
+
+
+def _models() -> Path:
+    """Return the folder of rapidocr's models. Raises ConfigError if it is not installed."""
+    for package in ("rapidocr", "onnxruntime"):
+        if importlib.util.find_spec(package) is None:
+            raise ConfigError(f"{package} is not installed: pip install 'nextscale[ocr]'")
+    spec = importlib.util.find_spec("rapidocr")
+    assert spec is not None
+    assert spec.origin is not None
+    models = Path(spec.origin).parent / "models"
+    for name in (_DETECTOR, _RECOGNIZER):
+        if not (models / name).is_file():
+            raise ConfigError(f"{models / name} is missing: reinstall 'nextscale[ocr]'")
+    return models
+
+
+@cache_models(2)
+def load_ocr(min_score: float, min_box_score: float = 0.5) -> Any:
+    """Return a `RapidOCR`, which takes BGR images. The scores are confidences from 0 to 1."""
+    from rapidocr import RapidOCR
+
+    models = _models()
+    return RapidOCR(
+        params={
+            "Global.log_level": "critical",  # else a warning for each image without text
+            "Global.text_score": min_score,
+            "Global.use_cls": False,  # images are upright
+            "Global.use_preprocess_img": False,  # keep the size
+            "Global.width_height_ratio": -1,  # no padding, except below 30 pixels
+            "Det.limit_side_len": 32,  # stride of the network, so no enlargement
+            "Det.box_thresh": min_box_score,
+            "Det.model_path": str(models / _DETECTOR),
+            "Rec.model_path": str(models / _RECOGNIZER),
+            "EngineConfig.onnxruntime.intra_op_num_threads": 1,
+            "EngineConfig.onnxruntime.inter_op_num_threads": 1,
+        }
+    )
