@@ -20,7 +20,7 @@ _TOP, _BOTTOM = 56, 88  # rows in which text is detected
 _PADDING = 8  # the detector misses text that touches the edge
 _MAX_HEIGHT = 48  # of a line; larger boxes are textures
 _MAX_DEGREES = 3  # text in a scene is rarely level
-_NEAR = 24  # distance from an edge
+_NEAR_EDGE, _NEAR_SIDE = 24, 48  # distances from the top or the bottom, and from a side
 _MIN_BOX_SCORE = 0.25  # half of PaddleOCR's default, because signatures are small or translucent
 _MIN_LETTERS = 3
 
@@ -39,7 +39,8 @@ class Line(NamedTuple):
 
     @property
     def is_signature(self) -> bool:
-        is_in_place = self.to_edge <= _NEAR and (self.to_side <= _NEAR or not self.is_at_top)
+        is_near = (self.to_edge <= _NEAR_EDGE, self.to_side <= _NEAR_SIDE)
+        is_in_place = all(is_near) if self.is_at_top else any(is_near)  # signs are often at the top
         is_word = sum(map(str.isalpha, self.text)) >= _MIN_LETTERS
         return (is_in_place and is_word) or bool(_CREDIT.search(self.text))
 
@@ -49,7 +50,7 @@ class Signature:
     """Write ``signature``, the confidence that text was added at an edge, and this text.
 
     OCR reads only a strip at the top and one at the bottom, which takes a quarter of the time of
-    `text_in_image`. A line counts if it is level, and is at the bottom, in a corner at the top, or
+    `text_in_image`. A line counts if it is level, and is in a corner, is at the bottom edge, or
     contains a mark such as "©", "www" or a year. Logos without text, upright text and text in the
     middle are not found: `overlays` finds some of them. Level signs at the very edge count, too.
 

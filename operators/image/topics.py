@@ -18,7 +18,12 @@ from nextscale.infra.networks.hub import hash_file
 from nextscale.infra.recipe_paths import FilePath
 from nextscale.infra.schema import column, make_schema
 from nextscale.operators.models.fixed_batches import Inputs, Network, prepare_rows, run_fixed
-from nextscale.operators.models.image_features import Features, ImageFeatures, features_of
+from nextscale.operators.models.image_features import (
+    LOGIT_SCALE,
+    Features,
+    ImageFeatures,
+    features_of,
+)
 from nextscale.operators.models.model_files import EFFICIENTNET, TOPIC_EMBEDDINGS
 from nextscale.operators.models.thresholds import default_threshold
 from nextscale.operators.vectors import Mask, Matrix, products, to_matrix, with_nulls
@@ -64,7 +69,6 @@ _PHRASES = {
 }
 # Some images are closer to all texts than others. These prompts measure by how much.
 _NEUTRAL = ("something", "a scene", "a thing", "a place")
-_LOGIT_SCALE = 100.0  # that of CLIP (A. Radford et al., arXiv:2103.00020); SigLIP's is similar
 
 
 @dataclass(frozen=True)
@@ -257,7 +261,7 @@ class Topics:
         cosines = products(features, np.concatenate(groups))
         neutral, *topics = np.split(cosines, np.cumsum([len(g) for g in groups[:-1]]), axis=1)
         best = np.stack([of_topic.max(axis=1) for of_topic in topics], axis=1)
-        logits = _LOGIT_SCALE * (best - neutral.mean(axis=1, keepdims=True))
+        logits = LOGIT_SCALE * (best - neutral.mean(axis=1, keepdims=True))
         return (1 / (1 + np.exp(-logits.astype(np.float64)))).astype(np.float32)
 
 

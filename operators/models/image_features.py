@@ -36,6 +36,7 @@ from nextscale.operators.models.fixed_batches import (
 from nextscale.operators.models.thresholds import SIGLIP2
 
 Features = NDArray[np.float32]
+LOGIT_SCALE = 100.0  # that of CLIP (A. Radford et al., arXiv:2103.00020); SigLIP's is similar
 
 
 @dataclass(frozen=True)

@@ -42,9 +42,9 @@ BY_TRAINING = {
 # By the names of operators, engines, media and sections.
 BY_WORD = {
     "models": "aesthetics topics similarity image_embedding inner_embeddings image_classifier "
-    "edit_similarity image_features encoder transformers transnetv2",
+    "overlays edit_similarity image_features encoder transformers transnetv2",
     "semantic": "semantic clusters learned",
-    "ocr": "text_in_image",
+    "ocr": "text_in_image signature",
     "vlm": "openai base_url",
     "text": "language web_text",
     "video": "video",
@@ -90,6 +90,8 @@ def command_extras(name: str, values: Mapping[str, Any]) -> set[str]:
         is_text, is_offline = values["media"] in ("texts", "web"), values["offline"]
         extras |= {"video"} if values["media"] == "videos" else {"text"} if is_text else set()
         extras |= set() if values["media"] == "texts" or is_offline else {"models"}
+        if values["media"] == "images":
+            extras |= {"ocr"} if is_offline else {"ocr", "semantic"}
     if name == "report" and any(values[option] for option in ("codes", "id", "images", "compare")):
         extras.add("tokenize")
     if values.get("decoder"):

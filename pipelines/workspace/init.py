@@ -46,6 +46,9 @@ captions:
 """
 # The score group and the rule against unsafe images, which are comments in the starters.
 SAFETY = re.compile(r"  # - name: safety.*\n(?:  #   .*\n)+|    # - \{name: unsafe.*\n")
+NEEDS_ENCODER = (  # lines and comments of the starter for images
+    r".*(- overlays|- image_embedding|name: (watermark|collage|similar),).*\n| +# this and the .*"
+)
 MAX_LEFT_OUT = 0.05  # share of images without a caption that is not worth a model
 MAX_WRITTEN = 1_000  # captions that are written without --captions: about two hours on a CPU core
 
@@ -162,7 +165,7 @@ def adapt_images(
         is_small = count.is_complete and count.num_missing <= MAX_WRITTEN
         captions = lacks_many and is_small and not is_offline
     if is_offline:
-        text = re.sub(r".*- image_embedding.*\n| +# this and the next.*", "", text)
+        text = re.sub(NEEDS_ENCODER, "", text).replace("{semantic: {}}         # and ", "{}  # ")
     if is_offline or captions or (lacks_many and not count.num_usable):
         text = re.sub(r".*(- similarity|caption_similarity).*\n", "", text)
     if captions:

@@ -24,9 +24,11 @@ scores:                            # one table per group; adding a group recompu
     gate: least(width, height) >= 256          # SQL over earlier groups
     operators:                     # add your own: {use: my_module:MyOperator}
       - aesthetics
-      - topics                     # this and the next share one pass of the encoder
+      - signature                  # reads text at the top and the bottom edge
+      - topics                     # this and the following share one pass of the encoder
+      - overlays                   # watermarks and collages
       - similarity                 # of the image and its caption
-      - image_embedding            # for `duplicates: {semantic: {}}`
+      - image_embedding            # for semantic duplicates, search and learned scores
     pool: {unit_rows: 64}          # uses all GPUs, or else all cores
   # - name: safety                 # for the rule `unsafe`; seconds per image without a GPU
   #   gate: least(width, height) >= 256
@@ -35,7 +37,7 @@ scores:                            # one table per group; adding a group recompu
   #       model: Freepik/nsfw_image_detector
   #       columns: {nsfw: [medium, high]}
 
-duplicates: {}                     # exact and perceptual; the largest that passes the rules stays
+duplicates: {semantic: {}}         # and exact and perceptual; the largest that passes the rules stays
 
 decide:
   rules:                           # applied in order; a new threshold needs seconds, not a GPU
@@ -45,9 +47,14 @@ decide:
         (metadata ->> 'original_height')::INT) >= 256
     # - {name: unsafe, keep: "nsfw < 0.5"}     # needs the score group `safety`
     - {name: blurred, keep: "clarity > 0.3"}
+    - {name: watermark, keep: "watermark < 0.6"}       # for SigLIP 2, as the next
+    - {name: collage, keep: "collage < 0.15"}
+    - {name: signature, keep: "signature < 0.7"}       # also addresses and date stamps
+    - {name: frame, keep: "border_share < 0.02"}
     - {name: copy, keep: "NOT (exact_duplicate OR perceptual_duplicate)"}
+    - {name: similar, keep: "NOT semantic_duplicate"}  # cropped or mirrored, or a very similar shot
     # - {name: placeholder, keep: "perceptual_group_captions < 20"}     # such as "image removed"
-    - {name: aesthetic, keep: "aesthetic > 4.3"}
+    - {name: aesthetic, keep: "aesthetic > 4"}
     - {name: wrong_caption, keep: "caption IS NULL OR caption_similarity > $caption_threshold"}
   # balance: {cap: 10000}          # at most this many images per topic
 

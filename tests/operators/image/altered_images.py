@@ -4,7 +4,6 @@ import numpy as np
 from PIL import Image, ImageDraw, ImageFont, ImageOps
 
 AGENCIES = ("PhotoVault", "stockmarket.net", "PREVIEW", "© Pixelbank", "sample", "fotoagentur")
-NAMES = ("© Jane Doe 2019", "www.example.com", "John Roe Photography", "2011/06/23", "Anna Muster")
 
 
 def tile_watermark(image: Image.Image, rng: np.random.Generator) -> Image.Image:

@@ -1,0 +1,42 @@
+"""Watermarks and collages, with the published SigLIP 2 and the thresholds of the starter."""
+
+from pathlib import Path
+
+import numpy as np
+import pyarrow as pa
+import pytest
+from PIL import Image
+
+from nextscale.infra.errors import ConfigError
+from nextscale.infra.image.pixels import decode, to_struct
+from nextscale.infra.schema import ERROR_TYPE
+from nextscale.operators.image.overlays import Overlays
+from nextscale.operators.models.image_features import ImageFeatures
+from tests.operators.image.altered_images import make_collage, tile_watermark
+
+
+def scores(encoder: ImageFeatures, images: list[Image.Image | None]) -> pa.Table:
+    pixels = [None if image is None else np.asarray(image) for image in images]
+    batch = pa.table({"image": to_struct(pixels), "error": pa.nulls(len(images), ERROR_TYPE)})
+    return Overlays(encoder)(encoder(batch)).select(Overlays.writes.names)
+
+
+def test_watermarks_and_collages_are_told_from_their_originals(
+    siglip2: ImageFeatures, photos: Path
+) -> None:
+    names, rng = ("rocket.jpg", "chelsea.png", "coffee.png", "china.jpg"), np.random.default_rng(0)
+    clean = [Image.fromarray(decode((photos / name).read_bytes(), 512).rgb) for name in names]
+    marked = [tile_watermark(image, rng) for image in clean[:3]]
+    result = scores(siglip2, [*clean, *marked, make_collage(clean, rng)])
+    assert (result["watermark"].to_numpy()[:7] >= 0.6).tolist() == [False] * 4 + [True] * 3
+    assert (result["collage"].to_numpy() >= 0.15).tolist() == [False] * 7 + [True]
+
+
+def test_rows_without_an_image_have_no_scores(siglip2: ImageFeatures) -> None:
+    assert scores(siglip2, [None]).to_pylist() == [{"watermark": None, "collage": None}]
+    assert len(scores(siglip2, [])) == 0
+
+
+def test_an_encoder_is_required() -> None:
+    with pytest.raises(ConfigError, match="add `encoder: "):
+        Overlays().prepare()

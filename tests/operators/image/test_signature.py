@@ -1,0 +1,83 @@
+"""Text that was added at an edge is found, and text in the scene is not."""
+
+from pathlib import Path
+
+import numpy as np
+import pyarrow as pa
+import pytest
+from PIL import Image, ImageDraw, ImageFont
+
+from nextscale.infra.image.pixels import decode, to_struct
+from nextscale.infra.schema import ERROR_TYPE
+from nextscale.operators.image.signature import Line, Signature
+from tests.operators.image.altered_images import sign
+
+pytest.importorskip("rapidocr", reason="the extra ocr is not installed")
+
+THRESHOLD = 0.7  # of the starter
+
+
+def scores(images: list[Image.Image | None]) -> list[tuple[float | None, str | None]]:
+    pixels = [None if image is None else np.asarray(image) for image in images]
+    batch = pa.table({"image": to_struct(pixels), "error": pa.nulls(len(images), ERROR_TYPE)})
+    rows = Signature()(batch).to_pylist()
+    return [(row["signature"], row["signature_text"]) for row in rows]
+
+
+def read(path: Path) -> Image.Image:
+    return Image.fromarray(decode(path.read_bytes(), 512).rgb)
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "corner"),
+    [
+        ("rocket.jpg", "Anna Muster", "rb"),
+        ("chelsea.png", "www.example.com", "lt"),
+        ("coffee.png", "2011/06/23", "lb"),
+        ("astronaut.png", "Jane Doe", "rt"),
+    ],
+)
+def test_text_in_a_corner_is_read(photos: Path, name: str, text: str, corner: str) -> None:
+    image = read(photos / name)
+    (before, _), (after, found) = scores([image, sign(image, text, corner)])
+    assert before is not None
+    assert after is not None
+    assert before < THRESHOLD < after
+    assert found == text
+
+
+@pytest.mark.parametrize(
+    ("place", "degrees"), [((0.5, 0.5), 0), ((0.5, 0.07), 0), ((0.8, 0.9), 12)]
+)
+def test_signs_in_the_scene_do_not_count(
+    photos: Path, place: tuple[float, float], degrees: int
+) -> None:
+    image = read(photos / "rocket.jpg")
+    board = Image.new("RGBA", (150, 36), "white")
+    ImageDraw.Draw(board).text((75, 18), "BAKERY", "black", ImageFont.load_default(28), "mm")
+    board = board.rotate(degrees, Image.Resampling.BICUBIC, expand=True)
+    corner = (np.multiply(place, image.size) - np.divide(board.size, 2)).astype(int).tolist()
+    image.paste(board, tuple(corner), board)
+    assert scores([image]) == [(0, None)]
+
+
+@pytest.mark.parametrize(
+    ("text", "is_at_top", "to_edge", "to_side", "expected"),
+    [
+        ("Jane Doe", False, 5, 250, True),
+        ("Jane Doe", False, 60, 10, True),
+        ("Jane Doe", False, 60, 250, False),
+        ("Jane Doe", True, 5, 250, False),
+        ("© Jane Doe", True, 40, 250, True),
+        ("440", False, 5, 5, False),
+    ],
+)
+def test_place_and_text_decide(
+    text: str, is_at_top: bool, to_edge: int, to_side: int, expected: bool
+) -> None:
+    assert Line(text, 1.0, is_at_top, to_edge, to_side).is_signature == expected
+
+
+def test_slivers_and_missing_images() -> None:
+    slivers = [Image.new("RGB", size) for size in ((1, 1), (4096, 1), (8, 900))]
+    assert scores([*slivers, None]) == [(0, None)] * 3 + [(None, None)]
