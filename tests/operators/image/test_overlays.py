@@ -15,15 +15,14 @@ from nextscale.operators.models.image_features import ImageFeatures
 from tests.operators.image.altered_images import make_collage, tile_watermark
 
 
-def scores(encoder: ImageFeatures, images: list[Image.Image | None]) -> pa.Table:
+def scores(model: str, images: list[Image.Image | None]) -> pa.Table:
+    encoder = ImageFeatures(model)
     pixels = [None if image is None else np.asarray(image) for image in images]
     batch = pa.table({"image": to_struct(pixels), "error": pa.nulls(len(images), ERROR_TYPE)})
     return Overlays(encoder)(encoder(batch)).select(Overlays.writes.names)
 
 
-def test_watermarks_and_collages_are_told_from_their_originals(
-    siglip2: ImageFeatures, photos: Path
-) -> None:
+def test_watermarks_and_collages_are_told_from_their_originals(siglip2: str, photos: Path) -> None:
     names, rng = ("rocket.jpg", "chelsea.png", "coffee.png", "china.jpg"), np.random.default_rng(0)
     clean = [Image.fromarray(decode((photos / name).read_bytes(), 512).rgb) for name in names]
     marked = [tile_watermark(image, rng) for image in clean[:3]]
@@ -32,7 +31,7 @@ def test_watermarks_and_collages_are_told_from_their_originals(
     assert (result["collage"].to_numpy() >= 0.15).tolist() == [False] * 7 + [True]
 
 
-def test_rows_without_an_image_have_no_scores(siglip2: ImageFeatures) -> None:
+def test_rows_without_an_image_have_no_scores(siglip2: str) -> None:
     assert scores(siglip2, [None]).to_pylist() == [{"watermark": None, "collage": None}]
     assert len(scores(siglip2, [])) == 0
 
