@@ -177,7 +177,8 @@ class FunctionOperator:
 
 
 _OTHER_SCORES = (
-    "see docs/reference/operators.md. To learn it from your labels, add "
+    "see docs/reference/operators.md. `overlays` and `signature` find watermarks. "
+    "To learn a score from your labels, add "
     "`{use: learned, name: NAME}` in a later group than `image_embedding`. For a model of "
     "Hugging Face, use `{use: image_classifier, model: HUB_ID}`."
 )
