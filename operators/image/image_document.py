@@ -12,6 +12,7 @@ from nextscale.infra.image.pixels import DecodeError
 from nextscale.infra.schema import CHOICES, uniform
 from nextscale.infra.sequence.schedules import Size
 from nextscale.operators.columns import DOCUMENT, append_documents, compute_rows
+from nextscale.operators.coordinates import Unit, move_coordinates
 from nextscale.operators.image.level_image import MAX_CROPPED, LevelImage
 from nextscale.operators.metadata_fields import parse_metadata, text_at
 
@@ -53,6 +54,7 @@ class ImageText:
     allow_no_text: bool = False  # for t2i
     crop_bars: bool = False  # whether to use the column `crop` of `Probe`
     sizes: tuple[Size, ...] = ()  # to which images are cropped; see `LevelImage`
+    coordinates: Unit = "auto"  # of boxes and points in the texts whose notation has no unit
 
     def __post_init__(self) -> None:
         self._at_level()
@@ -101,10 +103,15 @@ class ImageText:
             "kind": "image",
             **self._at_level().of_file(data.as_py(), row.get("crop")),
         } | sample
+        text = self._follow_crop(text, image)
         if row["task"] == "t2i":
             thoughts = _fill(self.reasoning, row)
             reasoning = text | {"text": thoughts, CHOICES: _fill_choices(self.reasoning, row)}
-            texts = [text | {"loss": False}, reasoning] if thoughts else [text]
+            texts = (
+                [text | {"loss": False}, self._follow_crop(reasoning, image)]
+                if thoughts
+                else [text]
+            )
             return [*(texts if text["text"] else ()), image | {"role": "target", "loss": True}]
         questions = []
         if self.prompts:
@@ -113,6 +120,12 @@ class ImageText:
             prompt = self.prompts[int(u * len(self.prompts))]
             questions = [{"kind": "text", "text": prompt, "loss": False} | sample]
         return [image | {"role": "condition", "loss": False}, *questions, text]
+
+    def _follow_crop(self, segment: dict[str, Any], image: dict[str, Any]) -> dict[str, Any]:
+        """Return a text segment whose boxes and points refer to the cropped image."""
+        for text in (segment, *(segment[CHOICES] or ())):
+            [text["text"]] = move_coordinates([text["text"]], [image], self.coordinates)
+        return segment
 
     def _at_level(self) -> LevelImage:
         return LevelImage(self.level, self.jpeg_quality, self.max_cropped, self.sizes)

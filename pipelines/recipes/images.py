@@ -6,6 +6,7 @@ from typing import Any, ClassVar, Literal
 
 from nextscale.infra.config import check_range
 from nextscale.infra.errors import ConfigError
+from nextscale.operators.coordinates import Unit
 from nextscale.operators.image.aesthetics import Aesthetics
 from nextscale.operators.image.borders import Borders
 from nextscale.operators.image.clarity import Clarity
@@ -69,6 +70,7 @@ class ImageDocuments(LevelDocuments):
     # Whether a t2i document without text is the image alone, instead of an error. A given caption
     # that fails a check then counts as missing.
     allow_no_text: bool = False
+    coordinates: Unit = "auto"  # of boxes and points in the texts, which follow the crop
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -87,6 +89,7 @@ class ImageDocuments(LevelDocuments):
             max_cropped=self.max_cropped,
             reasoning=self.reasoning,
             allow_no_text=self.allow_no_text,
+            coordinates=self.coordinates,
         )
 
     @property

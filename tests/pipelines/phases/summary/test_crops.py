@@ -44,7 +44,7 @@ def test_strong_crops_are_counted_and_shown(tmp_path: Path) -> None:
     assert len(loss_lines(recipe)) == 1
 
 
-@pytest.mark.parametrize("media", ["conversation", "pair"])
+@pytest.mark.parametrize("media", ["conversation", "pair", "image"])
 def test_unclear_coordinates_are_rejected_with_a_fix(tmp_path: Path, media: str) -> None:
     (tmp_path / "data").mkdir()
     Image.new("RGB", (512, 512), "red").save(tmp_path / "data/a.png")
@@ -64,10 +64,11 @@ def test_unclear_coordinates_are_rejected_with_a_fix(tmp_path: Path, media: str)
         },
         "image": {"kind": "folder"},
     }[media]
-    recipe, _ = curate(tmp_path, source, media=media)
+    scores = {} if media == "conversation" else {"scores": []}
+    recipe, _ = curate(tmp_path, source, media=media, **scores)
     assert dict(funnel(recipe.storage, "d"))["rejected later documents:coordinates_unclear"] == 1
     assert "set documents.coordinates to `pixels`" in loss_lines(recipe)[-1]
-    curate(tmp_path, source, media=media, documents={"coordinates": "pixels"})
+    curate(tmp_path, source, media=media, **scores, documents={"coordinates": "pixels"})
     with catalog.connect(recipe.storage) as con:
         texts = con.sql("SELECT unnest(segments).text FROM documents").fetchall()
     assert ('Remove {"bbox_2d": [50, 100, 150, 200]}.',) in texts
