@@ -103,7 +103,8 @@ def file_version(kind: str, path: str) -> str:
     """Return a text that changes with a list, without reading it. Raises ConfigError."""
     storage = Storage(path)
     if not storage.is_file():
-        raise ConfigError(f"blocklist.{kind}: {path} is not a file{similar_path(path)}")
+        advice = f"check the path{similar_path(path)}"
+        raise ConfigError(f"blocklist.{kind}: {path} is not a file: {advice}")
     info = storage.fs.info(storage.root)
     return digest(str(FORMAT), str(info["size"]), str(info.get("mtime") or version_of(info)))
 
