@@ -12,7 +12,7 @@ from nextscale.infra.image.pixels import DecodeError
 from nextscale.infra.schema import CHOICES, uniform
 from nextscale.infra.sequence.schedules import Size
 from nextscale.operators.columns import DOCUMENT, append_documents, compute_rows
-from nextscale.operators.coordinates import Unit, move_coordinates
+from nextscale.operators.image.coordinates import Unit, move_coordinates
 from nextscale.operators.image.level_image import MAX_CROPPED, LevelImage
 from nextscale.operators.metadata_fields import parse_metadata, text_at
 

@@ -8,7 +8,7 @@ import pyarrow as pa
 
 from nextscale.infra.sequence.schedules import Size
 from nextscale.operators.columns import DOCUMENT, append_results, compute_rows
-from nextscale.operators.coordinates import Unit, move_coordinates
+from nextscale.operators.image.coordinates import Unit, move_coordinates
 from nextscale.operators.image.level_image import MAX_CROPPED, LevelImage
 
 PAIR_TURN = pa.struct(

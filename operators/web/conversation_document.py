@@ -5,7 +5,7 @@ from typing import Any, ClassVar
 
 import pyarrow as pa
 
-from nextscale.operators.coordinates import Unit, move_coordinates
+from nextscale.operators.image.coordinates import Unit, move_coordinates
 from nextscale.operators.text.text_probe import TextError
 from nextscale.operators.web.web_document import WebDocument, read_file
 from nextscale.operators.web.web_page import parse, wanted_images

@@ -10,7 +10,7 @@ import pyarrow as pa
 
 from nextscale.infra.schema import ERROR_TYPE, column
 from nextscale.operators.columns import append_results, compute_rows
-from nextscale.operators.coordinates import count_coordinates
+from nextscale.operators.image.coordinates import count_coordinates
 from nextscale.operators.text.language import Language
 from nextscale.operators.text.minhash import Minhash, combine
 from nextscale.operators.text.text_probe import TextProbe

@@ -6,11 +6,11 @@ from typing import Any, ClassVar, Literal
 
 from nextscale.infra.config import check_range
 from nextscale.infra.errors import ConfigError
-from nextscale.operators.coordinates import Unit
 from nextscale.operators.image.aesthetics import Aesthetics
 from nextscale.operators.image.borders import Borders
 from nextscale.operators.image.clarity import Clarity
 from nextscale.operators.image.colour import Colour
+from nextscale.operators.image.coordinates import Unit
 from nextscale.operators.image.image_document import ImageText
 from nextscale.operators.image.image_embedding import ImageEmbedding
 from nextscale.operators.image.perceptual_hash import PerceptualHash

@@ -3,7 +3,7 @@
 from dataclasses import dataclass, field
 from typing import ClassVar, Literal
 
-from nextscale.operators.coordinates import Unit
+from nextscale.operators.image.coordinates import Unit
 from nextscale.operators.image.frame_scores import FrameScores, needs_all_images, with_decoder
 from nextscale.operators.image.perceptual_hash import PerceptualHash
 from nextscale.operators.operator import Operator

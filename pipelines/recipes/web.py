@@ -4,7 +4,7 @@ from dataclasses import dataclass, field, replace
 from typing import ClassVar
 
 from nextscale.infra.errors import ConfigError
-from nextscale.operators.coordinates import Unit
+from nextscale.operators.image.coordinates import Unit
 from nextscale.operators.image.frame_scores import FrameScores, is_for_images, with_decoder
 from nextscale.operators.operator import Operator, name_of
 from nextscale.operators.web.conversation_document import ConversationDocument

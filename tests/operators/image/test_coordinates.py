@@ -9,7 +9,7 @@ import pytest
 from PIL import Image
 
 from nextscale.infra.image.pixels import DecodeError
-from nextscale.operators.coordinates import count_coordinates, move_coordinates
+from nextscale.operators.image.coordinates import count_coordinates, move_coordinates
 from nextscale.operators.image.level_image import LevelImage
 
 BOX = (500, 300, 1100, 900)
