@@ -36,7 +36,7 @@ def run_recipe(folder, photos, tokenizer, level, until="train", dataset="photos"
         sources=[{"name": "mine", "kind": "folder", "path": str(folder / "images")}],
         scores=(),
         captions={"operator": {"engine": "given"}},
-        documents={"level": level},
+        documents={"level": level, "max_cropped": 0.5},  # some tokenizers only have squares
         tokenizer=tokenizer,
         tokenize={"operator": {"level": level}, "pool": {"workers": 1}},
         pack={"packing": {"tokens_per_pack": 5000}},
