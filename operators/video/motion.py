@@ -22,11 +22,12 @@ class Motion:
     """Write ``motion``, the mean speed of all pixels in pixels per second.
 
     It is the mean length of the optical flow from each frame to its partner, divided by the time
-    between them and scaled to a short side of 256 pixels. Frames of one colour are ignored, because
-    their flow is noise. Clips without a pair of frames get null.
+    between them and scaled to a short side of 256 pixels. Areas without texture, such as walls,
+    move only with the camera or with their outline. Frames of one colour, as in a fade, are
+    ignored. Clips without a pair of frames get null.
 
-    With partners 1/8 s apart, a static scene has 0.4 to 1 (noise of RAFT), running water 1 to 2, a
-    slow pan 10 to 25, and a drive through a town 10 to 60.
+    With partners 1/8 s apart, a static scene has less than 1, running water 1 to 2, a slow pan 10
+    to 25, and a drive through a town 10 to 60.
     """
 
     writes: ClassVar[pa.Schema] = make_schema(

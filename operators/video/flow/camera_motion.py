@@ -41,6 +41,7 @@ class Camera:
     """The camera motion in an optical flow."""
 
     parameters: tuple[float, ...]  # 4 of `_similarity` or 8 of `_plane`, for `_normalised` points
+    tolerance: float  # pixels; a smaller residual is an error of the flow
     inliers: float  # share of the frame whose residual is within the tolerance
     flow: FlowField  # [h, w, 2] in pixels, of the camera alone
     residual: FlowField  # [h, w, 2] in pixels, the rest
@@ -55,16 +56,19 @@ class MovingRegions:
     changed: float  # share of the frame that camera motion does not explain, moving or not
 
 
-def fit_camera(flow: FlowField) -> Camera:
+def fit_camera(flow: FlowField, mask: NDArray[np.bool_] | None = None) -> Camera:
     """Estimate the camera motion, which is the motion of most of the frame; deterministic.
 
-    An object that covers more than half the frame is therefore taken for the camera.
+    An object that covers more than half the frame is therefore taken for the camera. With
+    ``mask`` [h, w], only these pixels are used, unless none of them is sampled.
     """
     height, width = flow.shape[:2]
     start = min(_STEP, height, width) // 2
     sampled = flow[start::_STEP, start::_STEP].reshape(-1, 2).astype(np.float64)
     rows, columns = np.mgrid[start:height:_STEP, start:width:_STEP]
     points = _normalised(columns.ravel(), rows.ravel(), flow.shape)
+    if mask is not None and (is_used := mask[rows, columns].ravel()).any():
+        points, sampled = points[is_used], sampled[is_used]
     length = float(np.median(np.hypot(sampled[:, 0], sampled[:, 1])))
     tolerance = _FLOOR + _SHARE * length
 
@@ -78,6 +82,7 @@ def fit_camera(flow: FlowField) -> Camera:
     residual = flow - camera
     return Camera(
         parameters=tuple(parameters.tolist()),
+        tolerance=tolerance,
         inliers=float((lengths(residual) <= tolerance).mean()),
         flow=camera,
         residual=residual,

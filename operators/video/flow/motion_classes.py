@@ -24,7 +24,7 @@ CLASSES = ("static", "camera", "object", "cut")
 
 _DETAIL_SHARE = 0.01  # of the frame; less detail does not show camera motion
 # Frames that are seconds apart are comparable only if the camera moved less than this shift, and if
-# at least this share of the frame moved with it.
+# at least this share of the texture moved with it.
 _STEADY_SHIFT = SIDE / 16
 _STEADY_SHARE = 0.7
 _RESTING_SHIFT = SIDE / 8  # of the camera between two candidates, at its current speed
@@ -63,7 +63,7 @@ class MotionRule:
     ValueError for invalid settings.
     """
 
-    version: ClassVar[int] = 6
+    version: ClassVar[int] = 7
 
     rule: Literal["residual", "paper"] = "residual"
     least_speed: float = 3.0  # pixels/s; slower motion is static

@@ -13,6 +13,7 @@ import numpy as np
 from nextscale.infra.image.pixels import Pixels
 from nextscale.infra.lazy_modules import cv2
 from nextscale.operators.video.flow.camera_motion import FlowField, find_moving, fit_camera, lengths
+from nextscale.operators.video.flow.plain_areas import find_texture
 from nextscale.operators.video.flow.scene_change import compare_frames, match_points
 
 Statistics = dict[str, float | None]
@@ -23,7 +24,7 @@ STATISTICS: tuple[tuple[str, str, str], ...] = (
     ("short_speed", "px/s", "mean length of the flow"),
     ("short_direction_variance", "0..1", "circular variance of its directions, by length"),
     ("short_camera_speed", "px/s", "mean length of the flow that the camera causes"),
-    ("short_camera_share", "0..1", "share of the frame that moves with the camera"),
+    ("short_camera_share", "0..1", "share of the texture that moves with the camera"),
     ("short_object_speed", "px/s", "mean speed of moving objects, relative to the camera"),
     ("short_object_share", "0..1", "share of the frame covered by moving objects"),
     ("short_unlike", "0..1", "share of the detail that the partner does not show"),
@@ -33,7 +34,7 @@ STATISTICS: tuple[tuple[str, str, str], ...] = (
     ("across_shift", "px", "mean length of the flow"),
     ("across_direction_variance", "0..1", "circular variance of its directions, by length"),
     ("across_camera_shift", "px", "mean length of the flow that the camera causes"),
-    ("across_camera_share", "0..1", "share of the frame that moves with the camera"),
+    ("across_camera_share", "0..1", "share of the texture that moves with the camera"),
     ("across_object_shift", "px", "mean shift of moving objects, relative to the camera"),
     ("across_object_share", "0..1", "share of the frame covered by moving objects"),
     ("across_changed_share", "0..1", "share of the frame that camera motion does not explain"),
@@ -72,6 +73,8 @@ def measure(short: Pair | None, across: Pair | None) -> Statistics:
         if name == "short":
             scale /= pair.baseline_s
         distances = lengths(pair.flow)
+        # Plain areas always move with the camera.
+        follows = lengths(camera.residual)[find_texture(pair.first)] <= camera.tolerance
         total = float(distances.sum(dtype=np.float64))
         toward = math.hypot(*cv2.sumElems(pair.flow))
         away = "speed" if name == "short" else "shift"
@@ -80,7 +83,7 @@ def measure(short: Pair | None, across: Pair | None) -> Statistics:
             f"{name}_{away}": total / distances.size * scale,
             f"{name}_direction_variance": 1 - toward / total if total else 0.0,
             f"{name}_camera_{away}": float(lengths(camera.flow).mean()) * scale,
-            f"{name}_camera_share": camera.inliers,
+            f"{name}_camera_share": float(follows.mean()) if follows.size else camera.inliers,
             f"{name}_object_{away}": objects.length * scale,
             f"{name}_object_share": objects.share,
             f"{name}_unlike": alike.unlike,

@@ -24,6 +24,7 @@ from nextscale.infra.networks.hub import hash_file
 from nextscale.infra.recipe_paths import FilePath
 from nextscale.operators.models.fixed_batches import Network, run_fixed
 from nextscale.operators.models.model_files import RAFT_SMALL
+from nextscale.operators.video.flow.plain_areas import correct_plain_areas
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -48,7 +49,7 @@ class Flow:
     weights that do not exist or belong to another network.
     """
 
-    version: ClassVar[int] = 2
+    version: ClassVar[int] = 3
     # The identity has the hash of the weights.
     not_in_output: ClassVar[tuple[str, ...]] = ("weights", "batch_pairs", "device")
 
@@ -112,6 +113,7 @@ class Flow:
         """Compute the motion from the first frame of each pair to the second; None gives None.
 
         Frames are [h, w, 3] uint8 RGB of any size. The flow has the working size of the first.
+        Areas without texture move with the camera or with their outline (see `plain_areas`).
         """
         ready: list[Pair | None] = []
         for pair in pairs:
@@ -120,10 +122,16 @@ class Flow:
             else:
                 size = self.working_size(*pair[0].shape[:2])
                 ready.append((self.resize(pair[0], size), self.resize(pair[1], size)))
+        return [
+            None if pair is None or flow is None else correct_plain_areas(*pair, flow)
+            for pair, flow in zip(ready, self._estimate(ready), strict=True)
+        ]
+
+    def _estimate(self, ready: Sequence[Pair | None]) -> list[FlowField | None]:
         if not self.is_raft:
             compute = _dis() if self.method == "dis" else _farneback
             return [None if pair is None else compute(*map(_grey, pair)) for pair in ready]
-        flows: list[FlowField | None] = [None] * len(pairs)
+        flows: list[FlowField | None] = [None] * len(ready)
         for shape in dict.fromkeys(pair[0].shape for pair in ready if pair):
             here = [np.stack(pair) if pair and pair[0].shape == shape else None for pair in ready]
             batch_pairs = self.batch_pairs or (
