@@ -128,7 +128,9 @@ class MotionRule:
         has_moved = (values["across_object_shift"] or 0.0) >= self.least_shift
         is_steady = shift < _STEADY_SHIFT and agree > _STEADY_SHARE
         changed = values["across_changed_share"]
-        if changed and (is_steady or (is_static and has_moved)):
+        # The flow explains the change by less than `least_shift`, as for a person who stands still.
+        is_swaying = not has_moved and (values["across_object_share"] or 0.0) > (changed or 0.0)
+        if changed and not is_swaying and (is_steady or (is_static and has_moved)):
             return "object", f"{changed:.1%} of the frame has changed {since} without camera motion"
         if speed >= self.least_speed:
             return "camera", f"the camera moves the view by {speed:.0f} px/s {now}"

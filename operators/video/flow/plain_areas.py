@@ -55,8 +55,8 @@ def correct_plain_areas(first: Pixels, second: Pixels, flow: FlowField) -> FlowF
     is_moving = error > _BETTER * remaining + max(noise, _MIN_ERROR)
     own = (flow - background)[_CELL // 2 :: _CELL, _CELL // 2 :: _CELL]
     inferred = background + _to_pixels(_outline_flow(~has_texture & ~is_moving, is_moving, own))
-    # Motion along a straight edge cannot be seen either (the aperture problem).
-    is_visible = is_moving | (has_texture & _varies_both_ways(one))
+    # Motion along a straight edge that stays in place cannot be seen either (aperture problem).
+    is_visible = is_moving | (has_texture & (_varies_both_ways(one) | (error > _TEXTURE)))
     return np.where(_to_pixels(is_visible)[..., None], flow, inferred)
 
 
