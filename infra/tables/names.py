@@ -16,6 +16,7 @@ class Tables(StrEnum):
     CLUSTERS = auto()
     FILTERS = auto()  # <dataset>/<filter>
     REFERENCE_IMAGES = auto()
+    REFERENCE_TEXTS = auto()  # <dataset>-<column>
     SCORES = auto()  # <source>/<score group>
     DUPLICATES = auto()  # <dataset>/<method>
     DECISIONS = auto()

@@ -23,10 +23,11 @@ _COLUMNS = {"file": ("sha256",), "hash": ("phash", "miniature"), "embedding": ("
 
 @dataclass(frozen=True)
 class ReferenceImages:
-    """Write ``reference``: the file of ``paths`` that the image is a copy of, or null.
+    """Write ``reference``: the file or row of ``paths`` that the image is a copy of, or null.
 
     It compares stored columns, so that a new reference does not read the dataset again. The rule
-    ``reference IS NULL`` excludes the matches. Raises ConfigError for invalid parameters.
+    ``reference IS NULL`` excludes the matches. In conversations and web pages, it decodes and
+    compares all images, and needs no other operator. Raises ConfigError for invalid parameters.
     """
 
     writes: ClassVar[pa.Schema] = make_schema(
@@ -35,7 +36,8 @@ class ReferenceImages:
     )
     version: ClassVar[int] = 1
 
-    paths: tuple[FilePath, ...]  # folders of images, local or in an object store
+    # Files, folders or patterns with images, archives, or tables that contain or name images.
+    paths: tuple[FilePath, ...]
     # `hash` needs the operator `perceptual_hash`, and `embedding` needs `image_embedding`.
     by: tuple[Literal["file", "hash", "embedding"], ...] = ("file", "hash", "embedding")
     threshold: float | None = None  # of the cosine; default: that of semantic duplicates

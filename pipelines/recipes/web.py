@@ -4,11 +4,15 @@ from dataclasses import dataclass, field, replace
 from typing import ClassVar
 
 from nextscale.infra.errors import ConfigError
+from nextscale.operators.embeddings.reference_images import ReferenceImages
 from nextscale.operators.image.coordinates import Unit
 from nextscale.operators.image.frame_scores import FrameScores, is_for_images, with_decoder
-from nextscale.operators.operator import Operator, name_of
+from nextscale.operators.image.image_embedding import ImageEmbedding
+from nextscale.operators.image.perceptual_hash import PerceptualHash
+from nextscale.operators.operator import Operator, name_of, with_encoders
 from nextscale.operators.web.conversation_document import ConversationDocument
 from nextscale.operators.web.decoded_page import DecodedPage
+from nextscale.operators.web.page_references import PageReferences
 from nextscale.operators.web.web_document import WebDocument
 from nextscale.operators.web.web_images import WebImages
 from nextscale.operators.web.web_text import WebText
@@ -77,7 +81,21 @@ class WebRecipe(Recipe):
         if isinstance(operator, WebImages):  # it judges images by the size that documents need
             level, max_cropped = self.documents.level, self.documents.max_cropped
             return replace(operator, level=level, max_cropped=max_cropped, sizes=self.image_sizes)
+        if isinstance(operator, ReferenceImages):
+            return PageReferences(operator, self._reference_scorers(operator))
         return FrameScores(operator, all_images=True) if is_for_images(operator) else operator
+
+    def _reference_scorers(self, operator: ReferenceImages) -> tuple[Operator, ...]:
+        """Return the operators for the compared columns, with the recipe's embedding if any."""
+        operators = (each for group in self.scores for each in group.operators)
+        embedding = next((e for e in operators if isinstance(e, ImageEmbedding)), ImageEmbedding())
+        scorers: dict[str, Operator] = {"hash": PerceptualHash(), "embedding": embedding}
+        needed = [scorer for method, scorer in scorers.items() if method in operator.by]
+        return (self.selection.probe, *with_encoders(needed))
+
+    def reads_stored(self, group: ScoreGroup) -> bool:
+        compares_images = any(isinstance(op, ReferenceImages) for op in group.operators)
+        return not compares_images and super().reads_stored(group)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -115,7 +115,7 @@ def index_images(source: Source, uris: Sequence[str]) -> Iterator[dict[str, Any]
     images: dict[str, tuple[str, int, int]] = {}
     problem = None
     try:
-        for name, *place in _members(source.storage, uris):
+        for name, *place in list_members(source.storage, uris):
             if split_name(name)[1] in IMAGES:
                 images[posixpath.normpath(posixpath.join(folder, name))] = tuple(place)
     except RefusedError as error:
@@ -129,7 +129,7 @@ def index_images(source: Source, uris: Sequence[str]) -> Iterator[dict[str, Any]
         yield sample_row(source, f"{uris[0]}#broken", uris[0], error=problem)
 
 
-def _members(storage: SourceStorage, uris: Sequence[str]) -> Iterator[tuple[Any, ...]]:
+def list_members(storage: SourceStorage, uris: Sequence[str]) -> Iterator[tuple[Any, ...]]:
     """Yield the name, the uri, the offset and the length of each member of an archive."""
     if table_suffix(uris[0]) == "zip":
         for uri, size, _ in storage.members(uris[0]):

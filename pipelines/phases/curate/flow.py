@@ -33,7 +33,7 @@ from nextscale.pipelines.engine.table import Run, materialize
 from nextscale.pipelines.phases.curate.blocked import blocklist_phase, check_blocklist
 from nextscale.pipelines.phases.curate.downloads import check_downloads, download_phase
 from nextscale.pipelines.phases.curate.inputs import SampleInput, ScoreColumns, StoredInput
-from nextscale.pipelines.phases.fitted.fitting import check_fitted, fit_operator
+from nextscale.pipelines.phases.fitted.fitting import check_fitted, check_references, fit_operator
 from nextscale.pipelines.recipes.recipe import Recipe, score_schemas
 from nextscale.pipelines.sources.archives import split_archives
 from nextscale.pipelines.sources.first_samples import check_samples
@@ -284,6 +284,7 @@ def check_workspace(
     """
     scores = [operator for group in recipe.scores for operator in group.operators]
     check_weights((*scores, *operators, *filter(None, [recipe.blocklist])))
+    check_references(scores)
     recipe.storage.check(writable=True)
     listings = list_sources(recipe.sources)
     for source in recipe.sources:

@@ -13,6 +13,8 @@ from nextscale.operators.embeddings.learned import Learned
 from nextscale.operators.embeddings.reference_images import ReferenceImages
 from nextscale.operators.models.thresholds import SIGLIP2, THRESHOLDS, default_threshold
 from nextscale.operators.operator import Operator, name_of
+from nextscale.operators.web.page_references import PageReferences
+from nextscale.operators.web.reference_texts import ReferenceTexts
 from nextscale.pipelines.decisions.columns import ScoredPart
 from nextscale.pipelines.decisions.rules import check_expression
 from nextscale.pipelines.engine.table import Run
@@ -20,7 +22,7 @@ from nextscale.pipelines.phases.fitted.fit_clusters import clusters_table
 from nextscale.pipelines.phases.fitted.fit_filter import filter_table
 from nextscale.pipelines.phases.fitted.fitted_table import file_of
 from nextscale.pipelines.phases.fitted.marks import load_marks
-from nextscale.pipelines.phases.fitted.references import references_table
+from nextscale.pipelines.phases.fitted.references import files_version, images_table, texts_table
 from nextscale.pipelines.recipes.images import ImageRecipe, image_operators
 from nextscale.pipelines.recipes.recipe import Recipe, ScoreGroup
 from nextscale.pipelines.sources.parts import dataset_parts
@@ -40,11 +42,14 @@ def fit_operator(
     ``earlier`` contains the tables of the earlier score groups, by source.
     """
     storage, dataset = recipe.storage, recipe.dataset
+    if isinstance(operator, ReferenceTexts):
+        record = run(storage, texts_table(dataset, operator))
+        return replace(operator, references=file_of(storage, record))
     if isinstance(operator, ReferenceImages):
-        record = run(storage, references_table(dataset, operator, _scorers(recipe, operator)))
-        return replace(
-            operator, references=file_of(storage, record), threshold=_threshold(recipe, operator)
-        )
+        return _with_images(recipe, operator, _scorers(recipe, operator), run)
+    if isinstance(operator, PageReferences):
+        inner = _with_images(recipe, operator.operator, operator.scorers, run)
+        return replace(operator, operator=inner)
     if not isinstance(operator, Clusters | Learned):
         return operator
     number = next(n for n, group in enumerate(recipe.scores) if "embedding" in group.columns.names)
@@ -58,6 +63,14 @@ def fit_operator(
     cosine = THRESHOLDS.get(recipe.model_of("embedding"), THRESHOLDS[SIGLIP2]).duplicate or 1
     record = run(storage, filter_table(dataset, operator, embeddings, parts, marks, cosine))
     return replace(operator, weights=tuple(record.metadata.get("weights", ())))
+
+
+def _with_images(
+    recipe: Recipe, operator: ReferenceImages, scorers: Sequence[Operator], run: Run
+) -> ReferenceImages:
+    record = run(recipe.storage, images_table(recipe.dataset, operator, scorers))
+    references = file_of(recipe.storage, record)
+    return replace(operator, references=references, threshold=_threshold(recipe, operator))
 
 
 def _scorers(recipe: Recipe, operator: ReferenceImages) -> tuple[Operator, ...]:
@@ -75,20 +88,29 @@ def _threshold(recipe: Recipe, operator: ReferenceImages) -> float | None:
     return float(default_threshold(model, "duplicate", "reference_images: `threshold`"))
 
 
+def check_references(operators: Sequence[Operator]) -> None:
+    """Raise ConfigError if the path of a benchmark has no usable files."""
+    for operator in operators:
+        if isinstance(operator, ReferenceImages | ReferenceTexts):
+            files_version(operator)
+
+
 def check_fitted(recipe: Recipe, group: ScoreGroup, columns: pa.Schema) -> None:
     """Raise ConfigError if a fitted operator cannot run. ``columns`` are those before its group."""
     place = f"scores.{group.name}"
     for operator in (operator for operator in group.operators if isinstance(operator, FITTED)):
+        if isinstance(operator, ReferenceImages):
+            recipe.require_media(f"{place}: reference_images", "image", "conversation", "web")
+            _threshold(recipe, operator)
+            if not recipe.medium.is_image:  # `PageReferences` reads the images itself
+                continue
+        else:
+            require_packages("faiss", "sklearn")
         if not recipe.reads_stored(group) or {*operator.reads} & {*group.columns.names}:
             raise ConfigError(
                 f"{place}: {name_of(operator)} reads the stored {', '.join(operator.reads[:-1])}: "
                 "move it to a later group, without operators that read media"
             )
-        if isinstance(operator, ReferenceImages):
-            recipe.require_media(f"{place}: reference_images", "image")
-            _threshold(recipe, operator)
-        else:
-            require_packages("faiss", "sklearn")
         if isinstance(operator, Learned) and operator.labels:
             kind = check_expression(operator.labels, columns, f"{place}: `labels`")
             if kind != "BOOLEAN":

@@ -1,7 +1,7 @@
-"""Compute the hashes and embeddings of a folder of reference images, on the driver."""
+"""Store the texts of benchmarks, and the hashes and embeddings of their images, on the driver."""
 
-import logging
-from collections.abc import Mapping, Sequence
+import itertools
+from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Any
 
@@ -15,63 +15,95 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables
 from nextscale.operators.embeddings.reference_images import ReferenceImages
 from nextscale.operators.operator import Operator, apply
+from nextscale.operators.web.reference_texts import ReferenceTexts, split_words
 from nextscale.pipelines.engine.progress import Progress
 from nextscale.pipelines.phases.fitted.fitted_table import FittedTable
-from nextscale.pipelines.sources.formats.folder import IMAGES
-
-logger = logging.getLogger(__name__)
+from nextscale.pipelines.sources.references import (
+    IMAGE_FILES,
+    TEXT_FILES,
+    list_references,
+    read_images,
+    read_texts,
+)
 
 _BATCH_ROWS = 32
 
 
-def list_references(operator: ReferenceImages) -> list[tuple[Any, ...]]:
-    """Return the name, folder, path, size and version of each image.
-
-    With several folders, a name starts with its folder. Raises ConfigError if one has no images.
-    """
-    references = []
-    for path in operator.paths:
-        folder = Storage(path)
-        start = f"{as_written(path).rstrip('/')}/" * (len(operator.paths) > 1)
-        files = sorted(folder.find()) if folder.exists() else []
-        images = [file for file in files if file[0].rpartition(".")[2].lower() in IMAGES]
-        if not images:
-            raise ConfigError(f"reference_images: no images found in {path}: check `paths`")
-        references += [(start + file[0], path, *file) for file in images]
-    return references
+def files_version(operator: ReferenceImages | ReferenceTexts) -> str:
+    """Return a hash of the names, sizes and dates of the files. Raises ConfigError without any."""
+    suffixes = IMAGE_FILES if isinstance(operator, ReferenceImages) else TEXT_FILES
+    files = [(as_written(path), list_references(path, suffixes)[1]) for path in operator.paths]
+    return digest(repr(files))
 
 
-def references_table(
+def _prefix(paths: Sequence[str], path: str, name: str) -> str:
+    """Return the name of a reference. With several paths, it starts with its folder."""
+    written = as_written(path).rstrip("/")
+    if len(paths) == 1:
+        return name
+    folder, _, last = written.rpartition("/")
+    is_file = name.startswith((f"{last}:", f"{last}/")) or name == last
+    return f"{folder if is_file else written}/{name}".removeprefix("/" * (is_file and not folder))
+
+
+def texts_table(dataset: str, operator: ReferenceTexts) -> FittedTable:
+    """Return ``reference_texts/<dataset>-<column>``: the texts of each row."""
+    spec = {"files": files_version(operator), "fields": operator.fields, "min": operator.min_words}
+    table = Tables.REFERENCE_TEXTS.of(f"{dataset}-{operator.column}")
+    return FittedTable(table, spec, (), partial(_collect_texts, operator))
+
+
+def _collect_texts(operator: ReferenceTexts, _: Storage) -> tuple[pa.Table, dict[str, Any]]:
+    rows: list[dict[str, Any]] = []
+    for number, path in enumerate(operator.paths):
+        num_before = len(rows)
+        for name, texts in read_texts(path, operator.fields):
+            words = (words for words in map(split_words, texts) if len(words) >= operator.min_words)
+            if texts := [" ".join(text) for text in words]:
+                name = _prefix(operator.paths, path, name)
+                rows.append({"id": f"{len(rows):09}", "path": number, "name": name, "texts": texts})
+        if len(rows) == num_before:
+            raise ConfigError(
+                f"{path}: no reference has {operator.min_words} words: check `paths` and `fields`, "
+                "or lower `min_words`"
+            )
+    return pa.Table.from_pylist(rows), {}
+
+
+def images_table(
     dataset: str, operator: ReferenceImages, operators: Sequence[Operator]
 ) -> FittedTable:
     """Return ``reference_images/<dataset>``. ``operators`` also score the dataset."""
-    files, table = list_references(operator), Tables.REFERENCE_IMAGES.of(dataset)
-    spec = {
-        "files": digest(repr([tuple(as_written(file)) for file in files])),
-        "operators": tuple(operators),
-    }
-    places = {name: (Storage(folder), path) for name, folder, path, *_ in files}
-    return FittedTable(table, spec, (), partial(_score, table, operator, operators, places))
+    table = Tables.REFERENCE_IMAGES.of(dataset)
+    spec = {"files": files_version(operator), "operators": tuple(operators)}
+    return FittedTable(table, spec, (), partial(_score, table, operator, operators))
+
+
+def _named_images(paths: Sequence[str]) -> Iterator[tuple[str, bytes]]:
+    for path in dict.fromkeys(paths):
+        name = None
+        for name, data in read_images(path):
+            yield _prefix(paths, path, name), data
+        if name is None:
+            raise ConfigError(f"references: no images found in the tables of {path}: check `paths`")
 
 
 def _score(
-    table: str,
-    operator: ReferenceImages,
-    operators: Sequence[Operator],
-    places: Mapping[str, tuple[Storage, str]],
-    _workspace: Storage,
+    table: str, operator: ReferenceImages, operators: Sequence[Operator], _: Storage
 ) -> tuple[pa.Table, dict[str, Any]]:
-    names, progress, tables = [*places], Progress(table, len(places), "images"), []
-    for start in range(0, len(names), _BATCH_ROWS):
-        some = names[start : start + _BATCH_ROWS]
-        files = pa.array([Storage.read(*places[name]) for name in some], pa.large_binary())
-        batch = pa.table({"name": some, "bytes": files, "error": pa.nulls(len(some), ERROR_TYPE)})
+    # Reading is much faster than encoding, and a damaged file is reported at once.
+    progress = Progress(table, sum(1 for _ in _named_images(operator.paths)), "images")
+    images, tables = _named_images(operator.paths), []
+    while some := dict(itertools.islice(images, _BATCH_ROWS)):
+        files = pa.array(some.values(), pa.large_binary())
+        errors = pa.nulls(len(some), ERROR_TYPE)
+        batch = pa.table({"name": [*some], "bytes": files, "error": errors})
         for step in operators:
             batch = apply(step, batch)
         # An image that is left out would stay in the dataset unnoticed.
         for row in batch.select(["name", "error"]).filter(pc.field("error").is_valid()).to_pylist():
-            path, message = Storage.path(*places[row["name"]]), row["error"]["message"]
-            raise ConfigError(f"reference {path}: {message}: replace or remove it")
+            message = row["error"]["message"]
+            raise ConfigError(f"reference {row['name']}: {message}: replace or remove it")
         tables.append(batch.select(["name", *operator.reads[:-1]]))
         progress.add(len(some))
     progress.close()

@@ -11,6 +11,7 @@ anything else that changes its meaning, such as tools or sound, raises TextError
 """
 
 import base64
+import itertools
 import re
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, replace
@@ -20,6 +21,7 @@ from nextscale.operators.text.text_probe import TextError
 from nextscale.pipelines.sources.formats.metadata import parse_json
 from nextscale.pipelines.sources.source import Source
 
+VERSION = 2  # of the results of `read_messages`
 LISTS = ("conversation", "texts")
 PAIRS = (
     ("instruction", "output"),
@@ -48,9 +50,17 @@ _UNSUPPORTED_IN_MESSAGES = (*UNSUPPORTED, "tool_calls", "function_call", "refusa
 _EFFORTS = ("", "on", "off", "none", "low", "medium", "high")  # settings, and not reasoning
 _KNOWN = {"role", "from", "content", "value", "channel", "masked", *IMAGES, *REASONING, *_WEIGHTS}
 
-_IMAGE_MARK = r"<image>|<\|vision_start\|><\|image_pad\|><\|vision_end\|>"
+_MODEL_MARK = (
+    r"<image>(?:(?:\./)?</image>)?|<\|vision_start\|><\|image_pad\|><\|vision_end\|>|<img></img>"
+    r"|<\|(?:image|img|image_pad)\|>|<(?:ImageHere|image_placeholder|start_of_image|IMAGE)>"
+)
+_IMAGE_MARK = rf"{_MODEL_MARK}|<img>(?![^<>\s]*</img>)"  # which sentences about HTML also contain
+# Any other word after a mark shows that the sentence is about an image, and not about the mark.
+_USED_MARK = rf"(?:{_MODEL_MARK})(?! +(?:tag|element|token|placeholder|mark|mean|is an? )\w*)"
+_NUMBERED_MARK = r"(?i:<\|?(?:image|img)[ _-]?(\d{1,3})\|?>)"  # MMMU, Phi-3 Vision
+_NUMBERED_COLUMN = re.compile(r"(?:image|img)_?(\d{1,3})")
 _IMAGE_PATH = re.compile(r"<img>([^<>\s]+)</img>")  # Qwen-VL
-_CODE = re.compile(r"```.*?```|`[^`\n]*`|<(image|video|audio)>.*?</\1>", re.DOTALL)
+_CODE = re.compile(r"```.*?```|`[^`\n]*`|<(image|video|audio)>(?!\./<|</).*?</\1>", re.DOTALL)
 # A placeholder starts or ends a line, and is not a word of a sentence.
 _PLACEHOLDER = r"^ *(?:{0})(?! +[a-z])|(?:(?<=[.?!:>]) *|(?<=\S))(?:{0})(?= *(?:$|<))"
 _CHATML = re.compile(r"\s*<\|im_start\|>(\w+)\n(.*?)<\|im_end\|>\s*", re.DOTALL)
@@ -95,7 +105,15 @@ def chat_columns(source: Source, names: Collection[str]) -> tuple[str, ...]:
 
 def image_columns(source: Source, names: Collection[str]) -> list[str]:
     """Return the columns that may contain the images of a chat, in order of preference."""
-    return [name for name in dict.fromkeys((source.images_column, *IMAGES)) if name in names]
+    named = dict.fromkeys((source.images_column, *IMAGES, *_numbered_columns(names)))
+    return [name for name in named if name in names]
+
+
+def _numbered_columns(names: Collection[str]) -> list[str]:
+    """Return ``image_1``, ``image_2`` and so on, up to the first that is missing."""
+    columns = {int(m[1]): m[0] for m in map(_NUMBERED_COLUMN.fullmatch, names) if m}
+    numbers = itertools.count(0 if 0 in columns else 1)
+    return [columns[number] for number in itertools.takewhile(columns.__contains__, numbers)]
 
 
 def read_messages(source: Source, row: Mapping[str, Any]) -> list[Message] | None:
@@ -109,15 +127,17 @@ def read_messages(source: Source, row: Mapping[str, Any]) -> list[Message] | Non
         messages = _parse_pair(source, row, *columns)
     elif isinstance(text, str) and _TEMPLATE.match(text):
         messages = _parse_rendered(text)
-    elif column and isinstance(text, str) and _find_marks(text, _IMAGE_MARK, strict=True):
+    elif column and isinstance(text, str) and _has_placeholder(text):
         raise _unsupported("the text", column)
     else:
         return None
     messages = _add_context(row, messages)
-    for name in row.keys() - {column}:  # files of Hugging Face's `datasets`
+    numbered = _numbered_columns([name for name in row if row[name]])
+    used = numbered if column in numbered else [column] if column else []
+    for name in row.keys() - {*used}:  # files of Hugging Face's `datasets`
         if any(isinstance(value, dict) and "bytes" in value for value in _as_list(row[name])):
             raise TextError("has_images", f"`{name}` is not used: is it the `images_column`?")
-    images = [_image(value) for value in _as_list(row[column])] if column else []
+    images = [_image(value) for name in used for value in _as_list(row[name])]
     if images and not source.names_images:
         raise _has_images(f"the column `{column}`")
     messages = _place_images(messages, images)
@@ -336,6 +356,15 @@ def _place_images(messages: list[Message], images: list[MessageImage]) -> list[M
     if placed == images:  # the column repeats them
         images = []
     texts = [part for message in messages for part in message.parts if isinstance(part, str)]
+    if numbers := [int(mark[1]) for text in texts for mark in _outside_code(text, _NUMBERED_MARK)]:
+        first, num_images = min(*numbers, 1), max(len(images), len(placed))
+        num_images += sum(len(_IMAGE_PATH.findall(text)) for text in texts)
+        if max(numbers) - first >= num_images:
+            counts = f"`<image {max(numbers)}>`, but {num_images} images"
+            raise TextError("has_images", f"the chat has {counts}: check `images_column`")
+        # If the images have other places, these marks only refer to them.
+        if images and not placed and not any(_find_marks(t, _IMAGE_MARK, True) for t in texts):
+            return _place_by_number(messages, dict(enumerate(images, first)))
     num_parts = sum(message.parts.count(MessageImage()) for message in messages)
     if not images and not num_parts and not any("<" in text for text in texts):
         return messages
@@ -349,6 +378,8 @@ def _place_images(messages: list[Message], images: list[MessageImage]) -> list[M
     users = [number for number, message in enumerate(messages) if message.role == "user"]
     if images and not num_marks and num_mentions > 1:  # they are meant as marks
         num_marks = num_mentions
+    if not images and not placed and not num_marks:
+        num_marks = sum(len(_outside_code(text, _USED_MARK)) for text in texts)
     if images and users and not num_marks:
         parts[users[0]][:0] = [MessageImage()] * len(images)
     elif num_marks != len(images):
@@ -359,6 +390,25 @@ def _place_images(messages: list[Message], images: list[MessageImage]) -> list[M
         replace(message, parts=tuple(next(named) if p == MessageImage() else p for p in some))
         for message, some in zip(messages, parts, strict=True)
     ]
+
+
+def _place_by_number(messages: list[Message], images: dict[int, MessageImage]) -> list[Message]:
+    """Put each image at its first numbered mark, and the others before the first question."""
+
+    def place(text: str) -> Iterator[Any]:
+        position, before = 0, ""
+        for mark in _outside_code(text, _NUMBERED_MARK):
+            before, position = before + text[position : mark.start()], mark.end()
+            if image := images.pop(int(mark[1]), None):
+                yield from filter(None, (before.strip("\n "), image))
+                before = ""
+            else:
+                before += f"image {mark[1]}"
+        yield from filter(None, [(before + text[position:]).strip("\n ") if position else text])
+
+    parts = [[q for p in m.parts for q in (place(p) if type(p) is str else [p])] for m in messages]
+    parts[next((i for i, m in enumerate(messages) if m.role == "user"), 0)][:0] = images.values()
+    return [replace(m, parts=tuple(some)) for m, some in zip(messages, parts, strict=True)]
 
 
 def _place_by_index(message: Message, images: list[MessageImage]) -> Message:
@@ -386,9 +436,19 @@ def _find_marks(text: str, mark: str, strict: bool) -> list[tuple[int, int]]:
     if not re.search(mark, text):
         return []
     if strict:
-        text = _CODE.sub(lambda code: "x" * (len(code[0]) - 1) + " ", text)
-        mark = _PLACEHOLDER.format(mark)
-    return [match.span() for match in re.finditer(mark, text, re.MULTILINE)]
+        return [match.span() for match in _outside_code(text, _PLACEHOLDER.format(mark))]
+    return [match.span() for match in re.finditer(mark, text)]
+
+
+def _outside_code(text: str, mark: str) -> list[re.Match[str]]:
+    if "<" not in text:
+        return []
+    text = _CODE.sub(lambda code: "x" * (len(code[0]) - 1) + " ", text)
+    return list(re.finditer(mark, text, re.MULTILINE))
+
+
+def _has_placeholder(text: str) -> bool:
+    return bool(_find_marks(text, _IMAGE_MARK, strict=True) or _outside_code(text, _NUMBERED_MARK))
 
 
 def _split(part: Any, strict: bool) -> Iterator[Any]:

@@ -11,6 +11,7 @@ from nextscale.infra.video.process import VideoProcess
 from nextscale.operators.text.text_probe import TextError, parse
 from nextscale.pipelines.sources.formats.messages import (
     CONTEXT,
+    VERSION,
     Message,
     chat_columns,
     image_columns,
@@ -41,6 +42,9 @@ class Chats(JsonRows):
 
     settings = ("input_column",)
     text_options: tuple[str, ...] = ("messages_column",)  # that name a column with a whole sample
+
+    def identity(self, source: Source) -> dict[str, Any]:
+        return super().identity(source) | {"messages": VERSION}
 
     @abstractmethod
     def parse_messages(self, messages: Sequence[Message]) -> dict[str, Any]:

@@ -19,7 +19,7 @@ from nextscale.pipelines.workspace.forget.removal import Removal
 
 _HEX = re.compile(rb"[0-9a-f]{32,64}")
 # A blocklist in `reference_images` must still find the image. Hidden folders are those of tools.
-_SKIPPED = (f"{leases.FOLDER}/", f"{Tables.REFERENCE_IMAGES}/", ".")
+_SKIPPED = (f"{leases.FOLDER}/", f"{Tables.REFERENCE_IMAGES}/", f"{Tables.REFERENCE_TEXTS}/", ".")
 _NAMED = ("samples", "videos", "links", "archives")  # tables with keys
 
 

@@ -1,6 +1,7 @@
 """Texts that quote a benchmark."""
 
 import json
+import re
 
 import pytest
 
@@ -26,31 +27,69 @@ TEXTS = {
 }
 
 
-def test_the_results_name_the_quoted_line(tmp_path):
-    (tmp_path / "test.jsonl").write_text("\n".join(map(json.dumps, REFERENCES)) + "\n")
-    (tmp_path / "texts.jsonl").write_text("\n".join(json.dumps({"text": text}) for text in TEXTS))
+INSTRUCTION = (
+    "Solve the following problem step by step, and write your final answer in the last line after "
+    "the word Answer. What is the"
+)
+
+
+def find(folder, references, texts, **settings):
+    """Return the reference of each text, after a run."""
+    for name, rows in ("test", references), ("texts", [{"text": text} for text in texts]):
+        (folder / f"{name}.jsonl").write_text("\n".join(map(json.dumps, rows)) + "\n")
+    operator = ReferenceTexts((f"{folder}/test.jsonl",), **settings)
     recipe = nextscale.TextRecipe(
         dataset="texts",
-        workspace=tmp_path / "workspace",
-        sources=[{"name": "mine", "kind": "jsonl", "path": str(tmp_path / "texts.jsonl")}],
-        scores=[{"name": "tests", "operators": [ReferenceTexts((f"{tmp_path}/test.jsonl",))]}],
+        workspace=folder / "workspace",
+        sources=[{"name": "mine", "kind": "jsonl", "path": str(folder / "texts.jsonl")}],
+        scores=[{"name": "tests", "operators": [operator]}],
         decide={"rules": [{"name": "quotes", "keep": "reference IS NULL"}]},
     )
     curate(recipe)
-    expected = [(name, name and "quotes") for name in TEXTS.values()]
-    assert query(recipe, "SELECT reference, reason FROM results ORDER BY key") == expected
+    rows = query(recipe, "SELECT reference, reason FROM results ORDER BY len(key), key")
+    assert all(reason == (name and "quotes") for name, reason in rows)
+    return [name for name, _ in rows]
+
+
+def problem(number, num_words=20):
+    return " ".join(f"w{number}x{i}" for i in range(num_words))
+
+
+def test_the_results_name_the_quoted_line(tmp_path):
+    assert find(tmp_path, REFERENCES, TEXTS) == [*TEXTS.values()]
+    assert find(tmp_path, REFERENCES[2:], TEXTS) == [None] * 5 + ["test.jsonl:1"]
+
+
+@pytest.mark.parametrize(("num_with", "num_without"), [(2, 0), (3, 3), (12, 200)])
+@pytest.mark.parametrize("is_field", [False, True])
+def test_a_shared_instruction_is_not_a_copy(tmp_path, num_with, num_without, is_field):
+    problems = [problem(0), problem(1, 6), *map(problem, range(2, num_with))]
+    rows = [
+        {"a": INSTRUCTION, "b": p} if is_field else {"a": f"{INSTRUCTION} {p}"} for p in problems
+    ]
+    rows += [{"a": problem(100 + i)} for i in range(num_without)] + [rows[0] | {"id": "again"}] * 20
+    texts = {
+        f"{INSTRUCTION} {problem(999)}": None,
+        f"{INSTRUCTION} {problem(0, 3)} {problem(999)}": None,  # it starts like a reference
+        f"{INSTRUCTION} {problems[0]}": "test.jsonl:1",
+        problems[0]: "test.jsonl:1",
+        f"{INSTRUCTION} {problems[1]}": "test.jsonl:2",
+        f"Quiz: {problems[1]}": "test.jsonl:2",
+    }
+    assert find(tmp_path, rows, texts) == [*texts.values()]
+
+
+def test_shared_passages_and_problems_of_a_template_are_found(tmp_path):
+    rows = [{"passage": problem(i // 15, 80), "question": problem(9 + i, 6)} for i in range(30)]
+    rows += [{"question": f"What is the sum of 12 and {i} in base ten?"} for i in range(20)]
+    texts = [problem(1, 30), *(f"What is the sum of 12 and {i} in base ten?" for i in (0, 77))]
+    assert find(tmp_path, rows, texts) == ["test.jsonl:16", "test.jsonl:31", None]
 
 
 @pytest.mark.parametrize(
-    ("content", "fields", "message"),
-    [
-        (None, (), "is not a readable text file"),
-        ('{"a": "short"}', (), "no reference has 5 words"),
-        ('{"a": "b"}', ("question",), "line 1: KeyError"),
-    ],
+    ("fields", "message"),
+    [((), "no reference has 5 words"), (("b",), "has no field `b`: set `fields` to some of a")],
 )
-def test_unusable_references(tmp_path, content, fields, message):
-    if content:
-        (tmp_path / "test.jsonl").write_text(content)
-    with pytest.raises(ConfigError, match=message):
-        ReferenceTexts((f"{tmp_path}/test.jsonl",), fields).prepare()
+def test_unusable_references(tmp_path, fields, message):
+    with pytest.raises(ConfigError, match=re.escape(message)):
+        find(tmp_path, [{"a": "short"}], ["A text."], fields=fields)

@@ -97,6 +97,14 @@ def test_parquet_has_the_same_messages(tmp_path, workspace, index, fetched, row,
         (chat("<img>a.jpg</img>\nQ?"), "init conversations"),
         (chat("<image>\nQ?"), "`<image>`"),
         (chat("What is this? <image>"), "`<image>`"),
+        (chat("What does <image 1> show?"), "`<image 1>`, but 0 images"),
+        (chat("<|image_1|>\nQ?"), "`<image 1>`"),
+        (chat("<img>\nQ?"), "`<image>`"),
+        (chat("<Img><ImageHere></Img> Q?"), "`<image>`"),
+        (chat("(<image>./</image>)\nQ?"), "`<image>`"),
+        (chat("Describe <image> in detail."), "`<image>`"),
+        (chat("What is <image_1>?") | {"image_1": "a.jpg"}, "`image_1`.*init conversations"),
+        ({"text": "<image 1> shows a cat.", "image_1": "a.jpg"}, "`image_1`"),
         (chat("<video>What happens?"), "`<video>`"),
         ({"messages": chat()["messages"][:1], "chosen": "A.", "rejected": "B."}, "`chosen`"),
         ({"messages": [{"role": "system", "content": "S."}], "system": "T."}, "`system`"),
@@ -115,6 +123,8 @@ def test_what_cannot_be_used_fails_with_its_name(row, name):
     "text",
     [
         "How do I use the <video> tag?",
+        "Why does <img> need an alt text?",
+        "Run `compare <image1> <image2>`",
         "<image> is an element of SVG.",
         "LLaVA starts its prompts with `<image>`",
         "```html\n<video>\n```",
@@ -164,6 +174,18 @@ IMAGE_PART, TEXT_PART = {"type": "image", "text": None}, {"type": "text", "text"
             [ASKED[0], ("u", "What does <image> mean here?"), ASKED[2]],
         ),
         (chat(), ASKED[1:]),
+        (chat("<|image_1|>\nQ?") | {"images": ["a.jpg"]}, ASKED),  # Phi-3 Vision
+        (chat("<image_0>Q?") | {"image": "a.jpg"}, ASKED),
+        (chat("<img>\nQ?") | {"image": "a.jpg"}, ASKED),
+        (
+            {"question": "Is <image 2> like <image 2>?", "answer": "A."}  # MMMU
+            | {"image_1": {"bytes": b"file"}, "image_2": "b", "image_3": None},
+            [("u", [DATA]), ("u", "Is"), ("u", ["b"]), ("u", "like image 2?"), ASKED[2]],
+        ),
+        (
+            chat("<image>\nWhat is <image 1>?") | {"image": "a.jpg"},
+            [ASKED[0], ("u", "What is <image 1>?"), ASKED[2]],
+        ),
         (chat([{"image": "a.jpg", "text": "Q?"}]) | {"images": ["a.jpg"]}, ASKED),
         (chat([IMAGE_PART | {"index": 1}, TEXT_PART]) | {"images": ["b.jpg", "a.jpg"]}, ASKED),
         (chat(answer="A.\n<image>", images=["a.jpg"]), [*ASKED[1:], ("a", ["a.jpg"])]),
@@ -174,6 +196,8 @@ def test_images_are_at_their_marks(row, expected):
 
 
 def test_marks_without_images_fail():
+    with pytest.raises(TextError, match="`<image 2>`, but 1 images"):
+        parts(chat("Is <image 1> like <image 2>?") | {"image_1": "a.jpg", "image_3": "c.jpg"})
     with pytest.raises(TextError, match="2 times `<image>`, but 1 images"):
         parts(chat("<image>\n<image>\nQ?") | {"image": "a.jpg"})
     with pytest.raises(TextError, match="2 times `<image>`, but 1 images"):
