@@ -25,7 +25,7 @@ from nextscale.operators.video.spread import importance, spread
 
 QUALIFIED = ("object", "cut")
 GRID = 8
-_DIS_OTHER_SCENE = 5 / 6  # of `MotionRule.other_scene`: DIS matches more detail of another scene
+_DIS_OTHER_SCENE = 0.87  # of `MotionRule.other_scene`: DIS matches more detail of another scene
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -53,7 +53,11 @@ class ReferenceFile(NamedTuple):
 def list_references(path: str, suffixes: frozenset[str]) -> tuple[Source, list[File]]:
     """Return a path as a source, and its files of all splits. Raises ConfigError without any."""
     source = Source(name="references", kind="jsonl", path=path, split="all")
-    found = select_files(source).files
+    try:
+        found = select_files(source).files
+    except ConfigError as error:
+        message = str(error).replace("source `references`", "references")
+        raise ConfigError(message.replace("`path`", "`paths`")) from None
     files = [file for file in found if _is_wanted(file.uri, suffixes)]
     if not files and "txt" in suffixes and source.places[0].is_file and len(found) == 1:
         files = found  # plain text with any extension

@@ -42,7 +42,8 @@ def correct_plain_areas(first: Pixels, second: Pixels, flow: FlowField) -> FlowF
     one, two = _halve(first), _halve(second)
 
     def error_of(field: FlowField) -> Grey:
-        return _variance(one - warp(two, field[::2, ::2] / 2)[0])
+        warped, _ = warp(two, np.asarray(field[::2, ::2] / 2, np.float32))
+        return _variance(one - warped)
 
     has_texture = _variance(one) > _TEXTURE
     background, error = np.zeros_like(flow), _variance(one - two)

@@ -1,7 +1,9 @@
 """Store the texts of benchmarks, and the hashes and embeddings of their images, on the driver."""
 
 import itertools
+import posixpath
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -13,11 +15,12 @@ from nextscale.infra.recipe_paths import as_written
 from nextscale.infra.schema import ERROR_TYPE, digest
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables
+from nextscale.infra.tables.records import load_record
 from nextscale.operators.embeddings.reference_images import ReferenceImages
 from nextscale.operators.operator import Operator, apply
 from nextscale.operators.web.reference_texts import ReferenceTexts, split_words
 from nextscale.pipelines.engine.progress import Progress
-from nextscale.pipelines.phases.fitted.fitted_table import FittedTable
+from nextscale.pipelines.phases.fitted.fitted_table import FittedTable, file_of
 from nextscale.pipelines.sources.references import (
     IMAGE_FILES,
     TEXT_FILES,
@@ -36,21 +39,31 @@ def files_version(operator: ReferenceImages | ReferenceTexts) -> str:
     return digest(repr(files))
 
 
-def _prefix(paths: Sequence[str], path: str, name: str) -> str:
+def _full_name(paths: Sequence[str], path: str, name: str) -> str:
     """Return the name of a reference. With several paths, it starts with its folder."""
-    written = as_written(path).rstrip("/")
     if len(paths) == 1:
         return name
-    folder, _, last = written.rpartition("/")
-    is_file = name.startswith((f"{last}:", f"{last}/")) or name == last
-    return f"{folder if is_file else written}/{name}".removeprefix("/" * (is_file and not folder))
+    folder, last = posixpath.split(str(as_written(path)).rstrip("/"))
+    is_file = name == last or name.startswith((f"{last}:", f"{last}/"))
+    return posixpath.join(folder, "" if is_file else last, name)
 
 
 def texts_table(dataset: str, operator: ReferenceTexts) -> FittedTable:
     """Return ``reference_texts/<dataset>-<column>``: the texts of each row."""
     spec = {"files": files_version(operator), "fields": operator.fields, "min": operator.min_words}
-    table = Tables.REFERENCE_TEXTS.of(f"{dataset}-{operator.column}")
-    return FittedTable(table, spec, (), partial(_collect_texts, operator))
+    return FittedTable(_texts_name(dataset, operator), spec, (), partial(_collect_texts, operator))
+
+
+def _texts_name(dataset: str, operator: ReferenceTexts) -> str:
+    return Tables.REFERENCE_TEXTS.of(f"{dataset}-{operator.column}")
+
+
+def with_stored_texts(storage: Storage, dataset: str, operator: Operator) -> Operator:
+    """Return `ReferenceTexts` as the last run has used it, and other operators as they are."""
+    if not isinstance(operator, ReferenceTexts):
+        return operator
+    record = load_record(storage, _texts_name(dataset, operator))
+    return replace(operator, references=file_of(storage, record) if record else None)
 
 
 def _collect_texts(operator: ReferenceTexts, _: Storage) -> tuple[pa.Table, dict[str, Any]]:
@@ -60,7 +73,7 @@ def _collect_texts(operator: ReferenceTexts, _: Storage) -> tuple[pa.Table, dict
         for name, texts in read_texts(path, operator.fields):
             words = (words for words in map(split_words, texts) if len(words) >= operator.min_words)
             if texts := [" ".join(text) for text in words]:
-                name = _prefix(operator.paths, path, name)
+                name = _full_name(operator.paths, path, name)
                 rows.append({"id": f"{len(rows):09}", "path": number, "name": name, "texts": texts})
         if len(rows) == num_before:
             raise ConfigError(
@@ -83,7 +96,7 @@ def _named_images(paths: Sequence[str]) -> Iterator[tuple[str, bytes]]:
     for path in dict.fromkeys(paths):
         name = None
         for name, data in read_images(path):
-            yield _prefix(paths, path, name), data
+            yield _full_name(paths, path, name), data
         if name is None:
             raise ConfigError(f"references: no images found in the tables of {path}: check `paths`")
 

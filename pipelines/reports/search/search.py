@@ -24,6 +24,7 @@ from nextscale.operators.operator import apply, with_encoders
 from nextscale.operators.vectors import Matrix, to_matrix
 from nextscale.pipelines.decisions import snapshot
 from nextscale.pipelines.pages.html import clean
+from nextscale.pipelines.phases.fitted.references import with_stored_texts
 from nextscale.pipelines.phases.fitted.stored import part_paths, read_ids, read_vectors
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.reports.search.index import ROW_BITS, Index, open_index
@@ -61,7 +62,11 @@ class Searcher:
         self._column = writer.writes.names[0]
         encoder = writer.model if isinstance(writer, InnerEmbeddings) else writer.encoder
         self._encoder = replace(encoder, batch_rows=1) if encoder else None  # a query is not padded
-        spec = records.row_spec({"operators": recipe.score_operators(group), "group": group.name})
+        operators = [
+            with_stored_texts(self._storage, recipe.dataset, operator)
+            for operator in recipe.score_operators(group)
+        ]
+        spec = records.row_spec({"operators": operators, "group": group.name})
         self._tables = [
             self._find(Tables.SCORES.of(s.name, group.name), spec) for s in recipe.sources
         ]

@@ -198,7 +198,7 @@ def test_the_results_name_the_reference_image(photos):
         ([group("clusters")], "reads `embedding`, which no earlier operator writes"),
         ([EMBEDDINGS, group({"use": "clusters", "levels": [9, 3]})], "use growing numbers"),
         ([EMBEDDINGS, group({"use": "learned", "name": "x", "labels": "width"})], "a condition"),
-        ([EMBEDDINGS, group({"use": "reference_images", "paths": ["none"]})], "no images found"),
+        ([EMBEDDINGS, group({"use": "reference_images", "paths": ["none"]})], "does not exist"),
     ],
 )
 def test_mistakes(scores, message):
