@@ -68,9 +68,6 @@ class ReferenceTexts:
         meaning = "the reference that the sample matches, or null"
         return make_schema(column(self.column, pa.string(), "", meaning))
 
-    def prepare(self) -> None:
-        _load_ngrams(self)
-
     def __call__(self, batch: pa.Table) -> pa.Table:
         errors, rows = batch["error"].to_pylist(), batch.select(self.reads[:-1]).to_pylist()
         names = compute_rows(errors, "reference", rows, self._find)
