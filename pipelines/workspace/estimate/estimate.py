@@ -38,6 +38,7 @@ from nextscale.pipelines.engine.table import Table
 from nextscale.pipelines.phases.calibrate_tokenizer import calibrate_tokenizer
 from nextscale.pipelines.phases.curate.endpoints import vllm_engines
 from nextscale.pipelines.phases.curate.vllm_engine import engine_gpus
+from nextscale.pipelines.phases.fitted.fitted_table import FittedTable
 from nextscale.pipelines.phases.pack.spec import PackPhase
 from nextscale.pipelines.phases.tokenize import token_phases
 from nextscale.pipelines.recipes.recipe import Recipe
@@ -195,6 +196,8 @@ def _run_sample(recipe: Recipe, sample: Sample) -> list[PhaseEstimate]:
             record = run_phase(storage, resized, costs=RunCosts(lambda unit: units.append(unit)))
             scaled = scale_table(storage, record, sample)
             phases.append(_add_times(recipe, phase, units, scaled) if units else scaled)
+        elif isinstance(phase, FittedTable):  # its rows are not samples
+            record = phase.materialize(storage)
         else:
             record = phase.materialize(storage)
             phases.append(scale_table(storage, record, sample))
