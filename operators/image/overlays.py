@@ -18,7 +18,7 @@ from nextscale.operators.models.image_features import (
 from nextscale.operators.vectors import Matrix, products, to_matrix, with_nulls
 
 # Pairs of prompts with and without the property. Their difference leaves out what the image shows.
-# They were chosen on one half of the photographs in tests/benchmarks/starter_labels.csv.
+# They were chosen on a part of the photographs in tests/benchmarks/starter_labels.csv.
 _PROMPTS = {
     "watermark": (
         ("a watermarked image", "a photo"),
@@ -39,7 +39,7 @@ class Overlays:
 
     The scores need no labels, and cost nothing if another operator uses the encoder. They are not
     probabilities, and each encoder has its own scale. With SigLIP 2 base, an image probably has a
-    watermark from 0.6, and is a collage from 0.15. Small signatures and date stamps are lost at the
+    watermark from 0.75, and is a collage from 0.3. Small signatures and date stamps are lost at the
     encoder's size: `signature` finds them.
 
     Raises ConfigError (from ``prepare``) without an encoder for texts.

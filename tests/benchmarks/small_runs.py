@@ -66,10 +66,10 @@ def measure_updates(checkout: Path, folder: Path, photos: list[Path]) -> tuple[f
     recipe, curate = folder / "images.yaml", ("curate", "images.yaml", "--num-cpus", "1")
     command(checkout, folder, *curate)
     text, unchanged, changed = recipe.read_text(), [], []
-    assert '"aesthetic > 4"' in text
+    assert "aesthetic > 3.9" in text
     for number in range(REPEATS):
         unchanged.append(command(checkout, folder, *curate))
-        recipe.write_text(text.replace("aesthetic > 4", f"aesthetic > 4.{4 + number}"))
+        recipe.write_text(text.replace("aesthetic > 3.9", f"aesthetic > 4.{4 + number}"))
         changed.append(command(checkout, folder, *curate))
     return min(unchanged), min(changed)
 

@@ -1,10 +1,10 @@
 """What the unchanged recipe of `nextscale init images` rejects, on photographs that were labelled.
 
-    python -m tests.benchmarks.starter FOLDER WORK [--half choose|report]
+    python -m tests.benchmarks.starter FOLDER WORK [--split choose|report]
 
 FOLDER contains the files of starter_labels.csv, in any subfolders. They are from COCO, Open Images
 and ImageNet, and were labelled by eye before any score was computed. Prompts and thresholds were
-chosen on the half `choose`. WORK is a new folder for the recipes and their workspaces.
+chosen on the split `choose`. WORK is a new folder for the recipes and their workspaces.
 
     good       nothing is wrong with it
     text       a good photograph of signs, books, shops or labels
@@ -47,11 +47,14 @@ def print_share(name: str, reasons: list[str | None]) -> None:
     print(f"| {name} | {rejected} of {len(reasons)} | {share} | {by_rule} |")
 
 
+def read(file: Path) -> Image.Image:
+    return Image.fromarray(decode(file.read_bytes(), 768).rgb)
+
+
 def plant(files: list[Path], folder: Path) -> None:
     """Write altered photographs. Only the copies have their original in the folder."""
     rng = np.random.default_rng(0)
-    shuffled = (files[number] for number in rng.permutation(len(files)))
-    images = (Image.fromarray(decode(file.read_bytes(), 768).rgb) for file in shuffled)
+    images = (read(files[number]) for number in rng.permutation(len(files)))
     large = (image for image in images if min(image.size) >= 350)  # so that crops are not `small`
     for number in range(60):
         tile_watermark(next(images), rng).save(folder / f"tiled_{number}.jpg", quality=88)
@@ -62,7 +65,7 @@ def plant(files: list[Path], folder: Path) -> None:
         original.save(folder / f"original_{number}.jpg", quality=88)
     for number in range(20):
         add_frame(next(images), rng).save(folder / f"frame_{number}.jpg", quality=88)
-        collage = make_collage([next(images) for _ in range(4)], rng)
+        collage = make_collage([read(files[n]) for n in rng.permutation(len(files))[:4]], rng)
         collage.save(folder / f"collage_{number}.jpg", quality=88)
 
 
@@ -70,11 +73,11 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("folder", type=Path)
     parser.add_argument("work", type=Path)
-    parser.add_argument("--half", choices=("choose", "report"), default="report")
+    parser.add_argument("--split", choices=("choose", "report"), default="report")
     arguments = parser.parse_args()
     files = {path.name: path for path in arguments.folder.rglob("*")}
     with LABELS.open() as lines:
-        rows = [row for row in csv.DictReader(lines) if row["half"] == arguments.half]
+        rows = [row for row in csv.DictReader(lines) if row["split"] == arguments.split]
     real, planted = arguments.work / "real", arguments.work / "planted"
     for folder in real, planted:
         folder.mkdir(parents=True)

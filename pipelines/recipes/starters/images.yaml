@@ -47,14 +47,14 @@ decide:
         (metadata ->> 'original_height')::INT) >= 256
     # - {name: unsafe, keep: "nsfw < 0.5"}     # needs the score group `safety`
     - {name: blurred, keep: "clarity > 0.3"}
-    - {name: watermark, keep: "watermark < 0.6"}       # for SigLIP 2, as the next
-    - {name: collage, keep: "collage < 0.15"}
+    - {name: watermark, keep: "watermark < 0.75"}      # for SigLIP 2, as the next
+    - {name: collage, keep: "collage < 0.3"}
     - {name: signature, keep: "signature < 0.7"}       # also addresses and date stamps
     - {name: frame, keep: "border_share < 0.02"}
     - {name: copy, keep: "NOT (exact_duplicate OR perceptual_duplicate)"}
     - {name: similar, keep: "NOT semantic_duplicate"}  # cropped or mirrored, or a very similar shot
     # - {name: placeholder, keep: "perceptual_group_captions < 20"}     # such as "image removed"
-    - {name: aesthetic, keep: "aesthetic > 4"}
+    - {name: aesthetic, keep: "aesthetic > 3.9"}
     - {name: wrong_caption, keep: "caption IS NULL OR caption_similarity > $caption_threshold"}
   # balance: {cap: 10000}          # at most this many images per topic
 

@@ -27,8 +27,8 @@ def test_watermarks_and_collages_are_told_from_their_originals(siglip2: str, pho
     clean = [Image.fromarray(decode((photos / name).read_bytes(), 512).rgb) for name in names]
     marked = [tile_watermark(image, rng) for image in clean[:3]]
     result = scores(siglip2, [*clean, *marked, make_collage(clean, rng)])
-    assert (result["watermark"].to_numpy()[:7] >= 0.6).tolist() == [False] * 4 + [True] * 3
-    assert (result["collage"].to_numpy() >= 0.15).tolist() == [False] * 7 + [True]
+    assert (result["watermark"].to_numpy()[:7] >= 0.75).tolist() == [False] * 4 + [True] * 3
+    assert (result["collage"].to_numpy() >= 0.3).tolist() == [False] * 7 + [True]
 
 
 def test_rows_without_an_image_have_no_scores(siglip2: str) -> None:
