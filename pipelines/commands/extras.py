@@ -66,6 +66,7 @@ LAST_STEP = {
     "run": "train",
 }
 _NAMING_KEYS = ("operators", "operator", "use", "engine", "media", "detector", "method", "path")
+_SECTIONS = ("encoder", "semantic", "downloads", "base_url", "pdq")
 _NOT_CURATED = ("tokenizer", "tokenize", "pack", "train", "evaluate")
 
 
@@ -134,13 +135,7 @@ def _words(node: Any, key: str = "") -> Iterator[str]:
     """Yield the keys of sections that are set, and the values that name code or a location."""
     if isinstance(node, Mapping):
         for name, value in node.items():
-            if value is not None and name in (
-                "encoder",
-                "semantic",
-                "downloads",
-                "base_url",
-                "pdq",
-            ):
+            if value is not None and name in _SECTIONS:
                 yield name
             yield from _words(value, name)
     elif isinstance(node, list):

@@ -188,7 +188,8 @@ def _parse_rows(stream: BinaryIO, uri: str) -> Iterator[Any]:
 
 def _parse_json_rows(stream: BinaryIO, may_be_one_value: bool) -> Iterator[Any]:
     """Yield lines, the items of an array, or those of the longest list of objects in an object."""
-    is_array, _ = may_be_one_value and bool(ARRAY.match(stream.read(START_BYTES))), stream.seek(0)
+    is_array = may_be_one_value and bool(ARRAY.match(stream.read(START_BYTES)))
+    stream.seek(0)
     if may_be_one_value and not is_array:
         with suppress(TextError):  # then it has several lines
             row = jsonl.parse_object(stream.read())

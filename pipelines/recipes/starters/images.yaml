@@ -37,7 +37,7 @@ scores:                            # one table per group; adding a group recompu
   #       model: Freepik/nsfw_image_detector
   #       columns: {nsfw: [medium, high]}
 
-duplicates: {semantic: {}}         # and exact and perceptual; the largest that passes the rules stays
+duplicates: {semantic: {}}         # and exact and perceptual; the best that passes the rules stays
 
 decide:
   rules:                           # applied in order; a new threshold needs seconds, not a GPU
