@@ -18,6 +18,7 @@ from nextscale.infra.networks.memory import cache_models
 from nextscale.infra.recipe_paths import FilePath
 from nextscale.infra.schema import column, make_schema
 from nextscale.operators.columns import append_results, compute_rows
+from nextscale.operators.metadata_fields import parse_metadata, text_at
 from nextscale.operators.text import text_probe
 from nextscale.operators.vectors import FittedFile
 from nextscale.operators.web import web_page
@@ -47,7 +48,7 @@ class ReferenceTexts:
     fields: tuple[str, ...] = ()  # of tables; default: all texts, also nested ones
     words: int = 13
     min_words: int = 5  # shorter references are ignored, because many texts contain them
-    of: Literal["content", "caption"] = "content"  # the text, chat or page; or the given caption
+    of: Literal["content", "caption"] = "content"  # the text, chat or page; or the given captions
     column: str = "reference"
     # A phrase in more rows than this, or in more than a quarter of them, is an instruction.
     max_shared: int = 10
@@ -61,7 +62,8 @@ class ReferenceTexts:
 
     @property
     def reads(self) -> tuple[str, ...]:
-        return ("caption", "error") if self.of == "caption" else ("bytes", "media", "error")
+        columns = ("caption", "metadata") if self.of == "caption" else ("bytes", "media")
+        return (*columns, "error")
 
     @property
     def writes(self) -> pa.Schema:
@@ -74,7 +76,7 @@ class ReferenceTexts:
         return append_results(batch, self.writes, {self.column: names}, errors)
 
     def _find(self, row: dict[str, Any]) -> str | None:
-        words = split_words(row["caption"] or "" if self.of == "caption" else _content(row))
+        words = split_words(_captions(row) if self.of == "caption" else _content(row))
         ngrams, lengths = _load_ngrams(self)
         for start in range(len(words)):
             for length in lengths.get(words[start : start + self.min_words], ()):
@@ -134,6 +136,14 @@ def _own_ngrams(
 
 def _windows(words: Words, length: int) -> Iterator[Words]:
     return (words[start : start + length] for start in range(len(words) - length + 1))
+
+
+def _captions(row: dict[str, Any]) -> str:
+    """Return the caption, and the lists in the metadata, which contain the further ones."""
+    metadata = parse_metadata(row["metadata"])
+    values = metadata.values() if isinstance(metadata, dict) else ()
+    items = (item for value in values if isinstance(value, list) for item in value)
+    return "\n".join([row["caption"] or "", *(text_at(item, []) for item in items)])
 
 
 def _content(row: dict[str, Any]) -> str:

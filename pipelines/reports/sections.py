@@ -156,7 +156,8 @@ def crop_section(storage: Storage, documents: TableRecord, show: Show) -> CropSe
         choices.append(Choice(image["sample_id"], f"{cropped:.0%}"))
         uris.append(image_uri(shrink(decode(image["image"]).rgb, THUMBNAIL)))
     originals = show(choices) if choices else []
-    crops = [replace(preview, uri=uri) for preview, uri in zip(originals, uris, strict=True)]
+    # An original that is not shown may be on a blocklist.
+    crops = [replace(p, uri=uri) if p.uri else p for p, uri in zip(originals, uris, strict=True)]
     return CropSection(STRONG_CROP, num_cropped, num_documents, originals, crops)
 
 

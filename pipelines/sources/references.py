@@ -141,7 +141,7 @@ def _unpack_tars(path: str, suffixes: frozenset[str], folder: str) -> list[Refer
         try:
             for member, _, offset, length in list(list_members(storage, [tar])):
                 if _is_wanted(member, suffixes - {"tar"}):
-                    uri = posixpath.normpath(f"{tar}/{member}")
+                    uri = tar + posixpath.normpath("/" + member.lstrip("/"))  # never outside
                     Storage(folder).write(uri, storage.read(tar, offset, length))
                     uris[uri] = unpacked
         except DAMAGED as error:

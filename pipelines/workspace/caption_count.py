@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 
 from nextscale.operators.vlm.caption_checks import failed_checks
 from nextscale.pipelines.sources.archives import split_archives
+from nextscale.pipelines.sources.formats.metadata import SEVERAL
 from nextscale.pipelines.sources.index import files_table, index_files, list_source
 from nextscale.pipelines.sources.source import Source
 
@@ -46,7 +47,7 @@ def count_captions(source: Source) -> CaptionCount:
         for sample in samples
         for name, value in json.loads(sample.get("metadata") or "{}").items()
         if isinstance(value, str | list) and ("caption" in name or not num_usable)
-    }
+    } - {SEVERAL}
     others = sorted(fields, key=lambda name: ("caption" not in name, name))[:MAX_FIELDS]
     return CaptionCount(
         len(samples), num_usable, len(captions) - num_usable, is_complete, (*others,)

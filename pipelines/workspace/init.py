@@ -41,7 +41,8 @@ captions:
   similarity: {}                   # of the caption and the image
   rules:
     - {name: bad_caption, keep: "len(checks) = 0"}             # no loops, refusals or markup
-    - {name: wrong_caption, keep: "text_similarity > $caption_threshold"}
+    - name: wrong_caption          # the encoder does not know trigger words such as "ohwx"
+      keep: (engine = 'given' AND length(text) < 20) OR text_similarity > $caption_threshold
   pool: {unit_rows: 16}
 """
 # The score group and the rule against unsafe images, which are comments in the starters.
@@ -167,7 +168,7 @@ def adapt_images(
     if is_offline:
         text = re.sub(NEEDS_ENCODER, "", text).replace("{semantic: {}}         # and ", "{}  # ")
     if is_offline or captions or (lacks_many and not count.num_usable):
-        text = re.sub(r".*(- similarity|caption_similarity).*\n", "", text)
+        text = re.sub(r".*(- similarity|wrong_caption|caption_similarity).*\n", "", text)
     if captions:
         return re.sub(r"\ncaptions:\n(.+\n)+", CAPTIONER, text), (
             "a small local model writes the missing ones, in some seconds each on a CPU. "

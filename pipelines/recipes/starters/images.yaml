@@ -55,7 +55,8 @@ decide:
     - {name: similar, keep: "NOT semantic_duplicate"}  # cropped or mirrored, or a very similar shot
     # - {name: placeholder, keep: "perceptual_group_captions < 20"}     # such as "image removed"
     - {name: aesthetic, keep: "aesthetic > 3.9"}
-    - {name: wrong_caption, keep: "caption IS NULL OR caption_similarity > $caption_threshold"}
+    - name: wrong_caption          # the encoder does not know trigger words such as "ohwx"
+      keep: caption IS NULL OR length(caption) < 20 OR caption_similarity > $caption_threshold
   # balance: {cap: 10000}          # at most this many images per topic
 
 captions:

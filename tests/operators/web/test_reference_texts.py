@@ -4,6 +4,7 @@ import json
 import re
 
 import pytest
+from PIL import Image
 
 import nextscale
 from nextscale.infra.errors import ConfigError
@@ -93,3 +94,23 @@ def test_shared_passages_and_problems_of_a_template_are_found(tmp_path):
 def test_unusable_references(tmp_path, fields, message):
     with pytest.raises(ConfigError, match=re.escape(message)):
         find(tmp_path, [{"a": "short"}], ["A text."], fields=fields)
+
+
+def test_all_captions_of_an_image_are_compared(tmp_path):
+    (tmp_path / "test.txt").write_text(LONG)
+    (folder := tmp_path / "photos").mkdir()
+    for name, lines in {"a": ["Some sheep.", LONG], "b": ["Some sheep.", "A meadow."]}.items():
+        Image.new("RGB", (64, 64), "green").save(folder / f"{name}.png")
+        (folder / f"{name}.txt").write_text("\n".join(lines))
+    operator = ReferenceTexts((f"{tmp_path}/test.txt",), of="caption")
+    recipe = nextscale.ImageRecipe(
+        dataset="photos",
+        workspace=tmp_path / "workspace",
+        sources=[
+            {"name": "mine", "kind": "folder", "path": str(folder), "caption_lines": "separate"}
+        ],
+        scores=[{"name": "tests", "operators": [operator]}],
+        documents={"level": 64},
+    )
+    curate(recipe)
+    assert query(recipe, "SELECT reference FROM results ORDER BY key") == [("test.txt:1",), (None,)]

@@ -28,15 +28,15 @@ def curate(photos, tmp_path, monkeypatch):
 
 
 def test_topics_captions_and_copies(curate, photos, tmp_path):
-    captions = ["AN ASTRONAUT IN AN ORANGE SUIT", "A tabby cat.", "A red bus in a street."]
+    captions = ["AN ASTRONAUT IN AN ORANGE SUIT", "ohwx", "A red bus in a street."]
     for name, caption in zip(TOPICS, captions, strict=True):
         shutil.copy(photos / name, "photos")
         (tmp_path / "photos" / name).with_suffix(".txt").write_text(caption)
-    con = curate([], ["duplicates.semantic={}"])
+    con = curate([], [])
     sql = "SELECT key, topic, topic_human > 0.6, caption_similarity > 0.08 FROM scores ORDER BY key"
     assert con.sql(sql).fetchall() == [
         ("astronaut.png", "human", True, True),
-        ("chelsea.png", "animal", False, True),
+        ("chelsea.png", "animal", False, False),
         ("coffee.png", "food", False, False),
     ]
     sql = "SELECT key FROM results WHERE list_contains(failed_rules, 'wrong_caption')"
@@ -50,6 +50,7 @@ def test_a_local_captioner_and_judge(curate, photos, smolvlm):
     rubric = "kind (a bus | a cat | a cup): What does the image show?"
     judge = f"{{use: judge, engine: transformers, model: {smolvlm}, prompt: '{rubric}'}}"
     overrides = [f"scores.models.operators=[{judge}]", "decide.rules=[]", "captions.pool.workers=1"]
+    overrides.append("duplicates=null")
     con = curate(["--captions"], overrides)
     assert con.sql("SELECT kind FROM scores ORDER BY key").fetchall() == [("a cat",), ("a cup",)]
     sql = "SELECT lower(text) FROM captions JOIN samples USING (sample_id) ORDER BY key"

@@ -1,6 +1,8 @@
 """Strong crops and coordinates, from sources to the last lines of a run and the report."""
 
 import json
+from dataclasses import replace
+from hashlib import md5
 from pathlib import Path
 from typing import Any
 
@@ -8,6 +10,7 @@ import pytest
 from PIL import Image
 
 from nextscale.infra.sql import catalog
+from nextscale.operators.image.blocklist import Blocklist
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.phases.summary.crops import strong_crops
 from nextscale.pipelines.phases.summary.funnel import funnel
@@ -40,6 +43,10 @@ def test_strong_crops_are_counted_and_shown(tmp_path: Path) -> None:
     section = Path(write_report(recipe)).read_text().partition('id="crops"')[2]
     assert "1 of 3 documents" in section
     assert "5.png" in section.partition("What the model sees")[2]
+    (tmp_path / "md5.txt").write_text(md5((tmp_path / "data/5.png").read_bytes()).hexdigest())
+    listed = replace(recipe, blocklist=Blocklist(md5=str(tmp_path / "md5.txt")))
+    hidden = Path(write_report(listed)).read_text().partition('id="crops"')[2]
+    assert section.count("data:image") - hidden.count("data:image") == 2  # original and crop
     recipe, _ = curate(tmp_path, {"kind": "folder"}, scores=[], documents={"max_cropped": 0.1})
     assert len(loss_lines(recipe)) == 1
 
