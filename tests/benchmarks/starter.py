@@ -15,15 +15,18 @@ chosen on the split `choose`. WORK is a new folder for the recipes and their wor
 import argparse
 import csv
 import shutil
+import time
 from collections import Counter, defaultdict
 from pathlib import Path
 
 import numpy as np
+import pyarrow as pa
 from PIL import Image, ImageOps
 
 import nextscale
 from nextscale.infra.image.pixels import decode
 from nextscale.infra.intervals import share_interval
+from nextscale.infra.schema import ERROR_TYPE
 from tests.operators.image.altered_images import add_frame, crop, make_collage, tile_watermark
 
 LABELS = Path(__file__).with_name("starter_labels.csv")
@@ -69,6 +72,21 @@ def plant(files: list[Path], folder: Path) -> None:
         collage.save(folder / f"collage_{number}.jpg", quality=88)
 
 
+def print_costs(folder: Path) -> None:
+    """Print the share of each operator of the starter in the CPU time of all."""
+    recipe = nextscale.load_recipe(folder.with_suffix(".yaml"))
+    files = [file.read_bytes() for file in sorted(folder.iterdir())[:32]]
+    for _ in range(2):  # the first pass loads the models
+        seconds = defaultdict(float)
+        for group in recipe.scores:
+            batch = pa.table({"bytes": files, "error": pa.nulls(len(files), ERROR_TYPE)})
+            for operator in recipe.media_operators(group):
+                start = time.process_time()
+                batch = operator(batch)
+                seconds[type(operator).__name__] += time.process_time() - start
+    print(", ".join(f"{name} {s / sum(seconds.values()):.1%}" for name, s in seconds.items()))
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("folder", type=Path)
@@ -100,6 +118,7 @@ def main() -> None:
     print("| images | rejected | share (95% interval) | by the rules |\n|---|---|---|---|")
     for name in sorted(groups):
         print_share(name, groups[name])
+    print_costs(real)
 
 
 if __name__ == "__main__":
