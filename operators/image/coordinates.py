@@ -33,6 +33,7 @@ class _Notation:
 
 _N = r"-?\d{1,6}(?:\.\d{1,20})?"
 _NUMBER = re.compile(rf"(?<![xy\d.]){_N}")  # not the digit of the name x1
+_DIGIT = re.compile(r"\d")
 _LIST = r"([\[(][-\d\s.,()\[\]]*[\])])"
 _VALUE = rf"""["']?\s*[:=]\s*{_LIST}"""
 _NOTATIONS = (
@@ -86,7 +87,8 @@ def move_coordinates(
     if their unit or their image is unknown, or if they are not in the image.
     """
     placements = dict.fromkeys(image["placement"] for image in images)
-    if unit == "ignore" or not placements or not any(shapes := _find_shapes(texts)):
+    has_numbers = any(map(_DIGIT.search, texts))  # most captions need no further search
+    if unit == "ignore" or not (placements and has_numbers and any(shapes := _find_shapes(texts))):
         return list(texts)
     results = []
     for placement in placements:

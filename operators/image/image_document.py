@@ -14,6 +14,7 @@ from nextscale.infra.sequence.schedules import Size
 from nextscale.operators.columns import DOCUMENT, append_documents, compute_rows
 from nextscale.operators.image.coordinates import Unit, move_coordinates
 from nextscale.operators.image.level_image import MAX_CROPPED, LevelImage
+from nextscale.operators.image.original_image import OriginalImage
 from nextscale.operators.metadata_fields import parse_metadata, text_at
 
 TASKS = ("t2i", "i2t")
@@ -55,9 +56,10 @@ class ImageText:
     crop_bars: bool = False  # whether to use the column `crop` of `Probe`
     sizes: tuple[Size, ...] = ()  # to which images are cropped; see `LevelImage`
     coordinates: Unit = "auto"  # of boxes and points in the texts whose notation has no unit
+    originals: bool = False  # for exports: whole images instead of those at the level
 
     def __post_init__(self) -> None:
-        self._at_level()
+        _ = self._cropper  # checks the parameters
         if not all(self.prompts):
             raise ConfigError("`prompts` contains an empty prompt: remove it")
         if not self.text_columns:
@@ -101,7 +103,7 @@ class ImageText:
         text[CHOICES] = _fill_choices(self.text, row)
         image = {
             "kind": "image",
-            **self._at_level().of_file(data.as_py(), row.get("crop")),
+            **self._cropper.of_file(data.as_py(), row.get("crop")),
         } | sample
         text = self._follow_crop(text, image)
         if row["task"] == "t2i":
@@ -127,7 +129,10 @@ class ImageText:
             [text["text"]] = move_coordinates([text["text"]], [image], self.coordinates)
         return segment
 
-    def _at_level(self) -> LevelImage:
+    @property
+    def _cropper(self) -> LevelImage | OriginalImage:
+        if self.originals:
+            return OriginalImage()
         return LevelImage(self.level, self.jpeg_quality, self.max_cropped, self.sizes)
 
 

@@ -10,6 +10,7 @@ from nextscale.infra.sequence.schedules import Size
 from nextscale.operators.columns import DOCUMENT, append_results, compute_rows
 from nextscale.operators.image.coordinates import Unit, move_coordinates
 from nextscale.operators.image.level_image import MAX_CROPPED, LevelImage
+from nextscale.operators.image.original_image import OriginalImage
 
 PAIR_TURN = pa.struct(
     [
@@ -41,12 +42,15 @@ class PairDocument:
     max_cropped: float = MAX_CROPPED  # share of each image that may be cropped away
     sizes: tuple[Size, ...] = ()  # to which images are cropped; see `LevelImage`
     coordinates: Unit = "auto"  # of boxes and points in the texts whose notation has no unit
+    originals: bool = False  # for exports: whole images instead of those at the level
 
     def __post_init__(self) -> None:
         _ = self._cropper  # checks the parameters
 
     @property
-    def _cropper(self) -> LevelImage:
+    def _cropper(self) -> LevelImage | OriginalImage:
+        if self.originals:
+            return OriginalImage()
         return LevelImage(self.level, self.jpeg_quality, self.max_cropped, self.sizes)
 
     def __call__(self, batch: pa.Table) -> pa.Table:

@@ -11,6 +11,7 @@ from nextscale.infra.image.pixels import DecodeError
 from nextscale.infra.sequence.schedules import Size
 from nextscale.operators.columns import DOCUMENT, append_documents, compute_rows
 from nextscale.operators.image.level_image import LevelImage
+from nextscale.operators.image.original_image import OriginalImage
 from nextscale.operators.text.text_probe import TextError
 from nextscale.operators.web.web_page import parse
 from nextscale.operators.web.web_text import BETWEEN
@@ -47,12 +48,15 @@ class WebDocument:
     level: int = 256  # of the images: 64, 128, 256, 512 or 1024
     jpeg_quality: int = 95  # JPEG quality of the images, 1 to 100
     sizes: tuple[Size, ...] = ()  # to which images are cropped; see `LevelImage`
+    originals: bool = False  # for exports: whole images instead of those at the level
 
     def __post_init__(self) -> None:
         _ = self._cropper  # checks the parameters
 
     @property
-    def _cropper(self) -> LevelImage:
+    def _cropper(self) -> LevelImage | OriginalImage:
+        if self.originals:
+            return OriginalImage()
         return LevelImage(self.level, self.jpeg_quality, 1.0, self.sizes)
 
     def __call__(self, batch: pa.Table) -> pa.Table:

@@ -1,0 +1,132 @@
+"""Remove the metadata of JPEG, PNG and WebP files, without changing their compressed pixels.
+
+Only the parts that decoders need are copied, so unknown kinds of metadata are removed too. The
+formats are defined in ITU-T T.81 (annex B), W3C PNG 3 (section 5) and RFC 9649 (section 2).
+"""
+
+import struct
+import zlib
+from collections.abc import Iterator
+from typing import NamedTuple
+
+import numpy as np
+
+_FRAMES = (0xC0, 0xC1, 0xC2)  # with Huffman codes; not all decoders read the others
+_TABLES = (0xC4, 0xDB, 0xDD)  # Huffman codes, quantization and restart interval
+_END, _SCAN, _JFIF, _EXIF, _PROFILE, _ADOBE, _COMMENT = 0xD9, 0xDA, 0xE0, 0xE1, 0xE2, 0xEE, 0xFE
+_PNG_CHUNKS = (b"IHDR", b"PLTE", b"IDAT", b"IEND", b"sRGB", b"pHYs")
+
+
+class Stripped(NamedTuple):
+    """A file without metadata, and the size of its stored pixels."""
+
+    data: bytes
+    width: int
+    height: int
+    is_plain: bool  # True if the original has nothing that could change how its pixels are shown
+
+
+def strip_metadata(data: bytes) -> Stripped | None:
+    """Return the file without metadata, thumbnails, further images and data after its end.
+
+    Returns None unless it is a complete JPEG, PNG or WebP of one RGB or grey image with at most
+    8 bits. Orientation, transparency and colour profiles may be lost.
+    """
+    try:
+        if data.startswith(b"\xff\xd8"):
+            return _strip_jpeg(data)
+        if data.startswith(b"\x89PNG"):
+            return _strip_png(data)
+        return _strip_webp(data) if data[8:12] == b"WEBP" else None
+    except (ValueError, IndexError, struct.error):
+        return None
+
+
+def _strip_jpeg(data: bytes) -> Stripped | None:
+    parts: list[bytes | memoryview] = [data[:2]]
+    width, height, is_plain = 0, 0, True
+    for marker, segment in _jpeg_segments(data):
+        if marker in _FRAMES:
+            bits, height, width, channels = struct.unpack_from(">BHHB", segment, 4)
+            if bits != 8 or channels not in (1, 3):
+                return None
+        elif marker == _JFIF and segment[4:9] == b"JFIF\0" and len(segment) >= 18:
+            is_plain &= segment[12:14] == segment[14:16]  # the densities of both axes
+            parts += [b"\xff\xe0\0\x10", segment[4:16], b"\0\0"]  # without a thumbnail
+            continue
+        elif marker == _ADOBE and segment[4:9] == b"Adobe" and len(segment) >= 16:
+            parts += [b"\xff\xee\0\x0e", segment[4:16]]  # states whether the channels are RGB
+            continue
+        elif marker == _PROFILE and segment[4:16] == b"ICC_PROFILE\0":
+            is_plain = False
+        elif _JFIF <= marker <= 0xEF or marker == _COMMENT:
+            is_plain &= marker != _EXIF  # XMP has the same marker
+            continue
+        elif marker not in (*_TABLES, _SCAN, _END):
+            return None
+        parts.append(segment)
+    is_unchanged = sum(map(len, parts)) == len(data)
+    stripped = data if is_unchanged else b"".join(parts)
+    return Stripped(stripped, width, height, is_plain) if width and height else None
+
+
+def _jpeg_segments(data: bytes) -> Iterator[tuple[int, memoryview]]:
+    """Yield marker and bytes of the segments of the first image. A scan includes its data.
+
+    Raises ValueError or IndexError if the file is damaged or truncated.
+    """
+    view, position, marker = memoryview(data), 2, 0
+    while marker != _END:
+        if data[position] != 0xFF:
+            raise ValueError(f"no marker at byte {position}")
+        while (marker := data[position + 1]) == 0xFF:  # padding
+            position += 1
+        length = 0 if marker == _END else data[position + 2] << 8 | data[position + 3]
+        end = position + 2 + length
+        end = _end_of_scan(data, end) if marker == _SCAN else end
+        yield marker, view[position:end]
+        position = end
+
+
+def _end_of_scan(data: bytes, start: int) -> int:
+    """Return the position of the next marker that is not a restart. Raises ValueError."""
+    # NumPy is several times as fast as a regular expression. Blocks keep many scans linear.
+    for first in range(start, len(data), 1 << 17):
+        block = np.frombuffer(data, np.uint8, offset=first)[: (1 << 17) + 1]
+        for index in ((block[:-1] == 0xFF) & (block[1:] != 0)).nonzero()[0].tolist():
+            if not 0xD0 <= data[first + index + 1] <= 0xD7:
+                return int(first + index)
+    raise ValueError("the scan has no end")
+
+
+def _strip_png(data: bytes) -> Stripped | None:
+    width, height, bits = struct.unpack_from(">IIB", data, 16)
+    parts, position, name = [data[:8]], 8, b""
+    while name != b"IEND":
+        length, name = struct.unpack_from(">I4s", data, position)
+        chunk = data[position : position + 12 + length]
+        position += 12 + length
+        is_damaged = zlib.crc32(chunk[4:-4]) != int.from_bytes(chunk[-4:], "big")
+        if is_damaged or bits > 8 or name == b"acTL":
+            return None
+        if name in _PNG_CHUNKS:
+            parts.append(chunk)
+    return Stripped(b"".join(parts), width, height, is_plain=False)
+
+
+def _strip_webp(data: bytes) -> Stripped | None:
+    """Return the simple format, which consists of one chunk. Animations have no such chunk."""
+    if len(data) < 8 + int.from_bytes(data[4:8], "little"):
+        return None
+    end, name, chunk = 12, b"", b""
+    while name not in (b"VP8 ", b"VP8L"):
+        name, length = struct.unpack_from("<4sI", data, end)
+        start, end = end, end + 8 + length + length % 2
+        chunk = data[start:end]
+    if name == b"VP8L":
+        [sizes] = struct.unpack_from("<I", chunk, 9)
+        width, height = (sizes & 0x3FFF) + 1, (sizes >> 14 & 0x3FFF) + 1
+    else:
+        width, height = (side & 0x3FFF for side in struct.unpack_from("<HH", chunk, 14))
+    header = struct.pack("<4sI4s", b"RIFF", 4 + len(chunk), b"WEBP")
+    return Stripped(header + chunk, width, height, is_plain=False)
