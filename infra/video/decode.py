@@ -88,11 +88,11 @@ def read_frames(
         # `choose_frames` adds half a tick, which is half a frame in AVI.
         times = [stream.ticks(time_s + _ROUNDING_S) - 0.5 for time_s in times_s]
         gap = None if partner_gap_s is None else partner_gap_s / stream.tick_s
-        span = _span(stream, start_s, end_s)
+        span = span_ticks(stream, start_s, end_s)
         sides = (short_side, partner_short_side or short_side)
 
         def choose(shown: Sequence[int], times: Sequence[float]) -> list[FrameChoice]:
-            return choose_frames(shown[_in_span(stream, shown, span)] or shown, times, gap)
+            return choose_frames(shown[frames_in_span(stream, shown, span)] or shown, times, gap)
 
         packets = stream.times_around(times, gap or 0.0)
         shown = sorted({packet.pts for packet in packets if not packet.is_hidden})
@@ -141,7 +141,7 @@ def small_frames(
     Raises DecodeError if the file cannot be read.
     """
     with decode_errors(file), open_stream(file) as stream:
-        start, end = _span(stream, start_s, end_s)
+        start, end = span_ticks(stream, start_s, end_s)
         times: list[int] = []
         images: list[Pixels] = []
         # The frames next to the span are needed to round its start and end.
@@ -152,13 +152,15 @@ def small_frames(
                 break
             times.append(pts)
             images.append(to_rgb(frame, geometry(stream, frame), width, height))
-        chosen = _in_span(stream, times, (start, end))
+        chosen = frames_in_span(stream, times, (start, end))
         frames = np.stack(images[chosen]) if images[chosen] else np.empty((0, height, width, 3))
         seconds = [stream.seconds(pts) for pts in times[chosen]]
         return np.array(seconds, np.float64), frames.astype(np.uint8, copy=False)
 
 
-def _span(stream: VideoStream, start_s: float | None, end_s: float | None) -> tuple[float, float]:
+def span_ticks(
+    stream: VideoStream, start_s: float | None, end_s: float | None
+) -> tuple[float, float]:
     """Return the start and end of a span as pts."""
     return (
         -np.inf if start_s is None else stream.ticks(start_s),
@@ -166,7 +168,7 @@ def _span(stream: VideoStream, start_s: float | None, end_s: float | None) -> tu
     )
 
 
-def _in_span(stream: VideoStream, shown: Sequence[int], span: tuple[float, float]) -> slice:
+def frames_in_span(stream: VideoStream, shown: Sequence[int], span: tuple[float, float]) -> slice:
     """Return the frames of a span, whose start and end are rounded to the nearest frame.
 
     Tables contain times that were rounded down to milliseconds. Without rounding, their spans would

@@ -31,6 +31,7 @@ class VideoStream:
     def __init__(self, container: Any, stream: Any, has_one_clock: bool = True) -> None:
         self.container = container
         self.stream = stream
+        self.has_one_clock = has_one_clock  # otherwise, times are not those of the other streams
         self.tick_s = float(stream.time_base)
         self.zero = (container.start_time or 0) / 1_000_000 / self.tick_s
         # The average rate of H.264 in AVI counts fields.

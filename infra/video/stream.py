@@ -53,7 +53,7 @@ class Geometry:
 @contextmanager
 def open_stream(file: VideoFile) -> Iterator[VideoStream]:
     """Open the video stream of a file. Raises DecodeError and the errors of the libraries."""
-    with _open(file) as container:
+    with open_container(file) as container:
         streams = video_streams(container)
         number = file.stream or 0
         if not 0 <= number < len(streams):
@@ -73,7 +73,8 @@ def open_stream(file: VideoFile) -> Iterator[VideoStream]:
         yield VideoStream(container, stream, has_one_clock)
 
 
-def _open(file: VideoFile) -> Any:
+def open_container(file: VideoFile) -> Any:
+    """Open a file with PyAV, which may not open any other file."""
     import av
 
     path = file.local_path()
@@ -94,7 +95,7 @@ def _has_one_clock(file: VideoFile, index: int) -> bool:
 
     if file.num_bytes() > _MAX_SCANNED_BYTES:
         return True
-    with _open(file) as container:
+    with open_container(file) as container:
         stream = container.streams[index]
         latest = None
         try:
@@ -161,6 +162,22 @@ def is_hdr(frame: "av.VideoFrame") -> bool:
     return frame.color_trc in (PQ, HLG)
 
 
+def _is_untagged_hd(frame: "av.VideoFrame") -> bool:
+    # If a file does not specify its matrix, players use BT.709 for HD and BT.601 for smaller sizes.
+    return frame.colorspace == _UNSPECIFIED and (frame.width >= 1280 or frame.height > 576)
+
+
+def needs_correction(stream: VideoStream, frame: "av.VideoFrame") -> bool:
+    """Return whether `to_rgb` at the full size differs from the plain conversion of PyAV."""
+    return (
+        geometry(stream, frame) != Geometry(frame.width, frame.height, 0)
+        or is_hdr(frame)
+        or not is_srgb(frame.color_primaries, _BT709)
+        or _is_untagged_hd(frame)
+        or is_combed(frame)
+    )
+
+
 def to_rgb(frame: "av.VideoFrame", shape: Geometry, width: int, height: int) -> Pixels:
     """Convert a frame to upright sRGB [height, width, 3], reduced by area. HDR becomes SDR."""
     from av.video.reformatter import Colorspace, Interpolation
@@ -170,16 +187,13 @@ def to_rgb(frame: "av.VideoFrame", shape: Geometry, width: int, height: int) -> 
     # In thumbnails, both fields are averaged.
     if _MAX_COMBED * stored[1] > frame.height and is_combed(frame):
         frame = deinterlace(frame, stored[1])
-    # If a file does not specify its matrix, players use BT.709 for HD and BT.601 for smaller sizes.
-    is_large = frame.width >= 1280 or frame.height > 576
-    is_hd = frame.colorspace == _UNSPECIFIED and is_large
     primaries = frame.color_primaries
     transfer = frame.color_trc if is_hdr(frame) else _BT709  # players treat all SDR curves alike
     is_converted = not is_srgb(primaries, transfer)
     rgb: Any = frame.reformat(
         *stored,
         format="rgb48le" if is_converted else "rgb24",
-        src_colorspace=Colorspace.ITU709 if is_hd else None,
+        src_colorspace=Colorspace.ITU709 if _is_untagged_hd(frame) else None,
         interpolation=Interpolation.AREA,
         threads=1,
     ).to_ndarray()
