@@ -14,6 +14,7 @@ import numpy as np
 _FRAMES = (0xC0, 0xC1, 0xC2)  # with Huffman codes; not all decoders read the others
 _TABLES = (0xC4, 0xDB, 0xDD)  # Huffman codes, quantization and restart interval
 _END, _SCAN, _JFIF, _EXIF, _PROFILE, _ADOBE, _COMMENT = 0xD9, 0xDA, 0xE0, 0xE1, 0xE2, 0xEE, 0xFE
+_BLOCK = 1 << 16  # bytes
 _PNG_CHUNKS = (b"IHDR", b"PLTE", b"IDAT", b"IEND", b"sRGB", b"pHYs")
 
 
@@ -76,6 +77,7 @@ def _jpeg_segments(data: bytes) -> Iterator[tuple[int, memoryview]]:
     Raises ValueError or IndexError if the file is damaged or truncated.
     """
     view, position, marker = memoryview(data), 2, 0
+    markers = _marker_positions(data)
     while marker != _END:
         if data[position] != 0xFF:
             raise ValueError(f"no marker at byte {position}")
@@ -83,20 +85,20 @@ def _jpeg_segments(data: bytes) -> Iterator[tuple[int, memoryview]]:
             position += 1
         length = 0 if marker == _END else data[position + 2] << 8 | data[position + 3]
         end = position + 2 + length
-        end = _end_of_scan(data, end) if marker == _SCAN else end
+        if marker == _SCAN:
+            end = next(filter(end.__le__, markers), len(data))
         yield marker, view[position:end]
         position = end
 
 
-def _end_of_scan(data: bytes, start: int) -> int:
-    """Return the position of the next marker that is not a restart. Raises ValueError."""
-    # NumPy is several times as fast as a regular expression. Blocks keep many scans linear.
-    for first in range(start, len(data), 1 << 17):
-        block = np.frombuffer(data, np.uint8, offset=first)[: (1 << 17) + 1]
+def _marker_positions(data: bytes) -> Iterator[int]:
+    """Yield the positions of all bytes that would end a scan: markers other than restarts."""
+    # NumPy is several times as fast as a regular expression, if a block fits into the cache.
+    for start in range(0, len(data), _BLOCK):
+        block = np.frombuffer(data, np.uint8, offset=start)[: _BLOCK + 1]
         for index in ((block[:-1] == 0xFF) & (block[1:] != 0)).nonzero()[0].tolist():
-            if not 0xD0 <= data[first + index + 1] <= 0xD7:
-                return int(first + index)
-    raise ValueError("the scan has no end")
+            if not 0xD0 <= data[start + index + 1] <= 0xD7:
+                yield start + index
 
 
 def _strip_png(data: bytes) -> Stripped | None:
