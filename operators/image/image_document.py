@@ -12,6 +12,7 @@ from nextscale.infra.image.pixels import DecodeError
 from nextscale.infra.schema import CHOICES, uniform
 from nextscale.infra.sequence.schedules import Size
 from nextscale.operators.columns import DOCUMENT, append_documents, compute_rows
+from nextscale.operators.image.blurred_boxes import read_boxes
 from nextscale.operators.image.coordinates import Unit, move_coordinates
 from nextscale.operators.image.level_image import MAX_CROPPED, LevelImage
 from nextscale.operators.image.original_image import OriginalImage
@@ -33,8 +34,9 @@ class ImageText:
 
     The image is cropped by `operators.image.level_image`. A row fails with type
     ``too_small_for_level`` if its image would have to be enlarged, ``too_elongated`` if too much
-    would be cropped away, and ``no_text`` if its text is empty. With ``allow_no_text``, such a
-    ``t2i`` document is the image alone, as if packing had dropped its prompt.
+    would be cropped away, ``bad_boxes`` if it is unclear what to blur, and ``no_text`` if its text
+    is empty. With ``allow_no_text``, such a ``t2i`` document is the image alone, as if packing had
+    dropped its prompt.
 
     Raises ValueError for an unknown level, a quality outside 1 to 100, a share outside 0 to 1, and
     templates whose fields are not column names.
@@ -56,6 +58,7 @@ class ImageText:
     crop_bars: bool = False  # whether to use the column `crop` of `Probe`
     sizes: tuple[Size, ...] = ()  # to which images are cropped; see `LevelImage`
     coordinates: Unit = "auto"  # of boxes and points in the texts whose notation has no unit
+    blur_boxes: str | None = None  # the field of the metadata whose boxes are blurred
     originals: bool = False  # for exports: whole images instead of those at the level
 
     def __post_init__(self) -> None:
@@ -83,7 +86,8 @@ class ImageText:
 
     @property
     def _columns(self) -> tuple[str, ...]:
-        return (*self.text_columns, "crop") if self.crop_bars else self.text_columns
+        others = ("crop",) * self.crop_bars + ("metadata",) * bool(self.blur_boxes)
+        return tuple(dict.fromkeys((*self.text_columns, *others)))
 
     def __call__(self, batch: pa.Table) -> pa.Table:
         errors = batch["error"].to_pylist()
@@ -101,9 +105,10 @@ class ImageText:
         if not (text["text"] or (self.allow_no_text and row["task"] == "t2i")):
             raise DecodeError("no_text", f"{', '.join(self.text_columns)}: no text")
         text[CHOICES] = _fill_choices(self.text, row)
+        boxes = read_boxes(row["metadata"], self.blur_boxes) if self.blur_boxes else None
         image = {
             "kind": "image",
-            **self._cropper.of_file(data.as_py(), row.get("crop")),
+            **self._cropper.of_file(data.as_py(), row.get("crop"), boxes),
         } | sample
         text = self._follow_crop(text, image)
         if row["task"] == "t2i":

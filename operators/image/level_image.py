@@ -11,6 +11,7 @@ from nextscale.infra.config import check_range
 from nextscale.infra.image.pixels import DecodeError, Pixels, decode, encode_jpeg, resize_crop
 from nextscale.infra.sequence.paper_schedules import PAPER
 from nextscale.infra.sequence.schedules import Size, nearest_size
+from nextscale.operators.image.blurred_boxes import Boxes
 from nextscale.operators.image.borders import Bars
 
 # Images between 1:4 and 4:1 lose at most 7.4% from level 256, and 18% at level 64. The limit
@@ -74,10 +75,12 @@ class LevelImage:
         data = encode_jpeg(crop, self.jpeg_quality)
         return {"image": data, "width": width, "height": height, "cropped": cropped}
 
-    def of_file(self, data: bytes, crop: str | None = None) -> dict[str, Any]:
+    def of_file(
+        self, data: bytes, crop: str | None = None, boxes: Boxes | None = None
+    ) -> dict[str, Any]:
         """Decode and `cut` a file, or its part ``crop`` (see `Probe`); raises DecodeError.
 
-        The result also has a ``placement``, which segments do not store.
+        ``boxes`` are blurred. The result also has a ``placement``, which segments do not store.
         """
         # 1.5 times the target's short side is enough for an accurate reduction, and JPEGs can still
         # be decoded at a reduced scale.
@@ -85,9 +88,10 @@ class LevelImage:
         top, left, height, width = bars.box(decoded.height, decoded.width)
         full = height, width
         target = self.target(*full)
-        rgb = bars.crop(decoded.rgb)
-        if rgb.shape[0] < target[0] or rgb.shape[1] < target[1]:
-            rgb = bars.crop(decode(data).rgb)  # extreme ratios: the reduced image is too small
+        _, _, rows, columns = bars.box(*decoded.rgb.shape[:2])
+        if rows < target[0] or columns < target[1]:
+            decoded = decode(data)  # extreme ratios: the reduced image is too small
+        rgb = bars.crop(boxes.blur(decoded) if boxes else decoded.rgb)
         scale = min(height / target[0], width / target[1])
         size = scale * target[0], scale * target[1]
         box = top + (height - size[0]) / 2, left + (width - size[1]) / 2, *size

@@ -71,6 +71,9 @@ class ImageDocuments(LevelDocuments):
     # that fails a check then counts as missing.
     allow_no_text: bool = False
     coordinates: Unit = "auto"  # of boxes and points in the texts, which follow the crop
+    # A field of the metadata, such as `face_bboxes`, with boxes [x0, y0, x1, y1] from 0 to 1 or in
+    # pixels. They are blurred in documents and exports.
+    blur_boxes: str | None = None
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -90,6 +93,7 @@ class ImageDocuments(LevelDocuments):
             reasoning=self.reasoning,
             allow_no_text=self.allow_no_text,
             coordinates=self.coordinates,
+            blur_boxes=self.blur_boxes,
         )
 
     @property

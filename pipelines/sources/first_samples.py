@@ -11,6 +11,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
+from nextscale.operators.image.blurred_boxes import FACES
 from nextscale.operators.web.download_images import is_url
 from nextscale.pipelines.sources.archives import split_archives
 from nextscale.pipelines.sources.index import (
@@ -55,7 +56,11 @@ def samples_to_check(source: Source, entries: list[Entry]) -> Iterator[dict[str,
 
 
 def check_samples(
-    storage: Storage, source: Source, entries: list[Entry], needs_captions: bool
+    storage: Storage,
+    source: Source,
+    entries: list[Entry],
+    needs_captions: bool,
+    shows_faces: bool = False,
 ) -> None:
     """Check the first `CHECKED_SAMPLES` samples, unless their settings were used before.
 
@@ -80,6 +85,9 @@ def check_samples(
         )
     if note := source.medium.describe_unused(source, checked[:NOTED_SAMPLES]):
         warn_once(f"  source `{source.name}`: {note}")
+    if shows_faces and has_faces(checked):
+        fix = f"to blur them, set `documents.blur_boxes: {FACES}`"
+        warn_once(f"  source `{source.name}`: the faces in `{FACES}` stay visible: {fix}")
     first = [sample for sample in checked if not sample.get("error")]
     if not first or not needs_captions or any((s.get("caption") or "").strip() for s in first):
         return
@@ -92,6 +100,11 @@ def check_samples(
         f"source `{source.name}`: the first {len(first):,} samples have no caption: "
         f"{advice}, or {source.medium.without_captions}"
     )
+
+
+def has_faces(samples: Iterable[dict[str, Any]]) -> bool:
+    """Return whether the metadata of any sample has the field for boxes of faces."""
+    return any(FACES in json.loads(sample.get("metadata") or "{}") for sample in samples)
 
 
 def _check_root(storage: Storage, source: Source, entries: list[Entry], old: TableRecord) -> None:

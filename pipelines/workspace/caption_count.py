@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 
 from nextscale.operators.vlm.caption_checks import failed_checks
 from nextscale.pipelines.sources.archives import split_archives
+from nextscale.pipelines.sources.first_samples import has_faces
 from nextscale.pipelines.sources.formats.metadata import SEVERAL
 from nextscale.pipelines.sources.index import files_table, index_files, list_source
 from nextscale.pipelines.sources.source import Source
@@ -24,6 +25,7 @@ class CaptionCount(NamedTuple):
     num_junk: int = 0  # captions that fail a check, such as file names
     is_complete: bool = False  # whether all samples were counted
     other_fields: tuple[str, ...] = ()  # of the metadata, which may contain better captions
+    has_faces: bool = False  # whether the metadata has boxes of faces
 
     @property
     def num_missing(self) -> int:
@@ -50,7 +52,12 @@ def count_captions(source: Source) -> CaptionCount:
     } - {SEVERAL}
     others = sorted(fields, key=lambda name: ("caption" not in name, name))[:MAX_FIELDS]
     return CaptionCount(
-        len(samples), num_usable, len(captions) - num_usable, is_complete, (*others,)
+        len(samples),
+        num_usable,
+        len(captions) - num_usable,
+        is_complete,
+        (*others,),
+        has_faces(samples),
     )
 
 

@@ -13,6 +13,7 @@ import yaml
 from nextscale.infra.config import build
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.networks.hub import HubOfflineError, find_checkpoint
+from nextscale.operators.image.blurred_boxes import FACES
 from nextscale.pipelines.phases.curate.downloads import find_url
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.run import check
@@ -122,6 +123,11 @@ def create_recipe(
             count = count_captions(build(Source, source | columns))
         if CAPTIONS in text:
             text, outcome = adapt_images(text, count, captions, offline)
+            if count.has_faces:
+                text = re.sub(r"(\ndocuments: \{.*?)\} +#", rf"\1, blur_boxes: {FACES}}}  #", text)
+                notes.append(
+                    f"the faces in `{FACES}` are blurred: to keep them, remove `blur_boxes`"
+                )
         else:
             outcome = (
                 "the documents of the others contain only frames. For a model to write texts "

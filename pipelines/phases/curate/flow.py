@@ -275,12 +275,16 @@ def check_caption_rules(recipe: Recipe, columns: pa.Schema, captions: pa.Schema)
 
 
 def check_workspace(
-    recipe: Recipe, operators: Sequence[Operator] = (), needs_captions: bool = False
+    recipe: Recipe,
+    operators: Sequence[Operator] = (),
+    needs_captions: bool = False,
+    shows_faces: bool = False,
 ) -> Listings:
     """Check weights, workspace and sources, and return the files of the sources.
 
     ``operators`` are those that run besides the recipe's scores. ``needs_captions`` states whether
-    documents or scores need the captions of the sources. Raises ConfigError.
+    documents or scores need the captions of the sources, and ``shows_faces`` whether the recipe
+    could blur given faces but does not. Raises ConfigError.
     """
     scores = [operator for group in recipe.scores for operator in group.operators]
     check_weights((*scores, *operators, *filter(None, [recipe.blocklist])))
@@ -288,6 +292,6 @@ def check_workspace(
     recipe.storage.check(writable=True)
     listings = list_sources(recipe.sources)
     for source in recipe.sources:
-        check_samples(recipe.storage, source, listings[source.name], needs_captions)
+        check_samples(recipe.storage, source, listings[source.name], needs_captions, shows_faces)
     check_downloads(recipe, listings)
     return listings

@@ -31,6 +31,8 @@ from nextscale.pipelines.recipes.images import ImageRecipe, Vllm
 from nextscale.pipelines.sources.first_samples import samples_to_check
 from nextscale.pipelines.sources.index import Listings
 from nextscale.pipelines.sources.parts import SAMPLES_PER_MEDIA_PART, dataset_parts
+from nextscale.pipelines.sources.selection import warn_once
+from nextscale.pipelines.sources.source import Entry, Source
 
 
 def curate(
@@ -46,17 +48,30 @@ def curate(
 
 def check_inputs(recipe: ImageRecipe) -> Listings:
     """Check weights, workspace and sources, and return their files. Raises ConfigError."""
-    listings = flow.check_workspace(recipe, caption_scorers(recipe), reads_given_captions(recipe))
+    boxes = recipe.documents.blur_boxes
+    listings = flow.check_workspace(
+        recipe, caption_scorers(recipe), reads_given_captions(recipe), shows_faces=not boxes
+    )
     fields = (name.split(".") for name in recipe.documents.operator.text_fields)
-    if names := {path[1] for path in fields if len(path) > 1}:
-        samples = (samples_to_check(source, listings[source.name]) for source in recipe.sources)
-        known = {k for some in samples for s in some for k in json.loads(s.get("metadata") or "{}")}
+    if names := {path[1] for path in fields if len(path) > 1} | {*filter(None, [boxes])}:
+        by_source = {s.name: _field_names(s, listings[s.name]) for s in recipe.sources}
+        known = set[str]().union(*by_source.values())
         for name in sorted(names - known):
+            place = "documents.blur_boxes" if name == boxes else "documents"
             raise ConfigError(
-                f"documents: the first samples have no `metadata.{name}`: choose one of "
+                f"{place}: the first samples have no `metadata.{name}`: choose one of "
                 f"{', '.join(sorted(known)) or '(they have no metadata)'}"
             )
+        for source, present in by_source.items():
+            if boxes and boxes not in present:
+                warn_once(f"  source `{source}`: the first samples have no `{boxes}` to blur")
     return listings
+
+
+def _field_names(source: Source, entries: list[Entry]) -> set[str]:
+    """Return the fields in the metadata of the first samples."""
+    samples = samples_to_check(source, entries)
+    return {name for sample in samples for name in json.loads(sample.get("metadata") or "{}")}
 
 
 def reads_given_captions(recipe: ImageRecipe) -> bool:

@@ -1,0 +1,115 @@
+"""Other programs decode portable files as we decode their originals, and find no metadata."""
+
+import io
+import subprocess
+import sys
+
+import pytest
+from PIL import Image, ImageCms, PngImagePlugin
+
+from nextscale.infra.image import decoding, portable
+from nextscale.operators.image.original_image import OriginalImage
+from tests.infra.image.plain_loaders import differences_in_trainer
+from tests.infra.image.test_repair import chunk, encode
+from tests.pipelines.phases.curate.test_hostile_images import corpus  # noqa: F401
+
+SECRET = b"52.52N 13.40E"
+SRGB = ImageCms.ImageCmsProfile(ImageCms.createProfile("sRGB")).tobytes()
+
+
+@pytest.fixture(scope="module")
+def coffee(photos):
+    return Image.open(io.BytesIO((photos / "coffee.png").read_bytes())).resize((150, 100))
+
+
+@pytest.mark.integration
+def test_hostile_files(corpus, tmp_path):  # noqa: F811
+    names = (name for name in corpus.expected if not name.startswith(("deep", "long", "names")))
+    files = ((name.replace("/", "_"), (corpus.folder / name).read_bytes()) for name in names)
+    count, differences = differences_in_trainer(files, tmp_path)
+    assert count > 200
+    assert not differences
+
+
+def segment(marker, content):
+    return bytes([0xFF, marker]) + (len(content) + 2).to_bytes(2, "big") + content
+
+
+def private_exif():
+    exif = Image.Exif()
+    exif[274] = 1
+    exif.get_ifd(0x8825)[28] = SECRET
+    return exif
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{}, {"progressive": True}, {"restart_marker_rows": 1}, {"keep_rgb": True}, {"dpi": (9, 9)}],
+)
+@pytest.mark.parametrize("profile", [None, SRGB], ids=["plain", "srgb"])
+def test_jpegs_only_lose_their_metadata(coffee, monkeypatch, options, profile):
+    monkeypatch.setattr(decoding, "decode_file", None)
+    monkeypatch.setattr("PIL.ImageFile.ImageFile.load", None)
+    options = options | {"icc_profile": profile}
+    plain = encode(coffee, "JPEG", **options)
+    preview = encode(coffee.resize((8, 8)), "JPEG", comment=SECRET)
+    last_scan = plain.rindex(b"\xff\xda")
+    for data in (
+        plain,
+        encode(coffee, "JPEG", exif=private_exif(), xmp=SECRET, comment=SECRET, **options),
+        encode(coffee, "MPO", save_all=True, append_images=[coffee], **options),
+        plain + preview,
+        plain[:2] + segment(0xED, b"Photoshop 3.0\0" + SECRET) + plain[2:],
+        plain[:2] + segment(0xE0, b"JFXX\0\x10" + preview) + plain[2:],
+        plain[:last_scan] + segment(0xFE, preview) + plain[last_scan:],
+        plain[:-2] + segment(0xEB, SECRET) + plain[-2:],
+    ):
+        assert OriginalImage().of_file(data)["image"] == plain
+
+
+def test_the_thumbnail_of_jfif_is_removed(coffee):
+    plain = encode(coffee, "JPEG")
+    data = plain[:2] + segment(0xE0, plain[6:18] + b"\2\2" + bytes(12)) + plain[20:]
+    assert portable.copy_portable(data).data == plain
+
+
+@pytest.mark.parametrize("mode", ["RGB", "RGBA", "P", "L"])
+def test_pngs_only_lose_their_metadata(coffee, mode):
+    texts = PngImagePlugin.PngInfo()
+    texts.add_text("parameters", SECRET.decode())
+    texts.add_itxt("XML:com.adobe.xmp", SECRET.decode(), zip=True)
+    data = encode(coffee.convert(mode), "PNG", pnginfo=texts, exif=private_exif())
+    data = data[:-12] + chunk(b"prVt", SECRET) + data[-12:] + SECRET
+    assert portable.copy_portable(data).data == encode(coffee.convert(mode), "PNG")
+
+
+@pytest.mark.parametrize("lossless", [False, True])
+def test_webps_only_lose_their_metadata(coffee, lossless):
+    data = encode(coffee, "WEBP", lossless=lossless, exif=private_exif(), xmp=SECRET) + SECRET
+    assert portable.copy_portable(data) == (encode(coffee, "WEBP", lossless=lossless), 150, 100)
+
+
+@pytest.mark.parametrize(
+    ("format_", "options", "expected"),
+    [
+        *((name, {}, "JPEG") for name in ("JPEG", "WEBP", "AVIF")),
+        *((name, {"lossless": True}, "PNG") for name in ("PNG", "WEBP", "TIFF")),
+    ],
+)
+def test_converted_files_have_no_metadata(coffee, format_, options, expected):
+    exif = private_exif()
+    exif[274] = 6
+    data = OriginalImage().of_file(encode(coffee, format_, exif=exif.tobytes(), **options))["image"]
+    image = Image.open(io.BytesIO(data))
+    assert (image.format, image.size) == (expected, (100, 150))
+    assert SECRET not in data
+
+
+def test_images_above_the_limit_of_pillow_are_reduced(coffee, monkeypatch):
+    default = "from PIL import Image; print(Image.MAX_IMAGE_PIXELS)"
+    limit = int(subprocess.check_output([sys.executable, "-c", default]))
+    assert limit >= portable.PILLOW_MAX_PIXELS
+    monkeypatch.setattr(portable, "PILLOW_MAX_PIXELS", 75 * 50)
+    image = OriginalImage().of_file(encode(coffee, "JPEG"))
+    assert Image.open(io.BytesIO(image["image"])).size == (75, 50)
+    assert image["placement"] == ((100, 150), (0, 0, 100, 150), (50, 75))

@@ -1,0 +1,111 @@
+"""Given boxes are blurred at the level and in originals, or their row fails."""
+
+import io
+import json
+
+import numpy as np
+import pyarrow as pa
+import pytest
+from PIL import Image, ImageOps
+
+from nextscale.infra.schema import ERROR_TYPE
+from nextscale.operators.image.image_document import ImageText
+from nextscale.pipelines.sources.formats.metadata import to_json
+
+BOX = [0.25, 0.125, 0.375, 0.375]
+both_sizes = pytest.mark.parametrize("originals", [False, True])
+
+
+def portrait(scale=1):
+    """Return a grey image of 512x384 whose only detail is a chessboard in `BOX`."""
+    grey = np.full((384, 512), 128, np.uint8)
+    grey[48:144, 128:192] = (np.indices((96, 64)) // 8).sum(axis=0) % 2 * 255
+    return Image.fromarray(grey.repeat(scale, 0).repeat(scale, 1)).convert("RGB")
+
+
+def encode(image, format_="PNG", **options):
+    image.save(file := io.BytesIO(), format_, **options)
+    return file.getvalue()
+
+
+def document(data, metadata, originals, crop=None):
+    row = dict.fromkeys(("doc_id", "sample_id", "source", "text"), "a") | {"task": "t2i"}
+    row |= {"bytes": data, "metadata": to_json(metadata), "crop": crop}
+    batch = pa.Table.from_pylist([row]).append_column("error", pa.nulls(1, ERROR_TYPE))
+    operator = ImageText(blur_boxes="faces", originals=originals, crop_bars=True)
+    return operator(batch.select(operator.reads)).to_pylist()[0]
+
+
+def pixels(row):
+    return np.asarray(Image.open(io.BytesIO(row["segments"][1]["image"])).convert("L"), int)
+
+
+def is_sharp(row):
+    return np.abs(pixels(row) - 128).max() > 60
+
+
+@both_sizes
+@pytest.mark.parametrize(
+    "faces", [[BOX], BOX, json.dumps([BOX]), [[128, 48, 192, 144]], [[-0.1, 0.9, 0.1, 1.2], BOX]]
+)
+def test_notations(faces, originals):
+    assert not is_sharp(document(encode(portrait()), {"faces": faces}, originals))
+
+
+@both_sizes
+def test_large_faces_keep_no_more_detail(originals):
+    assert not is_sharp(document(encode(portrait(4), "JPEG"), {"faces": [BOX]}, originals))
+
+
+def test_other_pixels_are_unchanged():
+    noise = np.random.default_rng(0).integers(0, 256, (384, 512), np.uint8)
+    changed = pixels(document(encode(Image.fromarray(noise)), {"faces": [BOX]}, True)) != noise
+    assert changed[48:144, 128:192].mean() > 0.95
+    changed[33:159, 118:202] = False
+    assert not changed.any()
+
+
+@pytest.mark.parametrize("faces", [None, [], "[]", "", "null"])
+def test_images_without_boxes_keep_their_bytes(faces):
+    data = encode(portrait(), "JPEG")
+    for metadata in ({}, {"faces": faces}):
+        assert document(data, metadata, True)["segments"][1]["image"] == data
+        assert is_sharp(document(data, metadata, False))
+
+
+@both_sizes
+@pytest.mark.parametrize("orientation", range(2, 9))
+def test_boxes_of_the_stored_or_of_the_upright_image(orientation, originals):
+    exif = Image.Exif()
+    exif[274] = orientation
+    data = encode(portrait(), exif=exif)
+    upright = np.asarray(ImageOps.exif_transpose(Image.open(io.BytesIO(data))).convert("L"))
+    rows, columns = np.nonzero(upright != 128)
+    turned = [int(n) for n in (columns.min(), rows.min(), columns.max() + 1, rows.max() + 1)]
+    for box in (BOX, [128, 48, 192, 144], turned):
+        assert not is_sharp(document(data, {"faces": [box]}, originals))
+
+
+@both_sizes
+def test_images_that_img2dataset_has_padded_or_cropped(originals):
+    size = {"original_width": 1024, "original_height": 768}
+    padded = encode(ImageOps.pad(portrait(), (512, 512), color=(128, 128, 128)))
+    cropped = encode(ImageOps.fit(portrait(), (384, 384)))
+    for data, crop in ((padded, None), (padded, "512x384+0+64"), (cropped, None)):
+        for box in (BOX, [256, 96, 384, 288]):
+            assert not is_sharp(document(data, {"faces": [box]} | size, originals, crop))
+    in_file = {"faces": [[128, 112, 192, 208]]}
+    assert not is_sharp(document(padded, in_file, originals, "512x384+0+64"))
+
+
+@both_sizes
+def test_unclear_boxes_fail_their_row(originals):
+    values = [
+        *([[0.1, 0.2]], [[0.5, 0.5, 0.1, 0.1]], [[0.1, 0.1, float("nan"), 0.2]], [BOX, None]),
+        *([[600, 10, 700, 90]], [[1.1, 0.1, 1.2, 0.2]], [[0, 0, 10**400, 1]], [["0", 0, 1, 1]]),
+        *("two", "[[0.1, 0.1,", 0, True, {"x": 1}, [BOX] * 5_000),
+    ]
+    data = encode(portrait())
+    for metadata in (*({"faces": value} for value in values), {"sidecar_error": "a.json: cut"}):
+        row = document(data, metadata, originals)
+        assert (row["error"]["type"], row["segments"]) == ("bad_boxes", None), metadata

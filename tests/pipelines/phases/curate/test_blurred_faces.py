@@ -1,0 +1,69 @@
+"""Boxes of faces from a source reach the documents, and no run leaves them sharp in silence."""
+
+import json
+
+import numpy as np
+import pytest
+
+from nextscale.infra.errors import ConfigError
+from nextscale.infra.image.pixels import decode
+from nextscale.pipelines.phases.curate import images
+from nextscale.pipelines.recipes.load import build_recipe, load_recipe
+from nextscale.pipelines.workspace.init import create_recipe
+from tests.operators.image.test_blurred_boxes import BOX, portrait
+
+
+@pytest.fixture
+def folder(tmp_path):
+    (folder := tmp_path / "photos").mkdir()
+    for name, boxes in (("face", [BOX]), ("none", None), ("bad", [[0.1, 0.2]])):
+        portrait().save(folder / f"{name}.png")
+        values = {"caption": f"A chessboard called {name}.", "face_bboxes": boxes}
+        (folder / f"{name}.json").write_text(json.dumps(values))
+    return folder
+
+
+def recipe_for(folder, *others, **documents):
+    sources = [{"name": p.name, "kind": "folder", "path": str(p)} for p in (folder, *others)]
+    values = {"dataset": "faces", "workspace": str(folder.parent / "ws"), "sources": sources}
+    scores = [{"name": "files", "operators": ["clarity"]}]
+    return build_recipe(values | {"scores": scores, "documents": documents})
+
+
+@pytest.mark.integration
+def test_existing_documents_are_blurred_and_follow_their_boxes(folder):
+    def sharp_images(**documents):
+        recipe = recipe_for(folder, **documents)
+        record = images.curate(recipe)
+        rows = recipe.storage.read_table(record.path(0)).to_pylist()
+        segments = [row["segments"] for row in rows if not row["error"]]
+        return {
+            text["text"].split()[-1]: bool(np.ptp(decode(image["image"]).rgb) > 120)
+            for text, image in segments
+        }
+
+    assert sharp_images() == {"face.": True, "none.": True, "bad.": True}
+    assert sharp_images(blur_boxes="face_bboxes") == {"face.": False, "none.": True}
+    values = {"caption": "A chessboard called none.", "face_bboxes": [BOX]}
+    (folder / "none.json").write_text(json.dumps(values))
+    assert sharp_images(blur_boxes="face_bboxes") == {"face.": False, "none.": False}
+
+
+def test_faces_that_stay_visible_are_reported(folder, photos, monkeypatch):
+    notes = []
+    for module in ("phases.curate.images", "sources.first_samples"):
+        monkeypatch.setattr(f"nextscale.pipelines.{module}.warn_once", notes.append)
+    images.check_inputs(recipe_for(folder, blur_boxes="face_bboxes"))
+    assert not notes
+    images.check_inputs(recipe_for(folder))
+    assert "set `documents.blur_boxes: face_bboxes`" in notes.pop()
+    images.check_inputs(recipe_for(folder, photos, blur_boxes="face_bboxes"))
+    assert f"`{photos.name}`: the first samples have no `face_bboxes`" in notes.pop()
+    with pytest.raises(ConfigError, match=r"blur_boxes: .*faces`: choose one of face_bboxes"):
+        images.check_inputs(recipe_for(folder, blur_boxes="faces"))
+
+
+def test_init_blurs_faces(folder):
+    new = create_recipe("images", str(folder), folder.parent / "a.yaml", offline=True)
+    assert load_recipe(str(new.path)).documents.blur_boxes == "face_bboxes"
+    assert any("are blurred" in note for note in new.notes)
