@@ -1,0 +1,259 @@
+"""Files of spans, read by plain PyAV and OpenCV: against the numbers in their frames."""
+
+from collections.abc import Callable
+from fractions import Fraction
+from pathlib import Path
+from typing import Any
+
+import av
+import cv2
+import numpy as np
+import pytest
+
+from nextscale.infra.video.cut import cut_clip
+from nextscale.infra.video.decode import read_frames
+from nextscale.infra.video.decoder import VideoStream
+from nextscale.infra.video.file import VideoFile
+from tests.clips import image, number_of, remux, write_clip
+from tests.infra.video.test_fields import SPEED, write_bar
+
+SIZE = 160, 96
+RATE = Fraction(25)
+
+
+def cut(path: Path, start_s: float | None = None, end_s: float | None = None) -> Path:
+    target = path.with_name("result.mp4")
+    size = cut_clip(VideoFile(str(path.parent), path.name), str(target), start_s, end_s)
+    assert read(target)[0].shape[1::-1] == size
+    return target
+
+
+def read(path: Path) -> list[np.ndarray]:
+    """Return the frames of a file in our format, on which PyAV and OpenCV must agree."""
+    content = path.read_bytes()
+    assert content.index(b"moov") < content.index(b"mdat")
+    with av.open(str(path)) as container:
+        [stream] = container.streams.video
+        decoded = list(container.decode(stream))
+        assert (stream.codec_context.name, stream.format.name) == ("h264", "yuv420p")
+        assert (decoded[0].pts, decoded[0].rotation, stream.frames) == (0, 0, len(decoded))
+        assert stream.sample_aspect_ratio in (None, 1)
+    frames = [frame.to_ndarray(format="rgb24") for frame in decoded]
+    capture = cv2.VideoCapture(str(path))
+    for frame in frames:
+        assert np.abs(capture.read()[1][..., ::-1].astype(int) - frame).mean() < 1
+    assert not capture.read()[0]
+    return frames
+
+
+def numbers(path: Path) -> list[int]:
+    return [number_of(frame) for frame in read(path)]
+
+
+def timing(path: Path) -> tuple[list[int], int]:
+    """Return the start of each frame and the duration in milliseconds."""
+    with av.open(str(path)) as container:
+        times = [round(1000 * frame.time) for frame in container.decode(video=0)]
+        return times, round(container.duration / 1000)
+
+
+def shift(seconds: float) -> Callable[[Any], None]:
+    def change(packet: Any) -> None:
+        packet.pts += round(seconds / packet.time_base)
+        packet.dts += round(seconds / packet.time_base)
+
+    return change
+
+
+@pytest.mark.parametrize(
+    ("name", "codec", "options", "late"),
+    [
+        ("a.mp4", "libx264", {}, 0),
+        ("a.mkv", "libx264", {}, 0),
+        ("a.webm", "libvpx", {}, 0),
+        ("a.ts", "libx264", {"x264-params": "open-gop=1:bframes=3"}, 0),
+        ("a.mpg", "mpeg2video", {"bf": "2"}, 0),
+        ("a.h264", "libx264", {}, 0),
+        ("a.flv", "flv", {}, 0),
+        ("a.avi", "mjpeg", {}, 0),
+        ("a.mp4", "libsvtav1", {"preset": "12"}, 0),
+        ("a.avi", "libx264", {"bf": "3"}, 2),  # times of decoding, as in `test_decoder`
+        ("a.mxf", "libx264", {"bf": "3"}, 2),
+    ],
+)
+def test_spans_have_exactly_their_frames(
+    tmp_path: Path, name: str, codec: str, options: dict[str, str], late: int
+) -> None:
+    path = write_clip(
+        tmp_path / name, range(100), codec, gop=30, size=SIZE, rate=RATE, options=options
+    )
+    result = cut(path, 1.48, 2.68)
+    assert numbers(result) == list(range(37 - late, 67 - late))
+    assert timing(result) == (list(range(0, 1200, 40)), 1200)
+    assert numbers(cut(path)) == list(range(100))
+
+
+@pytest.mark.parametrize("name", ["a.mp4", "a.mkv"])
+def test_rounded_times_give_the_exact_frames_and_rate(tmp_path: Path, name: str) -> None:
+    rate = Fraction(30000, 1001)
+    path = write_clip(tmp_path / name, range(60), size=SIZE, rate=rate)
+    for number in range(1, 50, 7):
+        start_s, end_s = (int(1000 * n / rate) / 1000 for n in (number, number + 7))
+        assert numbers(result := cut(path, start_s, end_s)) == list(range(number, number + 7))
+        assert cv2.VideoCapture(str(result)).get(cv2.CAP_PROP_FPS) == pytest.approx(float(rate))
+
+
+@pytest.mark.parametrize(
+    ("name", "shift_s", "first"), [("b.mp4", -0.6, 15), ("b.mp4", 7, 0), ("b.ts", 95_442, 0)]
+)
+def test_edit_lists_late_starts_and_overflows(
+    tmp_path: Path, name: str, shift_s: float, first: int
+) -> None:
+    source = write_clip(tmp_path / "a.mp4", range(0, 4000, 40), gop=50, size=SIZE)
+    path = remux(source, tmp_path / name, shift(shift_s))
+    assert numbers(cut(path)) == list(range(first, 100))
+    assert numbers(cut(path, 1.0, 2.4)) == list(range(first + 25, first + 60))
+
+
+def test_a_span_across_a_restart_of_the_clock(tmp_path: Path) -> None:
+    path = write_clip(tmp_path / "a.ts", range(50), "mpeg2video", size=SIZE, rate=RATE)
+    path.write_bytes(2 * path.read_bytes())
+    assert numbers(cut(path, 1.8, 2.2)) == [*range(45, 50), *range(5)]
+
+
+def test_variable_frame_rates_are_kept(tmp_path: Path) -> None:
+    path = write_clip(tmp_path / "a.mkv", [0, 40, 80, 5000, 5040, 5140, 5180], size=SIZE)
+    assert numbers(result := cut(path, 3.0, 5.18)) == [2, 3, 4, 5]
+    assert timing(result) == ([0, 2000, 2040, 2140], 2180)
+    assert numbers(result := cut(path, 1.0, 2.5)) == [2]
+    assert timing(result) == ([0], 1500)
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [{"rotation": 90}, {"rotation": 180}, {"rotation": 270, "mirrored": True}, {"aspect": (2, 1)}],
+)
+def test_frames_are_upright_with_square_pixels(tmp_path: Path, settings: dict[str, Any]) -> None:
+    frame = read(cut(write_clip(tmp_path / "a.mp4", [0, 40, 80], **settings)))[2]
+    expected = image(2, 320, 96 if "aspect" in settings else 192)
+    assert np.abs(frame.astype(int) - expected).mean() < 5
+
+
+def test_odd_and_changing_sizes(tmp_path: Path) -> None:
+    path = write_clip(tmp_path / "a.webm", [0, 40], "libvpx", size=(161, 97))
+    assert read(cut(path))[0].shape == (96, 160, 3)
+    path = write_clip(tmp_path / "a.h264", range(5), size=SIZE, rate=RATE)
+    larger = write_clip(tmp_path / "b.h264", range(5), first_number=5, rate=RATE)
+    path.write_bytes(path.read_bytes() + larger.read_bytes())
+    assert numbers(cut(path)) == list(range(10))
+
+
+def test_fields_are_deinterlaced(tmp_path: Path) -> None:
+    write_bar(tmp_path / "a.mpg", False, SPEED)
+    grey = read(cut(tmp_path / "a.mpg"))[2][4:92].mean(2)
+    assert np.abs(np.diff(grey, axis=0)).mean() < 1
+
+
+@pytest.mark.parametrize(
+    ("width", "options"),
+    [
+        (1280, {}),
+        (160, {"colorspace": "bt709"}),
+        (160, {"color_range": "pc"}),
+        (160, {"colorspace": "bt2020nc", "color_primaries": "bt2020", "color_trc": "smpte2084"}),
+        (160, {"colorspace": "bt2020nc", "color_primaries": "bt2020", "color_trc": "arib-std-b67"}),
+    ],
+)
+def test_colours_are_those_of_our_decoder(
+    tmp_path: Path, width: int, options: dict[str, str]
+) -> None:
+    path = write_clip(tmp_path / "a.mp4", [0, 40, 80], size=(width, 96), options=options)
+    [ours] = read_frames(VideoFile(str(tmp_path), path.name), [0.0], None)
+    for end_s in (None, 0.08):
+        assert np.abs(read(cut(path, None, end_s))[0].astype(int) - ours.rgb).mean() < 2.5
+
+
+def test_whole_files_are_copied_without_private_data(tmp_path: Path) -> None:
+    source = write_clip(tmp_path / "a.mp4", range(30), size=SIZE, rate=RATE, faststart=True)
+    path = tmp_path / "private.mov"
+    with av.open(str(source)) as reader, av.open(str(path), "w") as writer:
+        stream = writer.add_stream_from_template(reader.streams.video[0])
+        writer.metadata.update(location="+48.8577+002.2950/", title="secret", make="secret")
+        writer.metadata["creation_time"] = "2020-01-02T03:04:05Z"
+        stream.metadata.update(handler_name="secret", encoder="secret", timecode="01:02:03:04")
+        for packet in reader.demux():
+            if packet.size:
+                packet.stream = stream
+                writer.mux(packet)
+    assert all(text in path.read_bytes() for text in (b"secret", b"48.8577", b"videolan"))
+    for end_s in (1.0, None):
+        result = cut(path, None, end_s)
+        assert not any(text in result.read_bytes() for text in (b"secret", b"48.8577"))
+        with av.open(str(result)) as container:
+            assert set(container.metadata) == {"major_brand", "minor_version", "compatible_brands"}
+            assert [set(s.metadata) for s in container.streams] == [{"language", "handler_name"}]
+    assert b"videolan" not in result.read_bytes()  # user data in the stream, as cameras write it
+    assert np.array_equal(read(result), read(source))
+
+
+@pytest.mark.parametrize("is_open", [False, True])
+def test_readers_can_seek_if_key_frames_depend_on_others(tmp_path: Path, is_open: bool) -> None:
+    options = {"x264-params": "open-gop=1:bframes=3:b-adapt=0"} if is_open else {}
+    path = write_clip(tmp_path / "a.mp4", range(60), gop=30, size=SIZE, rate=RATE, options=options)
+    if not is_open:
+        path = remux(path, tmp_path / "b.mp4", lambda packet: setattr(packet, "is_keyframe", True))
+    with av.open(str(cut(path))) as container:
+        stream = container.streams.video[0]
+        for number in (20, 29, 31, 55):
+            container.seek(int(number / RATE / stream.time_base), stream=stream)
+            frame = next(f for f in container.decode(stream) if round(f.time * RATE) >= number)
+            assert number_of(frame.to_ndarray(format="rgb24")) == number
+
+
+def test_a_late_span_is_not_decoded_from_the_start(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    path = write_clip(tmp_path / "a.mp4", range(500), gop=25, size=SIZE, rate=RATE)
+    packets, decode = [], VideoStream._frames
+    monkeypatch.setattr(VideoStream, "_frames", lambda s, p: packets.append(p) or decode(s, p))
+    assert numbers(cut(path, 18.4, 18.8)) == list(range(460, 470))
+    assert len(packets) < 2 * (25 + 10)
+
+
+@pytest.mark.parametrize(
+    ("name", "codec", "layout", "rate"),
+    [
+        ("a.mp4", "aac", "5.1", 44_100),
+        ("a.mkv", "libopus", "mono", 48_000),
+        ("a.ts", "mp2", "stereo", 32_000),
+        ("a.mov", "pcm_s16le", "mono", 8_000),
+    ],
+)
+def test_audio_stays_in_sync(tmp_path: Path, name: str, codec: str, layout: str, rate: int) -> None:
+    """A tone lasts from 4 to 4.4 s. The audio ends at 5 s, and the video at 8 s."""
+    source = write_clip(tmp_path / "silent.mp4", range(200), size=SIZE, rate=RATE)
+    time_s = np.arange(5 * rate) / rate
+    tone = np.sin(2 * np.pi * 440 * time_s) * (abs(time_s - 4.2) < 0.2) / 2
+    sound = av.AudioFrame.from_ndarray(tone[None].astype(np.float32), "fltp", "mono")
+    sound.rate, sound.pts = rate, 0
+    with av.open(str(source)) as reader, av.open(str(tmp_path / name), "w") as writer:
+        video = writer.add_stream_from_template(reader.streams.video[0])
+        audio = writer.add_stream(codec, rate, layout=layout)
+        packets = [packet for packet in reader.demux() if packet.size]
+        for packet in packets:
+            packet.stream = video
+        packets += [*audio.encode(sound), *audio.encode(None)]
+        writer.mux(sorted(packets, key=lambda packet: packet.dts * packet.time_base))
+    for start_s in (0.0, 3.6):
+        result = cut(tmp_path / name, start_s, 6.0)
+        with av.open(str(result)) as container:
+            samples = np.hstack([frame.to_ndarray() for frame in container.decode(audio=0)])
+        first_s = numbers(result)[0] / 25
+        loud_s = first_s + np.flatnonzero(abs(samples[0]) > abs(samples[0]).max() / 2) / 48_000
+        assert loud_s[[0, -1]] == pytest.approx([4.0, 4.4], abs=0.02)
+        assert samples.shape[1] / 48_000 == pytest.approx(6 - first_s, abs=0.03)
+        assert len(samples) == (1 if layout == "mono" else 2)
+    content = result.read_bytes()
+    assert cut(tmp_path / name, 3.6, 6.0).read_bytes() == content
+    with av.open(str(cut(tmp_path / name, 7.0, 8.0))) as container:
+        assert not container.streams.audio
