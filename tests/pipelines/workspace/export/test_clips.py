@@ -1,0 +1,83 @@
+"""Exported clips contain the frames that were curated, wherever their videos are stored."""
+
+import io
+import json
+import tarfile
+from fractions import Fraction
+from pathlib import Path
+from typing import Any
+
+import av
+import numpy as np
+import pytest
+
+from nextscale.infra.errors import StorageError
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.video.process import worker_process
+from nextscale.pipelines.engine.table import materialize
+from nextscale.pipelines.phases.curate.clips import index_clips
+from nextscale.pipelines.recipes.load import build_recipe
+from nextscale.pipelines.recipes.videos import VideoRecipe
+from nextscale.pipelines.workspace.export.clips import read_clips
+from tests.clips import number_of, write_clip
+
+SIZE = 160, 96
+
+
+def make_recipe(workspace: Path, source: dict[str, Any], **sections: Any) -> VideoRecipe:
+    sources = [{"name": "mine", "kind": "folder"} | source]
+    recipe = build_recipe(
+        {"media": "video", "dataset": "clips", "workspace": str(workspace), "sources": sources}
+        | sections
+    )
+    assert isinstance(recipe, VideoRecipe)
+    return recipe
+
+
+def read_numbers(recipe: VideoRecipe) -> list[list[int]]:
+    """Return the numbers in the frames of each clip, ordered by key."""
+    [record] = index_clips(recipe, materialize, None)
+    samples = recipe.storage.read_table(record.path(0)).sort_by("key")
+    clips = list(read_clips(recipe.sources[0], samples, recipe.clips.probe))
+    assert [clip[0] for clip in clips] == samples["sample_id"].to_pylist()
+    assert {clip[2:] for clip in clips} == {SIZE}
+    return [[number_of(frame) for frame in decode(clip[1])] for clip in clips]
+
+
+def decode(content: bytes) -> list[np.ndarray]:
+    with av.open(io.BytesIO(content)) as container:
+        return [frame.to_ndarray(format="rgb24") for frame in container.decode(video=0)]
+
+
+def test_spans_of_a_table_in_the_chosen_stream(tmp_path: Path) -> None:
+    """The second file was cut during its download."""
+    write_clip(tmp_path / "a.mp4", range(50), streams=2, size=SIZE, rate=Fraction(25))
+    write_clip(tmp_path / "b.mp4", range(10), streams=2, size=SIZE, rate=Fraction(25))
+    rows = [("a.mp4", 1.4, 1.6), ("a.mp4", 0.2, 0.4), ("b.mp4", 60, 60.4)]
+    lines = (json.dumps({"video": name, "start": start, "end": end}) for name, start, end in rows)
+    (tmp_path / "t.jsonl").write_text("\n".join(lines))
+    source = {"kind": "jsonl", "path": str(tmp_path / "t.jsonl"), "video_stream": 1}
+    expected = [list(range(135, 140)), list(range(105, 110)), list(range(100, 110))]
+    assert read_numbers(make_recipe(tmp_path / "workspace", source)) == expected
+
+
+@pytest.mark.integration
+def test_videos_in_a_tar_in_an_object_store(tmp_path: Path, s3: str) -> None:
+    with tarfile.open(tmp_path / "a.tar", "w") as tar:
+        for name, first in ("a.mp4", 0), ("b.mkv", 50):
+            tar.add(write_clip(tmp_path / name, [0, 40, 80], first_number=first, size=SIZE), name)
+    Storage(s3).write("a.tar", (tmp_path / "a.tar").read_bytes())
+    worker_process().close()  # a running child does not have the address of the server
+    recipe = make_recipe(tmp_path / "workspace", {"kind": "webdataset", "path": s3})
+    assert read_numbers(recipe) == [[0, 1, 2], [50, 51, 52]]
+
+
+def test_a_video_that_cannot_be_read_any_more(tmp_path: Path) -> None:
+    path = write_clip(tmp_path / "a.mp4", [0, 40, 80], size=SIZE)
+    recipe = make_recipe(tmp_path / "workspace", {"path": str(tmp_path)})
+    [record] = index_clips(recipe, materialize, None)
+    samples = recipe.storage.read_table(record.path(0))
+    for damage in (lambda: path.write_bytes(path.read_bytes()[:100]), path.unlink):
+        damage()
+        with pytest.raises(StorageError, match=r'"mine", a\.mp4: .*: restore the file'):
+            list(read_clips(recipe.sources[0], samples, recipe.clips.probe))
