@@ -47,18 +47,19 @@ def _strip_jpeg(data: bytes) -> Stripped | None:
     parts: list[bytes | memoryview] = [data[:2]]
     width, height, is_plain = 0, 0, True
     for marker, segment in _jpeg_segments(data):
+        name = bytes(segment[4:16])
         if marker in _FRAMES:
             bits, height, width, channels = struct.unpack_from(">BHHB", segment, 4)
             if bits != 8 or channels not in (1, 3):
                 return None
-        elif marker == _JFIF and segment[4:9] == b"JFIF\0" and len(segment) >= 18:
+        elif marker == _JFIF and name.startswith(b"JFIF\0") and len(segment) >= 18:
             is_plain &= segment[12:14] == segment[14:16]  # the densities of both axes
             parts += [b"\xff\xe0\0\x10", segment[4:16], b"\0\0"]  # without a thumbnail
             continue
-        elif marker == _ADOBE and segment[4:9] == b"Adobe" and len(segment) >= 16:
+        elif marker == _ADOBE and name.startswith(b"Adobe") and len(segment) >= 16:
             parts += [b"\xff\xee\0\x0e", segment[4:16]]  # states whether the channels are RGB
             continue
-        elif marker == _PROFILE and segment[4:16] == b"ICC_PROFILE\0":
+        elif marker == _PROFILE and name == b"ICC_PROFILE\0":
             is_plain = False
         elif _JFIF <= marker <= 0xEF or marker == _COMMENT:
             is_plain &= marker != _EXIF  # XMP has the same marker

@@ -29,21 +29,20 @@ class Boxes(NamedTuple):
         Boxes do not state whether they were found before or after an image was turned upright,
         padded or cropped. They are therefore blurred at each of the possible places.
         """
-        rgb = decoded.rgb.copy()
-        views = [(rgb, (decoded.width, decoded.height))]
+        rgb, width, height = decoded.rgb.copy(), decoded.width, decoded.height
+        views = [(rgb, (width, height))]
         if decoded.orientation > 1:
-            size = views[0][1][:: -1 if decoded.orientation >= 5 else 1]
+            size = (height, width) if decoded.orientation >= 5 else (width, height)
             views.append((_as_stored(rgb, decoded.orientation), size))
         places = [(view, boxes) for view, size in views for boxes in self._places(size)]
         if not places:
-            size_text = f"{decoded.width}x{decoded.height}"
-            raise DecodeError("bad_boxes", f"a box is outside of the image of {size_text}")
+            raise DecodeError("bad_boxes", f"a box is outside of the image of {width}x{height}")
         for view, boxes in places:
             for box in boxes:
                 _blur_box(view, box)
         return rgb
 
-    def _places(self, size: tuple[int, ...]) -> Iterator[NDArray[np.float64]]:
+    def _places(self, size: tuple[int, int]) -> Iterator[NDArray[np.float64]]:
         """Yield each possible meaning of the boxes, from 0 to 1 in an image of (width, height)."""
         is_normalized = self.corners.max() <= 1 + _MAX_OUTSIDE
         for reference in dict.fromkeys((size, self.original or size)):
@@ -76,7 +75,7 @@ def read_boxes(metadata: str | None, field: str) -> Boxes | None:
     if not (isinstance(boxes, list) and all(map(_is_box, boxes))):
         problem = f"{values[field]!r:.100}, expected a list of [x0, y0, x1, y1]"
         raise DecodeError("bad_boxes", f"`{field}` is {problem}")
-    width, height = values.get("original_width"), values.get("original_height")
+    width, height = values.get("original_width", 0), values.get("original_height", 0)
     has_size = all(_is_number(side) and side >= 1 for side in (width, height))
     return Boxes(np.array(boxes, np.float64), (width, height) if has_size else None)
 

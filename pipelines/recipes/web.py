@@ -117,7 +117,7 @@ class ConversationRecipe(WebRecipe):
     def document_operator(self) -> WebDocument:
         section = self.documents
         return ConversationDocument(
-            self.level, section.jpeg_quality, self.image_sizes, section.coordinates
+            self.level, section.jpeg_quality, self.image_sizes, coordinates=section.coordinates
         )
 
     @property
