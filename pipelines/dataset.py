@@ -199,13 +199,14 @@ class Dataset:
         with _from_python():
             return Report(write_report(self.recipe, os.fspath(output) if output else None))
 
-    def export(self, format: str = "webdataset", **options: Any) -> Export:
-        """Write the kept images with their captions, for any trainer. The result has the ``path``.
+    def export(self, format: str | None = None, **options: Any) -> Export:
+        """Write the kept samples with their texts, for any trainer. The result has the ``path``.
 
         Args:
-            format: webdataset, parquet, imagefolder or infinity.
-            options: ``images``, ``by_size``, ``scores``, ``seed``, ``yes``, ``ray_address`` and
-                ``num_cpus``, as for ``nextscale export``.
+            format: webdataset, parquet, imagefolder, infinity or folder. Default: webdataset for
+                images, and otherwise folder.
+            options: ``output``, ``images``, ``by_size``, ``one_caption``, ``scores``, ``fields``,
+                ``seed``, ``yes``, ``ray_address`` and ``num_cpus``, as for ``nextscale export``.
         """
         with _from_python():
             return export_dataset(self.recipe, format, **options)

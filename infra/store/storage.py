@@ -10,13 +10,15 @@ import io
 import json
 import os
 import re
+import tempfile
 import uuid
 from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 from stat import S_ISREG
-from typing import Any, BinaryIO
+from typing import Any, BinaryIO, cast
 
 import fsspec
 import numpy as np
@@ -170,22 +172,47 @@ class Storage:
 
     def write(self, relative: str, data: bytes) -> None:
         """Write a whole file atomically."""
+        if not self.is_local:
+            self.fs.pipe_file(self.path(relative), data)
+            return
+        with self.writing(relative) as file:
+            file.write(data)
+
+    @contextmanager
+    def writing(self, relative: str) -> Iterator[BinaryIO]:
+        """Open a file for writing. It appears at the end, and only if there was no exception."""
         target = self.path(relative)
         if not self.is_local:
-            self.fs.pipe_file(target, data)
+            # A stream of the client would be completed with its first bytes after an exception.
+            with tempfile.NamedTemporaryFile() as local:
+                yield cast(BinaryIO, local)
+                local.flush()
+                self.fs.put_file(local.name, target)
             return
         os.makedirs(os.path.dirname(target), exist_ok=True)
         temporary = f"{target}.tmp-{uuid.uuid4().hex}"
         try:
             with open(temporary, "wb") as file:
-                file.write(data)
+                yield file
                 file.flush()
                 os.fsync(file.fileno())
             os.replace(temporary, target)
         except OSError as error:  # for example, the disk is full
-            Path(temporary).unlink(missing_ok=True)
             # Ray 2.60 replaces the attribute `filename` of errors in workers by its own message.
             raise OSError(error.errno, f"{error.strerror}: {target}") from None
+        finally:
+            Path(temporary).unlink(missing_ok=True)
+
+    def write_quickly(self, relative: str, data: bytes) -> None:
+        """Write one of many small files, without waiting for the disk. This is not atomic."""
+        if not self.is_local:
+            self.write(relative, data)
+            return
+        try:
+            with open(self.path(relative), "wb") as file:
+                file.write(data)
+        except FileNotFoundError:  # the first file of its folder
+            self.write(relative, data)
 
     def copy(self, source: str, target: str) -> None:
         """Copy a file atomically. An object store does this without a download."""

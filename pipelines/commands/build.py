@@ -29,7 +29,7 @@ from nextscale.pipelines.recipes.built_in import recipe_path
 from nextscale.pipelines.recipes.kinds import TRAININGS, check_kind
 
 Step = Literal["curate", "tokenize", "pack", "train"]
-Format = Literal["webdataset", "parquet", "imagefolder", "infinity"]
+Format = Literal["webdataset", "parquet", "imagefolder", "infinity", "folder"]
 Price = Annotated[float | None, option("in any currency (default: the recipe's `prices`)")]
 
 
@@ -230,27 +230,43 @@ def run(
 def export(
     recipe: RecipeFile,
     overrides: Overrides = None,
-    format: Annotated[Format, option("of the files")] = "webdataset",
+    format: Annotated[
+        Format | None, option("of the files (default: webdataset for images, otherwise folder)")
+    ] = None,
+    output: Annotated[
+        str | None,
+        option("a new folder (default: in the workspace)", "--output", "-o", metavar="FOLDER"),
+    ] = None,
     images: Annotated[
         Literal["original", "level"],
-        option("the files of the sources, or the JPEGs of the documents"),
+        option("the images at their full size, or the JPEGs of the documents"),
     ] = "original",
     by_size: Annotated[bool, option("a folder for each size of `level`", "--by-size")] = False,
+    one_caption: Annotated[
+        bool, option("only one of several captions in each text file", "--one-caption")
+    ] = False,
     scores: Annotated[str | None, option("columns to add", metavar="A,B")] = None,
+    fields: Annotated[
+        str | None,
+        option("of the metadata, or `all` (default: licence, author and URL)", metavar="A,B"),
+    ] = None,
     seed: Annotated[int, option("of the order")] = 0,
     ray: Ray = None,
     num_cpus: NumCpus = None,
     yes: Yes = False,
 ) -> None:
-    """Write the kept images with their captions for other trainers."""
+    """Write the kept images, edits, clips, conversations or pages for other trainers."""
     from nextscale.pipelines.workspace.export.export import Export, export_dataset
 
     def write(yes: bool) -> Export:
         return export_dataset(
             load(recipe, overrides),
             format,
+            output=output,
             images=images,
             by_size=by_size,
+            one_caption=one_caption,
+            fields=None if fields is None else [*filter(None, fields.split(","))],
             scores=[*filter(None, (scores or "").split(","))],
             seed=seed,
             ray_address=ray,
@@ -260,7 +276,8 @@ def export(
         )
 
     written = run_confirmed(write, yes)
-    print(f"{written.num_images:,} images in {written.num_shards:,} shards: {written.path}")
+    validation = f", {written.num_validation:,} for validation" * bool(written.num_validation)
+    print(f"{written.num_examples:,} examples for training{validation}: {written.path}")
     if written.num_left_out:
         print(
             f"{written.num_left_out:,} more pass the rules, but have no document: see `nextscale "

@@ -310,6 +310,8 @@ class Medium(ABC):
 
     loaded = pa.schema([("bytes", pa.large_binary())])  # the columns that `read` returns
     is_crawled = False  # whether it comes from the web, so that `init` adds a rule for safety
+    # What `export` writes for a sample: image, edit, clip or messages. "": it has no export.
+    example = ""
     is_image = False  # whether `bytes` is an encoded image
     # The column that contains the paths or URLs of a sample's images, if it has any.
     image_names_in: Literal["uri", "files", "bytes"] | None = None

@@ -56,4 +56,4 @@ def test_a_partly_captioned_folder(tmp_path: Path, mixed_photos: Path) -> None:
     keys = [f"{number}.png" for number in range(9)]
     assert [key for key in keys if " kept" in " ".join(explain(recipe.storage, key))] == kept
     export = export_dataset(recipe, "imagefolder")
-    assert export.num_images == len([*Path(export.path).rglob("*.png")]) == 2
+    assert export.num_examples == len([*Path(export.path).rglob("*.png")]) == 2

@@ -25,7 +25,7 @@ from nextscale.pipelines.phases.curate import flow
 from nextscale.pipelines.phases.curate.inputs import KeptInput
 from nextscale.pipelines.recipes.pairs import PairRecipe
 from nextscale.pipelines.sources.index import Listings
-from nextscale.pipelines.sources.parts import dataset_parts
+from nextscale.pipelines.sources.parts import DatasetPart, dataset_parts
 from nextscale.pipelines.sources.read import read_media
 from nextscale.pipelines.sources.source import failure
 
@@ -93,6 +93,10 @@ class ConversationInput:
     task: str
     instruction: str = "caption"  # the column with the instructions
     columns = ("doc_id", "task", "source", "turns", FILE_VERSION, "error")
+
+    @property
+    def parts(self) -> tuple[DatasetPart, ...]:
+        return self.kept.parts
 
     @property
     def is_remote(self) -> bool:

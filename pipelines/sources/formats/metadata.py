@@ -13,6 +13,7 @@ from nextscale.pipelines.sources.source import Source, failure
 # What datasets on the Hugging Face Hub call the column, in order of preference.
 CAPTION_COLUMNS = ("caption", "text", "txt", "prompt")
 SEVERAL = "captions"  # the field of the metadata with the captions of several lines or rows
+WEIGHTS = "caption_weights"  # the field with a number for each caption of a list
 # In order of preference. Trainers of kohya-ss/sd-scripts read `.caption` by default.
 SIDECARS = ("json", "txt", "caption", "text")
 MAX_SIDECAR_BYTES = 16 << 20
@@ -67,7 +68,8 @@ def given_choices(
     """Return text and weight of the different captions of an image, given its rows.
 
     A row is a caption with its metadata, which may contain the list that the caption is the first
-    of. Rows and items have the weight 1 unless they have a number ``weight``. 0 leaves them out.
+    of. Rows and items have the weight 1 unless they have a number ``weight``, or the row has a
+    list `WEIGHTS`. 0 leaves them out.
     """
     names = {*CAPTION_COLUMNS, SEVERAL, source.caption_column.lower()}
     weights: dict[str, float] = {}
@@ -76,8 +78,11 @@ def given_choices(
         lists = (v for k, v in values.items() if k.lower() in names and isinstance(v, list))
         with_texts = ([item for item in items if _text_of(item).strip()] for items in lists)
         single = [{"text": caption, "weight": values.get("weight")}]
-        for item in next((i for i in with_texts if i and _text_of(i[0]) == caption), single):
-            weight = item.get("weight") if isinstance(item, dict) else None
+        items = next((i for i in with_texts if i and _text_of(i[0]) == caption), single)
+        listed = values.get(WEIGHTS)
+        listed = listed if isinstance(listed, list) and len(listed) == len(items) else None
+        for item, other in zip(items, listed or [None] * len(items), strict=True):
+            weight = item.get("weight") if isinstance(item, dict) else other
             weight = weight if isinstance(weight, int | float) and 0 <= weight < 1e30 else 1
             if weight and (text := _text_of(item).replace("\0", "").strip()):
                 weights[text] = weights.get(text, 0) + weight

@@ -4,6 +4,7 @@ from collections.abc import Collection, Sequence
 
 import pyarrow as pa
 
+from nextscale.pipelines.sources.formats.metadata import WEIGHTS
 from nextscale.pipelines.sources.source import Source
 
 
@@ -13,7 +14,8 @@ class WrongSchemaError(ValueError):
 
 def metadata_columns(schema: pa.Schema, content: Collection[str]) -> list[str]:
     """Return the columns that are neither ``content``, nor files, nor vectors."""
-    return [f.name for f in schema if f.name not in content and _is_metadata(f.type)]
+    others = (field for field in schema if field.name not in content)
+    return [f.name for f in others if _is_metadata(f.type) or f.name == WEIGHTS]
 
 
 def require_columns(

@@ -22,6 +22,7 @@ class Conversations(Chats, Interleaved):
     name, plural, heading = "conversation", "conversations", "Conversations"
     recipe = "nextscale.pipelines.recipes.web:ConversationRecipe"
     pipeline = "nextscale.pipelines.phases.curate.web:PIPELINE"
+    example = "messages"
     origin_sql = f"coalesce({Interleaved.files_sql}[1], sha256)"
 
     def columns(self, source: Source) -> tuple[str, ...]:

@@ -51,6 +51,7 @@ class Images(Medium):
     name, plural, heading = "image", "images", "Images"
     recipe = "nextscale.pipelines.recipes.images:ImageRecipe"
     pipeline = "nextscale.pipelines.phases.curate.images:PIPELINE"
+    example = "image"
     kinds = ("folder", "webdataset", "parquet", "csv")
     custom_type = bytes
     layouts = (("parquet", {}), ("csv", {}))

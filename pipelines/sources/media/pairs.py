@@ -21,6 +21,7 @@ class Pairs(Medium):
     name, plural, heading = "pair", "pairs", "Pairs"
     recipe = "nextscale.pipelines.recipes.pairs:PairRecipe"
     pipeline = "nextscale.pipelines.phases.curate.pairs:PIPELINE"
+    example = "edit"
     kinds = ("pairs",)
     loaded = pa.schema(
         [

@@ -42,6 +42,7 @@ class Videos(Medium):
     name, plural, heading = "video", "videos", "Clips"
     recipe = "nextscale.pipelines.recipes.videos:VideoRecipe"
     pipeline = "nextscale.pipelines.phases.curate.clips:PIPELINE"
+    example = "clip"
     kinds = ("folder", "webdataset", "parquet", "jsonl", "csv")
     settings = ("video_stream",)
     layouts = tuple((kind, c) for kind in ("parquet", "jsonl", "csv") for c in ({}, _CLIPS))

@@ -46,6 +46,7 @@ class WebDocuments(Interleaved):
     name, plural, heading = "web", "web", "Documents"
     recipe = "nextscale.pipelines.recipes.web:WebRecipe"
     pipeline = "nextscale.pipelines.phases.curate.web:PIPELINE"
+    example = "messages"
     is_crawled = True
 
     def columns(self, source: Source) -> tuple[str, ...]:

@@ -1,14 +1,17 @@
-"""``nextscale export``: the kept images with their captions, for any trainer."""
+"""``nextscale export``: the kept samples with their texts, for any trainer."""
 
-from collections import Counter
-from collections.abc import Iterator, Sequence
+import os
+from collections.abc import Sequence
 from dataclasses import asdict
-from typing import Literal, NamedTuple
+from typing import Any, Literal, NamedTuple
+
+import pyarrow as pa
 
 from nextscale.infra.config import convert
 from nextscale.infra.errors import ConfigError, ConfirmationError
 from nextscale.infra.schema import digest
 from nextscale.infra.sql import catalog
+from nextscale.infra.sql.queries import scan
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten, leases
 from nextscale.infra.tables.names import Tables
@@ -21,97 +24,134 @@ from nextscale.pipelines.phases.pack.held_out import held_out_table
 from nextscale.pipelines.phases.summary.funnel import lost_later
 from nextscale.pipelines.phases.summary.rejections import count_kept
 from nextscale.pipelines.recipes.recipe import Recipe, score_schemas
+from nextscale.pipelines.recipes.videos import VideoRecipe
 from nextscale.pipelines.run import check, curate
 from nextscale.pipelines.sources.index import Listings
-from nextscale.pipelines.sources.parts import SAMPLES_PER_MEDIA_PART, dataset_parts
+from nextscale.pipelines.sources.selection import is_in_source
+from nextscale.pipelines.sources.source import all_media
 from nextscale.pipelines.workspace.export.card import write_card
-from nextscale.pipelines.workspace.export.formats import WRITERS, write_lists
+from nextscale.pipelines.workspace.export.examples import (
+    ALL_FIELDS,
+    DEFAULT_FIELDS,
+    ExportJob,
+    Inputs,
+    Settings,
+    row_schema,
+)
+from nextscale.pipelines.workspace.export.formats import FORMATS, WRITERS
 from nextscale.pipelines.workspace.export.shards import (
     EXPORTS,
     LISTS,
     MARKER,
-    ExportJob,
-    Settings,
     files_except,
-    write_shard,
+    remember_export,
+    write_shards,
 )
+from nextscale.pipelines.workspace.export.summaries import count_rows, write_summaries
+
+VERSION = 2  # of the files; increase it if the same settings give other ones
+MAX_TASKS = 1_000  # each receives the records of all parts, so more would take quadratic time
 
 
 class Export(NamedTuple):
     """What `export_dataset` has written."""
 
-    path: str  # a folder of the workspace
-    num_images: int
-    num_shards: int
+    path: str
+    num_examples: int  # for training, with repeats
+    num_validation: int
     num_left_out: int  # samples that pass the rules, but do not have a document
 
 
 def export_dataset(
     recipe: Recipe,
-    format: str = "webdataset",
+    format: str | None = None,
     *,
+    output: str | os.PathLike[str] | None = None,
     images: str = "original",
     by_size: bool = False,
+    one_caption: bool = False,
     scores: Sequence[str] = (),
+    fields: Sequence[str] | None = None,
     seed: int = 0,
     ray_address: str | None = None,
     num_cpus: int | None = None,
     yes: bool = False,
     name: str = "RECIPE",
 ) -> Export:
-    """Write the kept images of a curated dataset with their captions, for any trainer.
+    """Write the kept images, edits, clips, conversations or pages of a dataset, for any trainer.
 
     Args:
-        recipe: of a dataset of images, whose documents are up to date.
-        format: webdataset, parquet, imagefolder or infinity.
-        images: "original" for the files of the sources, or "level" for the JPEGs of the documents.
+        recipe: of a dataset whose documents are up to date.
+        format: webdataset, parquet, imagefolder, infinity or folder. Default: webdataset for
+            images, and otherwise folder.
+        output: the folder to write, which must be new or an export. Default: in the workspace.
+        images: "original" for the full size, or "level" for the JPEGs of the documents.
         by_size: write a folder for each size of ``images="level"``.
+        one_caption: write only one of several captions to a text file of the format `folder`.
         scores: columns to add.
+        fields: of the metadata, or ``["all"]``. Default: licence, author and URL.
         seed: of the order.
         ray_address, num_cpus: as for `run`.
         yes: whether to replace an export that has other options.
         name: the recipe's file, for messages.
 
-    Raises ConfigError, and ConfirmationError if the export needs ``yes``.
+    Raises ConfigError, ConfirmationError if the export needs ``yes``, and StorageError if the file
+    of a sample cannot be read any more.
     """
-    settings = Settings(format, images, by_size, tuple(dict.fromkeys(scores)), seed)
-    listings = _check(recipe, settings, name)
-    storage, folder = recipe.storage, f"{EXPORTS}/{recipe.dataset}-{settings.format}"
-    export = Storage(storage.path(folder))
+    recipe.require_media("export", *(medium.name for medium in all_media() if medium.example))
+    example, storage = recipe.medium.example, recipe.storage
+    settings = Settings(
+        dataset=recipe.dataset,
+        example=example,
+        format=format or FORMATS[example][0],
+        images=images,
+        by_size=by_size,
+        one_caption=one_caption,
+        scores=tuple(dict.fromkeys(scores)),
+        fields=DEFAULT_FIELDS if fields is None else tuple(field.lower() for field in fields),
+        seed=seed,
+    )
+    _check_settings(recipe, settings)
+    folder = f"{EXPORTS}/{recipe.dataset}-{settings.format}"
+    export = Storage(os.fspath(output or storage.path(folder)))
+    _check_output(recipe, export)
+    listings = _check_dataset(recipe, name)
     with leases.use_workspace(storage):
         forgotten.require_finished(storage)
-        jobs = list(_plan(recipe, settings, listings, export))
-        if export.names() and not export.exists(MARKER):
-            raise ConfigError(f"{export.root} contains other files than an export: move them")
+        inputs, jobs = _plan(recipe, settings, listings, export)
         if not yes:
             _protect_export(export, settings)
+        if output:
+            remember_export(storage, export)
         export.write_json(MARKER, asdict(settings))
-        for path in files_except(export, {job.list_name for job in jobs}):
+        list_names = [job.list_name for job in jobs]
+        for path in files_except(export, {*list_names}):
             export.remove(path)
         written = {*export.names(LISTS)}
         if missing := [job for job in jobs if job.list_name not in written]:
+            tasks = [missing[start::MAX_TASKS] for start in range(min(MAX_TASKS, len(missing)))]
             with lazy_session(ray_address, num_cpus, (), recipe.modules, recipe.cluster.wait_s):
                 progress = Progress(folder, len(missing), "shards")
-                for _ in each(write_shard, ((storage, export, settings, job) for job in missing)):
-                    progress.add(1)
+                for count in each(write_shards, ((inputs, export, some) for some in tasks)):
+                    progress.add(count)
                 progress.close()
-        counts: Counter[str] = Counter()
-        for job in jobs:
-            stems = export.read_table(f"{LISTS}/{job.list_name}", ["stem"])["stem"].to_pylist()
-            is_empty_tar = settings.format == "webdataset" and not settings.by_size and not stems
-            counts.update({f"data/{job.number:06d}": 0} if is_empty_tar else stems)
-        write_lists(export, settings.format, counts)
-        write_card(recipe, export, settings, counts.total())
+        counts = count_rows(export, settings, list_names)
+        write_summaries(export, settings, list_names, counts)
+        write_card(recipe, export, inputs, counts)
     documents = load_existing(storage, Tables.DOCUMENTS.of(recipe.dataset))
-    return Export(export.root, counts.total(), len(counts), documents.num_failed)
+    train, validation = (sum(counts.get(split, {}).values()) for split in ("train", "validation"))
+    return Export(export.root, train, validation, documents.num_failed)
 
 
 def _protect_export(export: Storage, settings: Settings) -> None:
     """Raise ConfirmationError if the export has shards that were written with other options."""
     stored = export.read_json(MARKER) if export.names(LISTS) else {}
+    if stored.get("dataset", settings.dataset) != settings.dataset:
+        raise ConfirmationError(f"this would replace {export.root}, of dataset {stored['dataset']}")
+    lists = {"scores": [*settings.scores], "fields": [*settings.fields]}
     changes = [
         f"--{name.replace('_', '-')} {stored[name]} instead of {value}"
-        for name, value in (asdict(settings) | {"scores": [*settings.scores]}).items()
+        for name, value in (asdict(settings) | lists).items()
         if stored.get(name, value) != value
     ]
     if changes:
@@ -120,46 +160,102 @@ def _protect_export(export: Storage, settings: Settings) -> None:
         )
 
 
-def _check(recipe: Recipe, settings: Settings, name: str) -> Listings:
-    """Return the files of the sources. Raises ConfigError."""
+def _check_settings(recipe: Recipe, settings: Settings) -> None:
+    """Raise ConfigError if the options do not fit each other or the medium."""
     convert(settings.format, Literal[*WRITERS], "format")
     convert(settings.images, Literal["original", "level"], "images")
-    recipe.require_media("export", "image")
+    plural, formats = recipe.medium.plural, FORMATS[settings.example]
+    if settings.format not in formats:
+        raise ConfigError(
+            f"--format {settings.format} is not for {plural}: use {' or '.join(formats)}"
+        )
+    if settings.images == "level" and settings.example == "clip":
+        raise ConfigError(f"{plural} are exported at their full size: remove --images level")
+    if settings.by_size and (settings.format == "folder" or settings.example != "image"):
+        raise ConfigError("--by-size is for images, and not for the format folder: remove it")
     if settings.by_size and settings.images != "level":
         raise ConfigError("--by-size needs the few sizes of a level: add --images level")
-    if settings.images == "original" and not recipe.scores:
-        raise ConfigError("the sizes of the originals are unknown: add scores, or --images level")
-    always = {"sample_id", "width", "height", "error"}
-    fields = [f for schema in score_schemas(recipe) for f in schema if f.name not in always]
-    known = [field.name for field in fields if "binary" not in str(field.type)]
-    for score in settings.scores:
-        if score not in known:
-            raise ConfigError(f"--scores has `{score}`: choose from {', '.join(known)}")
+    if settings.one_caption and settings.format != "folder":
+        raise ConfigError("--one-caption is for text files: add --format folder, or remove it")
+    known = _score_fields(recipe, settings)
+    for score in (score for score in settings.scores if score not in known):
+        raise ConfigError(f"--scores has `{score}`: choose from {', '.join(known)}")
+
+
+def _score_fields(recipe: Recipe, settings: Settings) -> dict[str, pa.Field]:
+    """Return the scores that rows can contain, by name."""
+    taken = {"error", "images", *row_schema(settings, ()).names}
+    fields = (field for schema in score_schemas(recipe) for field in schema)
+    return {f.name: f for f in fields if f.name not in taken and "binary" not in str(f.type)}
+
+
+def _check_output(recipe: Recipe, export: Storage) -> None:
+    """Raise ConfigError if the folder has other files, or a source would read the export."""
+    if export.is_file() or (export.names() and not export.exists(MARKER)):
+        raise ConfigError(f"{export.root} contains other files than an export: choose a new folder")
+    for source in (source for source in recipe.sources if not source.is_custom):
+        if is_in_source(source)(export.path("train/0.jpg")):
+            raise ConfigError(
+                f"{export.root} is inside of source `{source.name}`, which would read the export: "
+                "choose another folder"
+            )
+
+
+def _check_dataset(recipe: Recipe, name: str) -> Listings:
+    """Return the files of the sources. Raises ConfigError."""
     listings, outdated = check(recipe, with_tokens=False)
     if outdated:
         raise ConfigError(f"the dataset is not up to date: run `nextscale curate {name}` first")
     if not count_kept(recipe):
-        raise ConfigError(f"the dataset has no images: see `nextscale stats {name}`")
+        raise ConfigError(f"the dataset has no documents: see `nextscale stats {name}`")
     return listings
+
+
+def _check_fields(storage: Storage, samples: Sequence[TableRecord], settings: Settings) -> None:
+    """Raise ConfigError if no sample has one of the chosen fields, as after a typo."""
+    if settings.fields in (DEFAULT_FIELDS, ALL_FIELDS, ()):
+        return
+    keys = " UNION ".join(
+        f"SELECT DISTINCT lower(unnest(json_keys(metadata))) FROM {scan(storage, record)}"
+        for record in samples
+    )
+    with catalog.connect(storage, views=False) as con:
+        known = sorted(key for (key,) in con.execute(keys).fetchall())
+    for field in (field for field in settings.fields if field not in known):
+        choices = ", ".join((*ALL_FIELDS, *known))[:500]
+        raise ConfigError(f"--fields has `{field}`, which no sample has: choose from {choices}")
 
 
 def _plan(
     recipe: Recipe, settings: Settings, listings: Listings, export: Storage
-) -> Iterator[ExportJob]:
-    storage, tables = recipe.storage, dict[str, TableRecord]()
+) -> tuple[Inputs, list[ExportJob]]:
+    storage, phases, tables = recipe.storage, dict[str, Any](), dict[str, TableRecord]()
 
     def load(storage: Storage, table: Table) -> TableRecord:
+        phases[table.table] = table
         return tables.setdefault(table.table, load_stored(storage, table))
 
     documents = curate(recipe, load, listings)
-    samples = tuple(tables[Tables.SAMPLES.of(source.name)] for source in recipe.sources)
+    phase = phases[documents.table]
+    _check_fields(storage, [tables[Tables.SAMPLES.of(s.name)] for s in recipe.sources], settings)
     held_out = [materialize(storage, held_out_table(recipe))] if recipe.hold_out else []
     with catalog.connect(storage, views=False) as con:
         sql = (
             f"SELECT sample_id FROM ({lost_later(storage, recipe.dataset)}) WHERE place <> 'later'"
         )
-        not_kept = tuple(sorted(id_ for (id_,) in con.execute(sql).fetchall()))
-    for number, part in enumerate(dataset_parts(recipe.sources, samples, SAMPLES_PER_MEDIA_PART)):
+        not_kept = frozenset(id_ for (id_,) in con.execute(sql).fetchall())
+    inputs = Inputs(
+        storage=storage,
+        settings=settings,
+        schema=row_schema(settings, map(_score_fields(recipe, settings).get, settings.scores)),
+        phase=phase,
+        probe=recipe.clips.probe if isinstance(recipe, VideoRecipe) else None,
+        held_out=tuple(record.path(0) for record in held_out),
+        not_kept=not_kept,
+    )
+    shared = (canonical(settings), export.root, *(r.version for r in held_out), *sorted(not_kept))
+    version, jobs = digest(str(VERSION), *shared), []
+    for number, part in enumerate(phase.input.parts):
         groups = (tables[Tables.SCORES.of(part.source.name, group.name)] for group in recipe.scores)
         read = [
             (documents, number),
@@ -167,11 +263,7 @@ def _plan(
             (tables[Tables.DECISIONS.of(recipe.dataset)], part.index),
             *((group, part.part) for group in groups),
         ]
-        versions = [record.parts[index].version for record, index in read]
-        versions += [record.version for record in held_out]
-        version = digest(canonical(settings), export.root, *versions, *not_kept)
+        versions = digest(version, *(record.parts[index].version for record, index in read))
         first, second, third, *scores = (record.path(index) for record, index in read)
-        held = tuple(record.path(0) for record in held_out)
-        yield ExportJob(
-            number, version, part.source, first, second, third, tuple(scores), held, not_kept
-        )
+        jobs.append(ExportJob(number, versions, part.source, first, second, third, tuple(scores)))
+    return inputs, jobs

@@ -1,129 +1,245 @@
-"""Write a shard of exported images in the formats that other trainers read."""
+"""Write the examples of a shard in the formats that other trainers read.
+
+A writer gets an iterator, and yields an `Entry` for each row that it has written.
+"""
 
 import io
+import itertools
 import json
+import pickle
 import tarfile
-from collections import Counter, defaultdict
+import tempfile
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import ExitStack
-from typing import Any, NamedTuple
+from dataclasses import dataclass
+from typing import Any, BinaryIO, NamedTuple
 
 import pyarrow as pa
 import pyarrow.parquet as pq
 
 from nextscale.infra.schema import digest
 from nextscale.infra.store.storage import Storage
+from nextscale.packing.choices import choice_of
+from nextscale.pipelines.sources.formats.metadata import SEVERAL, WEIGHTS
+from nextscale.pipelines.workspace.export.examples import Example, Row, Settings
+from nextscale.pipelines.workspace.export.messages import as_page, with_marks
 
 ROWS_PER_GROUP = 100  # of Parquet files, as Hugging Face recommends for images
-# Height / width, from `dynamic_resolution.py` of github.com/FoundationVision/Infinity
-_TALL = (1.25, 1.333, 1.5, 1.75, 2.0, 2.5, 3.0)
-INFINITY_RATIOS = (1.0, *_TALL, *(int(1000 / ratio) / 1000 for ratio in _TALL))
+SPLIT_FOLDERS = {"train": "data", "validation": "validation"}  # of all formats but `folder`
+IMAGE = pa.struct([("bytes", pa.binary()), ("path", pa.string())])  # as `datasets` stores it
+_SUFFIXES = {b"\xff\xd8": "jpg", b"\x89P": "png", b"RI": "webp"}  # by the first bytes
 
 
-class Shard(NamedTuple):
-    """Images that are written together."""
+class Entry(NamedTuple):
+    """A row of the export, as the list of its shard contains it."""
 
-    stem: str  # path without extension
-    rows: pa.Table  # sample_id, caption, width, height and more; repeated images have several rows
-    images: dict[str, tuple[str, bytes]]  # extension and content, by sample_id
-
-
-Files = Iterator[tuple[str, bytes]]
+    split: str
+    stem: str  # the tar or Parquet file without extension, or the folder, that contains it
+    sample_id: str
+    line: str | None = None  # JSON for a file that lists the rows of all shards
 
 
-def _webdataset(shard: Shard, root: str) -> Files:
+@dataclass(frozen=True)
+class Shard:
+    """Where examples are written."""
+
+    export: Storage
+    settings: Settings
+    schema: pa.Schema  # of the rows
+    number: int
+    has_validation: bool  # whether the recipe holds samples out
+
+    def stem(self, example: Example) -> str:
+        size = "{width}x{height}/".format_map(example.row) if self.settings.by_size else ""
+        return f"{SPLIT_FOLDERS[example.split]}/{size}{self.number:06d}"
+
+
+Copy = tuple[Example, int]  # and its number
+
+
+def _webdataset(shard: Shard, examples: Iterable[Example]) -> Iterator[Entry]:
     """All images are called .jpg, because readers need equal names and recognise the content."""
-    with tarfile.open(fileobj=(buffer := io.BytesIO()), mode="w") as tar:
-        for number, row in enumerate(shard.rows.to_pylist()):
-            members = {"jpg": shard.images[row["sample_id"]][1], "txt": row.pop("caption").encode()}
-            for suffix, content in (members | {"json": _lines([row])}).items():
-                member = tarfile.TarInfo(f"{row['sample_id']}-{number}.{suffix}")
-                member.size = len(content)
-                tar.addfile(member, io.BytesIO(content))
-    yield f"{shard.stem}.tar", buffer.getvalue()
+    # An empty tar keeps the numbers consecutive, for patterns such as {000000..000009}.tar.
+    always = () if shard.settings.by_size else (f"data/{shard.number:06d}",)
+    for stem, copies in _shuffle(shard, examples, always):
+        with shard.export.writing(f"{stem}.tar") as file, tarfile.open(None, "w|", file) as tar:
+            for number, (example, copy) in enumerate(copies):
+                members = {
+                    "jpg": example.files[0],
+                    "txt": _caption_of(example, copy).encode(),
+                    "json": json.dumps(example.row).encode(),
+                }
+                for suffix, content in members.items():
+                    member = tarfile.TarInfo(f"{example.row['sample_id']}-{number}.{suffix}")
+                    member.size = len(content)
+                    tar.addfile(member, io.BytesIO(content))
+                yield Entry(example.split, stem, example.row["sample_id"])
 
 
-def _parquet(shard: Shard, root: str) -> Files:
-    cells = [{"bytes": shard.images[id_][1]} for id_ in shard.rows["sample_id"].to_pylist()]
-    images = pa.array(cells, pa.struct([("bytes", pa.binary()), ("path", pa.string())]))
-    features = json.dumps({"info": {"features": {"image": {"_type": "Image"}}}})
-    table = shard.rows.add_column(0, "image", images)
-    table = table.replace_schema_metadata({"huggingface": features})
-    pq.write_table(table, buffer := io.BytesIO(), row_group_size=ROWS_PER_GROUP)
-    yield f"{shard.stem}.parquet", buffer.getvalue()
+def file_columns(example: str) -> list[pa.Field]:
+    """Return the columns of a Parquet file that contain the images of a `Medium.example`."""
+    image, images = pa.field("image", IMAGE), pa.list_(IMAGE)
+    by_example = {
+        "image": [image],
+        "edit": [image, pa.field("inputs", images)],
+        "messages": [pa.field("images", images)],
+    }
+    return by_example[example]
 
 
-def _imagefolder(shard: Shard, root: str) -> Files:
-    yield from _image_files(shard)
-    rows = [{"file_name": _name(shard, row["sample_id"])} | row for row in shard.rows.to_pylist()]
-    if rows:
-        yield f"{shard.stem}/metadata.jsonl", _lines(rows)
+def _parquet(shard: Shard, examples: Iterable[Example]) -> Iterator[Entry]:
+    columns, image = file_columns(shard.settings.example), {"_type": "Image"}
+    features = {field.name: image if field.type == IMAGE else [image] for field in columns}
+    metadata = {"huggingface": json.dumps({"info": {"features": features}})}
+    schema = pa.schema([*columns, *shard.schema], metadata)
+
+    def to_row(example: Example) -> Row:
+        cells = [{"bytes": data} for data in example.files]
+        return example.row | {"image": cells and cells[-1], "inputs": cells[:-1], "images": cells}
+
+    for stem, copies in _shuffle(shard, examples):
+        with shard.export.writing(f"{stem}.parquet") as file, pq.ParquetWriter(file, schema) as out:
+            while group := [example for example, _ in itertools.islice(copies, ROWS_PER_GROUP)]:
+                out.write_table(pa.Table.from_pylist([*map(to_row, group)], schema))
+                yield from (Entry(each.split, stem, each.row["sample_id"]) for each in group)
 
 
-def _infinity(shard: Shard, root: str) -> Files:
-    """`write_lists` joins the lines of all shards."""
-    yield from _image_files(shard)
-    rows = (
-        {
-            "image_path": f"{root}/{shard.stem}/{_name(shard, row['sample_id'])}",
-            "h_div_w": row["height"] / row["width"],
-            "text": "",  # the short caption, without which its loader fails
-            "long_caption": row.pop("caption"),
-            "long_caption_type": "nextscale",
-        }
-        | row
-        for row in shard.rows.to_pylist()
-    )
-    yield f"{shard.stem}/lines.txt", _lines(rows)
+def _imagefolder(shard: Shard, examples: Iterable[Example]) -> Iterator[Entry]:
+    for stem, copies in _shuffle(shard, _write_images(shard, examples)):
+        some = [example for example, _ in copies]
+        rows = [example.row for example in some]
+        # `datasets` 5.2 refuses splits whose JSON has other types, as with a score that is null.
+        if shard.has_validation:
+            schema = shard.schema.insert(0, pa.field("file_name", pa.string()))
+            shard.export.write_rows(f"{stem}/metadata.parquet", pa.Table.from_pylist(rows, schema))
+        else:
+            lines = "".join(json.dumps(row) + "\n" for row in rows)
+            shard.export.write(f"{stem}/metadata.jsonl", lines.encode())
+        yield from (Entry(example.split, stem, example.row["sample_id"]) for example in some)
 
 
-WRITERS: dict[str, Callable[[Shard, str], Files]] = {
+def _infinity(shard: Shard, examples: Iterable[Example]) -> Iterator[Entry]:
+    for stem, copies in _shuffle(shard, _write_images(shard, examples)):
+        for example, copy in copies:
+            row = dict(example.row)
+            values = {
+                "image_path": shard.export.path(f"{stem}/{row.pop('file_name')}"),
+                "h_div_w": row["height"] / row["width"],
+                "text": "",  # the short caption, without which its loader fails
+                "long_caption": _caption_of(example, copy),
+                "long_caption_type": "nextscale",
+            }
+            yield Entry(example.split, stem, row["sample_id"], json.dumps(values | row))
+
+
+def _folder(shard: Shard, examples: Iterable[Example]) -> Iterator[Entry]:
+    """Each copy has its own files, because these trainers use every file equally often."""
+    has_messages = shard.settings.example == "messages"
+    for example in examples:
+        split, id_ = example.split, example.row["sample_id"]
+        name = f"{shard.number:06d}_{id_}"
+        if has_messages:
+            lines = [_write_messages(shard, example, name)] * example.copies
+        else:
+            names = (f"{name}_{copy}" if copy else name for copy in range(example.copies))
+            lines = [_write_captioned(shard, example, *each) for each in enumerate(names)]
+        yield from (Entry(split, split, id_, json.dumps(line)) for line in lines)
+
+
+def _write_captioned(shard: Shard, example: Example, copy: int, name: str) -> Row:
+    """Write an image, edit or clip with its sidecars, and return its line for musubi-tuner."""
+    export, row, stem = shard.export, example.row, f"{example.split}/{name}"
+    *inputs, output = example.files
+    is_clip = shard.settings.example == "clip"
+    path = f"{stem}.{'mp4' if is_clip else _suffix(output)}"
+    export.write_quickly(path, output)
+    line = {"video_path" if is_clip else "image_path": path, "caption": _caption_of(example, copy)}
+    controls = []
+    for number, data in enumerate(inputs):
+        controls.append(f"{example.split}_control_{number + 1}/{name}.{_suffix(data)}")
+        export.write_quickly(controls[-1], data)
+        line[f"control_path_{number}"] = controls[-1]
+    if inputs:
+        line |= {"inputs": controls, "group": row["group"], "turn": row["turn"]}
+    captions = row.get(SEVERAL) or [row["caption"]]
+    chosen = [line["caption"]] if shard.settings.one_caption else captions
+    # Each line is a caption, and kohya's scripts stop at an empty file.
+    if text := "\n".join(" ".join(caption.splitlines()) for caption in chosen):
+        export.write_quickly(f"{stem}.txt", text.encode())
+    has_values = row["metadata"] != "{}" or shard.settings.scores or row.get("transitions")
+    if has_values or captions != [text]:
+        values = json.loads(row["metadata"]) | row
+        del values["metadata"]
+        export.write_quickly(f"{stem}.json", json.dumps(values).encode())
+    return line
+
+
+def _write_messages(shard: Shard, example: Example, name: str) -> Row:
+    """Write the images of a conversation or page, and return its line for LLaMA-Factory."""
+    paths = [f"{example.split}/{name}_{n}.{_suffix(data)}" for n, data in enumerate(example.files)]
+    for path, data in zip(paths, example.files, strict=True):
+        shard.export.write_quickly(path, data)
+    messages = example.row["messages"]
+    line = example.row | {"messages": with_marks(messages), "images": paths}
+    return line if example.task == "conversation" else line | as_page(messages, paths)
+
+
+WRITERS: dict[str, Callable[[Shard, Iterable[Example]], Iterator[Entry]]] = {
     "webdataset": _webdataset,
     "parquet": _parquet,
     "imagefolder": _imagefolder,
     "infinity": _infinity,
+    "folder": _folder,
 }
+FORMATS = {
+    "image": tuple(WRITERS),
+    "edit": ("folder", "parquet"),
+    "clip": ("folder",),
+    "messages": ("folder", "parquet"),
+}
+"""The formats for each `Medium.example`. The first is the default."""
 
 
-def _name(shard: Shard, sample_id: str) -> str:
-    return f"{sample_id}.{shard.images[sample_id][0]}"
+def _suffix(image: bytes) -> str:
+    return _SUFFIXES[image[:2]]
 
 
-def _image_files(shard: Shard) -> Files:
-    for id_ in dict.fromkeys(shard.rows["sample_id"].to_pylist()):
-        yield f"{shard.stem}/{_name(shard, id_)}", shard.images[id_][1]
+def _caption_of(example: Example, copy: int) -> Any:
+    """Return the caption that this copy also has in the packs."""
+    weights = example.row.get(WEIGHTS, ())
+    if len(weights) < 2:
+        return example.row["caption"]
+    return example.row[SEVERAL][choice_of(example.doc_id, copy, tuple(weights))]
 
 
-def _lines(rows: Iterable[dict[str, Any]]) -> bytes:
-    return "".join(json.dumps(row) + "\n" for row in rows).encode()
+def _write_images(shard: Shard, examples: Iterable[Example]) -> Iterator[Example]:
+    """Write each image once, and yield its example with a ``file_name`` instead."""
+    for example in examples:
+        [image] = example.files
+        name = f"{example.row['sample_id']}.{_suffix(image)}"
+        shard.export.write_quickly(f"{shard.stem(example)}/{name}", image)
+        yield example._replace(row={"file_name": name} | example.row, files=[])
 
 
-def write_lists(export: Storage, format_: str, counts: dict[str, int]) -> None:
-    """Write the files that describe all shards, given the number of rows of each by its stem."""
-    if format_ == "webdataset":  # open_clip reads them
-        folders: dict[str, dict[str, int]] = defaultdict(dict)
-        for stem, count in counts.items():
-            folder, _, name = stem.rpartition("/")
-            folders[folder][f"{name}.tar"] = count
-        for folder, sizes in folders.items():
-            export.write_json(f"{folder}/sizes.json", sizes)
-    elif format_ == "infinity":
-        # Infinity gives each rank a range of lines, which should contain all sources.
-        _write_infinity_lists(export, sorted(counts, key=digest))
+def _shuffle(
+    shard: Shard, examples: Iterable[Example], always: Iterable[str] = ()
+) -> Iterator[tuple[str, Iterator[Copy]]]:
+    """Yield each stem, also those in ``always``, with the copies of its examples in random order.
+
+    Sources are only fast in their own order, so the examples wait in a temporary file.
+    """
+    places: dict[str, list[tuple[str, int, int]]] = defaultdict(list, {s: [] for s in always})
+    with tempfile.TemporaryFile() as file:
+        for example in examples:
+            for copy in range(example.copies):
+                order = digest(example.row["sample_id"], str(copy), str(shard.settings.seed))
+                places[shard.stem(example)].append((order, file.tell(), copy))
+            pickle.dump(example, file)
+        for stem, some in places.items():
+            yield stem, ((_load(file, offset), copy) for _, offset, copy in sorted(some))
 
 
-def _write_infinity_lists(export: Storage, stems: list[str]) -> None:
-    """Write ``<ratio>_<rows>.jsonl`` for each ratio that is the nearest one of some images."""
-
-    def lines() -> Iterator[tuple[float, bytes]]:
-        for stem in stems:
-            for line in export.read(f"{stem}/lines.txt").splitlines(keepends=True):
-                ratio = json.loads(line)["h_div_w"]
-                yield min(INFINITY_RATIOS, key=lambda known: abs(known - ratio)), line
-
-    counts = Counter(ratio for ratio, _ in lines())
-    with ExitStack() as stack:
-        paths = {ratio: export.path(f"{ratio:.3f}_{n:09d}.jsonl") for ratio, n in counts.items()}
-        files = {r: stack.enter_context(export.fs.open(path, "wb")) for r, path in paths.items()}
-        for ratio, line in lines():
-            files[ratio].write(line)
+def _load(file: BinaryIO, offset: int) -> Example:
+    file.seek(offset)
+    example: Example = pickle.load(file)
+    return example

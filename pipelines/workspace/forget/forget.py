@@ -22,7 +22,13 @@ from nextscale.pipelines.phases.pack.purge_packs import affected_packs, pack_fol
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.reports.search import index
 from nextscale.pipelines.sources.selection import is_in_source
-from nextscale.pipelines.workspace.export.shards import EXPORTS, affected_exports, outdated_files
+from nextscale.pipelines.workspace.export.shards import (
+    EXPORTS,
+    MARKER,
+    affected_exports,
+    exports_elsewhere,
+    outdated_files,
+)
 from nextscale.pipelines.workspace.forget.proof import find_remains
 from nextscale.pipelines.workspace.forget.purge_clusters import purge_clusters
 from nextscale.pipelines.workspace.forget.purge_tables import (
@@ -42,7 +48,8 @@ NOT_REACHED = (
     "the sources, the file of --ids, hidden folders, reference images, trained models and their "
     "checkpoints, training images and prompts in the folders tensorboard/, wandb/ and samples/ of "
     "a training or uploaded to Weights & Biases, the weights of learned scores until the next "
-    "`curate`, and copies, pages or exports outside of the workspace"
+    "`curate`, pages outside of the workspace, copies of exports, and the caches that trainers "
+    "have made from exports"
 )
 
 
@@ -108,6 +115,8 @@ def _carry_out(recipe: Recipe, removal: Removal, request: Request) -> int:
                 export.remove(path)
             advice = "run `nextscale curate`, and `nextscale export`"
             print(f"{export.root} is incomplete now: {advice}")
+    for export in (export for export in exports_elsewhere(storage) if not export.exists(MARKER)):
+        print(f"not reached: the export that was written to {export.root}, and is not there now")
     remains = list(find_remains(storage, removal, _input_test(recipe, request.ids)))
     for path in remains:
         print(f"still contains a removed sample: {storage.path(path)}")
@@ -165,7 +174,7 @@ def describe_removal(storage: Storage, removal: Removal) -> Iterator[str]:
         yield f"  {'media':<30} downloaded images in {num_files:,} files"
     for export, shards in affected_exports(storage, removal.samples):
         if outdated := outdated_files(export, shards):
-            name = f"{EXPORTS}/{export.root.rpartition('/')[2]}"
+            name = export.root.removeprefix(f"{storage.root}/")
             files_text = f"{len(outdated):,} files with its lists and README.md"
             yield f"  {name:<30} {len(shards):,} shards, {files_text}"
     for path, kind in _derived_files(storage):

@@ -211,7 +211,7 @@ def test_exports_reports_and_packs_lose_a_newly_listed_image(photos, tmp_path) -
     with pytest.raises(ConfigError, match="not up to date"):
         export_dataset(recipe)
     follow_advice(recipe)
-    assert export_dataset(recipe).num_images == 2
+    assert export_dataset(recipe).num_examples == 2
     write_report(recipe)
     assert not files_with(recipe.workspace, photos / CAT)
     with catalog.connect(recipe.storage) as con:

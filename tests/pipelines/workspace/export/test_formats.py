@@ -1,0 +1,371 @@
+"""Exports of each medium: their files, their splits, and the documents when they are read again."""
+
+import io
+import json
+import shutil
+import tarfile
+import tracemalloc
+from collections import Counter
+from pathlib import Path
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+import yaml
+from PIL import Image
+
+import nextscale
+from nextscale.infra.errors import ConfigError, ConfirmationError
+from nextscale.infra.store.storage import Storage
+from nextscale.pipelines.commands.cli import main
+from nextscale.pipelines.workspace.export.export import export_dataset
+from tests.scenes import query
+
+pytestmark = pytest.mark.filterwarnings(  # `datasets` does not close all of its files
+    "ignore::ResourceWarning", "ignore::pytest.PytestUnraisableExceptionWarning"
+)
+SCORES = [{"name": "files", "operators": ["clarity"]}]
+CAPTIONS = {
+    "one": "A first caption.",
+    "paragraphs": "A first paragraph.\n\nAnd a second one.",
+    "weighted": [{"text": "A short one.", "weight": 3}, {"text": "A longer one.", "weight": 1}],
+    "none": None,
+}
+BOX = '{"bbox_2d": [20, 10, 1100, 70]}'
+
+
+@pytest.fixture
+def curate(tmp_path, monkeypatch, curate_here):
+    """Returns a function that curates a source, which is in the folder `data` by default."""
+    monkeypatch.chdir(tmp_path)
+    Path("data").mkdir()
+
+    def run(name, source, **sections):
+        sources = [{"name": "mine", "path": "data"} | source]
+        tree = {"dataset": name, "workspace": f"{name}_workspace", "sources": sources}
+        tree |= {"documents": {"level": 64}, "scores": SCORES} | sections
+        Path(f"{name}.yaml").write_text(yaml.safe_dump(tree))
+        curate_here(recipe := nextscale.load_recipe(f"{name}.yaml"))
+        return recipe
+
+    return run
+
+
+def save(name, size=(120, 80)):
+    cells = np.random.default_rng([*name.encode()]).integers(0, 255, (6, 6, 3), np.uint8)
+    Image.fromarray(cells).resize(size, Image.Resampling.BICUBIC).save(f"data/{name}")
+    return name
+
+
+def write_lines(rows):
+    Path("data/rows.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+
+
+def read_lines(path):
+    return [json.loads(line) for line in Path(path).read_text().splitlines()]
+
+
+def documents(recipe):
+    """Return what the documents contain, without their ids and the scale of the weights."""
+
+    def content(segment):
+        choices = segment["choices"] or []
+        total = sum(choice["weight"] for choice in choices)
+        shares = [(choice["text"], round(choice["weight"] / total, 6)) for choice in choices]
+        return repr(segment | {"sample_id": None, "choices": shares})
+
+    rows = query(recipe, "SELECT task, segments FROM documents WHERE error IS NULL")
+    assert rows
+    return sorted((task, [*map(content, segments)]) for task, segments in rows)
+
+
+def load(path, tmp_path):
+    import datasets
+
+    return datasets.load_dataset(str(path), cache_dir=tmp_path / "cache")
+
+
+@pytest.fixture
+def images(curate):
+    for name, caption in CAPTIONS.items():
+        save(f"{name}.jpg")
+        if caption:
+            Path(f"data/{name}.json").write_text(json.dumps({"caption": caption}))
+    return curate("a", {"kind": "folder"}, documents={"level": 64, "allow_no_text": True})
+
+
+def texts_by_source(folder):
+    """Return the text next to each image, by the name of the source's file with its bytes."""
+    names = {path.read_bytes(): path.stem for path in Path("data").glob("*.jpg")}
+    texts = {names[p.read_bytes()]: p.with_suffix(".txt") for p in Path(folder).glob("*.jpg")}
+    return {name: path.read_text() if path.exists() else None for name, path in texts.items()}
+
+
+def test_a_folder_has_a_caption_on_each_line(images):
+    export_dataset(images, "folder", output="out")
+    assert texts_by_source("out/train") == {
+        "one": "A first caption.",
+        "paragraphs": "A first paragraph.  And a second one.",
+        "weighted": "A short one.\nA longer one.",
+        "none": None,
+    }
+    assert len([*Path("out/train").glob("*.json")]) == 2  # for the line breaks and the weights
+    assert all(Path("out", line["image_path"]).is_file() for line in read_lines("out/train.jsonl"))
+    export_dataset(images, "folder", output="out", one_caption=True, yes=True)
+    assert texts_by_source("out/train")["weighted"] in ("A short one.", "A longer one.")
+    card = Path("out/README.md").read_text()
+    assert "| given by the source | 3 |\n| no caption | 1 |" in card
+
+
+@pytest.mark.parametrize(
+    ("format_", "source"),
+    [
+        ("folder", {"kind": "folder", "path": "out/train"}),
+        ("webdataset", {"kind": "webdataset", "path": "out/data"}),
+        ("parquet", {"kind": "parquet", "path": "out/data"}),
+        ("imagefolder", {"kind": "folder", "path": "out/data"}),
+    ],
+)
+def test_images_are_read_again(images, curate, format_, source):
+    export_dataset(images, format_, output="out")
+    again = curate("b", source, documents={"level": 64, "allow_no_text": True})
+    assert documents(again) == documents(images)
+
+
+def test_copies_use_the_captions_in_turn(curate):
+    for number in range(5):
+        save(f"{number}.jpg")
+        Path(f"data/{number}.txt").write_text("Another image.")
+    Path(f"data/{save('rare.png')}").with_suffix(".json").write_text(
+        json.dumps({"caption": CAPTIONS["weighted"]})
+    )
+    balance = {"by": "format", "target": {"JPEG": 0.2, "PNG": 0.8}, "max_copies": 4}
+    recipe = curate("a", {"kind": "folder"}, decide={"balance": balance})
+    assert query(recipe, "SELECT copies FROM results WHERE key = 'rare.png'") == [(4,)]
+    with tarfile.open(f"{export_dataset(recipe).path}/data/000000.tar") as tar:
+        texts = Counter(tar.extractfile(m).read() for m in tar if m.name.endswith(".txt"))
+    assert (texts[b"A short one."], texts[b"A longer one."]) == (3, 1)
+    assert len([*Path(export_dataset(recipe, "folder").path).glob("train/*.png")]) == 4
+
+
+@pytest.fixture
+def edits(curate):
+    a, b, c, d = (save(f"{name}.png") for name in "abcd")
+    write_lines(
+        [
+            {"inputs": [a], "after": b, "text": "First turn.", "session": "s", "step": 1},
+            {"inputs": [b], "after": c, "text": "Second turn.", "session": "s", "step": 2},
+            {"inputs": [c, a], "after": d, "text": "Combine them.", "session": "t", "step": 1},
+        ]
+    )
+    columns = {"images": ["inputs", "after"], "instruction": "text"}
+    columns |= {"group": "session", "turn": "step"}
+    return curate("a", {"kind": "pairs", "columns": columns}, media="pair")
+
+
+def test_edits_have_their_inputs_in_order(edits, curate, tmp_path):
+    names = {path.read_bytes(): path.stem for path in Path("data").glob("*.png")}
+    expected = {"First turn.": "ab", "Second turn.": "bc", "Combine them.": "cad"}
+    export_dataset(edits, output="out")
+    in_folders = {
+        text.read_text(): "".join(
+            names[path.read_bytes()]
+            for folder in ("train_control_1", "train_control_2", "train")
+            for path in Path("out", folder).glob(f"{text.stem}.png")
+        )
+        for text in Path("out/train").glob("*.txt")
+    }
+    keys = ("control_path_0", "control_path_1", "image_path")
+    in_lines = {
+        line["caption"]: "".join(
+            names[Path("out", line[k]).read_bytes()] for k in keys if k in line
+        )
+        for line in read_lines("out/train.jsonl")
+    }
+    assert in_folders == in_lines == expected
+    columns = {"images": ["inputs", "image_path"], "instruction": "caption"}
+    columns |= {"group": "group", "turn": "turn", "tables": "train.jsonl"}
+    again = curate("b", {"kind": "pairs", "path": "out", "columns": columns}, media="pair")
+    assert documents(again) == documents(edits)
+    for row in load(export_dataset(edits, "parquet").path, tmp_path)["train"]:
+        for image, name in zip(
+            [*row["inputs"], row["image"]], expected[row["caption"]], strict=True
+        ):
+            assert image.tobytes() == Image.open(f"data/{name}.png").tobytes()
+
+
+@pytest.fixture
+def chats(curate):
+    turns = [
+        ("system", "Be brief."),
+        ("user", "<image>Compare it with this one:<image>Where is the spot?"),
+        ("assistant", "A wrong answer."),
+        ("user", "Try again."),
+        ("assistant", BOX),
+    ]
+    messages = [{"role": role, "content": text} for role, text in turns]
+    messages[2]["weight"] = 0
+    write_lines(
+        [{"messages": messages, "images": [save(n, (1200, 400)) for n in ("a.png", "b.png")]}]
+    )
+    scores = [{"name": "turns", "operators": ["web_images"]}]
+    sections = {"media": "conversation", "scores": scores}
+    return curate("a", {"kind": "jsonl"}, **sections), messages, sections
+
+
+def test_conversations_keep_their_messages_and_coordinates(chats, curate, tmp_path):
+    recipe, messages, sections = chats
+    export_dataset(recipe, output="out")
+    [line] = read_lines("out/train.jsonl")
+    assert [(m["role"], m["content"]) for m in line["messages"]] == [
+        (m["role"], m["content"]) for m in messages
+    ]
+    files = [Path("out", path).read_bytes() for path in line["images"]]
+    assert files == [Path(f"data/{name}.png").read_bytes() for name in "ab"]
+    again = curate("b", {"kind": "jsonl", "path": "out/train.jsonl"}, **sections)
+    assert documents(again) == documents(recipe)
+
+    [row] = load(export_dataset(recipe, "parquet", images="level").path, tmp_path)["train"]
+    types = [part["type"] for part in row["messages"][1]["content"]]
+    assert types == ["image", "text", "image", "text"]
+    box = json.loads(row["messages"][-1]["content"][0]["text"])["bbox_2d"]
+    assert 0.8 < box[2] / row["images"][1].width <= 1
+    table = {"kind": "parquet", "path": f"{export_dataset(recipe, 'parquet', yes=True).path}/data"}
+    assert documents(curate("c", table, **sections)) == documents(recipe)
+
+
+def test_pages_become_alternating_messages(curate):
+    texts = ["The <video> element.", None, "And then:", None]
+    write_lines([{"texts": texts, "images": [None, save("a.png"), None, save("b.png")]}])
+    sections = {"media": "web", "scores": [{"name": "pages", "operators": ["web_images"]}]}
+    recipe = curate("a", {"kind": "jsonl"}, **sections)
+    export_dataset(recipe, output="out")
+    [line] = read_lines("out/train.jsonl")
+    assert [message["role"] for message in line["messages"]] == ["user", "assistant"] * 3
+    contents = [message["content"] for message in line["messages"]]
+    assert contents == ["", "The &lt;video&gt; element.", "<image>", "And then:", "<image>", ""]
+    source = {"kind": "jsonl", "path": "out/train.jsonl", "images_column": "page_images"}
+    assert documents(curate("b", source, **sections)) == documents(recipe)
+
+
+@pytest.mark.parametrize("format_", ["webdataset", "parquet", "imagefolder"])
+@pytest.mark.parametrize("hold_out", [0, 0.3])
+def test_datasets_loads_splits_with_nulls_and_empty_shards(curate, tmp_path, format_, hold_out):
+    """The first shard is rejected, and the second has neither metadata, captions nor scores."""
+    for number in range(30):
+        save(f"{number:02}.jpg")
+        if number >= 20:
+            values = {"caption": f"Image number {number}.", "license": "CC0"}
+            Path(f"data/{number:02}.json").write_text(json.dumps(values))
+    shutil.copy("data/29.jpg", "data/30.jpg")
+    recipe = curate(
+        "a",
+        {"kind": "folder", "part_rows": 10},
+        scores=[*SCORES, {"name": "later", "gate": "key > '20'", "operators": ["borders"]}],
+        decide={"rules": [{"name": "first", "keep": "key > '10'"}]},
+        documents={"level": 64, "allow_no_text": True},
+        hold_out=hold_out,
+    )
+    splits = load(export_dataset(recipe, format_, scores=["border_share"]).path, tmp_path)
+    kept = {key for (key,) in query(recipe, "SELECT key FROM results WHERE status = 'kept'")}
+    roles = (
+        query(recipe, "SELECT key, role FROM held_out JOIN samples USING (sample_id)")
+        if hold_out
+        else []
+    )
+    expected = {"train": kept - {key for key, _ in roles}}
+    if hold_out:
+        expected["validation"] = {key for key, role in roles if role == "validation"}
+    assert splits.keys() == expected.keys()
+    for split, keys in expected.items():
+        rows = [row.get("json", row) for row in splits[split]]
+        assert sorted(row["key"] for row in rows) == sorted(keys)
+        assert all(row["border_share"] == (0 if row["key"] > "20" else None) for row in rows)
+
+
+@pytest.mark.parametrize("format_", ["webdataset", "parquet", "imagefolder", "infinity", "folder"])
+def test_only_chosen_fields_leave(curate, format_):
+    exif = Image.Exif()
+    exif[0x010F] = "Secret Camera"
+    Image.new("RGB", (99, 99), "red").save(buffer := io.BytesIO(), "JPEG", exif=exif)
+    row = {"image": buffer.getvalue(), "caption": "A red square.", "gps": "Secret Place"}
+    row |= {"author": "Jane Doe", "url": "https://www.Example.org/a.jpg"}
+    pq.write_table(pa.Table.from_pylist([row]), "data/train.parquet")
+    recipe = curate("a", {"kind": "parquet"})
+
+    def words(**options):
+        folder = Path(export_dataset(recipe, format_, yes=True, **options).path)
+        content = "".join(
+            str(pq.read_table(path).to_pylist() if path.suffix == ".parquet" else path.read_bytes())
+            for path in folder.rglob("*.*")
+        )
+        assert "| example.org | 1 |" in content
+        return {word for word in ("Secret Camera", "Secret Place", "Jane Doe") if word in content}
+
+    assert words() == {"Jane Doe"}
+    assert words(fields=["GPS"]) == {"Secret Place"}
+    assert words(fields=["all"]) == {"Secret Place", "Jane Doe"}
+    assert words(fields=[]) == set()
+    with pytest.raises(ConfigError, match="`autor`, which no sample has: choose from all, author"):
+        words(fields=["autor"])
+
+
+def test_forget_reaches_and_names_folders_of_the_user(images, capsys):
+    for name in "out", "moved":
+        export_dataset(images, "folder", output=name)
+    Path("moved").rename("elsewhere")
+    Path("out/train/notes.txt").write_text("mine")
+    assert main(["forget", "a.yaml", "--where", "key = 'one.jpg'"]) == 0
+    printed = capsys.readouterr().out
+    assert f"{Path('out').absolute()} is incomplete now" in printed
+    assert f"not reached: the export that was written to {Path('moved').absolute()}" in printed
+    left = {path.name for path in Path("out").rglob("*.*")}
+    assert left == {"_export.json", "notes.txt"}
+    assert main(["curate", "a.yaml"]) == 0
+    export_dataset(images, "folder", output="out")
+    assert texts_by_source("out/train").keys() == CAPTIONS.keys() - {"one"}
+
+
+def test_an_output_never_replaces_other_files(images, curate):
+    for output, message in ("data", "contains other files"), ("data/new", "inside of source"):
+        with pytest.raises(ConfigError, match=message):
+            export_dataset(images, "folder", output=output)
+    export_dataset(images, "folder", output="out")
+    with pytest.raises(ConfirmationError, match="of dataset a"):
+        export_dataset(curate("b", {"kind": "folder"}), "folder", output="out")
+
+
+def test_formats_that_do_not_fit_are_refused(edits):
+    with pytest.raises(ConfigError, match="infinity is not for pairs: use folder or parquet"):
+        export_dataset(edits, "infinity")
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("format_", ["webdataset", "folder"])
+def test_an_export_to_s3_has_the_files_of_a_local_one(images, s3, format_):
+    places = [Storage(export_dataset(images, format_, output=o).path) for o in ("out", f"{s3}/x")]
+    local, remote = (
+        {path: place.read(path) for path, _, _ in place.find() if not path.startswith("_shards")}
+        for place in places
+    )
+    assert local == remote
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("format_", ["webdataset", "folder"])
+def test_a_shard_is_not_held_in_memory(curate, format_):
+    noise = np.random.default_rng(0).integers(0, 255, (180, 180, 3), np.uint8)
+    Image.fromarray(noise).save("data/0.png")
+    for number in range(1000):
+        if number:
+            Path(f"data/{number}.png").hardlink_to("data/0.png")
+        Path(f"data/{number}.txt").write_text("Some noise.")
+    recipe = curate("a", {"kind": "folder"})
+    tracemalloc.start()
+    try:
+        assert export_dataset(recipe, format_).num_examples == 1000
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak_bytes < 0.4 * 1000 * Path("data/0.png").stat().st_size
