@@ -8,10 +8,12 @@ from pathlib import Path
 from typing import Any
 
 import av
+import cv2
 import numpy as np
 import pytest
 
 from nextscale.infra.errors import StorageError
+from nextscale.infra.image import pixels
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.video.process import worker_process
 from nextscale.pipelines.engine.table import materialize
@@ -19,7 +21,9 @@ from nextscale.pipelines.phases.curate.clips import index_clips
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.recipes.videos import VideoRecipe
 from nextscale.pipelines.workspace.export.clips import read_clips
+from nextscale.pipelines.workspace.export.export import export_dataset
 from tests.clips import number_of, write_clip
+from tests.scenes import query
 
 SIZE = 160, 96
 
@@ -81,3 +85,69 @@ def test_a_video_that_cannot_be_read_any_more(tmp_path: Path) -> None:
         damage()
         with pytest.raises(StorageError, match=r'"mine", a\.mp4: .*: restore the file'):
             list(read_clips(recipe.sources[0], samples, recipe.clips.probe))
+
+
+def write_shots(path: Path, lengths: tuple[int, ...]) -> np.ndarray:
+    """Write shots of a moving object between black bars, and return the frames without bars."""
+    random, frames = np.random.default_rng(0), []
+    for length in lengths:
+        cells = random.integers(40, 255, (12, 20, 3), np.uint8)
+        scene = cv2.resize(cells, (320, 192), interpolation=cv2.INTER_CUBIC)
+        for number in range(length):
+            frames.append(scene.copy())
+            frames[-1][50:140, 4 * number : 4 * number + 90] = scene[:90, -90:]
+    with av.open(str(path), "w") as container:
+        stream = container.add_stream("libx264", 12, {"crf": "12", "sc_threshold": "0"})
+        stream.width, stream.height = 320, 256
+        for frame in frames:
+            padded = np.pad(frame, ((32, 32), (0, 0), (0, 0)))
+            container.mux(stream.encode(av.VideoFrame.from_ndarray(padded, format="rgb24")))
+        container.mux(stream.encode(None))
+    return np.stack(frames)
+
+
+@pytest.mark.integration
+def test_shots_are_exported_and_give_the_same_documents(tmp_path: Path, curate_here: Any) -> None:
+    (tmp_path / "data").mkdir()
+    originals = write_shots(tmp_path / "data/a.mp4", (37, 12, 41))  # the second is too short
+    (tmp_path / "data/a.txt").write_text("A square moves.")
+
+    def curate(name: str, path: Path, **clips: Any) -> VideoRecipe:
+        recipe = make_recipe(
+            tmp_path / name,
+            {"path": str(path)},
+            clips=clips,
+            scores=[{"name": "heuristics", "operators": ["clarity"]}],
+            frames={"every_s": 1, "flow": {"method": "dis"}},
+            transitions={"operator": {"engine": "none"}},
+            documents={"level": 128},
+        )
+        curate_here(recipe)
+        return recipe
+
+    recipe = curate("first", tmp_path / "data", shots={}, probe={"crop_bars": True})
+    export_dataset(recipe, output=tmp_path / "export")
+    lines = (tmp_path / "export/train.jsonl").read_text().splitlines()
+    shots = []
+    for row in map(json.loads, lines):
+        path = tmp_path / "export" / row["video_path"]
+        assert row["caption"] == path.with_suffix(".txt").read_text().strip() == "A square moves."
+        frames = np.stack(decode(path.read_bytes())).astype(int)
+        margin = (192 - frames.shape[1]) // 2  # the row next to a bar is removed with it
+        assert 0 <= margin <= 2
+        inner = originals[:, margin : 192 - margin : 4, ::4]
+        shots.append([abs(inner - f[::4, ::4]).mean((1, 2, 3)).argmin() for f in frames])
+    assert sorted(shots) == [list(range(37)), list(range(49, 90))]
+
+    again = curate("again", tmp_path / "export/train")
+    sql = "SELECT sample_ids[1], segments FROM documents WHERE error IS NULL"
+    keys = dict(query(again, "SELECT sample_id, key FROM samples"))
+    copies = {Path(keys[id_]).stem[-32:]: segments for id_, segments in query(again, sql)}
+    documents = dict(query(recipe, sql))
+    assert len(documents) == len(copies) == 2
+    for id_, segments in documents.items():
+        for segment, copy in zip(segments, copies[id_], strict=True):
+            assert segment["text"] == copy["text"]
+            if segment["image"]:
+                one, other = (pixels.decode(s["image"]).rgb.astype(int) for s in (segment, copy))
+                assert abs(one - other).mean() < 4
