@@ -1,6 +1,5 @@
 """Conversations and web pages as the messages that TRL and LLaMA-Factory read."""
 
-import itertools
 import re
 from collections.abc import Sequence
 from typing import Any
@@ -34,12 +33,14 @@ def to_messages(segments: Sequence[dict[str, Any]], is_conversation: bool) -> li
             return str(SPEAKERS[segment["role"]] if is_image else segment["role"])
         return "user" if is_image else "assistant"
 
-    messages = []
-    for role, group in itertools.groupby(segments, role_of):
-        some = list(group)
-        content = [{"type": segment["kind"], "text": segment["text"]} for segment in some]
-        has_loss = role == "assistant" and any(segment["loss"] for segment in some)
-        messages.append({"role": role, "content": content, "weight": int(has_loss)})
+    messages: list[Message] = []
+    for before, segment in zip([None, *segments], segments, strict=False):
+        role = role_of(segment)
+        # As in the tokens of a document, a text after a text starts a new message.
+        if not before or role != role_of(before) or segment["kind"] == before["kind"] == "text":
+            messages.append({"role": role, "content": [], "weight": 0})
+        messages[-1]["content"].append({"type": segment["kind"], "text": segment["text"]})
+        messages[-1]["weight"] |= role == "assistant" and segment["loss"]
     if not is_conversation:
         empty = {"content": [{"type": "text", "text": ""}], "weight": 0}
         first = [{"role": "user"} | empty] * (messages[0]["role"] != "user")

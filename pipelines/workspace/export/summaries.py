@@ -59,10 +59,28 @@ def write_summaries(
             )
         elif settings.format == "folder":
             with export.writing(f"{split}.jsonl") as file:
-                file.writelines(lines(split))
+                has_messages = settings.example == "messages"
+                first = _lines_with_types(lines(split)) if has_messages else {}
+                file.writelines(first.values())
+                file.writelines(line for n, line in enumerate(lines(split)) if n not in first)
     if (settings.format, settings.example) == ("folder", "messages"):
         datasets = {split: {"file_name": f"{split}.jsonl"} | _SHAREGPT for split in counts}
         export.write_json("dataset_info.json", datasets)
+
+
+def _lines_with_types(lines: Iterator[bytes]) -> dict[int, bytes]:
+    """Return the lines in which a field has its first value, by their numbers.
+
+    LLaMA-Factory reads with `datasets`, which takes the types from the first 10 MB. It fails at the
+    first image if these contain only conversations without images.
+    """
+    known, found = set[str](), {}
+    for number, line in enumerate(lines):
+        fields = {name for name, value in json.loads(line).items() if value not in (None, [])}
+        if not fields <= known:
+            known |= fields
+            found[number] = line
+    return found
 
 
 def _write_sizes(export: Storage, counts: Mapping[str, int]) -> None:

@@ -235,6 +235,25 @@ def test_conversations_keep_their_messages_and_coordinates(chats, curate, tmp_pa
     assert documents(curate("c", table, **sections)) == documents(recipe)
 
 
+def test_images_load_after_many_conversations_without_any(chats, curate, tmp_path):
+    """A small chunk stands for the 10 MB from which `datasets` takes the types."""
+    import datasets
+
+    turns = [("user", "Hello."), ("user", "Are you there?"), ("assistant", "Yes.")]
+    texts = [
+        {"messages": [{"role": role, "content": f"{text} ({n})"} for role, text in turns]}
+        for n in range(20)
+    ]
+    write_lines([*texts, *read_lines("data/rows.jsonl")])
+    recipe = curate("b", {"kind": "jsonl"}, **chats[2])
+    export_dataset(recipe, output="out")
+    options = {"data_files": "out/train.jsonl", "chunksize": 2_000, "cache_dir": tmp_path / "cache"}
+    rows = datasets.load_dataset("json", split="train", **options)
+    assert Counter(len(row["images"]) for row in rows) == {0: 20, 2: 1}
+    again = curate("c", {"kind": "jsonl", "path": "out/train.jsonl"}, **chats[2])
+    assert documents(again) == documents(recipe)
+
+
 def test_pages_become_alternating_messages(curate):
     texts = ["The <video> element.", None, "And then:", None]
     write_lines([{"texts": texts, "images": [None, save("a.png"), None, save("b.png")]}])
