@@ -22,7 +22,7 @@ from nextscale.infra.store.storage import Storage
 from nextscale.packing.choices import choice_of
 from nextscale.pipelines.sources.formats.metadata import SEVERAL, WEIGHTS
 from nextscale.pipelines.workspace.export.examples import Example, Row, Settings
-from nextscale.pipelines.workspace.export.messages import as_page, with_marks
+from nextscale.pipelines.workspace.export.messages import as_page, with_marks, without_marks
 
 ROWS_PER_GROUP = 100  # of Parquet files, as Hugging Face recommends for images
 SPLIT_FOLDERS = {"train": "data", "validation": "validation"}  # of all formats but `folder`
@@ -95,7 +95,10 @@ def _parquet(shard: Shard, examples: Iterable[Example]) -> Iterator[Entry]:
 
     def to_row(example: Example) -> Row:
         cells = [{"bytes": data} for data in example.files]
-        return example.row | {"image": cells and cells[-1], "inputs": cells[:-1], "images": cells}
+        if shard.settings.example == "messages":
+            messages = without_marks(example.row["messages"])
+            return example.row | {"messages": messages, "images": cells}
+        return example.row | {"image": cells[-1], "inputs": cells[:-1]}
 
     for stem, copies in _shuffle(shard, examples):
         with shard.export.writing(f"{stem}.parquet") as file, pq.ParquetWriter(file, schema) as out:

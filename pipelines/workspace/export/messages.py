@@ -49,6 +49,15 @@ def to_messages(segments: Sequence[dict[str, Any]], is_conversation: bool) -> li
     return messages
 
 
+def without_marks(messages: Sequence[Message]) -> list[Message]:
+    """Escape `MARK` in texts, which the processors of LLaVA and SmolVLM would take for an image."""
+
+    def escape(part: dict[str, Any]) -> dict[str, Any]:
+        return part | {"text": part["text"] and part["text"].replace(MARK, "&lt;image&gt;")}
+
+    return [message | {"content": [*map(escape, message["content"])]} for message in messages]
+
+
 def with_marks(messages: Sequence[Message]) -> list[Message]:
     """Return messages whose content is one text, with a `MARK` for each image."""
 

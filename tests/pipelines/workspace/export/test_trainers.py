@@ -99,7 +99,7 @@ def test_an_epoch_of_open_clip_has_each_image_with_its_caption(pictures):
 
 def test_trl_shows_each_image_at_its_place_in_a_conversation(pictures, smolvlm):
     conversations = [
-        (["Who flies?", "Astronauts."], []),
+        (["Which tag is it?", "The `<image>` tag."], []),
         (["<image>Who is this?", "Eileen."], ["a.jpg"]),
         (["Turn<image>", "<image>", "And<image>too", "No."], ["d.png", "b.png", "c.jpg"]),
     ]
@@ -113,7 +113,8 @@ def test_trl_shows_each_image_at_its_place_in_a_conversation(pictures, smolvlm):
     images = {re.sub(r"\s|<(?!image>).*?>", "", text): pixels for text, pixels in loaded}
     assert len(loaded) == len(conversations)
     for texts, names in conversations:
-        turns = zip(itertools.cycle(["User:", "Assistant:"]), texts)
+        escaped = (text.replace("`<image>`", "`&lt;image&gt;`") for text in texts)
+        turns = zip(itertools.cycle(["User:", "Assistant:"]), escaped)
         pixels = images["".join(role + text for role, text in turns).replace(" ", "")]
         for name, found in zip(names, pixels, strict=False):  # the batch is padded
             assert np.array_equal(found, pictures[name])
