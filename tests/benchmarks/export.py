@@ -11,6 +11,7 @@ import time
 from pathlib import Path
 
 import nextscale
+from nextscale.infra.image.portable import copy_portable
 from nextscale.pipelines.workspace.export.export import export_dataset
 
 REPEATS = 3
@@ -25,7 +26,10 @@ def plain_loop(captions: dict[Path, str], folder: Path) -> None:
 
 def main(photos: str, work: str, num_images: str = "10000") -> None:
     source, output = Path(work, "source"), Path(work, "output")
-    originals = itertools.cycle(sorted(Path(photos).glob("*.[jJ]*[gG]")))
+    files = sorted(Path(photos).glob("*.[jJ]*[gG]"))
+    ordinary = [path for path in files if copy_portable(path.read_bytes())]
+    print(f"{len(files) - len(ordinary)} of {len(files)} photographs need a conversion: left out")
+    originals = itertools.cycle(ordinary)
     captions = {source / f"{n:06}.jpg": f"Photograph number {n}." for n in range(int(num_images))}
     if not source.exists():
         source.mkdir(parents=True)
