@@ -57,11 +57,16 @@ def select_files(source: Source) -> SourceFiles:
 
 
 def is_in_source(source: Source) -> Callable[[str], bool]:
-    """Return a test whether the paths of a source select a file of the workspace (a full path)."""
+    """Return a test whether the paths of a source select a file (a full path)."""
     is_selected, root = _matcher(*source.places), f"{source.storage.root.rstrip('/')}/"
-    if Storage(source.workspace or "/").root.startswith(root):  # `_find_files` skips the workspace
-        return lambda path: False
-    return lambda path: path.startswith(root) and is_selected(path.removeprefix(root))
+    workspace = f"{Storage(source.workspace or '/').root}/"
+
+    def is_read(path: str) -> bool:
+        if workspace.startswith(root) and path.startswith(workspace) and workspace != root:
+            return False  # `_find_files` skips the workspace
+        return path.startswith(root) and is_selected(path.removeprefix(root))
+
+    return is_read
 
 
 def _matcher(*places: Place) -> Callable[[str], bool]:

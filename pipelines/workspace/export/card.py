@@ -30,6 +30,12 @@ _EXAMPLES = {  # the task on Hugging Face, and the plural
     "clip": ("text-to-video", "clips"),
     "messages": ("image-text-to-text", "documents with messages"),
 }
+_SPELLINGS = (str.lower, str.upper, str.title)
+# The rows of a source that is an export have their fields in `metadata`.
+_FIELDS = (
+    "coalesce(try_cast(try_cast(metadata AS JSON) ->> '$.metadata' AS JSON), "
+    "try_cast(metadata AS JSON))"
+)
 _GIVEN = "given by the source"
 _DTYPES = {"halffloat": "float16", "float": "float32", "double": "float64"}
 _HOST = r"(?i)^https?://(?:[^/?#@]*@)?(?:www\.)?([^/?#:]+)"
@@ -114,6 +120,7 @@ def _describe(recipe: Recipe, settings: Settings) -> str:
     return " ".join(
         [
             f"The files {size or 'have their full size'}, without EXIF data or other tags.",
+            "`key` is the name of a sample in its source.",
             f"Fields of the metadata: {'all' if settings.fields == ALL_FIELDS else fields}.",
             f"The boxes in `{boxes}` are blurred." if boxes else "No faces are blurred.",
         ]
@@ -133,8 +140,7 @@ def _create_exported(con: duckdb.DuckDBPyConnection, recipe: Recipe, export: Sto
         has_downloads = "downloads" in con.sql(f"FROM {rows}").columns
         urls = "[d.url FOR d IN downloads IF d.status = 'ok']" if has_downloads else "[]"
         selects.append(
-            f"SELECT sample_id, source, try_cast(metadata AS JSON) AS fields, "
-            f"{urls}::VARCHAR[] AS urls FROM {rows}"
+            f"SELECT sample_id, source, {_FIELDS} AS fields, {urls}::VARCHAR[] AS urls FROM {rows}"
         )
     con.execute("CREATE TEMP TABLE ids (sample_id VARCHAR)")
     for name in export.names(LISTS):  # the database can only read the workspace
@@ -144,7 +150,8 @@ def _create_exported(con: duckdb.DuckDBPyConnection, recipe: Recipe, export: Sto
 
 
 def _licences(con: duckdb.DuckDBPyConnection) -> Rows:
-    values = ", ".join(f"fields ->> '$.{key}'" for key in (*LICENCE_KEYS, "licensename"))
+    keys = [spell(key) for key in (*LICENCE_KEYS, "licensename") for spell in _SPELLINGS]
+    values = ", ".join(f"fields ->> '$.{key}'" for key in keys)
     return con.execute(
         f"SELECT source, left(coalesce({values}, 'not stated'), 200), count(*) AS n "
         f"FROM exported GROUP BY ALL ORDER BY n DESC, 1, 2 LIMIT {MAX_ROWS}"

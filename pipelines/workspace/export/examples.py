@@ -4,8 +4,10 @@ For the original images, the operator of the documents runs again without reduci
 crops of bars and blurred boxes are therefore those of the documents, for every medium.
 """
 
+import hashlib
 import itertools
 import json
+import re
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
@@ -28,6 +30,8 @@ from nextscale.pipelines.workspace.export.messages import MESSAGES, to_messages
 ALL_FIELDS = ("all",)
 # Users of a dataset need them to credit its authors. Others may contain names or locations.
 DEFAULT_FIELDS = (*LICENCE_KEYS, "licensename", "licenseurl", *CREDIT_KEYS, "url")
+# A user with a password, and the query of a signed URL
+_URL_SECRETS = re.compile(r"(?<=://)[^/?#]*@|\?(?=.*(sig|token|credential|key)\w*=).*", re.I)
 _READ_ROWS = 64  # documents in memory at the same time
 
 _SIZE = [("width", pa.int32()), ("height", pa.int32())]
@@ -141,11 +145,11 @@ def _read_samples(inputs: Inputs, job: ExportJob) -> dict[str, Row]:
         return {row["sample_id"]: row for row in rows}
 
     samples = read(job.samples, "source", "key", "metadata", "group", "turn")
-    scores = job.scores if inputs.settings.scores else ()
-    for values in (
-        read(job.decisions, "copies"),
-        *(read(p, *inputs.settings.scores) for p in scores),
-    ):
+    # A source notices changes of its own files, but not of those that its tables name.
+    hashes = () if job.source.kind in ("folder", "webdataset") else ("sha256", "input_hashes")
+    names = (*inputs.settings.scores, *hashes)
+    scores = (read(path, *dict.fromkeys(names)) for path in job.scores if names)
+    for values in read(job.decisions, "copies"), *scores:
         for id_, row in values.items():
             samples[id_] |= row
     roles = {id_: row["role"] for p in inputs.held_out for id_, row in read(p, "role").items()}
@@ -168,15 +172,38 @@ def _original_documents(inputs: Inputs, job: ExportJob, samples: dict[str, Row])
     wanted = [row["doc_id"] for row in stored if not samples.keys().isdisjoint(row["sample_ids"])]
     rows = phase.input.rows(storage, job.number)
     rows = rows.filter(pc.is_in(rows["doc_id"], pa.array(wanted, pa.string())))
+    # The operators of pages compare the hashes themselves.
+    is_checked = job.source.medium.is_image and any("sha256" in row for row in samples.values())
     operator: Any = phase.operators[0]
     operator = replace(operator, originals=True)
     for start in range(0, len(rows), _READ_ROWS):
-        batch = operator(phase.input.load(storage, rows.slice(start, _READ_ROWS)))
+        batch = phase.input.load(storage, rows.slice(start, _READ_ROWS))
+        if is_checked:
+            _require_scored(batch, samples)
+        batch = operator(batch)
         for document in batch.select(["doc_id", "task", "segments", "error"]).to_pylist():
             if document["error"]:
                 message = document["error"]["message"]
                 raise StorageError(f"{message}: restore the file, or run `nextscale curate` again")
             yield document
+
+
+def _require_scored(batch: pa.Table, samples: dict[str, Row]) -> None:
+    """Raise StorageError if an image or edit has other files than those that were scored."""
+    if "turns" in batch.column_names:
+        turns = itertools.chain.from_iterable(batch["turns"].to_pylist())
+        files = [(turn["sample_id"], turn["images"]) for turn in turns]
+    else:
+        rows = batch.select(["sample_id", "bytes"]).to_pylist()
+        files = [(row["sample_id"], [row["bytes"]]) for row in rows]
+    for id_, images in files:
+        sample = samples.get(id_, {})
+        scored = [*(sample.get("input_hashes") or ()), sample.get("sha256")]
+        if sample and all(images) and scored != [hashlib.sha256(i).hexdigest() for i in images]:
+            raise StorageError(
+                f"an image of {sample['key']} has changed since it was scored: restore it, or "
+                "`touch` the table that names it and run `nextscale curate` again"
+            )
 
 
 def _clip_documents(inputs: Inputs, job: ExportJob, samples: dict[str, Row]) -> Iterator[Row]:
@@ -210,7 +237,7 @@ def _content(example: str, task: str, segments: list[Row]) -> Row:
         caption = texts[0]["text"] if has_caption else " ".join(transitions)
         return values | {"caption": caption, "transitions": transitions}
     # A prompt may be followed by reasoning, and a description preceded by a question.
-    text = texts[-1 if task == "i2t" else 0] if texts else {"text": ""}
+    text: Row = texts[-1 if task == "i2t" else 0] if texts else {"text": ""}
     choices = text.get(CHOICES) or [{"text": text["text"], "weight": 1.0}] * bool(texts)
     total = sum(choice["weight"] for choice in choices)
     return values | {
@@ -225,6 +252,11 @@ def _select_fields(metadata: str | None, fields: tuple[str, ...]) -> str:
     values = metadata and parse_metadata(metadata)
     if not isinstance(values, dict):
         return "{}"
+    earlier = values.get("metadata")  # if the source is an export
+    if isinstance(earlier, str) and isinstance(earlier := parse_metadata(earlier), dict):
+        values = {name: value for name, value in values.items() if name != "metadata"} | earlier
     if fields != ALL_FIELDS:
         values = {name: value for name, value in values.items() if name.lower() in fields}
+        for name in values.keys() & {"url", "URL"}:
+            values[name] = values[name] and _URL_SECRETS.sub("", str(values[name]))
     return json.dumps(values, ensure_ascii=False)

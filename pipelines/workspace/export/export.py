@@ -1,5 +1,6 @@
 """``nextscale export``: the kept samples with their texts, for any trainer."""
 
+import json
 import os
 from collections.abc import Sequence
 from dataclasses import asdict
@@ -92,7 +93,7 @@ def export_dataset(
         fields: of the metadata, or ``["all"]``. Default: licence, author and URL.
         seed: of the order.
         ray_address, num_cpus: as for `run`.
-        yes: whether to replace an export that has other options.
+        yes: whether to replace an export that has other options, or files that were edited.
         name: the recipe's file, for messages.
 
     Raises ConfigError, ConfirmationError if the export needs ``yes``, and StorageError if the file
@@ -119,13 +120,17 @@ def export_dataset(
     with leases.use_workspace(storage):
         forgotten.require_finished(storage)
         inputs, jobs = _plan(recipe, settings, listings, export)
-        if not yes:
-            _protect_export(export, settings)
-        if output:
-            remember_export(storage, export)
-        export.write_json(MARKER, asdict(settings))
         list_names = [job.list_name for job in jobs]
-        for path in files_except(export, {*list_names}):
+        outdated = files_except(export, {*list_names})
+        marker = json.loads(json.dumps(asdict(settings)))
+        marker["workspace"] = digest(storage.root) if output else ""
+        if not yes:
+            _protect_export(export, marker, outdated)
+        if output:
+            export.check(writable=True)
+            remember_export(storage, export)
+        export.write_json(MARKER, marker)
+        for path in outdated:
             export.remove(path)
         written = {*export.names(LISTS)}
         if missing := [job for job in jobs if job.list_name not in written]:
@@ -138,26 +143,38 @@ def export_dataset(
         counts = count_rows(export, settings, list_names)
         write_summaries(export, settings, list_names, counts)
         write_card(recipe, export, inputs, counts)
+        export.write_json(MARKER, marker | {"is_complete": True})
     documents = load_existing(storage, Tables.DOCUMENTS.of(recipe.dataset))
     train, validation = (sum(counts.get(split, {}).values()) for split in ("train", "validation"))
     return Export(export.root, train, validation, documents.num_failed)
 
 
-def _protect_export(export: Storage, settings: Settings) -> None:
-    """Raise ConfirmationError if the export has shards that were written with other options."""
-    stored = export.read_json(MARKER) if export.names(LISTS) else {}
-    if stored.get("dataset", settings.dataset) != settings.dataset:
-        raise ConfirmationError(f"this would replace {export.root}, of dataset {stored['dataset']}")
-    lists = {"scores": [*settings.scores], "fields": [*settings.fields]}
+def _protect_export(export: Storage, marker: dict[str, Any], removed: Sequence[str]) -> None:
+    """Raise ConfirmationError if the export is another one, or ``removed`` files were edited."""
+    if not export.exists(MARKER):
+        return
+    stored = export.read_json(MARKER)
+    if any(stored.get(name, marker[name]) != marker[name] for name in ("dataset", "workspace")):
+        raise ConfirmationError(
+            f"this would replace {export.root}, the export of dataset {stored['dataset']} that "
+            "another recipe has written"
+        )
     changes = [
         f"--{name.replace('_', '-')} {stored[name]} instead of {value}"
-        for name, value in (asdict(settings) | lists).items()
+        for name, value in marker.items()
         if stored.get(name, value) != value
     ]
     if changes:
         raise ConfirmationError(
             f"this would replace {export.root}, which was written with {', '.join(changes)}"
         )
+    if stored.get("is_complete"):  # then the marker is the last file that was written
+        times = {path: unix_s for path, _, unix_s in export.ages()}
+        if edited := [path for path in removed if times.get(path, 0) > times[MARKER]]:
+            raise ConfirmationError(
+                f"this would replace {len(edited):,} files of {export.root} that were changed "
+                f"after the last export, such as {edited[0]}"
+            )
 
 
 def _check_settings(recipe: Recipe, settings: Settings) -> None:
@@ -194,10 +211,11 @@ def _check_output(recipe: Recipe, export: Storage) -> None:
     if export.is_file() or (export.names() and not export.exists(MARKER)):
         raise ConfigError(f"{export.root} contains other files than an export: choose a new folder")
     for source in (source for source in recipe.sources if not source.is_custom):
-        if is_in_source(source)(export.path("train/0.jpg")):
+        is_inside = f"{source.storage.root}/".startswith(f"{export.root}/")
+        if is_inside or is_in_source(source)(export.path("train/0.jpg")):
             raise ConfigError(
-                f"{export.root} is inside of source `{source.name}`, which would read the export: "
-                "choose another folder"
+                f"{export.root} overlaps with source `{source.name}`, which would read the export: "
+                "choose a folder outside of it"
             )
 
 
@@ -253,7 +271,8 @@ def _plan(
         held_out=tuple(record.path(0) for record in held_out),
         not_kept=not_kept,
     )
-    shared = (canonical(settings), export.root, *(r.version for r in held_out), *sorted(not_kept))
+    shared = [canonical(settings), export.root, phase.row_spec, *sorted(not_kept)]
+    shared += [record.version for record in held_out]
     version, jobs = digest(str(VERSION), *shared), []
     for number, part in enumerate(phase.input.parts):
         groups = (tables[Tables.SCORES.of(part.source.name, group.name)] for group in recipe.scores)

@@ -47,7 +47,7 @@ class Shard:
     settings: Settings
     schema: pa.Schema  # of the rows
     number: int
-    has_validation: bool  # whether the recipe holds samples out
+    has_gaps: bool  # whether scores or captions may be missing in all rows
 
     def stem(self, example: Example) -> str:
         size = "{width}x{height}/".format_map(example.row) if self.settings.by_size else ""
@@ -111,8 +111,8 @@ def _imagefolder(shard: Shard, examples: Iterable[Example]) -> Iterator[Entry]:
     for stem, copies in _shuffle(shard, _write_images(shard, examples)):
         some = [example for example, _ in copies]
         rows = [example.row for example in some]
-        # `datasets` 5.2 refuses splits whose JSON has other types, as with a score that is null.
-        if shard.has_validation:
+        # `datasets` 5.2 takes the types of an image folder from one file, and not from the card.
+        if shard.has_gaps:
             schema = shard.schema.insert(0, pa.field("file_name", pa.string()))
             shard.export.write_rows(f"{stem}/metadata.parquet", pa.Table.from_pylist(rows, schema))
         else:

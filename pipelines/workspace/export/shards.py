@@ -9,10 +9,12 @@ The hash covers everything that the shard is made from, so only changed shards a
 
 import re
 from collections.abc import Collection, Iterator, Sequence
+from contextlib import suppress
 
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import digest
 from nextscale.infra.store.storage import TEMPORARY, Storage
 from nextscale.pipelines.sources.formats.folder import IMAGES
@@ -42,8 +44,10 @@ def write_shards(inputs: Inputs, export: Storage, jobs: Sequence[ExportJob]) -> 
 
     Raises StorageError if an original cannot be read any more.
     """
+    may_lack_captions = getattr(inputs.phase.operators[0], "allow_no_text", False)
+    has_gaps = may_lack_captions or bool(inputs.settings.scores)
     for job in jobs:
-        shard = Shard(export, inputs.settings, inputs.schema, job.number, bool(inputs.held_out))
+        shard = Shard(export, inputs.settings, inputs.schema, job.number, has_gaps)
         entries = WRITERS[inputs.settings.format](shard, read_examples(inputs, job))
         listed = pa.Table.from_pylist([entry._asdict() for entry in entries], _ENTRIES)
         export.write_rows(f"{LISTS}/{job.list_name}", listed)
@@ -74,10 +78,15 @@ def remember_export(storage: Storage, export: Storage) -> None:
     storage.write_json(f"{_ELSEWHERE}/{digest(export.root)}.json", {"path": export.root})
 
 
-def exports_elsewhere(storage: Storage) -> list[Storage]:
-    """Return the folders of the user's choice to which exports were written. They may be gone."""
+def exports_elsewhere(storage: Storage) -> dict[Storage, bool]:
+    """Return the folders of the user's choice with exports, and whether these can be read now."""
     notes = (storage.read_json(f"{_ELSEWHERE}/{name}") for name in storage.names(_ELSEWHERE))
-    return [Storage(note["path"]) for note in notes]
+    exports = dict.fromkeys((Storage(note["path"]) for note in notes), False)
+    for export in exports:
+        with suppress(ConfigError):
+            export.check()
+            exports[export] = export.exists(MARKER)
+    return exports
 
 
 def affected_exports(
@@ -86,7 +95,8 @@ def affected_exports(
     """Yield each export that still exists, and the lists of its shards that have these samples."""
     ids = pa.array(sorted(sample_ids), pa.string())
     inside = (Storage(storage.path(f"{EXPORTS}/{name}")) for name in storage.names(EXPORTS))
-    for export in dict.fromkeys((*inside, *exports_elsewhere(storage))):
+    outside = (export for export, exists in exports_elsewhere(storage).items() if exists)
+    for export in dict.fromkeys((*inside, *outside)):
         if export.exists(MARKER):
             names = export.names(LISTS)
             lists = ((name, export.read_table(f"{LISTS}/{name}", ["sample_id"])) for name in names)

@@ -5,6 +5,7 @@ rows are removed from the tables, and their documents from the packs. An interru
 resumes when the command runs again. No other sample is computed again.
 """
 
+import shlex
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import NamedTuple
@@ -109,14 +110,19 @@ def _carry_out(recipe: Recipe, removal: Removal, request: Request) -> int:
     if unfinished := load_pending(storage):
         removal |= unfinished
     forget(recipe, removal)
+    elsewhere = exports_elsewhere(storage)
     for export, shards in affected_exports(storage, removal.samples):
         if outdated := outdated_files(export, shards):
             for path in outdated:
                 export.remove(path)
-            advice = "run `nextscale curate`, and `nextscale export`"
-            print(f"{export.root} is incomplete now: {advice}")
-    for export in (export for export in exports_elsewhere(storage) if not export.exists(MARKER)):
-        print(f"not reached: the export that was written to {export.root}, and is not there now")
+            options = ["--format", export.read_json(MARKER)["format"]]
+            options += ["--output", export.root] * (export in elsewhere)
+            print(
+                f"{export.root} is incomplete now: run `nextscale curate`, and `nextscale export` "
+                f"with {shlex.join(options)} and its other options"
+            )
+    for export in (export for export, exists in elsewhere.items() if not exists):
+        print(f"not reached: the export that was written to {export.root}, but cannot be found now")
     remains = list(find_remains(storage, removal, _input_test(recipe, request.ids)))
     for path in remains:
         print(f"still contains a removed sample: {storage.path(path)}")

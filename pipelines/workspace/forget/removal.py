@@ -1,6 +1,7 @@
 """What a removal on request concerns: samples, and everything that identifies them."""
 
 import itertools
+import logging
 from collections.abc import Iterable
 from dataclasses import asdict, dataclass, replace
 
@@ -18,6 +19,8 @@ from nextscale.infra.tables.forgotten import PENDING
 from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.own_files import parquet_files
 from nextscale.infra.tables.records import load_versions
+
+logger = logging.getLogger(__name__)
 
 METADATA = "Other fields of a sample are in `metadata`: use metadata->>'user' = 'anna'"
 
@@ -219,6 +222,15 @@ def _describe(con: duckdb.DuckDBPyConnection, storage: Storage, views: set[str])
     if _has_hashes(con, views):
         hashes = column(only_removed("sha256", "scores"))
         samples |= _find_earlier(storage, hashes)
+        if "input_hashes" in con.sql("FROM scores LIMIT 0").columns:
+            is_output = f"sha256 IN (SELECT unnest(input_hashes) FROM scores WHERE {others})"
+            if inputs := column(f"SELECT sha256 FROM scores WHERE {removed} AND {is_output}"):
+                condition = f"list_contains(input_hashes, '{min(inputs)}')"
+                logger.warning(
+                    f"note: {len(inputs):,} removed images stay as inputs of other edits. To "
+                    f'remove these too, use --where "{condition}"'
+                )
+                hashes -= inputs
     documents = _documents_of(storage, samples)
     # Documents may have several samples.
     if files := parquet_files(storage, Tables.DOCUMENTS, "sample_ids"):

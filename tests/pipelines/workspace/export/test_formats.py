@@ -2,8 +2,10 @@
 
 import io
 import json
+import re
 import shutil
 import tarfile
+import time
 import tracemalloc
 from collections import Counter
 from pathlib import Path
@@ -16,7 +18,7 @@ import yaml
 from PIL import Image
 
 import nextscale
-from nextscale.infra.errors import ConfigError, ConfirmationError
+from nextscale.infra.errors import ConfigError, ConfirmationError, StorageError
 from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.commands.cli import main
 from nextscale.pipelines.workspace.export.export import export_dataset
@@ -309,7 +311,10 @@ def test_only_chosen_fields_leave(curate, format_):
     exif[0x010F] = "Secret Camera"
     Image.new("RGB", (99, 99), "red").save(buffer := io.BytesIO(), "JPEG", exif=exif)
     row = {"image": buffer.getvalue(), "caption": "A red square.", "gps": "Secret Place"}
-    row |= {"author": "Jane Doe", "url": "https://www.Example.org/a.jpg"}
+    row |= {
+        "author": "Jane Doe",
+        "url": "https://me:Secret Key@www.Example.org/a.jpg?Signature=Secret Key",
+    }
     pq.write_table(pa.Table.from_pylist([row]), "data/train.parquet")
     recipe = curate("a", {"kind": "parquet"})
 
@@ -320,11 +325,15 @@ def test_only_chosen_fields_leave(curate, format_):
             for path in folder.rglob("*.*")
         )
         assert "| example.org | 1 |" in content
-        return {word for word in ("Secret Camera", "Secret Place", "Jane Doe") if word in content}
+        return {
+            word
+            for word in ("Secret Camera", "Secret Place", "Secret Key", "Jane Doe")
+            if word in content
+        }
 
     assert words() == {"Jane Doe"}
     assert words(fields=["GPS"]) == {"Secret Place"}
-    assert words(fields=["all"]) == {"Secret Place", "Jane Doe"}
+    assert words(fields=["all"]) == {"Secret Place", "Secret Key", "Jane Doe"}
     assert words(fields=[]) == set()
     with pytest.raises(ConfigError, match="`autor`, which no sample has: choose from all, author"):
         words(fields=["autor"])
@@ -347,12 +356,69 @@ def test_forget_reaches_and_names_folders_of_the_user(images, capsys):
 
 
 def test_an_output_never_replaces_other_files(images, curate):
-    for output, message in ("data", "contains other files"), ("data/new", "inside of source"):
+    for output, message in ("data", "contains other files"), ("data/new", "overlaps with source"):
         with pytest.raises(ConfigError, match=message):
             export_dataset(images, "folder", output=output)
     export_dataset(images, "folder", output="out")
     with pytest.raises(ConfirmationError, match="of dataset a"):
         export_dataset(curate("b", {"kind": "folder"}), "folder", output="out")
+    namesake = curate("a", {"kind": "folder"}, workspace="other_workspace")
+    with pytest.raises(ConfirmationError, match="another recipe"):
+        export_dataset(namesake, "folder", output="out")
+    reader = curate("c", {"kind": "folder", "path": "out/train"})
+    with pytest.raises(ConfigError, match="overlaps with source"):
+        export_dataset(reader, "folder", output="out", yes=True)
+    around = curate("d", {"kind": "folder"}, workspace="data/workspace")
+    with pytest.raises(ConfigError, match="overlaps with source"):
+        export_dataset(around, "folder", output="data/new")
+    assert export_dataset(around).num_examples == 3
+    with pytest.raises(ConfigError, match="cannot access"):
+        export_dataset(images, output="a.yaml/out")
+
+
+def test_edited_files_are_only_replaced_after_a_question(images, curate):
+    export_dataset(images, "folder", output="out")
+    text = next(Path("out/train").glob("*.txt"))
+    time.sleep(0.02)  # the clock of a file system is coarse
+    text.write_text("A correction.")
+    export_dataset(images, "folder", output="out")
+    assert text.read_text() == "A correction."
+    save("new.jpg")
+    grown = curate("a", {"kind": "folder"}, documents={"level": 64, "allow_no_text": True})
+    with pytest.raises(ConfirmationError, match=f"1 files .* such as train/{text.name}"):
+        export_dataset(grown, "folder", output="out")
+    assert export_dataset(grown, "folder", output="out", yes=True).num_examples == 5
+
+
+def test_an_image_that_changed_after_its_scores_is_not_exported(edits):
+    Image.new("RGB", (120, 80), "red").save("data/a.png")
+    with pytest.raises(StorageError, match="changed since it was scored"):
+        export_dataset(edits)
+    Path("data/rows.jsonl").touch()
+    assert main(["curate", "a.yaml"]) == 0
+    assert export_dataset(edits).num_examples == 3
+
+
+def test_forgetting_a_turn_names_the_edits_that_still_have_its_image(edits, capsys):
+    export_dataset(edits, output="out")
+    assert main(["forget", "a.yaml", "--where", "caption = 'First turn.'"]) == 0
+    [condition] = re.findall(r'use --where "(.*)"', "".join(capsys.readouterr()))
+    assert main(["forget", "a.yaml", "--where", condition]) == 0
+    assert main(["curate", "a.yaml"]) == 0
+    export_dataset(edits, output="out")
+    assert [line["caption"] for line in read_lines("out/train.jsonl")] == ["Combine them."]
+
+
+def test_licences_survive_a_second_export(curate):
+    Path(f"data/{save('a.jpg')}").with_suffix(".json").write_text(
+        json.dumps({"caption": "A first caption.", "LICENSE": "MIT"})
+    )
+    source = {"kind": "folder"}
+    for name in "a", "b":
+        folder = Path(export_dataset(curate(name, source), "parquet").path)
+        assert "| mine | MIT | 1 |" in (folder / "README.md").read_text()
+        assert pq.read_table(folder / "data")["metadata"].to_pylist() == ['{"LICENSE": "MIT"}']
+        source = {"kind": "parquet", "path": str(folder / "data")}
 
 
 def test_formats_that_do_not_fit_are_refused(edits):
