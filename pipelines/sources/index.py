@@ -287,7 +287,8 @@ def _assign_parts(
     is_small = parts and record.parts[-1].num_rows < MIN_PART_ROWS
     if new and is_small and not source.medium.is_streamed:
         new = parts.pop() + new
-    return parts + parts_of(source, new)
+    # In the order that the next run finds, which would otherwise see a change.
+    return parts + [sorted(part) for part in parts_of(source, new)]
 
 
 def _write_listings(
