@@ -44,6 +44,7 @@ from nextscale.pipelines.workspace.export.shards import (
     EXPORTS,
     LISTS,
     MARKER,
+    edited_files,
     files_except,
     remember_export,
     write_shards,
@@ -168,13 +169,11 @@ def _protect_export(export: Storage, marker: dict[str, Any], removed: Sequence[s
         raise ConfirmationError(
             f"this would replace {export.root}, which was written with {', '.join(changes)}"
         )
-    if stored.get("is_complete"):  # then the marker is the last file that was written
-        times = {path: unix_s for path, _, unix_s in export.ages()}
-        if edited := [path for path in removed if times.get(path, 0) > times[MARKER]]:
-            raise ConfirmationError(
-                f"this would replace {len(edited):,} files of {export.root} that were changed "
-                f"after the last export, such as {edited[0]}"
-            )
+    if edited := edited_files(export, removed):
+        raise ConfirmationError(
+            f"this would replace {len(edited):,} files of {export.root} that were changed after "
+            f"they were exported, such as {edited[0]}"
+        )
 
 
 def _check_settings(recipe: Recipe, settings: Settings) -> None:

@@ -7,6 +7,7 @@
 The hash covers everything that the shard is made from, so only changed shards are written again.
 """
 
+import math
 import re
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
@@ -22,7 +23,7 @@ from nextscale.pipelines.workspace.export.examples import ExportJob, Inputs, rea
 from nextscale.pipelines.workspace.export.formats import WRITERS, Entry, Shard
 
 EXPORTS, LISTS = "exports", "_shards"
-MARKER = "_export.json"  # written first; other folders are not ours
+MARKER = "_export.json"  # written first and last; other folders are not ours
 _ELSEWHERE = f"{EXPORTS}/_elsewhere"  # a file for each export in a folder of the user's choice
 # Other files are the user's, such as the latents that a trainer stores next to the images.
 _IMAGE, _SIZED = "|".join(sorted(IMAGES)), r"(?:data|validation)/(?:\d+x\d+/)?"
@@ -71,6 +72,19 @@ def files_except(export: Storage, list_names: Collection[str]) -> list[str]:
         ):
             files.append(path)
     return files
+
+
+def edited_files(export: Storage, paths: Sequence[str]) -> list[str]:
+    """Return those of our files that are newer than the list of their shard, or than the export."""
+    times = {path: unix_s for path, _, unix_s in export.ages()}
+    ends = {name.partition("-")[0]: times[f"{LISTS}/{name}"] for name in export.names(LISTS)}
+    last = times[MARKER] if export.read_json(MARKER).get("is_complete") else math.inf
+
+    def end_of(path: str) -> float:
+        shard = _SHARD.fullmatch(path)
+        return ends.get(shard[1] or shard[2], math.inf) if shard else last
+
+    return [path for path in paths if times[path] > end_of(path)]
 
 
 def remember_export(storage: Storage, export: Storage) -> None:
