@@ -6,6 +6,8 @@ Here, tensors are real, and their storage is marked as being on the GPU.
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -21,6 +23,17 @@ CUDA = torch.device("cuda", 0)
 PROPERTIES = {"device": CUDA, "is_cuda": True, "is_cpu": False}
 # They accept tensors of both devices, and their result is on that of the first.
 MIXED = {"copy_", "_has_compatible_shallow_copy_type", "__set__", "expand_as", "view_as"}
+# They return values to the host, or the shape of their result depends on values.
+READING = {"item", "tolist", "__int__", "__float__", "__bool__", "__index__", "equal", "allclose"}
+SIZED_BY_VALUES = {"nonzero", "unique", "masked_select", "bincount"}
+
+
+@dataclass
+class Transfers:
+    """What the host has received from the GPU. Each transfer waits for all earlier operations."""
+
+    num_waits: int = 0
+    bytes_to_host: int = 0
 
 
 def is_on_gpu(value) -> bool:
@@ -35,13 +48,29 @@ def mark(result):
     return result
 
 
-def move(tensor: Tensor, to_gpu: bool) -> Tensor:
-    if is_on_gpu(tensor) == to_gpu:
-        return tensor
-    return mark(tensor.clone()) if to_gpu else tensor.clone()
+def is_sized_by_values(name: str, args) -> bool:
+    if name == "__getitem__":
+        return any(is_on_gpu(index) and index.dtype == torch.bool for index in tree_leaves(args[1]))
+    return name in SIZED_BY_VALUES or (name == "where" and len(args) == 1)
 
 
 class Rules(TorchFunctionMode):
+    def __init__(self) -> None:
+        super().__init__()
+        self.transfers = Transfers()
+
+    def receive(self, num_bytes: int) -> None:
+        self.transfers.num_waits += 1
+        self.transfers.bytes_to_host += num_bytes
+
+    def move(self, tensor: Tensor, to_gpu: bool) -> Tensor:
+        if is_on_gpu(tensor) == to_gpu:
+            return tensor
+        if to_gpu:
+            return mark(tensor.clone())
+        self.receive(tensor.nbytes)
+        return tensor.clone()
+
     def __torch_function__(self, function, types, args=(), kwargs=None):
         name, kwargs = getattr(function, "__name__", ""), kwargs or {}
         if name == "_parse_to":
@@ -49,7 +78,7 @@ class Rules(TorchFunctionMode):
         if name == "__get__" and function.__self__.__name__ in PROPERTIES and is_on_gpu(args[0]):
             return PROPERTIES[function.__self__.__name__]
         if name in ("cuda", "cpu"):
-            return move(args[0], name == "cuda")
+            return self.move(args[0], name == "cuda")
         if name == "pin_memory":
             return args[0]
         if name in ("to", "type_as"):
@@ -61,7 +90,11 @@ class Rules(TorchFunctionMode):
         if kwargs.get("device") is not None:
             target = torch.device(kwargs["device"]).type
             result = function(*args, **kwargs | {"device": "cpu" if target == "cuda" else target})
-            return result if target == "meta" else move(result, target == "cuda")
+            return result if target == "meta" else self.move(result, target == "cuda")
+        if on_gpu and (name in READING or is_sized_by_values(name, args)):
+            self.receive(tensors[0].nbytes if name == "tolist" else 8)
+        if name == "copy_" and on_gpu and not is_on_gpu(args[0]):
+            self.receive(args[0].nbytes)
         if name in MIXED:
             return function(*args, **kwargs)
         checked = tensors
@@ -80,7 +113,7 @@ class Rules(TorchFunctionMode):
         converted = tensor.to(dtype, copy=copy, memory_format=layout or torch.preserve_format)
         if is_on_gpu(tensor):
             mark(converted)
-        return move(converted, to_gpu)
+        return self.move(converted, to_gpu)
 
 
 def dense_mask(rule, _batches, _heads, num_queries, num_keys, device, **_):
@@ -93,17 +126,18 @@ def dense_attention(query, key, value, block_mask, enable_gqa):
 
 
 @contextmanager
-def simulate_gpu() -> Iterator[None]:
+def simulate_gpu(memory_bytes: int = 80 << 30) -> Iterator[Transfers]:
     """Run the block as on a machine with one GPU. FlexAttention is replaced by a dense mask."""
     answers = {
         "is_available": True,
         "is_bf16_supported": True,
         "device_count": 1,
         "is_current_stream_capturing": False,
+        "get_device_properties": SimpleNamespace(total_memory=memory_bytes),
     }
-    with pytest.MonkeyPatch.context() as patch, Rules():
+    with pytest.MonkeyPatch.context() as patch, Rules() as rules:
         for name, answer in answers.items():
             patch.setattr(torch.cuda, name, lambda *_, answer=answer, **__: answer)
         patch.setattr(flex_attention, "create_block_mask", dense_mask)
         patch.setattr(attention, "_flex_attention", lambda: dense_attention)
-        yield
+        yield rules.transfers

@@ -37,7 +37,7 @@ from nextscale.trainer.log import StepTotals
 from nextscale.trainer.model import Decoder
 from nextscale.trainer.sampling import Sampling, sample_images, sample_texts
 from tests.operators.conftest import save_clip, save_tiny_qwen  # noqa: F401
-from tests.simulated_gpu import is_on_gpu, simulate_gpu
+from tests.simulated_gpu import Transfers, is_on_gpu, simulate_gpu
 
 IS_REAL = torch.cuda.is_available()
 SQUARE = nearest_row(1, 1)
@@ -81,6 +81,17 @@ def test_the_simulation_finds_tensors_on_the_wrong_device():
             layer.bfloat16()(values.cuda())
         with pytest.raises(TypeError, match="numpy"):
             values.cuda().numpy()
+
+
+@pytest.mark.skipif(IS_REAL, reason="there is a real GPU")
+def test_the_simulation_counts_transfers_to_the_host():
+    with simulate_gpu() as transfers:
+        values = torch.ones(100, device="cuda").cumsum(0)
+        assert transfers == Transfers(0, 0)
+        values.cpu(), values.to("cpu"), values.tolist()
+        assert transfers == Transfers(3, 1200)
+        float(values[0]), bool(values.any()), values[values > 1], torch.where(values > 1)
+        assert transfers.num_waits == 7
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,117 @@
+"""Count the work that code asks of a GPU, on PyTorch's `meta` device.
+
+Operations, FLOPs and bytes are counts. Seconds are a roofline estimate for an H100: an operation
+takes the longer of its computation and its memory traffic. Attention and normalisation count as one
+kernel each, as on a GPU.
+"""
+
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
+from dataclasses import dataclass
+from types import SimpleNamespace
+
+import pytest
+import torch
+from torch import Tensor, nn
+from torch.nn import functional as F
+from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils._pytree import tree_leaves
+from torch.utils.flop_counter import flop_registry
+
+# NVIDIA's peak of an H100 SXM in bf16, and what its kernels usually reach, in FLOP/s and bytes/s.
+PEAK_FLOPS, BF16_FLOPS, ATTENTION_FLOPS, FP32_FLOPS = 989e12, 700e12, 350e12, 55e12
+BANDWIDTH, MEMORY_BYTES, LAUNCH_S = 2.8e12, 80 << 30, 5e-6
+
+_WITHOUT_TRAFFIC = ("empty", "new_empty", "_unsafe_view", "detach", "lift_fresh")
+_READ_SELECTED = ("index", "embedding", "gather", "index_select", "_embedding_bag")
+_WRITE_SELECTED = ("scatter_add_", "scatter_", "index_add_", "index_put_", "index_copy_")
+_WRITE_ONLY = ("zeros_like", "ones_like", "full_like", "new_zeros", "new_full", "fill_", "zero_")
+
+
+@dataclass
+class Work:
+    """What a block of code has asked of the device."""
+
+    num_operations: int = 0
+    flops: float = 0.0
+    num_bytes: int = 0  # read from the device's memory, and written to it
+    device_s: float = 0.0
+
+    @property
+    def seconds(self) -> float:
+        """The time of the device, or that of the host to launch the operations."""
+        return max(self.device_s, self.num_operations * LAUNCH_S)
+
+    def add(self, flops: float, num_bytes: int, flops_per_s: float = BF16_FLOPS) -> None:
+        self.num_operations += 1
+        self.flops += flops
+        self.num_bytes += num_bytes
+        self.device_s += max(flops / flops_per_s, num_bytes / BANDWIDTH)
+
+
+def size_of(*values) -> int:
+    """Return the bytes of all tensors among the values."""
+    return sum(value.nbytes for value in tree_leaves(values) if isinstance(value, Tensor))
+
+
+class _Counter(TorchDispatchMode):
+    def __init__(self, work: Work) -> None:
+        super().__init__()
+        self.work = work
+
+    def __torch_dispatch__(self, function, types, args=(), kwargs=None):
+        kwargs, name = kwargs or {}, function.overloadpacket.__name__
+        result = function(*args, **kwargs)
+        outputs = [x for x in tree_leaves(result) if isinstance(x, Tensor) and x.is_meta]
+        if function.is_view or name.startswith(_WITHOUT_TRAFFIC) or not outputs:
+            return result
+        num_bytes = size_of(args, outputs)
+        if name in _READ_SELECTED:
+            num_bytes = 2 * size_of(outputs[0])
+        elif name in _WRITE_SELECTED:
+            num_bytes = 2 * size_of(args[1:])
+        elif name in _WRITE_ONLY:
+            num_bytes = size_of(outputs)
+        formula = flop_registry.get(function.overloadpacket)
+        flops = formula(*args, **kwargs, out_val=result) if formula else 0
+        is_fp32 = outputs[0].dtype.itemsize > 2
+        self.work.add(flops, num_bytes, FP32_FLOPS if is_fp32 else BF16_FLOPS)
+        return result
+
+
+class Kernel(torch.autograd.Function):
+    """A fused operation with a result like its first input: one kernel forward, one backward."""
+
+    @staticmethod
+    def forward(ctx, work: Work, flops: float, *inputs: Tensor) -> Tensor:
+        is_fp32 = inputs[0].dtype.itemsize > 2
+        ctx.work, ctx.flops, ctx.speed = work, flops, FP32_FLOPS if is_fp32 else ATTENTION_FLOPS
+        work.add(flops, size_of(inputs[0], inputs), ctx.speed)
+        ctx.save_for_backward(*inputs)
+        return torch.empty_like(inputs[0])
+
+    @staticmethod
+    def backward(ctx, _):
+        inputs = ctx.saved_tensors
+        ctx.work.add(2.5 * ctx.flops, size_of(inputs[0], inputs) * 3 // 2, ctx.speed)
+        return None, None, *map(torch.empty_like, inputs)
+
+
+@contextmanager
+def count_work() -> Iterator[Work]:
+    """Count the operations of the block on `meta` tensors, whose device has an H100's memory."""
+    work, autocast = Work(), torch.autocast
+
+    def attend(query, key, value, *_, **__):
+        return Kernel.apply(work, 4 * query.numel() * key.shape[-2], query, key, value)
+
+    def cast(device_type, *args, **kwargs):  # PyTorch rejects `meta`
+        return nullcontext() if device_type == "meta" else autocast(device_type, *args, **kwargs)
+
+    properties = SimpleNamespace(total_memory=MEMORY_BYTES)
+    with pytest.MonkeyPatch.context() as patch, _Counter(work):
+        patch.setattr(F, "scaled_dot_product_attention", attend)
+        patch.setattr(nn.RMSNorm, "forward", lambda norm, x: Kernel.apply(work, 0, x, norm.weight))
+        patch.setattr(torch, "autocast", cast)
+        patch.setattr(torch.cuda, "get_device_properties", lambda _=None: properties)
+        yield work
