@@ -56,7 +56,12 @@ class PackTensors:
         return len(self.positions)
 
     def to(self, device: torch.device) -> "PackTensors":
-        tensors: Any = {k: v.to(device) for k, v in vars(self).items() if isinstance(v, Tensor)}
+        """Return a copy on ``device``, without waiting for its earlier operations."""
+        tensors: Any = {
+            name: value.to(device, non_blocking=device.type == "cuda")
+            for name, value in vars(self).items()
+            if isinstance(value, Tensor)
+        }
         return replace(self, **tensors)
 
 

@@ -1,8 +1,8 @@
 """The loss: weighted cross-entropy over text and codes, without storing all logits.
 
-The forward pass computes logits and gradients in chunks of about ``_CHUNK_LOGITS`` logits. This
-is possible because the weights (equation 2) are known before. All logits of T = 20,480 positions
-and V = 168,450 ids would need 13.8 GB in fp32.
+The forward pass computes logits and gradients in chunks of positions. This is possible because the
+weights (equation 2) are known before. All logits of T = 20,480 positions and V = 168,450 ids would
+need 13.8 GB in fp32.
 """
 
 from collections.abc import Sequence
@@ -18,9 +18,14 @@ from torch.nn import functional as F
 from nextscale.infra.networks.codebook import to_bits
 from nextscale.infra.sequence.schedules import Grid
 
-_CHUNK_LOGITS = 1 << 25  # 128 MiB in fp32: enough rows for a fast matrix product
 _CPU_CHUNK_LOGITS = 1 << 19  # 2 MiB, which stay in the cache of a core
+# Of a GPU's memory. A logit takes 6 bytes, so that a chunk takes 5%. Smaller chunks are slow,
+# because each one reads and writes the whole gradient of the head.
+_BYTES_PER_CHUNK_LOGIT = 120
 _MIN_ROWS = 128
+# Tensor cores are fastest if all sizes are multiples of this (NVIDIA's guide "Matrix
+# Multiplication Background", section 2.1).
+_ALIGNMENT = 64
 
 
 class TokenLoss(NamedTuple):
@@ -60,26 +65,38 @@ def fused_linear_cross_entropy(
     ``hidden`` [N, H], ``head`` [V, H], ``targets`` [N] ids, ``weights`` [N] fp32. The softmax and
     the sums are always computed in fp32.
     """
-    num_logits = _CPU_CHUNK_LOGITS if hidden.is_cpu else _CHUNK_LOGITS
-    rows = chunk_rows or max(_MIN_ROWS, num_logits // len(head))
-    return TokenLoss(*_FusedLinearCrossEntropy.apply(hidden, head, targets, weights, rows))
+    if not torch.is_grad_enabled():  # a Function cannot see this
+        hidden, head = hidden.detach(), head.detach()
+    num_ids, num_logits = len(head), _CPU_CHUNK_LOGITS
+    if not hidden.is_cpu:
+        memory = torch.cuda.get_device_properties(hidden.device).total_memory
+        num_logits = memory // _BYTES_PER_CHUNK_LOGIT
+        head = F.pad(head, (0, 0, 0, -num_ids % _ALIGNMENT))
+    rows = chunk_rows or max(_MIN_ROWS, num_logits // len(head) // _ALIGNMENT * _ALIGNMENT)
+    return TokenLoss(*_FusedLinearCrossEntropy.apply(hidden, head, targets, weights, rows, num_ids))
 
 
 class _FusedLinearCrossEntropy(torch.autograd.Function):
     @staticmethod
     def forward(
-        ctx: Any, hidden: Tensor, head: Tensor, targets: Tensor, weights: Tensor, rows: int
+        ctx: Any,
+        hidden: Tensor,
+        head: Tensor,
+        targets: Tensor,
+        weights: Tensor,
+        rows: int,
+        num_ids: int,  # later rows of the head are padding
     ) -> tuple[Tensor, Tensor, Tensor]:
-        with_grad = any(ctx.needs_input_grad)
         cross_entropy = hidden.new_empty(len(hidden), dtype=torch.float32)
         correct = torch.empty(len(hidden), dtype=torch.bool, device=hidden.device)
-        grad_hidden = torch.empty_like(hidden) if with_grad else None
+        grad_hidden = torch.empty_like(hidden) if any(ctx.needs_input_grad) else None
         # fp32, because bf16 would lose the later of many chunks in rounding.
         grad_head = torch.zeros_like(head, dtype=torch.float32) if ctx.needs_input_grad[1] else None
-        for start in range(0, len(hidden), rows):
-            chunk = slice(start, start + rows)
+
+        def add_chunk(chunk: slice) -> None:  # a function, which frees its logits before the next
             target = targets[chunk, None]
             logits = (hidden[chunk] @ head.T).float()
+            logits[:, num_ids:] = -torch.inf
             largest = logits.amax(dim=-1, keepdim=True)
             chosen = logits.gather(1, target)
             correct[chunk] = (chosen >= largest).squeeze(1)
@@ -88,16 +105,19 @@ class _FusedLinearCrossEntropy(torch.autograd.Function):
             total = logits.sub_(largest).exp_().sum(dim=-1, keepdim=True)
             cross_entropy[chunk] = (total.log() + largest - chosen).squeeze(1)
             if grad_hidden is None:
-                continue
+                return
             weight = weights[chunk, None]
-            grad = logits.mul_(weight / total).scatter_add_(1, target, -weight).to(head.dtype)
-            torch.mm(grad, head, out=grad_hidden[chunk])
+            logits = logits.mul_(weight / total).scatter_add_(1, target, -weight).to(head.dtype)
+            torch.mm(logits, head, out=grad_hidden[chunk])
             if grad_head is None:
-                continue
-            if grad.dtype == grad_head.dtype:
-                grad_head.addmm_(grad.T, hidden[chunk])
+                return
+            if head.dtype == grad_head.dtype:
+                grad_head.addmm_(logits.T, hidden[chunk])
             else:
-                grad_head += grad.T @ hidden[chunk]
+                grad_head.add_(logits.T @ hidden[chunk])
+
+        for start in range(0, len(hidden), rows):
+            add_chunk(slice(start, start + rows))
         ctx.save_for_backward(grad_hidden, grad_head)
         ctx.head_dtype = head.dtype
         ctx.mark_non_differentiable(cross_entropy, correct)
@@ -110,7 +130,5 @@ class _FusedLinearCrossEntropy(torch.autograd.Function):
         return (
             grad_hidden * grad_loss.to(grad_hidden.dtype),
             None if grad_head is None else (grad_head * grad_loss).to(ctx.head_dtype),
-            None,
-            None,
-            None,
+            *[None] * 4,
         )

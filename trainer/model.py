@@ -276,9 +276,9 @@ class Decoder(nn.Module):
         targets, weights = self.row_of_id[pack.targets], pack.weights
         if self.code_head is None:
             return self.lm_head(hidden, targets, weights, first_code if only_codes else 0)
-        text, codes = (
-            torch.where(mask)[0] for mask in (targets < first_code, targets >= first_code)
-        )
+        # Unlike a mask, this does not wait for the device.
+        by_kind = (targets >= first_code).argsort(stable=True)
+        text, codes = by_kind.tensor_split([len(targets) - len(pack.target_codes)])
         of_text = self.lm_head(hidden[text], targets[text], weights[text])
         predicted = self.code_head(hidden[codes])
         if self.vision.latents is not None:
@@ -290,7 +290,7 @@ class Decoder(nn.Module):
             of_codes = fused_linear_cross_entropy(
                 predicted, table, pack.target_codes, weights[codes]
             )
-        order = torch.cat([text, codes]).argsort()
+        order = by_kind.argsort()
         return TokenLoss(
             of_text.loss + of_codes.loss,
             torch.cat([of_text.cross_entropy, of_codes.cross_entropy])[order],

@@ -5,9 +5,11 @@ import pytest
 import torch
 from torch.nn import functional as F
 from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils.flop_counter import FlopCounterMode
 
 from nextscale.infra.sequence.paper_schedules import NUM_SCALES, ROWS
 from nextscale.trainer.loss import fused_linear_cross_entropy, scale_weights
+from tests.simulated_gpu import simulate_gpu
 
 SQUARE = next(s for s in ROWS if s.ratio == 1)
 
@@ -80,6 +82,27 @@ def test_bf16_sums_in_fp32():
     logits = (hidden @ head.T).float()
     expected = (weights * F.cross_entropy(logits, targets, reduction="none")).sum()
     torch.testing.assert_close(loss, expected)
+
+
+@pytest.mark.parametrize("memory_bytes", [1 << 10, 80 << 30])
+def test_the_padded_head_of_a_gpu_changes_nothing(memory_bytes):
+    hidden, head, targets, weights = _case(positions=300)
+    with torch.no_grad():  # all logits are below those of padding
+        hidden.abs_(), head.abs_().neg_()
+    cpu = fused_linear_cross_entropy(hidden, head, targets, weights)
+    with simulate_gpu(memory_bytes):
+        gpu = fused_linear_cross_entropy(*(x.cuda() for x in (hidden, head, targets, weights)))
+    torch.testing.assert_close(gpu, cpu)
+    gradients = [torch.autograd.grad(result.loss, (hidden, head)) for result in (gpu, cpu)]
+    torch.testing.assert_close(*gradients, atol=1e-4, rtol=1e-5)
+
+
+@pytest.mark.parametrize(("has_grad", "num_products"), [(True, 3), (False, 1)])
+def test_gradients_are_only_computed_if_they_are_enabled(has_grad, num_products):
+    case = _case(torch.bfloat16)
+    with torch.set_grad_enabled(has_grad), FlopCounterMode(display=False) as counter:
+        fused_linear_cross_entropy(*case)
+    assert counter.get_total_flops() == num_products * 2 * 37 * 16 * 101
 
 
 def test_no_positions_give_zero_loss_and_zero_gradients():
