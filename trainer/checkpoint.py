@@ -47,8 +47,8 @@ def finish_steps(
     ranks: Ranks,
     log: TrainingLog,
     on_step: Callable[[Any, int], None] | None,
-) -> Iterator[Callable[[Any], None]]:
-    """Yield a function that logs a step, and writes a checkpoint if one is due.
+) -> Iterator[Callable[..., None]]:
+    """Yield a function that logs a step, and writes a checkpoint if it is due or ``must_save``.
 
     After SIGTERM, it also writes a checkpoint, and raises KeyboardInterrupt on all ranks.
     """
@@ -56,12 +56,13 @@ def finish_steps(
     log.start(state["step"])
     with watch_sigterm(ranks) as is_stopped:
 
-        def finish(entry: Any) -> None:
+        def finish(entry: Any, must_save: bool = False) -> None:
             log.write(asdict(entry), entry.curves())
             if on_step and ranks.is_first:
                 on_step(entry, steps)
             stop = is_stopped()
-            if stop or entry.step % config.checkpoint_every == 0 or entry.step == steps:
+            is_due = entry.step % config.checkpoint_every == 0 or entry.step == steps
+            if stop or must_save or is_due:
                 save_engine(output / "checkpoints", engine, state, ranks, config.keep_checkpoints)
             if stop:
                 raise KeyboardInterrupt

@@ -164,7 +164,7 @@ class TrainConfig(LoopConfig):
     restrict_text_vocabulary: bool = False  # leave out text ids that do not occur in the packs
     epochs: int = 1  # maximum number of passes over the packs
     compile: bool = False  # torch.compile for the layers; not with ZeRO-3
-    verify_packs: bool = True  # check all packs before the first step: 3 s per GB and rank
+    verify_packs: bool = True  # check all packs before step 1, not at a resume: 3 s per GB and rank
     reader_workers: int = 0  # processes that read ahead; 0: read between steps
     peak_tflops: float | None = None  # peak of a rank in the run's dtype; null: no MFU in the log
 

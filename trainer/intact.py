@@ -45,16 +45,17 @@ def check_packs(stream: PackStream, ranks: Ranks, steps: int) -> None:
             _read_text_ids(packs, pack)
 
 
-def find_text_ids(packs: Packs, ranks: Ranks) -> list[int]:
-    """Return the text ids that occur in any of the packs, sorted. All ranks must call this.
+def find_text_ids(packs: Packs, ranks: Ranks, first: int = 0) -> list[int]:
+    """Return the text ids in the packs from ``first`` on, sorted. All ranks must call this.
 
     Raises PackError like `check_packs`.
     """
     occurs = torch.zeros(packs.metadata.text_vocab_size, device=ranks.device)
     with _report_damage(packs, ranks):
-        for number in range(ranks.rank, packs.num_packs, ranks.size):
+        for number in range(first + ranks.rank, packs.num_packs, ranks.size):
             occurs[_read_text_ids(packs, read_pack(packs, number)).astype(np.int64)] = 1
-    return ranks.total(occurs).nonzero().flatten().tolist() or [0]  # a vocabulary is never empty
+    ids = ranks.total(occurs).nonzero().flatten().tolist()
+    return ids if ids or first else [0]  # a vocabulary is never empty
 
 
 @contextmanager

@@ -6,20 +6,19 @@ the same weights as an uninterrupted run, bit for bit.
 
 import gc
 import hashlib
+import logging
 import math
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from functools import partial
-from itertools import islice
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
 import torch
-from torch.utils.data import DataLoader
 
-from nextscale.infra.errors import ConfigError
+from nextscale.infra.errors import ConfigError, PackError
 from nextscale.infra.networks.codebook import Codebook
 from nextscale.infra.networks.latent_codebook import LatentCodebook
 from nextscale.infra.sequence.layout import Text, Vocabulary, layout
@@ -30,7 +29,6 @@ from nextscale.infra.training.trackers import Sample
 from nextscale.packing.cost import cost, flop_coefficients
 from nextscale.packing.epochs import packs_at
 from nextscale.packing.packs import Pack, PackMetadata, Packs, open_packs, read_pack
-from nextscale.packing.reader import PackStream
 from nextscale.trainer import codebook
 from nextscale.trainer.batch import PackTensors, pack_tensors
 from nextscale.trainer.checkpoint import finish_steps, keep_schedule, start_engine
@@ -38,9 +36,12 @@ from nextscale.trainer.config import TrainConfig
 from nextscale.trainer.engine import finish_pass, for_device, process_group, set_learning_rate
 from nextscale.trainer.export import OF_PACKS
 from nextscale.trainer.intact import check_packs, check_shards, find_text_ids
+from nextscale.trainer.loader import open_stream, read_batches
 from nextscale.trainer.log import StepLog, StepTotals
 from nextscale.trainer.model import Decoder
 from nextscale.trainer.pretrained import initialise, with_initial_shape
+
+logger = logging.getLogger(__name__)
 
 OnStep = Callable[[StepLog, int], None]
 """Called on the first rank after every step, with the number of steps of the whole run."""
@@ -125,15 +126,20 @@ def _run_steps(
     run: Run, log: TrainingLog, on_step: OnStep | None, on_checkpoint: OnCheckpoint | None
 ) -> StepLog | None:
     """Take the remaining steps, with logs and checkpoints, and return the last log entry."""
-    config, state, batches, entry = run.config, run.state, _batches(run), None
+    config, state, entry = run.config, run.state, None
+    batches = read_batches(config, run.packs, run.ranks, state, run.to_tensors)
     with finish_steps(config, run.steps, run.engine, state, run.ranks, log, on_step) as finish_step:
+        if state["step"] < run.steps:
+            following = next(batches)
+            _require_packs(run, following.error)
         while state["step"] < run.steps:
-            start = time.perf_counter()
-            batch = next(batches)
+            start, batch = time.perf_counter(), following
+            state |= batch.position | {"step": state["step"] + 1}
+            # One step ahead, so that all ranks know of a failed read before a step needs the packs.
+            following = next(batches) if state["step"] < run.steps else batch
             data_s = time.perf_counter() - start
-            state["step"] += 1
             rate = config.learning_rate_at(state["step"], run.steps)
-            totals, norm = _step(run, batch, rate)
+            totals, norm, lacks_packs = _step(run, batch.packs, rate, bool(following.error))
             duration_s = time.perf_counter() - start
             is_saved = state["step"] % config.checkpoint_every == 0 or state["step"] == run.steps
             entry = totals.log(
@@ -152,21 +158,52 @@ def _run_steps(
                     "from the last checkpoint with a lower learning_rate, and its step as "
                     "reschedule_at"
                 )
-            finish_step(entry)
-            if is_saved and on_checkpoint and run.ranks.is_first:
-                newest = list_checkpoints(Path(config.output) / "checkpoints")[-1]
-                log.track(entry.step, on_checkpoint(newest))
+            finish_step(entry, must_save=lacks_packs)
+            if lacks_packs:
+                _require_packs(run, following.error)
+            if is_saved and on_checkpoint:
+                _log_samples(run, log, on_checkpoint)
     return entry
 
 
-def _step(run: Run, batch: Sequence[PackTensors], rate: float) -> tuple[StepTotals, float]:
-    """Take an optimizer step on the packs of this rank; return its totals and gradient norm."""
+def _require_packs(run: Run, error: str) -> None:
+    """Raise PackError on all ranks if any of them has an ``error``. All ranks must call this."""
+    with run.ranks.raise_on_all_ranks(PackError):
+        if error:
+            saved = f". Step {run.state['step']} has a checkpoint" if run.state["step"] else ""
+            raise PackError(f"{error}{saved}: restore the packs, and run the same command again")
+
+
+def _log_samples(run: Run, log: TrainingLog, on_checkpoint: OnCheckpoint) -> None:
+    """Log the samples of the newest checkpoint, or warn. All ranks must call this."""
+    if run.ranks.is_first:
+        try:
+            newest = list_checkpoints(Path(run.config.output) / "checkpoints")[-1]
+            log.track(run.state["step"], on_checkpoint(newest))
+        except Exception as error:  # noqa: BLE001 - samples are not worth the end of a long run
+            reason = " ".join(f"{type(error).__name__}: {error}".split())[:200]
+            logger.warning(
+                f"warning: step {run.state['step']} has no samples ({reason}). Training continues"
+            )
+        gc.collect()  # the next step may need the memory of the sampled model
+        torch.cuda.empty_cache()
+    run.ranks.wait_for_all()
+
+
+def _step(
+    run: Run, batch: Sequence[PackTensors], rate: float, lacks_packs: bool = False
+) -> tuple[StepTotals, float, bool]:
+    """Take an optimizer step on the packs of this rank.
+
+    Return its totals, its gradient norm, and whether any rank ``lacks_packs`` for the next step.
+    """
     engine, ranks = run.engine, run.ranks
     set_learning_rate(engine, rate)
     batch = [pack.to(ranks.device) for pack in batch]
     # Every position has the same influence, so divide by the weight of the whole step. DeepSpeed
     # averages over ranks and micro-batches, which this factor reverts.
-    weight = ranks.total(torch.stack([pack.weights.sum() for pack in batch]).sum())
+    weight = torch.stack([pack.weights.sum() for pack in batch]).sum()
+    weight, num_lacking = ranks.total(torch.stack([weight, torch.full_like(weight, lacks_packs)]))
     factor = ranks.size * len(batch) / weight.clamp_min(1.0)
     totals = StepTotals(ranks.device)
     for pack in batch:
@@ -174,7 +211,7 @@ def _step(run: Run, batch: Sequence[PackTensors], rate: float) -> tuple[StepTota
         engine.backward(result.loss * factor)
         totals.add(pack, result)
         norm = finish_pass(engine)
-    return totals.reduce(ranks), norm
+    return totals.reduce(ranks), norm, bool(num_lacking)
 
 
 @torch.no_grad()
@@ -189,49 +226,6 @@ def _validate(run: Run) -> dict[str, Any]:
         if number < packs.num_packs:
             totals.add(pack, result)
     return totals.reduce(ranks).losses()
-
-
-def _batches(run: Run) -> Iterator[list[PackTensors]]:
-    """Yield this rank's packs of each step, without an end, and update the position in the state.
-
-    The last packs of an epoch are skipped if they do not fill a step, and count as consumed. Packs
-    that were appended before a resume are read at the end of the current epoch.
-    """
-    packs, state = run.packs, run.state
-    if run.config.reader_workers:
-        gc.collect()  # or a worker may free an old process group before `protect_loader_worker`
-    while True:
-        stream = _open_stream(run.config, packs, run.ranks, state)
-        loader = DataLoader(
-            stream,
-            batch_size=None,
-            num_workers=run.config.reader_workers,
-            collate_fn=run.to_tensors,
-            generator=torch.Generator(),  # or the loader draws from the global random state
-        )
-        tensors = iter(loader)
-        for _ in range(stream.num_steps):
-            state["packs_consumed"] += stream.packs_per_step
-            yield list(islice(tensors, run.config.micro_batches))
-        state["epoch"] += 1
-        state["epoch_start"] += packs.num_packs
-        state["packs_consumed"], state["epoch_size"] = state["epoch_start"], packs.num_packs
-
-
-def _open_stream(
-    config: TrainConfig, packs: Packs, ranks: Ranks, state: dict[str, Any]
-) -> PackStream:
-    """Return this rank's packs in the rest of the current epoch."""
-    return PackStream(
-        packs,
-        rank=ranks.rank,
-        num_ranks=ranks.size,
-        micro_steps=config.micro_batches,
-        epoch=state["epoch"],
-        packs_consumed=state["packs_consumed"] - state["epoch_start"],
-        epoch_size=state["epoch_size"],
-        seed=config.seed,
-    )
 
 
 def _mfu(run: Run, duration_s: float) -> float | None:
@@ -290,8 +284,8 @@ def prepare_run(
     if config.initialise_from is not None and not newest:
         initialise(model, config, metadata)
     # This may take hours for large packs, so it comes after all fast checks.
-    if config.verify_packs and state["step"] < steps:
-        check_packs(_open_stream(config, packs, ranks, state), ranks, steps - state["step"])
+    if config.verify_packs and not newest:
+        check_packs(open_stream(config, packs, ranks, state), ranks, steps)
         if validation_packs:
             find_text_ids(validation_packs, ranks)  # checks every pack
     if config.compile:
@@ -325,12 +319,19 @@ def _load_state(
             "choose another output"
         )
     known_ids, has_grown = state["text_ids"], len(shards) > len(state["shards"])
-    if known_ids and has_grown and not {*find_text_ids(packs, ranks)} <= {*known_ids}:
+    if known_ids and has_grown and _find_new_text_ids(packs, ranks, state) - {*known_ids}:
         raise ConfigError(
             f"the new packs contain text ids that checkpoint {newest} does not have: set "
             "restrict_text_vocabulary to false, and train again"
         )
     return {**state, "shards": shards}
+
+
+def _find_new_text_ids(packs: Packs, ranks: Ranks, state: dict[str, Any]) -> set[int]:
+    """Return the text ids of the packs that were appended after the checkpoint with ``state``."""
+    paths = packs.index["shard"].to_pylist()
+    num_old = sum(_split_shard_name(path)[1] in state["shards"] for path in paths)
+    return {*find_text_ids(packs, ranks, num_old)}
 
 
 def _open_validation_packs(config: TrainConfig, expected: PackMetadata) -> Packs | None:
@@ -374,16 +375,17 @@ def _shard_checksums(packs: Packs) -> dict[str, str]:
 
     A run may resume if new packs were appended, or documents were removed from its packs.
     """
-    checksums: dict[str, Any] = {}
+    checksums: dict[tuple[str, ...], Any] = {}
     columns = (packs.index[name].to_pylist() for name in ("shard", "checksum"))
     for path, checksum in zip(*columns, strict=True):
-        name = path.rpartition("/")[2].removesuffix(".tar")
+        name = _split_shard_name(path)
         checksums.setdefault(name, hashlib.blake2b(digest_size=8)).update(checksum.encode())
-    names = {name: name.split("-") for name in checksums}  # shard, number, and the version
-    return {
-        parts[1]: "" if len(parts) > 2 else checksums[name].hexdigest()
-        for name, parts in names.items()
-    }
+    return {name[1]: "" if len(name) > 2 else h.hexdigest() for name, h in checksums.items()}
+
+
+def _split_shard_name(path: str) -> tuple[str, ...]:
+    """Return "shard", the number, and the version if it has one."""
+    return tuple(path.rpartition("/")[2].removesuffix(".tar").split("-"))
 
 
 def _num_steps(config: TrainConfig, packs: Packs, ranks: Ranks, state: dict[str, Any]) -> int:

@@ -168,6 +168,80 @@ def test_sigterm_ends_a_run_with_a_checkpoint(uninterrupted, log_of, tmp_path):
     assert_equal(resumed.checkpoint, expected.checkpoint)
 
 
+SIGTERM_TO_ALL = """
+import os, signal, subprocess, sys, time
+from nextscale.infra.config import load
+from nextscale.trainer.config import TrainConfig
+from nextscale.trainer.train import train
+
+def signal_all(entry, steps):
+    if entry.step == 5:
+        code = f"import os; os.killpg({os.getpid()}, {signal.SIGTERM:d})"
+        subprocess.run([sys.executable, "-S", "-c", code], start_new_session=True)
+        time.sleep(0.5)  # for the workers to die
+
+os.setsid()
+try:
+    train(load(TrainConfig, sys.argv[1]), signal_all)
+except KeyboardInterrupt as error:
+    kept = error  # with the loader, whose workers must not block the exit
+    sys.exit(130)
+"""
+
+
+@pytest.mark.integration
+def test_sigterm_to_the_loader_workers_too_ends_a_run_with_a_checkpoint(
+    uninterrupted, write_recipe, tmp_path
+):
+    whole, expected = uninterrupted
+    config = replace(whole, output=str(tmp_path / "run"), checkpoint_every=100, reader_workers=2)
+    run_code(SIGTERM_TO_ALL, write_recipe(config, tmp_path / "run.yaml"), exit_code=130)
+    resumed = train(config)
+    assert resumed.resumed_from == 5
+    assert_equal(resumed.checkpoint, expected.checkpoint)
+
+
+OUTAGE = """
+import os, sys
+from dataclasses import replace
+from nextscale.infra.config import load
+from nextscale.infra.errors import PackError
+from nextscale.infra.store.storage import Storage
+from nextscale.packing import packs
+from nextscale.trainer.config import TrainConfig
+from nextscale.trainer.engine import process_group
+from nextscale.trainer.train import train
+
+config, read, reads = load(TrainConfig, sys.argv[1]), Storage.read, []
+
+def fail_in_the_second_epoch(self, name, *given, **options):
+    reads.extend([name] if name.endswith(".tar") else [])
+    if len(reads) > 4 and os.environ["RANK"] == "1":  # the longest pack, and three steps
+        raise ConnectionError("no route")
+    return read(self, name, *given, **options)
+
+with process_group():
+    Storage.read, packs.WAIT_S = fail_in_the_second_epoch, 0
+    try:
+        train(config)
+    except PackError as error:
+        print(error)
+    Storage.read = read
+    assert train(config).resumed_from == 3
+    train(replace(config, output=config.output + "-whole"))
+"""
+
+
+@pytest.mark.integration
+def test_a_checkpoint_is_written_if_one_rank_cannot_read(config, write_recipe, log_of, tmp_path):
+    config = replace(config, micro_batches=1, checkpoint_every=100, verify_packs=False)
+    output = run_code(OUTAGE, write_recipe(config, tmp_path / "run.yaml"), num_ranks=2)
+    assert output.count("(ConnectionError: no route). Step 3 has a checkpoint") == 2
+    whole = replace(config, output=config.output + "-whole")
+    assert log_of(config, timed=False) == log_of(whole, timed=False)
+    assert_equal(*(Path(run.output) / "checkpoints/step-00000006" for run in (config, whole)))
+
+
 @pytest.mark.integration
 def test_a_conversion_that_was_killed_is_repeated(config, write_recipe, killed, log_of, tmp_path):
     """A run of two ranks resumes on one rank, which converts its checkpoint."""

@@ -5,8 +5,10 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
+import torch
 
 from nextscale.infra.tables.records import canonical
+from nextscale.trainer import train as training
 from nextscale.trainer.train import train
 from tests.event_files import curve, image_steps, read_curves
 
@@ -42,6 +44,20 @@ def test_curves_equal_the_log_after_a_resume(config, log_of):
             assert curves[f"loss_by_{label}/{name}"] == curve(losses)
     assert "loss_by_scale/18" not in curves
     assert image_steps(config.output) == {"samples/black": [2, 4, 5]}
+
+
+def test_samples_that_fail_do_not_end_a_run(config, monkeypatch):
+    errors, warnings = [ValueError("a bug"), torch.OutOfMemoryError("out of\nmemory")], []
+
+    def draw(checkpoint):
+        if errors:
+            raise errors.pop()
+        return {"samples/black": np.zeros((8, 8, 3), np.uint8)}
+
+    monkeypatch.setattr(training.logger, "warning", warnings.append)
+    assert train(config, on_checkpoint=draw).steps == 6
+    assert "step 2 has no samples (OutOfMemoryError: out of memory)" in warnings[0]
+    assert image_steps(config.output) == {"samples/black": [6]}
 
 
 def test_selecting_wandb_keeps_the_models_of_a_comparison(config):

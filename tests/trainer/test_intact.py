@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from nextscale.infra.errors import PackError
+from nextscale.packing import packs as pack_files
 from nextscale.packing.packs import open_packs
 from nextscale.packing.reader import PackStream
 from nextscale.packing.shards import shard_name
@@ -15,6 +16,7 @@ from nextscale.trainer.engine import process_group
 from nextscale.trainer.intact import check_packs
 from nextscale.trainer.train import train
 from tests.processes import run_code
+from tests.trainer.test_train import write_shards
 
 
 def damage(folder: str, pack: int) -> None:
@@ -76,7 +78,19 @@ def test_the_check_follows_the_order_of_the_seed_and_of_later_epochs(config):
         damage(config.packs, skipped)
     train(config)
     with pytest.raises(PackError, match="pack again"):
-        train(replace(config, steps=2))
+        train(replace(config, steps=2, output=config.output + "-2"))
+
+
+def test_a_resume_reads_only_appended_packs_and_those_of_its_steps(config, monkeypatch):
+    config = replace(config, steps=1, restrict_text_vocabulary=True, validation_packs=config.packs)
+    train(config)
+    documents = [pack.documents for pack in PackStream(open_packs(config.packs))]
+    write_shards(config, {shard_name(0): documents, shard_name(1): documents[:1]})
+    reads, fetch = [], pack_files._fetch
+    monkeypatch.setattr(pack_files, "_fetch", lambda *a: reads.append(a[1]) or fetch(*a))
+    train(replace(config, steps=2))
+    appended, _longest, *others = reads
+    assert (appended, others) == (6, [2, 3, *range(7)])  # the step, and its validation
 
 
 @pytest.mark.parametrize(
