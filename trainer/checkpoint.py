@@ -10,12 +10,13 @@ import shutil
 import subprocess
 import sys
 import tempfile
-import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any
+
+import torch
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.training.checkpoint import (
@@ -25,7 +26,7 @@ from nextscale.infra.training.checkpoint import (
     verify_checksums,
     watch_sigterm,
 )
-from nextscale.infra.training.distributed import Ranks
+from nextscale.infra.training.distributed import TIMEOUT, Ranks
 from nextscale.infra.training.log import TrainingLog
 from nextscale.packing.packs import CODEBOOK
 from nextscale.trainer import codebook
@@ -68,12 +69,14 @@ def finish_steps(
                 raise KeyboardInterrupt
 
         yield finish
+    ranks.watch(None)
 
 
 def save_engine(
     folder: Path, engine: Any, state: Mapping[str, Any], ranks: Ranks, keep: int
 ) -> None:
     """Write a checkpoint of ``engine`` and keep the newest ``keep``. All ranks must call this."""
+    ranks.watch("a checkpoint")
     latents = engine.module.vision.latents
 
     def write_files(temporary: Path) -> None:
@@ -127,9 +130,9 @@ def start_engine(
     All ranks must call this. Raises ConfigError if any restored tensor has another checksum.
     """
     if checkpoint is None:
-        return build_engine(model, config, ranks.device)
+        return _build_together(model, config, ranks)
     universal = _convert_partitions(checkpoint, state, ranks)
-    engine = build_engine(model, config, ranks.device, universal)
+    engine = _build_together(model, config, ranks, universal)
     try:
         _load_engine(checkpoint, engine)
         if universal:
@@ -142,6 +145,17 @@ def start_engine(
     return engine
 
 
+def _build_together(
+    model: Decoder, config: LoopConfig, ranks: Ranks, universal: bool = False
+) -> Any:
+    """Return the engine. DeepSpeed's own process group would time out after ten minutes."""
+    ranks.wait_for_all()  # some may still download weights
+    engine = build_engine(model, config, ranks.device, universal)
+    if ranks.size > 1:
+        torch.distributed.set_timeout(TIMEOUT, engine.data_parallel_group)
+    return engine
+
+
 def _convert_partitions(checkpoint: Path, state: Mapping[str, Any], ranks: Ranks) -> bool:
     """Convert a checkpoint of another number of ranks. Return whether that was necessary.
 
@@ -150,24 +164,26 @@ def _convert_partitions(checkpoint: Path, state: Mapping[str, Any], ranks: Ranks
     """
     if state["ranks"] == ranks.size or not state["settings"]["zero_stage"]:
         return False
-    final = checkpoint / _UNIVERSAL
-    if ranks.is_first and not final.exists():
-        # A new folder, because the conversion of a killed run may still be writing to its own.
-        writing = Path(tempfile.mkdtemp(prefix=f".{_UNIVERSAL}.", dir=checkpoint))
-        # The conversion starts processes, which must not inherit this process group.
-        run = [sys.executable, "-m", "deepspeed.checkpoint.ds_to_universal"]
-        folders = ["--input_folder", str(checkpoint / _TAG), "--output_folder", str(writing)]
-        done = subprocess.run(
-            [*run, *folders, "--inject_missing_state"], check=False, capture_output=True, text=True
-        )
-        if done.returncode:
-            raise damaged_checkpoint(checkpoint, done.stderr[-500:])
-        writing.rename(final)
-        for unfinished in checkpoint.glob(f".{_UNIVERSAL}.*"):
-            shutil.rmtree(unfinished, ignore_errors=True)
-    while not final.exists():  # not a barrier: a conversion may exceed the timeout of collectives
-        time.sleep(0.1)
+    with ranks.raise_on_all_ranks():
+        if ranks.is_first and not (checkpoint / _UNIVERSAL).exists():
+            _write_universal(checkpoint)
     return True
+
+
+def _write_universal(checkpoint: Path) -> None:
+    # A new folder, because the conversion of a killed run may still be writing to its own.
+    writing = Path(tempfile.mkdtemp(prefix=f".{_UNIVERSAL}.", dir=checkpoint))
+    # The conversion starts processes, which must not inherit this process group.
+    run = [sys.executable, "-m", "deepspeed.checkpoint.ds_to_universal"]
+    folders = ["--input_folder", str(checkpoint / _TAG), "--output_folder", str(writing)]
+    done = subprocess.run(
+        [*run, *folders, "--inject_missing_state"], check=False, capture_output=True, text=True
+    )
+    if done.returncode:
+        raise damaged_checkpoint(checkpoint, done.stderr[-500:])
+    writing.rename(checkpoint / _UNIVERSAL)
+    for unfinished in checkpoint.glob(f".{_UNIVERSAL}.*"):
+        shutil.rmtree(unfinished, ignore_errors=True)
 
 
 def _load_engine(checkpoint: Path, engine: Any) -> None:

@@ -181,10 +181,12 @@ def reinforce(
 
 def _log_samples(run: _Run, log: TrainingLog, to_samples: ToSamples) -> None:
     """Log images of the first prompts, always with the same seeds. All ranks must call this."""
+    run.ranks.watch(None)
     model = _whole_model(run)
     for prompt in range(min(LOGGED_PROMPTS, len(run.prompts))) if run.ranks.is_first else ():
         group = _sample_group(run, model, prompt, LOGGED_IMAGES)
         log.track(run.state["step"], to_samples(group))
+    run.ranks.wait_for_all()
 
 
 def _check_progress(run: _Run, entry: ReinforceLog) -> None:
@@ -251,15 +253,20 @@ def _prepare(
 
 def _take_step(run: _Run) -> ReinforceLog:
     config, ranks, state = run.config, run.ranks, run.state
+    ranks.watch("sampling")
     start = time.perf_counter()
     first = (state["step"] * ranks.size + ranks.rank) * config.micro_batches
     model = _whole_model(run)
     numbers = range(first, first + config.micro_batches)
     groups = [_sample_group(run, model, number, config.group_size) for number in numbers]
     del model
+    ranks.wait_for_all()
+    ranks.watch(None)  # a server may be busy for any time
     sampled = time.perf_counter()
     rewards = run.get_rewards(groups)
     rewarded = time.perf_counter()
+    ranks.wait_for_all()
+    ranks.watch("a step")
     totals = [
         sum(w * rated[name] for name, w in run.weights.items() if name in rated)
         for rated in rewards

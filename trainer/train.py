@@ -133,6 +133,7 @@ def _run_steps(
             following = next(batches)
             _require_packs(run, following.error)
         while state["step"] < run.steps:
+            run.ranks.watch("a step")
             start, batch = time.perf_counter(), following
             state |= batch.position | {"step": state["step"] + 1}
             # One step ahead, so that all ranks know of a failed read before a step needs the packs.
@@ -176,6 +177,7 @@ def _require_packs(run: Run, error: str) -> None:
 
 def _log_samples(run: Run, log: TrainingLog, on_checkpoint: OnCheckpoint) -> None:
     """Log the samples of the newest checkpoint, or warn. All ranks must call this."""
+    run.ranks.watch(None)
     if run.ranks.is_first:
         try:
             newest = list_checkpoints(Path(run.config.output) / "checkpoints")[-1]
@@ -219,6 +221,7 @@ def _validate(run: Run) -> dict[str, Any]:
     """Return the losses of all validation packs."""
     packs, ranks, totals = run.validation_packs, run.ranks, StepTotals(run.ranks.device)
     assert packs is not None
+    ranks.watch("validation")
     for number in range(ranks.rank, packs.num_packs + -packs.num_packs % ranks.size, ranks.size):
         # ZeRO-3 needs all ranks in every call, so some read the last pack again.
         pack = run.to_tensors(read_pack(packs, min(number, packs.num_packs - 1))).to(ranks.device)

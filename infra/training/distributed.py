@@ -1,7 +1,7 @@
 """The processes (ranks) of a training run, and how they exchange tensors and errors.
 
-torchrun and the deepspeed launcher start several processes. Without a launcher, a run has only this
-one. NCCL connects GPUs and gloo connects CPUs.
+torchrun, srun (see `slurm`) and the deepspeed launcher start several processes. Without a launcher,
+a run has only this one. NCCL connects GPUs and gloo connects CPUs.
 """
 
 import os
@@ -15,8 +15,10 @@ from torch import Tensor, distributed, nn
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.networks.devices import choose_device
+from nextscale.infra.training.watchdog import Watchdog
 
-_TIMEOUT = timedelta(hours=12)  # ranks read and check their data for hours before the first step
+# Ranks read and check their data for hours before the first step. `Ranks.watch` has shorter limits.
+TIMEOUT = timedelta(hours=12)
 
 
 class Ranks(NamedTuple):
@@ -25,11 +27,21 @@ class Ranks(NamedTuple):
     rank: int
     size: int
     device: torch.device
+    watchdog: Watchdog | None = None  # only with several ranks
 
     @property
     def is_first(self) -> bool:
         """Whether this process prints and writes files."""
         return self.rank == 0
+
+    def watch(self, work: str | None) -> None:
+        """Begin ``work``, such as "a step", which ends the process if it hangs (see `Watchdog`).
+
+        It lasts until the next call. None has no limit, and must end with a collective: otherwise,
+        the wait for a slow rank would count as the next work of the others.
+        """
+        if self.watchdog is not None:
+            self.watchdog.watch(work)
 
     def wait_for_all(self) -> None:
         """Return when all ranks have called this method."""
@@ -113,13 +125,16 @@ def join_ranks(device: str = "auto") -> Iterator[Ranks]:
     is_new = not distributed.is_initialized()
     backend = "nccl" if chosen.type == "cuda" else "gloo"
     if is_new and "RANK" in os.environ:
-        distributed.init_process_group(backend, timeout=_TIMEOUT)
+        distributed.init_process_group(backend, timeout=TIMEOUT)
     elif is_new:  # a store in memory does not need a free port
         store = torch._C._distributed_c10d.HashStore()
         distributed.init_process_group(backend, store=store, rank=0, world_size=1)
+    rank, size = distributed.get_rank(), distributed.get_world_size()
+    ranks = Ranks(rank, size, chosen, Watchdog(rank) if size > 1 else None)
     try:
-        yield Ranks(distributed.get_rank(), distributed.get_world_size(), chosen)
+        yield ranks
     finally:
+        ranks.watch(None)
         if is_new and distributed.is_initialized():  # DeepSpeed closes the group itself
             distributed.destroy_process_group()
 

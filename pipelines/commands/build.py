@@ -9,6 +9,7 @@ from typing import Annotated, Literal
 import typer
 
 from nextscale.infra import config
+from nextscale.infra.training.slurm import tasks_as_ranks
 from nextscale.pipelines.commands.options import (
     AllowEmpty,
     NumCpus,
@@ -156,10 +157,17 @@ def train(recipe: RecipeFile, overrides: Overrides = None) -> None:
 
     The recipe is that of a dataset with a `train` section, or has the kind decoder_training,
     tokenizer_training, diffusion_training or reinforce. For several GPUs, start it with
-    `torchrun -m nextscale train RECIPE`.
+    `torchrun -m nextscale train RECIPE`, or with Slurm's `srun` and a task per GPU.
     """
-    kind = check_kind(recipe, "dataset", *TRAININGS)
-    path, changes = recipe_path(recipe), overrides or ()
+    with tasks_as_ranks():
+        following = _train(recipe, overrides or ())
+        if following and os.environ.get("RANK", "0") == "0":  # only the first rank prints
+            print_next(*following)
+
+
+def _train(recipe: str, changes: config.Overrides) -> list[str]:
+    """Train, and return the command to suggest next."""
+    kind, path = check_kind(recipe, "dataset", *TRAININGS), recipe_path(recipe)
     if kind == "tokenizer_training":
         from nextscale.tokenize_offline.training.recipe import TrainTokenizer
         from nextscale.tokenize_offline.training.train import train_tokenizer
@@ -184,8 +192,7 @@ def train(recipe: RecipeFile, overrides: Overrides = None) -> None:
         from nextscale.pipelines.phases.train.train import train_decoder
 
         following = _export_command(train_decoder(recipe, changes))
-    if following and os.environ.get("RANK", "0") == "0":  # only the first rank of a launcher prints
-        print_next(*following)
+    return following
 
 
 def _export_command(folder: str) -> list[str]:

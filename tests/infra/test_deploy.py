@@ -126,6 +126,27 @@ def test_slurm_starts_a_cluster_and_waits_for_its_nodes(slurm):
     assert sum("--address node1:6379" in line for line in lines) == 1
 
 
+@pytest.mark.parametrize(
+    ("srun", "status", "is_requeued"),
+    [
+        ("exit 0", 0, False),
+        ("exit 2", 2, False),
+        ("exit 130", 130, True),  # before the time limit
+        ("kill $PPID; exit 130", 130, False),  # cancelled
+    ],
+)
+def test_only_an_interrupted_training_is_requeued(tmp_path, srun, status, is_requeued):
+    for name, code in {"srun": srun, "scontrol": ""}.items():
+        (tmp_path / name).write_text(f'#!/bin/sh\necho "{name} $*"\n{code}\n')
+        (tmp_path / name).chmod(0o755)
+    variables = {"PATH": f"{tmp_path}:{os.environ['PATH']}", "SLURM_JOB_ID": "7"}
+    command = ["bash", str(DEPLOY / "slurm-train.sh"), "run.yaml", "steps=5"]
+    done = subprocess.run(command, env=variables, capture_output=True, text=True, check=False)
+    training, *others = done.stdout.splitlines()
+    assert training.endswith("/.venv/bin/nextscale train run.yaml steps=5")
+    assert (done.returncode, others) == (status, ["scontrol requeue 7"] * is_requeued)
+
+
 @pytest.mark.integration
 def test_tasks_of_a_slurm_array_join_one_cluster(tmp_path, photos):
     """Both tasks run Ray on this machine. The run needs the second one, which starts later."""

@@ -187,9 +187,11 @@ class Loop:
         recipe, steps = self.recipe, self.task.steps[stage]
         if start:  # the run may have been killed between the checkpoint and this call
             self.task.on_step(stage, start)
+        self.ranks.wait_for_all()  # some may prepare the stage for longer
         means, batches = StepMeans(), self._batches(stage, start, steps)
         with closing(batches), watch_sigterm(self.ranks) as is_stopped:
             for step in range(start, steps):
+                self.ranks.watch(f"a step of {stage}")
                 self._step(stage, step, batches, means)
                 taken, stop = step + 1, is_stopped()
                 save = stop or taken == steps or recipe.is_save_step(stage, taken)
@@ -205,11 +207,13 @@ class Loop:
                     raise KeyboardInterrupt
                 if report:
                     means = StepMeans()  # after `on_step`, whose time does not count
+        self.ranks.watch(None)
 
     def _checksums(self) -> dict[str, int]:
         return {name: checksum(values) for name, values in self.task.network.state_dict().items()}
 
     def _save(self, stage: str, step: int) -> None:
+        self.ranks.watch("a checkpoint")
         state = {"settings": self._settings, "stage": stage, "step": step, "seconds": self.seconds}
         networks = self.task.state_dict()
         state["checksums"] = self._checksums()

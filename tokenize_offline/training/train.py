@@ -191,6 +191,7 @@ def _evaluate_step(
 ) -> None:
     """Measure the quality if it is due, unless an earlier run has done so."""
     if recipe.is_evaluation_step(stage, step) and held_out:
+        ranks.watch(None)
         measured = _measured_levels(log.path, stage, step) if ranks.is_first else set()
         measured = ranks.gather_objects(measured)[0]  # only the first rank writes the log
         for level in recipe.levels:
