@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from torch.utils.serialization import config as serialization_config
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.training.checkpoint import (
@@ -193,7 +194,9 @@ def _load_engine(checkpoint: Path, engine: Any) -> None:
     settings = [{name: group[name] for name in names} for group in groups]
     universal = engine.load_universal_checkpoint()
     tag = _UNIVERSAL if universal else _TAG
-    path, _ = engine.load_checkpoint(str(checkpoint), tag=tag)
+    # Every rank reads all weights. Mapped files are in the host's memory once, and only as a cache.
+    with serialization_config.patch("load.mmap", engine.device.type != "cpu"):
+        path, _ = engine.load_checkpoint(str(checkpoint), tag=tag)
     if path is None:
         raise damaged_checkpoint(checkpoint, "files are missing")
     # The settings of this run apply, not those of the checkpoint. (From a converted checkpoint,

@@ -106,7 +106,9 @@ class LoopConfig:
     precision: Literal["auto", "bf16", "fp32"] = "auto"
     checkpoint_every: int = 100  # steps; the last step also writes a checkpoint
     keep_checkpoints: int = 2
-    recompute: bool = False  # activation checkpointing: less memory, a third more time
+    # Activation checkpointing, which saves memory and takes a quarter more time. "auto": on a GPU,
+    # for as many layers as its memory requires, and in `reinforce` for all.
+    recompute: bool | Literal["auto"] = "auto"
     seed: int = 0  # of new weights, and of the order of the packs or the sampled images
     num_threads: int | None = None  # CPU threads per rank; null: PyTorch's default
     wandb_project: str | None = None  # also log to this project of Weights & Biases
@@ -163,7 +165,8 @@ class TrainConfig(LoopConfig):
     model: ModelConfig = field(default_factory=ModelConfig)
     restrict_text_vocabulary: bool = False  # leave out text ids that do not occur in the packs
     epochs: int = 1  # maximum number of passes over the packs
-    compile: bool = False  # torch.compile for the layers; not with ZeRO-3
+    # torch.compile for the layers. "auto": on a GPU, without ZeRO-3.
+    compile: bool | Literal["auto"] = "auto"
     verify_packs: bool = True  # check all packs before step 1, not at a resume: 3 s per GB and rank
     reader_workers: int = 0  # processes that read ahead; 0: read between steps
     peak_tflops: float | None = None  # peak of a rank in the run's dtype; null: no MFU in the log
@@ -180,7 +183,7 @@ class TrainConfig(LoopConfig):
             )
         if self.peak_tflops and self.model.head != "shared":
             raise ValueError("peak_tflops is set: remove it, because MFU needs model.head `shared`")
-        if self.compile and self.zero_stage == 3:
+        if self.compile is True and self.zero_stage == 3:
             raise ValueError("compile is true: use it with zero_stage 0 to 2, or remove it")
 
 

@@ -13,9 +13,10 @@ import torch
 from torch import Tensor, nn
 
 from nextscale.infra.training.distributed import Ranks, join_ranks
-from nextscale.trainer.config import LoopConfig
-from nextscale.trainer.model import NEW_PARTS, Decoder
+from nextscale.trainer.config import LoopConfig, TrainConfig
+from nextscale.trainer.model import NEW_PARTS, Decoder, Weights
 from nextscale.trainer.muon import MuonAndAdamW, muon_matrices, update_matrices
+from nextscale.trainer.partitions import whole_shape
 
 _Config = TypeVar("_Config", bound=LoopConfig)
 
@@ -69,6 +70,31 @@ def for_device(config: _Config, device: torch.device) -> _Config:
     return replace(config, precision="bf16", zero_stage=3 if config.zero_stage == 3 else 2)
 
 
+def prepare_model(
+    model: Decoder, weights: Weights, config: LoopConfig, device: torch.device
+) -> None:
+    """Create the tensors of a model on `meta`, in the precision and the partitions of the engine.
+
+    The host holds one tensor at a time. With ZeRO-3, the device only keeps its part of each. This
+    also applies the settings ``recompute`` and ``compile``. All ranks must call this.
+    """
+    from deepspeed import zero
+
+    config = for_device(config, device)
+    dtype = torch.bfloat16 if config.precision == "bf16" else torch.float32
+
+    def partition(parameter: nn.Parameter) -> None:
+        zero.Init(module=nn.ParameterList([parameter]), dtype=dtype)
+
+    model.materialize(weights, device, dtype, partition if config.zero_stage == 3 else None)
+    is_gpu = device.type != "cpu"
+    if config.recompute is True or (config.recompute == "auto" and is_gpu):
+        model.num_recomputed = len(model.layers)
+    mode = config.compile if isinstance(config, TrainConfig) else False
+    if mode is True or (mode == "auto" and is_gpu and config.zero_stage < 3):
+        model.compile_layers()
+
+
 def build_engine(
     model: Decoder, config: LoopConfig, device: torch.device, universal: bool = False
 ) -> Any:
@@ -107,8 +133,9 @@ def _groups(model: Decoder, config: LoopConfig) -> list[dict[str, Any]]:
     of_muon = set(matrices)
     undecayed = {*extended_tables(model)} if config.trainable == "new" else set()
     others = [p for p in model.parameters() if p.requires_grad and p not in of_muon]
-    decayed = [p for p in others if p.dim() > 1 and p not in undecayed]
-    constant = [p for p in others if p.dim() == 1 or p in undecayed]
+    undecayed |= {p for p in others if len(whole_shape(p)) == 1}
+    decayed = [p for p in others if p not in undecayed]
+    constant = [p for p in others if p in undecayed]
     return [
         # First, because ZeRO-1 and 2 can only gather the optimizer states of the first group.
         {"params": matrices, "weight_decay": config.weight_decay, "is_muon": True},

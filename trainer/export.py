@@ -12,7 +12,6 @@ import os
 import shutil
 from contextlib import redirect_stderr, redirect_stdout
 from dataclasses import asdict, dataclass
-from functools import partial
 from pathlib import Path
 from typing import Any, Literal
 
@@ -33,7 +32,7 @@ from nextscale.infra.training.checkpoint import (
 from nextscale.packing.packs import CODEBOOK
 from nextscale.trainer import codebook
 from nextscale.trainer.config import ModelConfig
-from nextscale.trainer.model import Decoder
+from nextscale.trainer.model import Decoder, Weights
 
 CONFIG = "config.json"
 OF_PACKS = ("level", "schedules", "bitwise", "chat")
@@ -189,22 +188,32 @@ def load_model(folder: str | Path, device: str | torch.device = "cpu") -> Decode
 
     Raises ConfigError if weights are missing or damaged, or their shapes differ from the config.
     """
+    model, weights = open_model(folder)
+    with torch.random.fork_rng([]):  # sampling must not change the random state of its caller
+        model.materialize(weights, torch.device(device), weights["norm.weight"]().dtype)
+    return model.eval()
+
+
+def open_model(folder: str | Path) -> tuple[Decoder, Weights]:
+    """Return the exported decoder on the device `meta`, and its weights. Raises as `load_model`."""
     metadata = read_model_metadata(folder)
     latents = _read_latents(Path(folder), metadata)
     with torch.device("meta"):
         model = Decoder(
             metadata.model, metadata.vocabulary, metadata.code_dim, metadata.text_ids, latents
         )
-    weights = {name: read() for name, read in stored_tensors(folder).items()}
+    stored = stored_tensors(folder)
     try:
-        model.load_state_dict(weights, assign=True)
+        model.load_state_dict(
+            {name: torch.empty(tensor.shape, device="meta") for name, tensor in stored.items()}
+        )
     except RuntimeError as error:
         reason = " ".join(str(error).split())[:200]  # PyTorch writes a line per tensor
         raise ConfigError(
             f"weights in {folder} do not fit its config ({reason}): run `nextscale model export` "
             "again"
         ) from None
-    return model.to(device).eval()
+    return model, {name: stored[name] for name in model.state_dict()}
 
 
 def later_scales(folder: str | Path) -> Path:
@@ -228,23 +237,38 @@ def load_for_sampling(
     return first, later
 
 
-def stored_tensors(folder: str | Path) -> dict[str, Any]:
-    """Return a function that reads the tensor, for every tensor in the safetensors files.
+@dataclass(frozen=True)
+class StoredTensor:
+    """A tensor in a safetensors file. Its call reads it."""
+
+    path: Path
+    name: str
+    shape: list[int]
+
+    def __call__(self) -> torch.Tensor:
+        # A file that stayed open would keep all tensors in the memory of this process.
+        with safe_open(str(self.path), framework="pt") as file:
+            return file.get_tensor(self.name)
+
+
+def stored_tensors(folder: str | Path) -> dict[str, StoredTensor]:
+    """Return all tensors of the safetensors files, without reading them.
 
     Raises ConfigError if the folder has no such file, or a file is damaged.
     """
     files = sorted(path for path in Path(folder).glob("*.safetensors") if path.name != CODEBOOK)
     if not files:
         raise ConfigError(f"{folder} has no .safetensors file: use the folder of a model")
-    readers: dict[str, Any] = {}
+    tensors = {}
     for path in files:
         try:
             reader = safe_open(str(path), framework="pt")
         except (SafetensorError, OSError) as error:
             raise ConfigError(f"weights {path} are not readable: {error}") from None
         names: list[str] = reader.keys()  # type: ignore[no-untyped-call]
-        readers |= {name: partial(reader.get_tensor, name) for name in names}
-    return readers
+        for name in names:
+            tensors[name] = StoredTensor(path, name, reader.get_slice(name).get_shape())
+    return tensors
 
 
 def stored_weights(engine: Path, zero_stage: int) -> dict[str, Any]:

@@ -5,9 +5,10 @@ the names of Llama and Qwen, so that their text weights load by name. A pack is 
 without padding, so tensors are [T, hidden] without a batch axis.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -31,6 +32,8 @@ NEW_PARTS = ("vision.", "length_gain", "code_head.")
 Rotation = tuple[Tensor, Tensor]
 Attend = Callable[[Tensor, Tensor, Tensor], Tensor]
 """Attention over queries, keys and values [heads, T, head_dim], with a mask or a cache."""
+Weights = Mapping[str, Callable[[], Tensor]]
+"""Functions that read tensors of the decoder by name, so that only one is in memory at a time."""
 
 
 class Attention(nn.Module):
@@ -158,6 +161,8 @@ class Decoder(nn.Module):
     With ``text_ids`` (sorted), its tables have rows for only these text ids, and one more that all
     others share. Packs always contain the ids of ``vocabulary``. With ``latents``, its inputs are
     the latents that the codes describe, instead of embeddings.
+
+    Create a large model on the device `meta`, and then call `materialize`.
     """
 
     def __init__(
@@ -175,32 +180,63 @@ class Decoder(nn.Module):
         if text_ids is not None:
             self.rows = replace(vocabulary, text_size=len(text_ids) + 1)
         self.row_of_id = nn.Buffer(_rows_of_ids(vocabulary, text_ids), persistent=False)
-        self.recompute = False  # activation checkpointing
-        # The codebook embeds the codes, so this table ends with <boi> and <eoi>.
-        self.embed_tokens = nn.Embedding(self.rows.first_code, config.hidden_size)
-        self.vision = VisionInputs(config, vocabulary, code_dim, latents)
-        self.length_gain = nn.Parameter(torch.tensor([config.init_std]))
-        self.layers = nn.ModuleList(Block(config) for _ in range(config.num_layers))
-        self.norm = nn.RMSNorm(config.hidden_size, config.rms_norm_eps)
+        self.num_recomputed = 0  # the first layers, which use activation checkpointing
         is_shared = config.head == "shared" and not vocabulary.bitwise
         num_rows = self.rows.size if is_shared else self.rows.first_code
-        self.lm_head = Head(config.hidden_size, num_rows, bias=False)
         outputs = vocabulary.code_rows if vocabulary.bitwise else code_dim
         outputs += 0 if latents is None else code_dim  # see `latent_head`
-        self.code_head = None if is_shared else nn.Linear(config.hidden_size, outputs, bias=False)
-        self._initialise()
+        width = config.hidden_size
+        with torch.device("meta"):
+            # The codebook embeds the codes, so this table ends with <boi> and <eoi>.
+            self.embed_tokens = nn.Embedding(self.rows.first_code, width)
+            self.vision = VisionInputs(config, vocabulary, code_dim, latents)
+            self.length_gain = nn.Parameter(torch.empty(1))
+            self.layers = nn.ModuleList(Block(config) for _ in range(config.num_layers))
+            self.norm = nn.RMSNorm(width, config.rms_norm_eps)
+            self.lm_head = Head(width, num_rows, bias=False)
+            self.code_head = None if is_shared else nn.Linear(width, outputs, bias=False)
+        if torch.get_default_device().type != "meta":
+            self.materialize({}, torch.get_default_device())
 
-    def _initialise(self) -> None:
+    def materialize(
+        self,
+        weights: Weights,
+        device: torch.device,
+        dtype: torch.dtype = torch.float32,
+        partition: Callable[[nn.Parameter], Any] | None = None,
+    ) -> None:
+        """Create all tensors on ``device``, one after another, and call ``partition`` for each.
+
+        Tensors that are not in ``weights`` get initial values, and so do the rows of a table after
+        the given ones. These depend on PyTorch's seed, but not on ``weights``. Buffers are in fp32.
+        """
+        first_seed = int(torch.randint(1 << 31, ()))
+        for number, (name, empty) in enumerate(self.state_dict(keep_vars=True).items()):
+            is_parameter = isinstance(empty, nn.Parameter)
+            values = torch.empty(empty.shape, dtype=dtype if is_parameter else None, device=device)
+            given = weights[name]() if name in weights else values[:0]
+            if len(given) < len(values):
+                values.copy_(self._initial_values(name, values, first_seed + number))
+            values[: len(given)] = given
+            owner, _, attribute = name.rpartition(".")
+            tensor = nn.Parameter(values) if is_parameter else values
+            setattr(self.get_submodule(owner), attribute, tensor)
+            if partition and isinstance(tensor, nn.Parameter):
+                partition(tensor)
+        self.row_of_id = self.row_of_id.to(device)
+
+    def _initial_values(self, name: str, like: Tensor, seed: int) -> Tensor:
         std = self.config.init_std
-        for module in self.modules():
-            if isinstance(module, nn.Linear | nn.Embedding):
-                nn.init.normal_(module.weight, std=std)
-            if isinstance(module, nn.Linear) and module.bias is not None:
-                nn.init.zeros_(module.bias)
-        for name, weight in self.named_parameters():  # smaller, because layers add up
-            if name.endswith(("o_proj.weight", "down_proj.weight")):
-                nn.init.normal_(weight, std=std / (2 * self.config.num_layers) ** 0.5)
-        nn.init.normal_(self.vision.codebook)
+        constants = {"norm.weight": 1.0, "bias": 0.0, "length_gain": std}
+        for suffix, constant in constants.items():
+            if name.endswith(suffix):
+                return torch.full_like(like, constant)
+        if name.endswith(("o_proj.weight", "down_proj.weight")):  # smaller, because layers add up
+            std /= (2 * self.config.num_layers) ** 0.5
+        elif name == "vision.codebook":
+            std = 1.0
+        generator = torch.Generator(like.device).manual_seed(seed)
+        return torch.randn(like.shape, generator=generator, device=like.device).mul_(std)
 
     def compile_layers(self) -> None:
         """Compile the layers without attention, which is always compiled on a GPU."""
@@ -208,17 +244,15 @@ class Decoder(nn.Module):
             assert isinstance(layer, Block)
             layer.compile_parts()
 
-    @torch.no_grad()
-    def load_codebook(self, codebook: Tensor) -> None:
-        """Initialise the visual embeddings with a codebook [code_rows, code_dim].
+    def codebook_weights(self, codebook: Tensor) -> Weights:
+        """Return the initial visual embeddings for a codebook [code_rows, code_dim].
 
-        It gets the mean 0 and the variance 1, so that tokenizers need no own learning rates.
+        They have the mean 0 and the variance 1, so that tokenizers need no own learning rates.
         """
         if self.vocabulary.bitwise:  # the vectors of all bits are added, with random signs
-            self.vision.codebook.copy_(codebook / codebook.square().sum(dim=0).mean().sqrt())
-        else:
-            centred = codebook - codebook.mean(dim=0)
-            self.vision.codebook.copy_(centred / centred.std())
+            return {"vision.codebook": lambda: codebook / codebook.square().sum(0).mean().sqrt()}
+        centred = codebook - codebook.mean(dim=0)
+        return {"vision.codebook": lambda: centred / centred.std()}
 
     def embed(self, pack: PackTensors) -> Tensor:
         """Return the inputs [T, hidden] of the first block."""
@@ -240,8 +274,8 @@ class Decoder(nn.Module):
     def run(self, x: Tensor, positions: Tensor, attends: Sequence[Attend]) -> Tensor:
         """Apply the layers to [T, hidden] at ``positions`` [T, 3], with an `Attend` for each."""
         rotation = rotary(positions, self.config)
-        for layer, attend in zip(self.layers, attends, strict=True):
-            if self.recompute and torch.is_grad_enabled():
+        for number, (layer, attend) in enumerate(zip(self.layers, attends, strict=True)):
+            if number < self.num_recomputed and torch.is_grad_enabled():
                 # Layers do not use random numbers, so preserving the random state is useless.
                 x = checkpoint(
                     layer, x, rotation, attend, use_reentrant=False, preserve_rng_state=False

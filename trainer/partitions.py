@@ -11,6 +11,11 @@ from torch import Tensor
 from torch.nn import functional as F
 
 
+def whole_shape(parameter: Tensor) -> torch.Size:
+    """Return the shape of a parameter, whose own shape is empty with ZeRO-3."""
+    return torch.Size(getattr(parameter, "ds_shape", parameter.shape))
+
+
 def read_weight(parameter: Tensor) -> Tensor:
     """Return the values with which the model computes."""
     from deepspeed import zero

@@ -9,6 +9,7 @@ import math
 import re
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -22,11 +23,12 @@ from nextscale.infra.schema import QWEN_VOCABULARY_ID, vocabulary_id
 from nextscale.infra.training.checkpoint import read_state
 from nextscale.packing.packs import PackMetadata
 from nextscale.trainer.config import ModelConfig, TrainConfig
-from nextscale.trainer.export import is_exported, load_model, read_model_metadata, stored_tensors
-from nextscale.trainer.model import NEW_PARTS, Decoder
+from nextscale.trainer.export import is_exported, open_model, read_model_metadata, stored_tensors
+from nextscale.trainer.model import NEW_PARTS, Decoder, Weights
 
 # Prefixes of the language model in checkpoints of Qwen2.5 and Qwen2.5-VL.
 _PREFIX = re.compile(r"^(?:model\.language_model\.|language_model\.model\.|model\.)")
+_TABLES = ("embed_tokens.weight", "lm_head.weight")
 _CONFIG = ("config.json",)
 _FAMILIES = ("llama", "qwen2", "qwen2_vl", "qwen2_5_vl", "qwen3", "qwen3_vl")
 _QWEN_ROWS = (151_936, 152_064)  # of the embedding tables of Qwen's small and large models
@@ -67,8 +69,8 @@ def with_initial_shape(config: TrainConfig, checkpoint: Path | None = None) -> T
         raise ConfigError(str(error)) from None
 
 
-def initialise(model: Decoder, config: TrainConfig, packs: PackMetadata) -> None:
-    """Load ``initialise_from`` into ``model``, which has the shape of `with_initial_shape`.
+def initial_weights(model: Decoder, config: TrainConfig, packs: PackMetadata) -> Weights:
+    """Return the weights of ``initialise_from`` for a model with the `with_initial_shape`.
 
     Raises ConfigError if its tokenizer or vocabulary differs from the packs.
     """
@@ -77,8 +79,7 @@ def initialise(model: Decoder, config: TrainConfig, packs: PackMetadata) -> None
     if not is_exported(folder):
         if not config.same_vocabulary:
             _check_vocabulary(source, folder, packs.vocabulary_id)
-        load_text_weights(model, folder)
-        return
+        return text_weights(model, folder)
     metadata = read_model_metadata(folder)
     for name, ours, theirs in (
         ("tokenizer", metadata.tokenizer_id, packs.tokenizer_id),
@@ -91,11 +92,12 @@ def initialise(model: Decoder, config: TrainConfig, packs: PackMetadata) -> None
             f"model {source} has code_dim {metadata.code_dim}, this run has "
             f"{model.vision.codebook.shape[1]}: set train.code_dim, or use its codebook"
         )
-    initial = load_model(folder)
-    weights = initial.state_dict()
-    for name in ("embed_tokens.weight", "lm_head.weight"):  # it may have a restricted vocabulary
-        weights[name] = weights[name][initial.row_of_id[: len(model.get_parameter(name))]]
-    model.load_state_dict(weights)
+    initial, weights = open_model(folder)
+
+    def read_all_rows(name: str) -> Tensor:  # the initial model may have a restricted vocabulary
+        return weights[name]()[initial.row_of_id[: len(model.get_parameter(name))]]
+
+    return {**weights, **{name: partial(read_all_rows, name) for name in _TABLES}}
 
 
 def _check_vocabulary(source: str, folder: Path, packs: str) -> None:
@@ -171,46 +173,34 @@ def _llama3_divisors(rope: dict[str, Any], theta: float, head_dim: int) -> tuple
     return tuple((1 / (unchanged + (1 - unchanged) / rope["factor"])).tolist())
 
 
-@torch.no_grad()
-def load_text_weights(model: Decoder, folder: str | Path) -> None:
-    """Copy the language model of a checkpoint into ``model``, tensor by tensor.
+def text_weights(model: Decoder, folder: str | Path) -> Weights:
+    """Return the weights of the language model in a checkpoint, for `Decoder.materialize`.
 
     A head that is tied to the embeddings is copied. Raises ConfigError if a parameter is missing or
     has another shape, or the checkpoint has more text rows than the vocabulary.
     """
     stored = {}
-    for name, read in stored_tensors(folder).items():
+    for name, tensor in stored_tensors(folder).items():
         if not name.startswith(("visual.", "model.visual.")):
-            stored[_PREFIX.sub("", name)] = read
-    stored.setdefault("lm_head.weight", stored.get("embed_tokens.weight"))
-    text_rows = model.vocabulary.text_size
+            stored[_PREFIX.sub("", name)] = tensor
+    if "embed_tokens.weight" in stored:
+        stored.setdefault("lm_head.weight", stored["embed_tokens.weight"])
+    weights, text_rows = {}, model.vocabulary.text_size
     for name, parameter in model.named_parameters():
         if name.startswith(NEW_PARTS):
             continue
-        read = stored.get(name)
-        if read is None:
+        if name not in stored:
             raise ConfigError(f"{folder} has no {name}: download the model again")
-        value = read()
-        if name in ("embed_tokens.weight", "lm_head.weight"):
-            _copy_rows(parameter, value, text_rows, f"{folder}: {name}")
-        elif value.shape != parameter.shape:
+        weights[name], shape = stored[name], stored[name].shape
+        first_axis = 1 if name in _TABLES else 0  # tables get new rows
+        if shape[first_axis:] != list(parameter.shape[first_axis:]):
             raise ConfigError(
-                f"{folder}: {name} is {list(value.shape)}, train.model requires "
-                f"{list(parameter.shape)}: set train.model to the checkpoint's sizes"
+                f"{folder}: {name} is {shape}, train.model requires {list(parameter.shape)}: set "
+                "train.model to the checkpoint's sizes"
             )
-        else:
-            parameter.copy_(value)
-
-
-def _copy_rows(table: Tensor, value: Tensor, text_rows: int, name: str) -> None:
-    if value.shape[1:] != table.shape[1:]:
-        raise ConfigError(
-            f"{name} is {list(value.shape)}, train.model requires {list(table.shape)}: set "
-            "train.model to the checkpoint's sizes"
-        )
-    if len(value) > text_rows:
-        raise ConfigError(
-            f"{name} has {len(value)} rows, the text vocabulary of the packs {text_rows}: tokenize "
-            "with the text tokenizer of the checkpoint"
-        )
-    table[: len(value)] = value
+        if name in _TABLES and shape[0] > text_rows:
+            raise ConfigError(
+                f"{folder}: {name} has {shape[0]} rows, the text vocabulary of the packs "
+                f"{text_rows}: tokenize with the text tokenizer of the checkpoint"
+            )
+    return weights

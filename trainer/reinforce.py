@@ -29,12 +29,18 @@ from nextscale.infra.training.trackers import Sample
 from nextscale.trainer.batch import PackTensors, pack_tensors
 from nextscale.trainer.checkpoint import finish_steps, keep_schedule, start_engine
 from nextscale.trainer.config import ReinforceConfig
-from nextscale.trainer.engine import finish_pass, for_device, process_group, set_learning_rate
+from nextscale.trainer.engine import (
+    finish_pass,
+    for_device,
+    prepare_model,
+    process_group,
+    set_learning_rate,
+)
 from nextscale.trainer.export import (
     OF_PACKS,
     export,
     load_for_sampling,
-    load_model,
+    open_model,
     read_model_metadata,
 )
 from nextscale.trainer.model import Decoder
@@ -217,7 +223,7 @@ def _prepare(
             f"trained_scales is {config.trained_scales}, but {config.model} was trained with "
             f"{metadata.trained_scales}: use the same number"
         )
-    model = load_model(config.model).float().train()
+    model, weights = open_model(config.model)
     settings = {
         "tokenizer": metadata.tokenizer_id,
         "vocabulary": metadata.vocabulary_id,
@@ -227,7 +233,7 @@ def _prepare(
         "zero_stage": config.zero_stage,
         "trainable": config.trainable,
         "reference": as_written(config.model),
-        "reference checksum": digest(*(str(checksum(t)) for t in model.state_dict().values())),
+        "reference checksum": digest(*(str(checksum(read())) for read in weights.values())),
         "micro_batches x ranks": ranks.size * config.micro_batches,
         "schedule": str(schedule),
         **{
@@ -244,7 +250,7 @@ def _prepare(
     if state["step"] > config.steps:
         raise ConfigError(f"steps is {config.steps}, but {newest} has more: choose another output")
     keep_schedule(config, config.steps, state)
-    model.recompute = config.recompute
+    prepare_model(model, weights, config, ranks.device)
     engine = start_engine(model, config, ranks, newest, state)
     reference, later = load_for_sampling(config.model, ranks.device)
     reference.requires_grad_(False)

@@ -33,13 +33,20 @@ from nextscale.trainer import codebook
 from nextscale.trainer.batch import PackTensors, pack_tensors
 from nextscale.trainer.checkpoint import finish_steps, keep_schedule, start_engine
 from nextscale.trainer.config import TrainConfig
-from nextscale.trainer.engine import finish_pass, for_device, process_group, set_learning_rate
+from nextscale.trainer.engine import (
+    finish_pass,
+    for_device,
+    prepare_model,
+    process_group,
+    set_learning_rate,
+)
 from nextscale.trainer.export import OF_PACKS
 from nextscale.trainer.intact import check_packs, check_shards, find_text_ids
 from nextscale.trainer.loader import open_stream, read_batches
 from nextscale.trainer.log import StepLog, StepTotals
+from nextscale.trainer.memory import layers_to_recompute
 from nextscale.trainer.model import Decoder
-from nextscale.trainer.pretrained import initialise, with_initial_shape
+from nextscale.trainer.pretrained import initial_weights, with_initial_shape
 
 logger = logging.getLogger(__name__)
 
@@ -280,24 +287,22 @@ def prepare_run(
 
     torch.manual_seed(config.seed)
     latents = codebook if isinstance(codebook, LatentCodebook) else None
-    model = Decoder(config.model, metadata.vocabulary, code_dim, state["text_ids"], latents)
-    model.recompute = config.recompute
-    if vectors is not None:
-        model.load_codebook(vectors)
+    with torch.device("meta"):
+        model = Decoder(config.model, metadata.vocabulary, code_dim, state["text_ids"], latents)
+    weights = {} if vectors is None else {**model.codebook_weights(vectors)}
     if config.initialise_from is not None and not newest:
-        initialise(model, config, metadata)
+        weights |= initial_weights(model, config, metadata)
     # This may take hours for large packs, so it comes after all fast checks.
     if config.verify_packs and not newest:
         check_packs(open_stream(config, packs, ranks, state), ranks, steps)
         if validation_packs:
             find_text_ids(validation_packs, ranks)  # checks every pack
-    if config.compile:
-        model.compile_layers()
+    prepare_model(model, weights, config, ranks.device)
     engine = start_engine(model, config, ranks, newest, state)
     to_tensors = partial(_to_tensors, metadata.vocabulary, config)
     run = Run(config, packs, validation_packs, ranks, engine, to_tensors, steps, state)
     if state["step"] < steps:
-        _check_memory(run)
+        _fit_into_memory(run, print_line)
     return run
 
 
@@ -440,19 +445,24 @@ def _notes(
         )
 
 
-def _check_memory(run: Run) -> None:
-    """Run a forward and backward pass on the longest pack. Raises ConfigError if out of memory.
+def _fit_into_memory(run: Run, print_line: PrintLine | None) -> None:
+    """Try the longest pack, and recompute only as many layers as it requires.
 
-    The gradients are discarded and do not change any step. Unlike in a step of ZeRO-2 or 3, all of
-    them are in memory at the same time, so the check errs on the safe side.
+    All ranks must call this. Raises ConfigError if the pack does not fit into memory.
     """
+    config, ranks, model = run.config, run.ranks, run.engine.module
     longest = int(np.argmax(run.packs.index["num_tokens"].to_numpy()))
-    pack = run.to_tensors(read_pack(run.packs, longest)).to(run.ranks.device)
-    parameters = [p for p in run.engine.parameters() if p.requires_grad]
+    pack = run.to_tensors(read_pack(run.packs, longest)).to(ranks.device)
     try:
-        torch.autograd.grad(run.engine.module(pack).loss, parameters)
+        needed = layers_to_recompute(run.engine, pack, has_moments=run.state["step"] > 0)
     except torch.OutOfMemoryError:
+        remedy = "raise zero_stage" if model.num_recomputed else "set `recompute`"
         raise ConfigError(
             f"the longest pack, {longest} with {pack.num_tokens:,} tokens, does not fit into the "
-            "memory of the device: set `recompute`, raise zero_stage, or lower tokens_per_pack"
+            f"memory of the device: {remedy}, or lower tokens_per_pack"
         ) from None
+    if config.recompute == "auto":
+        # The same on all ranks, because ZeRO-3 gathers the weights of a recomputed layer again.
+        model.num_recomputed = ranks.largest(needed)
+        if model.num_recomputed and ranks.is_first and print_line:
+            print_line(f"recompute: {model.num_recomputed} of {len(model.layers)} layers")

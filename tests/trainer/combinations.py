@@ -25,7 +25,7 @@ from nextscale.trainer.config import ModelConfig, TrainConfig
 from nextscale.trainer.engine import process_group
 from nextscale.trainer.export import export, load_model
 from nextscale.trainer.model import Decoder
-from nextscale.trainer.pretrained import load_text_weights, model_config
+from nextscale.trainer.pretrained import model_config, text_weights
 from nextscale.trainer.train import train
 from tests.processes import run_code
 from tests.trainer.conftest import TEXT_SIZE, _write_packs
@@ -153,9 +153,10 @@ def _initial_model(folder: Path, row: Any) -> Decoder:
     packs = open_packs(folder / row.codes)
     torch.manual_seed(1)
     shape = model_config(folder / "qwen", ModelConfig(head=row.head))
-    model = Decoder(shape, packs.metadata.vocabulary, code_dim=5)
-    model.load_codebook(codebook.load_codebook(packs).vectors)
-    load_text_weights(model, folder / "qwen")
+    with torch.device("meta"):
+        model = Decoder(shape, packs.metadata.vocabulary, code_dim=5)
+    weights = model.codebook_weights(codebook.load_codebook(packs).vectors)
+    model.materialize(weights | text_weights(model, folder / "qwen"), torch.device("cpu"))
     return _in_precision(model, row).float()
 
 

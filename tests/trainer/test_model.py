@@ -193,9 +193,9 @@ def test_recomputed_layers_run_twice_and_change_no_gradient(model):
     model.zero_grad()
     runs = []
     hooks = [layer.register_forward_pre_hook(lambda *_: runs.append(1)) for layer in model.layers]
-    model.recompute = True
+    model.num_recomputed = len(model.layers)
     model(pack).loss.backward()
-    model.recompute = False
+    model.num_recomputed = 0
     for hook in hooks:
         hook.remove()
     assert len(runs) == 2 * len(model.layers)

@@ -16,9 +16,9 @@ from nextscale.trainer.batch import pack_tensors
 from nextscale.trainer.config import ModelConfig, TrainConfig
 from nextscale.trainer.model import Decoder
 from nextscale.trainer.pretrained import (
-    initialise,
-    load_text_weights,
+    initial_weights,
     model_config,
+    text_weights,
     with_initial_shape,
 )
 from nextscale.trainer.sampling import Sampling, sample_texts
@@ -27,6 +27,7 @@ from nextscale.trainer.train import train
 transformers = pytest.importorskip("transformers")
 
 FACTS = PackMetadata("tokenizer-a", text.identity(), 7, 52, 256, "fixed_compute", 4096, 0)
+CPU = torch.device("cpu")
 IDS = [3, 1, 4, 1, 5, 9, 2, 6]
 SIZES = {
     "vocab_size": 50, "hidden_size": 48, "intermediate_size": 64, "num_hidden_layers": 2,
@@ -76,9 +77,11 @@ def test_hidden_states_and_logits_equal_those_of_transformers(tmp_path, kind):
             torch.nn.init.normal_(parameter, std=0.2)
     peer.save_pretrained(tmp_path)
     vocabulary = Vocabulary(num_codes=7, text_size=52)  # two rows more than the checkpoint's
+    torch.manual_seed(4)
     ours = Decoder(model_config(tmp_path), vocabulary, code_dim=6).eval()
     untouched = {name: value.clone() for name, value in ours.state_dict().items()}
-    load_text_weights(ours, tmp_path)
+    torch.manual_seed(4)
+    ours.materialize(text_weights(ours, tmp_path), CPU)
     pack = pack_tensors(layout([[Text(np.array(IDS))]], vocabulary), ours.config, 0.0)
     with torch.inference_mode():
         expected = peer(input_ids=torch.tensor([IDS]), output_hidden_states=True)
@@ -108,7 +111,7 @@ def test_other_shapes_are_rejected(tmp_path, changes, text_size, message):
     shape = replace(model_config(tmp_path), **changes)
     model = Decoder(shape, Vocabulary(7, text_size), 6)
     with pytest.raises(ConfigError, match=message):
-        load_text_weights(model, tmp_path)
+        text_weights(model, tmp_path)
 
 
 def test_the_shape_is_that_of_the_model_and_other_values_are_rejected(tmp_path):
@@ -136,7 +139,7 @@ def test_smollm2_has_its_own_logits_and_alignment_trains_only_the_new_parts(
     )
     path.write_bytes(metadata.to_json())
     ours = Decoder(model_config(folder), metadata.vocabulary, 6).eval()
-    load_text_weights(ours, folder)
+    ours.materialize(text_weights(ours, folder), CPU)
     ids = text.load(name).encode("The capital of France is")
     peer = transformers.AutoModelForCausalLM.from_pretrained(name, dtype=torch.float32)
     with torch.inference_mode():
@@ -161,20 +164,20 @@ def test_packs_whose_text_ids_are_not_the_checkpoints_are_rejected(tmp_path):
     start = TrainConfig(packs="packs", output="run", steps=1, initialise_from=str(tmp_path))
     model = Decoder(model_config(tmp_path), FACTS.vocabulary, 6)
     with pytest.raises(ConfigError, match="another or an unknown one"):  # only Qwen's architecture
-        initialise(model, start, FACTS)
+        initial_weights(model, start, FACTS)
     config = tmp_path / "config.json"
     config.write_text(config.read_text().replace('"vocab_size": 50', '"vocab_size": 151936'))
-    initialise(model, start, FACTS)
+    initial_weights(model, start, FACTS)
     other = replace(FACTS, vocabulary_id="other")
     with pytest.raises(
         ConfigError, match=r"have text vocabulary other, .* set same_vocabulary: true"
     ):
-        initialise(model, start, other)
-    initialise(model, replace(start, same_vocabulary=True), other)
+        initial_weights(model, start, other)
+    initial_weights(model, replace(start, same_vocabulary=True), other)
     (tmp_path / "tokenizer.json").write_text("{}")
     with pytest.raises(ConfigError, match="have text vocabulary other"):
-        initialise(model, start, other)
-    initialise(model, start, replace(FACTS, vocabulary_id=text.identity(str(tmp_path))))
+        initial_weights(model, start, other)
+    initial_weights(model, start, replace(FACTS, vocabulary_id=text.identity(str(tmp_path))))
 
 
 def test_a_run_starts_from_a_qwen_folder(tmp_path, config):
@@ -198,10 +201,13 @@ def test_a_revision_of_a_hub_id(hub, tmp_path):
     model = Decoder(with_initial_shape(start).model, FACTS.vocabulary, 6)
     assert not any("safetensors" in request for request in hub.requests)
     for vocabulary in ("lab/qwen@v1", "lab/qwen"):
-        initialise(model, start, replace(FACTS, vocabulary_id=text.identity(vocabulary)))
+        weights = initial_weights(
+            model, start, replace(FACTS, vocabulary_id=text.identity(vocabulary))
+        )
+    model.materialize(weights, CPU)
     assert torch.equal(model.embed_tokens.weight[:50], first.model.embed_tokens.weight)
     with pytest.raises(ConfigError, match="another or an unknown one"):
-        initialise(model, start, replace(FACTS, vocabulary_id=text.identity("lab/qwen@v2")))
+        initial_weights(model, start, replace(FACTS, vocabulary_id=text.identity("lab/qwen@v2")))
 
 
 def test_another_architecture_is_rejected_by_name(tmp_path):

@@ -98,8 +98,7 @@ train_alignment:
   initialise_from: model/language        # the first layers of SmolLM2-135M
   same_vocabulary: true
   warmup_steps: 2
-  recompute: false
-train_pretrain_256: &training {warmup_steps: 2, recompute: false}
+train_pretrain_256: &training {warmup_steps: 2}
 train_pretrain_512: *training
 train_pretrain_1024: *training
 train_ct: *training
@@ -111,4 +110,3 @@ reinforce:
   steps: 2
   micro_batches: 2
   group_size: 4
-  recompute: false

@@ -11,6 +11,7 @@ same time, so that the fixed cost of a step includes their communication.
 import os
 import time
 from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from itertools import chain
 from typing import TYPE_CHECKING, Any
@@ -107,8 +108,15 @@ def calibrate(packs: Packs, config: TrainConfig, num_pieces: int, repeats: int) 
     import torch
 
     from nextscale.trainer.batch import pack_tensors
-    from nextscale.trainer.engine import build_engine, for_device, process_group, set_learning_rate
+    from nextscale.trainer.engine import (
+        build_engine,
+        for_device,
+        prepare_model,
+        process_group,
+        set_learning_rate,
+    )
     from nextscale.trainer.intact import find_text_ids
+    from nextscale.trainer.memory import layers_to_recompute
     from nextscale.trainer.model import Decoder
     from nextscale.trainer.pretrained import with_initial_shape
 
@@ -123,9 +131,15 @@ def calibrate(packs: Packs, config: TrainConfig, num_pieces: int, repeats: int) 
     with process_group() as ranks:
         device = ranks.device
         text_ids = find_text_ids(packs, ranks) if config.restrict_text_vocabulary else None
-        model = Decoder(config.model, vocabulary, config.code_dim, text_ids)
-        model.recompute = config.recompute
+        with torch.device("meta"):
+            model = Decoder(config.model, vocabulary, config.code_dim, text_ids)
+        prepare_model(model, {}, config, device)
         engine = build_engine(model, replace(config, micro_batches=1), device)
+        if config.recompute == "auto":
+            longest = max(tensors, key=lambda pack: pack.num_tokens)
+            with _report_lack_of_memory(longest):
+                needed = layers_to_recompute(engine, longest.to(device), has_moments=False)
+            model.num_recomputed = ranks.largest(needed)
         set_learning_rate(engine, 0.0)  # the same weights in every step
         passes_s, update_s = _measure(engine, tensors, repeats, device)
         engine.destroy()
@@ -143,7 +157,7 @@ def calibrate(packs: Packs, config: TrainConfig, num_pieces: int, repeats: int) 
         num_threads=torch.get_num_threads(),
         num_ranks=ranks.size,
         micro_batches=config.micro_batches,
-        recompute=config.recompute,
+        recompute=model.num_recomputed > 0,
     )
 
 
@@ -203,18 +217,26 @@ def _measure(
             torch.distributed.barrier()
             start = now()
             pack = tensors[number].to(device)
-            try:
+            with _report_lack_of_memory(pack):
                 engine.backward(engine(pack).loss / pack.num_tokens)
                 middle = now()
                 finish_pass(engine)
-            except torch.OutOfMemoryError:
-                raise ConfigError(
-                    f"a pack of {pack.num_tokens:,} tokens does not fit into the memory of the "
-                    "device: set train.recompute, or use a smaller model"
-                ) from None
             passes[turn, number], updates[turn, number] = middle - start, now() - middle
         order = rng.permutation(len(tensors))
     return np.median(passes[WARM_UP:], axis=0), float(np.median(updates[WARM_UP:]))
+
+
+@contextmanager
+def _report_lack_of_memory(pack: "PackTensors") -> Iterator[None]:
+    import torch
+
+    try:
+        yield
+    except torch.OutOfMemoryError:
+        raise ConfigError(
+            f"a pack of {pack.num_tokens:,} tokens does not fit into the memory of the device: "
+            "raise train.zero_stage, set train.recompute, or use a smaller model"
+        ) from None
 
 
 def describe_calibration(calibration: Calibration, packs: Packs) -> Iterator[str]:

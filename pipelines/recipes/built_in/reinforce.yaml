@@ -31,5 +31,4 @@ learning_rate: 1e-6
 kl_weight: 0.04                # raise it if the divergence in the log keeps growing
 scale_alpha: 0.9
 zero_stage: 2
-recompute: true
 checkpoint_every: 50

@@ -19,5 +19,4 @@ warmup_steps: 500
 scale_alpha: 0.9
 micro_batches: 1
 zero_stage: 2
-recompute: true
 checkpoint_every: 1000

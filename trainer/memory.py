@@ -1,0 +1,50 @@
+"""Fit a training step into the memory of a GPU, with as little recomputation as possible."""
+
+from typing import Any
+
+import torch
+
+from nextscale.trainer.batch import PackTensors
+from nextscale.trainer.config import ModelConfig
+from nextscale.trainer.partitions import whole_shape
+
+_USABLE_SHARE = 0.9  # of the memory; the rest is lost to fragmentation
+_BUCKET_BYTES = 4 * 10**9  # ZeRO's buffer for 5e8 gradients, and its copy in fp32
+
+
+def layers_to_recompute(engine: Any, pack: PackTensors, has_moments: bool) -> int:
+    """Try the longest pack, and return how many of the recomputed layers must remain so.
+
+    No step changes by this. Raises torch.OutOfMemoryError if the pack does not fit.
+    """
+    model, device = engine.module, pack.positions.device
+    if not pack.positions.is_cpu:
+        torch.cuda.reset_peak_memory_stats(device)
+    # The gradient of this parameter passes through all layers, and no other one is stored.
+    torch.autograd.grad(model(pack).loss, model.length_gain)
+    if pack.positions.is_cpu:
+        return int(model.num_recomputed)
+    spare = max(0, _spare_bytes(engine, device, has_moments))
+    of_layer = layer_bytes(model.config, pack.num_tokens, model.length_gain.dtype)
+    return max(0, int(model.num_recomputed) - spare // of_layer)
+
+
+def _spare_bytes(engine: Any, device: torch.device, has_moments: bool) -> int:
+    """Return the memory of a GPU that a step does not need, from the peak of the last pass."""
+    trained = [p for p in engine.module.parameters() if p.requires_grad]
+    num_values = sum(whole_shape(p).numel() for p in trained)
+    if engine.zero_optimization_stage() >= 2:
+        num_values //= engine.world_size
+    # A step adds gradients, and the first one also Adam's two moments, all in fp32.
+    of_step = 4 * num_values * (1 if has_moments else 3) + _BUCKET_BYTES
+    available = torch.cuda.mem_get_info(device)[0] + torch.cuda.memory_reserved(device)
+    return int(_USABLE_SHARE * available) - torch.cuda.max_memory_allocated(device) - of_step
+
+
+def layer_bytes(config: ModelConfig, num_tokens: int, dtype: torch.dtype) -> int:
+    """Return the activations that a layer keeps if it is not recomputed. Compiling saves some."""
+    queries, keys = (n * config.head_dim for n in (config.num_heads, config.num_kv_heads))
+    # Attention keeps its inputs and its output, which is then transposed. Norms keep their inputs.
+    of_attention = 3 * queries + 2 * keys + (queries + keys if config.qk_norm else 0)
+    values = of_attention + 3 * config.hidden_size + 4 * config.intermediate_size
+    return num_tokens * values * dtype.itemsize
