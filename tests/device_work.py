@@ -2,25 +2,34 @@
 
 Operations, FLOPs and bytes are counts. Seconds are a roofline estimate for an H100: an operation
 takes the longer of its computation and its memory traffic. Attention and normalisation count as one
-kernel each, as on a GPU.
+kernel each, as on a GPU. So do the compiled operations between two matrix products.
 """
 
+import weakref
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
 import torch
 from torch import Tensor, nn
+from torch._dynamo.backends.common import aot_autograd
+from torch._functorch.aot_autograd import make_boxed_func
+from torch._functorch.partitioners import min_cut_rematerialization_partition
+from torch.fx.passes.infra.partitioner import CapabilityBasedPartitioner
+from torch.fx.passes.operator_support import create_op_support
 from torch.nn import functional as F
-from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
 from torch.utils._pytree import tree_leaves
 from torch.utils.flop_counter import flop_registry
 
 # NVIDIA's peak of an H100 SXM in bf16, and what its kernels usually reach, in FLOP/s and bytes/s.
 PEAK_FLOPS, BF16_FLOPS, ATTENTION_FLOPS, FP32_FLOPS = 989e12, 700e12, 350e12, 55e12
 BANDWIDTH, MEMORY_BYTES, LAUNCH_S = 2.8e12, 80 << 30, 5e-6
+
+_CONTEXT_BYTES = 3 << 30  # of CUDA and NCCL, and what an H100 lacks of 80 GiB
 
 _WITHOUT_TRAFFIC = ("empty", "new_empty", "_unsafe_view", "detach", "lift_fresh")
 _READ_SELECTED = ("index", "embedding", "gather", "index_select", "_embedding_bag")
@@ -36,6 +45,8 @@ class Work:
     flops: float = 0.0
     num_bytes: int = 0  # read from the device's memory, and written to it
     device_s: float = 0.0
+    allocated_bytes: int = 0  # of the tensors that the block has created and not freed
+    peak_bytes: int = 0
 
     @property
     def seconds(self) -> float:
@@ -59,9 +70,52 @@ class _Counter(TorchDispatchMode):
         super().__init__()
         self.work = work
 
+    @classmethod
+    def ignore_compile_internals(cls) -> bool:  # or `torch.compile` does nothing in this mode
+        return True
+
+    def allocate(self, inputs, results) -> None:
+        """Count the memory of new results until they are freed."""
+        old, new = (
+            {x.untyped_storage() for x in tree_leaves(tree) if isinstance(x, Tensor) and x.is_meta}
+            for tree in (inputs, results)
+        )
+        for storage in new - old:
+            self.work.allocated_bytes += storage.nbytes()
+            weakref.finalize(storage, self.free, storage.nbytes())
+        self.work.peak_bytes = max(self.work.peak_bytes, self.work.allocated_bytes)
+
+    def free(self, num_bytes: int) -> None:
+        self.work.allocated_bytes -= num_bytes
+
+    def fuse(self, graph: torch.fx.GraphModule, _):
+        """Compile a graph: fused operations only read their inputs, and write their results."""
+
+        def is_fused(_, node) -> bool:
+            operation = getattr(node.target, "overloadpacket", None)
+            return node.op == "call_function" and operation not in flop_registry
+
+        support = create_op_support(is_fused)
+        fused = CapabilityBasedPartitioner(graph, support, True).partition_and_fuse()
+        for part in fused.children():
+            part.forward = partial(self.run_fused, part.forward)
+        return make_boxed_func(fused)
+
+    def run_fused(self, function, *inputs):
+        with _disable_current_modes():
+            results = function(*inputs)
+        tensors = [x for x in tree_leaves(results) if isinstance(x, Tensor)]
+        read = {x.untyped_storage() for x in inputs if isinstance(x, Tensor)}
+        written = {x.untyped_storage() for x in tensors} - read
+        only_viewed = {x.untyped_storage() for x in tensors if x.dim() == 2 and x.stride(0) == 1}
+        self.work.add(0, sum(storage.nbytes() for storage in read - only_viewed | written))
+        self.allocate(inputs, results)
+        return results
+
     def __torch_dispatch__(self, function, types, args=(), kwargs=None):
         kwargs, name = kwargs or {}, function.overloadpacket.__name__
         result = function(*args, **kwargs)
+        self.allocate((args, kwargs), result)
         outputs = [x for x in tree_leaves(result) if isinstance(x, Tensor) and x.is_meta]
         if function.is_view or name.startswith(_WITHOUT_TRAFFIC) or not outputs:
             return result
@@ -108,10 +162,27 @@ def count_work() -> Iterator[Work]:
     def cast(device_type, *args, **kwargs):  # PyTorch rejects `meta`
         return nullcontext() if device_type == "meta" else autocast(device_type, *args, **kwargs)
 
-    properties = SimpleNamespace(total_memory=MEMORY_BYTES)
-    with pytest.MonkeyPatch.context() as patch, _Counter(work):
+    def normalise(norm, x):
+        if torch.compiler.is_compiling():
+            return F.rms_norm(x, norm.normalized_shape, norm.weight, norm.eps)
+        return Kernel.apply(work, 0, x, norm.weight)
+
+    counter, properties = _Counter(work), SimpleNamespace(total_memory=MEMORY_BYTES)
+    backend = aot_autograd(
+        fw_compiler=counter.fuse, partition_fn=min_cut_rematerialization_partition
+    )
+    memory = {
+        "get_device_properties": lambda _=None: properties,
+        "mem_get_info": lambda _: (MEMORY_BYTES - _CONTEXT_BYTES, MEMORY_BYTES),
+        "memory_reserved": lambda _: 0,
+        "max_memory_allocated": lambda _: work.peak_bytes,
+        "reset_peak_memory_stats": lambda _: setattr(work, "peak_bytes", work.allocated_bytes),
+    }
+    with pytest.MonkeyPatch.context() as patch, counter:
         patch.setattr(F, "scaled_dot_product_attention", attend)
-        patch.setattr(nn.RMSNorm, "forward", lambda norm, x: Kernel.apply(work, 0, x, norm.weight))
+        patch.setattr(nn.RMSNorm, "forward", normalise)
         patch.setattr(torch, "autocast", cast)
-        patch.setattr(torch.cuda, "get_device_properties", lambda _=None: properties)
+        patch.setattr(torch, "compile", partial(torch.compile, backend=backend))
+        for name, function in memory.items():
+            patch.setattr(torch.cuda, name, function)
         yield work

@@ -31,7 +31,7 @@ def process_group() -> Iterator[Ranks]:
     import deepspeed
 
     # After the import, which sets the level of its own logger.
-    for name in ("DeepSpeed", "torch.utils.cpp_extension"):
+    for name in ("DeepSpeed", "torch.utils.cpp_extension", "torch._higher_order_ops.wrap"):
         logging.getLogger(name).setLevel(logging.ERROR)
     # On CPUs, DeepSpeed would compile a shared-memory all-reduce at its first start (25 s, and it
     # needs a compiler). Without compatible extensions, it uses gloo.

@@ -95,19 +95,21 @@ class _FusedLinearCrossEntropy(torch.autograd.Function):
 
         def add_chunk(chunk: slice) -> None:  # a function, which frees its logits before the next
             target = targets[chunk, None]
-            logits = (hidden[chunk] @ head.T).float()
+            logits = hidden[chunk] @ head.T
             logits[:, num_ids:] = -torch.inf
-            largest = logits.amax(dim=-1, keepdim=True)
-            chosen = logits.gather(1, target)
-            correct[chunk] = (chosen >= largest).squeeze(1)
-            # In place, because memory traffic dominates: exp(logits) becomes the gradient of the
-            # logits, softmax x weight minus the weight at the target.
-            total = logits.sub_(largest).exp_().sum(dim=-1, keepdim=True)
-            cross_entropy[chunk] = (total.log() + largest - chosen).squeeze(1)
+            largest = logits.amax(dim=-1, keepdim=True).float()
+            chosen = logits.gather(1, target).float() - largest
+            correct[chunk] = (chosen >= 0).squeeze(1)
+            # Memory traffic dominates, so each pass over the logits works in place or also converts
+            # their type. They become their gradient: (softmax - 1 at the target) x weight.
+            powers = (logits.sub_ if logits.dtype == largest.dtype else logits.sub)(largest).exp_()
+            total = powers.sum(dim=-1, keepdim=True)
+            cross_entropy[chunk] = (total.log() - chosen).squeeze(1)
             if grad_hidden is None:
                 return
-            weight = weights[chunk, None]
-            logits = logits.mul_(weight / total).scatter_add_(1, target, -weight).to(head.dtype)
+            powers.scatter_add_(1, target, -total)
+            torch.mul(powers, weights[chunk, None] / total, out=logits)
+            del powers
             torch.mm(logits, head, out=grad_hidden[chunk])
             if grad_head is None:
                 return

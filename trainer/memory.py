@@ -5,7 +5,7 @@ from typing import Any
 import torch
 
 from nextscale.trainer.batch import PackTensors
-from nextscale.trainer.config import ModelConfig
+from nextscale.trainer.model import Decoder
 from nextscale.trainer.partitions import whole_shape
 
 _USABLE_SHARE = 0.9  # of the memory; the rest is lost to fragmentation
@@ -25,7 +25,7 @@ def layers_to_recompute(engine: Any, pack: PackTensors, has_moments: bool) -> in
     if pack.positions.is_cpu:
         return int(model.num_recomputed)
     spare = max(0, _spare_bytes(engine, device, has_moments))
-    of_layer = layer_bytes(model.config, pack.num_tokens, model.length_gain.dtype)
+    of_layer = layer_bytes(model, pack.num_tokens)
     return max(0, int(model.num_recomputed) - spare // of_layer)
 
 
@@ -41,10 +41,13 @@ def _spare_bytes(engine: Any, device: torch.device, has_moments: bool) -> int:
     return int(_USABLE_SHARE * available) - torch.cuda.max_memory_allocated(device) - of_step
 
 
-def layer_bytes(config: ModelConfig, num_tokens: int, dtype: torch.dtype) -> int:
-    """Return the activations that a layer keeps if it is not recomputed. Compiling saves some."""
+def layer_bytes(model: Decoder, num_tokens: int) -> int:
+    """Return the memory of the activations that a layer keeps if it is not recomputed."""
+    config = model.config
     queries, keys = (n * config.head_dim for n in (config.num_heads, config.num_kv_heads))
-    # Attention keeps its inputs and its output, which is then transposed. Norms keep their inputs.
-    of_attention = 3 * queries + 2 * keys + (queries + keys if config.qk_norm else 0)
-    values = of_attention + 3 * config.hidden_size + 4 * config.intermediate_size
-    return num_tokens * values * dtype.itemsize
+    # The inputs and the output of attention, and the results of the other matrix products.
+    values = 2 * (queries + keys) + config.hidden_size + 2 * config.intermediate_size
+    values += queries + keys if config.qk_norm else 0
+    if not model.is_compiled:  # also the inputs of the products, and the result of SiLU
+        values += queries + 2 * config.hidden_size + 2 * config.intermediate_size
+    return num_tokens * values * model.length_gain.dtype.itemsize

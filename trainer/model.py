@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
-from torch.utils.checkpoint import checkpoint
+from torch.utils.checkpoint import checkpoint, create_selective_checkpoint_contexts
 
 from nextscale.infra.networks.codebook import embed_codes, to_bits
 from nextscale.infra.networks.latent_codebook import LatentCodebook
@@ -34,6 +34,8 @@ Attend = Callable[[Tensor, Tensor, Tensor], Tensor]
 """Attention over queries, keys and values [heads, T, head_dim], with a mask or a cache."""
 Weights = Mapping[str, Callable[[], Tensor]]
 """Functions that read tensors of the decoder by name, so that only one is in memory at a time."""
+# Layers do not use random numbers, so preserving the random state is useless.
+_checkpoint = partial(checkpoint, use_reentrant=False, preserve_rng_state=False)
 
 
 class Attention(nn.Module):
@@ -94,9 +96,16 @@ class Block(nn.Module):
         return x + self.mlp(self.post_attention_layernorm(x))
 
     def compile_parts(self) -> None:
-        """Compile the parts before and after attention, for any T. All layers share the code."""
-        self.before = torch.compile(self.before, dynamic=True)  # type: ignore[method-assign]
-        self.after = torch.compile(self.after, dynamic=True)  # type: ignore[method-assign]
+        """Compile the parts before and after attention, for any T. All layers share the code.
+
+        They keep only the results of matrix products, because fused kernels recompute the other
+        activations at almost no cost. This halves their memory.
+        """
+        products = [torch.ops.aten.mm.default, torch.ops.aten.addmm.default]
+        selective = partial(create_selective_checkpoint_contexts, products)
+        for name in ("before", "after"):
+            part = partial(_checkpoint, getattr(self, name), context_fn=selective)
+            setattr(self, name, torch.compile(part, dynamic=True))
 
 
 class VisionInputs(nn.Module):
@@ -181,6 +190,7 @@ class Decoder(nn.Module):
             self.rows = replace(vocabulary, text_size=len(text_ids) + 1)
         self.row_of_id = nn.Buffer(_rows_of_ids(vocabulary, text_ids), persistent=False)
         self.num_recomputed = 0  # the first layers, which use activation checkpointing
+        self.is_compiled = False
         is_shared = config.head == "shared" and not vocabulary.bitwise
         num_rows = self.rows.size if is_shared else self.rows.first_code
         outputs = vocabulary.code_rows if vocabulary.bitwise else code_dim
@@ -243,6 +253,7 @@ class Decoder(nn.Module):
         for layer in self.layers:
             assert isinstance(layer, Block)
             layer.compile_parts()
+        self.is_compiled = True
 
     def codebook_weights(self, codebook: Tensor) -> Weights:
         """Return the initial visual embeddings for a codebook [code_rows, code_dim].
@@ -276,10 +287,7 @@ class Decoder(nn.Module):
         rotation = rotary(positions, self.config)
         for number, (layer, attend) in enumerate(zip(self.layers, attends, strict=True)):
             if number < self.num_recomputed and torch.is_grad_enabled():
-                # Layers do not use random numbers, so preserving the random state is useless.
-                x = checkpoint(
-                    layer, x, rotation, attend, use_reentrant=False, preserve_rng_state=False
-                )
+                x = _checkpoint(layer, x, rotation, attend)
             else:
                 x = layer(x, rotation, attend)
         return self.norm(x)
