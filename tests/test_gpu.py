@@ -204,12 +204,13 @@ def test_a_training_step(model):
     pack = pack_tensors(layout(documents, model.vocabulary), model.config, 0.9, [("t2i", "a")] * 2)
 
     def step(device):
-        network, totals = move(model, device), StepTotals(torch.device(device))
+        network, totals = move(model, device), StepTotals(torch.device(device), [])
         result = network(on_device := pack.to(torch.device(device)))
         result.loss.backward()
         totals.add(on_device, result)
         gradient = network.layers[0].mlp.up_proj.weight.grad.float().cpu()
-        return totals.reduce(Ranks(0, 1, torch.device(device))).losses()["loss"], gradient
+        totals.reduce(Ranks(0, 1, torch.device(device)))
+        return totals.losses()["loss"], gradient
 
     (loss, gradient), (gpu_loss, gpu_gradient) = on_both(step)
     assert gpu_loss == pytest.approx(loss, rel=0.01)

@@ -49,27 +49,23 @@ def finish_steps(
     ranks: Ranks,
     log: TrainingLog,
     on_step: Callable[[Any, int], None] | None,
-) -> Iterator[Callable[..., None]]:
-    """Yield a function that logs a step, and writes a checkpoint if it is due or ``must_save``.
+) -> Iterator[tuple[Callable[[], bool], Callable[[Any, bool], None]]]:
+    """Yield the function of `watch_sigterm`, and one that logs a step and writes due checkpoints.
 
-    After SIGTERM, it also writes a checkpoint, and raises KeyboardInterrupt on all ranks.
+    The latter also writes a checkpoint if the run stops, on which all ranks must agree.
     """
     output = Path(config.output)
     log.start(state["step"])
-    with watch_sigterm(ranks) as is_stopped:
+    with watch_sigterm() as has_signal:
 
-        def finish(entry: Any, must_save: bool = False) -> None:
+        def finish(entry: Any, stops: bool) -> None:
             log.write(asdict(entry), entry.curves())
             if on_step and ranks.is_first:
                 on_step(entry, steps)
-            stop = is_stopped()
-            is_due = entry.step % config.checkpoint_every == 0 or entry.step == steps
-            if stop or must_save or is_due:
+            if stops or entry.step % config.checkpoint_every == 0 or entry.step == steps:
                 save_engine(output / "checkpoints", engine, state, ranks, config.keep_checkpoints)
-            if stop:
-                raise KeyboardInterrupt
 
-        yield finish
+        yield has_signal, finish
     ranks.watch(None)
 
 

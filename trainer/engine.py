@@ -150,8 +150,8 @@ def set_learning_rate(engine: Any, rate: float) -> None:
         group["lr"] = rate
 
 
-def finish_pass(engine: Any) -> float:
-    """Update the weights after the last backward pass of a step.
+def finish_pass(engine: Any) -> Tensor | float:
+    """Update the weights after the last backward pass of a step, without waiting for the update.
 
     Return the gradient norm before clipping, and 0 after the other passes. If the norm is not
     finite, the run must stop: ZeRO has skipped the step, and without it the weights are NaN.
@@ -159,16 +159,17 @@ def finish_pass(engine: Any) -> float:
     if not engine.is_gradient_accumulation_boundary():
         engine.step()
         return 0.0
+    norm: Tensor | float
     if engine.zero_optimization_stage():
         engine.step()
-        # After a skipped step, ZeRO-3 still reports the norm of the previous one.
-        norm = math.inf if engine.optimizer.overflow else float(engine.get_global_grad_norm())
+        if engine.optimizer.overflow:  # ZeRO-3 then still reports the norm of the previous step
+            return math.inf
+        norm = engine.get_global_grad_norm()
     else:
         gradients = [p.grad for p in engine.parameters() if p.grad is not None]
-        norm = float(nn.utils.get_total_norm(gradients))
+        norm = nn.utils.get_total_norm(gradients)
         engine.step()
-    if math.isfinite(norm):
-        update_matrices(engine)
+    update_matrices(engine)
     return norm
 
 

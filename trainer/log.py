@@ -3,8 +3,11 @@
 from dataclasses import dataclass
 from typing import Any, Literal
 
+import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
+from torch.nn import functional as F
 
 from nextscale.infra.sequence.schedules import MAX_SCALES
 from nextscale.infra.training.distributed import Ranks
@@ -79,13 +82,17 @@ def _loss_curves(losses: dict[str, Any]) -> Curves:
 
 
 class StepTotals:
-    """Sums over a step by modality, scale and label. They stay on the device to avoid a sync."""
+    """Sums over a step by modality, scale and label. They stay on the device until `reduce`.
 
-    def __init__(self, device: torch.device) -> None:
-        # rows: count, weight, weight x loss, loss, correct; columns: text, scales, or a label
-        self.sums = torch.zeros(5, _BINS, dtype=torch.float64, device=device)
-        self.tokens = torch.zeros(1, dtype=torch.float64, device=device)
-        self.by_label: dict[Label, Tensor] = {}
+    ``shared_labels`` numbers the earlier labels, equally on all ranks. `reduce` extends it.
+    """
+
+    def __init__(self, device: torch.device, shared_labels: list[Label]) -> None:
+        self.shared_labels, self.num_tokens = shared_labels, 0
+        self.columns = {label: _BINS + number for number, label in enumerate(shared_labels)}
+        # rows: count, weight, weight x loss, loss, correct; columns: text, scales, and labels
+        self.sums = torch.zeros(5, _BINS + len(shared_labels), dtype=torch.float64, device=device)
+        self.by_label: dict[Label, NDArray[np.float64]] = {}
 
     def add(self, pack: PackTensors, result: TokenLoss) -> None:
         """Add the losses of a pack."""
@@ -94,38 +101,56 @@ class StepTotals:
         rows = torch.stack(
             [torch.ones_like(loss), weight, weight * loss, loss, result.correct.double()]
         )
+        self.num_tokens += pack.num_tokens
         self.sums.index_add_(1, pack.target_scale, rows)
-        self.tokens += pack.num_tokens
         if pack.labels:
-            documents = rows.new_zeros(len(rows), len(pack.labels))
-            documents.index_add_(1, pack.loss_document, rows)
-            for label, sums in zip(pack.labels, documents.T, strict=True):
-                self.by_label[label] = self.by_label.get(label, 0) + sums
+            columns = [self.columns.setdefault(x, _BINS + len(self.columns)) for x in pack.labels]
+            of_document = torch.tensor(columns).to(rows.device, non_blocking=True)
+            self.sums = F.pad(self.sums, (0, _BINS + len(self.columns) - self.sums.shape[1]))
+            self.sums.index_add_(1, of_document[pack.loss_document], rows)
 
-    def reduce(self, ranks: Ranks) -> "StepTotals":
-        """Sum over the ranks, which may have different labels."""
-        self.sums, self.tokens = ranks.total(self.sums), ranks.total(self.tokens)
-        by_label = {label: sums.cpu() for label, sums in self.by_label.items()}
-        self.by_label = {}
-        for labels in ranks.gather_objects(by_label):
-            for label, sums in labels.items():
-                self.by_label[label] = self.by_label.get(label, 0) + sums
-        return self
+    def reduce(self, ranks: Ranks, *numbers: float | Tensor) -> list[float]:
+        """Sum the totals and other ``numbers`` over the ranks, and return the sums of the latter.
+
+        This takes one `all_reduce` and one copy to the host. Only a step in which a label occurs
+        for the first time also gathers objects. All ranks must call this.
+        """
+        width, new_labels = (
+            _BINS + len(self.shared_labels),
+            [*self.columns][len(self.shared_labels) :],
+        )
+        scalars = [
+            value.to(self.sums).view(1)
+            if isinstance(value, Tensor)
+            else self.sums.new_full([1], value)
+            for value in (self.num_tokens, len(new_labels), *numbers)
+        ]
+        totals = ranks.total(torch.cat([*scalars, self.sums[:, :width].flatten()])).cpu()
+        num_tokens, num_new_labels, *others = totals[: len(scalars)].tolist()
+        of_new_labels, self.sums = self.sums[:, width:], totals[len(scalars) :].view(-1, width)
+        self.num_tokens = int(num_tokens)
+        self.by_label = dict(zip(self.shared_labels, self.sums[:, _BINS:].T.numpy(), strict=True))
+        if num_new_labels:
+            own = dict(zip(new_labels, of_new_labels.T.tolist(), strict=True))
+            for of_rank in ranks.gather_objects(own):
+                for label, sums in of_rank.items():
+                    self.by_label[label] = self.by_label.get(label, 0) + np.array(sums)
+            self.shared_labels[:] = self.by_label
+        return others
 
     def log(self, duration_s: float, **measured: Any) -> StepLog:
         """Return the log entry of the step; ``measured`` has its remaining fields."""
-        num_tokens = int(self.tokens)
         return StepLog(
-            num_tokens=num_tokens,
-            tokens_per_s=num_tokens / duration_s,
+            num_tokens=self.num_tokens,
+            tokens_per_s=self.num_tokens / duration_s,
             duration_s=duration_s,
             **self.losses(),
             **measured,
         )
 
     def losses(self) -> dict[str, Any]:
-        """Return the fields of `StepLog` from ``loss`` to ``sources``."""
-        count, weight, weighted, loss, correct = self.sums.cpu()
+        """Return the fields of `StepLog` from ``loss`` to ``sources``, after `reduce`."""
+        count, weight, weighted, loss, correct = self.sums[:, :_BINS]
         means, accuracies = _ratios(loss, count), _ratios(correct, count)
         return {
             "loss": _ratios(weighted.sum()[None], weight.sum()[None])[0] or 0.0,
@@ -140,7 +165,7 @@ class StepTotals:
 
     def _shares(self, part: Literal[0, 1]) -> dict[str, Share]:
         """Return the results by task (part 0) or source (part 1) with a target in this step."""
-        totals: dict[str, Tensor] = {}
+        totals: dict[str, NDArray[np.float64]] = {}
         for label, sums in sorted(self.by_label.items()):
             name = label[part]
             totals[name] = totals.get(name, 0) + sums

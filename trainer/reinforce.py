@@ -161,11 +161,12 @@ def reinforce(
             *(config, ranks, engine, reference, later),
             *(prompts, schedule, weights, get_rewards, state),
         )
-        with finish_steps(config, config.steps, engine, state, ranks, log, on_step) as finish_step:
+        steps = finish_steps(config, config.steps, engine, state, ranks, log, on_step)
+        with steps as (has_signal, finish_step):
             if to_samples and not state["step"]:
                 _log_samples(run, log, to_samples)
             while state["step"] < config.steps:
-                entry = _take_step(run)
+                entry, stops = _take_step(run, has_signal)
                 if not math.isfinite(entry.gradient_norm):  # before a checkpoint stores it
                     raise FloatingPointError(
                         f"step {entry.step} has gradient norm {entry.gradient_norm}: resume from "
@@ -176,7 +177,9 @@ def reinforce(
                 is_saved = entry.step % config.checkpoint_every == 0 or entry.step == config.steps
                 if to_samples and is_saved:
                     _log_samples(run, log, to_samples)
-                finish_step(entry)
+                finish_step(entry, stops)
+                if stops:
+                    raise KeyboardInterrupt
         engine.destroy()
         exported = output / f"model-{state['step']:08d}"
         if ranks.is_first and not (exported / "config.json").exists():
@@ -257,7 +260,8 @@ def _prepare(
     return engine, reference, later.get(config.trained_scales, reference), state
 
 
-def _take_step(run: _Run) -> ReinforceLog:
+def _take_step(run: _Run, has_signal: Callable[[], bool]) -> tuple[ReinforceLog, bool]:
+    """Return the log of a step, and whether any rank has received a signal."""
     config, ranks, state = run.config, run.ranks, run.state
     ranks.watch("sampling")
     start = time.perf_counter()
@@ -287,18 +291,25 @@ def _take_step(run: _Run) -> ReinforceLog:
         "clipped": [loss.is_clipped.double().mean().cpu() for loss in losses],
         **{f"rewards.{name}": [rated.get(name, ()) for rated in rewards] for name in run.weights},
     }
-    everywhere = ranks.gather_objects(values)
-    means = {name: _mean(group for rank in everywhere for group in rank[name]) for name in values}
-    return ReinforceLog(
+    num_lost = sum(not np.isfinite(total).all() for total in totals)
+    own = [(num_lost, has_signal()), *map(_sum_and_count, values.values())]
+    summed = ranks.total(torch.tensor(own, dtype=torch.float64, device=ranks.device))
+    (num_lost, num_signals), *sums = summed.tolist()
+    means = {
+        name: total / count if count else None
+        for name, (total, count) in zip(values, sums, strict=True)
+    }
+    entry = ReinforceLog(
         step=state["step"],
         rewards={name: means.pop(f"rewards.{name}") for name in run.weights},
-        lost_groups=sum(not np.isfinite(g).all() for rank in everywhere for g in rank["reward"]),
+        lost_groups=int(num_lost),
         gradient_norm=norm,
         learning_rate=rate,
         duration_s=time.perf_counter() - start,
         rewards_s=rewarded - sampled,
         **means,
     )
+    return entry, num_signals > 0
 
 
 def _update(
@@ -341,7 +352,7 @@ def _update(
             weights = weights.flatten() * factor * is_complete[i]
             engine.backward(engine(replace(pack, weights=weights), only_codes=True).loss)
             norm = finish_pass(engine)
-    return norm, losses
+    return float(norm), losses
 
 
 @torch.no_grad()
@@ -392,8 +403,8 @@ def _trained_codes(run: _Run, group: ImageGroup) -> PackTensors:
     )
 
 
-def _mean(values: Iterable[Any]) -> float | None:
-    """Return the mean of all finite values, or None."""
+def _sum_and_count(values: Iterable[Any]) -> tuple[float, int]:
+    """Return the sum and the number of all finite values."""
     flat = np.concatenate([np.zeros(0), *(np.ravel(value) for value in values)])
     finite = flat[np.isfinite(flat)]
-    return float(finite.mean()) if finite.size else None
+    return float(finite.sum()), finite.size

@@ -10,13 +10,14 @@ import logging
 import math
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
 import torch
+from torch import Tensor
 
 from nextscale.infra.errors import ConfigError, PackError
 from nextscale.infra.networks.codebook import Codebook
@@ -30,7 +31,7 @@ from nextscale.packing.cost import cost, flop_coefficients
 from nextscale.packing.epochs import packs_at
 from nextscale.packing.packs import Pack, PackMetadata, Packs, open_packs, read_pack
 from nextscale.trainer import codebook
-from nextscale.trainer.batch import PackTensors, pack_tensors
+from nextscale.trainer.batch import Label, PackTensors, pack_tensors
 from nextscale.trainer.checkpoint import finish_steps, keep_schedule, start_engine
 from nextscale.trainer.config import TrainConfig
 from nextscale.trainer.engine import (
@@ -71,6 +72,7 @@ class Run:
     # As in a checkpoint: step, packs_consumed, packs_per_step, epoch, epoch_start, epoch_size,
     # settings, rate_schedule, text_ids, shards, and `OF_PACKS`.
     state: dict[str, Any]
+    labels: list[Label] = field(default_factory=list)  # see `StepTotals`
 
 
 class TrainResult(NamedTuple):
@@ -135,7 +137,8 @@ def _run_steps(
     """Take the remaining steps, with logs and checkpoints, and return the last log entry."""
     config, state, entry = run.config, run.state, None
     batches = read_batches(config, run.packs, run.ranks, state, run.to_tensors)
-    with finish_steps(config, run.steps, run.engine, state, run.ranks, log, on_step) as finish_step:
+    steps = finish_steps(config, run.steps, run.engine, state, run.ranks, log, on_step)
+    with steps as (has_signal, finish_step):
         if state["step"] < run.steps:
             following = next(batches)
             _require_packs(run, following.error)
@@ -143,11 +146,18 @@ def _run_steps(
             run.ranks.watch("a step")
             start, batch = time.perf_counter(), following
             state |= batch.position | {"step": state["step"] + 1}
-            # One step ahead, so that all ranks know of a failed read before a step needs the packs.
-            following = next(batches) if state["step"] < run.steps else batch
-            data_s = time.perf_counter() - start
             rate = config.learning_rate_at(state["step"], run.steps)
-            totals, norm, lacks_packs = _step(run, batch.packs, rate, bool(following.error))
+            totals, own_norm = _step(run, batch.packs, rate)
+            # Now, while the device is busy, and so that all ranks learn of a failed read in time.
+            reading = time.perf_counter()
+            following = next(batches) if state["step"] < run.steps else batch
+            data_s = time.perf_counter() - reading
+            norm, num_signals, num_lacking = totals.reduce(
+                run.ranks,
+                own_norm if run.ranks.is_first else 0,
+                has_signal(),
+                bool(following.error),
+            )
             duration_s = time.perf_counter() - start
             is_saved = state["step"] % config.checkpoint_every == 0 or state["step"] == run.steps
             entry = totals.log(
@@ -166,8 +176,10 @@ def _run_steps(
                     "from the last checkpoint with a lower learning_rate, and its step as "
                     "reschedule_at"
                 )
-            finish_step(entry, must_save=lacks_packs)
-            if lacks_packs:
+            finish_step(entry, num_signals + num_lacking > 0)
+            if num_signals:
+                raise KeyboardInterrupt
+            if num_lacking:
                 _require_packs(run, following.error)
             if is_saved and on_checkpoint:
                 _log_samples(run, log, on_checkpoint)
@@ -199,34 +211,29 @@ def _log_samples(run: Run, log: TrainingLog, on_checkpoint: OnCheckpoint) -> Non
     run.ranks.wait_for_all()
 
 
-def _step(
-    run: Run, batch: Sequence[PackTensors], rate: float, lacks_packs: bool = False
-) -> tuple[StepTotals, float, bool]:
-    """Take an optimizer step on the packs of this rank.
-
-    Return its totals, its gradient norm, and whether any rank ``lacks_packs`` for the next step.
-    """
+def _step(run: Run, batch: Sequence[PackTensors], rate: float) -> tuple[StepTotals, Tensor | float]:
+    """Take an optimizer step on the packs of this rank; return its totals and the gradient norm."""
     engine, ranks = run.engine, run.ranks
     set_learning_rate(engine, rate)
     batch = [pack.to(ranks.device) for pack in batch]
     # Every position has the same influence, so divide by the weight of the whole step. DeepSpeed
     # averages over ranks and micro-batches, which this factor reverts.
-    weight = torch.stack([pack.weights.sum() for pack in batch]).sum()
-    weight, num_lacking = ranks.total(torch.stack([weight, torch.full_like(weight, lacks_packs)]))
+    weight = ranks.total(torch.stack([pack.weights.sum() for pack in batch]).sum())
     factor = ranks.size * len(batch) / weight.clamp_min(1.0)
-    totals = StepTotals(ranks.device)
+    totals = StepTotals(ranks.device, run.labels)
     for pack in batch:
         result = engine(pack)
         engine.backward(result.loss * factor)
         totals.add(pack, result)
         norm = finish_pass(engine)
-    return totals.reduce(ranks), norm, bool(num_lacking)
+    return totals, norm
 
 
 @torch.no_grad()
 def _validate(run: Run) -> dict[str, Any]:
     """Return the losses of all validation packs."""
-    packs, ranks, totals = run.validation_packs, run.ranks, StepTotals(run.ranks.device)
+    packs, ranks = run.validation_packs, run.ranks
+    totals = StepTotals(ranks.device, run.labels)
     assert packs is not None
     ranks.watch("validation")
     for number in range(ranks.rank, packs.num_packs + -packs.num_packs % ranks.size, ranks.size):
@@ -235,7 +242,8 @@ def _validate(run: Run) -> dict[str, Any]:
         result = run.engine(pack)
         if number < packs.num_packs:
             totals.add(pack, result)
-    return totals.reduce(ranks).losses()
+    totals.reduce(ranks)
+    return totals.losses()
 
 
 def _mfu(run: Run, duration_s: float) -> float | None:

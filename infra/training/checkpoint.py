@@ -75,8 +75,8 @@ def _open_locked(folder: Path) -> IO[str]:
 
 
 @contextmanager
-def watch_sigterm(ranks: Ranks) -> Iterator[Callable[[], bool]]:
-    """Yield a function that returns whether any rank has received SIGTERM. All ranks must call it.
+def watch_sigterm() -> Iterator[Callable[[], bool]]:
+    """Yield a function that returns whether this process has received SIGTERM.
 
     The signal, which Slurm sends 30 s before it kills a job, no longer ends the process.
     """
@@ -85,7 +85,7 @@ def watch_sigterm(ranks: Ranks) -> Iterator[Callable[[], bool]]:
     with suppress(ValueError):  # in another thread, which cannot handle signals
         signal.signal(signal.SIGTERM, lambda number, _: signals.append(number))
     try:
-        yield lambda: ranks.largest(len(signals)) > 0
+        yield lambda: bool(signals)
     finally:
         with suppress(ValueError):
             signal.signal(signal.SIGTERM, previous)

@@ -72,7 +72,11 @@ class Ranks(NamedTuple):
 
     def largest(self, value: int) -> int:
         """Return the largest ``value`` of all ranks."""
-        return max(self.gather_objects(value))
+        if self.size == 1:
+            return value
+        values = torch.tensor(value, device=self.device)
+        distributed.all_reduce(values, distributed.ReduceOp.MAX)
+        return int(values)
 
     @torch.no_grad()
     def average_gradients(self, parameters: Iterable[nn.Parameter]) -> None:

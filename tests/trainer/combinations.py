@@ -112,7 +112,7 @@ def train_recipes(recipes: Sequence[str | Path]) -> None:
     """Start or resume each run. The first rank receives SIGTERM in step `STOP`."""
 
     def interrupt(entry: Any, _: int) -> None:
-        if entry.step == STOP:
+        if entry.step == STOP - 1:
             signal.raise_signal(signal.SIGTERM)
 
     with process_group():  # shared, because starting it takes longer than a run

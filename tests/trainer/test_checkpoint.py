@@ -160,7 +160,7 @@ def test_sigterm_ends_a_run_with_a_checkpoint(uninterrupted, log_of, tmp_path):
     config = replace(whole, output=str(tmp_path / "run"), checkpoint_every=100)
     before = signal.getsignal(signal.SIGTERM)
     with pytest.raises(KeyboardInterrupt):
-        train(config, lambda entry, _: entry.step == 5 and signal.raise_signal(signal.SIGTERM))
+        train(config, lambda entry, _: entry.step == 4 and signal.raise_signal(signal.SIGTERM))
     assert signal.getsignal(signal.SIGTERM) is before
     resumed = train(config)
     assert resumed.resumed_from == 5
@@ -175,7 +175,7 @@ from nextscale.trainer.config import TrainConfig
 from nextscale.trainer.train import train
 
 def signal_all(entry, steps):
-    if entry.step == 5:
+    if entry.step == 4:
         code = f"import os; os.killpg({os.getpid()}, {signal.SIGTERM:d})"
         subprocess.run([sys.executable, "-S", "-c", code], start_new_session=True)
         time.sleep(0.5)  # for the workers to die

@@ -36,5 +36,5 @@ def test_many_small_gradients_in_bf16_are_added_up_in_fp32(zero_stage):
             loss = engine(torch.tensor([[value]], dtype=torch.bfloat16, device=ranks.device)).sum()
             engine.backward(loss * len(values))  # which divides by their number
             norm = finish_pass(engine)
-        assert norm == pytest.approx(sum(values), rel=1e-3)
+        assert float(norm) == pytest.approx(sum(values), rel=1e-3)
         engine.destroy()

@@ -1,15 +1,24 @@
 """The log entry of a step: losses by modality, scale, task and source."""
 
+from collections import Counter
+from unittest.mock import patch
+
 import numpy as np
 import pytest
 import torch
+from torch import distributed
 
 from nextscale.infra.sequence.layout import Image, Text, Vocabulary, layout
+from nextscale.infra.training.distributed import Ranks, join_ranks
 from nextscale.trainer import log
 from nextscale.trainer.batch import pack_tensors
 from nextscale.trainer.config import ModelConfig
 from nextscale.trainer.loss import TokenLoss
+from tests.processes import run_code
 from tests.schedules import first_scales
+from tests.simulated_gpu import simulate_gpu
+
+ALONE = Ranks(0, 1, torch.device("cpu"))
 
 
 def _entry():
@@ -22,13 +31,14 @@ def _entry():
     # text costs 1 and is right, the 1 x 1 code costs 2 and is wrong, scale 2 costs 4, half right
     cost = torch.tensor([1.0, 2.0, 4.0])[scale]
     correct = (scale == 0) | ((scale == 2) & (torch.arange(len(scale)) % 2 == 0))
-    totals = log.StepTotals(torch.device("cpu"))
+    totals = log.StepTotals(ALONE.device, [])
     for _ in range(2):
         totals.add(pack, TokenLoss((pack.weights * cost).sum(), cost, correct))
     return _log(totals)
 
 
-def _log(totals):
+def _log(totals, ranks=ALONE):
+    totals.reduce(ranks)
     return totals.log(
         step=1,
         packs_consumed=2,
@@ -61,7 +71,7 @@ def test_losses_per_task_and_source_add_up_to_the_whole():
     documents = [document(4, 0), document(6, 1), document(3, 2), document(1, 3)]
     pack = pack_tensors(layout(documents, Vocabulary(9, 9)), ModelConfig(), 1.0, labels)
     cost = torch.tensor([1.0, 2.0, 3.0])[pack.loss_document]
-    totals = log.StepTotals(torch.device("cpu"))
+    totals = log.StepTotals(ALONE.device, [])
     for _ in range(2):
         totals.add(pack, TokenLoss(cost.sum(), cost, pack.loss_document == 1))
     entry = _log(totals)
@@ -80,6 +90,60 @@ def test_losses_per_task_and_source_add_up_to_the_whole():
 
 def test_a_modality_that_is_absent_has_no_loss():
     pack = pack_tensors(layout([[Text(np.arange(3))]], Vocabulary(9, 9)), ModelConfig(), 1.0)
-    totals = log.StepTotals(torch.device("cpu"))
+    totals = log.StepTotals(ALONE.device, [])
     totals.add(pack, TokenLoss(torch.tensor(2.0), torch.ones(2), torch.ones(2, dtype=torch.bool)))
     assert _log(totals).vision_loss is None
+
+
+def _labelled_totals(labels, shared_labels, device="cpu"):
+    """Return the totals of a document for each label, whose loss is the length of its source."""
+    documents = [[Text(np.arange(3))] for _ in labels]
+    pack = pack_tensors(layout(documents, Vocabulary(9, 9)), ModelConfig(), 1.0, labels)
+    cost = torch.tensor([float(len(source)) for _, source in labels])[pack.loss_document]
+    totals, cost = log.StepTotals(torch.device(device), shared_labels), cost.to(device)
+    totals.add(pack.to(torch.device(device)), TokenLoss(cost.sum(), cost, cost > 1))
+    return totals
+
+
+def test_the_log_and_the_signals_of_a_step_are_one_small_copy_to_the_host():
+    labels = [("t2i", "a" * length) for length in range(1, 11)]
+    with simulate_gpu() as transfers:
+        totals = _labelled_totals(labels * 5, list(labels), "cuda")
+        norm = torch.full((), 1.5, device="cuda")
+        assert transfers.num_waits == 0
+        assert totals.reduce(Ranks(0, 1, torch.device("cuda")), norm, True) == [1.5, 1]
+        assert totals.losses()["sources"]["aaa"] == log.Share(10, 3.0, 1.0)
+    assert transfers.num_waits == 1
+    assert transfers.bytes_to_host < 2000
+
+
+def log_on_two_ranks():
+    """Both ranks know other labels at first. Only steps with a new label may gather objects."""
+    steps = [  # the sources of each rank, and whether any of them is new
+        (["bb", "a"], ["ccc", "bb"], True),
+        (["ccc"], ["a", "a"], False),
+        (["a"], ["dddd", "bb"], True),
+        (["dddd"], ["dddd"], False),
+    ]
+    shared_labels = []
+    with join_ranks("cpu") as ranks:
+        for *sources, has_new_label in steps:
+            totals = _labelled_totals([("t2i", s) for s in sources[ranks.rank]], shared_labels)
+            with (
+                patch("torch.distributed.all_reduce", wraps=distributed.all_reduce) as reduce,
+                patch(
+                    "torch.distributed.all_gather_object", wraps=distributed.all_gather_object
+                ) as gather,
+            ):
+                assert totals.reduce(ranks, ranks.rank == 1) == [1]
+            assert (reduce.call_count, gather.call_count) == (1, has_new_label)
+            counts = Counter(sources[0] + sources[1])
+            assert totals.losses()["sources"] == {
+                name: log.Share(2 * count, len(name), len(name) > 1)
+                for name, count in counts.items()
+            }
+
+
+@pytest.mark.integration
+def test_ranks_with_different_labels_use_one_all_reduce():
+    run_code("from tests.trainer.test_log import log_on_two_ranks as run; run()", num_ranks=2)

@@ -272,7 +272,7 @@ def test_packs_that_are_appended_in_a_later_epoch_are_read_at_its_end(config, lo
 @pytest.mark.integration
 def test_the_learning_rates_of_a_run_only_change_on_request(config, log_of):
     def stop(entry, _):
-        if entry.step in (2, 3):
+        if entry.step in (1, 3):  # the signal arrives in the next step
             signal.raise_signal(signal.SIGTERM)
 
     config = replace(config, steps=99, epochs=2, decay="cosine")  # 6 steps
@@ -295,12 +295,12 @@ def test_the_learning_rates_of_a_run_only_change_on_request(config, log_of):
         train(config)
     with pytest.raises(KeyboardInterrupt):
         train(replace(config, steps=6), stop)
-    train(replace(config, reschedule_at=3))
-    progress = [1 / 7, 2 / 7, 3 / 7, *(step / 9 for step in range(4, 9))]
+    train(replace(config, reschedule_at=4))
+    progress = [1 / 7, 2 / 7, 3 / 7, 4 / 7, *(step / 9 for step in range(5, 9))]
     expected = 0.005 * (1 + np.cos(np.pi * np.array(progress)))
     assert [entry["learning_rate"] for entry in log_of(config)] == pytest.approx(expected)
-    with pytest.raises(ConfigError, match="reschedule_at to 8"):  # the request was for step 3
-        train(replace(config, reschedule_at=3, epochs=3))
+    with pytest.raises(ConfigError, match="reschedule_at to 8"):  # the request was for step 4
+        train(replace(config, reschedule_at=4, epochs=3))
 
 
 def test_seeds_give_different_runs_from_the_same_weights(trained, tmp_path, log_of):

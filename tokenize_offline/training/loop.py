@@ -189,11 +189,11 @@ class Loop:
             self.task.on_step(stage, start)
         self.ranks.wait_for_all()  # some may prepare the stage for longer
         means, batches = StepMeans(), self._batches(stage, start, steps)
-        with closing(batches), watch_sigterm(self.ranks) as is_stopped:
+        with closing(batches), watch_sigterm() as has_signal:
             for step in range(start, steps):
                 self.ranks.watch(f"a step of {stage}")
                 self._step(stage, step, batches, means)
-                taken, stop = step + 1, is_stopped()
+                taken, stop = step + 1, self.ranks.largest(int(has_signal())) > 0
                 save = stop or taken == steps or recipe.is_save_step(stage, taken)
                 report = save or taken % recipe.log_every == 0
                 if report:
