@@ -2,10 +2,12 @@
 
 ``engine/`` contains parameters and optimizer state, partitioned for a number of ranks.
 Before a run with another number of ranks resumes, they are converted once into ``universal/``.
+With an output in a store, each machine converts a temporary copy.
 ``state.json`` contains the learning rates and checksums of all weights, which a resume verifies.
 """
 
 import pickle
+import re
 import shutil
 import subprocess
 import sys
@@ -13,6 +15,7 @@ import tempfile
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import asdict
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +23,8 @@ import torch
 from torch.utils.serialization import config as serialization_config
 
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.store.folders import Location, download_files, is_url, locate
+from nextscale.infra.store.storage import Storage
 from nextscale.infra.training.checkpoint import (
     checksum,
     damaged_checkpoint,
@@ -29,6 +34,7 @@ from nextscale.infra.training.checkpoint import (
 )
 from nextscale.infra.training.distributed import TIMEOUT, Ranks
 from nextscale.infra.training.log import TrainingLog
+from nextscale.infra.training.remote import machine_folder, upload_checkpoint
 from nextscale.packing.packs import CODEBOOK
 from nextscale.trainer import codebook
 from nextscale.trainer.config import LoopConfig
@@ -54,7 +60,6 @@ def finish_steps(
 
     The latter also writes a checkpoint if the run stops, on which all ranks must agree.
     """
-    output = Path(config.output)
     log.start(state["step"])
     with watch_sigterm() as has_signal:
 
@@ -63,16 +68,16 @@ def finish_steps(
             if on_step and ranks.is_first:
                 on_step(entry, steps)
             if stops or entry.step % config.checkpoint_every == 0 or entry.step == steps:
-                save_engine(output / "checkpoints", engine, state, ranks, config.keep_checkpoints)
+                save_engine(config, engine, state, ranks, log)
 
         yield has_signal, finish
     ranks.watch(None)
 
 
 def save_engine(
-    folder: Path, engine: Any, state: Mapping[str, Any], ranks: Ranks, keep: int
+    config: LoopConfig, engine: Any, state: Mapping[str, Any], ranks: Ranks, log: TrainingLog
 ) -> None:
-    """Write a checkpoint of ``engine`` and keep the newest ``keep``. All ranks must call this."""
+    """Write a checkpoint of ``engine`` and remove the oldest. All ranks must call this."""
     ranks.watch("a checkpoint")
     latents = engine.module.vision.latents
 
@@ -83,7 +88,11 @@ def save_engine(
 
     state = {**state, "ranks": ranks.size, "checksums": _checksums(engine)}
     state["has_calibration"] = latents is not None
-    save_checkpoint(folder, state["step"], state, write_files, ranks, keep)
+    folder, keep = locate(config.output, "checkpoints"), config.keep_checkpoints
+    if isinstance(folder, Path):
+        save_checkpoint(folder, state["step"], state, write_files, ranks, keep)
+    else:
+        upload_checkpoint(folder, state["step"], state, write_files, ranks, keep, log)
 
 
 def _checksums(engine: Any) -> dict[str, list[int]]:
@@ -119,7 +128,7 @@ def start_engine(
     model: Decoder,
     config: LoopConfig,
     ranks: Ranks,
-    checkpoint: Path | None,
+    checkpoint: Location | None,
     state: Mapping[str, Any],
 ) -> Any:
     """Return the engine, with the weights and the optimizer of ``checkpoint`` if there is one.
@@ -128,14 +137,16 @@ def start_engine(
     """
     if checkpoint is None:
         return _build_together(model, config, ranks)
-    universal = _convert_partitions(checkpoint, state, ranks)
-    engine = _build_together(model, config, ranks, universal)
-    try:
-        _load_engine(checkpoint, engine)
-        if universal:
-            _load_frozen(checkpoint, engine)
-    except (OSError, RuntimeError, EOFError, pickle.UnpicklingError) as error:
-        raise damaged_checkpoint(checkpoint, error) from None
+    # Without ZeRO, every rank has the same state, and any number of them can load it.
+    universal = state["ranks"] != ranks.size and state["settings"]["zero_stage"] > 0
+    with _open_files(checkpoint, universal, ranks) as folder:
+        engine = _build_together(model, config, ranks, universal)
+        try:
+            _load_engine(folder, engine)
+            if universal:
+                _load_frozen(folder, engine)
+        except (OSError, RuntimeError, EOFError, pickle.UnpicklingError) as error:
+            raise damaged_checkpoint(checkpoint, error) from None
     restored = _checksums(engine)
     with ranks.raise_on_all_ranks():
         verify_checksums(checkpoint, state["checksums"], restored)
@@ -153,37 +164,52 @@ def _build_together(
     return engine
 
 
-def _convert_partitions(checkpoint: Path, state: Mapping[str, Any], ranks: Ranks) -> bool:
-    """Convert a checkpoint of another number of ranks. Return whether that was necessary.
+@contextmanager
+def _open_files(checkpoint: Location, universal: bool, ranks: Ranks) -> Iterator[Path]:
+    """Yield a local folder with the checkpoint, converted for any number of ranks if ``universal``.
 
-    All ranks must call this. Without ZeRO, every rank has the same state, and any number can load
-    it. Raises ConfigError for a damaged checkpoint.
+    All ranks must call this. Raises ConfigError for a damaged checkpoint.
     """
-    if state["ranks"] == ranks.size or not state["settings"]["zero_stage"]:
-        return False
+    if is_url(checkpoint):
+        with machine_folder(ranks, partial(_download, str(checkpoint), universal)) as folder:
+            yield folder
+        return
     with ranks.raise_on_all_ranks():
-        if ranks.is_first and not (checkpoint / _UNIVERSAL).exists():
-            _write_universal(checkpoint)
-    return True
+        if universal and ranks.is_first and not Path(checkpoint, _UNIVERSAL).exists():
+            _convert_partitions(Path(checkpoint), checkpoint)
+    yield Path(checkpoint)
 
 
-def _write_universal(checkpoint: Path) -> None:
+def _download(checkpoint: str, universal: bool, folder: Path, ranks: list[int]) -> None:
+    """Download what these ranks load. Of other partitions, DeepSpeed only needs the names."""
+
+    def is_needed(name: str) -> bool:
+        partition = re.search(r"zero_pp_rank_(\d+)_", name)
+        return universal or partition is None or int(partition[1]) in ranks
+
+    download_files(Storage(checkpoint), folder, is_needed)
+    if universal:
+        _convert_partitions(folder, checkpoint)
+
+
+def _convert_partitions(folder: Path, checkpoint: Location) -> None:
+    """Write ``universal/`` into the local ``folder`` of a checkpoint."""
     # A new folder, because the conversion of a killed run may still be writing to its own.
-    writing = Path(tempfile.mkdtemp(prefix=f".{_UNIVERSAL}.", dir=checkpoint))
+    writing = Path(tempfile.mkdtemp(prefix=f".{_UNIVERSAL}.", dir=folder))
     # The conversion starts processes, which must not inherit this process group.
     run = [sys.executable, "-m", "deepspeed.checkpoint.ds_to_universal"]
-    folders = ["--input_folder", str(checkpoint / _TAG), "--output_folder", str(writing)]
+    folders = ["--input_folder", str(folder / _TAG), "--output_folder", str(writing)]
     done = subprocess.run(
         [*run, *folders, "--inject_missing_state"], check=False, capture_output=True, text=True
     )
     if done.returncode:
         raise damaged_checkpoint(checkpoint, done.stderr[-500:])
-    writing.rename(checkpoint / _UNIVERSAL)
-    for unfinished in checkpoint.glob(f".{_UNIVERSAL}.*"):
+    writing.rename(folder / _UNIVERSAL)
+    for unfinished in folder.glob(f".{_UNIVERSAL}.*"):
         shutil.rmtree(unfinished, ignore_errors=True)
 
 
-def _load_engine(checkpoint: Path, engine: Any) -> None:
+def _load_engine(folder: Path, engine: Any) -> None:
     """Restore parameters and optimizer state."""
     groups = engine.optimizer.param_groups
     names = ("weight_decay", "betas", "is_muon")
@@ -192,9 +218,9 @@ def _load_engine(checkpoint: Path, engine: Any) -> None:
     tag = _UNIVERSAL if universal else _TAG
     # Every rank reads all weights. Mapped files are in the host's memory once, and only as a cache.
     with serialization_config.patch("load.mmap", engine.device.type != "cpu"):
-        path, _ = engine.load_checkpoint(str(checkpoint), tag=tag)
+        path, _ = engine.load_checkpoint(str(folder), tag=tag)
     if path is None:
-        raise damaged_checkpoint(checkpoint, "files are missing")
+        raise FileNotFoundError("files are missing")
     # The settings of this run apply, not those of the checkpoint. (From a converted checkpoint,
     # DeepSpeed 0.19 also gives all groups the settings of the first.)
     for group, ours in zip(engine.optimizer.param_groups, settings, strict=True):
@@ -205,10 +231,10 @@ def _load_engine(checkpoint: Path, engine: Any) -> None:
             moments["step"] = moments["step"].clone()
 
 
-def _load_frozen(checkpoint: Path, engine: Any) -> None:
+def _load_frozen(folder: Path, engine: Any) -> None:
     """Restore frozen parameters and buffers, which a converted checkpoint does not contain."""
     tensors = engine.module.state_dict(keep_vars=True)
     if frozen := [name for name, tensor in tensors.items() if not tensor.requires_grad]:
-        stored = stored_weights(checkpoint / _TAG, engine.zero_optimization_stage())
+        stored = stored_weights(folder / _TAG, engine.zero_optimization_stage())
         for name in frozen:
             write_weight(tensors[name], stored[name].contiguous())

@@ -85,7 +85,7 @@ class ModelConfig:
 class LoopConfig:
     """Settings of the loop and the optimizer, which all trainings of the decoder share."""
 
-    output: FilePath  # folder for the logs and checkpoints/; an existing run is resumed
+    output: FilePath  # folder or s3:// for the logs and checkpoints/; an existing run is resumed
     steps: int
     micro_batches: int = 1  # packs per rank and step
     learning_rate: float = 1e-4
@@ -124,8 +124,8 @@ class LoopConfig:
             raise ValueError(
                 f"warmup_steps is {self.warmup_steps}: use less than the steps, {self.steps}"
             )
-        if "://" in self.output:
-            raise ValueError(f"output is {self.output}: use a local (or mounted) folder")
+        if "://" in self.output and not self.output.startswith("s3://"):
+            raise ValueError(f"output is {self.output}: use a local (or mounted) folder, or s3://")
         if not all(0 <= beta < 1 for beta in self.betas):
             raise ValueError(f"betas are {self.betas}: use numbers in [0, 1)")
 

@@ -10,6 +10,7 @@ import io
 import json
 import os
 import shutil
+import tempfile
 from contextlib import redirect_stderr, redirect_stdout
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -23,7 +24,18 @@ from nextscale.infra.config import build
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.networks.latent_codebook import LatentCodebook
 from nextscale.infra.sequence.layout import Vocabulary
+from nextscale.infra.store.folders import (
+    Location,
+    cached_folder,
+    download_files,
+    is_url,
+    list_files,
+    locate,
+    upload_files,
+)
+from nextscale.infra.store.storage import Storage
 from nextscale.infra.training.checkpoint import (
+    STATE,
     checksum,
     damaged_checkpoint,
     read_state,
@@ -37,6 +49,7 @@ from nextscale.trainer.model import Decoder, Weights
 CONFIG = "config.json"
 OF_PACKS = ("level", "schedules", "bitwise", "chat")
 """Metadata that a model takes from its packs, by way of the state of its checkpoint."""
+_UNFINISHED = f".{CONFIG}.writing"  # marks the files of a killed export as ours
 _LATER = "later_scales"  # folder of the model for the scales that `reinforce` has not trained
 
 
@@ -65,29 +78,53 @@ class ModelMetadata:
         return Vocabulary(self.num_codes, self.text_vocab_size, self.bitwise)
 
 
-def export(checkpoint: str | Path, folder: str | Path, dtype: torch.dtype = torch.bfloat16) -> None:
+def export(checkpoint: Location, folder: Location, dtype: torch.dtype = torch.bfloat16) -> None:
     """Write the model of a training checkpoint into ``folder``; the config comes last.
 
-    Raises ConfigError if the checkpoint is invalid, or the folder already contains a model.
+    Both may be URLs. Raises ConfigError if the checkpoint is invalid, or the folder already
+    contains a model.
     """
-    checkpoint, folder = Path(checkpoint), Path(folder)
-    if not (checkpoint / "state.json").is_file():
-        latest = max(checkpoint.glob("**/step-*/state.json"), default=None)
-        advice = latest.parent if latest else "a folder step-… in the checkpoints of a run"
+    source, target = Storage(str(checkpoint)), Storage(str(folder))
+    if not source.exists(STATE):
+        states = [path for path, _, _ in source.find() if Path(path).match(f"step-*/{STATE}")]
+        advice: object = "a folder step-… in the checkpoints of a run"
+        if states:
+            advice = locate(checkpoint, os.path.dirname(states[-1]))
         raise ConfigError(f"{checkpoint} is not a checkpoint: use {advice}")
     state = read_state(checkpoint)
-    if folder.exists() and not folder.is_dir():
+    if target.is_file():
         raise ConfigError(f"{folder} is a file: use a folder")
-    if (folder / CONFIG).exists():
+    names = target.names()
+    if CONFIG in names:
         raise ConfigError(f"{folder} already contains a model: use another folder, or remove it")
-    temporary = folder / f".{CONFIG}.writing"  # marks the files of a killed export as ours
-    if not temporary.exists() and (other := next(folder.glob("*.safetensors*"), None)):
-        raise ConfigError(f"{folder} already contains {other.name}: use another folder")
+    weights = [name for name in names if ".safetensors" in name]
+    if weights and _UNFINISHED not in names:
+        raise ConfigError(f"{folder} already contains {weights[0]}: use another folder")
+    if not target.is_local:
+        target.check(writable=True)
+    with tempfile.TemporaryDirectory(prefix="nextscale-") as temporary:
+        files = Path(checkpoint) if source.is_local else Path(temporary, "checkpoint")
+        model = Path(folder) if target.is_local else Path(temporary, "model")
+        if not source.is_local:
+            download_files(source, files)
+        _write_model(checkpoint, files, state, model, dtype)
+        if not target.is_local:
+            target.write(_UNFINISHED, b"")
+            for name in weights:
+                target.remove(name)
+            upload_files(model, target, sorted(list_files(model), key=lambda name: name == CONFIG))
+            target.remove(_UNFINISHED)
+
+
+def _write_model(
+    checkpoint: Location, files: Path, state: dict[str, Any], folder: Path, dtype: torch.dtype
+) -> None:
+    """Write the model of a checkpoint, whose local copy is ``files``, into a local folder."""
     try:
         settings = state["settings"]
         shape = dict(settings["model"])
         code_dim = shape.pop("code_dim")
-        weights = stored_weights(checkpoint / "engine", settings["zero_stage"])
+        weights = stored_weights(files / "engine", settings["zero_stage"])
         masters = {name: master for name, (master, _) in state["checksums"].items()}
         found = {name: checksum(values.contiguous()) for name, values in weights.items()}
         num_rows, bitwise = weights["vision.codebook"].shape[0], state["bitwise"]
@@ -112,11 +149,11 @@ def export(checkpoint: str | Path, folder: str | Path, dtype: torch.dtype = torc
         state.get("chat", False),
         state.get("has_calibration", False),
     )
-    latents = _read_latents(checkpoint, metadata)
+    latents = _read_latents(files, metadata)
     folder.mkdir(parents=True, exist_ok=True)
-    temporary.touch()
+    (temporary := folder / _UNFINISHED).touch()
     if metadata.trained_scales:
-        source, later = later_scales(settings["reference"]), folder / _LATER
+        source, later = later_scales(local_model(settings["reference"])), folder / _LATER
         later.mkdir(exist_ok=True)
         for path in (*source.glob("*.safetensors*"), source / CONFIG):
             shutil.copyfile(path, later / path.name)
@@ -155,6 +192,17 @@ def _save(weights: dict[str, Any], folder: Path, dtype: torch.dtype) -> None:
     if split.is_sharded:
         index = {"metadata": split.metadata, "weight_map": split.tensor_to_filename}
         (folder / "model.safetensors.index.json").write_text(json.dumps(index, indent=2) + "\n")
+
+
+def local_model(folder: Location) -> Path:
+    """Return the folder of a model, or a cached copy if it is a URL. Raises ConfigError."""
+    if not is_url(folder):
+        return Path(folder)
+    storage = Storage(str(folder))
+    storage.check()
+    if not storage.exists(CONFIG):
+        raise ConfigError(f"{folder} has no {CONFIG}: use a folder of `nextscale model export`")
+    return cached_folder(storage)
 
 
 def is_exported(folder: str | Path) -> bool:

@@ -18,12 +18,19 @@ from torch import Tensor
 
 from nextscale.infra.config import build
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.networks.hub import find_checkpoint, without_revision
+from nextscale.infra.networks.hub import Checkpoint, find_checkpoint, without_revision
 from nextscale.infra.schema import QWEN_VOCABULARY_ID, vocabulary_id
+from nextscale.infra.store.folders import Location, is_url
 from nextscale.infra.training.checkpoint import read_state
 from nextscale.packing.packs import PackMetadata
 from nextscale.trainer.config import ModelConfig, TrainConfig
-from nextscale.trainer.export import is_exported, open_model, read_model_metadata, stored_tensors
+from nextscale.trainer.export import (
+    is_exported,
+    local_model,
+    open_model,
+    read_model_metadata,
+    stored_tensors,
+)
 from nextscale.trainer.model import NEW_PARTS, Decoder, Weights
 
 # Prefixes of the language model in checkpoints of Qwen2.5 and Qwen2.5-VL.
@@ -42,7 +49,7 @@ _FIELDS = {
 }
 
 
-def with_initial_shape(config: TrainConfig, checkpoint: Path | None = None) -> TrainConfig:
+def with_initial_shape(config: TrainConfig, checkpoint: Location | None = None) -> TrainConfig:
     """Return the settings with the `ModelConfig` of ``initialise_from``, if there is one.
 
     A run that resumes reads it from its ``checkpoint``. Raises ConfigError if the recipe sets a
@@ -53,7 +60,7 @@ def with_initial_shape(config: TrainConfig, checkpoint: Path | None = None) -> T
     if checkpoint is not None:
         stored = read_state(checkpoint)["settings"]["model"]
         theirs = build(ModelConfig, {k: v for k, v in stored.items() if k != "code_dim"})
-    elif is_exported(folder := find_checkpoint(config.initialise_from).download(_CONFIG, also=())):
+    elif is_exported(folder := _find_model(config.initialise_from).download(_CONFIG, also=())):
         theirs = replace(read_model_metadata(folder).model, init_std=config.model.init_std)
     else:
         theirs = model_config(folder, config.model)
@@ -75,7 +82,7 @@ def initial_weights(model: Decoder, config: TrainConfig, packs: PackMetadata) ->
     Raises ConfigError if its tokenizer or vocabulary differs from the packs.
     """
     source = str(config.initialise_from)
-    folder = find_checkpoint(source).download(("*.safetensors",), also=_CONFIG)
+    folder = _find_model(source).download(("*.safetensors",), also=_CONFIG)
     if not is_exported(folder):
         if not config.same_vocabulary:
             _check_vocabulary(source, folder, packs.vocabulary_id)
@@ -98,6 +105,10 @@ def initial_weights(model: Decoder, config: TrainConfig, packs: PackMetadata) ->
         return weights[name]()[initial.row_of_id[: len(model.get_parameter(name))]]
 
     return {**weights, **{name: partial(read_all_rows, name) for name in _TABLES}}
+
+
+def _find_model(name: str) -> Checkpoint:
+    return find_checkpoint(str(local_model(name)) if is_url(name) else name)
 
 
 def _check_vocabulary(source: str, folder: Path, packs: str) -> None:

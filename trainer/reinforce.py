@@ -10,7 +10,6 @@ import math
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
-from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
 import numpy as np
@@ -22,9 +21,17 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.recipe_paths import as_written
 from nextscale.infra.schema import digest
 from nextscale.infra.sequence.schedules import Schedule
-from nextscale.infra.training.checkpoint import checksum, list_checkpoints, lock_folder, read_state
+from nextscale.infra.store.folders import Location, locate
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.training.checkpoint import (
+    checkpoint_name,
+    checksum,
+    newest_checkpoint,
+    read_state,
+)
 from nextscale.infra.training.distributed import Ranks
 from nextscale.infra.training.log import Curves, TrainingLog
+from nextscale.infra.training.remote import open_output
 from nextscale.infra.training.trackers import Sample
 from nextscale.trainer.batch import PackTensors, pack_tensors
 from nextscale.trainer.checkpoint import finish_steps, keep_schedule, start_engine
@@ -37,9 +44,11 @@ from nextscale.trainer.engine import (
     set_learning_rate,
 )
 from nextscale.trainer.export import (
+    CONFIG,
     OF_PACKS,
     export,
     load_for_sampling,
+    local_model,
     open_model,
     read_model_metadata,
 )
@@ -133,7 +142,7 @@ def reinforce(
     get_rewards: GetRewards,
     on_step: Callable[[ReinforceLog, int], None] | None = None,
     to_samples: ToSamples | None = None,
-) -> Path:
+) -> Location:
     """Start or resume a run, and return the folder of the exported model.
 
     ``prompts`` are used in turn. ``weights`` are those of the rewards by name. ``to_samples``
@@ -149,12 +158,7 @@ def reinforce(
         )
     if config.num_threads:
         torch.set_num_threads(config.num_threads)
-    output = Path(config.output)
-    with (
-        process_group() as ranks,
-        lock_folder(output, ranks),
-        TrainingLog(output, config, ranks) as log,
-    ):
+    with process_group() as ranks, open_output(config.output, config, ranks) as log:
         config = for_device(config, ranks.device)
         engine, reference, later, state = _prepare(config, schedule, ranks)
         run = _Run(
@@ -181,9 +185,9 @@ def reinforce(
                 if stops:
                     raise KeyboardInterrupt
         engine.destroy()
-        exported = output / f"model-{state['step']:08d}"
-        if ranks.is_first and not (exported / "config.json").exists():
-            export(list_checkpoints(output / "checkpoints")[-1], exported)
+        exported = locate(config.output, f"model-{state['step']:08d}")
+        if ranks.is_first and not Storage(str(exported)).exists(CONFIG):
+            export(locate(config.output, "checkpoints", checkpoint_name(state["step"])), exported)
         ranks.wait_for_all()
     return exported
 
@@ -220,13 +224,14 @@ def _prepare(
     config: ReinforceConfig, schedule: Schedule, ranks: Ranks
 ) -> tuple[Any, Decoder, Decoder, dict[str, Any]]:
     """Return the engine, the reference, the model of later scales, and the state."""
-    metadata, output = read_model_metadata(config.model), Path(config.output)
+    folder = local_model(config.model)
+    metadata = read_model_metadata(folder)
     if metadata.trained_scales not in (0, config.trained_scales):
         raise ConfigError(
             f"trained_scales is {config.trained_scales}, but {config.model} was trained with "
             f"{metadata.trained_scales}: use the same number"
         )
-    model, weights = open_model(config.model)
+    model, weights = open_model(folder)
     settings = {
         "tokenizer": metadata.tokenizer_id,
         "vocabulary": metadata.vocabulary_id,
@@ -244,7 +249,7 @@ def _prepare(
             for name in ("group_size", "trained_scales", "seed", "optimizer")
         },
     }
-    newest = next(reversed(list_checkpoints(output / "checkpoints")), None)
+    newest = newest_checkpoint(config.output)
     state: dict[str, Any] = {"step": 0, "settings": settings}
     state |= {key: getattr(metadata, key) for key in ("text_ids", *OF_PACKS)}
     if newest:
@@ -255,7 +260,7 @@ def _prepare(
     keep_schedule(config, config.steps, state)
     prepare_model(model, weights, config, ranks.device)
     engine = start_engine(model, config, ranks, newest, state)
-    reference, later = load_for_sampling(config.model, ranks.device)
+    reference, later = load_for_sampling(folder, ranks.device)
     reference.requires_grad_(False)
     return engine, reference, later.get(config.trained_scales, reference), state
 

@@ -12,7 +12,6 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from functools import partial
-from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -23,9 +22,11 @@ from nextscale.infra.errors import ConfigError, PackError
 from nextscale.infra.networks.codebook import Codebook
 from nextscale.infra.networks.latent_codebook import LatentCodebook
 from nextscale.infra.sequence.layout import Text, Vocabulary, layout
-from nextscale.infra.training.checkpoint import list_checkpoints, lock_folder, read_state
+from nextscale.infra.store.folders import Location, locate
+from nextscale.infra.training.checkpoint import checkpoint_name, newest_checkpoint, read_state
 from nextscale.infra.training.distributed import Ranks
-from nextscale.infra.training.log import TrainingLog
+from nextscale.infra.training.log import LOG, TrainingLog
+from nextscale.infra.training.remote import open_output
 from nextscale.infra.training.trackers import Sample
 from nextscale.packing.cost import cost, flop_coefficients
 from nextscale.packing.epochs import packs_at
@@ -53,7 +54,7 @@ logger = logging.getLogger(__name__)
 
 OnStep = Callable[[StepLog, int], None]
 """Called on the first rank after every step, with the number of steps of the whole run."""
-OnCheckpoint = Callable[[Path], Mapping[str, Sample]]
+OnCheckpoint = Callable[[Location], Mapping[str, Sample]]
 """Called on the first rank with the folder of each new checkpoint. Returns samples for the log."""
 PrintLine = Callable[[str], None]
 
@@ -82,8 +83,8 @@ class TrainResult(NamedTuple):
     packs_consumed: int
     resumed_from: int  # step of the checkpoint; 0: a new run
     last: StepLog | None  # None if the run was complete before
-    checkpoint: Path
-    log: Path
+    checkpoint: Location
+    log: Location
 
 
 def train(
@@ -111,12 +112,7 @@ def train(
         raise ConfigError(f"model.head is `codebook`, but {config.packs} has none: set `codebook`")
     if config.num_threads:
         torch.set_num_threads(config.num_threads)
-    output = Path(config.output)
-    with (
-        process_group() as ranks,
-        lock_folder(output, ranks),
-        TrainingLog(output, config, ranks) as log,
-    ):
+    with process_group() as ranks, open_output(config.output, config, ranks) as log:
         run = prepare_run(config, packs, stored, ranks, print_line)
         resumed_from = run.state["step"]
         last = _run_steps(run, log, on_step, on_checkpoint)
@@ -126,9 +122,14 @@ def train(
         packs_consumed=run.state["packs_consumed"],
         resumed_from=resumed_from,
         last=last,
-        checkpoint=list_checkpoints(output / "checkpoints")[-1],
-        log=log.path,
+        checkpoint=_last_checkpoint(run),
+        log=locate(config.output, LOG),
     )
+
+
+def _last_checkpoint(run: Run) -> Location:
+    """Return the checkpoint of the run's current step."""
+    return locate(run.config.output, "checkpoints", checkpoint_name(run.state["step"]))
 
 
 def _run_steps(
@@ -199,8 +200,7 @@ def _log_samples(run: Run, log: TrainingLog, on_checkpoint: OnCheckpoint) -> Non
     run.ranks.watch(None)
     if run.ranks.is_first:
         try:
-            newest = list_checkpoints(Path(run.config.output) / "checkpoints")[-1]
-            log.track(run.state["step"], on_checkpoint(newest))
+            log.track(run.state["step"], on_checkpoint(_last_checkpoint(run)))
         except Exception as error:  # noqa: BLE001 - samples are not worth the end of a long run
             reason = " ".join(f"{type(error).__name__}: {error}".split())[:200]
             logger.warning(
@@ -275,9 +275,9 @@ def prepare_run(
     Raises ConfigError if packs, model and checkpoint do not match or do not fit into memory, and
     PackError for damaged packs.
     """
-    metadata, output = packs.metadata, Path(config.output)
+    metadata = packs.metadata
     validation_packs = _open_validation_packs(config, metadata)
-    newest = next(reversed(list_checkpoints(output / "checkpoints")), None)
+    newest = newest_checkpoint(config.output)
     config = for_device(with_initial_shape(config, newest), ranks.device)
     vectors = None
     if codebook is not None:
@@ -315,7 +315,7 @@ def prepare_run(
 
 
 def _load_state(
-    config: TrainConfig, packs: Packs, ranks: Ranks, newest: Path | None, code_dim: int
+    config: TrainConfig, packs: Packs, ranks: Ranks, newest: Location | None, code_dim: int
 ) -> dict[str, Any]:
     """Return the state of the newest checkpoint, or of a new run.
 

@@ -14,14 +14,18 @@ import socket
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import IO, Any
+from typing import IO, Any, TypeVar
 
 import torch
 from torch import Tensor
 
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.store.folders import Location, is_url, locate
+from nextscale.infra.store.storage import Storage
 from nextscale.infra.training.distributed import Ranks
 
+STATE = "state.json"
+_Folder = TypeVar("_Folder", Path, str)
 _LOCK = ".lock"
 _CHUNK = 1 << 22  # values that `checksum` processes at once
 _CPU_CHUNK = 1 << 16  # these stay in the cache of a core, which is 10 times as fast
@@ -105,7 +109,7 @@ def save_checkpoint(
 
     ``state`` must contain ``settings``. Every rank calls ``write_files`` with the temporary folder.
     """
-    final = folder / f"step-{step:08d}"
+    final = folder / checkpoint_name(step)
     temporary = folder / f".{final.name}.writing"
     if ranks.is_first:
         for unfinished in folder.glob(".step-*.writing"):
@@ -115,7 +119,7 @@ def save_checkpoint(
     write_files(temporary)
     ranks.wait_for_all()
     if ranks.is_first:
-        (temporary / "state.json").write_text(json.dumps(state) + "\n", encoding="utf-8")
+        (temporary / STATE).write_text(json.dumps(state) + "\n", encoding="utf-8")
         for path in temporary.rglob("*"):
             if path.is_file():
                 with path.open("rb") as file:
@@ -126,20 +130,35 @@ def save_checkpoint(
     ranks.wait_for_all()
 
 
-def list_checkpoints(folder: Path) -> list[Path]:
-    """Return the complete checkpoints, oldest first."""
-    return sorted(folder.glob("step-*"))
+def checkpoint_name(step: int) -> str:
+    return f"step-{step:08d}"
 
 
-def read_state(checkpoint: Path, settings: Mapping[str, Any] | None = None) -> dict[str, Any]:
+def list_checkpoints(folder: _Folder) -> list[_Folder]:
+    """Return the complete checkpoints in a local folder or at a URL, oldest first."""
+    if isinstance(folder, Path):
+        return sorted(folder.glob("step-*"))
+    storage = Storage(folder)
+    files = (path.partition("/") for path, _, _ in storage.find())
+    return [storage.path(step) for step, _, name in files if name == STATE]
+
+
+def newest_checkpoint(output: Location) -> Location | None:
+    """Return the last complete checkpoint of the run in ``output``, if it has one."""
+    folder = locate(output, "checkpoints")
+    return max(list_checkpoints(folder), default=None)
+
+
+def read_state(checkpoint: Location, settings: Mapping[str, Any] | None = None) -> dict[str, Any]:
     """Return the contents of ``state.json``.
 
     Raises ConfigError if the file is damaged, or if its settings differ from ``settings``.
     """
+    unreadable = FileNotFoundError if is_url(checkpoint) else OSError  # an outage is no damage
     try:
-        state: dict[str, Any] = json.loads((checkpoint / "state.json").read_text(encoding="utf-8"))
+        state: dict[str, Any] = Storage(str(checkpoint)).read_json(STATE)
         stored = _flatten(state["settings"])
-    except (OSError, ValueError, LookupError, TypeError, AttributeError) as error:
+    except (unreadable, ValueError, LookupError, TypeError, AttributeError) as error:
         raise damaged_checkpoint(checkpoint, f"state.json: {error}") from None
     if settings is not None:
         ours = _flatten(json.loads(json.dumps(settings)))  # as stored: tuples become lists
@@ -168,7 +187,7 @@ def checksum(values: Tensor) -> int:
 
 
 def verify_checksums(
-    checkpoint: Path, stored: Mapping[str, Any], restored: Mapping[str, Any]
+    checkpoint: Location, stored: Mapping[str, Any], restored: Mapping[str, Any]
 ) -> None:
     """Raise ConfigError unless the restored weights have the checksums of the checkpoint."""
     if names := [name for name in {**stored, **restored} if stored.get(name) != restored.get(name)]:
@@ -176,7 +195,7 @@ def verify_checksums(
         raise damaged_checkpoint(checkpoint, f"wrong checksum of {names[0]}{others}")
 
 
-def damaged_checkpoint(checkpoint: Path, reason: object) -> ConfigError:
+def damaged_checkpoint(checkpoint: Location, reason: object) -> ConfigError:
     """Return the error for a checkpoint with missing or damaged files."""
     line = " ".join(str(reason).split())[:500]
     return ConfigError(

@@ -26,6 +26,7 @@ if TYPE_CHECKING:  # reading a log does not need PyTorch
 
 logger = logging.getLogger(__name__)
 
+LOG = "log.jsonl"
 Entry = Mapping[str, Any]
 Curves = Mapping[str, Any]
 """Numbers by name in groups, as in {"loss": {"text": 2.5}}. A list has a number for each scale.
@@ -46,7 +47,10 @@ class TrainingLog:
 
     def __init__(self, output: Path, settings: LogSettings, ranks: "Ranks") -> None:
         """All ranks must call this. Raises ConfigError if Weights & Biases cannot be used."""
-        self.path, self._settings, self._ranks = output / "log.jsonl", settings, ranks
+        self.path, self._settings, self._ranks = output / LOG, settings, ranks
+        # If the folder is a copy, `open_output` sets the URL of the original, and how to update it.
+        self.output = str(output)
+        self.upload: Callable[[], None] = lambda: None
         self._trackers: dict[str, TensorBoard | WeightsAndBiases] = {}
         require_packages("tensorboard")
         with ranks.raise_on_all_ranks():
@@ -73,7 +77,7 @@ class TrainingLog:
                 truncate_log(self.path, lambda entry: step_of(entry) <= step)
         if not self._ranks.is_first:
             return
-        logger.info(f"curves and samples: tensorboard --logdir {shlex.quote(str(output))}")
+        logger.info(f"curves and samples: tensorboard --logdir {shlex.quote(self.output)}")
         with self._tolerate_failure("TensorBoard"):
             self._trackers["TensorBoard"] = TensorBoard(output, step)
         if project := self._settings.wandb_project:
@@ -99,7 +103,7 @@ class TrainingLog:
         except Exception as error:  # noqa: BLE001 - a chart is not worth the end of a long run
             logger.warning(
                 f"warning: {name} has failed ({error!r}), and receives nothing until the run is "
-                f"resumed. All values are in {self.path}"
+                f"resumed. All values are in {self.output}/{LOG}"
             )
             if tracker := self._trackers.pop(name, None):
                 with suppress(Exception):

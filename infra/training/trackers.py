@@ -25,6 +25,7 @@ Sample = NDArray[np.uint8] | str
 """An image [height, width, 3] or a text."""
 
 EVENTS = "tensorboard"  # folder in the output of a run
+WANDB_ID = "wandb_id.txt"
 _HEADER_BYTES, _CHECKSUM_BYTES = 12, 4  # before and after each event of a file
 _FINISH_TIMEOUT_S = 300  # or a run whose network has failed would never end
 
@@ -134,7 +135,7 @@ class WeightsAndBiases:
     def _run(self) -> Any:
         import wandb
 
-        id_file = self._output / "wandb_id.txt"
+        id_file = self._output / WANDB_ID
         if not (self._is_resumed and id_file.exists()):
             id_file.write_text(uuid.uuid4().hex[:16])
         run = wandb.init(

@@ -6,7 +6,6 @@ such lists do not allow copies to be passed on.
 """
 
 import fcntl
-import os
 import posixpath
 import re
 import shutil
@@ -24,6 +23,7 @@ from numpy.typing import NDArray
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.recipe_paths import similar_path
 from nextscale.infra.schema import digest
+from nextscale.infra.store.folders import cache_root
 from nextscale.infra.store.storage import Storage, version_of
 
 Arrays = dict[str, NDArray[Any]]
@@ -111,8 +111,7 @@ def file_version(kind: str, path: str) -> str:
 
 def open_list(kind: str, path: str) -> Arrays:
     """Return the arrays of a list. Raises ConfigError for a missing file or an invalid line."""
-    cache = Path(os.environ.get("NEXTSCALE_CACHE") or Path.home() / ".cache" / "nextscale")
-    folder = cache / "blocklists" / digest(kind, Storage(path).root)
+    folder = cache_root() / "blocklists" / digest(kind, Storage(path).root)
     return _open_version(kind, path, folder / file_version(kind, path))
 
 

@@ -3,7 +3,6 @@
 import json
 import os
 from dataclasses import replace
-from pathlib import Path
 from typing import Annotated, Literal
 
 import typer
@@ -197,10 +196,10 @@ def _train(recipe: str, changes: config.Overrides) -> list[str]:
 
 def _export_command(folder: str) -> list[str]:
     """Return the command that exports the last checkpoint of a training, if it has one."""
-    from nextscale.infra.training.checkpoint import list_checkpoints
+    from nextscale.infra.training.checkpoint import newest_checkpoint
 
-    checkpoints = list_checkpoints(Path(folder) / "checkpoints")
-    return ["model export", str(checkpoints[-1]), "model"] if checkpoints else []
+    checkpoint = newest_checkpoint(folder)
+    return ["model export", str(checkpoint), "model"] if checkpoint else []
 
 
 def run(

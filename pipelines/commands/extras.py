@@ -101,7 +101,7 @@ def command_extras(name: str, values: Mapping[str, Any]) -> set[str]:
         extras |= recipe_extras(tree, values.get("until") or LAST_STEP[name], recipe_path(file))
     if name == "status":  # fingerprints contain the versions of these packages
         extras |= recipe_extras(tree, "curate", recipe_path(file)) & {"ocr", "text"}
-    places = [*values.values(), tree.get("workspace")]
+    places = [*values.values(), *map(tree.get, ("workspace", "output", "packs"))]
     return extras | ({"s3"} if any(str(place).startswith("s3://") for place in places) else set())
 
 

@@ -12,7 +12,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from types import ModuleType
 
-from nextscale.infra.global_settings import RUN_ATTEMPTS, S3_ATTEMPTS
+from nextscale.infra.global_settings import repeat_s3_requests
 from nextscale.infra.networks.memory import release_models
 
 MIN_SECONDS = 20.0  # twice the start of Ray and of a worker with PyTorch (see BENCHMARKS.md)
@@ -56,9 +56,7 @@ def lazy_session(
         address = address or "auto"
     with ExitStack() as block:
         block.callback(release_models)
-        if S3_ATTEMPTS not in os.environ:
-            os.environ[S3_ATTEMPTS] = RUN_ATTEMPTS
-            block.callback(os.environ.pop, S3_ATTEMPTS, None)
+        block.enter_context(repeat_s3_requests())
         _session = _Session(address, num_cpus, secrets, modules, wait_s, block)
         try:
             if address or is_ray_open():

@@ -88,6 +88,8 @@ class TrainDecoder:
         check_range(self, (*names, "log_every", "save_every", "parts_per_image"), 1)
         check_range(self, ("double_steps", "learning_rate", "warmup_steps", "part_size"), 0)
         check_range(self, ("sample_every",), 0)
+        if "://" in self.output:
+            raise ValueError(f"output is {self.output}: use a local (or mounted) folder")
 
     @property
     def folder(self) -> Path:

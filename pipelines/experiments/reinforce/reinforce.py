@@ -6,11 +6,11 @@ torchrun -m nextscale train RECIPE starts a process per GPU.
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from pathlib import Path
 
 import numpy as np
 
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.store.folders import Location
 from nextscale.infra.training.trackers import Sample, sample_tag
 from nextscale.pipelines.engine.progress import Progress
 from nextscale.pipelines.experiments.reinforce.prompts import Prompts
@@ -59,7 +59,7 @@ class EncodedPrompts:
         return {tag: grid} | {f"{tag}_input_{n}": rgb for n, rgb in enumerate(decoded.inputs, 1)}
 
 
-def train_on_rewards(recipe: ReinforceRecipe) -> Path:
+def train_on_rewards(recipe: ReinforceRecipe) -> Location:
     """Train or resume, and return the folder of the exported model. Raises ConfigError."""
     aspect = parse_aspect(recipe.aspect)
     encoder = PromptEncoder(recipe.model, recipe.tokenizer, recipe.vocabulary)

@@ -2,9 +2,9 @@
 
 import tempfile
 from collections.abc import Callable
-from pathlib import Path
 
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.store.folders import Location, is_url
 from nextscale.infra.training.trackers import Sample, sample_tag
 from nextscale.packing.packs import open_packs
 from nextscale.pipelines.phases.train.trained_model import TrainedModel, calibrated_tokenizer
@@ -17,7 +17,7 @@ from nextscale.trainer.export import export
 
 def prepare_samples(
     config: TrainConfig, tokenizer: VisualTokenizer | None, vocabulary: str
-) -> Callable[[Path], dict[str, Sample]]:
+) -> Callable[[Location], dict[str, Sample]]:
     """Return a function that samples the prompts and text prompts from a checkpoint.
 
     It loads a second copy of the model. Raises ConfigError if the packs have other tokenizers.
@@ -31,8 +31,9 @@ def prepare_samples(
             "remove `prompts` and `text_prompts`, or train from the recipe of the dataset"
         )
 
-    def generate(folder: Path) -> dict[str, Sample]:
-        with tempfile.TemporaryDirectory(dir=config.output) as exported:
+    def generate(folder: Location) -> dict[str, Sample]:
+        parent = None if is_url(config.output) else config.output
+        with tempfile.TemporaryDirectory(dir=parent) as exported:
             export(folder, exported)
             model = TrainedModel(exported, tokenizer, vocabulary)
             images = model.draw(config.prompts)

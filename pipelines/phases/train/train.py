@@ -3,15 +3,15 @@
 import logging
 import os
 import uuid
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 from nextscale.infra.config import Overrides, build, load
 from nextscale.infra.errors import ConfigError, PackError
+from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten, leases
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
-from nextscale.infra.training.log import read_log
+from nextscale.infra.training.log import LOG, read_log
 from nextscale.pipelines.engine.progress import Progress, latest_line
 from nextscale.pipelines.engine.status import State
 from nextscale.pipelines.engine.table import load_existing
@@ -62,11 +62,6 @@ def train_config(recipe: "Recipe", packs: TableRecord | None = None) -> "TrainCo
     from nextscale.trainer.config import TrainConfig
 
     tree = dict(recipe.train)
-    if not recipe.storage.is_local and "output" not in tree:
-        raise ConfigError(
-            f"workspace {recipe.workspace} is not a local folder: set train.output to a local "
-            "folder for the log and the checkpoints"
-        )
     for key in ("packs", "codebook"):
         if key in tree:
             raise ConfigError(
@@ -136,7 +131,7 @@ def _train(
         progress.close("up to date")
     else:
         progress.close(f"{result.last.tokens_per_s:,.0f} tokens/s at the end")
-    logger.info(f"  the checkpoints and logs are in {result.log.parent}")
+    logger.info(f"  the checkpoints and logs are in {config.output}")
 
 
 def train_state(recipe: "Recipe", packs: TableRecord) -> State:
@@ -144,10 +139,10 @@ def train_state(recipe: "Recipe", packs: TableRecord) -> State:
     config = train_config(recipe, packs)
     assert config is not None
     name = f"train/{recipe.tokens_name}"
-    log = Path(config.output) / "log.jsonl"
-    if not log.exists():
+    output = Storage(config.output)
+    if not output.exists(LOG):
         return State(name, "missing", "never run")
-    steps = read_log(str(log))
+    steps = read_log(output.path(LOG))
     packs_per_step = steps[0]["packs_consumed"] if steps else config.micro_batches
     total = min(config.steps, config.epochs * (packs.num_rows // packs_per_step))
     progress = f"{len(steps):,} of {total:,} steps"
@@ -157,7 +152,7 @@ def train_state(recipe: "Recipe", packs: TableRecord) -> State:
 def losses(recipe: "Recipe", packs: TableRecord) -> list[str]:
     """Return lines that compare the first and the last step of the run on these packs."""
     config = train_config(recipe, packs)
-    steps = read_log(str(Path(config.output) / "log.jsonl")) if config else []
+    steps = read_log(f"{config.output}/{LOG}") if config else []
     if not steps:
         return []
     first, last = steps[0], steps[-1]

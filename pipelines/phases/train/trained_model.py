@@ -31,7 +31,7 @@ from nextscale.tokenize_offline.diffusion.decoder import own_weights
 from nextscale.tokenize_offline.protocol import VisualTokenizer, find_tokenizer, parse_tokenizer
 from nextscale.tokenize_offline.tokenizers.latent import with_codebook
 from nextscale.trainer.codebook import of_packs
-from nextscale.trainer.export import load_for_sampling, read_model_metadata
+from nextscale.trainer.export import load_for_sampling, local_model, read_model_metadata
 from nextscale.trainer.sampling import Sampling, sample_images, sample_texts
 
 logger = logging.getLogger(__name__)
@@ -83,9 +83,9 @@ class PromptEncoder:
         vocabulary: str = "",
         device: str = "auto",
     ) -> None:
-        self.device = choose_device(device)
-        self.described = match_tokenizers(os.fspath(folder), tokenizer, vocabulary)
-        self.metadata = read_model_metadata(Path(folder))
+        self.device, self.folder = choose_device(device), local_model(os.fspath(folder))
+        self.described = match_tokenizers(str(self.folder), tokenizer, vocabulary)
+        self.metadata = read_model_metadata(self.folder)
         self.tokenizer, self.schedules = self.described.load(self.device), self.described.schedules
         self.text = text.load(vocabulary)
         self._reported: set[int] = set()  # ids that the model does not know
@@ -140,7 +140,7 @@ class TrainedModel(PromptEncoder):
     """A folder of ``nextscale model export``, ready for sampling.
 
     Args:
-        folder: the exported model.
+        folder: the exported model, which may be on S3.
         tokenizer: its visual tokenizer, see `parse_tokenizer`; "": the built-in one that it names.
         vocabulary: folder or hub id of its text tokenizer; "": Qwen2.5's.
         decoder: folder of a diffusion decoder; "": the decoder of the tokenizer.
@@ -159,11 +159,11 @@ class TrainedModel(PromptEncoder):
         device: str = "auto",
     ) -> None:
         super().__init__(folder, tokenizer, vocabulary, device)
-        self.network, self._later = load_for_sampling(Path(folder), self.device)
+        self.network, self._later = load_for_sampling(self.folder, self.device)
         self._diffusion = (
             load_decoder(decoder, own_weights(self.described), self.device) if decoder else None
         )
-        self._folders = [Path(path).absolute() for path in (folder, decoder) if path]
+        self._folders = [Path(path).absolute() for path in (self.folder, decoder) if path]
 
     def hash_weights(self) -> str:
         """Return a digest of the files of the model and of its diffusion decoder."""
