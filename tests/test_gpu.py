@@ -195,13 +195,17 @@ def move(model, device):
     return copy.deepcopy(model).to(device, torch.bfloat16 if device == "cuda" else torch.float32)
 
 
-def test_a_training_step(model):
+def small_pack(model):
     image = np.arange(SQUARE.at(64).num_codes) % 16
     documents = [
         (Text(np.arange(5)), Image(SQUARE.at(64), image, image)),
         (Text(np.arange(7)),),
     ]
-    pack = pack_tensors(layout(documents, model.vocabulary), model.config, 0.9, [("t2i", "a")] * 2)
+    return pack_tensors(layout(documents, model.vocabulary), model.config, 0.9, [("t2i", "a")] * 2)
+
+
+def test_a_training_step(model):
+    pack = small_pack(model)
 
     def step(device):
         network, totals = move(model, device), StepTotals(torch.device(device), [])
@@ -215,6 +219,17 @@ def test_a_training_step(model):
     (loss, gradient), (gpu_loss, gpu_gradient) = on_both(step)
     assert gpu_loss == pytest.approx(loss, rel=0.01)
     assert (gpu_gradient - gradient).norm() < 0.05 * gradient.norm()
+
+
+@pytest.mark.skipif(IS_REAL, reason="only the simulation counts")
+def test_both_passes_and_the_log_do_not_wait_for_the_device(model):
+    pack = small_pack(model)
+    with simulate_gpu() as transfers:
+        network, totals = move(model, "cuda"), StepTotals(torch.device("cuda"), [])
+        result = network(on_device := pack.to(torch.device("cuda")))
+        result.loss.backward()
+        totals.add(on_device, result)
+    assert transfers == Transfers(0, 0)
 
 
 def test_the_sampler(model):
