@@ -7,7 +7,7 @@ kernel each, as on a GPU. So do the compiled operations between two matrix produ
 
 import weakref
 from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from types import SimpleNamespace
@@ -21,8 +21,9 @@ from torch._functorch.partitioners import min_cut_rematerialization_partition
 from torch.fx.passes.infra.partitioner import CapabilityBasedPartitioner
 from torch.fx.passes.operator_support import create_op_support
 from torch.nn import functional as F
+from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
-from torch.utils._pytree import tree_leaves
+from torch.utils._pytree import tree_leaves, tree_map_only
 from torch.utils.flop_counter import flop_registry
 
 # NVIDIA's peak of an H100 SXM in bf16, and what its kernels usually reach, in FLOP/s and bytes/s.
@@ -35,6 +36,11 @@ _WITHOUT_TRAFFIC = ("empty", "new_empty", "_unsafe_view", "detach", "lift_fresh"
 _READ_SELECTED = ("index", "embedding", "gather", "index_select", "_embedding_bag")
 _WRITE_SELECTED = ("scatter_add_", "scatter_", "index_add_", "index_put_", "index_copy_")
 _WRITE_ONLY = ("zeros_like", "ones_like", "full_like", "new_zeros", "new_full", "fill_", "zero_")
+_COMPOSITE = torch._C.DispatchKey.CompositeImplicitAutograd
+_has_kernel = torch._C._dispatch_has_kernel_for_dispatch_key
+# The types to which CUDA's autocast converts the inputs of our networks' operations (torch.amp).
+_AUTOCAST = dict.fromkeys(("conv2d", "linear", "multi_head_attention_forward"), torch.bfloat16)
+_AUTOCAST |= dict.fromkeys(("group_norm", "layer_norm", "softmax", "exp"), torch.float32)
 
 
 @dataclass
@@ -114,6 +120,9 @@ class _Counter(TorchDispatchMode):
 
     def __torch_dispatch__(self, function, types, args=(), kwargs=None):
         kwargs, name = kwargs or {}, function.overloadpacket.__name__
+        if torch.is_inference_mode_enabled() and _has_kernel(function.name(), _COMPOSITE):
+            with self:  # in this mode, operations such as `linear` arrive instead of their parts
+                return function._op_dk(_COMPOSITE, *args, **kwargs)
         result = function(*args, **kwargs)
         self.allocate((args, kwargs), result)
         outputs = [x for x in tree_leaves(result) if isinstance(x, Tensor) and x.is_meta]
@@ -131,6 +140,17 @@ class _Counter(TorchDispatchMode):
         is_fp32 = outputs[0].dtype.itemsize > 2
         self.work.add(flops, num_bytes, FP32_FLOPS if is_fp32 else BF16_FLOPS)
         return result
+
+
+class _Autocast(TorchFunctionMode):
+    def __init__(self, enabled: bool) -> None:
+        super().__init__()
+        self.enabled = enabled
+
+    def __torch_function__(self, function, types, args=(), kwargs=None):
+        if self.enabled and (dtype := _AUTOCAST.get(getattr(function, "__name__", ""))):
+            args, kwargs = tree_map_only(Tensor, lambda x: x.to(dtype), (args, kwargs))
+        return function(*args, **kwargs or {})
 
 
 class Kernel(torch.autograd.Function):
@@ -159,8 +179,9 @@ def count_work() -> Iterator[Work]:
     def attend(query, key, value, *_, **__):
         return Kernel.apply(work, 4 * query.numel() * key.shape[-2], query, key, value)
 
-    def cast(device_type, *args, **kwargs):  # PyTorch rejects `meta`
-        return nullcontext() if device_type == "meta" else autocast(device_type, *args, **kwargs)
+    def cast(device_type, dtype=None, enabled=True):  # PyTorch rejects `meta`
+        is_meta = device_type == "meta"
+        return _Autocast(enabled) if is_meta else autocast(device_type, dtype, enabled)
 
     def normalise(norm, x):
         if torch.compiler.is_compiling():
@@ -183,6 +204,7 @@ def count_work() -> Iterator[Work]:
         patch.setattr(nn.RMSNorm, "forward", normalise)
         patch.setattr(torch, "autocast", cast)
         patch.setattr(torch, "compile", partial(torch.compile, backend=backend))
+        patch.setattr(torch.cuda, "is_bf16_supported", lambda **_: True)
         for name, function in memory.items():
             patch.setattr(torch.cuda, name, function)
         yield work

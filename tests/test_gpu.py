@@ -30,6 +30,7 @@ from nextscale.operators.video import transnet
 from nextscale.operators.video.flow.optical_flow import Flow
 from nextscale.operators.vlm.caption import Caption
 from nextscale.tokenize_offline import checkpoint, codes
+from nextscale.tokenize_offline.correction import Correction
 from nextscale.tokenize_offline.extract_codes import ExtractCodes
 from nextscale.trainer.batch import pack_tensors
 from nextscale.trainer.config import ModelConfig
@@ -181,6 +182,22 @@ def test_the_tokenizer(batch):
 
     cpu, gpu = on_both(reconstruct)
     assert np.abs(cpu - gpu).mean() < 8  # a code that differs changes those of later scales
+
+
+@pytest.mark.parametrize("precision", ["fp32", "bf16"])
+def test_the_precision_of_the_tokenizer_keeps_its_quality(batch, precision):
+    rgb, schedule = resize_crop(images_of(batch)[1], 128, 128)[0], SQUARE.at(128)
+
+    def error(device):
+        network = checkpoint.load("", device)
+        chosen = precision if device == "cuda" else "fp32"
+        arguments = [rgb] * 3, "abc", schedule, Correction(rate=0.0), 2
+        coded = codes.extract(network, *arguments, precision=chosen).target_codes
+        assert (coded == coded[0]).all()  # at any place of a full or a padded batch
+        return np.square(codes.decode(network, coded, schedule) - rgb.astype(float)).mean()
+
+    cpu, gpu = on_both(error)
+    assert gpu == pytest.approx(cpu, rel=0.12)  # 0.5 dB
 
 
 @pytest.fixture(params=[("shared", "previous_scale"), ("codebook", "accumulated")])

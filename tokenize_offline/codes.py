@@ -1,10 +1,11 @@
 """Encode images to codes and decode codes to images, for arrays of one schedule.
 
-The network runs on batches of a fixed size, padded with zeros. The features and the codes of an
+The encoder runs on batches of a fixed size, padded with zeros. The features and the codes of an
 image then do not depend on the other images of its batch.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 
 import numpy as np
 import torch
@@ -14,10 +15,14 @@ from torch import Tensor
 from nextscale.infra.image.pixels import DecodeError, Pixels, resize_crop
 from nextscale.infra.image.pixels import decode as decode_image
 from nextscale.infra.networks.codebook import exact_float32
+from nextscale.infra.networks.devices import choose_dtype
 from nextscale.infra.networks.memory import max_batch_rows, to_device
 from nextscale.infra.sequence.schedules import Schedule, Schedules
+from nextscale.infra.tables.accounting import count_padding
 from nextscale.tokenize_offline.correction import Correction, Encoded, encode
 from nextscale.tokenize_offline.protocol import Network
+
+_DECODED_CELLS = 2048  # of the images that a GPU decodes at once: 8 at level 256
 
 
 @torch.inference_mode()
@@ -29,38 +34,38 @@ def extract(
     correction: Correction,
     batch_rows: int = 1,
     rates: Sequence[float] | None = None,
+    precision: str = "auto",
 ) -> Encoded:
     """Return the codes of images [H, W, 3] that have the size of ``schedule``.
 
     ``sample_ids`` seed the noise of each image. ``rates`` replace ``correction.rate`` per image.
-    Encoders and quantizer run in float32. Raises ValueError if the features do not have its last
-    grid.
+    The encoder has the ``precision`` of `_compute_in`, and the quantizer always runs in float32.
+    Raises ValueError if the features do not have the last grid of the schedule.
     """
     rates = [correction.rate] * len(images) if rates is None else rates
     batch_rows = min(batch_rows, max_batch_rows())
-    padding, grids, device = -len(images) % batch_rows, schedule.grids, network.codebook.device
-    pixels = [*images, *[np.zeros_like(images[0])] * padding]
-    ids, rates = [*sample_ids, *[""] * padding], [*rates, *[0.0] * padding]
-    parts, batches = [], []
-    for start in range(0, len(pixels), batch_rows):
-        with exact_float32(device):
-            batch = to_unit(pixels[start : start + batch_rows], device)
-            parts.append(network.encode(batch))
-    features = torch.cat(parts)
+    grids, device = schedule.grids, network.codebook.device
+    pixels = [*images, *[np.zeros_like(images[0])] * (-len(images) % batch_rows)]
+    with _compute_in(precision, device):
+        batches = (to_unit(pixels[rows], device) for rows in _slices(len(pixels), batch_rows))
+        features = torch.cat([network.encode(batch) for batch in batches])[: len(images)]
     if features.shape[2:] != grids[-1]:
         raise ValueError(
             f"an image of {images[0].shape[0]} x {images[0].shape[1]} pixels has features "
             f"{list(features.shape[1:])}, which do not fit the schedule {schedule}"
         )
-    # On a CPU, codes do not depend on the group, and several images take half of the time.
-    group_rows = 16 if device.type == "cpu" else batch_rows
-    for start in range(0, len(pixels), group_rows):
-        group = slice(start, start + group_rows)
-        inputs = features[group], grids, ids[group], correction, rates[group]
-        batches.append(vars(encode(network, *inputs)).values())
-    return Encoded(
-        *(np.concatenate(arrays)[: len(images)] for arrays in zip(*batches, strict=True))
-    )
+    # The quantizer has thousands of small operations, which several batches share. On a CPU, its
+    # results do not depend on the size of such a group.
+    group_rows = 16 if features.is_cpu else 4 * batch_rows
+    padding = 0 if features.is_cpu else -len(images) % group_rows
+    features = torch.cat([features, features.new_zeros(padding, *features.shape[1:])])
+    ids, rates = [*sample_ids, *[""] * padding], [*rates, *[0.0] * padding]
+    groups = [
+        vars(encode(network, features[rows], grids, ids[rows], correction, rates[rows])).values()
+        for rows in _slices(len(features), group_rows)
+    ]
+    count_padding(len(images), batch_rows)
+    return Encoded(*(np.concatenate(arrays)[: len(images)] for arrays in zip(*groups, strict=True)))
 
 
 @torch.inference_mode()
@@ -72,8 +77,8 @@ def decode(
 ) -> Pixels:
     """Return the images [B, H, W, 3] of codes [B, N].
 
-    With ``first_scales``, only that many scales are decoded, at the full image size. Raises
-    ValueError if N does not fit the schedule.
+    With ``first_scales``, only that many scales are decoded, at the full image size. A GPU decodes
+    several images at once, in bf16. Raises ValueError if N does not fit the schedule.
     """
     if codes.ndim != 2 or codes.shape[1] != schedule.num_codes:
         raise ValueError(
@@ -81,10 +86,28 @@ def decode(
             f"[B, {schedule.num_codes}]"
         )
     codebook, images = network.codebook, []
-    for row in torch.from_numpy(codes.astype(np.int64)).to(codebook.device):
-        features = codebook.accumulate(row[None], schedule.grids)[:first_scales][-1]
-        images.append(to_pixels(network.decode(features)))
+    height, width = schedule.grids[-1]
+    on_device = to_device(torch.from_numpy(codes.astype(np.int64)), codebook.device)
+    batch_rows = 1 if on_device.is_cpu else max(1, _DECODED_CELLS // (height * width))
+    for rows in _slices(len(codes), batch_rows):
+        features = codebook.accumulate(on_device[rows], schedule.grids)[:first_scales][-1]
+        with _compute_in("auto", codebook.device):
+            images.append(to_pixels(network.decode(features)))
     return np.concatenate(images)
+
+
+@contextmanager
+def _compute_in(precision: str, device: torch.device) -> Iterator[None]:
+    """Run an encoder or a decoder in fp32 or bf16. `auto` is bf16 on GPUs that support it."""
+    if precision == "auto" and device.type == "cpu":
+        precision = "fp32"  # so that all processors give nearly the same codes
+    is_half = choose_dtype(precision, str(device)) == torch.bfloat16
+    with exact_float32(device), torch.autocast(device.type, torch.bfloat16, enabled=is_half):
+        yield
+
+
+def _slices(length: int, step: int) -> list[slice]:
+    return [slice(start, start + step) for start in range(0, length, step)]
 
 
 def reduce_by_area(rgb: Pixels, factor: int) -> Pixels:

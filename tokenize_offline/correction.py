@@ -21,6 +21,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.networks.memory import to_device
 from nextscale.infra.schema import digest
 from nextscale.infra.sequence.schedules import Grid
 from nextscale.infra.sequence.segments import Codes
@@ -101,7 +102,7 @@ def encode(
         return chosen
 
     codebook.subtract_codes(features, grids, choose)
-    arrays = [torch.cat(codes, dim=1).cpu().numpy() for codes in (inputs, targets)]
+    arrays = torch.stack([torch.cat(codes, dim=1) for codes in (inputs, targets)]).cpu().numpy()
     return Encoded(arrays[0], arrays[1], sampled)
 
 
@@ -123,8 +124,15 @@ def _sample_codes(
     correction: Correction,
 ) -> tuple["Tensor", "Tensor"]:
     """Return input and target codes [B, n] from the candidates [B, n, k] of a scale."""
-    rank = np.where(sampled, _sample_ranks(distance, noise[:, 0], correction.temperature), 0)
-    return index.gather(2, index.new_tensor(rank)[..., None])[..., 0], index[..., 0]
+    import torch
+
+    # This stays on the device, so that the host does not wait for it at each scale.
+    distances = distance.double()
+    cumulative = ((distances[..., :1] - distances) / correction.temperature).exp().cumsum(dim=-1)
+    # The number 0 selects the nearest code.
+    uniform = to_device(torch.from_numpy(noise[:, 0] * sampled), index.device)
+    rank = (uniform[..., None] * cumulative[..., -1:] >= cumulative[..., :-1]).sum(-1, keepdim=True)
+    return index.gather(2, rank)[..., 0], index[..., 0]
 
 
 def _flip_bits(
@@ -135,19 +143,11 @@ def _flip_bits(
     correction: Correction,
 ) -> tuple["Tensor", "Tensor"]:
     """Return input and target codes [B, n] from the bits [B, n, bits] of a scale."""
+    import torch
+
     from nextscale.infra.networks.codebook import from_bits
 
     share = correction.max_flipped * noise[:, :1, :1] * factors[:, None]
     is_flipped = (noise[:, 1:] < share) & sampled[:, None]
-    return from_bits(bits ^ bits.new_tensor(is_flipped).mT), from_bits(bits)
-
-
-def _sample_ranks(
-    distance: "Tensor", uniform: NDArray[np.float64], temperature: float
-) -> NDArray[np.int64]:
-    """Sample a rank from 0 to k - 1 for each token, from sorted distances [B, n, k]."""
-    distances = distance.double().cpu().numpy()
-    weights = np.exp((distances[..., :1] - distances) / temperature)
-    cumulative = weights.cumsum(axis=-1)
-    rank = (uniform[..., None] * cumulative[..., -1:] >= cumulative).sum(axis=-1)
-    return np.minimum(rank, distances.shape[-1] - 1).astype(np.int64)
+    flips = to_device(torch.from_numpy(is_flipped), bits.device).mT
+    return from_bits(bits ^ flips), from_bits(bits)

@@ -4,7 +4,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, fields, replace
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, NamedTuple
 
 import numpy as np
 import pyarrow as pa
@@ -29,6 +29,9 @@ STAGE = "codes"
 KNOWN_IMAGES = "known_images"
 """Optional column: the token segments of a document's images, which are then not encoded."""
 _MAX_WAITING = 64  # decoded images that wait for others of their schedule, unless batches are large
+# Photographs have about 25 schedules, and the last batch of each is half empty. Among the images of
+# this many batches, that is 10% of padding.
+_BATCHES_TOGETHER = 128
 
 
 class _PendingImage(NamedTuple):
@@ -82,7 +85,10 @@ class ExtractCodes:
     noise_variant: int = 0
     # Whether prompts are messages of the user, and only the responses have loss (paper, 3.2.4).
     chat: bool = False
-    batch_rows: int | None = None  # images per batch; null: 1 on a CPU, 16 on a GPU
+    # Of the encoder; auto: bf16 on a GPU, fp32 on a CPU. The quantizer always has fp32.
+    precision: Literal["auto", "fp32", "bf16"] = "auto"
+    # Images per forward pass; null: 1 on a CPU. On a GPU, 8 up to level 256, 2 at 512, 1 at 1024.
+    batch_rows: int | None = None
     device: str = "auto"  # cpu, cuda or cuda:N; auto: a GPU if one is available
 
     def __post_init__(self) -> None:
@@ -156,8 +162,18 @@ class ExtractCodes:
         return self.tokenizer.load(choose_device(self.device))
 
     @property
+    def gpu_images(self) -> int:
+        """How many images a GPU should receive at once. By default, they have at most 200 MB."""
+        return _count_together(self._gpu_batch_rows)
+
+    @property
+    def _gpu_batch_rows(self) -> int:
+        return self.batch_rows or max(1, 8 * 256**2 // max(self.level, 256) ** 2)
+
+    @cached_property
     def _batch_rows(self) -> int:
-        return self.batch_rows or (1 if self._network.codebook.device.type == "cpu" else 16)
+        is_cpu = self._network.codebook.device.type == "cpu"
+        return (self.batch_rows or 1) if is_cpu else self._gpu_batch_rows
 
     @cached_property
     def _text(self) -> text.TextTokenizer:
@@ -206,7 +222,7 @@ class ExtractCodes:
             documents[row] = converted.segments
             for schedule, image in converted.images:
                 images[schedule].append(image)
-                if sum(map(len, images.values())) == max(_MAX_WAITING, 8 * self._batch_rows):
+                if sum(map(len, images.values())) == _count_together(self._batch_rows):
                     most = max(images, key=lambda schedule: len(images[schedule]))
                     self._encode(most, images.pop(most))
         for schedule, waiting in images.items():
@@ -305,6 +321,7 @@ class ExtractCodes:
             self.correction,
             self._batch_rows,
             [self._rates[image.role] for image in images],
+            self.precision,
         )
         flips = encoded.input_codes != encoded.target_codes
         columns: dict[str, Any] = {
@@ -315,6 +332,11 @@ class ExtractCodes:
         }
         for position, image in enumerate(images):
             image.segment.update({name: codes[position] for name, codes in columns.items()})
+
+
+def _count_together(batch_rows: int) -> int:
+    """Return how many images are grouped by schedule. Batches of one image need no padding."""
+    return _MAX_WAITING if batch_rows == 1 else _BATCHES_TOGETHER * batch_rows
 
 
 def _as_layout(segment: dict[str, Any]) -> layout.Segment:

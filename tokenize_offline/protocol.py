@@ -23,7 +23,10 @@ if TYPE_CHECKING:
 
 
 class Network(Protocol):
-    """A tokenizer with its weights on a device. All tensors are float32 or int64."""
+    """A tokenizer with its weights on a device. It receives float32 or int64 tensors.
+
+    On a GPU, `encode` and `decode` run under `torch.autocast` with bfloat16.
+    """
 
     @property
     def codebook(self) -> "Codebook":

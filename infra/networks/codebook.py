@@ -58,8 +58,7 @@ class Codebook:
             return cells
         shared = _shared_convolution(scale, len(grids), len(self.kernels))
         kernel, bias = self.kernels[shared], self.biases[shared]
-        # One by one, because the size of a batch affects the last bits of the result.
-        return torch.cat([F.conv2d(one, kernel, bias, padding=1) for one in torch.split(cells, 1)])
+        return map_images(lambda x: F.conv2d(x, kernel, bias, padding=1), cells)
 
     def downsample(self, features: Tensor, grid: Grid) -> Tensor:
         """Return the cells [B, h*w, D] of features [B, D, H, W] on a grid."""
@@ -107,6 +106,15 @@ def _shared_convolution(scale: int, num_scales: int, count: int) -> int:
     margin = 1 / (3 if count == 4 else 2) / count
     positions = np.linspace(margin, 1 - margin, count)
     return int(np.abs(positions - scale / max(num_scales - 1, 1)).argmin())
+
+
+def map_images(function: Callable[[Tensor], Tensor], batch: Tensor) -> Tensor:
+    """Apply a function that accepts one image, and a batch of them.
+
+    The size of a batch affects the last bits of the result, so a CPU computes the images one by
+    one. A GPU would wait for the launches of so many kernels. Extraction pads its batches instead.
+    """
+    return torch.stack([function(image) for image in batch]) if batch.is_cpu else function(batch)
 
 
 def embed_codes(codes: Tensor, vectors: Tensor, bitwise: bool) -> Tensor:

@@ -1,4 +1,4 @@
-"""Choose the device of a network. Imports PyTorch only when a device is chosen."""
+"""Choose the device and the precision of a network. Imports PyTorch only to choose them."""
 
 import os
 import re
@@ -36,3 +36,15 @@ def choose_device(name: str = "auto") -> "torch.device":
             "visible GPUs: use cpu, set `pool.num_gpus` in a recipe, or train with fewer processes"
         )
     return torch.device("cuda", index)
+
+
+def choose_dtype(precision: str, device: str) -> "torch.dtype":
+    """Return fp32 or bf16. `auto` selects bf16 if the device has instructions for it."""
+    import torch
+
+    is_half = precision == "bf16"
+    if precision == "auto" and device == "cpu":
+        is_half = bool(torch.cpu.get_capabilities().get("avx512_bf16"))
+    elif precision == "auto":
+        is_half = torch.cuda.is_bf16_supported(including_emulation=False)
+    return torch.bfloat16 if is_half else torch.float32

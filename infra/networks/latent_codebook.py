@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from nextscale.infra.networks.calibration import Calibration
-from nextscale.infra.networks.codebook import Codebook, embed_codes, exact_float32
+from nextscale.infra.networks.codebook import Codebook, embed_codes, exact_float32, map_images
 from nextscale.infra.sequence.schedules import MAX_SCALES, Grid
 
 _NOISE = 0.5  # of Infinity's. Models have learned more slowly from more (BENCHMARKS.md).
@@ -46,7 +46,7 @@ class LatentCodebook(Codebook):
 
     def upsample(self, codes: Tensor, scale: int, grids: Sequence[Grid]) -> Tensor:
         vectors = self.table[len(grids), scale]
-        rows = torch.stack([embed_codes(image, vectors, True) for image in codes])
+        rows = map_images(lambda x: embed_codes(x, vectors, True), codes)
         return enlarge_cells(rows, grids[scale], grids[-1], self.calibration.patch_size)
 
     def downsample(self, features: Tensor, grid: Grid) -> Tensor:
@@ -112,9 +112,8 @@ def reduce_cells(features: Tensor, grid: Grid, patch_size: int) -> Tensor:
 
 
 def _resize(features: Tensor, height: Tensor, width: Tensor, patch_size: int) -> Tensor:
-    # One by one, because the size of a batch affects the last bits of the result.
-    images = [height @ latents @ width.T for latents in F.pixel_shuffle(features, patch_size)]
-    return F.pixel_unshuffle(torch.stack(images), patch_size)
+    latents = F.pixel_shuffle(features, patch_size)
+    return F.pixel_unshuffle(map_images(lambda x: height @ x @ width.T, latents), patch_size)
 
 
 @lru_cache(maxsize=4096)

@@ -49,7 +49,8 @@ _RUN_COLUMNS = {
     "BIGINT": "rows_in rows_out rows_failed num_cpus units rows_computed rows_retried "
     "rows_recovered",
     "DOUBLE": "started_unix_s duration_s load_s operators_s write_s device_s waited_s cpu_s "
-    "reserved_cpu_s gpu_s cost images tokens vlm_tokens generated_images smaller_batches",
+    "reserved_cpu_s gpu_s cost images tokens vlm_tokens generated_images smaller_batches "
+    "network_rows padded_rows",
     "VARCHAR[]": "inputs",
     "JSON": "config versions pool session",
 }

@@ -17,6 +17,8 @@ USES = {
     "vlm_tokens": "tokens that a vision-language model has read or written",
     "generated_images": "images that an endpoint has generated",
     "smaller_batches": "how often memory has run out, so that later batches are smaller",
+    "network_rows": "images or texts that networks have computed, with the padding",
+    "padded_rows": "rows of zeros that have filled the batches of networks",
     "cpu_s": "CPU time in seconds",
     "reserved_cpu_s": "seconds of CPUs, besides those of a pool's workers",
     "gpu_s": "seconds of GPUs, besides those of a pool's workers",
@@ -26,6 +28,18 @@ USES = {
 def take_used() -> dict[str, float]:
     """Return what this process has used since the last call."""
     return {name: USED.pop(name, 0.0) for name in USES}
+
+
+def count_padding(num_rows: int, batch_rows: int) -> None:
+    """Add the rows that a network computes for ``num_rows`` inputs, in batches of a fixed size."""
+    padding = -num_rows % batch_rows
+    USED["network_rows"] += num_rows + padding
+    USED["padded_rows"] += padding
+
+
+def padded_share(used: Mapping[str, float]) -> float:
+    """Return the share of padding in what networks have computed. Old runs have no counts."""
+    return used.get("padded_rows", 0) / (used.get("network_rows") or 1)
 
 
 @dataclass(frozen=True, kw_only=True)

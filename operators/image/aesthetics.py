@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, ClassVar
 import numpy as np
 import pyarrow as pa
 
+from nextscale.infra.config import check_range
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import Pixels, images_of, to_struct
 from nextscale.infra.lazy_modules import cv2
@@ -58,14 +59,14 @@ class Aesthetics:
 
     encoder: ImageFeatures | None = None  # default with a `head`: that of the recipe
     head: FilePath = ""  # path of the head's weights, for an encoder
-    batch_rows: int = 16  # images per forward pass, without an encoder
+    # Images per forward pass, without an encoder; null: 16 on a CPU, 32 on a GPU
+    batch_rows: int | None = None
     device: str = "auto"  # without an encoder: cpu, cuda or cuda:N; auto: a GPU if there is one
 
     def __post_init__(self) -> None:
         if self.encoder is not None and not self.head:
             raise ConfigError("`encoder` needs a `head`: set both or neither")
-        if self.batch_rows < 1:
-            raise ConfigError(f"batch_rows is {self.batch_rows}: choose at least 1")
+        check_range(self, ("batch_rows",), 1)
 
     @property
     def reads(self) -> tuple[str, ...]:

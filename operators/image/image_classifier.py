@@ -7,8 +7,10 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 import pyarrow as pa
 
+from nextscale.infra.config import check_range
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import images_of
+from nextscale.infra.networks.devices import choose_dtype
 from nextscale.infra.networks.hub import Checkpoint, find_checkpoint
 from nextscale.infra.networks.memory import cache_models
 from nextscale.infra.recipe_paths import PathOrName
@@ -16,7 +18,6 @@ from nextscale.infra.schema import column
 from nextscale.operators.models.fixed_batches import (
     Inputs,
     Network,
-    choose_dtype,
     prepare_rows,
     run_fixed,
 )
@@ -49,7 +50,7 @@ class ImageClassifier:
     # Column name -> class or classes, such as {nsfw: [porn, hentai], nsfw_sexy: sexy}.
     columns: dict[str, str | tuple[str, ...]]
     revision: str | None = None  # the same as `model: HUB_ID@REVISION`
-    batch_rows: int = 16  # images per forward pass
+    batch_rows: int | None = None  # images per forward pass; null: 16 on a CPU, 32 on a GPU
     device: str = "auto"  # cpu, cuda or cuda:N; auto: a GPU if the worker has one
 
     def __post_init__(self) -> None:
@@ -63,8 +64,7 @@ class ImageClassifier:
                     f"columns: cannot write {classes!r} to {name!r}. Map a column name of letters, "
                     "digits and underscores to a class of the model"
                 )
-        if self.batch_rows < 1:
-            raise ConfigError(f"batch_rows is {self.batch_rows}: choose at least 1")
+        check_range(self, ("batch_rows",), 1)
 
     @property
     def writes(self) -> pa.Schema:

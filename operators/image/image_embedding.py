@@ -5,7 +5,7 @@ from typing import ClassVar
 
 import pyarrow as pa
 
-from nextscale.infra.errors import ConfigError
+from nextscale.infra.config import check_range
 from nextscale.infra.image.arrays import resize
 from nextscale.infra.image.pixels import images_of
 from nextscale.infra.networks.hub import hash_file
@@ -36,12 +36,12 @@ class ImageEmbedding:
     packages: ClassVar[tuple[str, ...]] = ("torch",)
 
     encoder: ImageFeatures | None = None  # default: that of the recipe, if it has one
-    batch_rows: int = 16  # images per forward pass, without an encoder
+    # Images per forward pass, without an encoder; null: 16 on a CPU, 32 on a GPU
+    batch_rows: int | None = None
     device: str = "auto"  # without an encoder: cpu, cuda or cuda:N; auto: a GPU if there is one
 
     def __post_init__(self) -> None:
-        if self.batch_rows < 1:
-            raise ConfigError(f"batch_rows is {self.batch_rows}: choose at least 1")
+        check_range(self, ("batch_rows",), 1)
 
     @property
     def needs_device(self) -> bool:

@@ -103,7 +103,8 @@ class Topics:
     prompts: dict[str, tuple[str, ...]] = field(default_factory=dict)
     # With an encoder: a prompt's feature is the mean over these templates.
     templates: tuple[str, ...] = ("a photo of {}.", "an image showing {}.")
-    batch_rows: int = 16  # images per forward pass, without an encoder
+    # Images per forward pass, without an encoder; null: 16 on a CPU, 32 on a GPU
+    batch_rows: int | None = None
     device: str = "auto"  # without an encoder: cpu, cuda or cuda:N; auto: a GPU if there is one
 
     def __post_init__(self) -> None:

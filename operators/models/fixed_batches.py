@@ -13,9 +13,9 @@ from numpy.typing import ArrayLike, NDArray
 
 from nextscale.infra.networks.devices import choose_device
 from nextscale.infra.networks.memory import max_batch_rows, to_device
+from nextscale.infra.tables.accounting import count_padding
 
 if TYPE_CHECKING:  # torch takes seconds to import, and recipes import all operators
-    import torch
     from torch import Tensor
 
 Row = TypeVar("Row")
@@ -32,25 +32,18 @@ def prepare_rows(prepare: Callable[[Row], ArrayLike], rows: Iterable[Row | None]
     return (None if row is None else np.asarray(prepare(row)) for row in rows)
 
 
-def choose_dtype(precision: str, device: str) -> "torch.dtype":
-    """Return fp32 or bf16. `auto` selects bf16 if the device has instructions for it."""
-    import torch
-
-    is_half = precision == "bf16"
-    if precision == "auto" and device == "cpu":
-        is_half = bool(torch.cpu.get_capabilities().get("avx512_bf16"))
-    elif precision == "auto" and device.startswith("cuda"):
-        is_half = torch.cuda.is_bf16_supported(including_emulation=False)
-    return torch.bfloat16 if is_half else torch.float32
-
-
 def run_fixed(
-    inputs: Inputs, load: Callable[[str], Network], batch_rows: int, device: str = "cpu"
+    inputs: Inputs,
+    load: Callable[[str], Network],
+    batch_rows: int | None = None,
+    device: str = "cpu",
+    default_rows: tuple[int, int] = (16, 32),
 ) -> list[NDArray[np.float32] | None]:
     """Return one output per row; None where the input is None.
 
     ``load`` receives the device, and is called only if there are rows to compute. The network runs
-    without TF32, with deterministic algorithms.
+    without TF32, with deterministic algorithms. Without ``batch_rows``, a batch has the
+    ``default_rows`` of a CPU or of a GPU, which needs more rows to hide the launches of kernels.
     """
     rows = list(inputs)
     present = [row for row in rows if row is not None]
@@ -59,7 +52,8 @@ def run_fixed(
     import torch
 
     device = str(choose_device(device))
-    network, batch_rows = load(device), min(batch_rows, max_batch_rows())
+    batch_rows = min(batch_rows or default_rows[device != "cpu"], max_batch_rows())
+    network = load(device)
     exact = torch.backends.cudnn.flags(
         enabled=True, benchmark=False, deterministic=True, allow_tf32=False
     )
@@ -72,4 +66,5 @@ def run_fixed(
             results.append(network(to_device(torch.from_numpy(batch), device))[: len(part)])
         # Only this waits for a GPU, so each batch is sent while the one before it is computed.
         outputs = iter(torch.cat(results).float().cpu().numpy())
+    count_padding(len(present), batch_rows)
     return [None if row is None else next(outputs) for row in rows]

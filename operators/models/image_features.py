@@ -18,9 +18,10 @@ import numpy as np
 import pyarrow as pa
 from numpy.typing import NDArray
 
+from nextscale.infra.config import check_range
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import images_of
-from nextscale.infra.networks.devices import check_device
+from nextscale.infra.networks.devices import check_device, choose_dtype
 from nextscale.infra.networks.hub import Checkpoint, explain_loading, find_checkpoint
 from nextscale.infra.networks.memory import cache_models
 from nextscale.infra.recipe_paths import PathOrName, as_written
@@ -29,7 +30,6 @@ from nextscale.infra.store.storage import Storage
 from nextscale.operators.models.fixed_batches import (
     Inputs,
     Network,
-    choose_dtype,
     prepare_rows,
     run_fixed,
 )
@@ -37,6 +37,7 @@ from nextscale.operators.models.thresholds import SIGLIP2
 
 Features = NDArray[np.float32]
 LOGIT_SCALE = 100.0  # that of CLIP (A. Radford et al., arXiv:2103.00020); SigLIP's is similar
+_DEFAULT_ROWS = (8, 32)  # on a CPU and on a GPU
 
 
 @dataclass(frozen=True)
@@ -59,7 +60,8 @@ class ImageFeatures:
     # Of an architecture: a published tag, or the path of a weights file
     pretrained: PathOrName = ""
     revision: str | None = None  # the same as `model: HUB_ID@REVISION`
-    batch_rows: int = 8  # images per forward pass; best a divisor of the pool's `batch_rows`
+    # Images per forward pass, best a divisor of the pool's `batch_rows`; null: 8, or 32 on a GPU
+    batch_rows: int | None = None
     device: str = "auto"  # cpu, cuda or cuda:N; auto: a GPU if the worker has one
     # auto: bf16 on GPUs and on CPUs that have instructions for it, where it is much faster
     precision: Literal["auto", "fp32", "bf16"] = "auto"
@@ -71,8 +73,7 @@ class ImageFeatures:
         # open_clip's own prefixes for hub ids and folders
         if self.model.startswith(("hf-hub:", "local-dir:")):
             object.__setattr__(self, "model", self.model.partition(":")[2])
-        if self.batch_rows < 1:
-            raise ConfigError(f"batch_rows is {self.batch_rows}: choose at least 1")
+        check_range(self, ("batch_rows",), 1)
 
     @property
     def column(self) -> str:
@@ -118,13 +119,12 @@ class ImageFeatures:
         return self._inputs(False, images_of(batch))
 
     def infer(self, batch: pa.Table, inputs: Inputs) -> pa.Table:
-        features = run_fixed(inputs, partial(self._network, False), self.batch_rows, self.device)
+        features = self._run(False, inputs)
         return batch.append_column(self.writes.field(0), to_lists(features, pa.float32()))
 
     def encode_texts(self, texts: Sequence[str | None]) -> list[Features | None]:
         """Return the L2-normalised features [d] of texts, which are cut at the model's context."""
-        ids = self._inputs(True, texts)
-        return run_fixed(ids, partial(self._network, True), self.batch_rows, self.device)
+        return self._run(True, self._inputs(True, texts))
 
     def split_text(self, text: str) -> list[str]:
         """Return pieces of a text that fit into the model's context, cut between sentences."""
@@ -165,6 +165,10 @@ class ImageFeatures:
         if all(row is None for row in rows):
             return [None] * len(rows)
         return prepare_rows(_load_input(self, is_text, self.identity), rows)
+
+    def _run(self, is_text: bool, inputs: Inputs) -> list[Features | None]:
+        load = partial(self._network, is_text)
+        return run_fixed(inputs, load, self.batch_rows, self.device, _DEFAULT_ROWS)
 
     def _network(self, is_text: bool, device: str) -> Network:
         return _load_once(self, is_text, device, self.identity)

@@ -13,10 +13,9 @@ import transformers
 from PIL import Image
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.networks.devices import choose_device
+from nextscale.infra.networks.devices import choose_device, choose_dtype
 from nextscale.infra.networks.hub import explain_loading, quiet_transformers
 from nextscale.infra.networks.memory import cache_models, max_batch_rows
-from nextscale.operators.models.fixed_batches import choose_dtype
 from nextscale.operators.models.transformers_encoder import load_weights
 from nextscale.operators.vlm.request import Question, RequestParameters, shrink
 from nextscale.operators.vlm.stored_answers import Answer

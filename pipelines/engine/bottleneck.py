@@ -3,7 +3,10 @@
 import math
 from collections.abc import Mapping
 
+from nextscale.infra.tables.accounting import padded_share
+
 BUSY = 0.9  # share of the time from which GPUs count as the limit
+MAX_PADDING = 0.25  # share of the GPUs' rows from which other batch sizes are advised
 
 
 def busy_shares(seconds: Mapping[str, float], pool: Mapping[str, float]) -> str:
@@ -20,7 +23,9 @@ def busy_shares(seconds: Mapping[str, float], pool: Mapping[str, float]) -> str:
     # The first units are prepared before the clocks of the GPUs start.
     prepare = min(1.0, (seconds["load_s"] + seconds["operators_s"]) / cpu_s)
     gpu, write = seconds["device_s"] / gpu_s, seconds["write_s"] / cpu_s
-    return f"busy: prepare {prepare:.0%}, GPU {gpu:.0%}, write {write:.0%}"
+    wasted = gpu * padded_share(seconds)
+    padding = f" (and {wasted:.0%} on padding)" if wasted >= 0.005 else ""
+    return f"busy: prepare {prepare:.0%}, GPU {gpu - wasted:.0%}{padding}, write {write:.0%}"
 
 
 def advise(seconds: Mapping[str, float], pool: Mapping[str, float]) -> str:
@@ -28,6 +33,9 @@ def advise(seconds: Mapping[str, float], pool: Mapping[str, float]) -> str:
     if not seconds.get("device_s"):
         return ""
     busy = seconds["device_s"] / (seconds["device_s"] + seconds["waited_s"])
+    if busy >= BUSY and (padding := padded_share(seconds)) > MAX_PADDING:
+        advice = "raise `gpu_batch_rows` of the pool, or lower `batch_rows` of the operator"
+        return f"{padding:.0%} of the GPUs' work was padding: {advice}"
     if busy >= BUSY:
         return f"GPUs were busy {busy:.0%} of the time: only more GPUs would be faster"
     host_s = seconds["load_s"] + seconds["operators_s"] + seconds["write_s"]

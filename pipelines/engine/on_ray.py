@@ -135,7 +135,7 @@ def _staged_dataset(sized: SizedPool, reference: ray.ObjectRef, units: Units) ->
     dataset: ray.data.Dataset = ray.data.from_items(units, override_num_blocks=len(units))
     dataset = _map_tasks(dataset, _prepare_units, job, sized, limit, MAX_CRASHES)
     # Small parts have small units, of which several are needed for full batches.
-    together = sized.pool.batch_rows * len(units) / max(1, sum(unit["num_rows"] for unit in units))
+    together = sized.pool.device_rows * len(units) / max(1, sum(unit["num_rows"] for unit in units))
     options = {"num_cpus": 0, "num_gpus": sized.pool.num_gpus, "batch_size": math.ceil(together)}
     counts = _count_actors(sized, sized.pool.workers, len(units))
     dataset = _map_actors(dataset, _infer_units, job, counts, MAX_CRASHES, **options)

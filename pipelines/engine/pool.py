@@ -33,13 +33,21 @@ class Pool:
     )
     memory_gb: float | None = None  # per worker, to count how many fit; null: an estimate
     batch_rows: int = 64  # rows that an operator receives at once
+    # The same on a GPU, from several units; null: `batch_rows`, or about 1,000 images to tokenize
+    gpu_batch_rows: int | None = None
     unit_rows: int = 256  # rows that are committed together; an interrupted run repeats them
     max_failed: float = 1.0  # share of failed rows that stops the run, after the first 100 rows
 
     def __post_init__(self) -> None:
-        check_range(self, ("workers", "cpu_workers", "batch_rows", "unit_rows"), 1)
+        check_range(self, ("workers", "cpu_workers"), 1)
+        check_range(self, ("batch_rows", "gpu_batch_rows", "unit_rows"), 1)
         check_range(self, ("num_cpus", "num_gpus", "memory_gb"), 0)
         check_range(self, ("max_failed",), 0, 1)
+
+    @property
+    def device_rows(self) -> int:
+        """The rows that the operators of the GPU stage receive at once."""
+        return self.gpu_batch_rows or self.batch_rows
 
 
 @dataclass(frozen=True)

@@ -147,7 +147,7 @@ class UnitWorker:
             with self._charge(group[0]):
                 self._use_part(group[0].unit["part"])
                 inferred = []
-                for batch in split_batches(pa.concat_tables(tables), self.pool.batch_rows):
+                for batch in split_batches(pa.concat_tables(tables), self.pool.device_rows):
                     inferred.append(self._fit(self.stages.infer, batch))
                     if self.report and len(group) == 1:  # several units fill only one batch
                         self.report(group[0].unit["number"], sum(map(len, inferred)))

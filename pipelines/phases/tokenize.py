@@ -8,9 +8,10 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import TOKENS
 from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.engine.phase import Phase
+from nextscale.pipelines.engine.pool import Pool
 from nextscale.pipelines.phases.curate.inputs import DocumentInput, KnownCodesInput
 from nextscale.pipelines.phases.pack.noise_variants import noise_variant_table
-from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.recipes.recipe import Recipe, Tokenize
 from nextscale.tokenize_offline import text
 from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
 
@@ -24,7 +25,7 @@ def token_phases(recipe: Recipe, documents: TableRecord) -> list[Phase]:
     """
     section = recipe.tokenize
     assert section is not None
-    phases = []
+    pool, phases = _choose_pool(recipe, section), []
     for number in range(section.noise_variants):
         operator = replace(section.operator, noise_variant=section.operator.noise_variant + number)
         phase = Phase(
@@ -34,12 +35,21 @@ def token_phases(recipe: Recipe, documents: TableRecord) -> list[Phase]:
             input=DocumentInput(documents),
             num_parts=len(documents.parts),
             operators=(operator,),
-            pool=section.pool if recipe.level else replace(section.pool, num_gpus=0),  # for texts
+            pool=pool,
             inputs=(documents,),
             metadata=operator.metadata,
         )
         phases.append(phase)
     return phases
+
+
+def _choose_pool(recipe: Recipe, section: Tokenize) -> Pool:
+    """Return a pool whose GPUs receive enough documents to fill the batches of most shapes."""
+    pool = section.pool
+    if not recipe.level:  # texts
+        return replace(pool, num_gpus=0)
+    rows = max(pool.batch_rows, section.operator.gpu_images // recipe.images_per_document)
+    return replace(pool, gpu_batch_rows=pool.gpu_batch_rows or rows)
 
 
 def note_demonstration_codes(recipes: Iterable[Recipe]) -> None:

@@ -40,6 +40,7 @@ class PairRecipe(Recipe):
     """A recipe whose sources contain pairs of images with an instruction."""
 
     media: ClassVar[str] = "pair"
+    images_per_document: ClassVar[int] = 2
 
     probe: PairProbe = field(default_factory=PairProbe)  # how images are decoded for scores
     scores: tuple[ScoreGroup, ...] = field(default_factory=default_scores)

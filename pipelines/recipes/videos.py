@@ -74,6 +74,7 @@ class VideoRecipe(Recipe):
     """A recipe whose sources contain videos."""
 
     media: ClassVar[str] = "video"
+    images_per_document: ClassVar[int] = 4
     inner_images: ClassVar[str] = "frames"
 
     scores: tuple[ScoreGroup, ...] = field(default_factory=default_scores)

@@ -31,6 +31,7 @@ class WebRecipe(Recipe):
     """A recipe whose sources contain web documents."""
 
     media: ClassVar[str] = "web"
+    images_per_document: ClassVar[int] = 4
 
     scores: tuple[ScoreGroup, ...] = field(default_factory=default_scores)
     duplicates: TextDuplicates | None = None

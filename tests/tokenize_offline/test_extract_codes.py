@@ -138,7 +138,7 @@ def test_rows_do_not_depend_on_their_neighbours(
     sample_images: list[NamedImage], batch_rows: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Images of many schedules and both roles get the same codes in a batch as alone."""
-    monkeypatch.setattr(extract_codes, "_MAX_WAITING", 8)  # less than the images of the batch
+    monkeypatch.setattr(extract_codes, "_count_together", lambda _: 8)  # fewer than the batch has
     operator = ExtractCodes(batch_rows=batch_rows)
     turned = [NamedImage(f"{p.name} turned", np.rot90(p.rgb).copy()) for p in sample_images]
     documents = [
@@ -338,6 +338,7 @@ def test_impossible_settings_are_rejected() -> None:
 
 def test_the_output_does_not_depend_on_the_device() -> None:
     assert records.describe(ExtractCodes(device="cpu")) == records.describe(ExtractCodes())
+    assert records.describe(ExtractCodes(precision="fp32")) != records.describe(ExtractCodes())
     assert records.describe(ExtractCodes(condition_rate=0.6)) != records.describe(ExtractCodes())
 
 

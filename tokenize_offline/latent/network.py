@@ -1,6 +1,7 @@
 """A frozen autoencoder of diffusers, and the tokenizer's `Network` around it."""
 
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Any
 
 import diffusers
@@ -53,15 +54,16 @@ class LatentNetwork:
     codebook: LatentCodebook
 
     def encode(self, pixels: Tensor) -> Tensor:
-        mean, deviation = self._statistics()
+        mean, deviation = self._statistics
         latents = (self.autoencoder.encode(pixels) - mean) / deviation
         return F.pixel_unshuffle(latents, self.codebook.calibration.patch_size)
 
     def decode(self, features: Tensor) -> Tensor:
-        mean, deviation = self._statistics()
+        mean, deviation = self._statistics
         latents = F.pixel_shuffle(features, self.codebook.calibration.patch_size)
         return self.autoencoder.decode(latents * deviation + mean)
 
+    @cached_property
     def _statistics(self) -> tuple[Tensor, Tensor]:
         calibration, new = self.codebook.calibration, self.codebook.vectors.new_tensor
         return new(calibration.mean)[:, None, None], new(calibration.deviation)

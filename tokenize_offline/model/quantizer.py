@@ -24,6 +24,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from nextscale.infra.networks.codebook import Codebook, average_cells, exact_float32
+from nextscale.infra.networks.memory import to_device
 from nextscale.infra.sequence.schedules import MAX_SCALES, Grid
 from nextscale.tokenize_offline.search import MEMORY_BYTES, largest_products
 
@@ -67,7 +68,7 @@ class Quantizer(nn.Module):
     @property
     def codebook(self) -> Codebook:
         """The vectors and their magnitudes, with gradients."""
-        dims = torch.tensor(self.dims, device=self.semantic.device)
+        dims = to_device(torch.tensor(self.dims), self.semantic.device)
         gains = self.log_magnitude.exp().repeat_interleave(dims, dim=1, output_size=sum(self.dims))
         return Codebook(torch.cat([self.semantic, self.pixel], dim=1), gains=gains)
 

@@ -37,10 +37,12 @@ class VisionTransformer(nn.Module):
     def forward(self, x: Tensor) -> Tensor:
         patches = self.patches(x)
         height, width = patches.shape[2:]
-        tokens = patches.flatten(2).transpose(1, 2) + self._positions((height, width))
+        # [n, B, width], as the attention has them. It would otherwise project each position alone.
+        tokens = patches.flatten(2).permute(2, 0, 1) + self._positions((height, width))[:, None]
+        tokens = tokens.contiguous()
         for layer in self.layers:
             tokens = layer(tokens)
-        return tokens.transpose(1, 2).reshape(len(x), -1, height, width)
+        return tokens.transpose(0, 1).contiguous().mT.reshape(len(x), -1, height, width)
 
     def _positions(self, grid: tuple[int, int]) -> Tensor:
         """Resize the position table to a grid: [h * w, width]."""
@@ -62,7 +64,6 @@ def _layer(width: int, num_heads: int, intermediate: int) -> nn.TransformerEncod
         dropout=0.0,
         activation=partial(F.gelu, approximate="tanh"),
         layer_norm_eps=1e-6,
-        batch_first=True,
         norm_first=True,
     )
     for last in (layer.self_attn.out_proj, layer.linear2):

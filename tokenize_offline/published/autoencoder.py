@@ -84,7 +84,10 @@ class _Winograd(nn.Module):
         self.convolution = convolution
 
     def forward(self, x: Tensor) -> Tensor:
-        if not x.is_cpu or x[0, 0].numel() < _MIN_WINOGRAD_CELLS or not torch._nnpack_available():
+        is_supported = (
+            x.is_cpu and torch._nnpack_available() and not torch.is_autocast_enabled("cpu")
+        )
+        if not is_supported or x[0, 0].numel() < _MIN_WINOGRAD_CELLS:
             return self.convolution(x)
         # PyTorch prefers oneDNN, and has no public function that selects NNPACK for one image.
         weight, bias = self.convolution.weight, self.convolution.bias

@@ -19,7 +19,6 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.arrays import resize
 from nextscale.infra.image.pixels import Pixels
 from nextscale.infra.lazy_modules import cv2
-from nextscale.infra.networks.devices import choose_device
 from nextscale.infra.networks.hub import hash_file
 from nextscale.infra.recipe_paths import FilePath
 from nextscale.operators.models.fixed_batches import Network, run_fixed
@@ -134,10 +133,7 @@ class Flow:
         flows: list[FlowField | None] = [None] * len(ready)
         for shape in dict.fromkeys(pair[0].shape for pair in ready if pair):
             here = [np.stack(pair) if pair and pair[0].shape == shape else None for pair in ready]
-            batch_pairs = self.batch_pairs or (
-                1 if choose_device(self.device).type == "cpu" else 16
-            )
-            found = run_fixed(here, self._load_raft, batch_pairs, self.device)
+            found = run_fixed(here, self._load_raft, self.batch_pairs, self.device, (1, 16))
             for i, field in enumerate(found):
                 flows[i] = flows[i] if field is None else field
         return flows

@@ -24,7 +24,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import REJECTIONS, SAMPLES
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import leases
-from nextscale.infra.tables.accounting import Prices
+from nextscale.infra.tables.accounting import Prices, padded_share
 from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.records import Part, TableRecord, save_record
 from nextscale.operators.vlm.stored_answers import copy_answers
@@ -192,7 +192,7 @@ def _run_sample(recipe: Recipe, sample: Sample) -> list[PhaseEstimate]:
             workers = max(1, min(num_workers, len(sample.ids) // batch_rows // 4))
             pool = replace(pool, batch_rows=batch_rows, unit_rows=batch_rows, workers=workers)
             units: list[dict[str, Any]] = []
-            resized = replace(phase, pool=pool)
+            resized = replace(phase, pool=replace(pool, gpu_batch_rows=None))
             record = run_phase(storage, resized, costs=RunCosts(lambda unit: units.append(unit)))
             scaled = scale_table(storage, record, sample)
             phases.append(_add_times(recipe, phase, units, scaled) if units else scaled)
@@ -289,6 +289,8 @@ def _add_times(
     device_s = np.array([unit["device_s"] for unit in units])
     if device_s.any():  # the median, because the first units include the loading of the model
         per_row = float(np.median(device_s / np.maximum(rows, 1)))
+        # The small batches of a sample have much more padding than those of a run.
+        per_row *= 1 - float(np.median([padded_share(unit["used"]) for unit in units]))
         gpu_s = estimate.rows * per_row * (pool.num_gpus or 0)
     for caption, vllm in vllm_engines(recipe, phase.operators):
         concurrency = min(vllm.batch_rows * vllm.batches, max(1, rows.sum() / vllm.engines))

@@ -4,7 +4,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from nextscale.infra.tables.accounting import take_used
 from nextscale.operators.models.fixed_batches import Network, prepare_rows, run_fixed
+from tests.simulated_gpu import simulate_gpu
 
 
 def test_rows_keep_their_place_and_batches_their_shape() -> None:
@@ -22,6 +24,22 @@ def test_rows_keep_their_place_and_batches_their_shape() -> None:
     assert [None if o is None else o.tolist() for o in outputs] == [
         None if row is None else [2 * row] * 3 for row in rows
     ]
+
+
+def test_batches_follow_the_device_and_their_padding_is_counted() -> None:
+    sizes, rows = [], [np.zeros(3)] * 40
+
+    def forward(batch: Tensor) -> Tensor:
+        sizes.append(len(batch))
+        return batch
+
+    take_used()
+    with simulate_gpu() as transfers:
+        for device in ("cpu", "auto"):
+            run_fixed(rows, lambda _: forward, device=device)
+    used = take_used()
+    assert (sizes, transfers.num_waits) == ([16, 16, 16, 32, 32], 1)
+    assert (used["network_rows"], used["padded_rows"]) == (112, 32)
 
 
 def test_no_rows_no_work() -> None:

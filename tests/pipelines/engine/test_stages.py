@@ -131,7 +131,7 @@ def test_a_process_of_each_stage_is_killed(recipe, tmp_path, capsys):
 
     *_, fused = score(recipe, tmp_path / "fused", materialize, operators(Width()))
     model = Width(str(tmp_path), ("preprocess", "infer", "finish"))
-    pool = {"num_gpus": 1, "unit_rows": 3, "batch_rows": 6}
+    pool = {"num_gpus": 1, "unit_rows": 3, "batch_rows": 2, "gpu_batch_rows": 6}
     recipe, record, staged = score(recipe, tmp_path / "ws", materialize, operators(model), **pool)
     assert staged == fused
     assert record.num_failed
@@ -191,6 +191,9 @@ def test_the_advice_counts_the_missing_cores():
     assert busy_shares(seconds, pool) == "busy: prepare 90%, GPU 25%, write 10%"
     assert advise(seconds, pool) == "GPUs waited 75% of the time: add about 24 CPU cores"
     assert "only more GPUs" in advise(seconds | {"waited_s": 0}, pool)
+    padded = seconds | {"waited_s": 0, "network_rows": 160, "padded_rows": 96}
+    assert "GPU 40% (and 60% on padding)" in busy_shares(padded, pool)
+    assert advise(padded, pool).startswith("60% of the GPUs' work was padding: raise `gpu_batch")
     fused = seconds | {"device_s": 0}
     assert (busy_shares(fused, pool), advise(fused, pool)) == (
         "load 10%, operators 80%, write 10%",

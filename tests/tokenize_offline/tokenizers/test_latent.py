@@ -69,6 +69,10 @@ def test_codes_describe_the_latents_of_diffusers(name, images, tmp_path):
     assert errors == sorted(errors, reverse=True)
     assert errors[-1] < 0.5 * float(features.square().mean())  # 0.5 bits per number at the least
 
+    half = extract(network, [image], ["a"], schedule, Correction(rate=0), precision="bf16")
+    rounded = network.codebook.accumulate(torch.from_numpy(half.target_codes), schedule.grids)[-1]
+    assert (rounded - features).square().mean() < errors[-1] + 0.02 * features.square().mean()
+
 
 @pytest.mark.parametrize(
     ("changes", "message"),

@@ -10,7 +10,7 @@ import torch
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import decode as decode_file
 from nextscale.infra.image.pixels import resize_crop
-from nextscale.tokenize_offline.codes import decode, extract
+from nextscale.tokenize_offline.codes import decode, extract, to_unit
 from nextscale.tokenize_offline.correction import Correction
 from nextscale.tokenize_offline.protocol import parse_tokenizer, tokenizer_id
 from nextscale.tokenize_offline.published import tensors
@@ -157,3 +157,12 @@ class TestProtocol(TokenizerTests):
     @classmethod
     def choose(cls, narrow, request):
         cls.tokenizer = parse_tokenizer(narrow(request.param))
+
+    @torch.inference_mode()
+    def test_bf16_gives_nearly_the_same_features_and_pixels(self):
+        pixels = to_unit([seeded_image(32, 32)])
+        features = self.network.encode(pixels)
+        with torch.autocast("cpu", torch.bfloat16):
+            rounded = self.network.encode(pixels), self.network.decode(features)
+        for half, exact in zip(rounded, (features, self.network.decode(features)), strict=True):
+            assert 0 < (half - exact).norm() < 0.1 * exact.norm()
