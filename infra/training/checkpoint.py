@@ -146,7 +146,7 @@ def list_checkpoints(folder: _Folder) -> list[_Folder]:
 def newest_checkpoint(output: Location) -> Location | None:
     """Return the last complete checkpoint of the run in ``output``, if it has one."""
     folder = locate(output, "checkpoints")
-    return max(list_checkpoints(folder), default=None)
+    return max(list_checkpoints(folder), default=None)  # type: ignore[type-var]
 
 
 def read_state(checkpoint: Location, settings: Mapping[str, Any] | None = None) -> dict[str, Any]:

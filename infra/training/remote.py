@@ -86,6 +86,11 @@ def _mirror_logs(
         files = [file for file in place.find(is_deep=False) if file[0] in (LOG, WANDB_ID)]
         return {name: (size, version) for name, size, version in files + place.find(EVENTS)}
 
+    local = Storage(str(folder))
+    for name in find_logs(storage):
+        local.write(name, storage.read(name))
+    uploaded = find_logs(local)
+
     def upload() -> None:
         nonlocal uploaded
         confirm_lease()
@@ -95,10 +100,6 @@ def _mirror_logs(
             storage.remove(name)
         uploaded = current
 
-    local = Storage(str(folder))
-    for name in find_logs(storage):
-        local.write(name, storage.read(name))
-    uploaded = find_logs(local)
     try:
         yield upload
     except BaseException:
