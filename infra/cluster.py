@@ -43,9 +43,9 @@ ENVIRONMENT["RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO"] = "1"
 START_S = 300  # Ray starts in seconds, but a busy machine may need minutes
 RAY_SETTINGS = {
     "RAY_USAGE_STATS_ENABLED": "0",
-    # By default, Ray retries a task without end if it runs out of memory. The engine continues
-    # with smaller batches.
-    "RAY_task_oom_retries": "3",
+    # By default, Ray retries a task without end if it runs out of memory. The engine needs
+    # some retries to find the reason.
+    "RAY_task_oom_retries": "40",
     "RAY_gcs_server_port_wait_time_s": str(START_S),
     "RAY_agent_register_timeout_ms": str(START_S * 1000),
     "RAY_worker_register_timeout_seconds": str(START_S),

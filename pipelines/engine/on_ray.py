@@ -6,6 +6,7 @@ One streaming dataset runs over the units that are not committed yet. Each row o
     with GPUs:     from_items(units) -> tasks: load, prepare -> GPU actors: infer -> actors: write
 
 Only summaries return to the driver, when their task ends. Batches are reported to an actor.
+`crashes` describes what happens if processes die.
 """
 
 import logging
@@ -13,7 +14,7 @@ import math
 import pickle
 import time
 import warnings
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Hashable, Iterable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from functools import lru_cache, partial
@@ -26,12 +27,13 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from nextscale.infra.errors import PluginError, WorkerError
 from nextscale.pipelines.engine import workers
 from nextscale.pipelines.engine.budget import Allowance
+from nextscale.pipelines.engine.crashes import MAX_CRASHES, Board, Rounds
 from nextscale.pipelines.engine.metrics import PhaseMetrics
 from nextscale.pipelines.engine.pool import unit_amounts
-from nextscale.pipelines.engine.progress import ProgressBoard, UnitProgress, repeat
+from nextscale.pipelines.engine.progress import UnitProgress, repeat
 from nextscale.pipelines.engine.reuse import Job
 from nextscale.pipelines.engine.sizing import SizedPool
-from nextscale.pipelines.engine.workers import ADVICE, SIDE_TASKS, Summary, Units
+from nextscale.pipelines.engine.workers import SIDE_TASKS, Summary, Units, Work
 
 logger = logging.getLogger(__name__)
 
@@ -39,8 +41,10 @@ logger = logging.getLogger(__name__)
 TASKS_PER_WORKER = 64
 # Units per GPU worker in one Ray dataset, for each of which the driver keeps a block.
 MAX_STAGED_UNITS = 4096
-# Nodes may leave at any time, but repeated crashes mean that one of the unit's rows causes them.
-MAX_CRASHES = 4
+# Of a task. Workers handle crashes in their units, so that these limits only end other crashes.
+MAX_RETRIES, MAX_WATCHED_RETRIES = 10, 40
+MAX_LOST_ROUNDS = 4  # that reach such a limit before any unit has returned
+BOARD_S = 60.0  # that a worker waits for the board, which may be starting
 REPORT_S = 1.0  # between two reports of a worker about its batches
 # Smaller sessions have no actors, because threads of this process save the start of another one.
 CPUS_PER_SIDE_WORKER = 32
@@ -76,54 +80,68 @@ def _summaries(
 ) -> Iterator[Summary]:
     """Run the units and yield the summary of each.
 
-    If workers die repeatedly, the other units continue with smaller batches, until the row that
-    ends them is found and fails. Raises ConfigError if units remain when the budget is used.
+    Raises WorkerError if workers keep dying, and ConfigError if units remain when the budget is
+    used.
     """
     table, pool, num_workers = job.phase.table, job.phase.pool, sized.workers
-    batch_rows, unfinished = pool.batch_rows, {unit["number"]: unit for unit in units}
-    while unfinished:
-        remaining = [unit | {"batch_rows": batch_rows} for unit in unfinished.values()]
-        remaining = remaining[: allowance.start_round(num_workers)]
-        # After crashes, one process does all the work of a row, so that the row can be found.
-        is_staged = sized.cpu_workers and batch_rows == pool.batch_rows
+    rounds, num_lost = Rounds(table, units, pool.batch_rows, num_workers), 0
+    while rounds.waiting or rounds.postponed:
+        chosen = rounds.start(allowance.start_round(num_workers))
+        # One process does all the work of a watched row. It also needs less memory than stages.
+        is_staged = sized.cpu_workers and rounds.batch_rows == pool.batch_rows
+        make_dataset = _staged_dataset if is_staged and not rounds.is_watched else _dataset
+        if is_staged or rounds.is_watched:
+            chosen = chosen[: MAX_STAGED_UNITS * num_workers]
+        units_per_task = len(chosen) // _count_tasks(sized, chosen)
         if is_staged:
-            remaining = remaining[: MAX_STAGED_UNITS * num_workers]
-        make_dataset = _staged_dataset if is_staged else _dataset
+            units_per_task = _units_per_batch(sized, chosen)
+        if rounds.is_watched:
+            logger.warning(f"  {table:<28} workers died: repeating {len(chosen):,} of the units")
         try:
-            for summary in make_dataset(sized, reference, remaining).iter_rows():
-                unfinished.pop(summary["number"], None)
+            for summary in make_dataset(sized, reference, chosen).iter_rows():
+                num_lost = 0
                 for error in summary["errors"]:
                     if error["type"] == "crashed":
                         logger.warning(f"  {table:<28} failed: {error['message']}")
-                yield summary
-                if allowance.left < 0 and len(remaining) > num_workers:
+                if not summary["is_postponed"]:
+                    yield summary
+                if rounds.add(summary, units_per_task):
+                    break
+                if allowance.left < 0 and len(chosen) > num_workers:
                     break  # the units cost more than the earlier ones
         except CRASHES as error:
-            if batch_rows == 0:
+            num_lost += 1
+            if num_lost == MAX_LOST_ROUNDS:
                 raise WorkerError(
-                    f"phase {table}: workers die on most rows: native code crashes, or memory runs "
-                    "out even with one row per batch"
+                    f"phase {table}: workers keep dying, because native code crashes or memory "
+                    "runs out: lower `unit_rows` or `workers` of its pool"
                 ) from error
-            batch_rows = batch_rows // 8 if batch_rows > 8 else 0
-            logger.warning(f"  {table:<28} workers died, probably because memory ran out: {ADVICE}")
         except ray.exceptions.RayTaskError as error:
             if isinstance(error.cause, PluginError):
                 raise workers.with_reproduction(error.cause) from None
+            if isinstance(error.cause, WorkerError):
+                raise WorkerError(str(error.cause).partition("\n")[0]) from None
             raise error from None  # without the frames of Ray Data
+
+
+def _count_tasks(sized: SizedPool, units: Units) -> int:
+    """Return the number of tasks of `_dataset`. A crash repeats all units of a task."""
+    limit = TASKS_PER_WORKER * (sized.pool.workers or sized.workers)
+    return len(units) if units[0]["is_watched"] else min(len(units), limit)
 
 
 def _dataset(sized: SizedPool, reference: ray.ObjectRef, units: Units) -> ray.data.Dataset:
     """Return the summaries of units that each run in one process."""
     pool, job = sized.pool, [reference]  # in a list, because Ray would replace the reference
-    num_tasks = min(len(units), TASKS_PER_WORKER * (pool.workers or sized.workers))
-    max_crashes = MAX_CRASHES if units[0]["batch_rows"] else 10 * MAX_CRASHES  # of several rows
+    num_tasks = _count_tasks(sized, units)
+    retries = MAX_WATCHED_RETRIES if units[0]["is_watched"] else MAX_RETRIES
     dataset = ray.data.from_items(units, override_num_blocks=num_tasks)
     if not pool.num_gpus:
-        return _map_tasks(dataset, _run_units, job, sized, pool.workers, max_crashes)
+        return _map_tasks(dataset, _run_units, job, sized, pool.workers, retries)
     options = {"num_cpus": pool.num_cpus, "num_gpus": pool.num_gpus}
     options["batch_size"] = len(units) // num_tasks  # Ray requires a number for GPUs
     counts = _count_actors(sized, pool.workers, num_tasks)
-    return _map_actors(dataset, _run_units, job, counts, max_crashes, **options)
+    return _map_actors(dataset, _run_units, job, counts, retries, **options)
 
 
 def _staged_dataset(sized: SizedPool, reference: ray.ObjectRef, units: Units) -> ray.data.Dataset:
@@ -133,15 +151,20 @@ def _staged_dataset(sized: SizedPool, reference: ray.ObjectRef, units: Units) ->
     """
     job, limit = [reference], sized.pool.cpu_workers
     dataset: ray.data.Dataset = ray.data.from_items(units, override_num_blocks=len(units))
-    dataset = _map_tasks(dataset, _prepare_units, job, sized, limit, MAX_CRASHES)
-    # Small parts have small units, of which several are needed for full batches.
-    together = sized.pool.device_rows * len(units) / max(1, sum(unit["num_rows"] for unit in units))
-    options = {"num_cpus": 0, "num_gpus": sized.pool.num_gpus, "batch_size": math.ceil(together)}
+    dataset = _map_tasks(dataset, _prepare_units, job, sized, limit, MAX_RETRIES)
+    together = _units_per_batch(sized, units)
+    options = {"num_cpus": 0, "num_gpus": sized.pool.num_gpus, "batch_size": together}
     counts = _count_actors(sized, sized.pool.workers, len(units))
-    dataset = _map_actors(dataset, _infer_units, job, counts, MAX_CRASHES, **options)
+    dataset = _map_actors(dataset, _infer_units, job, counts, MAX_RETRIES, **options)
     # Not tasks, for which Ray Data would keep a share of the CPUs idle.
     counts = _count_actors(sized, max(sized.workers, sized.cpu_workers // 4), len(units))
-    return _map_actors(dataset, _finish_units, job, counts, MAX_CRASHES, num_cpus=0, batch_size=1)
+    return _map_actors(dataset, _finish_units, job, counts, MAX_RETRIES, num_cpus=0, batch_size=1)
+
+
+def _units_per_batch(sized: SizedPool, units: Units) -> int:
+    """Return how many units fill a batch of the GPU stage. Small parts have small units."""
+    num_rows: int = sum(unit["num_rows"] for unit in units)
+    return math.ceil(sized.pool.device_rows * len(units) / max(1, num_rows))
 
 
 def _count_actors(sized: SizedPool, limit: int | None, num_tasks: int) -> tuple[int, int, int]:
@@ -156,7 +179,7 @@ def _map_tasks(
     job: list[ray.ObjectRef],
     sized: SizedPool,
     max_workers: int | None,
-    max_crashes: int,
+    max_retries: int,
 ) -> ray.data.Dataset:
     """Tasks of all phases run in the same processes, which import torch only once."""
     with _without_deprecation():
@@ -166,7 +189,7 @@ def _map_tasks(
             concurrency=max_workers,
             num_cpus=sized.pool.num_cpus,
             memory=sized.memory_bytes or None,
-            max_retries=max_crashes,
+            max_retries=max_retries,
             batch_format="pyarrow",
             batch_size=None,  # all units of a task, because each batch costs some milliseconds
         )
@@ -177,7 +200,7 @@ def _map_actors(
     work: Callable[..., pa.Table],
     job: list[ray.ObjectRef],
     counts: tuple[int, int, int],
-    max_crashes: int,
+    max_retries: int,
     **options: Any,
 ) -> ray.data.Dataset:
     """Ray ends the process of a GPU task after each call, which would reload the weights."""
@@ -186,7 +209,8 @@ def _map_actors(
             Actor,
             fn_constructor_args=(work, job),
             concurrency=counts,
-            max_restarts=max_crashes,
+            max_restarts=-1,  # an actor meets any number of rows that end it
+            max_task_retries=max_retries,
             batch_format="pyarrow",
             **options,
         )
@@ -210,31 +234,53 @@ class Actor:
         return self.work(units, self.job)
 
 
+@contextmanager
+def _attempt(worker: workers.UnitWorker, stage: str, unit: dict[str, Any]) -> Iterator[bool]:
+    """Enclose a task, given its first unit, and yield whether it must be postponed."""
+    with worker.watch((stage, unit["number"], unit["batch_rows"])) as num_crashes:
+        yield num_crashes >= MAX_CRASHES and not unit["is_watched"]
+
+
 def _prepare_units(units: pa.Table, job: list[ray.ObjectRef]) -> pa.Table:
-    return _pickle(map(_unit_worker(job[0]).prepare, units.to_pylist()))
+    worker, listed = _unit_worker(job[0]), units.to_pylist()
+    with _attempt(worker, "prepare", listed[0]) as is_postponed:
+        return _pickle(map(_postpone if is_postponed else worker.prepare, listed))
 
 
 def _infer_units(block: pa.Table, job: list[ray.ObjectRef]) -> pa.Table:
-    works = _unpickle(block)
-    _unit_worker(job[0]).infer(works)
-    return _pickle(works)
+    worker, works = _unit_worker(job[0]), _unpickle(block)
+    with _attempt(worker, "infer", works[0].unit) as is_postponed:
+        works = [_postpone(work.unit) for work in works] if is_postponed else works
+        worker.infer(works)
+        return _pickle(works)
 
 
 def _finish_units(block: pa.Table, job: list[ray.ObjectRef]) -> pa.Table:
-    return pa.concat_tables(map(_unit_worker(job[0]).finish, _unpickle(block)))
+    worker, works = _unit_worker(job[0]), _unpickle(block)
+    with _attempt(worker, "finish", works[0].unit) as is_postponed:
+        works = [_postpone(work.unit) for work in works] if is_postponed else works
+        return pa.concat_tables(map(worker.finish, works))
 
 
-def _pickle(works: Iterable[workers.Work]) -> pa.Table:
+def _postpone(unit: dict[str, Any]) -> Work:
+    return Work(unit, is_postponed=True)
+
+
+def _pickle(works: Iterable[Work]) -> pa.Table:
     return pa.table({"work": pa.array(map(pickle.dumps, works), pa.large_binary())})
 
 
-def _unpickle(block: pa.Table) -> list[workers.Work]:
+def _unpickle(block: pa.Table) -> list[Work]:
     return [pickle.loads(value.as_buffer()) for value in block["work"]]
 
 
 def _run_units(units: Any, job: list[ray.ObjectRef]) -> Any:
     """Run units in this process, which keeps the operators of the last phase."""
-    return _unit_worker(job[0]).run_units(units)
+    worker, listed = _unit_worker(job[0]), units.to_pylist()
+    with _attempt(worker, "all", listed[0]) as is_postponed:
+        if is_postponed:
+            return pa.concat_tables(worker.finish(_postpone(unit)) for unit in listed)
+        return worker.run_units(units)
 
 
 @lru_cache(maxsize=1)
@@ -252,7 +298,17 @@ def _unit_worker(job: ray.ObjectRef) -> workers.UnitWorker:
             unreported.clear()
             reported_s = time.monotonic()
 
-    return workers.UnitWorker(fetched, report)
+    def ask(method: Any, key: Hashable) -> Any:
+        # It waits for the answer, because a process that dies does not send its messages.
+        with suppress(ray.exceptions.RayError):  # without the board, the limits of Ray apply
+            return ray.get(method.remote((name, key)), timeout=BOARD_S)
+
+    @contextmanager
+    def watch(key: Hashable) -> Iterator[int]:
+        yield ask(board.begin, key) or 0
+        ask(board.end, key)
+
+    return workers.UnitWorker(fetched, report, watch)
 
 
 @lru_cache(maxsize=1)
@@ -304,4 +360,4 @@ def _start_side_workers(node_id: str, job_id: str) -> list[Any]:
 def _start_board(node_id: str, job_id: str) -> Any:
     here = NodeAffinitySchedulingStrategy(node_id, soft=True)  # other nodes may leave
     options = {"num_cpus": 0, "max_restarts": -1, "scheduling_strategy": here}
-    return ray.remote(ProgressBoard).options(**options).remote()
+    return ray.remote(Board).options(**options).remote()

@@ -8,9 +8,9 @@ import pickle
 import sys
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import pairwise
@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from nextscale.infra.errors import PluginError
+from nextscale.infra.errors import PluginError, WorkerError
 from nextscale.infra.networks.memory import is_out_of_memory, limit_batch_rows, max_batch_rows
 from nextscale.infra.schema import ERROR_TYPE, digest
 from nextscale.infra.store.part_files import encode_part
@@ -32,6 +32,7 @@ from nextscale.operators.vlm.stored_answers import (
     merge_answers,
     use_answers,
 )
+from nextscale.pipelines.engine.crashes import MAX_ROW_CRASHES, PIECES, check_crashed_rows
 from nextscale.pipelines.engine.pool import Retry
 from nextscale.pipelines.engine.reuse import OLD, Job, Split
 from nextscale.pipelines.engine.row_inputs import (
@@ -49,8 +50,7 @@ from nextscale.pipelines.engine.threads import limit_threads
 
 MAX_TASK_S = 300.0  # a lost node repeats its tasks, and progress is reported when they end
 MAX_BATCH_BYTES = 256 << 20  # of image files that are in memory at the same time
-MAX_ROW_CRASHES = 3  # of processes that compute the row, which may have another reason
-_SUMMARY = ("num_rows", "is_first", "device_s", "waited_s")  # fields of `Work`
+_SUMMARY = ("num_rows", "is_first", "is_postponed", "device_s", "waited_s")  # fields of `Work`
 ADVICE = "continuing with smaller batches. Lower `batch_rows` or `workers` of its pool"
 # Parts that a process reads or compacts at the same time: this bounds its memory.
 SIDE_TASKS = 4
@@ -77,6 +77,7 @@ class Work:
     computed: list[pa.Table] = field(default_factory=list)  # batches after the last stage so far
     batches: list[list[float]] = field(default_factory=list)  # rows, seconds to load and to compute
     is_first: bool = False  # whether its worker had to load the models
+    is_postponed: bool = False  # whether nothing is computed, because its task has crashed
     device_s: float = 0.0
     waited_s: float = 0.0  # of the GPU worker, since its previous unit
     used: Counter[str] = field(default_factory=Counter)
@@ -87,10 +88,16 @@ class UnitWorker:
 
     `run_units` runs all stages. With GPUs, three workers call `prepare`, `infer` and `finish`.
     After each batch, ``report`` receives the ``number`` of a unit and its finished rows.
+    ``watch(key)`` encloses some work, and yields how many processes have died in it.
     """
 
-    def __init__(self, job: Job, report: Callable[[int, int], None] | None = None) -> None:
-        self.job, self.pool, self.report = job, job.phase.pool, report
+    def __init__(
+        self,
+        job: Job,
+        report: Callable[[int, int], None] | None = None,
+        watch: Callable[[Hashable], AbstractContextManager[int]] = lambda _: nullcontext(0),
+    ) -> None:
+        self.job, self.pool, self.report, self.watch = job, job.phase.pool, report, watch
         self.split: tuple[int, Split] | None = None  # of the last part
         self.answers: tuple[int, StoredAnswers] | None = None  # about the samples of a part
         self.stages, self.num_batches = split_stages(job.phase.operators), 0
@@ -115,7 +122,7 @@ class UnitWorker:
     def run_unit(self, unit: pa.Table) -> pa.Table:
         """Compute a unit (``part`` and ``start``), write its rows, and return its summary.
 
-        ``batch_rows`` is smaller than that of the pool after crashes (0: see `_load_singly`).
+        After crashes, it ``is_watched``, or ``batch_rows`` is smaller than that of the pool.
         If it ``is_only`` unit of its part, write the part, and also return its `FinishedPart`.
         """
         return self.finish(self.compute(unit.to_pylist()[0]), is_complete=True)
@@ -174,7 +181,7 @@ class UnitWorker:
                 run = partial(_run, self.stages.after)
                 tables = [self._complete(self._fit(run, batch)) for batch in batches]
             rows = pa.concat_tables([self.schema.empty_table(), *work.reused, *tables])
-            finished = self._write(unit, rows)
+            finished = None if work.is_postponed else self._write(unit, rows)
         costs = {
             **{name: [getattr(work, name)] for name in _SUMMARY},
             "num_failed": [_num_failed(rows)],
@@ -292,10 +299,9 @@ class UnitWorker:
         phase, storage = self.job.phase, self.job.storage
         if not len(listed):
             return
-        slices = split_batches(listed, unit["batch_rows"] or 1)
-        if not unit["batch_rows"]:
-            path = self.job.unit_path(unit["part"], unit["start"])
-            yield from self._load_singly(f"{path}.crashes", slices)
+        slices = split_batches(listed, unit["batch_rows"])
+        if unit.get("is_watched"):
+            yield from self._load_watched(unit["number"], slices)
             return
         if storage.is_local and not phase.input.is_remote:
             # Reading local files ahead in a thread costs more than it saves: passing the
@@ -311,25 +317,47 @@ class UnitWorker:
                     ahead = thread.submit(phase.input.load, storage, following)
                 yield rows, loaded
 
-    def _load_singly(self, path: str, rows: list[pa.Table]) -> Iterator[tuple[pa.Table, pa.Table]]:
-        """Yield single rows as `_load` does. Those that have repeatedly ended the process fail."""
-        phase, storage = self.job.phase, self.job.storage
-        # The number of the row that each ended process was computing
-        crashes = storage.read_json(path) if storage.exists(path) else []
-        for number, row in enumerate(rows):
-            if crashes.count(number) < MAX_ROW_CRASHES:
-                storage.write_json(path, [*crashes, number])
-                yield row, phase.input.load(storage, row)
-                continue
-            names = row.column_names
-            name = next(row[n][0] for n in ("key", "uri", phase.key) if n in names)
-            message = f"{name} ends its process: native code crashes, or it needs too much memory"
-            error = {"stage": "worker", "type": "crashed", "message": message}
-            if "error" in names or phase.key not in names:  # else, `load` does not know errors
-                row = _set_column(row, "error", pa.array([error], ERROR_TYPE))
-            loaded = phase.input.load(storage, row)
-            yield row, _set_column(loaded, "error", pa.array([error] * len(loaded), ERROR_TYPE))
-        storage.remove(path)
+    def _load_watched(
+        self, number: int, batches: list[pa.Table]
+    ) -> Iterator[tuple[pa.Table, pa.Table]]:
+        """Yield batches as `_load` does, but divide those that have ended a process.
+
+        A single row that has done so repeatedly fails. Raises WorkerError if most rows fail.
+        """
+        phase, pending = self.job.phase, batches[::-1]
+        num_done = num_crashed = num_divided = 0
+        while pending:
+            rows = pending.pop()
+            with self.watch((number, num_done, len(rows))) as num_crashes:
+                if num_crashes and len(rows) > 1:
+                    pending += split_batches(rows, max(1, len(rows) // PIECES))[::-1]
+                    num_divided += 1
+                    continue
+                if num_crashes < MAX_ROW_CRASHES:
+                    yield rows, phase.input.load(self.job.storage, rows)
+                else:
+                    num_crashed += 1
+                    check_crashed_rows(phase.table, num_crashed, num_done + 1)
+                    yield self._load_failed(rows, num_crashes)
+            num_done += len(rows)
+        if num_divided and not num_crashed:  # no row is the cause, so memory has run out
+            USED["smaller_batches"] += 1
+
+    def _load_failed(self, row: pa.Table, num_crashes: int) -> tuple[pa.Table, pa.Table]:
+        """Return a row that ends its process with an error, for which operators skip it."""
+        phase, names = self.job.phase, row.column_names
+        name = next(row[n][0] for n in ("key", "uri", phase.key) if n in names)
+        if num_crashes >= 2 * MAX_ROW_CRASHES:
+            raise WorkerError(
+                f"phase {phase.table}: workers die on {name} even as a failed row: check that the "
+                "models start, and that custom operators skip rows that have an `error`"
+            )
+        message = f"{name} ends its process: native code crashes, or it needs too much memory"
+        error = {"stage": "worker", "type": "crashed", "message": message}
+        if "error" in names or phase.key not in names:  # else, `load` does not know errors
+            row = _set_column(row, "error", pa.array([error], ERROR_TYPE))
+        loaded = phase.input.load(self.job.storage, row)
+        return row, _set_column(loaded, "error", pa.array([error] * len(loaded), ERROR_TYPE))
 
 
 def _run(operators: Sequence[Operator], batch: pa.Table) -> pa.Table:

@@ -18,7 +18,7 @@ from nextscale.infra.schema import ERROR, column
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
-from nextscale.pipelines.engine import on_ray, workers
+from nextscale.pipelines.engine import workers
 from nextscale.pipelines.engine.execution import run_phase
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import InputPart
@@ -62,12 +62,11 @@ class Square:
 
     reads: ClassVar[tuple[str, ...]] = ("number",)
     writes: ClassVar[pa.Schema] = pa.schema([SCHEMA.field("square")])
-    not_in_output: ClassVar[tuple[str, ...]] = ("log", "bug_at", "die_at", "max_rows")
+    not_in_output: ClassVar[tuple[str, ...]] = ("log", "bug_at", "max_rows")
     log: str
     plus: int = 0
     bug_at: int = -1
-    die_at: int = -1
-    max_rows: int = 0  # raises MemoryError for more, or ends the process if this is negative
+    max_rows: int = 0  # raises MemoryError for more
     loads: list[int] = field(default_factory=list, compare=False)
 
     def __call__(self, batch: pa.Table) -> pa.Table:
@@ -78,8 +77,6 @@ class Square:
         self.note("".join(f"row {id_}\n" for id_ in batch["id"].to_pylist()))
         if self.bug_at in numbers:
             raise ZeroDivisionError("a bug")
-        if self.die_at in numbers or 0 < -self.max_rows < len(batch):
-            os._exit(1)
         if 0 < self.max_rows < len(batch):
             raise MemoryError
         bad = [n % 7 == 0 for n in numbers]
@@ -357,21 +354,13 @@ def test_too_many_failures_stop_the_phase(tmp_path: Path, log: Path) -> None:
 
 
 def test_workers_that_run_out_of_memory_continue_with_smaller_batches(
-    tmp_path: Path, log: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, log: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """With too many rows, an allocation fails, or the system kills the process."""
-    monkeypatch.setattr(on_ray, "MAX_CRASHES", 0)
+    """With too many rows, an allocation fails. See test_crashes.py for killed processes."""
     run_phase(Storage(str(tmp_path / "a")), make_phase(Square(str(log))))
-    sizes = {"batch_rows": 16, "unit_rows": 16}
-    for name, operator, message in (
-        ("raises", Square(str(log), max_rows=2), "memory ran out: continuing with smaller batches"),
-        ("dies", Square(str(log), max_rows=-2), "workers died, probably because memory ran out"),
-    ):
-        storage = Storage(str(tmp_path / name))
-        capsys.readouterr()
-        run_phase(storage, make_phase(operator, **sizes))
-        assert capsys.readouterr().err.count(message) == 1
-        assert content(tmp_path / "a") == content(tmp_path / name)
-        [run] = storage.names("runs")
-        smaller = storage.read_json(f"runs/{run}")["smaller_batches"]
-        assert (smaller > 0) == (name == "raises")
+    storage = Storage(str(tmp_path / "b"))
+    run_phase(storage, make_phase(Square(str(log), max_rows=2), batch_rows=16, unit_rows=16))
+    assert capsys.readouterr().err.count("memory ran out: continuing with smaller batches") == 1
+    assert content(tmp_path / "a") == content(tmp_path / "b")
+    [run] = storage.names("runs")
+    assert storage.read_json(f"runs/{run}")["smaller_batches"] > 0

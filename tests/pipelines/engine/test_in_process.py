@@ -102,8 +102,7 @@ run_phase(Storage(sys.argv[1]), make_phase(sys.argv[2], poison=True))
 
 
 @pytest.mark.usefixtures("ray_session")
-def test_after_a_crash_of_the_command_only_the_row_fails(tmp_path, monkeypatch, capsys):
-    monkeypatch.setattr("nextscale.pipelines.engine.on_ray.MAX_CRASHES", 1)
+def test_after_a_crash_of_the_command_only_the_row_fails(tmp_path, capsys):
     storage, log = Storage(str(tmp_path / "ws")), tmp_path / "log"
     crashed = run_python(CRASH, storage.root, log)
     assert (crashed.returncode, crashed.stderr, computed(log).total()) == (1, "", 5)

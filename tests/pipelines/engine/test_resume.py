@@ -21,7 +21,6 @@ import pytest
 from nextscale.infra.schema import ERROR, column
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import load_record
-from nextscale.pipelines.engine import on_ray
 from nextscale.pipelines.engine.execution import run_phase
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import InputPart
@@ -145,21 +144,3 @@ def test_a_killed_actor(tmp_path: Path) -> None:
     assert computed(log).total() <= 22 + 2
     assert len(processes(log)) >= 2
     check_hashes(storage, tmp_path)
-
-
-@pytest.mark.integration
-@pytest.mark.usefixtures("ray_session")
-def test_a_row_that_kills_every_worker_fails(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """If native code crashes on a row, only this row fails, and the error names it."""
-    monkeypatch.setattr(on_ray, "MAX_CRASHES", 1)
-    storage = Storage(str(tmp_path / "ws"))
-    record = run_phase(storage, make_phase(tmp_path / "log", poison=True))
-    rows = [row for i in range(3) for row in storage.read_table(record.path(i)).to_pylist()]
-    assert len(rows) == sum(PER_PART)
-    [failed] = [row for row in rows if row["error"]]
-    assert failed["id"] == hashlib.md5(b"0/5").hexdigest()
-    assert failed["error"]["type"] == "crashed"
-    assert failed["id"] in failed["error"]["message"]
-    assert storage.names("scores/numbers/hash/_units") == []

@@ -2,7 +2,7 @@
 
 import sys
 from contextlib import nullcontext
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from types import SimpleNamespace
 from typing import ClassVar
 
@@ -117,19 +117,3 @@ def test_a_task_returns_its_units_after_some_minutes(tmp_path, monkeypatch):
     worker = UnitWorker(make_job(Storage(str(tmp_path)), make_phase(Half(""))))
     monkeypatch.setattr(worker, "run_unit", lambda unit: unit)
     assert worker.run_units(pa.table({"number": range(50)}))["number"].to_pylist() == [0, 1, 2]
-
-
-def test_crashes_of_one_part_do_not_fail_rows_of_another(tmp_path, monkeypatch):
-    job = make_job(Storage(str(tmp_path)), replace(make_phase(Half("")), num_parts=4))
-
-    def run(*parts):
-        units = [{"part": part, "start": 0, "is_only": True, "batch_rows": 0} for part in parts]
-        return UnitWorker(job).run_units(pa.Table.from_pylist(units))["num_failed"].to_pylist()
-
-    with monkeypatch.context() as patch:
-        patch.setattr(Half, "__call__", lambda *_: sys.exit())  # ends the process at the first row
-        for _ in range(workers.MAX_ROW_CRASHES):
-            with pytest.raises(SystemExit):
-                run(0, 1)
-    assert run(2, 3) == [0, 0]
-    assert run(0, 1) == [1, 0]
