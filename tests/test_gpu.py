@@ -39,6 +39,7 @@ from nextscale.trainer.model import Decoder
 from nextscale.trainer.sampling import Sampling, sample_images, sample_texts
 from tests.operators.conftest import save_clip, save_tiny_qwen  # noqa: F401
 from tests.simulated_gpu import Transfers, is_on_gpu, simulate_gpu
+from tests.trainer.test_sampling_work import PROMPTS, make_model
 
 IS_REAL = torch.cuda.is_available()
 SQUARE = nearest_row(1, 1)
@@ -247,6 +248,16 @@ def test_both_passes_and_the_log_do_not_wait_for_the_device(model):
         result.loss.backward()
         totals.add(on_device, result)
     assert transfers == Transfers(0, 0)
+
+
+@pytest.mark.parametrize("head", ["shared", "codebook", "bitwise", "latent"])
+def test_a_seed_gives_the_same_codes(head):
+    """In float32, because bfloat16 changes the probabilities."""
+    network = make_model(head)
+    cpu, gpu = on_both(
+        lambda d: sample_images(copy.deepcopy(network).to(d), PROMPTS, SQUARE.at(64), Sampling())
+    )
+    assert (gpu == cpu).mean() > 0.9
 
 
 def test_the_sampler(model):

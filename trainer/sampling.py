@@ -2,9 +2,12 @@
 
 An image is sampled scale by scale, all codes of a scale in parallel. Positions come from the same
 layout as in training, so that the logits equal those of a forward pass over the whole document.
+
+Logits stay on the model's device. Random numbers come from generators of the host, so that a seed
+selects the same codes on every device, unless rounding changes their probabilities.
 """
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
@@ -17,6 +20,7 @@ from torch.nn import functional as F
 from nextscale.infra.config import check_range
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.networks.codebook import from_bits
+from nextscale.infra.networks.memory import to_device
 from nextscale.infra.sequence.layout import Image, Segment, Text, Vocabulary, layout
 from nextscale.infra.sequence.layout import Sequence as Pack
 from nextscale.infra.sequence.schedules import Schedule
@@ -26,6 +30,10 @@ from nextscale.trainer.model import Attend, Decoder
 
 Prompt = Sequence[Segment]
 """The start of a document."""
+Generators = Sequence[torch.Generator]
+"""A generator of the host for each prompt. The prompts have equally many rows of logits."""
+
+MAX_VALUES = 1 << 26  # from which codes are drawn at once: the logits of 4,096 x 16,384 codes
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -60,9 +68,6 @@ class Sampling:
         return [torch.Generator().manual_seed(self.seed + i) for i in range(num_prompts)]
 
 
-Draw = Callable[[Tensor, Sampling, torch.Generator], Tensor]
-
-
 @torch.inference_mode()
 def sample_images(
     model: Decoder,
@@ -70,7 +75,7 @@ def sample_images(
     schedule: Schedule,
     sampling: Sampling,
     later: Mapping[int, Decoder] | None = None,
-    generators: Sequence[torch.Generator] | None = None,
+    generators: Generators | None = None,
 ) -> NDArray[np.int64]:
     """Return the codes [B, N] of an image after each of the B prompts.
 
@@ -85,28 +90,53 @@ def sample_images(
     generators = generators or sampling.generators(len(prompts))
     without_text = [[s for s in prompt if isinstance(s, Image)] for prompt in prompts]
     has_text = any(isinstance(segment, Text) for prompt in prompts for segment in prompt)
-    draw_codes: Draw = draw_bits if model.vocabulary.bitwise else draw
-    latents = model.vision.latents
     decoders = {0: model, **(later or {})}
     for scale in range(schedule.num_scales):
+        start, end, guidance = ends[scale], ends[scale + 1], sampling.guidance_at(scale)
         if scale in decoders:
             decoder = decoders[scale]
             contexts = [(prompts, _Cache(decoder)), (without_text, _Cache(decoder))]
-        start, end, guidance = ends[scale], ends[scale + 1], sampling.guidance_at(scale)
         states = []
         for starts, cache in contexts[: 2 if has_text and guidance != 1 else 1]:
             pack = image_documents(starts, schedule, codes[:, :end], model.vocabulary)
-            states.append(cache.read(pack, without_last=True)[:, start - end :])  # without <eoi>
-        for row, generator in enumerate(generators):  # the logits of one image are large enough
-            logits, *unguided = (decoder.code_logits(state[row]).float().cpu() for state in states)
-            if latents is not None:
-                vectors = latents.table[schedule.num_scales, scale, None].cpu()
-                logits, *unguided = (bit_parameters(x, vectors) for x in (logits, *unguided))
-                draw_codes = partial(draw_successive_bits, vectors)
-            if unguided:
-                logits = unguided[0] + guidance * (logits - unguided[0])
-            codes[row, start:end] = draw_codes(logits, sampling, generator).numpy()
+            hidden = cache.read(pack, schedule.num_codes - end, without_last=True)  # without <eoi>
+            states.append(hidden[:, start - end :])
+        drawn = _draw_scale(decoder, states, schedule, scale, sampling, generators)
+        codes[:, start:end] = drawn.cpu().numpy()
     return codes
+
+
+def _draw_scale(
+    model: Decoder,
+    states: Sequence[Tensor],
+    schedule: Schedule,
+    scale: int,
+    sampling: Sampling,
+    generators: Generators,
+) -> Tensor:
+    """Return the codes [B, n] of a scale, from states [B, n, hidden] with and without the text."""
+    num_images, num_cells, _ = states[0].shape
+    latents, num_values = model.vision.latents, num_cells * model.vocabulary.code_rows
+    draw_codes = draw_bits if model.vocabulary.bitwise else draw
+    if latents is not None:
+        vectors = latents.table[schedule.num_scales, scale, None]
+        draw_codes = partial(draw_successive_bits, vectors)
+        num_values *= vectors.shape[2]
+
+    def predict(images: Tensor) -> Tensor:
+        # One by one, because the size of a batch affects the last bits of the result.
+        logits = torch.cat([model.code_logits(image) for image in images]).float()
+        return logits if latents is None else bit_parameters(logits, vectors)
+
+    drawn, size = [], max(1, MAX_VALUES // num_values)
+    for first in range(0, num_images, size):
+        images = slice(first, first + size)
+        logits = predict(states[0][images])
+        if len(states) > 1:
+            unguided = predict(states[1][images])
+            logits.sub_(unguided).mul_(sampling.guidance_at(scale)).add_(unguided)
+        drawn.append(draw_codes(logits, sampling, generators[images]))
+    return torch.cat(drawn).view(num_images, num_cells)
 
 
 @torch.inference_mode()
@@ -116,7 +146,7 @@ def sample_texts(
     stop_ids: Collection[int],
     sampling: Sampling,
     banned_ids: Collection[int] = (),
-    generators: Sequence[torch.Generator] | None = None,
+    generators: Generators | None = None,
 ) -> list[list[int]]:
     """Return the text ids after each prompt, which must not be empty.
 
@@ -130,11 +160,12 @@ def sample_texts(
     rows = model.row_of_id[ids]
     texts: list[list[int]] = [[] for _ in prompts]
     unfinished = list(range(len(prompts)))
-    hidden = cache.read(layout(prompts, vocabulary))[:, -1]
+    hidden = cache.read(layout(prompts, vocabulary), sampling.max_tokens)[:, -1]
     for _ in range(sampling.max_tokens):
-        logits = model.text_logits(hidden)[:, rows].float().cpu()
-        for i in unfinished:
-            texts[i].append(ids[int(draw(logits[i : i + 1], settings, generators[i]))])
+        logits = model.text_logits(hidden)[unfinished][:, rows].float()
+        drawn = draw(logits, settings, [generators[i] for i in unfinished])
+        for i, choice in zip(unfinished, drawn.tolist(), strict=True):
+            texts[i].append(ids[choice])
         unfinished = [i for i in unfinished if texts[i][-1] not in stop_ids]
         if not unfinished:
             break
@@ -166,7 +197,7 @@ def image_documents(
     return replace(sequence, images=tuple(spans))
 
 
-def draw(logits: Tensor, sampling: Sampling, generator: torch.Generator) -> Tensor:
+def draw(logits: Tensor, sampling: Sampling, generators: Generators) -> Tensor:
     """Sample indices [n] from logits [n, choices]."""
     if sampling.temperature == 0:
         return logits.argmax(dim=-1)
@@ -178,30 +209,33 @@ def draw(logits: Tensor, sampling: Sampling, generator: torch.Generator) -> Tens
     relative = (logits - logits.amax(dim=-1, keepdim=True)) / max(sampling.temperature, 1e-30)
     probabilities = relative.softmax(dim=-1)
     if sampling.top_p < 1:  # keep the most likely ones until their sum reaches top_p
-        probabilities[probabilities.cumsum(dim=-1) - probabilities >= sampling.top_p] = 0
+        probabilities.masked_fill_(
+            probabilities.cumsum(dim=-1) - probabilities >= sampling.top_p, 0
+        )
     # The inverse of the distribution function takes a twentieth of the time of torch.multinomial.
     # Numbers in (0, 1] never select a code with probability 0.
     cumulative = probabilities.cumsum(dim=-1)
-    numbers = 1 - torch.rand(len(logits), 1, generator=generator)
+    uniform = [torch.rand(len(logits) // len(generators), 1, generator=g) for g in generators]
+    numbers = to_device(1 - torch.cat(uniform), logits.device)
     drawn = torch.searchsorted(cumulative, numbers * cumulative[:, -1:])
     return (drawn if order is None else order.gather(1, drawn)).squeeze(1)
 
 
-def draw_bits(logits: Tensor, sampling: Sampling, generator: torch.Generator) -> Tensor:
+def draw_bits(logits: Tensor, sampling: Sampling, generators: Generators) -> Tensor:
     """Sample codes [n] from the logits [n, bits] of their bits, which are independent."""
     choices = torch.stack([torch.zeros_like(logits), logits], dim=-1).flatten(0, 1)
-    return from_bits(draw(choices, sampling, generator).view_as(logits))
+    return from_bits(draw(choices, sampling, generators).view_as(logits))
 
 
 def draw_successive_bits(
-    vectors: Tensor, parameters: Tensor, sampling: Sampling, generator: torch.Generator
+    vectors: Tensor, parameters: Tensor, sampling: Sampling, generators: Generators
 ) -> Tensor:
     """Sample codes [n] bit after bit, from the `bit_parameters` of a scale with these vectors."""
     bits = torch.zeros_like(parameters[:, 0], dtype=torch.bool)
     for index in range(bits.shape[1]):
         known = slice(index + 1)
         logits = bit_logits(parameters[..., known], vectors[:, known], bits[:, known])
-        bits[:, index] = draw_bits(logits[:, -1:], sampling, generator).bool()
+        bits[:, index] = draw_bits(logits[:, -1:], sampling, generators).bool()
     return from_bits(bits)
 
 
@@ -211,21 +245,30 @@ class _Cache:
     def __init__(self, model: Decoder) -> None:
         self.model, self.length = model, 0
         self.device = model.lm_head.weight.device
-        self.layers: dict[int, tuple[Tensor, Tensor]] = {}  # each [B, kv heads, length, head_dim]
+        self.memory: Tensor | None = None  # [layers, 2, B, kv heads, final length, head_dim]
 
-    def read(self, documents: Pack, without_last: bool = False) -> Tensor:
+    def read(self, documents: Pack, num_later: int, without_last: bool = False) -> Tensor:
         """Return the states [B, n, hidden] of the positions that are not in the cache yet.
 
-        All documents must have grown by the same number of positions since the last call.
+        All documents must have grown by the same number of positions since the last call. The first
+        call allocates the cache, with space for ``num_later`` positions of later calls.
         """
-        pack = pack_tensors(documents, self.model.config, 0.0).to(self.device)
-        lengths = torch.from_numpy(np.bincount(documents.document)).to(self.device)[:, None]
+        config, lengths = self.model.config, np.bincount(documents.document)[:, None]
         width, starts = int(lengths.max()), lengths.cumsum(0) - lengths
-        self.padding = width - lengths
-        columns = torch.arange(self.length, width - without_last, device=self.device)
-        index = starts + (columns - self.padding).clamp_min(0)  # padding repeats the first position
-        key_end = pack.key_end[index] - starts + self.padding
-        return self._run(self.model.embed(pack)[index], pack.positions[index], key_end)
+        padding, columns = width - lengths, np.arange(self.length, width - without_last)
+        index = starts + (columns - padding).clip(0)  # padding repeats the first position
+        key_end = documents.key_end[index] - starts + padding
+        if (key_end == key_end[:, :1]).all():  # the cells of a scale share one row of the mask
+            key_end = key_end[:, :1]
+        self.padding, rows, ends = (
+            to_device(torch.from_numpy(values), self.device) for values in (padding, index, key_end)
+        )
+        pack = pack_tensors(documents, config, 0.0).to(self.device)
+        x = self.model.embed(pack)[rows]
+        if self.memory is None:
+            shape = len(x), config.num_kv_heads, x.shape[1] + num_later, config.head_dim
+            self.memory = x.new_empty(config.num_layers, 2, *shape)
+        return self._run(x, pack.positions[rows], ends)
 
     def read_text_ids(self, ids: Sequence[int]) -> Tensor:
         """Append a text id to each document, after a text or ``<eoi>``. Returns [B, hidden]."""
@@ -234,23 +277,26 @@ class _Cache:
         return self._run(embedded[:, None], self.last_position + 1, key_end)[:, 0]
 
     def _run(self, x: Tensor, positions: Tensor, key_end: Tensor) -> Tensor:
-        """Apply the model to ``x`` [B, n, hidden] at ``positions`` [B, n, 3]."""
-        self.length, self.last_position = self.length + x.shape[1], positions[:, -1:]
-        keys = torch.arange(self.length, device=self.device)
-        visible = (keys >= self.padding[..., None]) & (keys < key_end[..., None])
+        """Apply the model to ``x`` [B, n, hidden] at ``positions`` [B, n, 3].
 
-        def attend(layer: int, *heads: Tensor) -> Tensor:
+        ``key_end`` [B, n or 1] is the first position that each of them does not attend to.
+        """
+        assert self.memory is not None
+        self.length, self.last_position = self.length + x.shape[1], positions[:, -1:]
+        columns = torch.arange(self.length, device=self.device)
+        visible = (columns >= self.padding[..., None]) & (columns < key_end[..., None])
+
+        def attend(memory: Tensor, *heads: Tensor) -> Tensor:
             # [heads, B n, head_dim] -> [B, heads, n, head_dim]
             query, key, value = (
                 torch.unflatten(head, 1, x.shape[:2]).transpose(0, 1) for head in heads
             )
-            if before := self.layers.get(layer):
-                key, value = torch.cat([before[0], key], 2), torch.cat([before[1], value], 2)
-            self.layers[layer] = key, value
+            keys, values = memory[..., : self.length, :]
+            keys[:, :, -x.shape[1] :], values[:, :, -x.shape[1] :] = key, value
             attended = F.scaled_dot_product_attention(
-                query, key, value, attn_mask=visible[:, None], enable_gqa=True
+                query, keys, values, attn_mask=visible[:, None], enable_gqa=True
             )
             return attended.transpose(0, 1).flatten(1, 2)
 
-        attends: list[Attend] = [partial(attend, i) for i in range(len(self.model.layers))]
+        attends: list[Attend] = [partial(attend, memory) for memory in self.memory]
         return self.model.run(x.flatten(0, 1), positions.flatten(0, 1), attends).view(x.shape)

@@ -72,9 +72,9 @@ def cached_logits(monkeypatch):
     """What the codes of each sampled image were drawn from, scale after scale."""
     seen, draw = [], sampling.draw
 
-    def spy(logits, *rest):
-        seen.append(logits)
-        return draw(logits, *rest)
+    def spy(logits, settings, generators):
+        seen.extend(logits.chunk(len(generators)))
+        return draw(logits, settings, generators)
 
     monkeypatch.setattr(sampling, "draw", spy)
     return seen

@@ -55,7 +55,7 @@ def test_codes_are_drawn_with_the_probabilities_of_the_loss():
     probabilities = (-bit_cross_entropy(logits, codes, torch.ones(16)).cross_entropy).exp()
     assert float(probabilities.sum()) == pytest.approx(1)
     many, generator = parameters.expand(40_000, -1, -1), torch.Generator().manual_seed(0)
-    drawn = draw_successive_bits(vectors, many, Sampling(temperature=1), generator)
+    drawn = draw_successive_bits(vectors, many, Sampling(temperature=1), [generator])
     shares = torch.bincount(drawn, minlength=16) / len(drawn)
     torch.testing.assert_close(shares, probabilities, atol=0.01, rtol=0)
 
@@ -65,7 +65,7 @@ def test_without_a_temperature_a_predicted_residual_gets_the_code_of_the_tokeniz
     vectors, rows = torch.tensor(CALIBRATION.vectors[12][None, 5]), torch.randn(50, 16) / 4
     outputs = torch.cat([rows / vectors.norm(dim=2).mean(), torch.randn(50, 32)], dim=1)
     parameters, greedy = bit_parameters(outputs, vectors), Sampling(temperature=0)
-    drawn = draw_successive_bits(vectors, parameters, greedy, torch.Generator())
+    drawn = draw_successive_bits(vectors, parameters, greedy, [torch.Generator()])
     assert drawn.equal(from_bits(approximate(rows, vectors[0])))
 
 

@@ -139,7 +139,7 @@ def test_a_seed_gives_one_image_and_another_seed_another(model):
 
 def test_draws_follow_the_chances():
     logits = torch.tensor([2.0, 1.0, 0.0, -1.0]).repeat(20_000, 1)
-    drawn = draw(logits, Sampling(temperature=2.0), torch.Generator().manual_seed(0))
+    drawn = draw(logits, Sampling(temperature=2.0), [torch.Generator().manual_seed(0)])
     found = np.bincount(drawn, minlength=4) / 20_000
     np.testing.assert_allclose(found, (logits[0] / 2).softmax(0), atol=0.015)
 
@@ -150,7 +150,7 @@ def test_top_k_and_top_p_leave_what_a_search_leaves(top_k, top_p):
     torch.manual_seed(2)
     logits = 2 * torch.randn(3, 7)
     of = Sampling(temperature=1, top_k=top_k, top_p=top_p)
-    drawn = draw(logits.repeat(4_000, 1), of, torch.Generator().manual_seed(0))
+    drawn = draw(logits.repeat(4_000, 1), of, [torch.Generator().manual_seed(0)])
     for row in range(3):
         ranked = sorted(range(7), key=lambda code: -logits[row, code])
         ranked = ranked[: top_k or 7]
@@ -165,7 +165,7 @@ def test_top_k_and_top_p_leave_what_a_search_leaves(top_k, top_p):
 
 def test_the_least_temperature_is_greedy():
     logits = torch.tensor([[0.0, 30.0, -30.0]]).repeat(50, 1)
-    drawn = draw(logits, Sampling(temperature=1e-45), torch.Generator().manual_seed(0))
+    drawn = draw(logits, Sampling(temperature=1e-45), [torch.Generator().manual_seed(0)])
     assert drawn.tolist() == [1] * 50
 
 

@@ -100,7 +100,7 @@ def evaluate(
                 f"{validation.table} has the {key} {validation.metadata[key]}, the model has "
                 f"{getattr(model.metadata, key)}: pack again"
             )
-    measures = ImageMeasures(recipe)
+    measures = ImageMeasures(recipe, str(model.device))
     settings = replace(settings, level=settings.level or validation.metadata["level"])
     table = Tables.EVALUATIONS.of(name)
     spec = {

@@ -1,6 +1,7 @@
 """Rate generated images, and compare them with held-out and training images."""
 
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from itertools import islice
 from typing import Any, NamedTuple
 
@@ -21,7 +22,15 @@ from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.image.image_embedding import ImageEmbedding
 from nextscale.operators.image.similarity import CaptionSimilarity
-from nextscale.operators.operator import apply, prepare_operators, use_encoder, with_encoders
+from nextscale.operators.operator import (
+    apply,
+    encoder_of,
+    is_custom,
+    needs_device,
+    prepare_operators,
+    use_encoder,
+    with_encoders,
+)
 from nextscale.pipelines.engine.table import load_input
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.recipes.rewards import RewardOperators
@@ -39,20 +48,24 @@ class Example(NamedTuple):
 
 
 class ImageMeasures:
-    """The models of a recipe's section ``evaluate``. Raises ConfigError if one cannot be used."""
+    """The models of a recipe's section ``evaluate``. Raises ConfigError if one cannot be used.
 
-    def __init__(self, recipe: Recipe) -> None:
+    They run on ``device``, unless the recipe names another one for them.
+    """
+
+    def __init__(self, recipe: Recipe, device: str = "auto") -> None:
         section = recipe.evaluate
         default = (CaptionSimilarity(),) if recipe.encoder else ()
         chosen = default if section.operators is None else section.operators
-        operators = tuple(use_encoder(operator, recipe.encoder) for operator in chosen)
+        operators = tuple(_use_device(use_encoder(op, recipe.encoder), device) for op in chosen)
         self._raters = RewardOperators(operators=operators) if operators else None
         if self._raters and len(self._raters.without_inputs) < len(operators):
             raise ConfigError(
                 "evaluate.operators has an operator that needs input images: remove it, and rate "
                 "edits with `nextscale edits score`"
             )
-        self._embedding = ImageEmbedding(encoder=section.encoder or recipe.encoder)
+        embedding = ImageEmbedding(encoder=section.encoder or recipe.encoder)
+        self._embedding = _use_device(embedding, device)
         self.encoder_name = self._embedding.encoder.model if self._embedding.encoder else "bundled"
         prepare_operators((*operators, self._embedding))
         self._function = load(section.function) if section.function else None
@@ -90,6 +103,16 @@ class ImageMeasures:
             for row in np.flatnonzero(products.max(axis=1) > cosines):
                 cosines[row], images[row] = products[row].max(), batch[products[row].argmax()]
         return cosines, [images[row] for row in sorted(images)]
+
+
+def _use_device(operator: Any, device: str) -> Any:
+    """Return the operator with this device instead of `auto`, also for its encoder."""
+    if is_custom(operator):
+        return operator
+    if encoder := encoder_of(operator):
+        return replace(operator, encoder=_use_device(encoder, device))
+    is_open = needs_device(operator) and getattr(operator, "device", "") == "auto"
+    return replace(operator, device=device) if is_open else operator
 
 
 def read_examples(

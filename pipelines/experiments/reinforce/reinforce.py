@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 import numpy as np
+import torch
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.folders import Location
@@ -63,6 +64,8 @@ def train_on_rewards(recipe: ReinforceRecipe) -> Location:
     """Train or resume, and return the folder of the exported model. Raises ConfigError."""
     aspect = parse_aspect(recipe.aspect)
     encoder = PromptEncoder(recipe.model, recipe.tokenizer, recipe.vocabulary)
+    if encoder.device.type == "cuda":  # modules of reward functions may load a model to "cuda"
+        torch.cuda.set_device(encoder.device)
     level = recipe.level or encoder.metadata.level
     schedule = encoder.schedules.nearest(*aspect, level)
     paths = [recipe.prompts] if isinstance(recipe.prompts, str) else recipe.prompts
