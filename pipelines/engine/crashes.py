@@ -15,6 +15,7 @@ from typing import Any
 
 from nextscale.infra.errors import WorkerError
 from nextscale.pipelines.engine.progress import ProgressBoard
+from nextscale.pipelines.engine.reuse import Job
 
 MAX_CRASHES = 2  # of a task. The first may have another reason, such as a node that has left
 MAX_ROW_CRASHES = 3  # of processes that compute only this row
@@ -41,12 +42,13 @@ class Board(ProgressBoard):
             del self.attempts[key]
 
 
-def check_crashed_rows(table: str, num_crashed: int, num_rows: int) -> None:
+def check_crashed_rows(job: Job, num_crashed: int, num_rows: int) -> None:
     """Raise WorkerError if most rows have crashed, because the cause is then not in the rows."""
-    if num_crashed >= MIN_CRASHED_ROWS and 2 * num_crashed > num_rows:
+    # A retry selects the rows that have crashed before.
+    if job.retry is None and num_crashed >= MIN_CRASHED_ROWS and 2 * num_crashed > num_rows:
         raise WorkerError(
-            f"phase {table}: workers die on most rows: native code crashes, or memory runs out "
-            "even with one row per batch"
+            f"phase {job.phase.table}: workers die on most rows: native code crashes, or memory "
+            "runs out even with one row per batch"
         )
 
 
@@ -57,10 +59,8 @@ class Rounds:
     these only need smaller batches, all remaining units get them.
     """
 
-    def __init__(
-        self, table: str, units: list[dict[str, Any]], batch_rows: int, num_workers: int
-    ) -> None:
-        self.table, self.batch_rows = table, batch_rows
+    def __init__(self, job: Job, units: list[dict[str, Any]], num_workers: int) -> None:
+        self.job, self.batch_rows = job, job.phase.pool.batch_rows
         self.waiting = {unit["number"]: unit for unit in units}
         self.postponed: dict[int, dict[str, Any]] = {}
         self.is_watched = False  # whether the round computes postponed units
@@ -84,7 +84,7 @@ class Rounds:
             self.postponed[number] = unit
         self.num_rows += summary["num_rows"]
         self.num_crashed += sum(error["type"] == "crashed" for error in summary["errors"])
-        check_crashed_rows(self.table, self.num_crashed, self.num_rows)
+        check_crashed_rows(self.job, self.num_crashed, self.num_rows)
         if self.is_watched:
             is_too_large = self.batch_rows > 1 and summary["used"]["smaller_batches"] > 0
             if must_end := self._is_usual("too large", is_too_large, 1):

@@ -84,7 +84,7 @@ def _summaries(
     used.
     """
     table, pool, num_workers = job.phase.table, job.phase.pool, sized.workers
-    rounds, num_lost = Rounds(table, units, pool.batch_rows, num_workers), 0
+    rounds, num_lost = Rounds(job, units, num_workers), 0
     while rounds.waiting or rounds.postponed:
         chosen = rounds.start(allowance.start_round(num_workers))
         # One process does all the work of a watched row. It also needs less memory than stages.

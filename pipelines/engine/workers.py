@@ -337,7 +337,7 @@ class UnitWorker:
                     yield rows, phase.input.load(self.job.storage, rows)
                 else:
                     num_crashed += 1
-                    check_crashed_rows(phase.table, num_crashed, num_done + 1)
+                    check_crashed_rows(self.job, num_crashed, num_done + 1)
                     yield self._load_failed(rows, num_crashes)
             num_done += len(rows)
         if num_divided and not num_crashed:  # no row is the cause, so memory has run out

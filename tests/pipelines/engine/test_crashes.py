@@ -19,7 +19,7 @@ from nextscale.pipelines.engine import execution, on_ray
 from nextscale.pipelines.engine.crashes import Board
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import InputPart
-from nextscale.pipelines.engine.pool import Pool
+from nextscale.pipelines.engine.pool import Pool, Retry
 from nextscale.pipelines.engine.workers import UnitWorker
 from tests.pipelines.conftest import this_process
 
@@ -79,7 +79,7 @@ class Twice:
             (sys.exit if self.is_simulated else os._exit)(1)
 
 
-def run(folder, num_rows, operator, **pool):
+def run(folder, num_rows, operator, retry=None, **pool):
     """Return the rows of the table."""
     storage, operators = Storage(str(folder)), (operator,)
     phase = Phase(
@@ -92,7 +92,7 @@ def run(folder, num_rows, operator, **pool):
         pool=Pool(**pool),
         inputs=(),
     )
-    record = execution.run_phase(storage, phase)
+    record = execution.run_phase(storage, phase, retry)
     assert storage.names(f"{phase.table}/_units") == []
     return storage.read_table(record.path(0)).to_pylist()
 
@@ -211,6 +211,12 @@ def test_the_phase_stops_if_all_rows_crash(tmp_path, counts, operator, unit_rows
     with pytest.raises(WorkerError, match="workers die on most rows"):
         run(tmp_path / "ws", 1000, operator, workers=1, unit_rows=unit_rows)
     assert counts["crashes"] <= 50
+
+
+def test_a_retry_may_consist_of_rows_that_crash(tmp_path, counts, operator):
+    operator = replace(operator, bad=tuple(range(3, 40, 4)))
+    for retry in (None, Retry()):
+        check_rows(run(tmp_path / "ws", 40, operator, retry), operator.bad)
 
 
 def test_an_operator_that_also_crashes_on_the_failed_row(tmp_path, counts, operator):
