@@ -86,10 +86,7 @@ def export(checkpoint: Location, folder: Location, dtype: torch.dtype = torch.bf
     """
     source, target = Storage(str(checkpoint)), Storage(str(folder))
     if not source.exists(STATE):
-        states = [path for path, _, _ in source.find() if Path(path).match(f"step-*/{STATE}")]
-        advice: object = "a folder step-… in the checkpoints of a run"
-        if states:
-            advice = locate(checkpoint, os.path.dirname(states[-1]))
+        advice = _last_checkpoint_below(checkpoint) or "a folder step-… in the checkpoints of a run"
         raise ConfigError(f"{checkpoint} is not a checkpoint: use {advice}")
     state = read_state(checkpoint)
     if target.is_file():
@@ -114,6 +111,15 @@ def export(checkpoint: Location, folder: Location, dtype: torch.dtype = torch.bf
                 target.remove(name)
             upload_files(model, target, sorted(list_files(model), key=lambda name: name == CONFIG))
             target.remove(_UNFINISHED)
+
+
+def _last_checkpoint_below(folder: Location) -> Location | None:
+    try:
+        paths = [Path(path) for path, _, _ in Storage(str(folder)).find()]
+    except FileNotFoundError:  # the bucket
+        return None
+    last = max((path.parent for path in paths if path.match(f"step-*/{STATE}")), default=None)
+    return last and locate(folder, str(last))
 
 
 def _write_model(

@@ -152,6 +152,12 @@ def test_models_are_exported_to_the_store_and_trained_from_there(config, s3, tmp
     checkpoint = train(replace(config, steps=2, output=f"{s3}/run", zero_stage=0)).checkpoint
     with pytest.raises(ConfigError, match=f"is not a checkpoint: use {checkpoint}$"):
         export(f"{s3}/run", tmp_path / "model")
+    with pytest.raises(ConfigError, match="is not a checkpoint: use a folder step-"):
+        export("s3://no-such-bucket/run", tmp_path / "model")
+    with pytest.raises(ConfigError, match="cannot access `s3://no-such-bucket/model`"):
+        export(checkpoint, "s3://no-such-bucket/model")
+    with pytest.raises(ConfigError, match="s3://no-such-bucket/model has no config"):
+        local_model("s3://no-such-bucket/model")
     with pytest.raises(ConfigError, match=r"has no config\.json: use a folder of"):
         local_model(checkpoint)
     for name in (".config.json.writing", "model-00001-of-00002.safetensors"):  # of a killed export
