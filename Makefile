@@ -63,10 +63,10 @@ test: setup  ## the fast tests, or those of one package: make test PACKAGE=packi
 test-integration: setup  ## the long tests: clusters, learning, published models and the wheel
 	$(BIN)/pytest $(TEST_OPTIONS) -m integration tests/$(PACKAGE)
 
-test-gpu: setup  ## compare all GPU code with the CPU on your GPU, and measure how busy it is
+test-gpu: setup  ## compare all GPU code with the CPU on your GPU, and print a table for an issue
 	$(BIN)/python -c "import sys, torch; torch.cuda.is_available() or sys.exit('make: PyTorch finds no GPU: make test uses a simulated one')"
-	$(BIN)/pytest -vs tests/test_gpu.py
-	$(BIN)/python -m tests.benchmarks.gpu_stages real
+	-$(BIN)/python -m tests.benchmarks.gpu_stages real
+	$(BIN)/python -m pytest -q -p tests.gpu_table tests/test_gpu.py
 
 demo: .venv/.curate  ## curate, tokenize, pack and train on real photographs and clips
 	@$(BIN)/python -m nextscale.docs.examples.demo.first_look

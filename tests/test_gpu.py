@@ -29,16 +29,24 @@ from nextscale.operators.models.image_features import ImageFeatures
 from nextscale.operators.video import transnet
 from nextscale.operators.video.flow.optical_flow import Flow
 from nextscale.operators.vlm.caption import Caption
+from nextscale.packing.packs import open_packs
 from nextscale.tokenize_offline import checkpoint, codes
 from nextscale.tokenize_offline.correction import Correction
 from nextscale.tokenize_offline.extract_codes import ExtractCodes
 from nextscale.trainer.batch import pack_tensors
 from nextscale.trainer.config import ModelConfig
+from nextscale.trainer.export import export, load_model
 from nextscale.trainer.log import StepTotals
+from nextscale.trainer.loss import fused_linear_cross_entropy
+from nextscale.trainer.memory import layer_bytes
 from nextscale.trainer.model import Decoder
 from nextscale.trainer.sampling import Sampling, sample_images, sample_texts
+from nextscale.trainer.train import train
+from tests.benchmarks.training_work import MODELS, VOCABULARY, full_pack
+from tests.gpu_table import report
 from tests.operators.conftest import save_clip, save_tiny_qwen  # noqa: F401
 from tests.simulated_gpu import Transfers, is_on_gpu, simulate_gpu
+from tests.trainer.conftest import log_of, run_config  # noqa: F401
 from tests.trainer.test_sampling_work import PROMPTS, make_model
 
 IS_REAL = torch.cuda.is_available()
@@ -46,7 +54,7 @@ SQUARE = nearest_row(1, 1)
 
 
 def on_both(compute):
-    """Return ``compute(device)`` for the CPU and the GPU. With a real one, print its speed."""
+    """Return ``compute(device)`` for the CPU and the GPU. With a real one, report its speed."""
     results, seconds = [], []
     for device in ("cpu", "cuda"):
         with nullcontext() if IS_REAL or device == "cpu" else simulate_gpu():
@@ -56,9 +64,7 @@ def on_both(compute):
             compute(device)
             seconds.append(time.perf_counter() - started_s)
     if IS_REAL:
-        print(
-            f" {seconds[1] * 1000:.0f} ms, {seconds[0] / seconds[1]:.1f} times as fast as the CPU"
-        )
+        report(f"{seconds[1] * 1000:.0f} ms, {seconds[0] / seconds[1]:.1f} times the CPU's speed")
     return results
 
 
@@ -258,6 +264,70 @@ def test_a_seed_gives_the_same_codes(head):
         lambda d: sample_images(copy.deepcopy(network).to(d), PROMPTS, SQUARE.at(64), Sampling())
     )
     assert (gpu == cpu).mean() > 0.9
+
+
+def test_the_loss_with_a_padded_head():
+    generator = torch.Generator().manual_seed(0)
+    hidden, head = (torch.randn(rows, 64, generator=generator) / 3 for rows in (500, 1001))
+    targets = torch.randint(1001, (500,), generator=generator)
+
+    def gradient(device):
+        dtype = torch.bfloat16 if device == "cuda" else torch.float32
+        weight = head.to(device, dtype, copy=True).requires_grad_()
+        ones = torch.ones(500, device=device)
+        inputs = hidden.to(device, dtype), weight, targets.to(device), ones
+        fused_linear_cross_entropy(*inputs, chunk_rows=128).loss.backward()
+        return weight.grad.float().cpu()
+
+    cpu, gpu = on_both(gradient)
+    assert (gpu - cpu).norm() < 0.02 * cpu.norm()
+
+
+@pytest.mark.integration
+@pytest.mark.filterwarnings("ignore:The .grad attribute of a Tensor")  # torch's compiler looks
+@pytest.mark.parametrize("zero_stage", [2, 3])
+def test_a_run_of_deepspeed_starts_from_a_model_and_resumes(
+    run_config,  # noqa: F811
+    log_of,  # noqa: F811
+    tmp_path,
+    zero_stage,
+):
+    """DeepSpeed cannot use the simulation, so that this runs on the CPU without a real GPU."""
+    first = run_config(tmp_path, precision="bf16", zero_stage=zero_stage, micro_batches=6, steps=3)
+    export(train(first).checkpoint, tmp_path / "model")
+    whole = replace(first, initialise_from=str(tmp_path / "model"), output=str(tmp_path / "whole"))
+    parts = replace(whole, output=str(tmp_path / "parts"))
+    last = train(whole).last
+    train(replace(parts, steps=1))
+    assert train(parts).resumed_from == 1
+    losses = [[entry["loss"] for entry in log_of(run)] for run in (whole, parts)]
+    assert losses[1] == pytest.approx(losses[0], rel=0.005)
+    model = load_model(tmp_path / "model").float()
+    sequence = layout(
+        [d for pack in open_packs(first.packs) for d in pack.segments], model.vocabulary
+    )
+    pack = pack_tensors(sequence, model.config, first.scale_alpha)
+    with torch.no_grad():
+        expected = float(model(pack).loss / pack.weights.sum())
+    assert losses[0][0] == pytest.approx(expected, rel=0.005)
+    report(f"{last.duration_s * 1000:.0f} ms per step")
+
+
+@pytest.mark.skipif(not IS_REAL, reason="tests/trainer/test_memory.py counts this on `meta`")
+@pytest.mark.filterwarnings("ignore:The .grad attribute of a Tensor")
+def test_the_estimate_of_recompute_auto_covers_the_activations_of_a_layer():
+    model = Decoder(replace(MODELS["1.5B"], num_layers=4), VOCABULARY, 40).to(
+        "cuda", torch.bfloat16
+    )
+    model.compile_layers()
+    pack, allocated = pack_tensors(full_pack(256), model.config, 0.9).to(torch.device("cuda")), {}
+    for model.num_recomputed in (4, 4, 0):  # the first pass compiles
+        loss = model(pack).loss
+        allocated[model.num_recomputed] = torch.cuda.memory_allocated()
+        torch.autograd.grad(loss, model.length_gain)
+    share = (allocated[0] - allocated[4]) / 4 / layer_bytes(model, pack.num_tokens)
+    report(f"{share:.0%} of the estimate")
+    assert share < 1.05
 
 
 def test_the_sampler(model):
