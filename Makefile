@@ -107,6 +107,7 @@ bench: setup  ## a selection of the measurements of BENCHMARKS.md
 	$(BIN)/python -m tests.benchmarks.real_steps
 	$(BIN)/python -m tests.benchmarks.combinations
 	$(BIN)/python tests/benchmarks/loss_memory.py
+	$(BIN)/python -m tests.benchmarks.training_work
 
 peers: setup  ## compare the speed with other tools, which are installed first: make peers ROWS=images
 	$(BIN)/python -m tests.benchmarks.peers $(ROWS)

@@ -28,6 +28,7 @@ from nextscale.trainer.rope import NUM_CELL_FEATURES, cell_features, rotary, rot
 
 NEW_PARTS = ("vision.", "length_gain", "code_head.")
 """Prefixes of the parameters that a language model does not have."""
+_INITIAL_ROWS = 1024  # of a matrix that the host draws at once
 
 Rotation = tuple[Tensor, Tensor]
 Attend = Callable[[Tensor, Tensor, Tensor], Tensor]
@@ -218,7 +219,8 @@ class Decoder(nn.Module):
         """Create all tensors on ``device``, one after another, and call ``partition`` for each.
 
         Tensors that are not in ``weights`` get initial values, and so do the rows of a table after
-        the given ones. These depend on PyTorch's seed, but not on ``weights``. Buffers are in fp32.
+        the given ones. These depend on PyTorch's seed, but not on ``weights`` or the device.
+        Buffers are in fp32.
         """
         first_seed = int(torch.randint(1 << 31, ()))
         for number, (name, empty) in enumerate(self.state_dict(keep_vars=True).items()):
@@ -226,7 +228,7 @@ class Decoder(nn.Module):
             values = torch.empty(empty.shape, dtype=dtype if is_parameter else None, device=device)
             given = weights[name]() if name in weights else values[:0]
             if len(given) < len(values):
-                values.copy_(self._initial_values(name, values, first_seed + number))
+                self._initialise(name, values, first_seed + number)
             values[: len(given)] = given
             owner, _, attribute = name.rpartition(".")
             tensor = nn.Parameter(values) if is_parameter else values
@@ -235,18 +237,20 @@ class Decoder(nn.Module):
                 partition(tensor)
         self.row_of_id = self.row_of_id.to(device)
 
-    def _initial_values(self, name: str, like: Tensor, seed: int) -> Tensor:
+    def _initialise(self, name: str, values: Tensor, seed: int) -> None:
         std = self.config.init_std
         constants = {"norm.weight": 1.0, "bias": 0.0, "length_gain": std}
         for suffix, constant in constants.items():
             if name.endswith(suffix):
-                return torch.full_like(like, constant)
+                values.fill_(constant)
+                return
         if name.endswith(("o_proj.weight", "down_proj.weight")):  # smaller, because layers add up
             std /= (2 * self.config.num_layers) ** 0.5
         elif name == "vision.codebook":
             std = 1.0
-        generator = torch.Generator(like.device).manual_seed(seed)
-        return torch.randn(like.shape, generator=generator, device=like.device).mul_(std)
+        generator = torch.Generator().manual_seed(seed)  # those of GPUs depend on their type
+        for rows in values.split(_INITIAL_ROWS):
+            rows.copy_(torch.randn(rows.shape, generator=generator, device="cpu").mul_(std))
 
     def compile_layers(self) -> None:
         """Compile the layers without attention, which is always compiled on a GPU."""

@@ -7,6 +7,7 @@ The MFU is an upper limit, since the optimizer and communication are left out.
 
 import importlib
 import json
+import logging
 import math
 import re
 import tempfile
@@ -139,10 +140,8 @@ def start_bytes(config: TrainConfig) -> tuple[int, int]:
         return 1024 * int(re.findall(rf"{name}:\s*(\d+)", Path("/proc/self/status").read_text())[0])
 
     importlib.import_module("deepspeed")
-    with tempfile.TemporaryDirectory() as folder, pytest.MonkeyPatch.context() as patch:
+    with tempfile.TemporaryDirectory() as folder:
         write_language_model(Path(folder), config.model)
-        generator = torch.Generator()
-        patch.setattr(torch, "Generator", lambda _: generator)  # `meta` has none
         Path("/proc/self/clear_refs").write_text("5")  # resets the peak
         before = read_status("VmRSS")
         with torch.device(META):
@@ -174,6 +173,7 @@ def main() -> None:
     print(f"7B starts with {peak / 1e9:.1f} GB on the host, {before / 1e9:.1f} of them before")
     print(f"log of a step on 1,024 ranks: {log_seconds(1024) * 1e3:.1f} ms")
     print("| model | settings | ranks | recomputed layers | memory | highest MFU |")
+    logging.getLogger("torch._higher_order_ops.wrap").setLevel(logging.ERROR)
     for size in MODELS:
         for changes, num_ranks in (
             ({"recompute": True, "compile": False}, 64),
