@@ -164,7 +164,9 @@ def _staged_dataset(sized: SizedPool, reference: ray.ObjectRef, units: Units) ->
 def _units_per_batch(sized: SizedPool, units: Units) -> int:
     """Return how many units fill a batch of the GPU stage. Small parts have small units."""
     num_rows: int = sum(unit["num_rows"] for unit in units)
-    return math.ceil(sized.pool.device_rows * len(units) / max(1, num_rows))
+    num_units = sized.pool.device_rows * len(units) / max(1, num_rows)
+    # The few rows beyond a large batch would form another one, which is mostly padding.
+    return max(1, int(num_units)) if sized.pool.gpu_batch_rows else math.ceil(num_units)
 
 
 def _count_actors(sized: SizedPool, limit: int | None, num_tasks: int) -> tuple[int, int, int]:

@@ -23,8 +23,9 @@ from nextscale.operators.video.clip_probe import ClipProbe
 from nextscale.operators.vlm.caption import Caption
 from nextscale.operators.web.web_images import WebImages
 from nextscale.pipelines.engine.bottleneck import advise, busy_shares
+from nextscale.pipelines.engine.on_ray import _units_per_batch
 from nextscale.pipelines.engine.pool import Pool
-from nextscale.pipelines.engine.sizing import size_pool
+from nextscale.pipelines.engine.sizing import SizedPool, size_pool
 from nextscale.pipelines.engine.stages import split_stages
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.phases.curate import flow
@@ -182,6 +183,13 @@ def test_pools_use_the_session_unless_they_have_numbers(monkeypatch):
     assert size_pool("phase", Pool(batch_rows=4), (ClipProbe(), Aesthetics())).pool.unit_rows == 4
     assert workers(FunctionOperator("math:sin", {"a": "int8"}), **small) == (4, 0, 0)
     assert workers(client) == (1, 0, 0)
+
+
+@pytest.mark.parametrize("unit_rows", [64, 256])
+def test_the_units_that_a_gpu_receives_fit_into_its_batch(unit_rows):
+    units = [{"num_rows": min(unit_rows, 1667 - start)} for start in range(0, 1667, unit_rows)]
+    sized = SizedPool(Pool(unit_rows=unit_rows, gpu_batch_rows=1024), 1)
+    assert _units_per_batch(sized, units) * unit_rows == 1024
 
 
 def test_the_advice_counts_the_missing_cores():
