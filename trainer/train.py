@@ -230,20 +230,29 @@ def _step(run: Run, batch: Sequence[PackTensors], rate: float) -> tuple[StepTota
 
 
 @torch.no_grad()
-def _validate(run: Run) -> dict[str, Any]:
-    """Return the losses of all validation packs."""
+def _validate(run: Run) -> dict[str, Any] | None:
+    """Return the losses of all validation packs, or warn if one is unreadable.
+
+    It does not raise, because the checkpoint of this step is not written yet.
+    """
     packs, ranks = run.validation_packs, run.ranks
-    totals = StepTotals(ranks.device, run.labels)
+    totals, error = StepTotals(ranks.device, run.labels), ""
     assert packs is not None
     ranks.watch("validation")
     for number in range(ranks.rank, packs.num_packs + -packs.num_packs % ranks.size, ranks.size):
-        # ZeRO-3 needs all ranks in every call, so some read the last pack again.
-        pack = run.to_tensors(read_pack(packs, min(number, packs.num_packs - 1))).to(ranks.device)
+        # ZeRO-3 needs all ranks in every call, so some read the last pack again, or use no pack.
+        try:
+            read = Pack(number) if error else read_pack(packs, min(number, packs.num_packs - 1))
+        except PackError as problem:
+            read, error = Pack(number), f"{packs.storage.root}: {problem}"
+        pack = run.to_tensors(read).to(ranks.device)
         result = run.engine(pack)
         if number < packs.num_packs:
             totals.add(pack, result)
-    totals.reduce(ranks)
-    return totals.losses()
+    (num_errors,) = totals.reduce(ranks, bool(error))
+    if error:
+        logger.warning(f"warning: step {run.state['step']} has no validation ({error})")
+    return None if num_errors else totals.losses()
 
 
 def _mfu(run: Run, duration_s: float) -> float | None:

@@ -81,6 +81,17 @@ def test_the_check_follows_the_order_of_the_seed_and_of_later_epochs(config):
         train(replace(config, steps=2, output=config.output + "-2"))
 
 
+def test_an_unreadable_validation_pack_does_not_lose_the_checkpoint(
+    config, write_packs, log_of, tmp_path, caplog
+):
+    validation = str(write_packs(tmp_path / "validation"))
+    config = replace(config, steps=2, checkpoint_every=1, validation_packs=validation)
+    result = train(config, lambda entry, _: entry.step == 1 and damage(validation, 2))
+    assert result.checkpoint.exists()
+    assert [entry["validation"] is None for entry in log_of(config)] == [False, True]
+    assert f"step 2 has no validation ({validation}: shard" in caplog.text
+
+
 def test_a_resume_reads_only_appended_packs_and_those_of_its_steps(config, monkeypatch):
     config = replace(config, steps=1, restrict_text_vocabulary=True, validation_packs=config.packs)
     train(config)
