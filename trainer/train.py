@@ -249,6 +249,8 @@ def _validate(run: Run) -> dict[str, Any] | None:
         result = run.engine(pack)
         if number < packs.num_packs:
             totals.add(pack, result)
+    # ZeRO-3 has begun to gather weights for a backward pass, which a checkpoint could not read.
+    run.engine.empty_partition_cache()
     (num_errors,) = totals.reduce(ranks, bool(error))
     if error:
         logger.warning(f"warning: step {run.state['step']} has no validation ({error})")

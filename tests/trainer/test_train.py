@@ -23,6 +23,7 @@ from nextscale.packing.reader import PackStream
 from nextscale.packing.shards import write_shard
 from nextscale.trainer import codebook
 from nextscale.trainer.config import TrainConfig
+from nextscale.trainer.engine import process_group
 from nextscale.trainer.export import export
 from nextscale.trainer.model import Decoder
 from nextscale.trainer.train import train
@@ -393,3 +394,22 @@ def test_a_resumed_run_uses_its_own_optimizer_settings(config, weights_of):
         for result in (decayed, undecayed)
     ]
     assert norms[0] < 0.995 * norms[1]  # 1 - rate x decay = 0.991, once
+
+
+def test_a_model_beyond_the_caches_of_zero_3_gets_a_checkpoint_after_validation(
+    config, monkeypatch
+):
+    """DeepSpeed keeps a billion values gathered, and only prefetches for larger models."""
+    limits = {"param_persistence_threshold": 100, "max_reuse_distance": 0}
+    limits |= {"prefetch_bucket_size": 1000}
+    with process_group():
+        import deepspeed
+
+        def initialize(config, initialize=deepspeed.initialize, **others):
+            config["zero_optimization"] |= {f"stage3_{name}": n for name, n in limits.items()}
+            return initialize(config=config, **others)
+
+        monkeypatch.setattr(deepspeed, "initialize", initialize)
+        result = train(replace(config, steps=2, zero_stage=3, validation_packs=config.packs))
+    assert result.last.validation
+    assert result.checkpoint.exists()
