@@ -217,7 +217,8 @@ def _load_engine(folder: Path, engine: Any) -> None:
     universal = engine.load_universal_checkpoint()
     tag = _UNIVERSAL if universal else _TAG
     # Every rank reads all weights. Mapped files are in the host's memory once, and only as a cache.
-    with serialization_config.patch("load.mmap", engine.device.type != "cpu"):
+    is_mapped = engine.device.type != "cpu"
+    with serialization_config.patch("load.mmap", is_mapped):  # type: ignore[attr-defined]
         path, _ = engine.load_checkpoint(str(folder), tag=tag)
     if path is None:
         raise FileNotFoundError("files are missing")

@@ -321,7 +321,8 @@ def stored_tensors(folder: str | Path) -> dict[str, StoredTensor]:
             raise ConfigError(f"weights {path} are not readable: {error}") from None
         names: list[str] = reader.keys()  # type: ignore[no-untyped-call]
         for name in names:
-            tensors[name] = StoredTensor(path, name, reader.get_slice(name).get_shape())
+            shape = reader.get_slice(name).get_shape()  # type: ignore[no-untyped-call]
+            tensors[name] = StoredTensor(path, name, shape)
     return tensors
 
 

@@ -235,7 +235,7 @@ class Decoder(nn.Module):
             setattr(self.get_submodule(owner), attribute, tensor)
             if partition and isinstance(tensor, nn.Parameter):
                 partition(tensor)
-        self.row_of_id = self.row_of_id.to(device)
+        self.row_of_id = nn.Buffer(self.row_of_id.to(device), persistent=False)
 
     def _initialise(self, name: str, values: Tensor, seed: int) -> None:
         std = self.config.init_std
@@ -249,7 +249,7 @@ class Decoder(nn.Module):
         elif name == "vision.codebook":
             std = 1.0
         generator = torch.Generator().manual_seed(seed)  # those of GPUs depend on their type
-        for rows in values.split(_INITIAL_ROWS):
+        for rows in torch.split(values, _INITIAL_ROWS):
             rows.copy_(torch.randn(rows.shape, generator=generator, device="cpu").mul_(std))
 
     def compile_layers(self) -> None:

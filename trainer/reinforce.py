@@ -290,7 +290,7 @@ def _take_step(run: _Run, has_signal: Callable[[], bool]) -> tuple[ReinforceLog,
     rate = config.learning_rate_at(state["step"], config.steps)
     set_learning_rate(run.engine, rate)
     norm, losses = _update(run, groups, [torch.from_numpy(total) for total in totals])
-    values = {
+    values: dict[str, list[Any]] = {
         "reward": totals,
         "divergence": [loss.divergence.mean().cpu() for loss in losses],
         "clipped": [loss.is_clipped.double().mean().cpu() for loss in losses],
