@@ -124,6 +124,8 @@ def keep(self, settings):
     return tokenizer
 
 torch.optim.AdamW.step, loop.Loop.train = note, keep
+# Rounding can move a value across the kink of the discriminator's LeakyReLU, where gradients jump.
+torch.nn.LeakyReLU.forward = lambda _, x: torch.nn.functional.silu(x)
 training.train_tokenizer(load(training.TrainTokenizer, sys.argv[1]))
 """
 
@@ -299,6 +301,7 @@ def test_two_processes_equal_one_with_the_same_images(
             monkeypatch.setattr(sys, "argv", ["", str(recipe)])
             monkeypatch.setattr(torch.optim.AdamW, "step", torch.optim.AdamW.step)  # for later
             monkeypatch.setattr(Loop, "train", Loop.train)
+            monkeypatch.setattr(torch.nn.LeakyReLU, "forward", torch.nn.LeakyReLU.forward)
             exec(EVERY_RANK, {})
             monkeypatch.undo()
         else:
