@@ -188,6 +188,9 @@ def convert(value: Any, hint: Any, where: str) -> Any:
                 return convert(value, option, where)
             except ConfigError as error:
                 errors.append(error)
+        if options[0] is bool and typing.get_origin(options[-1]) is typing.Literal:
+            words = ", ".join(typing.get_args(options[-1]))
+            raise WrongValueError(where, value, f"choose one of true, false, {words}")
         raise errors[0]
     if origin is typing.Literal:
         if value not in args:
