@@ -6,6 +6,8 @@ With an output in a store, each machine converts a temporary copy.
 ``state.json`` contains the learning rates and checksums of all weights, which a resume verifies.
 """
 
+import gc
+import logging
 import pickle
 import re
 import shutil
@@ -35,6 +37,7 @@ from nextscale.infra.training.checkpoint import (
 from nextscale.infra.training.distributed import TIMEOUT, Ranks
 from nextscale.infra.training.log import TrainingLog
 from nextscale.infra.training.remote import machine_folder, upload_checkpoint
+from nextscale.infra.training.trackers import Sample
 from nextscale.packing.packs import CODEBOOK
 from nextscale.trainer import codebook
 from nextscale.trainer.config import LoopConfig
@@ -42,6 +45,8 @@ from nextscale.trainer.engine import build_engine
 from nextscale.trainer.export import stored_weights
 from nextscale.trainer.model import Decoder
 from nextscale.trainer.partitions import read_master, read_weight, write_weight
+
+logger = logging.getLogger(__name__)
 
 _TAG, _UNIVERSAL = "engine", "universal"
 
@@ -72,6 +77,22 @@ def finish_steps(
 
         yield has_signal, finish
     ranks.watch(None)
+
+
+def log_samples(
+    log: TrainingLog, step: int, ranks: Ranks, draw: Callable[[], Mapping[str, Sample]]
+) -> None:
+    """Log the samples that the first rank draws, or warn. All ranks must call this."""
+    ranks.watch(None)
+    if ranks.is_first:
+        try:
+            log.track(step, draw())
+        except Exception as error:  # noqa: BLE001 - samples are not worth the end of a long run
+            reason = " ".join(f"{type(error).__name__}: {error}".split())[:200]
+            logger.warning(f"warning: step {step} has no samples ({reason}). Training continues")
+        gc.collect()  # the next step may need the memory of the sampled model
+        torch.cuda.empty_cache()
+    ranks.wait_for_all()
 
 
 def save_engine(

@@ -24,21 +24,23 @@ def layers_to_recompute(engine: Any, pack: PackTensors, has_moments: bool) -> in
     torch.autograd.grad(model(pack).loss, model.length_gain)
     if pack.positions.is_cpu:
         return int(model.num_recomputed)
-    spare = max(0, _spare_bytes(engine, device, has_moments))
+    available = torch.cuda.mem_get_info(device)[0] + torch.cuda.memory_reserved(device)
+    needed = torch.cuda.max_memory_allocated(device) + _optimizer_bytes(engine, has_moments)
+    if needed > available:
+        raise torch.OutOfMemoryError
+    spare = max(0, int(_USABLE_SHARE * available) - needed - _BUCKET_BYTES)
     of_layer = layer_bytes(model, pack.num_tokens)
     return max(0, int(model.num_recomputed) - spare // of_layer)
 
 
-def _spare_bytes(engine: Any, device: torch.device, has_moments: bool) -> int:
-    """Return the memory of a GPU that a step does not need, from the peak of the last pass."""
+def _optimizer_bytes(engine: Any, has_moments: bool) -> int:
+    """Return the memory that a step needs in addition to its passes."""
     trained = [p for p in engine.module.parameters() if p.requires_grad]
     num_values = sum(whole_shape(p).numel() for p in trained)
     if engine.zero_optimization_stage() >= 2:
         num_values //= engine.world_size
     # A step adds gradients, and the first one also Adam's two moments, all in fp32.
-    of_step = 4 * num_values * (1 if has_moments else 3) + _BUCKET_BYTES
-    available = torch.cuda.mem_get_info(device)[0] + torch.cuda.memory_reserved(device)
-    return int(_USABLE_SHARE * available) - torch.cuda.max_memory_allocated(device) - of_step
+    return 4 * num_values * (1 if has_moments else 3)
 
 
 def layer_bytes(model: Decoder, num_tokens: int) -> int:

@@ -34,7 +34,7 @@ from nextscale.infra.training.log import Curves, TrainingLog
 from nextscale.infra.training.remote import open_output
 from nextscale.infra.training.trackers import Sample
 from nextscale.trainer.batch import PackTensors, pack_tensors
-from nextscale.trainer.checkpoint import finish_steps, keep_schedule, start_engine
+from nextscale.trainer.checkpoint import finish_steps, keep_schedule, log_samples, start_engine
 from nextscale.trainer.config import ReinforceConfig
 from nextscale.trainer.engine import (
     finish_pass,
@@ -194,12 +194,14 @@ def reinforce(
 
 def _log_samples(run: _Run, log: TrainingLog, to_samples: ToSamples) -> None:
     """Log images of the first prompts, always with the same seeds. All ranks must call this."""
-    run.ranks.watch(None)
     model = _whole_model(run)
-    for prompt in range(min(LOGGED_PROMPTS, len(run.prompts))) if run.ranks.is_first else ():
-        group = _sample_group(run, model, prompt, LOGGED_IMAGES)
-        log.track(run.state["step"], to_samples(group))
-    run.ranks.wait_for_all()
+
+    def draw() -> dict[str, Sample]:
+        prompts = range(min(LOGGED_PROMPTS, len(run.prompts)))
+        groups = (_sample_group(run, model, prompt, LOGGED_IMAGES) for prompt in prompts)
+        return {tag: sample for group in groups for tag, sample in to_samples(group).items()}
+
+    log_samples(log, run.state["step"], run.ranks, draw)
 
 
 def _check_progress(run: _Run, entry: ReinforceLog) -> None:

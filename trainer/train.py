@@ -4,7 +4,6 @@ A run resumes from the newest checkpoint in its output folder. On the CPU, a res
 the same weights as an uninterrupted run, bit for bit.
 """
 
-import gc
 import hashlib
 import logging
 import math
@@ -33,7 +32,7 @@ from nextscale.packing.epochs import packs_at
 from nextscale.packing.packs import Pack, PackMetadata, Packs, open_packs, read_pack
 from nextscale.trainer import codebook
 from nextscale.trainer.batch import Label, PackTensors, pack_tensors
-from nextscale.trainer.checkpoint import finish_steps, keep_schedule, start_engine
+from nextscale.trainer.checkpoint import finish_steps, keep_schedule, log_samples, start_engine
 from nextscale.trainer.config import TrainConfig
 from nextscale.trainer.engine import (
     finish_pass,
@@ -183,7 +182,9 @@ def _run_steps(
             if num_lacking:
                 _require_packs(run, following.error)
             if is_saved and on_checkpoint:
-                _log_samples(run, log, on_checkpoint)
+                log_samples(
+                    log, entry.step, run.ranks, lambda: on_checkpoint(_last_checkpoint(run))
+                )
     return entry
 
 
@@ -193,22 +194,6 @@ def _require_packs(run: Run, error: str) -> None:
         if error:
             saved = f". Step {run.state['step']} has a checkpoint" if run.state["step"] else ""
             raise PackError(f"{error}{saved}: restore the packs, and run the same command again")
-
-
-def _log_samples(run: Run, log: TrainingLog, on_checkpoint: OnCheckpoint) -> None:
-    """Log the samples of the newest checkpoint, or warn. All ranks must call this."""
-    run.ranks.watch(None)
-    if run.ranks.is_first:
-        try:
-            log.track(run.state["step"], on_checkpoint(_last_checkpoint(run)))
-        except Exception as error:  # noqa: BLE001 - samples are not worth the end of a long run
-            reason = " ".join(f"{type(error).__name__}: {error}".split())[:200]
-            logger.warning(
-                f"warning: step {run.state['step']} has no samples ({reason}). Training continues"
-            )
-        gc.collect()  # the next step may need the memory of the sampled model
-        torch.cuda.empty_cache()
-    run.ranks.wait_for_all()
 
 
 def _step(run: Run, batch: Sequence[PackTensors], rate: float) -> tuple[StepTotals, Tensor | float]:
@@ -309,7 +294,11 @@ def prepare_run(
     with torch.device("meta"):
         model = Decoder(config.model, metadata.vocabulary, code_dim, state["text_ids"], latents)
     weights = {} if vectors is None else {**model.codebook_weights(vectors)}
-    if config.initialise_from is not None and not newest:
+    if newest:  # the checkpoint replaces them, and drawing those of a large model takes minutes
+        weights = {
+            name: partial(torch.zeros(1).expand, x.shape) for name, x in model.state_dict().items()
+        }
+    elif config.initialise_from is not None:
         weights |= initial_weights(model, config, metadata)
     # This may take hours for large packs, so it comes after all fast checks.
     if config.verify_packs and not newest:

@@ -5,8 +5,9 @@
 #SBATCH --job-name nextscale-train
 #SBATCH --requeue
 #SBATCH --open-mode append
-# Five minutes before the time limit, the tasks finish their step and write a checkpoint.
-#SBATCH --signal TERM@300
+# Ten minutes before the time limit, the tasks finish their step and write a checkpoint. A step may
+# wait five minutes for a store that fails.
+#SBATCH --signal TERM@600
 set -euo pipefail
 
 export OMP_NUM_THREADS=${OMP_NUM_THREADS:-${SLURM_CPUS_PER_TASK:-1}}

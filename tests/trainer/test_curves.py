@@ -8,7 +8,6 @@ import pytest
 import torch
 
 from nextscale.infra.tables.records import canonical
-from nextscale.trainer import train as training
 from nextscale.trainer.train import train
 from tests.event_files import curve, image_steps, read_curves
 
@@ -54,7 +53,7 @@ def test_samples_that_fail_do_not_end_a_run(config, monkeypatch):
             raise errors.pop()
         return {"samples/black": np.zeros((8, 8, 3), np.uint8)}
 
-    monkeypatch.setattr(training.logger, "warning", warnings.append)
+    monkeypatch.setattr("nextscale.trainer.checkpoint.logger.warning", warnings.append)
     assert train(config, on_checkpoint=draw).steps == 6
     assert "step 2 has no samples (OutOfMemoryError: out of memory)" in warnings[0]
     assert image_steps(config.output) == {"samples/black": [6]}

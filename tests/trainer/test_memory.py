@@ -45,6 +45,13 @@ def test_fewer_ranks_recompute_more_layers_of_long_images_without_compiling():
 
 
 @pytest.mark.integration
+def test_the_state_of_the_optimizer_counts_before_the_first_step():
+    """Weights, master weights and both passes need 60 GB, and the optimizer another 93 GB."""
+    with pytest.raises(torch.OutOfMemoryError):
+        count_step(paper_recipe("7B", compile=False), num_ranks=1)
+
+
+@pytest.mark.integration
 @pytest.mark.parametrize("is_compiled", [False, True])
 @pytest.mark.parametrize("qk_norm", [False, True])
 def test_the_estimate_of_a_layer_is_what_it_adds_to_the_peak(is_compiled, qk_norm):

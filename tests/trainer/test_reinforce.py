@@ -105,6 +105,14 @@ def test_a_run_does_not_resume_with_other_rates_or_another_reference(config, mod
         run(replace(config, steps=2))
 
 
+def test_samples_that_fail_do_not_end_a_run(config):
+    def fail(_):
+        raise torch.OutOfMemoryError
+
+    exported = reinforce(replace(config, steps=1), PROMPTS, SCHEDULE, {"few": 1.0}, few, None, fail)
+    assert read_model_metadata(exported).step == 1
+
+
 def test_only_the_first_scales_are_trained(config, model, weights_of):
     """The embedding of a scale only has a gradient from the codes of this and later scales."""
     start = load_model(model).state_dict()["vision.scale_embedding.weight"]
