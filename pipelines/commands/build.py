@@ -261,7 +261,7 @@ def export(
     num_cpus: NumCpus = None,
     yes: Yes = False,
 ) -> None:
-    """Write the kept images, edits, clips, conversations or pages for other trainers."""
+    """Write the kept samples in the formats that other trainers read."""
     from nextscale.pipelines.workspace.export.export import Export, export_dataset
 
     def write(yes: bool) -> Export:

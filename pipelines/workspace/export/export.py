@@ -261,12 +261,16 @@ def _plan(
             f"SELECT sample_id FROM ({lost_later(storage, recipe.dataset)}) WHERE place <> 'later'"
         )
         not_kept = frozenset(id_ for (id_,) in con.execute(sql).fetchall())
+    probe = None
+    if settings.example == "clip":
+        assert isinstance(recipe, VideoRecipe)
+        probe = recipe.clips.probe
     inputs = Inputs(
         storage=storage,
         settings=settings,
         schema=row_schema(settings, map(_score_fields(recipe, settings).get, settings.scores)),
         phase=phase,
-        probe=recipe.clips.probe if isinstance(recipe, VideoRecipe) else None,
+        probe=probe,
         held_out=tuple(record.path(0) for record in held_out),
         not_kept=not_kept,
     )
