@@ -166,7 +166,7 @@ def test_a_crash_does_not_leave_a_partial_file(
 
     with monkeypatch.context() as patch:
         patch.setattr(os, "replace", crash)
-        patch.setattr(Path, "unlink", crash)  # a killed process does not clean up
+        patch.setattr(Path, "unlink", lambda *_, **__: None)  # a killed process does not clean up
         with pytest.raises(KeyboardInterrupt):
             storage.write("t/part.parquet", b"new")
         with pytest.raises(KeyboardInterrupt):
