@@ -3,17 +3,16 @@
 Tokens are sorted by id, and packs have a random order, so each shard has documents from all parts.
 Shards are therefore written in groups that fit into a worker's memory:
 
-1. Routes: each block of the plan is split by the part that contains the tokens.
-2. Runs: each part is read once, and its documents are split by group, in files of `RUN_BYTES`.
-3. A worker reads its group from all runs (`read_documents`).
+1. The parts are divided into batches, by the bytes that the plan selects from them.
+2. Routes: the rows of the plan are brought to the batch that contains their tokens.
+3. Runs: each batch is read once, and its documents are brought to their groups.
 
-All files have the format of `pipelines.engine.grouped_rows`. For a billion documents with 2,000
-tokens (8 TB of codes), 20,000 runs and 8,000 groups give 160 million reads of 50 KB. The runs take
-as much disk space as the shards. A resumed run keeps the files that exist.
+Both use `pipelines.engine.exchange`. The runs take as much disk space as the shards. A resumed
+run keeps the files that exist.
 """
 
 from collections import abc
-from concurrent.futures import ThreadPoolExecutor
+from itertools import pairwise
 
 import numpy as np
 import pyarrow as pa
@@ -26,15 +25,16 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
 from nextscale.packing.choices import CHOICE_COLUMN, choose_texts
 from nextscale.packing.members import code_dtype
-from nextscale.pipelines.engine.grouped_rows import read_group, write_groups
+from nextscale.pipelines.engine.exchange import Section, gather_groups, group_by_size, write_run
 from nextscale.pipelines.engine.tasks import each
 
 Ints = NDArray[np.int64]
 
 FILES_PER_ROUTE = 16  # files of the plan, with about 4 million rows of 40 bytes
-RUN_BYTES = 1 << 29  # documents that a worker collects in memory before it writes them
+RUN_BYTES = 1 << 28  # documents of a batch; a worker writes several runs if it has twice as many
+MAX_BATCH_PARTS = 256  # so that tasks stay short if few documents of each part are packed
+DOCUMENT_BYTES = 256  # of a document in a run, without its codes and ids
 BATCH_ROWS = 256  # rows of tokens that are read at a time: 3 MB at level 256, 30 MB at level 1024
-NUM_READERS = 16  # parallel reads of a worker, because they are short and stores respond slowly
 
 _PLACE = ["pack", "position", "copy", "first_segment", "without_text"]  # columns of the plan
 _DOCUMENT = ["doc_id", "task", "source"]
@@ -48,54 +48,86 @@ def shuffle_documents(
     folder: str,
     plan: abc.Sequence[str],
     tables: abc.Sequence[abc.Sequence[TableRecord]],
-    group_starts: Ints,
+    group_packs: range,
     num_codes: int,
-) -> Ints:
-    """Write the documents of all packs below ``folder``; return the number of runs of each part.
+) -> list[Section]:
+    """Write the documents of all packs below ``folder``, and return those of each group.
 
-    ``tables`` contains the tokens and the noise variants of each component. Group g consists of the
-    packs from ``group_starts[g]`` up to ``group_starts[g + 1]``, excluding the latter. Raises
-    ValueError for a code that does not exist in a tokenizer with ``num_codes`` codes.
+    They have the columns of tokens, with only the segments to pack and the prompts to drop, and
+    those of `_PLACE`. ``tables`` contains the tokens and the noise variants of each component.
+    ``group_packs`` has the first pack of each group. Raises ValueError for a code that does not
+    exist in a tokenizer with ``num_codes`` codes.
     """
     all_tables = [table for variants in tables for table in variants]
     paths = [table.path(part) for table in all_tables for part in range(len(table.parts))]
     num_parts = np.array([len(table.parts) for table in all_tables], np.int64)
     ends = np.cumsum([len(variants) for variants in tables])
     first_parts = np.split(np.cumsum(num_parts) - num_parts, ends[:-1])
-    routes = [f"{folder}/routes/{i:06d}" for i in range(-(-len(plan) // FILES_PER_ROUTE))]
-    existing = set(storage.names(f"{folder}/routes"))
-    for _ in each(
-        _write_route,
-        (
-            (storage, path, plan[i * FILES_PER_ROUTE :][:FILES_PER_ROUTE], first_parts, len(paths))
-            for i, path in enumerate(routes)
-            if path.rpartition("/")[2] not in existing
-        ),
-    ):
+    blocks = [plan[i : i + FILES_PER_ROUTE] for i in range(0, len(plan), FILES_PER_ROUTE)]
+    part_bytes = np.zeros(len(paths), np.int64)
+    for sizes in each(_count_bytes, ((storage, files, first_parts, num_codes) for files in blocks)):
+        part_bytes[: len(sizes)] += sizes
+    batches = batch_parts(part_bytes)
+
+    routes = [f"{folder}/routes/{number:06d}" for number in range(len(blocks))]
+    existing = {f"{folder}/routes/{name}" for name in storage.names(f"{folder}/routes")}
+    starts = np.array([batch.start for batch in batches])
+    missing = (pair for pair in zip(routes, blocks, strict=True) if pair[0] not in existing)
+    for _ in each(_write_route, ((storage, *pair, first_parts, starts) for pair in missing)):
         pass
+    routed = gather_groups(storage, f"{folder}/split-routes", routes, len(batches))
 
     finished = (name.split("-") for name in storage.names(f"{folder}/finished"))
-    num_runs = {int(part): int(count) for part, count in finished}
-    missing = [part for part in range(len(paths)) if part not in num_runs]
-    counts = each(
-        _write_runs,
-        ((storage, folder, part, paths[part], routes, group_starts, num_codes) for part in missing),
+    num_runs = {int(batch): int(count) for batch, count in finished}
+    unfinished = [number for number in range(len(batches)) if number not in num_runs]
+    tasks = (
+        (storage, folder, n, {i: paths[i] for i in batches[n]}, routed[n], group_packs, num_codes)
+        for n in unfinished
     )
-    num_runs |= dict(zip(missing, counts, strict=True))
-    return np.array([num_runs[part] for part in range(len(paths))], np.int64)
+    num_runs |= dict(zip(unfinished, each(_write_runs, tasks), strict=True))
+    runs = [_run_path(folder, n, run) for n in range(len(batches)) for run in range(num_runs[n])]
+    groups = gather_groups(storage, f"{folder}/split-runs", runs, len(group_packs))
+    if groups[0].runs != tuple(runs):  # a further pass has copied them
+        storage.remove(f"{folder}/runs")
+    return groups
 
 
-def read_documents(storage: Storage, folder: str, num_runs: Ints, group: int) -> list[pa.Table]:
-    """Return the documents of a group, as one table per run, sorted by pack and position.
+def batch_parts(part_bytes: Ints) -> list[range]:
+    """Return the parts that each task reads, given the bytes that are packed from each part."""
+    sizes = np.where(part_bytes > 0, np.maximum(part_bytes, RUN_BYTES // MAX_BATCH_PARTS), 0)
+    return group_by_size(sizes.tolist(), RUN_BYTES)
 
-    They have the columns of tokens, with only the segments to pack and the prompts to drop, and
-    those of `_PLACE`. ``num_runs`` is the result of `shuffle_documents`.
+
+def token_bytes(num_codes: int) -> int:
+    """Return the most bytes of a token in a run: an input and a target code, or a text id."""
+    return max(2 * code_dtype(num_codes).itemsize, 4)
+
+
+def _read_plan(
+    storage: Storage, files: abc.Sequence[str], columns: list[str], first_parts: abc.Sequence[Ints]
+) -> tuple[pa.Table, Ints]:
+    """Return the packed rows of some files of the plan, and the part that contains their tokens.
+
+    The parts of all tables are numbered consecutively. ``first_parts`` contains the number of the
+    first part of each component's tables. ``columns`` must include pack and copy.
     """
-    parts = enumerate(num_runs.tolist())
-    paths = [_run_path(folder, part, run) for part, count in parts for run in range(count)]
-    with ThreadPoolExecutor(NUM_READERS) as pool:
-        tables = pool.map(lambda path: read_group(storage, path, group), paths)
-        return [table for table in tables if table is not None]
+    rows = pa.concat_tables([storage.read_table(f, ["component", "part", *columns]) for f in files])
+    rows = rows.filter(pc.field("pack").is_valid())
+    component, copy = rows["component"].to_numpy(), rows["copy"].to_numpy()
+    part = rows["part"].to_numpy().astype(np.int64)
+    for number, first_part in enumerate(first_parts):
+        is_component = component == number
+        part[is_component] += first_part[copy[is_component] % len(first_part)]
+    return rows.select(columns), part
+
+
+def _count_bytes(
+    storage: Storage, files: abc.Sequence[str], first_parts: abc.Sequence[Ints], num_codes: int
+) -> Ints:
+    """Return about how many bytes these files of the plan select from each part."""
+    rows, part = _read_plan(storage, files, ["pack", "copy", "num_tokens"], first_parts)
+    sizes = rows["num_tokens"].to_numpy() * token_bytes(num_codes) + DOCUMENT_BYTES
+    return np.bincount(part, sizes).astype(np.int64)
 
 
 def _write_route(
@@ -103,58 +135,54 @@ def _write_route(
     path: str,
     files: abc.Sequence[str],
     first_parts: abc.Sequence[Ints],
-    num_parts: int,
+    batch_starts: Ints,
 ) -> None:
-    """Split the packed rows of some files of the plan by the part that contains their tokens.
-
-    The parts of all tables are numbered consecutively. ``first_parts`` contains the number of the
-    first part of each component's tables.
-    """
-    columns = ["component", "part", "token_row", "num_segments", *_PLACE]
-    rows = pa.concat_tables([storage.read_table(file, columns) for file in files])
-    rows = rows.filter(pc.field("pack").is_valid())
-    component, copy = rows["component"].to_numpy(), rows["copy"].to_numpy()
-    part = rows["part"].to_numpy().astype(np.int64)
-    for number, first_part in enumerate(first_parts):
-        is_component = component == number
-        part[is_component] += first_part[copy[is_component] % len(first_part)]
-    order = np.argsort(part, kind="stable")
-    rows = rows.drop_columns(["component", "part"]).take(pa.array(order))
-    write_groups(storage, path, _split_rows(rows, part[order]), num_parts)
+    """Split some files of the plan by the batch that contains their tokens."""
+    rows, part = _read_plan(storage, files, ["token_row", "num_segments", *_PLACE], first_parts)
+    batch = np.searchsorted(batch_starts, part, side="right") - 1
+    write_run(storage, path, rows.append_column("part", pa.array(part)), batch, len(batch_starts))
 
 
 def _write_runs(
     storage: Storage,
     folder: str,
-    part: int,
-    path: str,
-    routes: abc.Sequence[str],
-    group_starts: Ints,
+    batch: int,
+    paths: abc.Mapping[int, str],
+    routed: Section,
+    group_packs: range,
     num_codes: int,
 ) -> int:
-    """Read a part of the tokens once, and write its runs. Returns their number."""
-    routed = [read_group(storage, route, part) for route in routes]
-    rows = [table for table in routed if table is not None]
+    """Read the parts of a batch once, and write their runs. Returns the number of runs."""
     documents: list[pa.Table] = []
     num_bytes = num_runs = 0
-    for table in _read_slices(storage, path, pa.concat_tables(rows), num_codes) if rows else ():
-        documents.append(table)
-        num_bytes += table.nbytes
-        if num_bytes >= RUN_BYTES:
-            _write_run(storage, _run_path(folder, part, num_runs), documents, group_starts)
-            num_bytes, num_runs = 0, num_runs + 1
+    for part, rows in _split_by_part(routed.read(storage)):
+        for table in _read_slices(storage, paths[part], rows, num_codes):
+            documents.append(table)
+            num_bytes += table.nbytes
+            if num_bytes >= 2 * RUN_BYTES:
+                _write_run(storage, _run_path(folder, batch, num_runs), documents, group_packs)
+                num_bytes, num_runs = 0, num_runs + 1
     if documents:
-        _write_run(storage, _run_path(folder, part, num_runs), documents, group_starts)
+        _write_run(storage, _run_path(folder, batch, num_runs), documents, group_packs)
         num_runs += 1
-    storage.write(f"{folder}/finished/{part:06d}-{num_runs}", b"")
+    storage.write(f"{folder}/finished/{batch:06d}-{num_runs}", b"")
     return num_runs
+
+
+def _split_by_part(rows: pa.Table | None) -> abc.Iterator[tuple[int, pa.Table]]:
+    """Yield each part of routed rows, and its rows in the order of the tokens."""
+    if rows is not None:
+        order = ("part", "token_row", "pack", "position")
+        rows = rows.sort_by([(name, "ascending") for name in order])
+        parts, starts = np.unique(rows["part"].to_numpy(), return_index=True)
+        for part, (start, end) in zip(parts, pairwise([*starts, len(rows)]), strict=True):
+            yield int(part), rows.slice(start, end - start)
 
 
 def _read_slices(
     storage: Storage, path: str, rows: pa.Table, num_codes: int
 ) -> abc.Iterator[pa.Table]:
     """Yield the documents that ``rows`` of a route select, at most `BATCH_ROWS` at a time."""
-    rows = rows.sort_by([(name, "ascending") for name in ("token_row", "pack", "position")])
     token_rows = rows["token_row"].to_numpy()
     with storage.open(path) as file:
         parquet = pq.ParquetFile(file)
@@ -204,24 +232,13 @@ def _select_segments(batch: pa.RecordBatch, first: int, rows: pa.Table, num_code
     return table.combine_chunks()
 
 
-def _write_run(storage: Storage, path: str, documents: list[pa.Table], group_starts: Ints) -> None:
-    """Write documents by group, pack and position, and empty the list to free its memory."""
+def _write_run(storage: Storage, path: str, documents: list[pa.Table], group_packs: range) -> None:
+    """Write documents by group, and empty the list to free its memory."""
     rows = pa.concat_tables(documents).combine_chunks()
     documents.clear()
-    pack = rows["pack"].to_numpy()
-    order = np.lexsort((rows["position"].to_numpy(), pack))
-    group = np.searchsorted(group_starts, pack[order], side="right") - 1
-    groups = _split_rows(rows.take(pa.array(order)), group)
-    write_groups(storage, path, groups, len(group_starts) - 1)
+    group = (rows["pack"].to_numpy() - group_packs.start) // group_packs.step
+    write_run(storage, path, rows, group, len(group_packs))
 
 
-def _run_path(folder: str, part: int, run: int) -> str:
-    return f"{folder}/runs/{part:06d}-{run:04d}"
-
-
-def _split_rows(rows: pa.Table, group: Ints) -> dict[int, pa.Table]:
-    """Split rows that are sorted by ``group`` into one table per group."""
-    groups, starts = np.unique(group, return_index=True)
-    lengths = np.diff(starts, append=len(rows))
-    slices = zip(groups.tolist(), starts.tolist(), lengths.tolist(), strict=True)
-    return {number: rows.slice(start, length) for number, start, length in slices}
+def _run_path(folder: str, batch: int, run: int) -> str:
+    return f"{folder}/runs/{batch:06d}-{run:04d}"

@@ -5,7 +5,7 @@ The bytes of a shard depend only on the plan and the tokens, not on groups or wo
 
 import io
 import itertools
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
 import numpy as np
@@ -17,13 +17,16 @@ from nextscale.packing.cost import Coefficients
 from nextscale.packing.members import Document, documents_from_tokens
 from nextscale.packing.packs import INDEX
 from nextscale.packing.shards import PACK_INDEX, PACKS_PER_SHARD, shard_name, write_shard
+from nextscale.pipelines.engine.exchange import Section, count_requests
 from nextscale.pipelines.engine.progress import Progress
 from nextscale.pipelines.engine.tasks import each
-from nextscale.pipelines.phases.pack.shuffle import Ints, read_documents, shuffle_documents
+from nextscale.pipelines.phases.pack import shuffle
+from nextscale.pipelines.phases.pack.plan import PLAN_PART_ROWS
+from nextscale.pipelines.phases.pack.shuffle import shuffle_documents, token_bytes
 
-GROUP_BYTES = 1 << 30  # maximum size of a group's codes and ids; a single shard may exceed it
-MIN_GROUPS = 1024  # smaller groups if there are fewer, so that all workers are busy
-TOKEN_BYTES = 4  # an input and a target code, or a text id
+GROUP_BYTES = 1 << 29  # maximum size of a group's codes and ids; a single shard may exceed it
+MIN_GROUPS = 512  # smaller groups if there are fewer, so that all workers are busy
+PARQUET_REQUESTS = 4  # to read a Parquet file: its size, its footer, and ranges of columns
 
 
 @dataclass(frozen=True)
@@ -48,29 +51,26 @@ def write_shards(storage: Storage, job: ShardJob) -> None:
     """
     units, shuffled = f"{job.folder}/_units", f"{job.folder}/_shuffle"
     if not storage.exists(f"{job.folder}/{INDEX}"):
-        packs_per_group = _packs_per_group(job)
+        packs_per_group = _packs_per_group(job.num_packs, job.token_cap, job.num_codes)
         last = job.first_pack + job.num_packs
-        starts = [*range(job.first_pack, last, packs_per_group), last]
-        folder = f"{shuffled}/{packs_per_group}"  # a resumed run may have groups of another size
-        num_runs = shuffle_documents(
-            storage, folder, job.plan, job.tables, np.array(starts), job.num_codes
-        )
+        starts = range(job.first_pack, last, packs_per_group)
+        folder = f"{shuffled}/by-{packs_per_group}"  # a resumed run may have other groups
+        sections = shuffle_documents(storage, folder, job.plan, job.tables, starts, job.num_codes)
         groups = [
             _Group(
-                folder,
-                number,
+                sections[number],
                 start,
                 stop,
                 job.first_shard + (start - job.first_pack) // PACKS_PER_SHARD,
                 f"{units}/{start:09d}-{stop:09d}.parquet",
             )
-            for number, (start, stop) in enumerate(itertools.pairwise(starts))
+            for number, (start, stop) in enumerate(itertools.pairwise([*starts, last]))
         ]
         existing = set(storage.names(units))
         progress = Progress(job.folder.rpartition("/")[0], job.num_packs, "packs")
         settings = replace(job, plan=(), tables=())  # tasks do not need them, and they may be large
         missing = (group for group in groups if group.index.rpartition("/")[2] not in existing)
-        tasks = ((storage, settings, group, num_runs, PACKS_PER_SHARD) for group in missing)
+        tasks = ((storage, settings, group, PACKS_PER_SHARD) for group in missing)
         for num_packs in each(_write_group, tasks):
             progress.add(num_packs)
         progress.close()
@@ -82,9 +82,32 @@ def write_shards(storage: Storage, job: ShardJob) -> None:
     storage.remove_unfinished(job.folder)
 
 
-def _packs_per_group(job: ShardJob) -> int:
-    shard_bytes = PACKS_PER_SHARD * job.token_cap * TOKEN_BYTES
-    num_shards = -(-job.num_packs // PACKS_PER_SHARD)
+def estimate_requests(
+    num_documents: int, num_parts: int, num_packs: int, token_cap: int, num_codes: int
+) -> int:
+    """Return about how many requests to an object store `write_shards` needs.
+
+    ``num_documents`` counts all packed copies, which are spread evenly over ``num_parts`` parts of
+    tokens. Packs are assumed to be full.
+    """
+    num_bytes = num_packs * token_cap * token_bytes(num_codes)
+    num_bytes += num_documents * shuffle.DOCUMENT_BYTES
+    num_batches = len(shuffle.batch_parts(np.full(num_parts, num_bytes // num_parts)))
+    num_runs = max(num_batches, num_bytes // (2 * shuffle.RUN_BYTES))
+    num_groups = -(-num_packs // _packs_per_group(num_packs, token_cap, num_codes))
+    num_plan_files = -(-num_documents // PLAN_PART_ROWS)
+    return (
+        PARQUET_REQUESTS * (2 * num_plan_files + num_parts + num_groups)
+        + count_requests(-(-num_plan_files // shuffle.FILES_PER_ROUTE), num_batches)
+        + num_batches  # the files that mark them as finished
+        + count_requests(num_runs, num_groups)
+        + -(-num_packs // PACKS_PER_SHARD)
+    )
+
+
+def _packs_per_group(num_packs: int, token_cap: int, num_codes: int) -> int:
+    shard_bytes = PACKS_PER_SHARD * token_cap * token_bytes(num_codes)
+    num_shards = -(-num_packs // PACKS_PER_SHARD)
     return PACKS_PER_SHARD * max(1, min(GROUP_BYTES // shard_bytes, num_shards // MIN_GROUPS))
 
 
@@ -92,23 +115,20 @@ def _packs_per_group(job: ShardJob) -> int:
 class _Group:
     """Consecutive shards that one task writes, with the packs from ``start`` to ``stop`` - 1."""
 
-    shuffled: str  # folder of the documents
-    number: int
+    documents: Section
     start: int
     stop: int
     first_shard: int
     index: str  # file for the rows of the index, which is written last
 
 
-def _write_group(
-    storage: Storage, job: ShardJob, group: _Group, num_runs: Ints, packs_per_shard: int
-) -> int:
+def _write_group(storage: Storage, job: ShardJob, group: _Group, packs_per_shard: int) -> int:
     """Write the shards of a group and their rows of the index. Returns the number of packs."""
-    tables = read_documents(storage, group.shuffled, num_runs, group.number)
+    all_packs = _collect_packs(group.documents.read(storage), group.start, group.stop)
     index = []
-    starts = range(group.start, group.stop, packs_per_shard)
-    for shard, start in enumerate(starts, group.first_shard):
-        packs = _collect_packs(tables, start, min(start + packs_per_shard, group.stop))
+    num_shards = -(-(group.stop - group.start) // packs_per_shard)
+    for shard in range(group.first_shard, group.first_shard + num_shards):
+        packs = itertools.islice(all_packs, packs_per_shard)
         name, buffer = shard_name(shard), io.BytesIO()
         index.append(write_shard(buffer, name, packs, job.coefficients, job.num_codes))
         storage.write(f"{job.folder}/{name}", buffer.getvalue())
@@ -117,29 +137,27 @@ def _write_group(
 
 
 def _collect_packs(
-    tables: Sequence[pa.Table], start: int, stop: int
+    rows: pa.Table | None, start: int, stop: int
 ) -> Iterator[tuple[int, list[Document]]]:
-    """Yield the packs from ``start`` to ``stop`` - 1 from tables that are sorted by pack."""
-    slices = []
-    for table in tables:
-        first, end = np.searchsorted(table["pack"].to_numpy(), (start, stop)).tolist()
-        slices.append(table.slice(first, end - first))
-    rows = pa.concat_tables(slices).combine_chunks()
+    """Yield the packs from ``start`` to ``stop`` - 1, given their documents in any order."""
+    problem = f"the plan lacks a pack or a position in the packs {start} to {stop - 1}"
+    if rows is None:
+        raise ValueError(problem)
     order = np.lexsort((rows["position"].to_numpy(), rows["pack"].to_numpy()))
     pack, position = rows["pack"].to_numpy()[order], rows["position"].to_numpy()[order]
     bounds = np.searchsorted(pack, np.arange(start, stop + 1))
     expected = np.arange(len(rows)) - bounds[pack - start]
     if (np.diff(bounds) == 0).any() or not np.array_equal(position, expected):
-        raise ValueError(f"the plan lacks a pack or a position in the packs {start} to {stop - 1}")
+        raise ValueError(problem)
     for number, (first, end) in enumerate(itertools.pairwise(bounds), start):
-        documents = rows.take(pa.array(order[first:end]))  # a slice would keep the whole shard
+        documents = rows.take(pa.array(order[first:end]))  # a slice would keep the whole group
         members = documents_from_tokens(documents, documents["copy"].to_pylist())
         planned = (documents[name].to_pylist() for name in ("first_segment", "without_text"))
         yield number, list(map(_drop_prompt, members, *planned))
 
 
 def _drop_prompt(document: Document, first_segment: int, without_text: bool) -> Document:
-    """Return a document of `read_documents` as it is planned."""
+    """Return a document of `shuffle_documents` as it is planned."""
     start = first_segment if document.task == "t2i" else 0
     sliced = document.slice(start, len(document.segments), without_text)
     return replace(sliced, first_segment=first_segment)

@@ -18,12 +18,14 @@ from nextscale.pipelines.phases.pack.write_packs import PackTable
 RUN = """
 import os, pickle, signal, sys
 from nextscale.infra.store.storage import Storage
+from nextscale.pipelines.engine import exchange
 from nextscale.pipelines.phases.pack import manifest
 from nextscale.pipelines.phases.pack import plan as plan_packs
 from nextscale.pipelines.phases.pack import write_shards
 from nextscale.tokenize_offline import checkpoint  # imports torch once, not in every child
 
 manifest.FILE_ROWS, plan_packs.PLAN_PART_ROWS, write_shards.PACKS_PER_SHARD = 30, 64, 8
+exchange.MAX_SECTIONS = 3  # several passes
 storage, packs = pickle.load(open(sys.argv[1], "rb"))
 write, left = Storage.write, [0]
 

@@ -12,7 +12,7 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.packing.plan import PLAN
 from nextscale.pipelines.phases.pack import shuffle
-from nextscale.pipelines.phases.pack.shuffle import read_documents, shuffle_documents
+from nextscale.pipelines.phases.pack.shuffle import batch_parts, shuffle_documents
 
 ROWS, SEGMENTS = 40, 3
 
@@ -22,7 +22,7 @@ def small(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("ray.is_initialized", lambda: False)
     monkeypatch.setattr("nextscale.infra.store.part_files.ROW_GROUP_ROWS", 16)
     monkeypatch.setattr(shuffle, "BATCH_ROWS", 5)
-    monkeypatch.setattr(shuffle, "RUN_BYTES", 4_000)
+    monkeypatch.setattr(shuffle, "RUN_BYTES", 2_000)
 
 
 def make(storage: Storage, used: range = range(ROWS)) -> tuple[TableRecord, list[dict[str, int]]]:
@@ -54,7 +54,7 @@ def make(storage: Storage, used: range = range(ROWS)) -> tuple[TableRecord, list
                 first = int(rng.integers(SEGMENTS))
                 where = {"component": 0, "part": part, "token_row": row, "copy": copy}
                 length = int(rng.integers(1, SEGMENTS - first + 1))
-                place = {"first_segment": first, "num_segments": length}
+                place = {"first_segment": first, "num_segments": length, "num_tokens": 5 * length}
                 planned.append(where | place | {"without_text": row % 5 == 1})
     order = rng.permutation(len(planned))
     planned = [
@@ -69,29 +69,27 @@ def test_each_document_reaches_its_group_once(tmp_path: Path, num_codes: int) ->
     storage = Storage(str(tmp_path))
     table, planned = make(storage)
     num_packs = planned[-1]["pack"] + 1
-    groups = np.array([0, 4, 5, 12, num_packs])
-    num_runs = shuffle_documents(storage, "x", ["plan"], [[table]], groups, num_codes)
-    assert (num_runs > 1).all()
+    groups = shuffle_documents(storage, "x", ["plan"], [[table]], range(0, num_packs, 4), num_codes)
+    assert len(storage.names("x/runs")) > len(storage.names("x/finished")) == 2
     seen = []
-    for group in range(len(groups) - 1):
-        for rows in read_documents(storage, "x", num_runs, group):
-            places = list(zip(rows["pack"].to_pylist(), rows["position"].to_pylist(), strict=True))
-            assert places == sorted(places)
-            for (pack, position), row in zip(places, rows.to_pylist(), strict=True):
-                assert groups[group] <= pack < groups[group + 1]
-                wanted = planned[3 * pack + position]
-                assert (row["copy"], row["first_segment"]) == (
-                    wanted["copy"],
-                    wanted["first_segment"],
-                )
-                assert row["without_text"] == wanted["without_text"]
-                first = wanted["first_segment"]
-                assert [(segment["text_ids"] or [])[:3] for segment in row["segments"]] == [
-                    [wanted["part"], wanted["token_row"], first + i]
-                    for i in range(wanted["num_segments"])
-                ]
-                assert row["doc_id"] == f"{wanted['part']}-{wanted['token_row']:03d}"
-                seen.append((pack, position))
+    for group, section in enumerate(groups):
+        rows = section.read(storage)
+        places = list(zip(rows["pack"].to_pylist(), rows["position"].to_pylist(), strict=True))
+        for (pack, position), row in zip(places, rows.to_pylist(), strict=True):
+            assert pack // 4 == group
+            wanted = planned[3 * pack + position]
+            assert (row["copy"], row["first_segment"]) == (
+                wanted["copy"],
+                wanted["first_segment"],
+            )
+            assert row["without_text"] == wanted["without_text"]
+            first = wanted["first_segment"]
+            assert [(segment["text_ids"] or [])[:3] for segment in row["segments"]] == [
+                [wanted["part"], wanted["token_row"], first + i]
+                for i in range(wanted["num_segments"])
+            ]
+            assert row["doc_id"] == f"{wanted['part']}-{wanted['token_row']:03d}"
+            seen.append((pack, position))
     assert sorted(seen) == [(row["pack"], row["position"]) for row in planned]
 
 
@@ -100,10 +98,10 @@ def test_a_resumed_run_reads_only_unfinished_parts(
 ) -> None:
     storage = Storage(str(tmp_path))
     table, planned = make(storage)
-    groups = np.array([0, 9, planned[-1]["pack"] + 1])
-    num_runs = shuffle_documents(storage, "x", ["plan"], [[table]], groups, 64)
+    groups = range(0, planned[-1]["pack"] + 1, 9)
+    sections = shuffle_documents(storage, "x", ["plan"], [[table]], groups, 64)
     runs = {path: storage.read(path) for path, *_ in storage.find("x")}
-    storage.remove(f"x/finished/000001-{num_runs[1]}")
+    storage.remove(f"x/finished/{storage.names('x/finished')[1]}")
     storage.remove("x/runs/000001-0000")
     opened, plain = [], Storage.open
 
@@ -112,19 +110,23 @@ def test_a_resumed_run_reads_only_unfinished_parts(
         return plain(self, path)
 
     monkeypatch.setattr(Storage, "open", watched)
-    assert (
-        shuffle_documents(storage, "x", ["plan"], [[table]], groups, 64).tolist()
-        == num_runs.tolist()
-    )
+    assert shuffle_documents(storage, "x", ["plan"], [[table]], groups, 64) == sections
     assert opened == ["t/part-1.parquet"]
     assert {path: storage.read(path) for path, *_ in storage.find("x")} == runs
 
 
-def test_parts_without_packed_documents_have_no_runs(tmp_path: Path) -> None:
+def test_parts_without_packed_documents_are_not_read(tmp_path: Path) -> None:
     storage = Storage(str(tmp_path))
     table, planned = make(storage, range(17, 18))
-    groups = np.array([0, planned[-1]["pack"] + 1])
-    assert shuffle_documents(storage, "x", ["plan"], [[table]], groups, 64).tolist() == [1, 1]
     one = [row | {"row": 0, "pack": 0, "position": 0} for row in planned if row["part"]][:1]
     storage.write_part("plan", pa.Table.from_pylist(one, schema=PLAN), PLAN, "row")
-    assert shuffle_documents(storage, "y", ["plan"], [[table]], groups, 64).tolist() == [0, 1]
+    storage.remove(table.path(0))
+    [group] = shuffle_documents(storage, "x", ["plan"], [[table]], range(1), 64)
+    assert group.read(storage)["doc_id"].to_pylist() == ["1-017"]
+
+
+def test_batches_follow_the_packed_bytes() -> None:
+    """Appended packs only use the last parts, which several tasks must share."""
+    appended = np.array([0] * 1000 + [1000] * 4)
+    assert batch_parts(appended) == [range(1002), range(1002, 1004)]
+    assert max(map(len, batch_parts(np.ones(1000, np.int64)))) < 300

@@ -14,6 +14,7 @@ import pytest
 
 from nextscale.infra.schema import TOKENS
 from nextscale.infra.sequence.paper_schedules import ROWS
+from nextscale.infra.store.s3 import S3Client
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.packing.cost import Coefficients
@@ -21,8 +22,9 @@ from nextscale.packing.members import Document, documents_from_tokens
 from nextscale.packing.packs import INDEX
 from nextscale.packing.plan import PLAN
 from nextscale.packing.shards import PACK_INDEX, shard_name, write_shard
+from nextscale.pipelines.engine import exchange
 from nextscale.pipelines.phases.pack import shuffle, write_shards
-from nextscale.pipelines.phases.pack.write_shards import ShardJob
+from nextscale.pipelines.phases.pack.write_shards import ShardJob, estimate_requests
 from tests.schedules import first_scales
 
 PACKS_PER_SHARD, NUM_CODES = 4, 64
@@ -177,13 +179,17 @@ def small(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def shrink(
-    setattr_: Callable[..., None], run_bytes: int = 20_000, group_bytes: int = 6_000
+    setattr_: Callable[..., None],
+    run_bytes: int = 20_000,
+    group_bytes: int = 6_000,
+    max_sections: int = 1024,
 ) -> None:
     """Set sizes for which a small job has several routes, runs, batches and groups."""
     for module, name, value in (
         (write_shards, "PACKS_PER_SHARD", PACKS_PER_SHARD),
         (write_shards, "GROUP_BYTES", group_bytes),
         (write_shards, "MIN_GROUPS", 1),
+        (exchange, "MAX_SECTIONS", max_sections),
         (shuffle, "FILES_PER_ROUTE", 2),
         (shuffle, "RUN_BYTES", run_bytes),
         (shuffle, "BATCH_ROWS", 7),
@@ -203,11 +209,11 @@ def test_shards_are_those_of_documents_read_one_by_one(
     assert written_files(storage, job) == shards
 
 
-@pytest.mark.parametrize(("run_bytes", "group_bytes"), [(1, 1), (1 << 30, 1 << 30)])
+@pytest.mark.parametrize("sizes", [(1, 1), (1 << 30, 1 << 30), (9_000, 1, 3)])
 def test_sizes_of_runs_and_groups_do_not_change_the_shards(
-    local: Storage, monkeypatch: pytest.MonkeyPatch, run_bytes: int, group_bytes: int
+    local: Storage, monkeypatch: pytest.MonkeyPatch, sizes: tuple[int, ...]
 ) -> None:
-    shrink(monkeypatch.setattr, run_bytes, group_bytes)
+    shrink(monkeypatch.setattr, *sizes)
     job, shards = make_job(local)
     write_shards.write_shards(local, job)
     assert written_files(local, job) == shards
@@ -219,6 +225,38 @@ def test_ray_workers_write_the_same(
     job, shards = make_job(local)
     write_shards.write_shards(local, job)
     assert written_files(local, job) == shards
+
+
+def test_a_billion_documents_need_few_requests(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.undo()  # the real sizes
+
+    def per_document(count: int) -> float:  # level 256, in parts of 2,048 samples
+        return estimate_requests(count, count // 2048, count // 21, 25_600, 16_384) / count
+
+    assert per_document(10**9) * 10**9 < 15_000_000
+    assert max(per_document(10**power) for power in (6, 7, 8, 10)) < 0.04
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("max_sections", [4, 1024])
+def test_the_estimated_requests_are_those_of_a_run(
+    s3: str, monkeypatch: pytest.MonkeyPatch, max_sections: int
+) -> None:
+    shrink(monkeypatch.setattr, 15_000, 1, max_sections)
+    monkeypatch.setattr(write_shards, "PLAN_PART_ROWS", 90)
+    storage = Storage(f"{s3}/ws")
+    job, _ = make_job(storage)
+    num_documents = sum(len(storage.read_table(file)) for file in job.plan)
+    methods, call = [], S3Client._call_s3
+
+    def counted(client: S3Client, method: str, *arguments: Any, **options: Any) -> Any:
+        methods.append(method)
+        return call(client, method, *arguments, **options)
+
+    monkeypatch.setattr(S3Client, "_call_s3", counted)
+    write_shards.write_shards(storage, job)
+    estimate = estimate_requests(num_documents, 7, job.num_packs, job.token_cap, NUM_CODES)
+    assert 0.8 * estimate < len(methods) < 1.25 * estimate
 
 
 def test_a_run_can_resume_with_other_groups(

@@ -1,0 +1,68 @@
+"""Each row reaches its group, in any number of passes, and with the counted requests."""
+
+import numpy as np
+import pyarrow as pa
+import pytest
+
+from nextscale.infra.store.storage import Storage
+from nextscale.pipelines.engine import exchange
+from nextscale.pipelines.engine.exchange import (
+    count_requests,
+    gather_groups,
+    group_by_size,
+    write_run,
+)
+
+
+def write_runs(storage, groups, num_groups):
+    """Write a run for each row of ``groups``, with consecutive numbers as its values."""
+    values = np.arange(groups.size).reshape(groups.shape)
+    for run, group in enumerate(groups):
+        write_run(storage, f"runs/{run}", pa.table({"value": values[run]}), group, num_groups)
+    return [f"runs/{run}" for run in range(len(groups))]
+
+
+@pytest.mark.parametrize("run_rows", [0, 2, 300])
+@pytest.mark.parametrize("num_groups", [1, 4, 5, 16, 23])
+def test_rows_reach_their_groups_in_order(tmp_path, monkeypatch, num_groups, run_rows):
+    monkeypatch.setattr(exchange, "MAX_SECTIONS", 4)
+    storage, requests = Storage(str(tmp_path)), []
+    for name in ("read", "write"):
+        plain = getattr(Storage, name)
+        monkeypatch.setattr(Storage, name, lambda *a, plain=plain: requests.append(1) or plain(*a))
+    groups = np.random.default_rng(0).integers(num_groups, size=(7, run_rows))
+    sections = gather_groups(storage, "x", write_runs(storage, groups, num_groups), num_groups)
+    tables = [section.read(storage) for section in sections]
+    assert [rows["value"].to_pylist() if rows else [] for rows in tables] == [
+        np.flatnonzero(groups == group).tolist() for group in range(num_groups)
+    ]
+    if run_rows == 300:  # an empty section takes one read instead of two
+        assert len(requests) == count_requests(7, num_groups)
+
+
+def test_a_resumed_pass_only_writes_missing_files(tmp_path, monkeypatch):
+    monkeypatch.setattr(exchange, "MAX_SECTIONS", 3)
+    storage = Storage(str(tmp_path))
+    runs = write_runs(storage, np.random.default_rng(0).integers(9, size=(7, 50)), 9)
+    sections = gather_groups(storage, "x", runs, 9)
+    lost = sections[4].runs[1]
+    data, written = storage.read(lost), []
+    storage.remove(lost)
+    monkeypatch.setattr(Storage, "write", lambda _, *file: written.append(file))
+    assert gather_groups(storage, "x", runs, 9) == sections
+    assert written == [(lost, data)]
+
+
+@pytest.mark.parametrize(
+    ("sizes", "min_size", "expected"),
+    [
+        ([10] * 5, 25, [range(3), range(3, 5)]),
+        ([10] * 5, 1000, [range(5)]),
+        ([10] * 3, 1, [range(1), range(1, 2), range(2, 3)]),
+        ([0, 0, 7], 5, [range(3)]),
+        ([7, 0, 0], 5, [range(1), range(1, 3)]),
+        ([], 5, []),
+    ],
+)
+def test_ranges_have_a_minimum_size(sizes, min_size, expected):
+    assert group_by_size(sizes, min_size) == expected
