@@ -104,6 +104,7 @@ bench: setup  ## a selection of the measurements of BENCHMARKS.md
 	$(BIN)/python -m tests.benchmarks.planner --documents 1000000
 	$(BIN)/python -m tests.benchmarks.plan_out_of_core
 	$(BIN)/python -m tests.benchmarks.reader
+	$(BIN)/python -m tests.benchmarks.large_index
 	$(BIN)/python -m tests.benchmarks.real_steps
 	$(BIN)/python -m tests.benchmarks.combinations
 	$(BIN)/python tests/benchmarks/loss_memory.py

@@ -1,8 +1,8 @@
 """Open a folder of packs and read any pack by its byte range. Needs neither torch nor Ray.
 
-The folder (local or ``s3://``) contains the shards, ``packs.json`` with the metadata,
-``index.parquet`` with one row per pack, and the tokenizer's codebook, from which a trainer
-initialises its visual embeddings.
+The folder (local or ``s3://``) contains the shards, ``packs.json`` with the metadata, the
+index of `packing.index`, and the tokenizer's codebook, from which a trainer initialises its visual
+embeddings.
 """
 
 import gc
@@ -10,38 +10,49 @@ import json
 import os
 import sys
 import time
+from bisect import bisect_right
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, fields
 from functools import cache, cached_property, lru_cache, partial
+from itertools import accumulate
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import pyarrow as pa
-import pyarrow.parquet as pq
+import pyarrow.compute as pc
 
 from nextscale.infra.config import as_dict, build
 from nextscale.infra.errors import PackError
 from nextscale.infra.sequence.segments import PackSegments, Vocabulary, join_segments
 from nextscale.infra.store.storage import Storage, client_errors
+from nextscale.infra.tables.names import SHARD_LIST_FILE
+from nextscale.packing.index import (
+    INDEX,
+    Entry,
+    IndexFile,
+    ShardList,
+    count_packs,
+    list_shards,
+    parse_index_file,
+    parse_shard_list,
+)
 from nextscale.packing.members import Document, DocumentRecord, create_documents, decode_members
 from nextscale.packing.shards import (
     MAX_PACK_BYTES,
-    PACK_INDEX,
     SHARD_NAME,
     create_checksum,
     split_members,
 )
 from nextscale.packing.strategies import Strategy
 
-METADATA, INDEX = "packs.json", "index.parquet"
+METADATA = "packs.json"
 CODEBOOK = "codebook.safetensors"  # missing if the tokenizer was not available when packing
 MAX_SHARD_BYTES = 1 << 43  # above the maximum size of an S3 object
 ATTEMPTS = 4  # per file or pack, because stores fail for seconds or return truncated responses
 WAIT_S = 0.5  # before the second attempt; doubles before each further attempt
 ATTEMPT_S = 60.0  # timeout of an attempt; a store that does not respond fails after 4 minutes
-_ENTRY: dict[str, Any] = {"shard": "iB", "offset": "q", "length": "q", "checksum": "iB"}
+CACHED_FILES = 32  # of the index, for each process
 COMPLETION = "_table.json"  # completion record in a workspace, which names the current version
 
 
@@ -107,21 +118,72 @@ class Packs:
 
     storage: Storage
     metadata: PackMetadata
-    index: pa.Table  # schema PACK_INDEX; row i describes pack i
+    folders: dict[str, IndexFile | ShardList]  # by their prefix, such as "" or "v-…/", in order
     codebook: str = CODEBOOK  # path in the storage; the file may be missing
 
     @cached_property
-    def _entries(self) -> list[memoryview]:
-        """The buffers, with types from `_ENTRY`, because Arrow's scalars take longer to read."""
-        columns = [column.combine_chunks() for column in self.index.select([*_ENTRY]).columns]
-        return [
-            memoryview(buffer).cast(kind)[0 if kind == "B" else column.offset :]
-            for column, kinds in zip(columns, _ENTRY.values(), strict=True)
-            for buffer, kind in zip(column.buffers()[1:], kinds, strict=True)
-        ]
+    def shards(self) -> pa.Table:
+        """One row per shard, with the schema `packing.index.SHARD_LIST`."""
+        return pa.concat_tables(
+            _with_folder(folder, top.rows if isinstance(top, ShardList) else list_shards(top.rows))
+            for folder, top in self.folders.items()
+        )
+
+    @cached_property
+    def index(self) -> pa.Table:
+        """One row per pack, with the schema `PACK_INDEX`. This reads and holds the whole index."""
+        return pa.concat_tables(self.read_index())
+
+    def read_index(self) -> Iterator[pa.Table]:
+        """Yield the rows of `index` file by file. Raises PackError."""
+        pack = 0
+        while pack < self.num_packs:
+            folder, file = self._find(pack)
+            yield _with_folder(folder, file.rows)
+            pack += len(file.rows)
+
+    def describe(self, i: int) -> dict[str, Any]:
+        """Return the row of pack ``i`` in `index`. Raises PackError."""
+        folder, file = self._find(i)
+        return dict(_with_folder(folder, file.rows.slice(i - file.first, 1)).to_pylist()[0])
+
+    def total(self, name: str) -> Any:
+        """Return the sum of a column of `index` over all packs, such as ``num_tokens``."""
+        return sum(pc.sum(top.rows[name], min_count=0).as_py() for top in self.folders.values())
+
+    def longest(self) -> tuple[int, int]:
+        """Return the number of the first pack with the most tokens, and its tokens."""
+        tokens = self.shards["max_tokens"]
+        row = pc.index(tokens, pc.max(tokens)).as_py()
+        return self.shards["longest_pack"][row].as_py(), tokens[row].as_py()
+
+    def _find(self, i: int, missing: str = "") -> tuple[str, IndexFile]:
+        """Return the folder and the index of a pack. A ``missing`` shard reads it again."""
+        number = bisect_right(self._starts, i) - 1
+        folder, top = self._numbered_folders[number]
+        if isinstance(top, IndexFile) and not missing:
+            return folder, top
+        name, packs = INDEX, range(*self._starts[number : number + 2])
+        try:
+            name, packs = top.find(i) if isinstance(top, ShardList) else (name, packs)
+            return folder, self._read_file(f"{folder}{name}", packs, missing)
+        except (PackError, OSError, ValueError, pa.ArrowException) as error:
+            raise PackError(f"pack {i}: cannot read {folder}{name}: {error}") from None
+
+    @cached_property
+    def _starts(self) -> list[int]:
+        return [0, *accumulate(map(count_packs, self.folders.values()))]
+
+    @cached_property
+    def _numbered_folders(self) -> list[tuple[str, IndexFile | ShardList]]:
+        return list(self.folders.items())
+
+    @cached_property
+    def _read_file(self) -> Callable[[str, range, str], IndexFile]:
+        return lru_cache(CACHED_FILES)(partial(_read_index_file, self.storage))
 
     def __repr__(self) -> str:
-        counts = (self.index[name].to_numpy().sum() for name in ("num_documents", "num_tokens"))
+        counts = map(self.total, ("num_documents", "num_tokens"))
         metadata = self.metadata
         return (
             f"Packs in {self.storage.root}\n"
@@ -135,7 +197,7 @@ class Packs:
 
     @property
     def num_packs(self) -> int:
-        return self.index.num_rows
+        return self._starts[-1]
 
     def __len__(self) -> int:
         return self.num_packs
@@ -165,8 +227,8 @@ def _freeze_once(process: int) -> None:
 def open_packs(path: str | Path) -> Packs:
     """Open a folder of packs, or the current version of a pack table in a workspace.
 
-    Reads only the metadata and the index. Raises PackError if they are missing, unreadable or
-    inconsistent, and ConfigError for invalid metadata.
+    Reads only the metadata and the first level of the index. Raises PackError if they are missing,
+    unreadable or inconsistent, and ConfigError for invalid metadata.
     """
     if not isinstance(path, str | os.PathLike) or str(path).endswith((".yaml", ".yml")):
         given = path if isinstance(path, str | os.PathLike) else f"the {type(path).__name__}"
@@ -185,17 +247,17 @@ def open_packs(path: str | Path) -> Packs:
                 storage, folders = Storage(storage.path(folders[0].rstrip("/"))), [""]
             stored = _read(storage, f"{folders[-1]}{METADATA}")
         tree = json.loads(stored)
-        index = _parse_index({folder: _read(storage, f"{folder}{INDEX}") for folder in folders})
+        tops = _read_folders(storage, folders)
     except FileNotFoundError:
         raise PackError(
             f"{path} does not contain packs ({METADATA} or {INDEX} is missing): create them with "
-            "`nextscale pack` or `nextscale pack`"
+            "`nextscale pack`"
         ) from None
     except PackError as error:
         raise PackError(f"{path}: {error}") from None
     except (OSError, ValueError, pa.ArrowException) as error:  # raised for damaged Parquet or JSON
         raise PackError(f"{path}: metadata or index is damaged: {error}") from None
-    return Packs(storage, build(PackMetadata, tree, METADATA), index, f"{folders[0]}{CODEBOOK}")
+    return Packs(storage, build(PackMetadata, tree, METADATA), tops, f"{folders[0]}{CODEBOOK}")
 
 
 def read_pack(packs: Packs, i: int) -> Pack:
@@ -211,38 +273,51 @@ def fetch_pack(packs: Packs, i: int) -> bytes:
     """
     if not 0 <= i < packs.num_packs:
         raise IndexError(f"pack {i} does not exist: there are {packs.num_packs} packs")
-    entry = _entry(packs._entries, i)
+    entry = _find_entry(packs, i)
     while True:
         try:
             return _fetch(packs.storage, i, *entry)
         except FileNotFoundError:
             # `nextscale forget` may have written the shard again, under another name.
-            missing, entry = entry, _read_entry(packs.storage, entry[0], i)
+            missing, entry = entry, _find_entry(packs, i, entry.shard)
             if entry == missing:
                 problem = f"the shard is missing from {packs.storage.root}"
-                raise PackError(f"shard {entry[0]}, pack {i}: {problem}") from None
+                raise PackError(f"shard {entry.shard}, pack {i}: {problem}") from None
 
 
-def _entry(entries: list[memoryview], row: int) -> tuple[str, int, int, str]:
-    ends, shards, offsets, lengths, checksum_ends, checksums = entries
-    shard = str(shards[ends[row] : ends[row + 1]], "utf-8")
-    checksum = str(checksums[checksum_ends[row] : checksum_ends[row + 1]], "utf-8")
-    return shard, offsets[row], lengths[row], checksum
+def _find_entry(packs: Packs, i: int, missing: str = "") -> Entry:
+    folder, file = packs._find(i, missing)
+    entry = file.entry(i)
+    return entry._replace(shard=f"{folder}{entry.shard}") if folder else entry
 
 
-def _read_entry(storage: Storage, shard: str, pack: int) -> tuple[str, int, int, str]:
-    """Return the entry of a pack in the stored index, given its missing shard."""
-    folder = shard[: shard.rfind("/") + 1]
-    index = _read_index(storage, folder, shard)
-    row = index.select([*_ENTRY]).slice(pack - index["pack"][0].as_py(), 1).to_pylist()[0]
-    name, offset, length, checksum = row.values()
-    return f"{folder}{name}", offset, length, checksum
+def _read_index_file(storage: Storage, path: str, packs: range, missing: str) -> IndexFile:
+    """Read the index of these packs. ``missing`` only makes a cache read the file again."""
+    file = parse_index_file(_read(storage, path), packs.start)
+    if len(file.rows) != len(packs):
+        raise ValueError(f"it lists {len(file.rows)} packs instead of {len(packs)}")
+    return file
 
 
-@lru_cache(maxsize=4)
-def _read_index(storage: Storage, folder: str, missing: str) -> pa.Table:
-    """Return the stored index, which is read once for each ``missing`` shard."""
-    return parse_index_file(_read(storage, f"{folder}{INDEX}")).sort_by("pack")
+def _read_folders(storage: Storage, folders: Sequence[str]) -> dict[str, IndexFile | ShardList]:
+    """Read the first level of each folder's index. Raises as `_read` and `parse_index_file`."""
+    tops: dict[str, IndexFile | ShardList] = {}
+    first = 0
+    for folder in folders:
+        try:
+            tops[folder] = parse_index_file(_read(storage, f"{folder}{INDEX}"), first)
+        except FileNotFoundError:
+            tops[folder] = parse_shard_list(_read(storage, f"{folder}{SHARD_LIST_FILE}"), first)
+        first += count_packs(tops[folder])
+    return tops
+
+
+def _with_folder(folder: str, rows: pa.Table) -> pa.Table:
+    """Return rows whose shards are paths in the storage of the packs."""
+    if not folder:
+        return rows
+    shards = pc.binary_join_element_wise(folder, rows["shard"], "")
+    return rows.set_column(rows.column_names.index("shard"), "shard", shards)
 
 
 def _fetch(storage: Storage, i: int, shard: str, offset: int, length: int, checksum: str) -> bytes:
@@ -271,7 +346,7 @@ def decode_pack(packs: Packs, i: int, data: bytes) -> Pack:
     try:
         return Pack(i, *decode_members(split_members(data, i)))
     except ValueError as error:
-        raise PackError(f"shard {packs.index['shard'][i]}, pack {i}: {error}") from None
+        raise PackError(f"shard {packs.describe(i)['shard']}, pack {i}: {error}") from None
 
 
 def _read(
@@ -302,43 +377,3 @@ def _read(
         if storage.is_local:
             break
     raise PackError(problem)
-
-
-def _parse_index(files: dict[str, bytes]) -> pa.Table:
-    """Return the rows of `PACK_INDEX` in pack order, from the index of each folder.
-
-    Raises ValueError or an Arrow error.
-    """
-    tables = []
-    for folder, data in files.items():
-        table = parse_index_file(data)
-        shards = [f"{folder}{shard}" for shard in table["shard"].to_pylist()] if folder else None
-        if shards is not None:
-            place = table.column_names.index("shard")
-            table = table.set_column(place, "shard", pa.array(shards, pa.string()))
-        tables.append(table)
-    index = pa.concat_tables(tables).combine_chunks()
-    # From buffers, because Arrow's NumPy conversion imports pandas (twice the time and memory).
-    buffers = [None, pa.py_buffer(np.arange(len(index)))]
-    numbers = pa.chunked_array([pa.Array.from_buffers(pa.int64(), len(index), buffers)])
-    if not index["pack"].equals(numbers):  # other writers may not write packs in order
-        index = index.sort_by("pack")
-        if not index["pack"].equals(numbers):
-            raise ValueError(f"{INDEX} must list each of the packs 0 to {len(index) - 1} once")
-    return index.combine_chunks()
-
-
-def parse_index_file(data: bytes) -> pa.Table:
-    """Return an index with the columns of `PACK_INDEX`. Raises ValueError or an Arrow error."""
-    file = pq.ParquetFile(pa.BufferReader(data))
-    names = file.schema_arrow.names
-    missing = [name for name in PACK_INDEX.names if names.count(name) != 1]
-    if missing:
-        raise ValueError(f"{INDEX} lacks the columns {', '.join(missing)}")
-    schema = pa.schema([field.remove_metadata() for field in PACK_INDEX])
-    index = file.read(columns=schema.names).select(schema.names).cast(schema)
-    index.validate(full=True)
-    with_nulls = [name for name in PACK_INDEX.names if index[name].null_count]
-    if with_nulls:
-        raise ValueError(f"{INDEX} has nulls in {', '.join(with_nulls)}")
-    return index

@@ -12,7 +12,7 @@ at the same time.
 """
 
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
@@ -20,7 +20,6 @@ from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 import numpy as np
-import pyarrow.compute as pc
 
 from nextscale.infra.errors import PackError
 from nextscale.infra.store.storage import Storage
@@ -37,6 +36,7 @@ else:  # the stream is a plain iterable
     torch, get_worker_info = None, lambda: None
 
 _MAX_EPOCHS = 1 << 31
+_NUMBERS_AT_ONCE = 1 << 16
 
 
 class _Position(NamedTuple):
@@ -180,12 +180,18 @@ class PackStream(IterableDataset[Pack]):
 
     def pack_numbers(self) -> list[int]:
         """Return the numbers of this rank's packs in the current or next pass."""
+        return list(self.iter_pack_numbers())
+
+    def iter_pack_numbers(self) -> Iterator[int]:
+        """Yield the `pack_numbers`, with constant memory."""
         start = self._find_start()
         return self._numbers_at(start, range(start.micro_step, len(self)))
 
-    def _numbers_at(self, start: _Position, micro_steps: range) -> list[int]:
-        positions = [start.packs_consumed + k * self.num_ranks + self.rank for k in micro_steps]
-        return packs_at(positions, start.epoch_size, start.epoch, self.seed).tolist()
+    def _numbers_at(self, start: _Position, micro_steps: range) -> Iterator[int]:
+        for first in range(0, len(micro_steps), _NUMBERS_AT_ONCE):
+            steps = np.array(micro_steps[first : first + _NUMBERS_AT_ONCE], np.int64)
+            positions = start.packs_consumed + steps * self.num_ranks + self.rank
+            yield from packs_at(positions, start.epoch_size, start.epoch, self.seed).tolist()
 
     def _count_steps(self, packs_consumed: int) -> int:
         return max(0, self.packs.num_packs - packs_consumed) // self.packs_per_step
@@ -218,7 +224,7 @@ class PackStream(IterableDataset[Pack]):
         numbers = self._numbers_at(start, micro_steps)
         loaded = read_ahead(packs, numbers, self.prefetch, self.on_error)
         # No pack grows beyond the longest one, for which a trainer has checked its memory.
-        max_tokens = pc.max(packs.index["num_tokens"]).as_py() if start.epoch else 0
+        max_tokens = packs.longest()[1] if start.epoch else 0
         try:
             for last, pack in zip(micro_steps, loaded, strict=True):
                 steps, micro_step = divmod(last - first + stride, self.micro_steps)
@@ -232,7 +238,7 @@ class PackStream(IterableDataset[Pack]):
 
 
 def read_ahead(
-    packs: Packs, numbers: Sequence[int], prefetch: int, on_error: str = "raise"
+    packs: Packs, numbers: Iterable[int], prefetch: int, on_error: str = "raise"
 ) -> Iterator[Pack]:
     """Yield the packs with these numbers. The other arguments are those of `PackStream`."""
 

@@ -34,13 +34,20 @@ PACK_INDEX = make_schema(
 
 PACKS_PER_SHARD = 256  # 25 to 40 MB at 20,000 tokens per pack
 MAX_PACK_BYTES = 1 << 30  # far above real packs; limits the allocation if an index is damaged
-SHARD_NAME = re.compile(r"(?:v-[0-9a-f]{12}/)?shard-\d{6,}(?:-\d+)?\.tar")
+SHARD_NAME = re.compile(r"(?:v-[0-9a-f]{12}/)?shard-(\d{6,})(?:-(\d+))?\.tar")
 _BLOCK = tarfile.BLOCKSIZE
 
 
-def shard_name(number: int) -> str:
-    """Return the file name of the shard that starts with pack ``number * PACKS_PER_SHARD``."""
-    return f"shard-{number:06d}.tar"
+def shard_name(number: int, version: int = 0) -> str:
+    """Return the file name of a shard. ``version`` counts how often it was written again."""
+    return f"shard-{number:06d}{f'-{version}' if version else ''}.tar"
+
+
+def split_shard_name(name: str) -> tuple[int, int]:
+    """Return the number and the version of a shard. Raises ValueError for another name."""
+    if not (match := SHARD_NAME.fullmatch(name)):
+        raise ValueError(f"{name!r} is not the name of a shard")
+    return int(match[1]), int(match[2] or 0)
 
 
 def write_shard(

@@ -1,32 +1,59 @@
 """Read packs before the first step, to find damaged packs and the text ids that occur."""
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
+from itertools import chain, islice
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 
 from nextscale.infra.errors import PackError
+from nextscale.infra.schema import digest
 from nextscale.infra.sequence.segments import is_in_range
 from nextscale.infra.training.distributed import Ranks
+from nextscale.packing.index import ShardList, list_shards
 from nextscale.packing.packs import Pack, Packs, read_pack
 from nextscale.packing.reader import PackStream, read_ahead
+from nextscale.packing.shards import split_shard_name
 
 _REMOTE_FETCHES = 16  # in parallel, from a remote store; a single thread reads local disks fastest
 
 
-def check_shards(packs: Packs) -> None:
-    """Raise PackError for a shard that is missing or shorter than the index requires."""
-    sizes = {path: size for path, size, _ in packs.storage.find()}
-    columns = [packs.index[name].to_pylist() for name in ("shard", "offset", "length")]
-    for shard, offset, length in zip(*columns, strict=True):
-        size, end = sizes.get(shard, 0), offset + length
-        if size < end:
-            raise PackError(
-                f"shard {shard} of {packs.storage.root} has {size:,} bytes, but the index requires "
-                f"{end:,}: pack again"
-            )
+def check_shards(packs: Packs, ranks: Ranks) -> None:
+    """Raise PackError for a missing or truncated shard. All ranks must call this."""
+    with ranks.raise_on_all_ranks(PackError):
+        if not ranks.is_first:  # one listing is enough
+            return
+        files = (packs.storage.find(folder, is_deep=False) for folder in packs.folders)
+        sizes = {path: size for path, size, _ in chain.from_iterable(files)}
+        columns = [packs.shards[name].to_pylist() for name in ("shard", "size")]
+        for shard, required in zip(*columns, strict=True):
+            if (size := sizes.get(shard, 0)) < required:
+                raise PackError(
+                    f"shard {shard} of {packs.storage.root} has {size:,} bytes, but the index "
+                    f"requires {required:,}: pack again"
+                )
+
+
+def identify_shards(packs: Packs) -> dict[str, str]:
+    """Return hashes of the packs that stay valid if packs are appended or documents removed.
+
+    Each shard has one, by its number. It is "" if `nextscale forget` has written the shard again.
+    A large folder has only one, because its list of shards remembers their earlier content.
+    """
+    hashes = {}
+    for top in packs.folders.values():
+        if isinstance(top, ShardList):
+            batches = top.rows.select(["identity"]).to_batches(10_000)
+            joined = (digest(*batch["identity"].to_pylist()) for batch in batches)
+            number, _ = split_shard_name(top.rows["shard"][0].as_py())
+            hashes[f"{number:06d}"] = digest(*joined)
+            continue
+        for shard in list_shards(top.rows).to_pylist():
+            number, version = split_shard_name(shard["shard"])
+            hashes[f"{number:06d}"] = "" if version else shard["identity"]
+    return hashes
 
 
 def check_packs(stream: PackStream, ranks: Ranks, steps: int) -> None:
@@ -36,9 +63,9 @@ def check_packs(stream: PackStream, ranks: Ranks, steps: int) -> None:
     outside the vocabulary of the packs.
     """
     packs, limit = stream.packs, steps * stream.micro_steps
-    numbers = stream.pack_numbers()[:limit]
+    numbers: Iterable[int] = islice(stream.iter_pack_numbers(), limit)
     if steps > stream.num_steps:  # later epochs also read the packs that this one skips
-        numbers = list(range(ranks.rank, packs.num_packs, ranks.size))
+        numbers = range(ranks.rank, packs.num_packs, ranks.size)
     prefetch = 0 if packs.storage.is_local else _REMOTE_FETCHES
     with _report_damage(packs, ranks):
         for pack in read_ahead(packs, numbers, prefetch):

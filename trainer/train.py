@@ -4,7 +4,6 @@ A run resumes from the newest checkpoint in its output folder. On the CPU, a res
 the same weights as an uninterrupted run, bit for bit.
 """
 
-import hashlib
 import logging
 import math
 import time
@@ -28,7 +27,6 @@ from nextscale.infra.training.log import LOG, TrainingLog
 from nextscale.infra.training.remote import open_output
 from nextscale.infra.training.trackers import Sample
 from nextscale.packing.cost import cost, flop_coefficients
-from nextscale.packing.epochs import packs_at
 from nextscale.packing.packs import Pack, PackMetadata, Packs, open_packs, read_pack
 from nextscale.trainer import codebook
 from nextscale.trainer.batch import Label, PackTensors, pack_tensors
@@ -42,7 +40,7 @@ from nextscale.trainer.engine import (
     set_learning_rate,
 )
 from nextscale.trainer.export import OF_PACKS
-from nextscale.trainer.intact import check_packs, check_shards, find_text_ids
+from nextscale.trainer.intact import check_packs, check_shards, find_text_ids, identify_shards
 from nextscale.trainer.loader import open_stream, read_batches
 from nextscale.trainer.log import StepLog, StepTotals
 from nextscale.trainer.memory import layers_to_recompute
@@ -70,7 +68,7 @@ class Run:
     to_tensors: Callable[[Any], PackTensors]  # of a Pack
     steps: int  # of the whole run
     # As in a checkpoint: step, packs_consumed, packs_per_step, epoch, epoch_start, epoch_size,
-    # settings, rate_schedule, text_ids, shards, and `OF_PACKS`.
+    # settings, rate_schedule, text_ids, shards, num_packs, and `OF_PACKS`.
     state: dict[str, Any]
     labels: list[Label] = field(default_factory=list)  # see `StepTotals`
 
@@ -98,7 +96,6 @@ def train(
     do not match, PackError for damaged packs, and FloatingPointError if the loss is not finite.
     """
     packs = open_packs(config.packs)
-    check_shards(packs)
     stored = None
     if path := config.codebook or codebook.of_packs(packs):
         stored = codebook.load_codebook(packs, path)
@@ -111,11 +108,13 @@ def train(
         raise ConfigError(f"model.head is `codebook`, but {config.packs} has none: set `codebook`")
     if config.num_threads:
         torch.set_num_threads(config.num_threads)
-    with process_group() as ranks, open_output(config.output, config, ranks) as log:
-        run = prepare_run(config, packs, stored, ranks, print_line)
-        resumed_from = run.state["step"]
-        last = _run_steps(run, log, on_step, on_checkpoint)
-        run.engine.destroy()
+    with process_group() as ranks:
+        check_shards(packs, ranks)
+        with open_output(config.output, config, ranks) as log:
+            run = prepare_run(config, packs, stored, ranks, print_line)
+            resumed_from = run.state["step"]
+            last = _run_steps(run, log, on_step, on_checkpoint)
+            run.engine.destroy()
     return TrainResult(
         steps=run.state["step"],
         packs_consumed=run.state["packs_consumed"],
@@ -136,6 +135,7 @@ def _run_steps(
 ) -> StepLog | None:
     """Take the remaining steps, with logs and checkpoints, and return the last log entry."""
     config, state, entry = run.config, run.state, None
+    peak_flops = run.ranks.size * (config.peak_tflops or 0) * 1e12
     batches = read_batches(config, run.packs, run.ranks, state, run.to_tensors)
     steps = finish_steps(config, run.steps, run.engine, state, run.ranks, log, on_step)
     with steps as (has_signal, finish_step):
@@ -152,9 +152,10 @@ def _run_steps(
             reading = time.perf_counter()
             following = next(batches) if state["step"] < run.steps else batch
             data_s = time.perf_counter() - reading
-            norm, num_signals, num_lacking = totals.reduce(
+            norm, flops, num_signals, num_lacking = totals.reduce(
                 run.ranks,
                 own_norm if run.ranks.is_first else 0,
+                _count_flops(run, batch.packs),
                 has_signal(),
                 bool(following.error),
             )
@@ -167,7 +168,7 @@ def _run_steps(
                 data_s=data_s,
                 gradient_norm=norm,
                 learning_rate=rate,
-                mfu=_mfu(run, duration_s),
+                mfu=flops / (peak_flops * duration_s) if flops else None,
                 validation=_validate(run) if run.validation_packs and is_saved else None,
             )
             if not math.isfinite(entry.loss + norm):  # before a checkpoint stores it
@@ -242,21 +243,18 @@ def _validate(run: Run) -> dict[str, Any] | None:
     return None if num_errors else totals.losses()
 
 
-def _mfu(run: Run, duration_s: float) -> float | None:
-    """Return the model FLOPs of the last step as a share of the peak FLOPs of all ranks."""
-    config, packs, state = run.config, run.packs, run.state
-    if config.peak_tflops is None or config.trainable != "all":
-        return None  # frozen layers skip a part of the work
-    per_step = run.ranks.size * config.micro_batches
-    end = state["packs_consumed"] - state["epoch_start"]
-    positions = range(end - per_step, end)
-    step = packs.index.take(packs_at(positions, state["epoch_size"], state["epoch"], config.seed))
-    tokens, loss, pairs = (step[f"num_{name}"].to_numpy() for name in ("tokens", "loss", "pairs"))
-    shape = config.model.shape(run.engine.module.rows)
+def _count_flops(run: Run, batch: Sequence[PackTensors]) -> float:
+    """Return the model FLOPs of packs on the host, or 0 if the run does not report MFU."""
+    if run.config.peak_tflops is None or run.config.trainable != "all":
+        return 0.0  # frozen layers skip a part of the work
+    counts = [(p.num_tokens, len(p.targets), int((p.key_end - p.key_start).sum())) for p in batch]
+    shape = run.config.model.shape(run.engine.module.rows)
     # The cost of packs includes the scores that the backward pass of attention computes again.
     per_pair = 3.0 * shape.num_layers * shape.layer_flops_per_pair
-    flops = cost(tokens, loss, pairs, replace(flop_coefficients(shape), per_pair=per_pair))
-    return float(flops.sum()) / (run.ranks.size * config.peak_tflops * 1e12 * duration_s)
+    tokens, loss, pairs = np.array(counts).T
+    return float(
+        cost(tokens, loss, pairs, replace(flop_coefficients(shape), per_pair=per_pair)).sum()
+    )
 
 
 def prepare_run(
@@ -272,7 +270,8 @@ def prepare_run(
     PackError for damaged packs.
     """
     metadata = packs.metadata
-    validation_packs = _open_validation_packs(config, metadata)
+    if validation_packs := _open_validation_packs(config, metadata):
+        check_shards(validation_packs, ranks)
     newest = newest_checkpoint(config.output)
     config = for_device(with_initial_shape(config, newest), ranks.device)
     vectors = None
@@ -321,11 +320,12 @@ def _load_state(
 
     Raises ConfigError if the checkpoint belongs to other packs or settings.
     """
-    settings, shards = _settings(config, packs, code_dim), _shard_checksums(packs)
+    settings, shards = _settings(config, packs, code_dim), identify_shards(packs)
+    of_packs = {"shards": shards, "num_packs": packs.num_packs}
     if newest is None:
         text_ids = find_text_ids(packs, ranks) if config.restrict_text_vocabulary else None
         counts = "step", "packs_consumed", "packs_per_step", "epoch", "epoch_start"
-        others = {"settings": settings, "text_ids": text_ids, "shards": shards}
+        others = {"settings": settings, "text_ids": text_ids, **of_packs}
         images = {name: getattr(packs.metadata, name) for name in OF_PACKS}
         return dict.fromkeys(counts, 0) | {"epoch_size": packs.num_packs} | others | images
     state = read_state(newest, settings)
@@ -335,26 +335,19 @@ def _load_state(
             "choose another output"
         )
     known_ids, has_grown = state["text_ids"], len(shards) > len(state["shards"])
-    if known_ids and has_grown and _find_new_text_ids(packs, ranks, state) - {*known_ids}:
+    num_old = state.get("num_packs", 0)  # older checkpoints do not have it
+    if known_ids and has_grown and {*find_text_ids(packs, ranks, num_old)} - {*known_ids}:
         raise ConfigError(
             f"the new packs contain text ids that checkpoint {newest} does not have: set "
             "restrict_text_vocabulary to false, and train again"
         )
-    return {**state, "shards": shards}
-
-
-def _find_new_text_ids(packs: Packs, ranks: Ranks, state: dict[str, Any]) -> set[int]:
-    """Return the text ids of the packs that were appended after the checkpoint with ``state``."""
-    paths = packs.index["shard"].to_pylist()
-    num_old = sum(_split_shard_name(path)[1] in state["shards"] for path in paths)
-    return {*find_text_ids(packs, ranks, num_old)}
+    return state | of_packs
 
 
 def _open_validation_packs(config: TrainConfig, expected: PackMetadata) -> Packs | None:
     if config.validation_packs is None:
         return None
     packs = open_packs(config.validation_packs)
-    check_shards(packs)
     for name in ("tokenizer_id", "vocabulary_id"):
         ours, theirs = getattr(packs.metadata, name), getattr(expected, name)
         if ours != theirs:
@@ -384,24 +377,6 @@ def _settings(config: TrainConfig, packs: Packs, code_dim: int) -> dict[str, Any
         "trainable": config.trainable,
         "optimizer": config.optimizer,
     }
-
-
-def _shard_checksums(packs: Packs) -> dict[str, str]:
-    """Return a checksum of each shard, or "" if `nextscale forget` has written it again.
-
-    A run may resume if new packs were appended, or documents were removed from its packs.
-    """
-    checksums: dict[tuple[str, ...], Any] = {}
-    columns = (packs.index[name].to_pylist() for name in ("shard", "checksum"))
-    for path, checksum in zip(*columns, strict=True):
-        name = _split_shard_name(path)
-        checksums.setdefault(name, hashlib.blake2b(digest_size=8)).update(checksum.encode())
-    return {name[1]: "" if len(name) > 2 else h.hexdigest() for name, h in checksums.items()}
-
-
-def _split_shard_name(path: str) -> tuple[str, ...]:
-    """Return "shard", the number, and the version if it has one."""
-    return tuple(path.rpartition("/")[2].removesuffix(".tar").split("-"))
 
 
 def _num_steps(config: TrainConfig, packs: Packs, ranks: Ranks, state: dict[str, Any]) -> int:
@@ -459,7 +434,7 @@ def _fit_into_memory(run: Run, print_line: PrintLine | None) -> None:
     All ranks must call this. Raises ConfigError if the pack does not fit into memory.
     """
     config, ranks, model = run.config, run.ranks, run.engine.module
-    longest = int(np.argmax(run.packs.index["num_tokens"].to_numpy()))
+    longest = run.packs.longest()[0]
     pack = run.to_tensors(read_pack(run.packs, longest)).to(ranks.device)
     try:
         needed = layers_to_recompute(run.engine, pack, has_moments=run.state["step"] > 0)

@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 
 from nextscale.infra.store.part_files import without_media
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.names import SHARD_INDEXES, SHARD_LIST_FILE
 from nextscale.infra.tables.records import TableRecord
 
 KEEP_TRY = {"disabled_optimizers": "common_subexpressions"}
@@ -42,7 +43,17 @@ def _database() -> Any:
 
 def scan(storage: Storage, record: TableRecord, absolute: bool = True) -> str:
     """Return the SQL that reads the files of a table."""
-    return scan_files(storage, map(record.path, range(len(record.parts))), absolute)
+    paths = []
+    for path in map(record.path, range(len(record.parts))):
+        folder, _, name = path.rpartition("/")
+        if name == SHARD_LIST_FILE:  # the rows of these packs are in a file per shard
+            folder = f"{folder}/{SHARD_INDEXES}"
+            # DuckDB would not search a relative pattern in the current folder.
+            names = ["*.parquet"] if absolute else storage.names(folder)
+            paths += [f"{folder}/{name}" for name in names]
+        else:
+            paths.append(path)
+    return scan_files(storage, paths, absolute)
 
 
 def scan_without_media(storage: Storage, record: TableRecord, absolute: bool = True) -> str:

@@ -56,3 +56,7 @@ class TableName(NamedTuple):
 def parse_table(table: str) -> TableName:
     """Split the name of a table, such as ``scores/photos/heuristics``, or the path of its file."""
     return TableName(*table.split("/")[:3])
+
+
+SHARD_LIST_FILE, SHARD_INDEXES = "shards.parquet", "index"
+"""The file and the folder with the two levels of a large index of packs (`packing.index`)."""

@@ -34,8 +34,9 @@ from torch import distributed, multiprocessing
 from nextscale.infra.sequence.layout import Image, Segment, Text, count
 from nextscale.infra.sequence.paper_schedules import ROWS
 from nextscale.packing.cost import Coefficients, flop_coefficients
+from nextscale.packing.index import INDEX
 from nextscale.packing.members import Document
-from nextscale.packing.packs import INDEX, METADATA, PackMetadata, open_packs
+from nextscale.packing.packs import METADATA, PackMetadata, open_packs
 from nextscale.packing.shards import shard_name, write_shard
 from nextscale.packing.simulate import Lengths, PackStatistics, plan_lengths, simulate, sum_packs
 from nextscale.packing.strategies import Packing, Strategy

@@ -167,7 +167,12 @@ TABLES: tuple[tuple[str, str, str, Iterable[pa.Field]], ...] = (
         "The documents of `tokens` with other noise, if `tokenize.noise_variants` is above 1.",
         [NOISE_VARIANT, *TOKENS],
     ),
-    ("packs", "packs/<name>/…/index.parquet", "One row per pack.", PACK_INDEX),
+    (
+        "packs",
+        "packs/<name>/…/index.parquet",
+        "One row per pack. Above 65,536 packs, the rows are in `index/`, with a file per shard.",
+        PACK_INDEX,
+    ),
     (
         "pack_plan",
         "packs/<name>/…/plan/",

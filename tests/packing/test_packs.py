@@ -19,8 +19,9 @@ from nextscale.infra.errors import ConfigError, PackError
 from nextscale.infra.sequence.layout import Image, Text, layout
 from nextscale.infra.store.storage import Storage
 from nextscale.packing.cost import Coefficients
+from nextscale.packing.index import INDEX
 from nextscale.packing.members import Document
-from nextscale.packing.packs import INDEX, METADATA, PackMetadata, open_packs, read_pack
+from nextscale.packing.packs import METADATA, PackMetadata, open_packs, read_pack
 from nextscale.packing.shards import PACK_INDEX, shard_name, write_shard
 from tests.schedules import first_scales
 

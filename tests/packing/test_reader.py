@@ -26,6 +26,7 @@ from nextscale.infra.sequence.layout import Sequence, Text, layout
 from nextscale.infra.store.storage import Storage
 from nextscale.packing.cost import Coefficients
 from nextscale.packing.epochs import packs_at
+from nextscale.packing.index import IndexFile
 from nextscale.packing.members import Document
 from nextscale.packing.packs import Pack, PackMetadata, Packs, open_packs, read_pack
 from nextscale.packing.reader import PackStream
@@ -197,7 +198,7 @@ def test_a_shuffled_step_reads_few_shards_and_has_the_shares_of_the_stored_order
 
 
 def test_packs_that_are_appended_do_not_change_the_order_of_the_epoch(packs: Packs) -> None:
-    before = PackStream(replace(packs, index=packs.index[:15]), epoch=1)
+    before = PackStream(replace(packs, folders={"": IndexFile(packs.index[:15], 0)}), epoch=1)
     seen = [content(pack) for pack in itertools.islice(before, 6)]
     restored = PackStream(packs)
     restored.load_state_dict(before.state_dict())

@@ -1,7 +1,6 @@
 """Remove documents from packs, which keep their numbers, so that trainers can continue."""
 
 import io
-import re
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import asdict, replace
 
@@ -11,9 +10,10 @@ import pyarrow.compute as pc
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import load_record
 from nextscale.packing.cost import Coefficients
+from nextscale.packing.index import has_index, replace_shards
 from nextscale.packing.members import Document, decode_documents
-from nextscale.packing.packs import INDEX, METADATA, parse_index_file
-from nextscale.packing.shards import PACK_INDEX, split_members, write_shard
+from nextscale.packing.packs import METADATA
+from nextscale.packing.shards import shard_name, split_members, split_shard_name, write_shard
 from nextscale.pipelines.engine.table import build_described, load_run
 from nextscale.pipelines.phases.pack.packed_versions import VERSIONS
 
@@ -31,7 +31,7 @@ def affected_packs(storage: Storage, folder: str, documents: frozenset[str]) -> 
 def pack_folders(storage: Storage, table: str) -> list[str]:
     """Return the folders with complete packs of a table, also of earlier versions."""
     folders = [f"{table}/{name}" for name in storage.names(table) if name.startswith("v-")]
-    return [folder for folder in folders if storage.exists(f"{folder}/{INDEX}")]
+    return [folder for folder in folders if has_index(storage, folder)]
 
 
 def purge_packs(
@@ -62,26 +62,24 @@ def _write_shards_again(
     documents: frozenset[str],
     coefficients: Coefficients,
 ) -> None:
-    index = parse_index_file(storage.read(f"{folder}/{INDEX}"))
     num_codes = storage.read_json(f"{folder}/{METADATA}")["num_codes"]
-    is_affected = pc.is_in(index["pack"], pa.array(sorted(packs), pa.int64()))
-    shards = pc.unique(index["shard"].filter(is_affected)).to_pylist()
-    tables = [index.filter(pc.invert(pc.is_in(index["shard"], pa.array(shards, pa.string()))))]
-    for shard in shards:
-        rows = index.filter(pc.equal(index["shard"], shard))
+
+    def write_again(rows: pa.Table) -> pa.Table:
+        """Write a shard without the documents, and return its new rows of the index."""
+        shard = rows["shard"][0].as_py()
         kept = list(_read_without(storage, f"{folder}/{shard}", rows, documents))
         if sum(len(pack) for _, pack in kept) == pc.sum(rows["num_documents"]).as_py():
-            tables.append(rows)  # written again by an interrupted removal
-            continue
-        buffer, name = io.BytesIO(), _next_name(shard)
-        tables.append(write_shard(buffer, name, kept, coefficients, num_codes))
+            return rows  # written again by an interrupted removal
+        number, version = split_shard_name(shard)
+        buffer, name = io.BytesIO(), shard_name(number, version + 1)
+        rows = write_shard(buffer, name, kept, coefficients, num_codes)
         storage.write(f"{folder}/{name}", buffer.getvalue())
-    new = pa.concat_tables([table.cast(tables[-1].schema) for table in tables])
-    storage.write_part(f"{folder}/{INDEX}", new, PACK_INDEX, "pack")
-    used = set(new["shard"].to_pylist())
-    for name in storage.names(folder):
-        if name.endswith(".tar") and name not in used:
-            storage.remove(f"{folder}/{name}")
+        return rows
+
+    for shard in replace_shards(storage, folder, packs, write_again):
+        number, version = split_shard_name(shard)
+        for earlier in range(version):
+            storage.remove(f"{folder}/{shard_name(number, earlier)}")
 
 
 def _read_without(
@@ -92,13 +90,6 @@ def _read_without(
         data = storage.read(shard, row["offset"], row["length"])
         decoded = decode_documents(split_members(data, row["pack"]))
         yield row["pack"], [doc for doc in decoded if doc.doc_id not in documents]
-
-
-def _next_name(shard: str) -> str:
-    """Return the name of the next version of a shard: ``shard-000003-1.tar`` is the second."""
-    match = re.fullmatch(r"(shard-\d+)(?:-(\d+))?\.tar", shard)
-    assert match is not None, shard
-    return f"{match[1]}-{int(match[2] or 0) + 1}.tar"
 
 
 def _purge_listing(storage: Storage, folder: str, documents: frozenset[str]) -> None:

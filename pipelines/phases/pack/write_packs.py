@@ -14,7 +14,8 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
 from nextscale.infra.tables.records import Part, TableRecord
-from nextscale.packing.packs import CODEBOOK, INDEX, METADATA, PackMetadata
+from nextscale.packing.index import top_file
+from nextscale.packing.packs import CODEBOOK, METADATA, PackMetadata
 from nextscale.packing.shards import PACKS_PER_SHARD
 from nextscale.pipelines.engine.pool import Retry, RunCosts
 from nextscale.pipelines.phases.pack.dataset_card import write_card
@@ -59,7 +60,8 @@ class PackTable(PackPhase):
         metadata |= {"num_outdated": num_outdated, "num_purges": new.num_purges}
         if plan["num_packs"]:
             metadata |= as_dict(new.write(storage, plan))
-            parts = (*parts, Part(f"{new.folder.rpartition('/')[2]}/{INDEX}", plan["num_packs"]))
+            index = f"{new.folder.rpartition('/')[2]}/{top_file(plan['num_packs'])}"
+            parts = (*parts, Part(index, plan["num_packs"]))
         record = TableRecord(self.table, self.fingerprint, self.row_spec, "pack", parts, metadata)
         record = records.finish(storage, record, self.spec, self.inputs, started)
         storage.remove(f"{new.folder}/_plan")

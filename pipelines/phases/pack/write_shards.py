@@ -14,9 +14,9 @@ import pyarrow as pa
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
 from nextscale.packing.cost import Coefficients
+from nextscale.packing.index import has_index, write_first_level, write_second_level
 from nextscale.packing.members import Document, documents_from_tokens
-from nextscale.packing.packs import INDEX
-from nextscale.packing.shards import PACK_INDEX, PACKS_PER_SHARD, shard_name, write_shard
+from nextscale.packing.shards import PACKS_PER_SHARD, shard_name, write_shard
 from nextscale.pipelines.engine.exchange import Section, count_requests
 from nextscale.pipelines.engine.progress import Progress
 from nextscale.pipelines.engine.tasks import each
@@ -50,7 +50,7 @@ def write_shards(storage: Storage, job: ShardJob) -> None:
     Uses the Ray session, if there is one. Raises ValueError if the plan does not match the tokens.
     """
     units, shuffled = f"{job.folder}/_units", f"{job.folder}/_shuffle"
-    if not storage.exists(f"{job.folder}/{INDEX}"):
+    if not has_index(storage, job.folder):
         packs_per_group = _packs_per_group(job.num_packs, job.token_cap, job.num_codes)
         last = job.first_pack + job.num_packs
         starts = range(job.first_pack, last, packs_per_group)
@@ -74,9 +74,8 @@ def write_shards(storage: Storage, job: ShardJob) -> None:
         for num_packs in each(_write_group, tasks):
             progress.add(num_packs)
         progress.close()
-        # Readers hold the whole index, too: about 150 bytes per pack.
-        index = pa.concat_tables([storage.read_table(group.index) for group in groups])
-        storage.write_part(f"{job.folder}/{INDEX}", index, PACK_INDEX, "pack")
+        rows = pa.concat_tables(storage.read_table(group.index) for group in groups)
+        write_first_level(storage, job.folder, rows)
     storage.remove(shuffled)
     storage.remove(units)
     storage.remove_unfinished(job.folder)
@@ -132,7 +131,8 @@ def _write_group(storage: Storage, job: ShardJob, group: _Group, packs_per_shard
         name, buffer = shard_name(shard), io.BytesIO()
         index.append(write_shard(buffer, name, packs, job.coefficients, job.num_codes))
         storage.write(f"{job.folder}/{name}", buffer.getvalue())
-    storage.write_part(group.index, pa.concat_tables(index), PACK_INDEX, "pack")
+    rows = write_second_level(storage, job.folder, job.num_packs, pa.concat_tables(index))
+    storage.write_rows(group.index, rows)
     return group.stop - group.start
 
 

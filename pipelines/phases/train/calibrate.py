@@ -13,10 +13,11 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
-from itertools import chain
+from itertools import chain, islice
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
+import pyarrow as pa
 from numpy.typing import NDArray
 
 from nextscale.infra.config import build, load
@@ -37,6 +38,7 @@ if TYPE_CHECKING:  # torch takes seconds to import
 
     from nextscale.trainer.batch import PackTensors
 
+_MAX_INDEX_FILES = 256
 WARM_UP = 2  # rounds over all pieces that are not counted
 Piece = tuple[tuple[Segment, ...], ...]  # documents
 Floats = NDArray[np.float64]
@@ -163,7 +165,8 @@ def calibrate(packs: Packs, config: TrainConfig, num_pieces: int, repeats: int) 
 
 def cut_pieces(packs: Packs, num_pieces: int) -> Iterator[Piece]:
     """Yield pieces of packs with few to many pairs. None is larger than a whole pack."""
-    pairs = packs.index["num_pairs"].to_numpy()
+    # The first packs of a large table are a random sample.
+    pairs = pa.concat_tables(islice(packs.read_index(), _MAX_INDEX_FILES))["num_pairs"].to_numpy()
     by_pairs = np.argsort(pairs, kind="stable")
     ranks = np.linspace(len(pairs) - 1, 0, num_pieces).round().astype(int)
     for number, rank in enumerate(ranks):
@@ -250,9 +253,7 @@ def describe_calibration(calibration: Calibration, packs: Packs) -> Iterator[str
         f"{fitted.num_packs} pieces of packs; median error {fitted.residual:.1%}, "
         f"condition {fitted.condition:.0f}"
     )
-    tokens, pairs, loss = (
-        int(packs.index[name].to_numpy().sum()) for name in ("num_tokens", "num_pairs", "num_loss")
-    )
+    tokens, pairs, loss = map(packs.total, ("num_tokens", "num_pairs", "num_loss"))
     rows = (
         ("token", costs.per_token, tokens),
         ("pair", costs.per_pair, pairs),

@@ -146,14 +146,14 @@ def inspect_pack(
         number=number,
         num_packs=packs.num_packs,
         metadata=packs.metadata,
-        index={column: packs.index[column][number].as_py() for column in packs.index.column_names},
+        index=packs.describe(number),
         visible=sequence.counts.num_pairs / sequence.num_tokens**2,
         notes=notes,
         bars=bars,
         mask=pack_drawing.reduce_mask(sequence),
         figure=pack_drawing.mask_figure(sequence),
         members=members,
-        mean_cost=float(np.mean(packs.index["cost"].to_numpy())),
+        mean_cost=packs.total("cost") / packs.num_packs,
     )
     return [*(f"note: {note}" for note in notes), f"page      {html.write_page(output, page)}"]
 

@@ -7,21 +7,20 @@ sample of documents is then compared with the tokens in full.
 import itertools
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from operator import itemgetter
 from typing import Any
 
 import duckdb
-import pyarrow as pa
 
 from nextscale.infra.errors import ConfigError, PackError
 from nextscale.infra.schema import uniform_sql
 from nextscale.infra.sql import catalog
-from nextscale.infra.sql.queries import scan_files
+from nextscale.infra.sql.queries import scan, scan_files
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
 from nextscale.infra.tables.names import Tables
 from nextscale.packing.choices import choose_texts
 from nextscale.packing.cost import Coefficients
+from nextscale.packing.index import split_by_shard
 from nextscale.packing.members import decode_documents, documents_from_tokens, encode_documents
 from nextscale.packing.packs import PackMetadata, Packs, open_packs
 from nextscale.packing.shards import SHARD_NAME, create_checksum, split_members
@@ -184,7 +183,7 @@ def find_errors(storage: Storage, phase: PackPhase, checked: Counter[str]) -> It
         yield message
     try:
         with catalog.connect(storage, views=False) as con:
-            is_appended = create_views(con, storage, phase, packs.index)
+            is_appended = create_views(con, storage, phase)
             for message in compare_plan(con, phase, is_appended):
                 is_intact = False
                 yield message
@@ -215,12 +214,11 @@ def check_tokenizer(storage: Storage, metadata: PackMetadata, phase: PackPhase) 
 
 def check_shards(packs: Packs, checked: Counter[str]) -> Iterator[str]:
     """Yield the errors of all shards; each is read once, in its own task."""
-    num_shards = len(packs.index["shard"].unique())
+    num_shards = len(packs.shards)
     checked.update(shards=num_shards, packs=packs.num_packs)
     progress = Progress("verify", num_shards, "shards")
-    rows = (row for batch in packs.index.to_batches(10_000) for row in batch.to_pylist())
-    shards = itertools.groupby(rows, key=itemgetter("shard"))
-    arguments = ((packs.storage, shard, list(index)) for shard, index in shards)
+    shards = itertools.chain.from_iterable(map(split_by_shard, packs.read_index()))
+    arguments = ((packs.storage, index[0]["shard"], index) for index in shards)
     for errors in each(check_shard, arguments):
         yield from errors
         progress.add(1)
@@ -287,9 +285,7 @@ def _group_by_file(
         yield file, list(group)
 
 
-def create_views(
-    con: duckdb.DuckDBPyConnection, storage: Storage, phase: PackPhase, index: pa.Table
-) -> bool:
+def create_views(con: duckdb.DuckDBPyConnection, storage: Storage, phase: PackPhase) -> bool:
     """Create the views ``plan``, ``packs`` (the index) and ``documents`` (see `_documents`).
 
     Returns whether the packs were written from several versions of the tokens.
@@ -297,7 +293,7 @@ def create_views(
     record = records.load_record(storage, phase.table)
     assert record is not None
     con.execute(f"CREATE VIEW plan AS FROM {scan_files(storage, record.metadata['plan'])}")
-    con.register("packs", index)
+    con.execute(f"CREATE VIEW packs AS FROM {scan(storage, record)}")
     selects = [_documents(con, storage, *item) for item in enumerate(phase.components)]
     con.execute(f"CREATE VIEW documents AS {' UNION ALL '.join(selects)}")
     planned = [component["versions"] for component in record.metadata["components"]]

@@ -3,20 +3,24 @@
 import time
 from collections import Counter
 from dataclasses import replace
+from itertools import chain
 
 import numpy as np
 import pytest
 
 from nextscale.infra.errors import ConfigError, PackError
 from nextscale.infra.sequence.layout import Image, Text
+from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import load_record
 from nextscale.infra.tables.versions import remove_unused
+from nextscale.packing import index
 from nextscale.packing.cost import Coefficients
 from nextscale.packing.packs import open_packs, read_pack
 from nextscale.packing.reader import PackStream
 from nextscale.packing.strategies import Packing
 from nextscale.pipelines.commands.cli import main
+from nextscale.pipelines.phases.pack import write_packs, write_shards
 from nextscale.pipelines.phases.pack.spec import PackComponent
 from nextscale.pipelines.phases.pack.write_packs import PackTable
 from nextscale.pipelines.phases.train.train import train_packs
@@ -25,6 +29,7 @@ from nextscale.pipelines.recipes.recipe import Tokenize
 from nextscale.pipelines.sources.source import Source
 from nextscale.pipelines.workspace.verify.verify import find_errors
 from nextscale.tokenize_offline.extract_codes import ExtractCodes
+from nextscale.trainer.intact import identify_shards
 from tests.schedules import first_scales
 
 
@@ -201,3 +206,66 @@ def test_a_damaged_generation_is_reported(storage, pack):
     packs = open_packs(storage.path("packs/photos-256"))
     with pytest.raises(PackError, match=rf"shard v-\w+/{shard}, pack {packs.num_packs - 1}: "):
         read_pack(packs, packs.num_packs - 1)
+
+
+@pytest.fixture
+def two_levels(monkeypatch):
+    """Folders with more than 4 packs have an index of two levels, and shards have 2 packs."""
+    monkeypatch.setattr(index, "MAX_FLAT_PACKS", 4)
+    for module in (write_packs, write_shards):
+        monkeypatch.setattr(module, "PACKS_PER_SHARD", 2)
+
+
+def test_an_index_of_two_levels_has_the_rows_of_a_flat_one(storage, pack, two_levels, monkeypatch):
+    def grow():
+        storage.remove("packs")
+        phase, record = [pack(0, last) for last in (60, 62, 120)][-1]
+        assert list(find_errors(storage, phase, Counter())) == []
+        packs = open_packs(storage.path("packs/photos-256"))
+        with catalog.connect(storage) as con:
+            rows = con.sql("SELECT pack, checksum FROM packs ORDER BY pack").fetchall()
+        assert rows == [(i, packs.describe(i)["checksum"]) for i in range(len(packs))]
+        names = [part.file.partition("/")[2] for part in record.parts]
+        levels = [table.drop_columns("shard") for table in (packs.index, packs.shards)]
+        return names, *levels, packs.longest(), repr(packs), packed_ids(storage)
+
+    names, *listed = grow()
+    assert names == ["shards.parquet", "index.parquet", "shards.parquet"]
+    monkeypatch.setattr(index, "MAX_FLAT_PACKS", 1000)
+    assert grow() == (["index.parquet"] * 3, *listed)
+
+
+@pytest.mark.parametrize("interrupted_at", [None, "index/", "shards.parquet"])
+def test_a_removal_from_two_levels_writes_one_shard_and_its_index(
+    storage, pack, two_levels, monkeypatch, interrupted_at
+):
+    _, record = pack(0, 60)
+    folder, before = record.path(0).rpartition("/")[0], open_packs(storage.path(record.table))
+    expected = [id_ for id_ in packed_ids(storage) if id_ != "d000"]
+    ids_of(before, range(len(before)))  # this reader has the old index in its cache
+    files, write = {path: storage.read(path) for path, *_ in storage.find(folder)}, Storage.write
+
+    def write_or_stop(self, path, data):
+        if interrupted_at in path:
+            raise KeyboardInterrupt
+        write(self, path, data)
+
+    if interrupted_at:
+        monkeypatch.setattr(Storage, "write", write_or_stop)
+        with pytest.raises(KeyboardInterrupt):
+            pack(1, 60, outdated="remove")
+        monkeypatch.setattr(Storage, "write", write)
+        assert {*packed_ids(storage)} >= {*expected}
+    phase, _ = pack(1, 60, outdated="remove")
+
+    after = open_packs(storage.path(record.table))
+    assert packed_ids(storage) == expected
+    assert {*chain(*ids_of(before, range(len(before))))} == {*expected}
+    assert list(find_errors(storage, phase, Counter())) == []
+    assert after.total("num_documents") == 59
+    assert identify_shards(after) == identify_shards(before)  # so that a training resumes
+    now = {path: storage.read(path) for path, *_ in storage.find(folder)}
+    assert not any(b"d000" in data for path, data in now.items() if path.endswith(".tar"))
+    changed = [path for path in now if now[path] != files.get(path)]
+    assert [sum(kind in path for path in changed) for kind in (".tar", "/index/")] == [1, 1]
+    assert len(now) == len(files)

@@ -18,8 +18,8 @@ from nextscale.infra.store.s3 import S3Client
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.packing.cost import Coefficients
+from nextscale.packing.index import INDEX
 from nextscale.packing.members import Document, documents_from_tokens
-from nextscale.packing.packs import INDEX
 from nextscale.packing.plan import PLAN
 from nextscale.packing.shards import PACK_INDEX, shard_name, write_shard
 from nextscale.pipelines.engine import exchange
