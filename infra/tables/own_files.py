@@ -34,7 +34,12 @@ def own_files(storage: Storage, folder: str) -> list[str]:
     return [path for path, _, _ in storage.find(folder) if is_own_file(path)]
 
 
+def own_parquet_files(storage: Storage, folder: str) -> list[str]:
+    """Return the Parquet files below a folder, of all versions and unfinished runs."""
+    return [path for path in own_files(storage, folder) if path.endswith(".parquet")]
+
+
 def parquet_files(storage: Storage, folder: str, column: str) -> list[str]:
-    """Return the files with a column in a folder, of all versions and unfinished runs."""
-    files = (path for path in own_files(storage, folder) if path.endswith(".parquet"))
+    """Return those of the `own_parquet_files` that have a column."""
+    files = own_parquet_files(storage, folder)
     return [path for path in files if column in storage.read_rows(path, []).column_names]

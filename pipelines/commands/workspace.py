@@ -37,14 +37,20 @@ def forget(
         bool, option("include equal files and all found duplicates", "--with-copies")
     ] = False,
     dry_run: DryRun = False,
+    verify: Annotated[
+        bool, option("then search all bytes of the workspace for the samples", "--verify")
+    ] = False,
+    ray: Ray = None,
+    num_cpus: NumCpus = None,
 ) -> int:
     """Remove samples on request from all tables and packs.
 
-    The exit status is 1 if a file still contains one of them.
+    With --verify, the exit status is 1 if a file still contains one of them.
     """
     from nextscale.pipelines.workspace.forget.forget import Request, forget_samples
 
-    is_gone = forget_samples(load(recipe, overrides), Request(where, ids, with_copies, dry_run))
+    request = Request(where, ids, with_copies, dry_run, verify)
+    is_gone = forget_samples(load(recipe, overrides), request, ray, num_cpus)
     if is_gone and not dry_run:
         print_next("status", recipe, overrides=overrides)
     return 0 if is_gone else 1

@@ -342,7 +342,7 @@ def test_chats_have_loss_on_the_response_only_and_reuse_the_codes(encoded):
     for name, is_chat in ("plain", False), ("half", True), ("sft", True):
         assert nextscale.open_packs(f"workspace/packs/{name}").metadata.chat == is_chat
 
-    assert main(["forget", "photos.yaml", "--where", "key = '3.png'"]) == 0
+    assert main(["forget", "photos.yaml", "--where", "key = '3.png'", "--verify"]) == 0
     assert pictures_in(packed("sft")) == {0, 1, 2, 4, 5, 10, 11, 12}
     mix("mixture_sft.yaml")
     assert pictures_in(packed("sft")) == {0, 1, 2, 4, 5, 10, 11, 12}

@@ -8,24 +8,41 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.own_files import own_files, own_parquet_files
 from nextscale.infra.tables.records import load_record
 from nextscale.packing.cost import Coefficients
 from nextscale.packing.index import has_index, replace_shards
 from nextscale.packing.members import Document, decode_documents
 from nextscale.packing.packs import METADATA
 from nextscale.packing.shards import shard_name, split_members, split_shard_name, write_shard
+from nextscale.pipelines.engine.id_search import Ids, drop_rows, find_rows, read_matches
 from nextscale.pipelines.engine.table import build_described, load_run
 from nextscale.pipelines.phases.pack.packed_versions import VERSIONS
 
 
 def affected_packs(storage: Storage, folder: str, documents: frozenset[str]) -> set[int]:
     """Return the numbers of the packs in a folder ``packs/<name>/v-…`` that contain documents."""
-    ids = pa.array(sorted(documents), pa.string())
-    packs: set[int] = set()
-    for name in storage.names(f"{folder}/plan"):
-        plan = storage.read_table(f"{folder}/plan/{name}", ["doc_id", "pack"])
-        packs.update(plan.filter(pc.is_in(plan["doc_id"], ids))["pack"].to_pylist())
-    return packs - {None}
+    plan = own_parquet_files(storage, f"{folder}/plan")
+    rows = read_matches(storage, plan, {"doc_id": Ids(documents)}, ["pack"])
+    return {row["pack"] for row in rows} - {None}
+
+
+def is_plan_file(path: str) -> bool:
+    """Return whether a file of packs lists documents before they are written to any other file."""
+    return path.split("/")[3:4] in (["plan"], ["_plan"]) and path.endswith(".parquet")
+
+
+def unfinished_files(storage: Storage, table: str, documents: frozenset[str]) -> Iterator[str]:
+    """Yield the files of killed runs that may contain documents, in the order to remove them."""
+    complete = pack_folders(storage, table)
+    for folder in (f"{table}/{name}" for name in storage.names(table) if name.startswith("v-")):
+        if folder in complete:
+            for name in ("_shuffle", "_units", "_plan"):
+                yield from own_files(storage, f"{folder}/{name}")
+            continue
+        files = own_files(storage, folder)
+        if found := find_rows(storage, [*filter(is_plan_file, files)], {"doc_id": Ids(documents)}):
+            yield from sorted(files, key=found.__contains__)
 
 
 def pack_folders(storage: Storage, table: str) -> list[str]:
@@ -93,10 +110,5 @@ def _read_without(
 
 
 def _purge_listing(storage: Storage, folder: str, documents: frozenset[str]) -> None:
-    ids = pa.array(sorted(documents), pa.string())
-    for name in storage.names(folder):
-        rows = storage.read_table(f"{folder}/{name}")
-        is_removed = pc.is_in(rows["doc_id"], ids)
-        if pc.any(is_removed).as_py():
-            kept = rows.filter(pc.invert(is_removed))
-            storage.write_rows(f"{folder}/{name}", kept.combine_chunks())
+    wanted = {"doc_id": Ids(documents)}
+    drop_rows(storage, find_rows(storage, own_parquet_files(storage, folder), wanted), wanted)

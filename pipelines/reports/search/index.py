@@ -4,19 +4,21 @@ It is an inverted file of faiss with a byte per dimension. The id of a vector co
 of its Parquet file and its row there, so the index grows by files and contains no id of a sample.
 """
 
+import importlib.util
 import logging
 import math
-from collections.abc import Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from nextscale.infra.schema import digest
+from nextscale.infra.schema import digest, uniform
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import leases
-from nextscale.infra.tables.own_files import is_own_file
+from nextscale.infra.tables.names import Tables
+from nextscale.infra.tables.own_files import is_own_file, own_files
 from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.vectors import Matrix
 from nextscale.pipelines.engine.progress import Progress, latest_line
@@ -31,6 +33,7 @@ logger = logging.getLogger(__name__)
 
 FOLDER = "indexes"
 ROW_BITS = 32
+_SEED = 0
 _POINTS_PER_LIST = 40  # on which the lists are fitted
 _MAX_GROWTH = 8  # after which they are fitted again
 _PROBED_SHARE = 1 / 8  # of the lists; a text is far from all images, and so needs many
@@ -95,15 +98,22 @@ def _update(
     storage: Storage, folder: str, tables: Sequence[TableRecord], column: str
 ) -> dict[str, Any]:
     """Write the index of the tables' current files, and return its state."""
-    import faiss
-
-    state, paths = _read_state(storage, folder), part_paths(tables)
+    state = _read_state(storage, folder)
     num_rows, row_spec = sum(table.num_rows for table in tables), tables[0].row_spec
     if state.get("row_spec") == row_spec and num_rows <= _MAX_GROWTH * state["fitted_rows"]:
         index = _load(storage, f"{folder}/{state['file']}", is_changed=True)
     else:
-        index = _create(storage, tables, column)
-        state = {"row_spec": row_spec, "fitted_rows": num_rows, "slots": {}}
+        index, share = _create(storage, tables, column)
+        state = {"row_spec": row_spec, "fitted_rows": num_rows, "fitted_share": share, "slots": {}}
+    return _write(storage, folder, index, state | {"column": column}, part_paths(tables))
+
+
+def _write(
+    storage: Storage, folder: str, index: Any, state: dict[str, Any], paths: Sequence[str]
+) -> dict[str, Any]:
+    """Write an index with the vectors of exactly these files, and return its new state."""
+    import faiss
+
     slots: dict[str, int] = state["slots"]
     for path in slots.keys() - {*paths}:
         first = slots.pop(path) << ROW_BITS
@@ -111,7 +121,7 @@ def _update(
     progress = Progress(folder, len(paths) - len(slots), "parts")
     for path in [path for path in paths if path not in slots]:
         slots[path] = max(slots.values(), default=-1) + 1
-        for rows, matrix in read_vectors(storage, path, column):
+        for rows, matrix in read_vectors(storage, path, state["column"]):
             index.add_with_ids(matrix, rows + (slots[path] << ROW_BITS))
         progress.add(1)
     state["file"] = f"{digest(repr(sorted(slots.items())))[:12]}.faiss"
@@ -124,15 +134,54 @@ def _update(
     return state
 
 
-def _create(storage: Storage, tables: Sequence[TableRecord], column: str) -> Any:
-    """Return an empty index, whose lists are fitted to a sample."""
+def _create(storage: Storage, tables: Sequence[TableRecord], column: str) -> tuple[Any, float]:
+    """Return an empty index, which is fitted to the samples up to some value of `uniform`.
+
+    The second result is this value.
+    """
     import faiss
 
     num_lists = math.isqrt(sum(table.num_rows for table in tables))
-    ids = choose_ids(storage, tables, _POINTS_PER_LIST * num_lists, seed=0)
+    ids = choose_ids(storage, tables, _POINTS_PER_LIST * num_lists, _SEED)
     _, sample = vectors_of(storage, tables, ids, column)
     name = f"IVF{min(num_lists, len(sample))},SQ8"
     index: Any = faiss.index_factory(sample.shape[1], name, faiss.METRIC_INNER_PRODUCT)
     index.cp.min_points_per_centroid = 1  # or it prints a warning
     index.train(sample)
-    return index
+    return index, max(uniform(id_, _SEED) for id_ in ids)
+
+
+def unusable_files(storage: Storage, sample_ids: Collection[str]) -> Iterator[str]:
+    """Yield the files in `FOLDER` from which `purge_indexes` cannot remove these samples.
+
+    These are files of killed updates, and indexes that may be fitted to one of the samples: the
+    centre of a small list resembles its images. Remove them in this order.
+    """
+    lowest = min((uniform(id_, _SEED) for id_ in sample_ids), default=1.0)
+    for folder in (f"{FOLDER}/{name}" for name in storage.names(FOLDER)):
+        state, files = _read_state(storage, folder), own_files(storage, folder)
+        if lowest > state.get("fitted_share", 1.0) and importlib.util.find_spec("faiss"):
+            files = [p for p in files if p.rpartition("/")[2] not in ("_index.json", state["file"])]
+        yield from sorted(files, key=lambda path: not path.endswith(".json"))
+
+
+def outdated_indexes(storage: Storage, files: Collection[str]) -> Iterator[str]:
+    """Yield the folders of indexes with vectors of these files, or of files that were deleted."""
+    stored = set(own_files(storage, Tables.SCORES)) if storage.names(FOLDER) else set()
+    for folder in (f"{FOLDER}/{name}" for name in storage.names(FOLDER)):
+        slots = _read_state(storage, folder).get("slots", {})
+        if any(path in files or path not in stored for path in slots):
+            yield folder
+
+
+def purge_indexes(storage: Storage, replacements: Mapping[str, str | None]) -> None:
+    """Replace the vectors of some files by those of other files, or remove them for None.
+
+    Remove the `unusable_files` before. Needs `leases.lock_workspace`.
+    """
+    for folder in outdated_indexes(storage, replacements):
+        state = _read_state(storage, folder)
+        paths = (replacements.get(path, path) for path in state["slots"])
+        stored = [path for path in paths if path and storage.exists(path)]
+        index = _load(storage, f"{folder}/{state['file']}", is_changed=True)
+        _write(storage, folder, index, state, stored)

@@ -13,11 +13,11 @@ from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 
 import pyarrow as pa
-import pyarrow.compute as pc
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import digest
 from nextscale.infra.store.storage import TEMPORARY, Storage
+from nextscale.pipelines.engine.id_search import Ids, find_rows
 from nextscale.pipelines.sources.formats.folder import IMAGES
 from nextscale.pipelines.workspace.export.examples import ExportJob, Inputs, read_examples
 from nextscale.pipelines.workspace.export.formats import WRITERS, Entry, Shard
@@ -107,14 +107,13 @@ def affected_exports(
     storage: Storage, sample_ids: Collection[str]
 ) -> Iterator[tuple[Storage, set[str]]]:
     """Yield each export that still exists, and the lists of its shards that have these samples."""
-    ids = pa.array(sorted(sample_ids), pa.string())
+    wanted = {"sample_id": Ids(frozenset(sample_ids))}
     inside = (Storage(storage.path(f"{EXPORTS}/{name}")) for name in storage.names(EXPORTS))
     outside = (export for export, exists in exports_elsewhere(storage).items() if exists)
     for export in dict.fromkeys((*inside, *outside)):
         if export.exists(MARKER):
-            names = export.names(LISTS)
-            lists = ((name, export.read_table(f"{LISTS}/{name}", ["sample_id"])) for name in names)
-            yield export, {name for name, rows in lists if pc.any(pc.is_in(rows[0], ids)).as_py()}
+            lists = [f"{LISTS}/{name}" for name in export.names(LISTS)]
+            yield export, {path.rpartition("/")[2] for path in find_rows(export, lists, wanted)}
 
 
 def outdated_files(export: Storage, affected: set[str]) -> list[str]:

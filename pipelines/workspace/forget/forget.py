@@ -3,10 +3,14 @@
 First, salted hashes of their ids are stored, so that no run adds the samples again. Then, their
 rows are removed from the tables, and their documents from the packs. An interrupted removal
 resumes when the command runs again. No other sample is computed again.
+
+The files are found by their columns with ids (`engine.id_search`). Only ``--verify`` reads all
+bytes of the workspace (`proof`).
 """
 
 import shlex
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import NamedTuple
 
@@ -18,8 +22,15 @@ from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.own_files import own_files
 from nextscale.infra.tables.records import load_record
 from nextscale.operators.vlm.stored_answers import ANSWERS
+from nextscale.pipelines.engine.id_search import Rows, drop_rows
+from nextscale.pipelines.engine.session import lazy_session
 from nextscale.pipelines.pages.html import is_own_page
-from nextscale.pipelines.phases.pack.purge_packs import affected_packs, pack_folders, purge_packs
+from nextscale.pipelines.phases.pack.purge_packs import (
+    affected_packs,
+    pack_folders,
+    purge_packs,
+    unfinished_files,
+)
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.reports.search import index
 from nextscale.pipelines.sources.selection import is_in_source
@@ -32,15 +43,19 @@ from nextscale.pipelines.workspace.export.shards import (
 )
 from nextscale.pipelines.workspace.forget.proof import find_remains
 from nextscale.pipelines.workspace.forget.purge_clusters import purge_clusters
-from nextscale.pipelines.workspace.forget.purge_tables import (
+from nextscale.pipelines.workspace.forget.purge_downloads import (
+    Ranges,
     affected_downloads,
-    affected_files,
     purge_downloads,
-    purge_rows,
+)
+from nextscale.pipelines.workspace.forget.purge_tables import (
+    affected_files,
+    id_columns,
     purge_table,
 )
 from nextscale.pipelines.workspace.forget.removal import (
     Removal,
+    earlier_removal,
     load_pending,
     select_samples,
 )
@@ -61,17 +76,37 @@ class Request(NamedTuple):
     ids: str | None = None  # a text file with a sample_id or key per line
     with_copies: bool = False  # whether to include equal files and all found duplicates
     dry_run: bool = False  # whether to only show what would be removed
+    verify: bool = False  # whether to search all bytes of the workspace afterwards
 
 
-def forget_samples(recipe: Recipe, request: Request) -> bool:
-    """Remove samples, print a record of each step, and return whether no file contains them.
+@dataclass(frozen=True)
+class Places:
+    """Where a workspace contains the samples, except for complete packs."""
+
+    rows: dict[str, dict[str, Rows]]  # by table and file
+    answers: dict[str, Rows]  # by file
+    downloads: dict[str, Ranges]
+    exports: dict[Storage, set[str]]  # the lists of their shards
+    others: dict[str, str]  # the kind of each file that is deleted as a whole, in this order
+
+    @property
+    def files(self) -> dict[str, Rows]:
+        """The rows in the files of all tables."""
+        return {path: rows for files in self.rows.values() for path, rows in files.items()}
+
+
+def forget_samples(
+    recipe: Recipe, request: Request, ray_address: str | None = None, num_cpus: int | None = None
+) -> bool:
+    """Remove samples, and print a record of each step. Returns False if a file still contains one.
 
     Raises ConfigError, and WorkspaceBusyError during a run.
     """
-    if request.dry_run:
-        return _remove(recipe, request) == 0
-    with leases.lock_workspace(recipe.storage):
-        return _remove(recipe, request) == 0
+    with lazy_session(ray_address, num_cpus, wait_s=recipe.cluster.wait_s):
+        if request.dry_run:
+            return _remove(recipe, request) == 0
+        with leases.lock_workspace(recipe.storage):
+            return _remove(recipe, request) == 0
 
 
 def _remove(recipe: Recipe, request: Request) -> int:
@@ -92,28 +127,54 @@ def _remove(recipe: Recipe, request: Request) -> int:
     removal = select_samples(
         storage, request.where, names, request.with_copies, is_repeated, recipe.dataset
     )
+    verifies = request.verify and not request.dry_run
+    named_before = earlier_removal(storage, names if verifies else [])
     if not removal.samples:
         print("this request names only samples of earlier requests")
-        return status
-    if earlier is not None:
-        print("this request:")
-    return _carry_out(recipe, removal, request)
+    else:
+        if earlier is not None:
+            print("this request:")
+        status = _carry_out(recipe, removal, request)
+    if named_before.samples and not status:
+        if _print_remains(recipe, named_before, request):
+            return 1
+        print("verified: no file of the workspace contains these names of earlier requests")
+    return status
 
 
 def _carry_out(recipe: Recipe, removal: Removal, request: Request) -> int:
-    """Remove samples and search for remains, also of an unfinished request. Returns the status."""
+    """Remove samples, also those of an unfinished request. Returns the exit status."""
     storage = recipe.storage
-    for line in describe_removal(storage, removal):
+    print(f"{len(removal.samples):,} samples")
+    if not request.dry_run and (unfinished := load_pending(storage)):
+        removal |= unfinished
+    places = find_places(storage, removal)
+    for line in describe_removal(storage, removal, places):
         print(line)
     if request.dry_run:
         return 0
-    if unfinished := load_pending(storage):
-        removal |= unfinished
-    forget(recipe, removal)
+    forget(recipe, removal, places)
+    _purge_exports(storage, places)
+    verifies = request.verify or bool(removal.remains)
+    if verifies and (remains := _print_remains(recipe, removal, request)):
+        replace(removal, remains=frozenset(remains)).save(storage)
+        return 1
+    storage.remove(forgotten.PENDING)  # which contains the ids
+    if verifies:
+        print("removed: no file of the workspace contains an id, a key or a hash of the samples")
+    else:
+        print("removed: from all versions of the tables, packs, answers, downloads and exports")
+        print("not searched: other files, such as your own. --verify searches all bytes")
+    print(f"not reached: {NOT_REACHED}")
+    return 0
+
+
+def _purge_exports(storage: Storage, places: Places) -> None:
     elsewhere = exports_elsewhere(storage)
-    for export, shards in affected_exports(storage, removal.samples):
+    for export, shards in places.exports.items():
         if outdated := outdated_files(export, shards):
-            for path in outdated:
+            # README.md first, because the next attempt recognises an unfinished export by it.
+            for path in sorted(outdated, key=lambda path: path != "README.md"):
                 export.remove(path)
             options = ["--format", export.read_json(MARKER)["format"]]
             options += ["--output", export.root] * (export in elsewhere)
@@ -123,16 +184,16 @@ def _carry_out(recipe: Recipe, removal: Removal, request: Request) -> int:
             )
     for export in (export for export, exists in elsewhere.items() if not exists):
         print(f"not reached: the export that was written to {export.root}, but cannot be found now")
-    remains = list(find_remains(storage, removal, _input_test(recipe, request.ids)))
+
+
+def _print_remains(recipe: Recipe, removal: Removal, request: Request) -> list[str]:
+    """Search all bytes of the workspace. Prints and returns the files with the samples."""
+    remains = find_remains(recipe.storage, removal, _input_test(recipe, request.ids))
     for path in remains:
-        print(f"still contains a removed sample: {storage.path(path)}")
+        print(f"still contains a removed sample: {recipe.storage.path(path)}")
     if remains:
         print("not finished: delete these files or their samples, and run the command again")
-        return 1
-    storage.remove(forgotten.PENDING)  # which contains the ids
-    print("removed: no file of the workspace contains an id, a key or a hash of the samples")
-    print(f"not reached: {NOT_REACHED}")
-    return 0
+    return remains
 
 
 def _input_test(recipe: Recipe, ids_file: str | None) -> Callable[[str], bool]:
@@ -151,9 +212,20 @@ def _read_names(path: str) -> list[str]:
     return [line.strip() for line in lines if line.strip()]
 
 
-def describe_removal(storage: Storage, removal: Removal) -> Iterator[str]:
+def find_places(storage: Storage, removal: Removal) -> Places:
+    """Return what a removal changes or deletes."""
+    tables = (table for table in catalog.table_paths(storage) if not Tables.PACKS.includes(table))
+    return Places(
+        rows={table: affected_files(storage, table, removal) for table in tables},
+        answers=affected_files(storage, ANSWERS, removal),
+        downloads=affected_downloads(storage, removal),
+        exports=dict(affected_exports(storage, removal.samples)),
+        others=dict(_derived_files(storage, removal)),
+    )
+
+
+def describe_removal(storage: Storage, removal: Removal, places: Places) -> Iterator[str]:
     """Yield all that a removal deletes: the rows and packs of each table, and other files."""
-    yield f"{len(removal.samples):,} samples"
     if removal.orphans:
         yield (
             f"{len(removal.orphans):,} documents that left the dataset long ago, because no table "
@@ -169,28 +241,37 @@ def describe_removal(storage: Storage, removal: Removal) -> Iterator[str]:
         else:
             record = load_record(storage, table)
             current = {record.path(n) for n in range(len(record.parts))} if record else set()
-            files = dict(affected_files(storage, table, removal))
+            files = {path: len(rows) for path, rows in places.rows[table].items()}
             counts["rows"] = sum(files.pop(path, 0) for path in current)
             counts["other files, such as earlier versions"] = len(files)
         if any(counts.values()):
             yield f"  {table:<30} " + ", ".join(f"{n:,} {unit}" for unit, n in counts.items() if n)
-    if num_answers := sum(count for _, count in affected_files(storage, ANSWERS, removal)):
+    if num_answers := sum(map(len, places.answers.values())):
         yield f"  {ANSWERS:<30} {num_answers:,} stored answers"
-    if num_files := sum(1 for _ in affected_downloads(storage, removal)):
+    if num_files := len(places.downloads):
         yield f"  {'media':<30} downloaded images in {num_files:,} files"
-    for export, shards in affected_exports(storage, removal.samples):
+    for export, shards in places.exports.items():
         if outdated := outdated_files(export, shards):
             name = export.root.removeprefix(f"{storage.root}/")
             files_text = f"{len(outdated):,} files with its lists and README.md"
             yield f"  {name:<30} {len(shards):,} shards, {files_text}"
-    for path, kind in _derived_files(storage):
+    for folder in index.outdated_indexes(storage, places.files):
+        if f"{folder}/_index.json" not in places.others:
+            yield f"  {folder:<30} their vectors"
+    for path, kind in places.others.items():
         yield f"  {path:<30} {kind}"
 
 
-def _derived_files(storage: Storage) -> Iterator[tuple[str, str]]:
-    """Yield path and kind of our files that may show samples without naming them."""
-    for path in own_files(storage, index.FOLDER):
+def _derived_files(storage: Storage, removal: Removal) -> Iterator[tuple[str, str]]:
+    """Yield path and kind of our files that may show samples without a column with their ids."""
+    for path in index.unusable_files(storage, removal.samples):
         yield path, "index, which the next search writes again"
+    for table in catalog.table_paths(storage, {Tables.DUPLICATES}):
+        for path in own_files(storage, f"{table}/_units"):
+            yield path, "unfinished search of a killed run"
+    for table in catalog.table_paths(storage, {Tables.PACKS}):
+        for path in unfinished_files(storage, table, removal.documents):
+            yield path, "unfinished packs of a killed run"
     in_root = [path for path, _, _ in storage.find(is_deep=False)]
     for path in in_root:
         if path.endswith(".html") and is_own_page(storage, path):
@@ -203,23 +284,23 @@ def _derived_files(storage: Storage) -> Iterator[tuple[str, str]]:
         yield path, "temporary file of a killed run"
 
 
-def forget(recipe: Recipe, removal: Removal) -> None:
-    """Remove the samples from all files of the workspace. Needs `leases.lock_workspace`."""
+def forget(recipe: Recipe, removal: Removal, places: Places | None = None) -> None:
+    """Remove the samples from the workspace, except its exports. Needs `leases.lock_workspace`."""
     storage = recipe.storage
-    tables = catalog.table_paths(storage)
+    places = places or find_places(storage, removal)
     removal.save(storage)
     forgotten.add(storage, removal.samples)
-    purge_clusters(storage, removal)  # first, because it needs the embeddings
-    unused: list[str] = []
-    for table in tables:
-        if Tables.PACKS.includes(table):
-            purge_packs(storage, table, pack_folders(storage, table), removal.documents)
-        else:
-            unused += purge_table(storage, table, removal)
+    purge_clusters(storage, places.files)  # first, because it needs the embeddings
+    unused: dict[str, str | None] = {}
+    for table, affected in places.rows.items():
+        unused |= purge_table(storage, table, removal, affected)
+    for path in places.others:
+        storage.remove(path)
+    for table in catalog.table_paths(storage, {Tables.PACKS}):
+        purge_packs(storage, table, pack_folders(storage, table), removal.documents)
+    index.purge_indexes(storage, unused)
     catalog.write_catalog(storage)  # before the files are removed, because it names them
     for path in unused:
         storage.remove(path)
-    purge_rows(storage, ANSWERS, removal)
-    purge_downloads(storage, removal)
-    for path, _ in _derived_files(storage):
-        storage.remove(path)
+    drop_rows(storage, places.answers, id_columns(removal, ANSWERS))
+    purge_downloads(storage, places.downloads)

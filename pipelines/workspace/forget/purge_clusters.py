@@ -1,27 +1,27 @@
 """Remove what the clusters have kept of samples: words of their captions, and their embeddings."""
 
-import numpy as np
+from collections.abc import Mapping
+
 import pyarrow as pa
-import pyarrow.compute as pc
 
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.own_files import parquet_files
 from nextscale.operators.embeddings.clusters import ancestor
 from nextscale.operators.vectors import Matrix, best_matches, to_matrix
-from nextscale.pipelines.phases.fitted.stored import read_ids
-from nextscale.pipelines.workspace.forget.removal import Removal
+from nextscale.pipelines.engine.id_search import Rows
 
 _MIN_IMAGES = 10  # in a centre that stays, so that it does not resemble a single one
 
 
-def purge_clusters(storage: Storage, removal: Removal) -> None:
+def purge_clusters(storage: Storage, found: Mapping[str, Rows]) -> None:
     """Remove the names of the samples' clusters, and their centres if they are small.
 
-    The clusters keep their numbers. New images are assigned to the remaining centres.
+    ``found`` contains their rows in each file. The clusters keep their numbers, and new images are
+    assigned to the remaining centres.
     """
     files = parquet_files(storage, Tables.CLUSTERS, "centre")
-    embeddings = _read_embeddings(storage, removal) if files else []
+    embeddings = _read_embeddings(storage, found) if files else []
     for path in files:
         rows = storage.read_table(path)
         centres, is_finest = to_matrix(rows["centre"])
@@ -41,11 +41,11 @@ def purge_clusters(storage: Storage, removal: Removal) -> None:
         storage.write_rows(path, pa.Table.from_pylist(clusters, rows.schema))
 
 
-def _read_embeddings(storage: Storage, removal: Removal) -> list[Matrix]:
+def _read_embeddings(storage: Storage, found: Mapping[str, Rows]) -> list[Matrix]:
     """Return the embeddings [n, d] of the samples in each file that has some."""
-    matrices, ids = [], pa.array(sorted(removal.samples), pa.string())
-    for path in parquet_files(storage, Tables.SCORES, "embedding"):
-        is_removed = pc.is_in(read_ids(storage, path), ids)
-        rows = np.flatnonzero(is_removed.to_numpy(zero_copy_only=False)).tolist()
-        matrices.append(to_matrix(storage.read_rows(path, rows, ["embedding"])[0])[0])
+    matrices = (
+        to_matrix(storage.read_rows(path, rows.tolist(), ["embedding"])[0])[0]
+        for path, rows in found.items()
+        if Tables.SCORES.includes(path) and "embedding" in storage.read_rows(path, []).column_names
+    )
     return [matrix for matrix in matrices if len(matrix)]

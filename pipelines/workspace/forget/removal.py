@@ -6,8 +6,6 @@ from collections.abc import Iterable
 from dataclasses import asdict, dataclass, replace
 
 import duckdb
-import pyarrow as pa
-import pyarrow.compute as pc
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import SAMPLES, TASKS, doc_id, sample_id
@@ -17,8 +15,10 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten
 from nextscale.infra.tables.forgotten import PENDING
 from nextscale.infra.tables.names import Tables, parse_table
-from nextscale.infra.tables.own_files import parquet_files
+from nextscale.infra.tables.own_files import own_parquet_files
 from nextscale.infra.tables.records import load_versions
+from nextscale.pipelines.engine.id_search import Ids, read_matches
+from nextscale.pipelines.workspace.forget.orphans import find_orphans
 
 logger = logging.getLogger(__name__)
 
@@ -37,6 +37,7 @@ class Removal:
     conditions: frozenset[str] = frozenset()  # the SQL that has selected them
     # Those of the documents whose samples are unknown by now, so that they may be among these
     orphans: frozenset[str] = frozenset()
+    remains: frozenset[str] = frozenset()  # files in which `--verify` has found the samples
 
     def __or__(self, other: "Removal") -> "Removal":
         return Removal(**{name: ids | getattr(other, name) for name, ids in asdict(self).items()})
@@ -70,7 +71,8 @@ def select_samples(
     removed before are skipped. Raises ConfigError for an invalid condition, an unknown name, and,
     unless ``allow_empty``, for a condition that matches no sample.
     """
-    with catalog.connect(storage, dataset=dataset) as con:
+    query = f"samples videos scores duplicates {where}"  # names the views that are needed
+    with catalog.connect(storage, *catalog.machine_limits(), query=query, dataset=dataset) as con:
         views = {name for (name,) in con.execute("SELECT view_name FROM duckdb_views()").fetchall()}
         if "samples" not in views:
             raise ConfigError(f"{storage.path()} does not contain any samples: check the workspace")
@@ -80,7 +82,7 @@ def select_samples(
             _select_by_condition(con, where, "scores" in views)
             if not allow_empty and not con.execute("FROM removed LIMIT 1").fetchall():
                 raise ConfigError(f"no sample matches: nothing was removed. {METADATA}")
-        orphans = _find_orphans(con, storage)
+        orphans = find_orphans(con, storage)
         _select_by_name(con, storage, list(names), orphans)
         if "duplicates_exact" in views:
             _add_repeated_rows(con)
@@ -92,17 +94,18 @@ def select_samples(
         return replace(removal, documents=documents, conditions=conditions, orphans=orphans)
 
 
-def _find_orphans(con: duckdb.DuckDBPyConnection, storage: Storage) -> frozenset[str]:
-    """Return the tokenized or packed documents that no version of the documents contains."""
+def earlier_removal(storage: Storage, names: Iterable[str]) -> Removal:
+    """Return what these ids or keys show about samples that were removed before."""
+    possible = _possible_ids(storage, names)
+    samples = frozenset(forgotten.find(storage, possible))
+    keys = frozenset(possible[id_] for id_ in samples) - samples
+    return Removal(samples, _documents_of(storage, samples), frozenset(), keys, frozenset())
 
-    def ids_in(*folders: str) -> str:
-        files = [path for folder in folders for path in parquet_files(storage, folder, "doc_id")]
-        if not files:
-            return "SELECT NULL::VARCHAR"
-        return f"SELECT doc_id FROM {scan_files(storage, files, by_name=True)}"
 
-    orphans = con.execute(f"{ids_in('tokens', 'packs')} EXCEPT {ids_in('documents')}").fetchall()
-    return frozenset(id_ for (id_,) in orphans if id_ is not None)
+def _possible_ids(storage: Storage, names: Iterable[str]) -> dict[str, str]:
+    """Return these ids or keys by each id that their samples may have."""
+    sources = storage.names(Tables.SAMPLES)
+    return {id_: name for name in names for id_ in (name, *(sample_id(s, name) for s in sources))}
 
 
 def _documents_of(storage: Storage, samples: Iterable[str]) -> frozenset[str]:
@@ -121,18 +124,19 @@ def _add_earlier_samples(con: duckdb.DuckDBPyConnection, storage: Storage) -> No
     if files:
         columns = ", ".join(map(quote, SAMPLES.names))
         earlier = f"SELECT {columns} FROM {scan_files(storage, sorted(files), by_name=True)}"
+        con.execute(f"CREATE TABLE earlier AS FROM ({earlier}) ANTI JOIN samples USING (sample_id)")
         con.execute("ALTER VIEW samples RENAME TO current_samples")
-        con.execute(
-            "CREATE VIEW samples AS FROM current_samples UNION ALL BY NAME "
-            f"FROM ({earlier}) ANTI JOIN current_samples USING (sample_id)"
-        )
+        con.execute("CREATE VIEW samples AS FROM current_samples UNION ALL BY NAME FROM earlier")
 
 
 def _select_by_condition(con: duckdb.DuckDBPyConnection, where: str, has_scores: bool) -> None:
+    insert = "INSERT INTO removed SELECT sample_id FROM ({}) WHERE ({})"
     scores = "LEFT JOIN (SELECT * EXCLUDE (source, key, caption) FROM scores) USING (sample_id)"
-    rows = f"SELECT * FROM samples {scores if has_scores else ''}"
     try:
-        con.execute(f"INSERT INTO removed SELECT sample_id FROM ({rows}) WHERE ({where})")
+        try:  # DuckDB would join the scores even if the condition does not use them
+            con.execute(insert.format("FROM samples", where))
+        except duckdb.BinderException:
+            con.execute(insert.format(f"FROM samples {scores if has_scores else ''}", where))
     except duckdb.Error as error:
         message = str(error).partition("\n")[0]
         raise ConfigError(f"--where `{where}`: {message} {METADATA}") from None
@@ -141,26 +145,36 @@ def _select_by_condition(con: duckdb.DuckDBPyConnection, where: str, has_scores:
 def _select_by_name(
     con: duckdb.DuckDBPyConnection, storage: Storage, names: list[str], orphans: frozenset[str]
 ) -> None:
-    sources = storage.names(Tables.SAMPLES)
+    if not names:
+        return
+    sql = "SELECT {0}, sample_id FROM samples WHERE {0} IN (SELECT unnest($names::VARCHAR[]))"
+    either = f"{sql.format('sample_id')} UNION ALL {sql.format('key')}"
+    found = con.execute(either, {"names": names}).fetchall()
+    possible = _possible_ids(storage, set(names) - {name for name, _ in found})
+    if orphans:
+        found += [
+            (n, id_) for id_, n in possible.items() if _documents_of(storage, [id_]) & orphans
+        ]
+    known = {name for name, _ in found} | {possible[i] for i in forgotten.find(storage, possible)}
     for name in names:
-        sql = "SELECT DISTINCT sample_id FROM samples WHERE sample_id = $name OR key = $name"
-        ids = con.execute(sql, {"name": name}).fetchall()
-        possible = [name, *(sample_id(source, name) for source in sources)]
-        ids = ids or [(id_,) for id_ in possible if _documents_of(storage, [id_]) & orphans]
-        if ids:
-            con.executemany("INSERT INTO removed VALUES (?)", ids)
-        elif not forgotten.find(storage, possible):
+        if name not in known:
             raise ConfigError(f"--ids: no sample has the id or key `{name}`: nothing was removed")
+    con.execute("INSERT INTO removed SELECT unnest(?::VARCHAR[])", [[id_ for _, id_ in found]])
 
 
 def _add_repeated_rows(con: duckdb.DuckDBPyConnection) -> None:
     """Add the rows of a table that repeat an image with other captions. They share a document."""
+    groups = 'SELECT "group" FROM duplicates_exact SEMI JOIN removed USING (sample_id)'
+    con.execute(f"CREATE TABLE with_captions AS {groups} WHERE group_captions > 1")
+    if not con.execute("FROM with_captions LIMIT 1").fetchall():
+        return
     con.execute(r"""
         INSERT INTO removed
         WITH repeated AS (
             SELECT sample_id, (d."group", s.source, rtrim(s.key, '0123456789')) AS image
             FROM duplicates_exact AS d JOIN samples AS s USING (sample_id)
-            WHERE group_captions > 1 AND media = 'image' AND regexp_matches(s.key, '#\d+$')
+            WHERE d."group" IN (FROM with_captions) AND media = 'image'
+                AND regexp_matches(s.key, '#\d+$')
         )
         SELECT sample_id FROM repeated
         WHERE image IN (SELECT image FROM repeated SEMI JOIN removed USING (sample_id))
@@ -176,71 +190,86 @@ def _add_copies(con: duckdb.DuckDBPyConnection, views: set[str]) -> None:
         for view in sorted(views)
         if view.startswith("duplicates_")
     ]
-    if _has_hashes(con, views):
-        same = f"SELECT sha256 FROM scores WHERE sample_id IN ({ids})"
-        selects.append(f"SELECT sample_id FROM scores WHERE sha256 IN ({same})")
+    if hashes := _scores_with(con, views, "sha256"):
+        same = f"SELECT sha256 FROM {hashes} WHERE sample_id IN ({ids})"
+        selects.append(f"SELECT sample_id FROM {hashes} WHERE sha256 IN ({same})")
     if selects:
         con.execute(f"INSERT INTO removed {' UNION '.join(selects)}")
 
 
-def _has_hashes(con: duckdb.DuckDBPyConnection, views: set[str]) -> bool:
-    return "scores" in views and "sha256" in con.sql("FROM scores LIMIT 0").columns
+def _scores_with(con: duckdb.DuckDBPyConnection, views: set[str], name: str) -> str:
+    """Return the SQL of ids and a column of the scores, or "". It is faster than `scores`."""
+    selects = [
+        f"SELECT sample_id, {name} FROM {quote(view)}"
+        for view in sorted(views)
+        if view.startswith("scores_") and name in con.sql(f"FROM {quote(view)} LIMIT 0").columns
+    ]
+    return f"({' UNION ALL '.join(selects)})" if selects else ""
 
 
-def _find_earlier(storage: Storage, hashes: frozenset[str]) -> frozenset[str]:
-    """Return the samples with these files in all versions, because files may have been renamed."""
-    samples: set[str] = set()
-    for path in parquet_files(storage, Tables.SCORES, "sha256"):
-        rows = storage.read_table(path, ["sample_id", "sha256"])
-        is_equal = pc.is_in(rows["sha256"], pa.array(sorted(hashes), pa.string()))
-        samples.update(rows.filter(is_equal)["sample_id"].to_pylist())
-    return frozenset(samples)
+def _column(con: duckdb.DuckDBPyConnection, sql: str, *lists: Iterable[str]) -> frozenset[str]:
+    rows = con.execute(sql, [sorted(values) for values in lists]).fetchall()
+    return frozenset(value for (value,) in rows if value is not None)
 
 
 def _describe(con: duckdb.DuckDBPyConnection, storage: Storage, views: set[str]) -> Removal:
     """Return everything that identifies the samples in the table ``removed``, and nothing else."""
-    removed, others = (f"sample_id {which} (FROM removed)" for which in ("IN", "NOT IN"))
+    chosen = "SELECT source, uri, key FROM samples SEMI JOIN removed USING (sample_id)"
+    con.execute(f"CREATE TABLE chosen AS {chosen}")
 
-    def column(sql: str) -> frozenset[str]:
-        return frozenset(value for (value,) in con.execute(sql).fetchall() if value is not None)
-
-    def only_removed(name: str, view: str) -> str:
+    def only_removed(names: str) -> str:
         return (
-            f"SELECT {name} FROM {view} WHERE {removed} EXCEPT "
-            f"SELECT {name} FROM {view} WHERE {others}"
+            f"SELECT {names} FROM chosen EXCEPT SELECT {names} FROM samples "
+            f"SEMI JOIN chosen USING ({names}) WHERE sample_id NOT IN (FROM removed)"
         )
 
-    gone = only_removed("source, uri", "samples")
+    con.execute(f"CREATE TABLE gone AS {only_removed('source, uri')}")
     # Files of other kinds of sources contain several samples, and may get more.
-    folders = [r.table for r in catalog.records(storage) if r.metadata.get("kind") == "folder"]
+    indexed = catalog.records(storage, {Tables.SAMPLES, Tables.VIDEOS, Tables.LINKS})
+    folders = [record.table for record in indexed if record.metadata.get("kind") == "folder"]
     sources = ", ".join(literal(parse_table(table).name) for table in folders)
-    single_files = f"FROM ({gone}) WHERE source IN ({sources or 'NULL'})"
-    samples = column("FROM removed")
+    single_files = f"FROM gone WHERE source IN ({sources or 'NULL'})"
+    samples = _column(con, "FROM removed")
     if "videos" in views:  # whose clips are all removed
-        samples |= column(f"SELECT sample_id FROM videos SEMI JOIN ({gone}) USING (source, uri)")
-    hashes: frozenset[str] = frozenset()
-    if _has_hashes(con, views):
-        hashes = column(only_removed("sha256", "scores"))
-        samples |= _find_earlier(storage, hashes)
-        if "input_hashes" in con.sql("FROM scores LIMIT 0").columns:
-            is_output = f"sha256 IN (SELECT unnest(input_hashes) FROM scores WHERE {others})"
-            if inputs := column(f"SELECT sha256 FROM scores WHERE {removed} AND {is_output}"):
-                condition = f"list_contains(input_hashes, '{min(inputs)}')"
-                logger.warning(
-                    f"note: {len(inputs):,} removed images stay as inputs of other edits. To "
-                    f'remove these too, use --where "{condition}"'
-                )
-                hashes -= inputs
-    documents = _documents_of(storage, samples)
+        samples |= _column(con, "SELECT sample_id FROM videos SEMI JOIN gone USING (source, uri)")
+    hashes, renamed = _find_hashes(con, storage, views)
+    samples |= renamed
     # Documents may have several samples.
-    if files := parquet_files(storage, Tables.DOCUMENTS, "sample_ids"):
-        has_removed = "list_has_any(sample_ids, (SELECT list(sample_id) FROM removed))"
-        versions = scan_files(storage, files, by_name=True)
-        documents |= column(f"SELECT doc_id FROM {versions} WHERE {has_removed}")
+    files = own_parquet_files(storage, Tables.DOCUMENTS)
+    documents = read_matches(storage, files, {"sample_ids": Ids(samples)}, ["doc_id"])
     return Removal(
         samples=samples,
-        documents=documents,
-        files=column(f"SELECT source || '/' || uri {single_files}"),
-        keys=column(only_removed("key", "samples")) | column(f"SELECT uri {single_files}"),
+        documents=_documents_of(storage, samples) | {row["doc_id"] for row in documents},
+        files=_column(con, f"SELECT source || '/' || uri {single_files}"),
+        keys=_column(con, f"({only_removed('key')}) UNION SELECT uri {single_files}"),
         hashes=hashes,
     )
+
+
+def _find_hashes(
+    con: duckdb.DuckDBPyConnection, storage: Storage, views: set[str]
+) -> tuple[frozenset[str], frozenset[str]]:
+    """Return the hashes that only removed samples have, and their samples in all versions.
+
+    A file that was renamed is another sample in earlier versions.
+    """
+    if not (scores := _scores_with(con, views, "sha256")):
+        return frozenset(), frozenset()
+    hashes = _column(con, f"SELECT sha256 FROM {scores} SEMI JOIN removed USING (sample_id)")
+    files = own_parquet_files(storage, Tables.SCORES)
+    equal = read_matches(storage, files, {"sha256": Ids(hashes)}, ["sample_id", "sha256"])
+    others = "sample_id NOT IN (FROM removed)"
+    shared = f"SELECT sha256 FROM {scores} WHERE sample_id IN (SELECT unnest(?::VARCHAR[]))"
+    hashes -= _column(con, f"{shared} AND {others}", {row["sample_id"] for row in equal})
+    samples = frozenset(row["sample_id"] for row in equal if row["sha256"] in hashes)
+    if edits := _scores_with(con, views, "input_hashes"):
+        used = f"SELECT unnest(input_hashes) FROM {edits} WHERE {others}"
+        outputs = f"SELECT sha256 FROM {scores} SEMI JOIN removed USING (sample_id)"
+        if inputs := _column(con, f"{outputs} INTERSECT {used}"):
+            condition = f"list_contains(input_hashes, '{min(inputs)}')"
+            logger.warning(
+                f"note: {len(inputs):,} removed images stay as inputs of other edits. To "
+                f'remove these too, use --where "{condition}"'
+            )
+            hashes -= inputs
+    return hashes, samples

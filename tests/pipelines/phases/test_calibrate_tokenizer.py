@@ -63,7 +63,7 @@ def test_growth_and_removals_do_not_change_the_calibration(encoded, capsys):
     data.write_photos(range(20, 23))
     for command in (
         ["pack", recipe],
-        ["forget", recipe, "--where", "key = '3.png'"],
+        ["forget", recipe, "--where", "key = '3.png'", "--verify"],
         ["workspace", "gc", "--days", "0", "-w", recipe],
         ["pack", recipe],
         ["packs", "verify", recipe],

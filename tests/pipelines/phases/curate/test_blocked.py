@@ -154,7 +154,7 @@ def follow_advice(recipe: Any) -> None:
             run(recipe, name="my recipe.yaml")
     *command, where = shlex.split(str(error.value).split("`")[1])
     assert command == ["nextscale", "forget", "my recipe.yaml", "--where"]
-    assert forget_samples(recipe, Request(where=where))
+    assert forget_samples(recipe, Request(where=where, verify=True))
     run(recipe)
 
 

@@ -136,7 +136,7 @@ def test_repeated_rows_share_a_document_and_are_forgotten_together():
 
     other = next(f"train.parquet#{row}" for row in range(3) if not key.endswith(str(row)))
     Path("ids.txt").write_text(other)
-    assert main(["forget", "cats.yaml", "--ids", "ids.txt"]) == 0
+    assert main(["forget", "cats.yaml", "--ids", "ids.txt", "--verify"]) == 0
     for path in Path("workspace").rglob("*.parquet"):
         assert "tabby" not in str(pq.read_table(path).to_pylist()), path
     assert curate() == {"train.parquet#4": {captions[4]: 1}}

@@ -147,7 +147,7 @@ def test_a_learned_score_from_sql_and_marks_forgets_a_sample(caplog):
     of_sample = f"SELECT label FROM filters_pointed WHERE sample_id = '{id_}'"
     assert query(recipe, of_sample) == [(not label,)]
 
-    assert main(["forget", "scenes.yaml", "--where", f"sample_id = '{id_}'"]) == 0
+    assert main(["forget", "scenes.yaml", "--where", f"sample_id = '{id_}'", "--verify"]) == 0
     assert query(recipe, of_sample) == query(recipe, "FROM marks") == []
     before = query(recipe, "SELECT pointed FROM scores ORDER BY key")
     assert main(["curate", "scenes.yaml"]) == 0
@@ -226,7 +226,7 @@ def test_forget_removes_names_and_centres_but_not_the_blocklist():
     [(own,)] = query(recipe, "SELECT cluster FROM scores WHERE key = '003.png'")
     sql = f"SELECT name, centre IS NULL FROM clusters WHERE cluster = '{own}'"
     assert query(recipe, sql) == [("annabelle", False)]
-    assert main(["forget", "scenes.yaml", "--where", "caption = 'annabelle'"]) == 0
+    assert main(["forget", "scenes.yaml", "--where", "caption = 'annabelle'", "--verify"]) == 0
     add_shapes(range(40, 45))
     curate_scenes(meaning)
     assert query(recipe, sql) == [(None, True)]
@@ -243,5 +243,5 @@ def test_forget_uses_the_scores_of_its_own_dataset():
         shutil.copy("scenes.yaml", f"{colour}.yaml")
     sql = "SELECT count(*) FROM samples WHERE contains(caption, '{} ')"
     blue = query(recipe, sql.format("blue"))
-    assert main(["forget", "red.yaml", "--where", "bad > 0.5"]) == 0
+    assert main(["forget", "red.yaml", "--where", "bad > 0.5", "--verify"]) == 0
     assert (query(recipe, sql.format("red")), query(recipe, sql.format("blue"))) == ([(0,)], blue)

@@ -4,12 +4,14 @@ import json
 import shutil
 from pathlib import Path
 
+import faiss
 import numpy as np
 import pytest
 from PIL import Image
 
 import nextscale
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.schema import uniform
 from nextscale.pipelines.commands.cli import main
 from nextscale.pipelines.reports.search import index, search
 from nextscale.pipelines.run import curate
@@ -67,9 +69,41 @@ def test_the_index_grows_and_forgets(monkeypatch):
     assert search.Searcher(recipe)._index.vectors.ntotal == 69
     assert recipe.storage.read_json("indexes/scenes/_index.json")["fitted_rows"] == 50
 
-    assert main(["forget", "scenes.yaml", "--where", "key = '060.png'"]) == 0
-    assert not list(recipe.storage.find("indexes"))
+    assert main(["forget", "scenes.yaml", "--where", "key = '060.png'", "--verify"]) == 0
+    assert search.Searcher(recipe)._index.vectors.ntotal == 68
     assert "060.png" not in keys(recipe, Path("old.png"))
+
+
+@pytest.mark.integration
+def test_forget_leaves_the_index_that_a_search_would_build(monkeypatch):
+    monkeypatch.setattr(search, "MIN_INDEXED_ROWS", 10)
+    monkeypatch.setattr(index, "_POINTS_PER_LIST", 2)
+    add_shapes(range(45))
+    recipe, image = curate_scenes(), Path("images/007.png")
+    storage, rows = recipe.storage, query(recipe, "SELECT sample_id FROM samples")
+    fitted, *_, other = sorted((id_ for (id_,) in rows), key=lambda id_: uniform(id_, 0))
+    keys(recipe, image)
+
+    def content():
+        vectors = search.Searcher(recipe)._index.vectors
+        lists = ((vectors.invlists, n, vectors.invlists.list_size(n)) for n in range(vectors.nlist))
+        codes = (faiss.rev_swig_ptr(a.get_codes(n), size * a.code_size) for a, n, size in lists)
+        codes = [sorted(map(bytes, c.reshape(-1, vectors.code_size))) for c in codes if len(c)]
+        centres = vectors.quantizer.reconstruct_n().tobytes()
+        return centres, codes, keys(recipe, image)
+
+    before = content()
+    assert main(["forget", "scenes.yaml", "--where", f"sample_id = '{other}'"]) == 0
+    files = storage.find("indexes")
+    updated = content()
+    assert storage.find("indexes") == files != []
+    [removed] = {c for codes in before[1] for c in codes} - {c for cs in updated[1] for c in cs}
+    assert not any(removed in storage.read(path) for path, _, _ in files)
+    storage.remove("indexes")
+    assert content() == updated
+
+    assert main(["forget", "scenes.yaml", "--where", f"sample_id = '{fitted}'"]) == 0
+    assert storage.find("indexes") == []  # because a centre may resemble the image
 
 
 @pytest.mark.integration

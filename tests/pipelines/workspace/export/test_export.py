@@ -121,7 +121,7 @@ class TestReaders:
         last_line = capsys.readouterr().out.splitlines()[-1]
         assert last_line.split()[:4] == [f"exports/{folder.name}", "1", "shards,", "4"]
         assert "A cup, number 3." in captions(folder)
-        assert main(forget) == 0
+        assert main([*forget, "--verify"]) == 0
         assert f"{folder} is incomplete" in capsys.readouterr().out
         assert "A cup, number 3." not in captions(folder)
         grown = curate(range(24, 30), decide={})
@@ -199,7 +199,7 @@ def test_other_files_stay_and_rows_describe_their_file(curate, capsys):
         with Image.open(row["image_path"]) as image:
             assert image.size == (row["width"], row["height"])
         assert row["text"] == ""  # Infinity's loader reads it
-    assert main(["forget", "photos.yaml", "--where", "key = 'turned.jpg'"]) == 0
+    assert main(["forget", "photos.yaml", "--where", "key = 'turned.jpg'", "--verify"]) == 0
     assert all(path.exists() for path in others)
 
 

@@ -344,7 +344,7 @@ def test_forget_reaches_and_names_folders_of_the_user(images, capsys):
         export_dataset(images, "folder", output=name)
     Path("moved").rename("elsewhere")
     Path("out/train/notes.txt").write_text("mine")
-    assert main(["forget", "a.yaml", "--where", "key = 'one.jpg'"]) == 0
+    assert main(["forget", "a.yaml", "--where", "key = 'one.jpg'", "--verify"]) == 0
     printed = capsys.readouterr().out
     assert f"{Path('out').absolute()} is incomplete now" in printed
     assert f"not reached: the export that was written to {Path('moved').absolute()}" in printed
@@ -401,9 +401,9 @@ def test_an_image_that_changed_after_its_scores_is_not_exported(edits):
 
 def test_forgetting_a_turn_names_the_edits_that_still_have_its_image(edits, capsys):
     export_dataset(edits, output="out")
-    assert main(["forget", "a.yaml", "--where", "caption = 'First turn.'"]) == 0
+    assert main(["forget", "a.yaml", "--where", "caption = 'First turn.'", "--verify"]) == 0
     [condition] = re.findall(r'use --where "(.*)"', "".join(capsys.readouterr()))
-    assert main(["forget", "a.yaml", "--where", condition]) == 0
+    assert main(["forget", "a.yaml", "--where", condition, "--verify"]) == 0
     assert main(["curate", "a.yaml"]) == 0
     export_dataset(edits, output="out")
     assert [line["caption"] for line in read_lines("out/train.jsonl")] == ["Combine them."]

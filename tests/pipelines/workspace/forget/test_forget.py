@@ -124,7 +124,7 @@ def test_forget(recipe_file, update, images, capsys):
     assert "scores/a/heuristics            2 rows" in capsys.readouterr().out
     assert rows(storage, "SELECT count(*) FROM samples") == [(before["samples"],)]
 
-    assert main(["forget", recipe_file, "--where", ANNA]) == 0
+    assert main(["forget", recipe_file, "--where", ANNA, "--verify"]) == 0
     assert "removed: no file of the workspace" in capsys.readouterr().out
     assert list(find_remains(storage, removal)) == []
     assert not storage.exists("report.html")
@@ -187,7 +187,7 @@ def test_a_project_as_the_workspace(recipe_file, update, images, tmp_path, capsy
     assert main([*command, "--dry-run"]) == 0
     listed = [line.split()[0] for line in capsys.readouterr().out.splitlines()[1:]]
     assert files_in(tmp_path) == before
-    assert main(command) == 0
+    assert main([*command, "--verify"]) == 0
     deleted = before.keys() - files_in(tmp_path).keys()
     assert deleted >= {"report.html", *derived}
     assert [name for name in deleted if not name.startswith(tuple(listed))] == []
@@ -214,7 +214,7 @@ sources:
     curate(recipe)
     removal = select_samples(recipe.storage, "source = 'a'", [], False)
     recipe.storage.write("rows.json", json.dumps({"key": other}).encode())
-    assert main(["forget", str(path), "--where", "source = 'a'"]) == 0
+    assert main(["forget", str(path), "--where", "source = 'a'", "--verify"]) == 0
     recipe.storage.write("rows.json", json.dumps([other, f"{tmp_path}/a/2.jpg"]).encode())
     assert list(find_remains(recipe.storage, removal)) == ["rows.json"] * (other != "2.jpg")
 
@@ -235,7 +235,7 @@ def test_copies_leases_and_cut_offs(recipe_file, update, capsys):
     alone = select_samples(storage, ANNA, [], False)
     assert len(alone.hashes) == 1  # Ben's copy has the hash of the other one
     assert len(select_samples(storage, ANNA, [], True).samples) == 3
-    assert main(["forget", recipe_file, "--where", ANNA]) == 0
+    assert main(["forget", recipe_file, "--where", ANNA, "--verify"]) == 0
 
 
 @pytest.mark.integration
@@ -244,8 +244,8 @@ def test_a_request_after_an_unfinished_one(recipe_file, update, images, capsys):
     storage = load_recipe(recipe_file).storage
     [(anna,), *_] = rows(storage, f"SELECT key FROM samples WHERE {ANNA}")
     storage.write("notes.csv", f"key\n{anna}\n".encode())
-    for _ in range(2):
-        assert main(["forget", recipe_file, "--where", ANNA]) == 1
+    for options in (["--verify"], []):  # a request that has failed the search must pass it
+        assert main(["forget", recipe_file, "--where", ANNA, *options]) == 1
         output = capsys.readouterr().out
         assert "notes.csv" in output
         assert "removed:" not in output
@@ -257,7 +257,7 @@ def test_a_request_after_an_unfinished_one(recipe_file, update, images, capsys):
     [(ben,), *_] = rows(storage, "SELECT key FROM samples")
     (images / "ids.txt").write_text(f"{anna}\n{ben}\n")
     for _ in range(2):
-        assert main(["forget", recipe_file, "--ids", str(images / "ids.txt")]) == 0
+        assert main(["forget", recipe_file, "--ids", str(images / "ids.txt"), "--verify"]) == 0
         assert rows(storage, "SELECT count(*) FROM samples") == [(2,)]
 
 
@@ -271,7 +271,7 @@ def test_samples_whose_files_were_deleted_before(recipe_file, update, images):
     removal = select_samples(storage, ANNA, [], False)
     max((images / "anna").glob("*.[jp][pn]g")).unlink()
     update()
-    assert main(["forget", recipe_file, "--where", ANNA]) == 0
+    assert main(["forget", recipe_file, "--where", ANNA, "--verify"]) == 0
     assert list(find_remains(storage, replace(removal, hashes=frozenset()))) == []
     assert len(documents_in(open_packs(storage.path("packs/photos-256")))) == 3  # of Ben
 
@@ -288,7 +288,7 @@ def test_packed_samples_that_no_table_knows(recipe_file, update, images, option,
     assert main(["workspace", "gc", "-w", recipe_file, "--days", "0"]) == 0
     (path.parent / "ids.txt").write_text(f"anna/{deleted.name}")
     value = ANNA if option == "--where" else str(path.parent / "ids.txt")
-    assert main(["forget", recipe_file, option, value]) == 0
+    assert main(["forget", recipe_file, option, value, "--verify"]) == 0
     assert ("1 documents that left" in capsys.readouterr().out) == (option == "--where")
     packs = open_packs(load_recipe(recipe_file).storage.path("packs/photos-256"))
     assert len(documents_in(packs)) == (3 if option == "--where" else 4)
@@ -323,7 +323,7 @@ pack: {{packing: {{tokens_per_pack: 8192}}}}
     assert len(documents_in(open_packs(packs))) == 2
     rule = {"name": "r", "keep": "caption = 'other'"}
     curate(load_recipe(path, {"decide.rules": [rule]}))
-    assert main(["forget", str(path), "--where", "caption LIKE 'secret%'"]) == 0
+    assert main(["forget", str(path), "--where", "caption LIKE 'secret%'", "--verify"]) == 0
     assert len(documents_in(open_packs(packs))) == 1
 
 
@@ -336,7 +336,7 @@ def test_runs_wait_for_an_unfinished_removal(recipe_file, update, capsys):
     assert "is not finished" in capsys.readouterr().out
     assert main(["pack", recipe_file]) == 2
     assert "nextscale forget" in capsys.readouterr().err
-    assert main(["forget", recipe_file]) == 0
+    assert main(["forget", recipe_file, "--verify"]) == 0
     forgotten.require_finished(storage)
 
 
@@ -363,7 +363,7 @@ pack: {{packing: {{tokens_per_pack: 64}}}}
     documents = f"SELECT doc_id FROM pack_plan WHERE pack = {pack}"
     ids = rows(storage, f"SELECT sample_ids[1] FROM documents WHERE doc_id IN ({documents})")
     for where in ("uri = '00001.jsonl'", f"sample_id IN ({', '.join(repr(i) for (i,) in ids)})"):
-        assert main(["forget", str(path), "--where", where]) == 0
+        assert main(["forget", str(path), "--where", where, "--verify"]) == 0
     assert 0 in open_packs(storage.path("packs/texts-256")).index["num_documents"].to_pylist()
     assert update(path) == 0
     assert errors_in(storage, "texts-256") == []
@@ -383,7 +383,7 @@ clips: {{shots: {{}}}}
 """)
     recipe = load_recipe(str(path))
     [before] = index_clips(recipe, materialize, None)
-    assert main(["forget", str(path), "--where", "uri = 'china_pan.mp4'"]) == 0
+    assert main(["forget", str(path), "--where", "uri = 'china_pan.mp4'", "--verify"]) == 0
     [after] = index_clips(recipe, materialize, None)
     assert 0 < after.num_rows < before.num_rows
     assert rows(recipe.storage, "SELECT DISTINCT uri FROM samples") == [("rocket_short.mp4",)]
@@ -421,7 +421,7 @@ def test_earlier_versions_without_the_samples_are_kept(recipe_file, update, imag
     storage = load_recipe(recipe_file).storage
     versions = storage.names("samples/a/_versions")
     assert versions
-    assert main(["forget", recipe_file, "--where", ANNA]) == 0
+    assert main(["forget", recipe_file, "--where", ANNA, "--verify"]) == 0
     assert storage.names("samples/a/_versions") == versions
 
 
