@@ -3,6 +3,7 @@
 import itertools
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 
 import pyarrow as pa
 
@@ -12,6 +13,7 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import parse_table
 from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.operator import Operator
+from nextscale.pipelines.decisions.values import parse, walk
 from nextscale.pipelines.engine.phase_spec import is_transient
 from nextscale.pipelines.sources.parts import DatasetPart
 
@@ -36,6 +38,13 @@ class ScoredPart:
     def tables(self) -> tuple[TableRecord, ...]:
         optional = filter(None, (self.captions, self.kept))
         return (self.place.samples, *self.groups, *self.duplicates, *optional)
+
+    @property
+    def versions(self) -> list[str]:
+        """The versions of this part in all its tables, except for the duplicates."""
+        numbers = [(record, self.place.part) for record in (self.place.samples, *self.groups)]
+        numbers += [(record, self.place.index) for record in (self.captions, self.kept) if record]
+        return [record.parts[n].version or record.fingerprint for record, n in numbers]
 
 
 def score_schema(operators: Sequence[Operator], stored: Sequence[pa.Schema] = ()) -> pa.Schema:
@@ -70,6 +79,20 @@ def duplicate_columns(kinds: Sequence[str]) -> list[pa.Field]:
     groups = [pa.field(f"{kind}_group", pa.string()) for kind in kinds]
     counts = [pa.field(f"{kind}_{name}", pa.int64()) for kind in kinds for name in GROUP_COUNTS]
     return groups + [pa.field(f"{kind}_duplicate", pa.bool_()) for kind in kinds] + counts
+
+
+def duplicates_in(record: TableRecord, expressions: Iterable[str]) -> list[str]:
+    """Return the columns of a table of duplicates that these checked expressions read."""
+    names = set[str]().union(*map(_column_names, expressions))
+    stored = {"group": "group", "duplicate": "representative"} | {n: n for n in GROUP_COUNTS}
+    kind = parse_table(record.table).group
+    return [column for name, column in stored.items() if f"{kind}_{name}" in names]
+
+
+@lru_cache(maxsize=1_000)
+def _column_names(expression: str) -> frozenset[str]:
+    nodes = (node for node in walk(parse(expression)) if node["class"] == "COLUMN_REF")
+    return frozenset(node["column_names"][-1].lower() for node in nodes)
 
 
 def scores_sql(storage: Storage, parts: tuple[ScoredPart, ...]) -> str:

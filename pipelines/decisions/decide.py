@@ -2,21 +2,23 @@
 
 Rules apply in order, and a quantile is computed over the rows that passed all earlier rules. NULL
 fails a rule with the reason `<rule>:missing`. Afterwards, topics are balanced. The first pass over
-the parts computes quantiles and quotas, and the second pass applies them to each part.
+the parts computes quantiles and quotas, and the second pass applies them to each part. A part
+whose inputs and cut-offs are unchanged is not computed again.
 """
 
 import json
 import logging
 import math
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
 from fractions import Fraction
 from functools import cached_property
-from typing import Any, ClassVar, Literal
+from typing import Any, ClassVar, Literal, TypeVar
 
 import duckdb
 import pyarrow as pa
+import xxhash
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import DECISIONS, digest
@@ -32,7 +34,12 @@ from nextscale.infra.tables.records import (
     row_spec,
 )
 from nextscale.pipelines.decisions.balance import Balance, absent_topics, copies_sql, prepare_quota
-from nextscale.pipelines.decisions.columns import ScoredPart, scores_and_topic_sql, scores_sql
+from nextscale.pipelines.decisions.columns import (
+    ScoredPart,
+    duplicates_in,
+    scores_and_topic_sql,
+    scores_sql,
+)
 from nextscale.pipelines.decisions.rules import Rule, check_expression, check_rule, failure_sql
 from nextscale.pipelines.decisions.values import VERSION, value_sql
 from nextscale.pipelines.engine.pool import Retry, RunCosts
@@ -44,6 +51,7 @@ logger = logging.getLogger(__name__)
 
 MIN_PARTS_FOR_TASKS = 32  # fewer are decided faster than workers start
 
+T = TypeVar("T")
 Stage = Literal["decisions", "caption_decisions", "component_decisions"]
 
 
@@ -70,6 +78,13 @@ class Decide:
     def topic(self) -> str:
         """SQL expression of a row's topic: what balancing uses, or else the score ``topic``."""
         return f"{value_sql(self.balance.by if self.balance else 'topic')}::VARCHAR"
+
+    @property
+    def expressions(self) -> list[str]:
+        return [
+            *(rule.expression for rule in self.rules),
+            self.balance.by if self.balance else "topic",
+        ]
 
     def check(self, columns: pa.Schema) -> None:
         """Raise ConfigError if a rule cannot be applied to these columns."""
@@ -119,7 +134,7 @@ class Decision:
 
 def decide(storage: Storage, decision: Decision) -> TableRecord:
     """Write ``decisions/<dataset>`` unless it is up to date, and return its record."""
-    table, parts, config = decision.table, decision.parts, decision.config
+    table, config = decision.table, decision.config
     old = load_record(storage, table)
     held = old.metadata["cuts"] if old and old.row_spec == decision.row_spec else None
     was_held = held is not None and held["held"]
@@ -131,6 +146,7 @@ def decide(storage: Storage, decision: Decision) -> TableRecord:
         logger.info(f"  {table:<28} up to date ({old.num_rows:,} rows)")
         return old
     started = time.time()
+    parts = tuple(_without_unused(part, config) for part in decision.parts)
     con = catalog.connect(storage, *catalog.machine_limits(), views=False)
     failures = prepare_cuts(con, storage, parts, config)
     cuts = read_cuts(con, config)
@@ -143,38 +159,107 @@ def decide(storage: Storage, decision: Decision) -> TableRecord:
         logger.warning(
             f"  note: decide.balance names the topic `{topic}`, which no kept row of {table} has"
         )
-    progress = Progress(table, sum(p.place.samples.parts[p.place.part].num_rows for p in parts))
-    version = digest(decision.fingerprint, json.dumps(cuts))  # held cut-offs give other rows
-    writer = WholeTable(storage, table, version, DECISIONS, "sample_id")
-    queries = ((p.place.origin, decisions_sql(storage, (p,), config, failures)) for p in parts)
-    if len(parts) < MIN_PARTS_FOR_TASKS:
-        results: Iterator[Part] = (
-            writer.write(origin, con.sql(sql).to_arrow_table) for origin, sql in queries
-        )
-    else:
-        names = [name for (name,) in con.execute("SHOW TABLES").fetchall()]
-        tables = {name: con.table(name).to_arrow_table() for name in names}
-        tasks = ((writer.for_part(origin), origin, sql, tables) for origin, sql in queries)
-        results = each(_decide_part, tasks)
-    written = []
-    for result in results:
-        written.append(result)
-        progress.add(result.num_rows)
+    written = _update_parts(con, storage, replace(decision, parts=parts), failures, cuts, old)
     con.close()
     metadata = {"cuts": cuts}
     record = TableRecord(
-        table, decision.fingerprint, decision.row_spec, "sample_id", tuple(written), metadata
+        table, decision.fingerprint, decision.row_spec, "sample_id", written, metadata
     )
-    progress.close()
     return finish(storage, record, {"decide": config}, decision.inputs, started)
 
 
-def _decide_part(writer: WholeTable, origin: str, query: str, cuts: dict[str, pa.Table]) -> Part:
-    """Write a part in a task. ``cuts`` are the small tables of `prepare_cuts`."""
-    with catalog.connect(writer.storage, threads=1, views=False) as con:
-        for name, rows in cuts.items():
+def _without_unused(part: ScoredPart, config: Decide) -> ScoredPart:
+    """Return a part without the duplicates that no rule reads. Any score group may fail a row."""
+    used = (record for record in part.duplicates if duplicates_in(record, config.expressions))
+    return replace(part, duplicates=tuple(used))
+
+
+def _update_parts(
+    con: duckdb.DuckDBPyConnection,
+    storage: Storage,
+    decision: Decision,
+    failures: list[str],
+    cuts: dict[str, Any],
+    old: TableRecord | None,
+) -> tuple[Part, ...]:
+    """Compute the parts whose inputs or cut-offs have changed, and return all parts in order."""
+    parts, config = decision.parts, decision.config
+    rules = digest(decision.row_spec, json.dumps([cuts["quantiles"], cuts["quota"]]))
+    # New copies change the sizes of groups in nearly all parts, but rules rarely read them.
+    columns = (
+        ([(r.path(p.place.index), duplicates_in(r, config.expressions)) for r in p.duplicates],)
+        for p in parts
+    )
+    digests = _each_part(con, storage, _digest_columns, columns, len(parts))
+    fingerprints = [
+        digest(rules, part.place.origin, *part.versions, duplicates)
+        for part, duplicates in zip(parts, digests, strict=True)
+    ]
+    done = {part.fingerprint: part for part in old.parts} if old else {}
+    outdated = {f: part for f, part in zip(fingerprints, parts, strict=True) if f not in done}
+    places = [part.place for part in outdated.values()]
+    progress = Progress(decision.table, sum(p.samples.parts[p.part].num_rows for p in places))
+    writer = WholeTable(storage, decision.table, decision.fingerprint, DECISIONS, "sample_id")
+    tasks = (
+        (
+            writer.for_part(part.place.origin, fingerprint),
+            part.place.origin,
+            decisions_sql(storage, (part,), config, failures),
+        )
+        for fingerprint, part in outdated.items()
+    )
+    tables = [name for (name,) in con.execute("SHOW TABLES").fetchall()]
+    for written in _each_part(con, storage, _write_part, tasks, len(outdated), tables):
+        done[written.fingerprint] = written
+        progress.add(written.num_rows)
+    progress.close()
+    return tuple(done[fingerprint] for fingerprint in fingerprints)
+
+
+def _each_part(
+    con: duckdb.DuckDBPyConnection,
+    storage: Storage,
+    work: Callable[..., T],
+    arguments: Iterable[tuple[Any, ...]],
+    num_parts: int,
+    tables: Iterable[str] = (),
+) -> Iterator[T]:
+    """Yield ``work(con, storage, *values)``. Tasks get a copy of these small ``tables``."""
+    if num_parts < MIN_PARTS_FOR_TASKS:
+        return (work(con, storage, *values) for values in arguments)
+    copies = {name: con.table(name).to_arrow_table() for name in tables}
+    return each(_run_task, ((storage, copies, work, values) for values in arguments))
+
+
+def _run_task(
+    storage: Storage, tables: dict[str, pa.Table], work: Callable[..., T], values: tuple[Any, ...]
+) -> T:
+    with catalog.connect(storage, threads=1, views=False) as con:
+        for name, rows in tables.items():
             con.register(name, rows)
-        return writer.write(origin, con.sql(query).to_arrow_table)
+        return work(con, storage, *values)
+
+
+def _digest_columns(
+    con: duckdb.DuckDBPyConnection, storage: Storage, files: list[tuple[str, list[str]]]
+) -> str:
+    """Return a digest of the ids and of some columns of files."""
+    hash_ = xxhash.xxh3_128()
+    for path, columns in files:
+        rows = storage.read_table(path, ["sample_id", *columns]).combine_chunks()
+        for batch in rows.to_batches():
+            hash_.update(batch.serialize())
+    return hash_.hexdigest()
+
+
+def _write_part(
+    con: duckdb.DuckDBPyConnection, storage: Storage, writer: WholeTable, origin: str, query: str
+) -> Part:
+    return writer.write(origin, lambda: _fetch(con, storage, query))
+
+
+def _fetch(con: duckdb.DuckDBPyConnection, storage: Storage, query: str) -> pa.Table:
+    return con.sql(query).to_arrow_table()
 
 
 def prepare_cuts(
@@ -254,7 +339,7 @@ def _collect(
 
     Columns are sample_id, topic, ``score_<n>`` of each quantile, and ``first_failed``, the index of
     the first condition that the row fails (or the number of rules). It omits rows that fail before
-    the first quantile. The tables are joined part by part, and the result may spill to disk.
+    the first quantile. Tasks join the tables part by part, and the result may spill to disk.
     """
     rules = config.rules
     quantiles = [n for n, rule in enumerate(rules) if rule.top is not None]
@@ -268,10 +353,15 @@ def _collect(
         columns.append(f"{config.topic} AS topic")
     passes = ["error IS NULL", *(f"({f}) IS NULL" for n, f in conditions.items() if n < first)]
     passed = " AND ".join(passes)
-    for number, part in enumerate(parts):
+    queries = (
+        (f"SELECT {', '.join(columns)} FROM ({scores_sql(storage, (part,))}) WHERE {passed}",)
+        for part in parts
+    )
+    for number, rows in enumerate(_each_part(con, storage, _fetch, queries, len(parts))):
         into = "INSERT INTO judged" if number else "CREATE OR REPLACE TEMP TABLE judged AS"
-        base = scores_sql(storage, (part,))
-        con.execute(f"{into} SELECT {', '.join(columns)} FROM ({base}) WHERE {passed}")
+        con.register("judged_part", rows)
+        con.execute(f"{into} FROM judged_part")
+        con.unregister("judged_part")
 
 
 def decisions_sql(

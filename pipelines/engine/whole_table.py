@@ -45,11 +45,15 @@ class WholeTable:
     def is_written(self, origin: str) -> bool:
         return self._file(origin) in self._existing
 
-    def for_part(self, origin: str) -> "WholeTable":
-        """Return a writer that only knows one part, and so is small enough to send to a task."""
+    def for_part(self, origin: str, fingerprint: str = "") -> "WholeTable":
+        """Return a writer that only knows one part, and so is small enough to send to a task.
+
+        A part that only depends on some rows may have its own ``fingerprint``.
+        """
         writer = copy.copy(self)
+        writer.fingerprint = fingerprint or self.fingerprint
         writer._old = {origin: self._old[origin]} if origin in self._old else {}
-        writer._existing = {self._file(origin)} if self.is_written(origin) else set()
+        writer._existing = {writer._file(origin)} & self._existing
         return writer
 
     def write(self, origin: str, compute: Callable[[], pa.Table]) -> Part:
