@@ -140,13 +140,14 @@ class Dataset:
         with _from_python():
             return Dataset(replace(self.recipe, decide=change_rules(self.recipe.decide, changes)))
 
-    def stats(self, *what_if: str) -> str:
+    def stats(self, *what_if: str, exact: bool = False) -> str:
         """Return the funnel and the distributions of the scores as text.
 
-        With changes as for `with_rules`, return how they would change the funnel.
+        With changes as for `with_rules`, return how they would change the funnel. With ``exact``,
+        all rows of a large dataset are read instead of a random subset.
         """
         with _from_python():
-            return Text(_name_methods(dataset_stats(self.recipe, what_if)))
+            return Text(_name_methods(dataset_stats(self.recipe, what_if, exact)))
 
     def sql(self, query: str) -> "pd.DataFrame":
         """Return the rows of a DuckDB query over the workspace's views, such as ``results``."""
@@ -194,10 +195,13 @@ class Dataset:
             rows = con.sql(f"{joined} ORDER BY similarity DESC, sample_id").to_arrow_table()
         return Samples(self.recipe, rows, score="similarity")
 
-    def report(self, output: str | os.PathLike[str] | None = None) -> Report:
-        """Write the page with funnel, thresholds and images (default: into the workspace)."""
+    def report(self, output: str | os.PathLike[str] | None = None, exact: bool = False) -> Report:
+        """Write the page with funnel, thresholds and images (default: into the workspace).
+
+        For ``exact``, see `stats`.
+        """
         with _from_python():
-            return Report(write_report(self.recipe, os.fspath(output) if output else None))
+            return Report(write_report(self.recipe, os.fspath(output) if output else None, exact))
 
     def export(self, format: str | None = None, **options: Any) -> Export:
         """Write the kept samples with their texts, for any trainer. The result has the ``path``.

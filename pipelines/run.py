@@ -43,6 +43,7 @@ from nextscale.pipelines.phases.pack.write_packs import PackTable
 from nextscale.pipelines.phases.summary.funnel import funnel
 from nextscale.pipelines.phases.summary.rejections import loss_lines
 from nextscale.pipelines.phases.summary.result import RunResult
+from nextscale.pipelines.phases.summary.subset import save_summary
 from nextscale.pipelines.phases.tokenize import note_demonstration_codes, token_phases
 from nextscale.pipelines.phases.train.train import train_config, train_packs
 from nextscale.pipelines.recipes.load import load_recipe
@@ -213,9 +214,10 @@ def open_run(
                     confirm_lease()
                     catalog.write_catalog(storage)
                 raise
+            if not recipe.caption_rules:  # `results` would still apply them
+                hide_table(storage, Tables.CAPTION_DECISIONS.of(recipe.dataset))
+            save_summary(storage, recipe.dataset)
         storage.remove(f"{SPENT}/{recipe.dataset}")  # the next run has the full budget
-        if not recipe.caption_rules:  # `results` would still apply them
-            hide_table(storage, Tables.CAPTION_DECISIONS.of(recipe.dataset))
         catalog.write_catalog(storage)
 
 

@@ -8,6 +8,8 @@ import re
 
 from nextscale.infra.store.storage import TEMPORARY, Storage
 
+SUMMARIES = "summaries"
+"""The folder with the counts and the subset of each large dataset."""
 _NAMES = (
     r"_(table|index)\.json",
     r"_(files|pairs|units|without_media)/.+",
@@ -18,13 +20,14 @@ _NAMES = (
     r"(all|[^/]+-[0-9]{5,6}(-[0-9]+of[0-9]+)?)-[0-9a-f]{12}\.(parquet|rows)",
     r"(all|new)-[0-9a-f]{32}\.parquet",  # answers of a model
     r"[0-9a-f]{12}\.faiss",
+    r"_counts\.json|_subset-[0-9a-f]{12}\.tar",
 )
 _OWN = re.compile(rf"/({'|'.join(_NAMES)})$")
 _DOWNLOADS = re.compile(r"/[0-9a-f]{32}\.bin$")
 
 
 def is_own_file(path: str) -> bool:
-    """Return whether a file in a table, ``media``, ``responses`` or ``indexes`` is ours."""
+    """Return whether a file in a table, or in a folder such as ``media``, is ours."""
     names = _DOWNLOADS if path.startswith("media/") else _OWN
     return bool(names.search(path) or TEMPORARY.search(path))
 

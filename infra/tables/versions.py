@@ -19,10 +19,10 @@ import pyarrow.parquet as pq
 from nextscale.infra.errors import WorkspaceBusyError
 from nextscale.infra.schema import WORKSPACE
 from nextscale.infra.store.part_files import without_media
-from nextscale.infra.store.storage import Storage
+from nextscale.infra.store.storage import TEMPORARY, Storage
 from nextscale.infra.tables import leases
 from nextscale.infra.tables.names import Tables
-from nextscale.infra.tables.own_files import is_own_file
+from nextscale.infra.tables.own_files import SUMMARIES, is_own_file
 from nextscale.infra.tables.records import load_record, load_versions
 
 KEEP_DAYS = 7.0
@@ -141,6 +141,14 @@ def unused_answers(
     for path, size_bytes, modified_s in files:
         is_used = path.rpartition("/")[0] in used
         if not is_used and modified_s < now_s - keep_days * _DAY_S:
+            yield Unused(path, size_bytes)
+
+
+def unused_summaries(storage: Storage) -> Iterator[Unused]:
+    """Yield the files in `SUMMARIES` of killed runs, and those of datasets without decisions."""
+    for path, size_bytes, _ in _own_files(storage, SUMMARIES):
+        decisions = Tables.DECISIONS.of(path.split("/")[1])
+        if TEMPORARY.search(path) or not storage.exists(f"{decisions}/_table.json"):
             yield Unused(path, size_bytes)
 
 

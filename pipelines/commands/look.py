@@ -19,6 +19,7 @@ from nextscale.pipelines.commands.options import (
 )
 
 RowFormat = Literal["table", "csv", "json", "markdown", "parquet"]
+Exact = Annotated[bool, option("read all rows of a large dataset, not a subset", "--exact")]
 
 
 def stats(
@@ -32,11 +33,12 @@ def stats(
             metavar="RULE",
         ),
     ] = None,
+    exact: Exact = False,
 ) -> None:
     """Show the funnel and the distributions of a dataset."""
     from nextscale.pipelines.reports.stats import dataset_stats
 
-    print(dataset_stats(load(recipe, overrides), what_if or ()))
+    print(dataset_stats(load(recipe, overrides), what_if or (), exact))
     print_next("report", recipe, overrides=overrides)
 
 
@@ -44,6 +46,7 @@ def report(
     recipe: RecipeFile,
     overrides: Overrides = None,
     output: Annotated[str | None, output("the page (default: in the workspace)")] = None,
+    exact: Exact = False,
     codes: Annotated[
         bool, option("write only reconstructions, with each scale and statistics", "--codes")
     ] = False,
@@ -88,7 +91,7 @@ def report(
     else:
         from nextscale.pipelines.reports.report import write_report
 
-        print(write_report(dataset, output))
+        print(write_report(dataset, output, exact))
         print_next("explore", recipe, overrides=overrides)
 
 
@@ -100,11 +103,12 @@ def explore(
     mark: Annotated[str, option("name of the marks")] = "bad",
     unmarked: Annotated[bool, option("hide samples with such a mark", "--unmarked")] = False,
     port: Annotated[int, option("0: any that is free")] = 0,
+    exact: Exact = False,
 ) -> None:
     """Filter, search and mark samples on a local page."""
     from nextscale.pipelines.reports.explore.server import serve_dataset
 
-    serve_dataset(load(recipe, overrides), where or "", order or "", mark, unmarked, port)
+    serve_dataset(load(recipe, overrides), where or "", order or "", mark, unmarked, port, exact)
 
 
 def search(

@@ -16,11 +16,14 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.intervals import share_interval
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import literal
+from nextscale.infra.tables.names import Tables
 from nextscale.pipelines.decisions import snapshot
 from nextscale.pipelines.decisions.rules import check_expression
 from nextscale.pipelines.decisions.snapshot import Decided
+from nextscale.pipelines.engine.table import load_existing
 from nextscale.pipelines.pages import html
 from nextscale.pipelines.phases.fitted.marks import load_marks
+from nextscale.pipelines.phases.summary.counts import is_large
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.reports.contact_sheets import PICK_ORDER
 
@@ -78,11 +81,13 @@ def audit_dataset(
     decided = snapshot.decided(recipe.storage, recipe.dataset, recipe.sources)
     with catalog.connect(recipe.storage) as con:
         subsets = draw(con, decided, by, bad, num_samples, marks, only_kept)
+    decisions = load_existing(recipe.storage, Tables.DECISIONS.of(recipe.dataset))
+    exact = " --exact" if is_large(decisions) else ""
     for subset in subsets:
         if subset.num_judged < len(subset.items):  # the page has the same random order
             status = "status = 'kept'" if only_kept else "status <> 'failed'"
             where = f"{_subset_sql(by)} = {literal(subset.name)} AND {status}"
-            command = f"{explore} --where {shlex.quote(where)}"
+            command = f"{explore} --where {shlex.quote(where)}{exact}"
             yield f"Mark the first {len(subset.items)} samples of: {command}"
     yield from describe_audit(subsets, by)
 

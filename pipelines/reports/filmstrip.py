@@ -19,7 +19,7 @@ from nextscale.infra.video.process import VideoProcess
 from nextscale.operators.video.flow.optical_flow import Flow
 from nextscale.pipelines.pages import html
 from nextscale.pipelines.pages.templates import TEMPLATES
-from nextscale.pipelines.phases.summary.funnel import frames_of
+from nextscale.pipelines.phases.summary.counts import frames_of
 from nextscale.pipelines.phases.summary.motion_classes import class_counts
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.reports.clips import Clip, choose_clips

@@ -146,9 +146,11 @@ def _edge(
     return Edge(number(side.at), nearest("failure IS NULL"), rejected)
 
 
-def crop_section(storage: Storage, documents: TableRecord, show: Show) -> CropSection:
-    """Return the section on the strong crops in a table of documents."""
-    num_cropped, num_documents, strongest = strong_crops(storage, documents)
+def crop_section(
+    storage: Storage, documents: TableRecord, show: Show, max_parts: int = 0
+) -> CropSection:
+    """Return the section on the strong crops in a table of documents. See `strong_crops`."""
+    num_cropped, num_documents, strongest = strong_crops(storage, documents, max_parts)
     choices, uris = [], []
     for cropped, part, row in strongest:
         [segments] = storage.read_rows(documents.path(part), [row])["segments"].to_pylist()

@@ -7,7 +7,8 @@
 
 A condition that starts with the name of a rule, such as "aesthetic > 5", replaces this rule. The
 changes apply to the rules that made the decisions. The SQL of the decisions is counted instead of
-written, so the numbers are those that `nextscale curate` would give.
+written, so the numbers are those that `nextscale curate` would give. Those of a large dataset are
+estimated from its subset.
 """
 
 import re
@@ -19,10 +20,13 @@ import duckdb
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import catalog
+from nextscale.pipelines.decisions.balance import Balance, quotas
 from nextscale.pipelines.decisions.decide import Decide, decisions_sql, prepare_cuts
 from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.decisions.snapshot import Decided, decided
 from nextscale.pipelines.phases.summary import funnel
+from nextscale.pipelines.phases.summary.counts import REASON
+from nextscale.pipelines.phases.summary.subset import Subset, open_subset
 from nextscale.pipelines.recipes.recipe import Recipe
 
 MAX_TOPICS = 100
@@ -41,8 +45,7 @@ class RuleCounts:
 
     def steps(self, rules: Sequence[Rule]) -> list[tuple[str, int]]:
         """Return (step, count) as `stats.funnel` does, up to the selected samples."""
-        ends = sorted(self.ends.items(), key=lambda end: (-end[1], end[0][1] or ""))
-        steps = funnel.steps_of([rule.name for rule in rules], [(*end, n) for end, n in ends])
+        steps = funnel.steps_of([rule.name for rule in rules], self.ends)
         total = self.copies.total()
         return steps if total == self.selected.total() else [*steps, ("with copies", total)]
 
@@ -88,8 +91,7 @@ def count_outcome(con: duckdb.DuckDBPyConnection, decided: Decided, config: Deci
     outcome = RuleCounts()
     for part in decided.parts:
         rows = con.execute(
-            "SELECT status, if(starts_with(reason, 'balance:'), 'balance:', reason) AS why, "
-            "topic, count(*), sum(copies)::BIGINT "
+            f"SELECT status, {REASON} AS why, topic, count(*), sum(copies)::BIGINT "
             f"FROM ({decisions_sql(decided.storage, (part,), config, failures)}) GROUP BY ALL"
         ).fetchall()
         for status, reason, topic_name, count, copies in rows:
@@ -102,17 +104,48 @@ def count_outcome(con: duckdb.DuckDBPyConnection, decided: Decided, config: Deci
     return outcome
 
 
-def what_if_lines(recipe: Recipe, changes: Sequence[str]) -> Iterator[str]:
+def estimate_outcome(
+    con: duckdb.DuckDBPyConnection, subset: Subset, decided: Decided, config: Decide
+) -> RuleCounts:
+    """Return `count_outcome` of all rows, given the decisions of a subset."""
+    if subset.is_exact:
+        return count_outcome(con, decided, config)
+    # Caps and totals are numbers of rows, so they apply to the estimates and not to the subset.
+    balance = config.balance
+    counted = count_outcome(
+        con, decided, replace(config, balance=balance and Balance(by=balance.by))
+    )
+    ends = Counter({end: subset.estimate(count) for end, count in counted.ends.items()})
+    passed = Counter({topic: subset.estimate(count) for topic, count in counted.passed.items()})
+    selected, copies = passed.copy(), passed.copy()
+    by_topic = {topic: count for topic, count in passed.items() if topic is not None}
+    for topic, quota in quotas(balance, by_topic).items() if balance else ():
+        count = passed[topic]
+        num_more = min(round(count * quota.rate), quota.num_more or count)
+        selected[topic] = count if quota.copies else num_more
+        copies[topic] = count * quota.copies + num_more
+    ends["kept", None] = selected.total()
+    ends["rejected", "balance:"] = passed.total() - selected.total()
+    return RuleCounts(ends, passed, selected, copies)
+
+
+def what_if_lines(recipe: Recipe, changes: Sequence[str], exact: bool = False) -> Iterator[str]:
     """Yield the rules, steps and topics that change. Raises ConfigError."""
     now = decided(recipe.storage, recipe.dataset, recipe.sources, current=recipe.decide)
-    with catalog.connect(recipe.storage, views=False) as con:
-        config = change_rules(now.config, changes)
+    config = change_rules(now.config, changes)
+    with (
+        open_subset(recipe.storage, recipe.dataset, exact) as subset,
+        catalog.connect(subset.storage, views=False) as con,
+    ):
+        rows = subset.restrict(now)
         for some in (now.config, config):
-            some.check(now.columns(con))
-        before, after = (count_outcome(con, now, some) for some in (now.config, config))
+            some.check(rows.columns(con))
+        before, after = (estimate_outcome(con, subset, rows, some) for some in (now.config, config))
     yield f"dataset {recipe.dataset} in {recipe.storage.path()}"
     if now.stale:
         yield funnel.STALE
+    if not subset.is_exact:
+        yield f"All numbers are estimated from {subset}. --exact reads all."
     yield ""
     old, new = ({r.name: rule_text(r) for r in some.rules} for some in (now.config, config))
     rules = [(name, old.get(name, "-"), new.get(name, "-")) for name in _merge(old, new)]
@@ -121,10 +154,10 @@ def what_if_lines(recipe: Recipe, changes: Sequence[str]) -> Iterator[str]:
     changed = [row for row in rules if row[1] != row[2]]
     yield from funnel.text_table(("rule", "now", "what if"), changed, right=False)
     yield ""
-    yield from _steps(dict(before.steps(now.config.rules)), dict(after.steps(config.rules)))
+    yield from _steps(subset, dict(before.steps(now.config.rules)), dict(after.steps(config.rules)))
     if any(topic is not None for topic in before.passed | after.passed):
         yield ""
-        yield from _topics(before, after)
+        yield from _topics(subset, before, after)
 
 
 def rule_text(rule: Rule) -> str:
@@ -132,21 +165,23 @@ def rule_text(rule: Rule) -> str:
     return rule.expression if rule.top is None else f"top {rule.top:g} by {rule.by}"
 
 
-def _steps(before: dict[str, int], after: dict[str, int]) -> list[str]:
+def _steps(subset: Subset, before: dict[str, int], after: dict[str, int]) -> list[str]:
     rows = []
     for step in _merge(before, after):
         old, new = before.get(step, 0), after.get(step, 0)
         share = f"{new / max(after['seen'], 1):.1%}"
-        rows.append((step, f"{old:,}", f"{new:,}", f"{new - old:+,}", share))
+        change = 0 if step == "seen" else new - old  # estimates of its parts are rounded
+        difference = "+-"[change < 0] + subset.format(abs(change)).lstrip("~")
+        rows.append((step, subset.format(old), subset.format(new), difference, share))
     return funnel.text_table(("step", "now", "what if", "difference", "of seen"), rows)
 
 
-def _topics(before: RuleCounts, after: RuleCounts) -> list[str]:
+def _topics(subset: Subset, before: RuleCounts, after: RuleCounts) -> list[str]:
     topics = {topic for topic in before.passed | after.passed if topic is not None}
     order = sorted(topics, key=lambda t: (-max(before.passed[t], after.passed[t]), t))[:MAX_TOPICS]
     heads = ["topic", "passed now", "what if", "selected now", "what if"]
     counts = [before.passed, after.passed, before.selected, after.selected]
-    return funnel.text_table(heads, [(t, *(f"{c[t]:,}" for c in counts)) for t in order])
+    return funnel.text_table(heads, [(t, *(subset.format(c[t]) for c in counts)) for t in order])
 
 
 def _merge(old: Iterable[str], new: Iterable[str]) -> list[str]:

@@ -32,6 +32,11 @@ class DatasetPart:
         return f"{part}{slice_}"
 
 
+def slice_of(id_: str, num_slices: int) -> int:
+    """Return the slice of a sample, given the id of its group, or else its own."""
+    return int(id_[:8], 16) * num_slices >> 32
+
+
 def dataset_parts(
     sources: tuple[Source, ...], samples: tuple[TableRecord, ...], slice_rows: int = 0
 ) -> tuple[DatasetPart, ...]:

@@ -12,6 +12,7 @@ from nextscale.infra.tables.versions import (
     unused_answers,
     unused_files,
     unused_media,
+    unused_summaries,
 )
 from nextscale.pipelines.recipes.built_in import is_recipe
 from nextscale.pipelines.recipes.kinds import check_kind
@@ -53,6 +54,7 @@ def _collect(
     unused = {table: list(unused_files(storage, table, days, now_s)) for table in tables}
     unused["media"] = list(unused_media(storage, days, now_s))
     unused["responses"] = list(unused_answers(storage, tables, days, now_s))
+    unused["summaries"] = list(unused_summaries(storage))
     total = 0
     for table, files in unused.items():
         size_bytes = sum(file.size_bytes for file in files)

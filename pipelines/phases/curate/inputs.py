@@ -24,7 +24,7 @@ from nextscale.pipelines.decisions.columns import EMBEDDING
 from nextscale.pipelines.decisions.values import value_sql
 from nextscale.pipelines.engine.phase_spec import InputPart
 from nextscale.pipelines.engine.row_inputs import FILE_VERSION, row_versions, text_digests
-from nextscale.pipelines.sources.parts import DatasetPart
+from nextscale.pipelines.sources.parts import DatasetPart, slice_of
 from nextscale.pipelines.sources.read import load_order, read_media
 from nextscale.pipelines.sources.source import Source
 from nextscale.tokenize_offline.extract_codes import KNOWN_IMAGES
@@ -222,7 +222,7 @@ class KeptInput:
         if place.slices > 1:
             # All turns of a conversation are in one slice.
             ids = pc.coalesce(rows["group"], rows["sample_id"]).to_pylist()
-            in_slice = [int(id_[:8], 16) * place.slices >> 32 == place.slice for id_ in ids]
+            in_slice = [slice_of(id_, place.slices) == place.slice for id_ in ids]
             rows = rows.filter(pa.array(in_slice, pa.bool_()))
         if self.captions is not None:
             rows = self._with_captions(storage, place.index, rows)

@@ -1,9 +1,10 @@
-"""``nextscale stats RECIPE``: what happened to every sample, and how the scores are distributed.
+"""The funnel of a dataset: what happened to every sample, and how the scores are distributed.
 
 DuckDB computes all aggregates, so that no table is loaded.
 """
 
-from collections.abc import Iterator, Sequence
+from collections import Counter
+from collections.abc import Sequence
 from contextlib import nullcontext
 from typing import NamedTuple
 
@@ -11,17 +12,21 @@ import duckdb
 import pyarrow as pa
 
 from nextscale.infra.sql import catalog
-from nextscale.infra.sql.queries import literal, quote, scan
-from nextscale.infra.sql.results import is_rejection
+from nextscale.infra.sql.queries import quote, scan
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.decisions import snapshot
 from nextscale.pipelines.decisions.snapshot import Decided
-from nextscale.pipelines.pages.charts import number
-from nextscale.pipelines.phases.summary.motion_classes import class_counts
-from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.phases.summary.counts import (
+    count_parts,
+    count_rows,
+    is_large,
+    lost_sql,
+    outcome_tables,
+    tokens_of,
+)
 
 NOT_SAMPLES = ("frames ", "tokens ", "packs ")
 """Prefixes of funnel steps that do not count samples."""
@@ -62,20 +67,37 @@ def funnel(
     packs. Raises ConfigError without decisions.
     """
     rules = [rule.name for rule in snapshot.rules(storage, dataset)]
-    [decisions] = _tables(storage, "decisions", dataset)
-    with nullcontext(con) if con else catalog.connect(storage, views=False) as con:
-        ends = con.execute(
-            "SELECT status, reason, count(*) AS n "
-            f"FROM {scan(storage, decisions)} GROUP BY ALL ORDER BY n DESC, reason"
-        ).fetchall()
-        steps = steps_of(rules, ends)
-        return steps + _later_steps(con, storage, dataset, steps[-1][1])
+    outcomes = outcome_tables(storage, dataset)
+    if is_large(outcomes[0]):
+        parts = [part.counts for part in count_parts(storage, outcomes)]
+    else:
+        with nullcontext(con) if con else catalog.connect(storage, views=False) as con:
+            parts = [count_rows(con, storage, outcomes)]
+    ends, totals = Counter[tuple[str, str | None]](), Counter[str]()
+    lost, first_table = Counter[str](), dict[str, int]()
+    for counts in parts:
+        ends.update({(status, reason): count for status, reason, count in counts.ends})
+        totals.update(counts.totals)
+        for step, number, count in counts.lost:
+            lost[step] += count
+            first_table[step] = min(number, first_table.get(step, number))
+    steps = steps_of(rules, ends)
+    num_kept = steps[-1][1] - lost.total()
+    steps += sorted(lost.items(), key=lambda step: (first_table[step[0]], -step[1], step[0]))
+    steps.append(("kept", num_kept))
+    for record in outcomes:
+        if Tables.DOCUMENTS.includes(record.table):
+            steps.append(("documents", record.num_rows - record.num_failed))
+        elif (step := record.table.replace("/", " ", 1)).startswith(NOT_SAMPLES):
+            steps.append((step, totals[record.table]))
+    return steps + [(p.table.replace("/", " ", 1), p.num_rows) for p in packs_of(storage, dataset)]
 
 
 def steps_of(
-    rules: Sequence[str], ends: Sequence[tuple[str, str | None, int]]
+    rules: Sequence[str], counts: Counter[tuple[str, str | None]]
 ) -> list[tuple[str, int]]:
-    """Return the steps up to ``selected`` from (status, reason, count), the highest count first."""
+    """Return the steps up to ``selected``, given the number of samples by status and reason."""
+    ends = sorted(((*end, n) for end, n in counts.items()), key=lambda e: (-e[2], e[1] or ""))
     steps = [("seen", sum(count for *_, count in ends))]
     steps += [(f"failed {reason}", n) for status, reason, n in ends if status == "failed"]
     rejected = {reason or "": n for status, reason, n in ends if status == "rejected"}
@@ -91,47 +113,8 @@ def steps_of(
 
 
 def lost_later(storage: Storage, dataset: str) -> str:
-    """Return the query for samples that the decisions select, but that are not kept.
-
-    Its columns are sample_id, status, reason, and the ``place`` and the ``number`` of the first
-    table that has lost the sample. Unlike the view `results`, it does not join complete tables.
-    """
-    captions, judged, documents = (
-        _tables(storage, kind, dataset) for kind in ("captions", "caption_decisions", "documents")
-    )
-    # Documents contain the errors of frames and captions. If captions were judged, the failed ones
-    # do not become documents. Tokens may be those of other documents, such as of another level.
-    tables = [
-        *([] if documents else frames_of(storage, dataset)),
-        *(captions if judged or not documents else []),
-        *judged,
-        *documents,
-        *(r for r in tokens_of(storage, dataset) if not any(map(r.has_other_settings, documents))),
-    ]
-    selects = [
-        "SELECT '' AS sample_id, '' AS status, '' AS reason, '' AS place, 0 AS number WHERE false"
-    ]
-    for index, record in enumerate(tables):
-        place = literal(record.table if Tables.TOKENS.includes(record.table) else "later")
-        if record in judged and record.parts:
-            values, is_lost = "sample_id, status, reason", "status = 'rejected'"
-        elif record.num_failed:
-            id_ = "unnest(sample_ids)" if record.key == "doc_id" else "sample_id"
-            status = f"if({is_rejection('error')}, 'rejected', 'failed')"
-            values, is_lost = f"{id_}, {status}, error.stage || ':' || error.type", "error NOTNULL"
-        else:
-            continue
-        selects.append(
-            f"SELECT {values}, {place}, {index} FROM {scan(storage, record)} WHERE {is_lost}"
-        )
-    if len(selects) == 1:
-        return selects[0]
-    [decisions] = _tables(storage, "decisions", dataset)
-    return (
-        f"SELECT DISTINCT ON (sample_id) * FROM ({' UNION ALL '.join(selects)}) "
-        f"SEMI JOIN (FROM {scan(storage, decisions)} WHERE status = 'kept') USING (sample_id) "
-        "ORDER BY number"
-    )
+    """Return `lost_sql` of a dataset."""
+    return lost_sql(storage, outcome_tables(storage, dataset))
 
 
 def is_kept(storage: Storage, dataset: str) -> str:
@@ -140,49 +123,9 @@ def is_kept(storage: Storage, dataset: str) -> str:
     return f"(status = 'kept' AND sample_id NOT IN ({lost}))"
 
 
-def _later_steps(
-    con: duckdb.DuckDBPyConnection, storage: Storage, dataset: str, num_selected: int
-) -> list[tuple[str, int]]:
-    """Return the steps after the decisions."""
-    steps: list[tuple[str, int]] = con.execute(
-        "SELECT concat_ws(' ', status, place, reason) AS step, count(*) AS n "
-        f"FROM ({lost_later(storage, dataset)}) GROUP BY step ORDER BY min(number), n DESC, step"
-    ).fetchall()
-    steps.append(("kept", num_selected - sum(count for _, count in steps)))
-
-    def add_total(record: TableRecord, column: str) -> None:
-        table_scan = scan(storage, record)
-        [(total,)] = con.execute(f"SELECT coalesce(sum({column}), 0) FROM {table_scan}").fetchall()
-        steps.append((record.table.replace("/", " ", 1), int(total)))
-
-    for record in frames_of(storage, dataset):
-        add_total(record, "num_kept")
-    for record in _tables(storage, "documents", dataset):
-        steps.append(("documents", record.num_rows - record.num_failed))
-    for record in tokens_of(storage, dataset):
-        add_total(record, "if(error IS NULL, num_tokens, 0)")
-    return steps + [(p.table.replace("/", " ", 1), p.num_rows) for p in packs_of(storage, dataset)]
-
-
 def _tables(storage: Storage, kind: str, dataset: str) -> list[TableRecord]:
     record = records.load_record(storage, Tables(kind).of(dataset))
     return [] if record is None else [record]
-
-
-def frames_of(storage: Storage, dataset: str) -> list[TableRecord]:
-    """Return the tables ``frames/<dataset>-<level>``, the lowest level first."""
-    return _by_level(storage, "frames", dataset)
-
-
-def tokens_of(storage: Storage, dataset: str) -> list[TableRecord]:
-    """Return the tables ``tokens/<dataset>-<level>`` without noise variants."""
-    return _by_level(storage, "tokens", dataset)
-
-
-def _by_level(storage: Storage, kind: str, dataset: str) -> list[TableRecord]:
-    names = [name.rpartition("-") for name in storage.names(kind)]
-    levels = [int(level) for name, _, level in names if name == dataset and level.isdigit()]
-    return [r for level in sorted(levels) for r in _tables(storage, kind, f"{dataset}-{level}")]
 
 
 def packs_of(storage: Storage, dataset: str) -> list[TableRecord]:
@@ -234,47 +177,6 @@ def topics(con: duckdb.DuckDBPyConnection, decided: Decided) -> list[TopicCount]
         "GROUP BY topic ORDER BY passed DESC, topic LIMIT 100"
     ).fetchall()
     return [TopicCount(*row) for row in counts]
-
-
-def stats_lines(recipe: Recipe) -> Iterator[str]:
-    """Yield the funnel, distributions, meaning of all scores, and topics. Raises ConfigError."""
-    storage = recipe.storage
-    decided = snapshot.decided(storage, recipe.dataset, recipe.sources, current=recipe.decide)
-    yield f"dataset {recipe.dataset} in {storage.path()}"
-    if decided.stale:
-        yield STALE
-    yield ""
-    with catalog.connect(storage, views=False) as con:
-        yield from funnel_lines(funnel(storage, recipe.dataset, con))
-        scores, topic_counts = distributions(con, decided), topics(con, decided)
-    yield ""
-    yield from text_table(
-        ("score", "min", *(f"~{q:.0%}" for q in QUANTILES), "max", "missing"),
-        [
-            (name, *map(number, (low, *(quantiles or (None,) * 5), high)), f"{missing:,}")
-            for name, low, quantiles, high, missing in scores
-        ],
-    )
-    groups = decided.parts[0].groups if decided.parts else ()
-    columns = [column for group in groups for column in group.metadata.get("columns", ())]
-    if columns:
-        yield ""
-        yield from text_table(("score", "type", "unit", "meaning"), columns, right=False)
-    for record in frames_of(storage, recipe.dataset):
-        yield ""
-        yield from text_table(
-            (record.table, "candidates", "kept", "share kept"),
-            [
-                (c.class_, f"{c.candidates:,}", f"{c.kept:,}", f"{c.kept / c.candidates:.1%}")
-                for c in class_counts(storage, record)
-            ],
-        )
-    if topic_counts:
-        yield ""
-        yield from text_table(
-            ("topic", "passed the rules", "selected", "kept", "copies"),
-            [(topic, *(f"{n:,}" for n in counts)) for topic, *counts in topic_counts],
-        )
 
 
 def funnel_lines(steps: Sequence[tuple[str, int]]) -> list[str]:

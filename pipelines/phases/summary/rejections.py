@@ -10,8 +10,10 @@ from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.records import load_record
 from nextscale.pipelines.decisions import snapshot
 from nextscale.pipelines.engine.table import load_existing
+from nextscale.pipelines.phases.summary.counts import tokens_of
 from nextscale.pipelines.phases.summary.crops import STRONG_CROP, strong_crops
-from nextscale.pipelines.phases.summary.funnel import funnel, tokens_of
+from nextscale.pipelines.phases.summary.funnel import funnel
+from nextscale.pipelines.phases.summary.subset import Subset, open_subset
 from nextscale.pipelines.recipes.recipe import Recipe
 
 """Exit status of a command that keeps no sample, unless the user passes --allow-empty."""
@@ -57,14 +59,20 @@ def loss_lines(recipe: Recipe) -> list[str]:
 
     Without any document, also return the most frequent reason.
     """
+    with open_subset(recipe.storage, recipe.dataset) as subset:
+        return _loss_lines(recipe, subset)
+
+
+def _loss_lines(recipe: Recipe, subset: Subset) -> list[str]:
     storage, dataset = recipe.storage, recipe.dataset
     steps = funnel(storage, dataset)
     num_seen, num_kept, num_documents = steps[0][1], dict(steps)["kept"], count_kept(recipe)
     in_words = f"{num_kept:,} of {num_seen:,} samples kept, documents: {num_documents:,}"
     lines = [f"{dataset}: {in_words}" if num_documents else f"no sample of {dataset} was kept"]
-    lines += _image_losses(recipe) if "page_images" in recipe.media_columns else []
+    lines += _image_losses(recipe, subset) if "page_images" in recipe.media_columns else []
     lines += _archive_losses(recipe)
-    lines += _missing_texts(recipe) if num_documents and recipe.medium.with_captioner else []
+    if num_documents and recipe.medium.with_captioner:
+        lines += _missing_texts(recipe, subset)
     lines += _crop_lines(recipe)
     num_selected = dict(steps)["selected"]
     decided = steps.index(("selected", num_selected))
@@ -81,7 +89,9 @@ def loss_lines(recipe: Recipe) -> list[str]:
     frequent = [loss for loss in losses if loss[0] > loss[1][0] / 2]
     for count, (total, samples), match in frequent or losses[: 0 if num_documents else 1]:
         status, reason = match.groups()
-        key, message = _example(storage, dataset, reason)
+        example = _example(subset.examples, dataset, reason) or _example(storage, dataset, reason)
+        assert example is not None, f"no sample of {dataset} has the reason {reason}"
+        key, message = example
         lines.append(f"{count:,} of {total:,} {samples} of {dataset} {status}: {reason}")
         lines.append(f"  example: {key}" + (f" ({message[:MAX_MESSAGE]})" if message else ""))
         lines.append(f"  fix: {_fix(recipe, status, reason, key)}")
@@ -107,9 +117,9 @@ def _rule_lines(recipe: Recipe, steps: dict[str, int], num_seen: int) -> list[st
     return lines
 
 
-def _missing_texts(recipe: Recipe) -> Iterator[str]:
+def _missing_texts(recipe: Recipe, subset: Subset) -> Iterator[str]:
     """Yield how many documents have no caption or transitions, because this does not fail them."""
-    storage = recipe.storage
+    storage = subset.storage
     captions = load_existing(storage, Tables.CAPTIONS.of(recipe.dataset))
     documents = load_existing(storage, Tables.DOCUMENTS.of(recipe.dataset))
     with catalog.connect(storage, views=False) as con:
@@ -120,9 +130,14 @@ def _missing_texts(recipe: Recipe) -> Iterator[str]:
         ).fetchall()
     if count:
         yield (
-            f"{count:,} of {count_kept(recipe):,} documents of {recipe.dataset} have no given or "
-            f"generated text: for a model to write it, {recipe.medium.with_captioner}"
+            f"{subset.format(subset.estimate(count))} of {count_kept(recipe):,} documents of "
+            f"{recipe.dataset} have no given or generated text{_estimated(subset)}: for a model to "
+            f"write it, {recipe.medium.with_captioner}"
         )
+
+
+def _estimated(subset: Subset) -> str:
+    return "" if subset.is_exact else f" (estimated from {subset})"
 
 
 def _crop_lines(recipe: Recipe) -> list[str]:
@@ -151,16 +166,17 @@ def _archive_losses(recipe: Recipe) -> Iterator[str]:
                     yield f"images of {source.name} are missing: {error['message'][:MAX_MESSAGE]}"
 
 
-def _image_losses(recipe: Recipe) -> list[str]:
+def _image_losses(recipe: Recipe, subset: Subset) -> list[str]:
     """Return why most images of web documents were lost, because this does not fail a document."""
-    with catalog.connect(recipe.storage, query="scores") as con:
+    with catalog.connect(subset.storage, query="scores") as con:
         rows = con.execute(
             "SELECT i.reason, any_value(i.name), count(*) AS n, sum(n) OVER () FROM "
             "(SELECT unnest(images) AS i FROM scores WHERE list_contains(?, source)) GROUP BY 1",
             [[source.name for source in recipe.sources]],
         ).fetchall()
     return [
-        f"{count:,} of {total:,} images in documents of {recipe.dataset} rejected: {reason}\n"
+        f"{subset.format(subset.estimate(count))} of {subset.format(subset.estimate(total))} "
+        f"images in documents of {recipe.dataset} rejected{_estimated(subset)}: {reason}\n"
         f"  example: {name[:MAX_MESSAGE]}\n"
         f"  fix: {_FIXES.get(reason, 'change the limits of `web_images`')}"
         for reason, name, count, total in rows
@@ -168,7 +184,7 @@ def _image_losses(recipe: Recipe) -> list[str]:
     ]
 
 
-def _example(storage: Storage, dataset: str, reason: str) -> tuple[str, str | None]:
+def _example(storage: Storage, dataset: str, reason: str) -> tuple[str, str | None] | None:
     """Return the key of a sample that was lost for a reason, and the message of its error."""
     decided = "sample_id", "if(starts_with(reason, 'balance:'), 'balance', reason)"
     error = "error.stage || ':' || error.type"
@@ -186,7 +202,7 @@ def _example(storage: Storage, dataset: str, reason: str) -> tuple[str, str | No
                 sql = "SELECT key, failed_message FROM results WHERE (dataset, sample_id) = (?, ?)"
                 [(key, message)] = con.execute(sql, [dataset, *samples[0]]).fetchall()
                 return key, message
-    raise AssertionError(f"no sample of {dataset} has the reason {reason}")
+    return None
 
 
 def _fix(recipe: Recipe, status: str, reason: str, key: str) -> str:

@@ -107,12 +107,13 @@ def serve_dataset(
     mark: str = "bad",
     unmarked: bool = False,
     port: int = 0,
+    exact: bool = False,
 ) -> None:
     """Print the address of the page, and serve it until Ctrl-C. Raises ConfigError.
 
     The arguments choose the samples that the page shows first. The port 0 is any that is free.
     """
-    first = GridQuery(where, order=order, mark=mark, unmarked="1" if unmarked else "")
+    first = GridQuery(where, order=order, mark=mark, unmarked="1" * unmarked, exact="1" * exact)
     with closing(Explorer(recipe)) as explorer:
         explorer.grid(first)  # raises ConfigError for invalid options
         server, address = create_server(explorer, port)

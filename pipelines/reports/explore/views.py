@@ -2,13 +2,14 @@
 
 import json
 import re
-import tempfile
 from collections.abc import Mapping
+from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any, NamedTuple
 from urllib.parse import urlencode
 
+import duckdb
 import pyarrow as pa
 
 from nextscale.infra.errors import ConfigError
@@ -19,8 +20,10 @@ from nextscale.operators.embeddings.learned import NAME
 from nextscale.pipelines.decisions import snapshot
 from nextscale.pipelines.decisions.rules import check_expression
 from nextscale.pipelines.decisions.values import value_sql
+from nextscale.pipelines.engine.temporary_folder import temporary_folder
 from nextscale.pipelines.pages.charts import BarChart, bar_chart, histogram
 from nextscale.pipelines.phases.fitted.marks import load_marks, save_marks
+from nextscale.pipelines.phases.summary.subset import Subset, open_subset
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.reports import coverage
 from nextscale.pipelines.reports.contact_sheets import (
@@ -37,6 +40,7 @@ from nextscale.pipelines.reports.search.search import Searcher
 
 PAGE_SAMPLES, MAX_PAGE = 48, 200
 _MAX_CHARTS, _MAX_CHART_ROWS = 12, 200_000
+_MIN_FOR_ESTIMATE = 10  # samples of a subset
 
 
 @dataclass(frozen=True)
@@ -50,6 +54,7 @@ class GridQuery:
     mark: str = "bad"  # the name of the marks
     unmarked: str = ""  # not empty: only samples without such a mark
     page: int = 0
+    exact: str = ""  # not empty: all samples of a large dataset, instead of its subset
 
     def link(self, **changes: Any) -> str:
         """Return the address of another selection, on its first page."""
@@ -77,22 +82,58 @@ class Filter(NamedTuple):
     links: list[str]
 
 
+class _Rows(NamedTuple):
+    """A database with the views of a subset, and its samples in the table ``explored``."""
+
+    subset: Subset
+    con: duckdb.DuckDBPyConnection
+    clusters: list[coverage.Coverage]
+
+
 class Explorer:
-    """A dataset as it was at the start. It is not thread-safe. Methods raise ConfigError."""
+    """A dataset as it was at the start. It is not thread-safe. Methods raise ConfigError.
+
+    It shows the subset of a large dataset, and reads all rows when a query first needs them.
+    """
 
     def __init__(self, recipe: Recipe) -> None:
-        self.recipe, storage = recipe, recipe.storage
-        decided = snapshot.decided(storage, recipe.dataset, recipe.sources)
-        self._folder = tempfile.TemporaryDirectory(prefix="nextscale-")
-        self._con = con = catalog.connect(storage, database=f"{self._folder.name}/explore.duckdb")
+        self.recipe = recipe
+        self._decided = snapshot.decided(recipe.storage, recipe.dataset, recipe.sources)
+        self._resources = ExitStack()
+        self._first = self._rows = self._load(exact=False)
+        self._all = self._first if self._first.subset.is_exact else None
+        self.columns = columns_of(self._con, "FROM explored")
+        rows = self._first.subset.restrict(self._decided, with_examples=True)
+        self._rule_columns = rows.columns(self._con)
+
+    def _load(self, exact: bool) -> _Rows:
+        enter, recipe = self._resources.enter_context, self.recipe
+        subset = enter(open_subset(recipe.storage, recipe.dataset, exact))
+        database = f"{enter(temporary_folder('explore'))}/explore.duckdb"
+        con = enter(catalog.connect(subset.examples, database=database))
         # A copy, because joining all tables for each page would take too long.
-        con.execute(f"CREATE TABLE explored AS {samples_sql(con, decided)}")
-        self.columns, self._rule_columns = columns_of(con, "FROM explored"), decided.columns(con)
-        self.clusters = coverage.cluster_coverage(con, decided)
+        rows = samples_sql(con, subset.restrict(self._decided, with_examples=True))
+        con.execute(f"CREATE TABLE explored AS {rows}")
+        with catalog.connect(subset.storage, query="decisions clusters") as random:
+            clusters = coverage.cluster_coverage(random, subset.restrict(self._decided))
+        return _Rows(subset, con, clusters)
 
     def close(self) -> None:
-        self._con.close()
-        self._folder.cleanup()
+        self._resources.close()
+
+    @property
+    def _con(self) -> duckdb.DuckDBPyConnection:
+        """The database of the last grid."""
+        return self._rows.con
+
+    @property
+    def _widest(self) -> duckdb.DuckDBPyConnection:
+        """The database that has the samples of all grids so far."""
+        return (self._all or self._first).con
+
+    @property
+    def clusters(self) -> list[coverage.Coverage]:
+        return self._rows.clusters
 
     @cached_property
     def _searcher(self) -> Searcher:
@@ -103,7 +144,10 @@ class Explorer:
         _check_name(selection.mark)
         if not 0 <= selection.page <= MAX_PAGE:
             raise ConfigError(f"page is {selection.page}: use 0 to {MAX_PAGE}, and a condition")
-        con, recipe = self._con, self.recipe
+        if selection.exact and self._all is None:
+            self._all = self._load(exact=True)
+        self._rows = self._all if self._all and selection.exact else self._first
+        con, recipe, subset = self._con, self.recipe, self._rows.subset
         marks = load_marks(recipe.storage, recipe.dataset, selection.mark)
         con.register("marked", pa.table({"sample_id": pa.array(marks.keys(), pa.string())}))
         rows = f"FROM explored WHERE {condition_sql(selection.where, self.columns, 'where')}"
@@ -123,14 +167,20 @@ class Explorer:
             previews(con, recipe.sources, recipe.dataset, chosen, recipe.blocklist),
             strict=True,
         )
-        [(total,)] = con.execute(f"SELECT count(*) FROM ({rows})").fetchall()
+        is_random = f"sample_id < '{subset.below}'"  # the examples would distort statistics
+        [(total, num_random)] = con.execute(
+            f"SELECT count(*), count(*) FILTER ({is_random}) FROM ({rows})"
+        ).fetchall()
         return {
             "tiles": [
                 Tile(i, outcomes[i], marks.get(i), view) for i, view in shown if i in outcomes
             ],
             "total": total,
+            "subset": None if subset.is_exact else str(subset),
+            "estimate": num_random >= _MIN_FOR_ESTIMATE
+            and subset.format(subset.estimate(num_random)),
             "has_more": total > (selection.page + 1) * PAGE_SAMPLES,
-            "filters": self._filters(rows, selection),
+            "filters": self._filters(f"{rows} AND {is_random}", selection),
             "rule": self._rule(selection.where),
         }
 
@@ -143,7 +193,7 @@ class Explorer:
                 if selection.text
                 else searcher.vector_of(selection.like)
             )
-            if selection.where or selection.unmarked:
+            if selection.where or selection.unmarked or not self._rows.subset.is_exact:
                 ids = self._con.sql(f"SELECT sample_id FROM ({rows})").to_arrow_table()
                 allowed = ids[0].combine_chunks()
             matches = (
@@ -233,7 +283,7 @@ class Explorer:
         recipe = self.recipe
         lines = list(explain(recipe.storage, sample_id, recipe.dataset))
         rows = read_samples(
-            self._con, recipe.sources, recipe.dataset, [sample_id], recipe.blocklist
+            self._widest, recipe.sources, recipe.dataset, [sample_id], recipe.blocklist
         )
         has_images = recipe.medium.is_image
         return {
@@ -249,7 +299,7 @@ class Explorer:
             "SELECT sample_id FROM explored WHERE sample_id IN (SELECT unnest(?::VARCHAR[]))",
         )
         with leases.use_workspace(storage):
-            known = {id_ for (id_,) in self._con.execute(query, [list(values)]).fetchall()}
+            known = {id_ for (id_,) in self._widest.execute(query, [list(values)]).fetchall()}
             if unknown := values.keys() - (known - forgotten.find(storage, known)):
                 raise ConfigError(f"the dataset has no sample {min(unknown)}: start the page again")
             save_marks(storage, self.recipe.dataset, name, values)

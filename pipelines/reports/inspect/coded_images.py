@@ -1,7 +1,7 @@
 """Images of a table of tokens: their codes, their originals, and images decoded from the codes."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import duckdb
@@ -16,6 +16,8 @@ from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import literal, scan
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
+from nextscale.pipelines.phases.summary.counts import is_large
+from nextscale.pipelines.phases.summary.subset import spread
 from nextscale.tokenize_offline.codes import decode, per_scale, read_stored
 from nextscale.tokenize_offline.protocol import Network
 from nextscale.tokenize_offline.training.evaluation import mse, psnr_db
@@ -24,6 +26,7 @@ Ints = NDArray[np.int64]
 Decibels = NDArray[np.float64]
 
 TEXT_CHARACTERS = 300
+MAX_PARTS = 16  # of a large table, from which random images are chosen
 MAX_DOCUMENTS = 200  # their images are held in memory, and in the page
 
 
@@ -84,6 +87,12 @@ def find_images(
     Each id selects at most ``num_documents`` documents. Raises ConfigError if an id does not match
     any image, or if the documents have changed since they were tokenized.
     """
+    if not ids and is_large(tokens):
+        with_images = [part for part in tokens.parts if part.num_rows > part.num_failed]
+        tokens = replace(tokens, parts=tuple(spread(with_images, MAX_PARTS)) or tokens.parts)
+        origins = {part.origin for part in tokens.parts}
+        parts = tuple(part for part in documents.parts if part.origin in origins)
+        documents = replace(documents, parts=parts or documents.parts)
     with catalog.connect(storage, views=False) as con:
         table_scan = scan(storage, tokens)
         doc_ids = {

@@ -19,7 +19,7 @@ from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import TEMPORARY, Storage
 from nextscale.infra.tables import forgotten, leases
 from nextscale.infra.tables.names import Tables, parse_table
-from nextscale.infra.tables.own_files import own_files
+from nextscale.infra.tables.own_files import SUMMARIES, own_files
 from nextscale.infra.tables.records import load_record
 from nextscale.operators.vlm.stored_answers import ANSWERS
 from nextscale.pipelines.engine.id_search import Rows, drop_rows
@@ -31,6 +31,7 @@ from nextscale.pipelines.phases.pack.purge_packs import (
     purge_packs,
     unfinished_files,
 )
+from nextscale.pipelines.phases.summary.subset import stored_subsets
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.reports.search import index
 from nextscale.pipelines.sources.selection import is_in_source
@@ -272,13 +273,15 @@ def _derived_files(storage: Storage, removal: Removal) -> Iterator[tuple[str, st
     for table in catalog.table_paths(storage, {Tables.PACKS}):
         for path in unfinished_files(storage, table, removal.documents):
             yield path, "unfinished packs of a killed run"
+    for path in stored_subsets(storage):
+        yield path, "subset for reports, which the next run writes again"
     in_root = [path for path, _, _ in storage.find(is_deep=False)]
     for path in in_root:
         if path.endswith(".html") and is_own_page(storage, path):
             yield path, "page, which its command can write again"
     # Not in all folders, because another workspace may be below this one.
     kinds = {parse_table(table).kind for table in catalog.table_paths(storage)}
-    folders = (*sorted(kinds), "media", ANSWERS, EXPORTS)
+    folders = (*sorted(kinds), "media", ANSWERS, EXPORTS, SUMMARIES)
     paths = (path for folder in folders for path, _, _ in storage.find(folder))
     for path in filter(TEMPORARY.search, (*in_root, *paths)):
         yield path, "temporary file of a killed run"

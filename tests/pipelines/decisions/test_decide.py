@@ -15,13 +15,14 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from nextscale.infra.schema import DECISIONS, ERROR, SAMPLES, sample_id, uniform
+from nextscale.infra.schema import DECISIONS, DUPLICATES, ERROR, SAMPLES, sample_id, uniform
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import Part, TableRecord, load_record
 from nextscale.pipelines.decisions.balance import Balance
 from nextscale.pipelines.decisions.columns import ScoredPart
 from nextscale.pipelines.decisions.decide import Decide, Decision, changed_cuts, decide
 from nextscale.pipelines.decisions.rules import Rule
+from nextscale.pipelines.engine.whole_table import WholeTable
 from nextscale.pipelines.sources.parts import dataset_parts
 from nextscale.pipelines.sources.source import Source
 
@@ -392,3 +393,55 @@ def test_a_note_about_a_topic_without_rows(
     output = capsys.readouterr().err
     assert "balance names the topic `cars`, which no kept row of decisions/d has" in output
     assert "`cats`" not in output
+
+
+@pytest.mark.parametrize(
+    ("rule", "computed"),
+    [
+        (Rule(name="r", keep="clarity > 0.2"), [2]),
+        (Rule(name="r", keep='NOT "Exact_Duplicate"'), [1, 2]),
+        (Rule(name="r", keep="exact_group_size < 2"), [0, 1, 2]),
+        (Rule(name="r", top=0.5, by="clarity"), [2]),  # the same row is the last that passes
+        (Rule(name="r", top=0.8, by="clarity"), [0, 1, 2]),
+    ],
+)
+@pytest.mark.parametrize("min_parts", [0, 32])
+def test_growth_decides_only_parts_whose_columns_have_changed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, rule: Rule, computed: list[int], min_parts: int
+) -> None:
+    """The third part has a copy of a row of the first, and replaces a row of the second."""
+    rows = make_rows(1, 60, "a")
+    first, second = rows[0]["sample_id"], rows[20]["sample_id"]
+
+    def update(folder: Path, count: int) -> list[pa.Table]:
+        storage = Storage(str(folder))
+        samples, *groups = (
+            dataclasses.replace(
+                r, parts=tuple(dataclasses.replace(p, version="v") for p in r.parts)
+            )
+            for r in store(storage, rows[:count], "a", 20)
+        )
+        parts = []
+        for start in range(0, count, 20):
+            ids = [row["sample_id"] for row in rows[start : start + 20]]
+            sizes = [1 + (count > 40 and id_ in (first, second)) for id_ in ids]
+            is_best = [count == 40 or id_ != second for id_ in ids]
+            table = pa.table([ids, ids, is_best, sizes, sizes], DUPLICATES.names)
+            file = f"{start}-{count}.parquet"
+            version = storage.write_part(
+                f"duplicates/d/exact/{file}", table, DUPLICATES, "sample_id"
+            )
+            parts.append(Part(file, 20, version=version))
+        duplicates = TableRecord("duplicates/d/exact", "", "", "sample_id", tuple(parts))
+        places = dataset_parts((Source(name="a", kind="folder", path="x"),), (samples,))
+        scored = tuple(ScoredPart(place, tuple(groups), (duplicates,)) for place in places)
+        record = decide(storage, Decision("d", scored, Decide(rules=(rule,))))
+        return [storage.read_table(record.path(n)) for n in range(len(record.parts))]
+
+    update(tmp_path / "grown", 40)
+    origins, write = [], WholeTable.write
+    monkeypatch.setattr(WholeTable, "write", lambda s, o, c: origins.append(o) or write(s, o, c))
+    monkeypatch.setattr("nextscale.pipelines.decisions.decide.MIN_PARTS_FOR_TASKS", min_parts)
+    grown = update(tmp_path / "grown", 60)
+    assert origins == [f"a/{number:05d}" for number in computed]
+    assert grown == update(tmp_path / "fresh", 60)

@@ -23,6 +23,7 @@ from nextscale.pipelines.phases.tokenize import token_phases
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.recipes.texts import TextRecipe
 from nextscale.pipelines.reports.report import write_report
+from nextscale.pipelines.reports.stats import stats_lines
 from nextscale.pipelines.run import check, compare_recipe
 from nextscale.tokenize_offline import text
 from tests.pipelines.conftest import this_process
@@ -218,7 +219,7 @@ def test_stats_and_report_of_texts(local: TextRecipe) -> None:
     assert (steps["seen"], steps["selected"], steps["kept"]) == (46, 33, 32)
     assert steps["documents"] == 32
     assert steps["failed later documents:no_response"] == 1
-    output = "\n".join(funnel.stats_lines(local))
+    output = "\n".join(stats_lines(local))
     assert "num_words" in output
     assert "language_score" in output
     page = Path(write_report(local)).read_text()

@@ -17,16 +17,16 @@ from nextscale.infra.tables.records import TableRecord, save_record
 from nextscale.pipelines.decisions.decide import Decide
 from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.decisions.snapshot import decided
+from nextscale.pipelines.phases.summary.counts import frames_of
 from nextscale.pipelines.phases.summary.funnel import (
     STALE,
     distributions,
-    frames_of,
     funnel,
-    stats_lines,
     text_table,
     topics,
 )
 from nextscale.pipelines.recipes.recipe import Recipe, ScoreGroup
+from nextscale.pipelines.reports.stats import stats_lines
 
 
 def test_every_sample_is_counted_once(curated: Recipe, mixed_photos: Path) -> None:
