@@ -1,54 +1,50 @@
 """Find pairs of images with similar embeddings, in tables of any size.
 
-The search uses an inverted-file index (faiss) whose clusters are divided into groups. Each task
-holds one part of the embeddings or one group:
+The index is an inverted file: k-means clusters a sample of the embeddings, and each row is stored
+in its nearest cluster. A new row is compared with the rows of several near clusters.
 
-    train    cluster a sample of the embeddings (k-means)
-    divide   for each part: copy each row to the groups that contain its nearest clusters
-    search   for each group: compare each row with the preferred rows in its nearest clusters
-
-Every task writes one file, and a resumed search keeps the files that exist.
-
-If some rows are new, the others are only compared with these, and there are fewer clusters. The
-pairs of a dataset with more than `EXACT_ROWS` rows that has grown can therefore differ slightly
-from those of a new one, because clusters are an approximation.
+The centroids stay while a dataset grows, until it needs twice as many. The pairs of a dataset with
+more than `EXACT_ROWS` rows that has changed can therefore differ slightly from those of a new one.
 """
 
-import io
+import math
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, ClassVar
 
-import duckdb
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
-import pyarrow.parquet as pq
 from numpy.typing import NDArray
 
 from nextscale.infra.config import check_range
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
 from nextscale.operators.vectors import to_matrix
-from nextscale.pipelines.engine.grouped_rows import read_group, write_groups
-from nextscale.pipelines.engine.progress import Progress
-from nextscale.pipelines.engine.tasks import each
+from nextscale.pipelines.decisions.duplicates.buckets import (
+    NO_PAIRS,
+    Integers,
+    Mask,
+    Search,
+    count_equal,
+    find_components,
+    to_array,
+    to_slots,
+)
 
-PAIRS = pa.schema([("a", pa.int64()), ("b", pa.int64())])
 EXACT_ROWS = 4096  # up to this number, all rows are compared with each other
 MAX_CLUSTERS = 1 << 16
 SAMPLED_PARTS = 64
 SAMPLED_ROWS = 1 << 18  # for k-means: 1.3 GB at 1,280 dimensions
-GROUP_ROWS = 1 << 16  # on average, without the copied rows of other groups
-MAX_ROWS = 1 << 20  # compared with each other in a task: 3 to 8 GB at 1,280 dimensions
+ROWS_PER_CENTROID = 64  # of the sample
 BLOCK_ROWS = 1024
-# A row is paired with at most this number of preferred rows. A row that reaches it is almost
-# certainly a duplicate and leaves the index, so that thousands of similar images cost linear time.
+# A row is paired with at most this number of rows of a cluster, so that thousands of similar images
+# cost linear time.
 MAX_PAIRS = 64
 ROUNDING = 1e-6  # error of a cosine in float32
 
-Integers = NDArray[np.int64]
+Vectors = NDArray[np.float32]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -62,31 +58,18 @@ class Semantic:
         check_range(self, ("threshold",), 0.5, 1)
         check_range(self, ("probes",), 1, 256)
 
-
-@dataclass(frozen=True)
-class Search:
-    """The files of a search, for its tasks."""
-
-    storage: Storage
-    folder: str
-    threshold: float
-    num_groups: int
-
-    @property
-    def index(self) -> str:
-        return f"{self.folder}/index.faiss"
-
-    def rows(self, part: int) -> str:
-        return f"{self.folder}/rows/{part:05d}.bin"
-
-    def pairs(self, group: int) -> str:
-        return f"{self.folder}/pairs-{group:05d}.parquet"
+    def count_clusters(self, num_rows: int) -> int:
+        """Return the number of clusters, which is a power of 2 so that it rarely changes."""
+        if num_rows <= EXACT_ROWS:
+            return 1
+        # A row is compared with all centroids and with the rows of `probes` clusters: equal costs.
+        return min(MAX_CLUSTERS, 1 << int(math.log2(self.probes * num_rows) / 2))
 
 
 def import_faiss() -> Any:
     """Return faiss. Raises ConfigError."""
     try:
-        import faiss.contrib.ivf_tools
+        import faiss
     except ImportError:
         raise ConfigError(
             "semantic duplicates need faiss: pip install 'nextscale[semantic]'"
@@ -106,177 +89,134 @@ def _one_thread() -> Iterator[None]:
         faiss.omp_set_num_threads(before)
 
 
-def find_pairs(
-    con: duckdb.DuckDBPyConnection,
-    storage: Storage,
-    embeddings: Sequence[str],
-    semantic: Semantic,
-    folder: str,
-) -> list[str]:
-    """Write the pairs of new rows in ``nodes`` whose cosine reaches the threshold.
+@dataclass(frozen=True)
+class EmbeddingSearch(Search):
+    """The search for similar embeddings. Its keys are those of `add_embeddings`."""
 
-    ``embeddings`` are the Parquet files of all parts. Returns the paths of Parquet files in
-    ``folder`` with the ranks of each pair, a < b. Every pair appears once. A row that has reached
-    `MAX_PAIRS` is also a pair with itself.
+    row_bytes: ClassVar[int] = 1 << 14
+
+    semantic: Semantic
+    storage: Storage
+    centroids: str = ""  # the file of `write_centroids`; without it, there is one cluster
+
+    @property
+    def threshold(self) -> float:
+        assert self.semantic.threshold is not None
+        return self.semantic.threshold - ROUNDING
+
+    def create_entries(self, members: pa.Table) -> pa.Table:
+        nearest = np.zeros((len(members), 1), np.int64)
+        if self.centroids and len(centroids := self.storage.read_table(self.centroids)):
+            vectors = _normalize(members["key"])
+            nearest = self._find_clusters(vectors, _normalize(centroids["centroid"]))
+        rows, ranks = np.nonzero(nearest >= 0)
+        clusters = nearest[rows, ranks]
+        columns = {"slot": to_slots(clusters), "cluster": clusters, "is_probe": ranks > 0}
+        return pa.table(columns | {name: members[name].take(rows) for name in ("row", "key")})
+
+    def link(self, entries: pa.Table, is_new: Mask) -> Integers:
+        keys, is_stored = entries["key"].combine_chunks(), ~entries["is_probe"].to_numpy()
+        links = [NO_PAIRS]
+        for rows in _split_by(entries["cluster"].to_numpy()):
+            if is_new[rows].any():
+                pairs = self._compare(_normalize(keys.take(rows)), is_new[rows], is_stored[rows])
+                links.append(rows[find_components(pairs)])
+        return np.concatenate(links, axis=1)
+
+    def find_pairs(self, keys: pa.Array, components: Integers) -> Integers:
+        pairs = [NO_PAIRS]
+        for rows in _split_by(components):
+            vectors, nearest = _normalize(keys.take(rows)), np.zeros((len(rows), 1), np.int64)
+            if (num_clusters := self.semantic.count_clusters(len(rows))) > 1:
+                nearest = self._find_clusters(vectors, _train(vectors, num_clusters))
+            positions, ranks = np.nonzero(nearest >= 0)
+            for entries in _split_by(nearest[positions, ranks]):
+                own, is_query = positions[entries], np.ones(len(entries), np.bool_)
+                pairs.append(rows[own[self._compare(vectors[own], is_query, ranks[entries] == 0)]])
+        return np.concatenate(pairs, axis=1)
+
+    @_one_thread()
+    def _find_clusters(self, vectors: Vectors, centroids: Vectors) -> Integers:
+        """Return the nearest clusters [n, probes] of each vector, or -1 for distant ones."""
+        faiss, count = import_faiss(), min(self.semantic.probes, len(centroids))
+        cosines, clusters = faiss.knn(vectors, centroids, count, faiss.METRIC_INNER_PRODUCT)
+        # Similar rows are rarely in a cluster that is farther away by half their maximum distance.
+        clusters[cosines < cosines[:, :1] - ((1 - self.threshold) / 2) ** 0.5] = -1
+        return clusters
+
+    def _compare(self, vectors: Vectors, is_query: Mask, is_stored: Mask) -> Integers:
+        """Return the positions [2, n] of each query and its first `MAX_PAIRS` similar rows."""
+        pairs, counts = [NO_PAIRS], np.zeros(len(vectors), np.int64)
+        for stored in _blocks(np.flatnonzero(is_stored)):
+            for queries in _blocks(np.flatnonzero(is_query & (counts < MAX_PAIRS))):
+                rows, columns = np.nonzero(vectors[queries] @ vectors[stored].T >= self.threshold)
+                block = np.stack([queries[rows], stored[columns]])
+                block = block[:, block[0] != block[1]]
+                num_before = np.arange(block.shape[1]) - np.searchsorted(block[0], block[0])
+                pairs.append(block[:, counts[block[0]] + num_before < MAX_PAIRS])
+                np.add.at(counts, block[0], 1)
+        return np.concatenate(pairs, axis=1)
+
+
+def add_embeddings(storage: Storage, path: str, rows: pa.Table) -> pa.Table:
+    """Return the rows that have an embedding in a file, with its float16 bytes as ``key``."""
+    table = storage.read_table(path, ["sample_id", "embedding"]).drop_null()
+    positions = pc.index_in(rows["sample_id"], value_set=table["sample_id"].combine_chunks())
+    rows = rows.filter(positions.is_valid()).drop_columns("key")
+    return rows.append_column("key", _to_keys(table["embedding"].take(positions.drop_null())))
+
+
+def _to_keys(embeddings: pa.ChunkedArray) -> pa.Array:
+    halves = to_matrix(embeddings)[0].astype(np.float16)
+    return pa.array([vector.tobytes() for vector in halves], pa.large_binary())
+
+
+def write_centroids(storage: Storage, parts: Sequence[str], num_clusters: int, path: str) -> None:
+    """Cluster a sample of the embeddings in these files, and write a Parquet file.
+
+    Its ``sample_ids`` list the sample, so that `nextscale forget` knows what it depends on.
     """
-    rows = "FROM members JOIN nodes USING (rank)"
-    counts = con.execute(f"SELECT part, count(*), count_if(is_new) {rows} GROUP BY part").fetchall()
-    parts, num_rows = sorted(part for part, *_ in counts), sum(count for _, count, _ in counts)
-    num_new = sum(count for *_, count in counts)
-    if not num_new:
-        return []
-    assert semantic.threshold is not None
-    threshold = semantic.threshold - ROUNDING
-    search = Search(storage, folder, threshold, -(-num_rows // GROUP_ROWS))
-    finished = {path for path, *_ in storage.find(folder)}
-    groups = [g for g in range(search.num_groups) if search.pairs(g) not in finished]
-    if groups:
-        if search.index not in finished:
-            sampled = [embeddings[part] for part in parts[:: -(-len(parts) // SAMPLED_PARTS)]]
-            list(each(_train, [(search, sampled, num_rows, num_new, semantic.probes)]))
-        undivided = [part for part in parts if search.rows(part) not in finished]
-        members = f"SELECT sample_id, rank, is_new {rows} WHERE part = "
-        tasks = (
-            (search, part, embeddings[part], con.sql(f"{members}{part}").to_arrow_table())
-            for part in undivided
-        )
-        progress = Progress(folder.partition("/_units")[0], len(undivided) + len(groups), "tasks")
-        for _ in each(_divide, tasks):
-            progress.add(1)
-        for _ in each(_search, ((search, group, parts) for group in groups)):
-            progress.add(1)
-        progress.close()
-    return [search.pairs(group) for group in range(search.num_groups)]
+    parts = parts[:: -(-len(parts) // SAMPLED_PARTS)]
+    count = -(-min(SAMPLED_ROWS, ROWS_PER_CENTROID * num_clusters) // len(parts))
+    tables = (storage.read_table(part, ["sample_id", "embedding"]).drop_null() for part in parts)
+    # Parts are sorted by id, and ids are hashes, so the first rows are a random sample.
+    sample = pa.concat_tables(table.take(np.arange(min(count, len(table)))) for table in tables)
+    keys = []
+    if len(sample):
+        centroids = _train(_normalize(_to_keys(sample["embedding"])), num_clusters)
+        keys = [centroid.tobytes() for centroid in centroids.astype(np.float16)]
+    ids = [sample["sample_id"].to_pylist() if row == 0 else [] for row in range(len(keys))]
+    schema = pa.schema([("centroid", pa.binary()), ("sample_ids", pa.list_(pa.string()))])
+    storage.write_rows(path, pa.table([keys, ids], schema))
 
 
 @_one_thread()
-def _train(
-    search: Search, embeddings: Sequence[str], num_rows: int, num_new: int, probes: int
-) -> None:
-    """Write an empty index whose clusters fit a sample of the embeddings."""
-    faiss = import_faiss()
-    # A row is compared with all centroids and with new rows of `probes` clusters: equal costs.
-    balanced = min(MAX_CLUSTERS, max(search.num_groups, round((probes * num_new) ** 0.5)))
-    num_clusters = 1 if num_rows * num_new <= EXACT_ROWS**2 else balanced
-    # Parts are sorted by id, and ids are hashes, so the first rows are a random sample.
-    num_sampled = -(-min(SAMPLED_ROWS, 64 * num_clusters) // len(embeddings))
-    tables = (search.storage.read_table(path, ["embedding"]) for path in embeddings)
-    sample = np.concatenate([_normalize(table.drop_null()[:num_sampled]) for table in tables])
-    num_clusters, dimensions = min(num_clusters, len(sample)), sample.shape[1]
-    quantizer = faiss.IndexFlatIP(dimensions)
-    index = faiss.IndexIVFFlat(quantizer, dimensions, num_clusters, faiss.METRIC_INNER_PRODUCT)
-    index.cp.min_points_per_centroid = 1  # avoids a warning
-    index.train(sample)
-    index.nprobe = min(probes, num_clusters)
-    search.storage.write(search.index, faiss.serialize_index(index).tobytes())
+def _train(vectors: Vectors, num_clusters: int) -> Vectors:
+    """Return the centroids of spherical k-means."""
+    kmeans = import_faiss().Kmeans(
+        vectors.shape[1],
+        min(num_clusters, len(vectors)),
+        niter=10,
+        spherical=True,
+        min_points_per_centroid=1,  # avoids a warning
+        max_points_per_centroid=ROWS_PER_CENTROID,
+    )
+    kmeans.train(vectors)
+    return kmeans.centroids
 
 
-def _read_index(search: Search) -> Any:
-    data = np.frombuffer(search.storage.read(search.index), np.uint8)
-    return import_faiss().deserialize_index(data)
-
-
-def _normalize(table: pa.Table) -> NDArray[np.float32]:
-    """Return the embeddings of a table in float32, scaled to length 1."""
-    vectors = to_matrix(table["embedding"])[0].astype(np.float32)
+def _normalize(keys: pa.Array | pa.ChunkedArray) -> Vectors:
+    """Return the embeddings in float32, scaled to length 1."""
+    vectors = to_array(keys, np.float16).astype(np.float32)
     import_faiss().normalize_L2(vectors)
     return vectors
 
 
-@_one_thread()
-def _divide(search: Search, part: int, embeddings: str, members: pa.Table) -> None:
-    """Write the members of a part, divided by the groups that contain their nearest clusters."""
-    index = _read_index(search)
-    table = search.storage.read_table(embeddings, ["sample_id", "embedding"])
-    ids = table["sample_id"].combine_chunks()
-    table = table.take(pc.index_in(members["sample_id"], value_set=ids))
-    table = members.select(["rank", "is_new"]).append_column("embedding", table["embedding"])
-    cosines, clusters = index.quantizer.search(_normalize(table), index.nprobe)
-    # Similar rows are rarely in a cluster that is farther away by half of their maximum distance.
-    clusters[cosines < cosines[:, :1] - ((1 - search.threshold) / 2) ** 0.5] = -1
-    groups = clusters * search.num_groups // index.nlist
-    tables = {}
-    for group in np.unique(groups[clusters >= 0]).tolist():
-        in_group = groups == group
-        own = np.where(in_group, clusters, -1)
-        column = pa.FixedSizeListArray.from_arrays(own.ravel(), own.shape[1])
-        tables[group] = table.append_column("clusters", column).filter(in_group.any(axis=1))
-    write_groups(search.storage, search.rows(part), tables, search.num_groups)
+def _split_by(values: Integers) -> list[Integers]:
+    """Return the ascending positions of each value."""
+    order = np.argsort(values, kind="stable")
+    return np.split(order, np.cumsum(count_equal(values[order]))[:-1])
 
 
-@_one_thread()
-def _search(search: Search, group: int, parts: Sequence[int]) -> None:
-    """Write the pairs whose preferred row belongs to a cluster of the group."""
-    index, new_rows = _read_index(search), _read_index(search)
-    buffer = io.BytesIO()
-    with pq.ParquetWriter(buffer, PAIRS, compression="zstd") as writer:
-        for table in _read_rows(search, group, parts):
-            index.reset()
-            new_rows.reset()
-            for start in range(0, len(table), BLOCK_ROWS):
-                block = table[start : start + BLOCK_ROWS]
-                for pairs in _compare(index, new_rows, block, search.threshold):
-                    writer.write_table(pa.table(pairs, PAIRS))
-    search.storage.write(search.pairs(group), buffer.getvalue())
-
-
-def _read_rows(search: Search, group: int, parts: Sequence[int]) -> Iterator[pa.Table]:
-    """Yield the rows of a group by rank.
-
-    A group with more than ``MAX_ROWS`` rows is split by parts, and rows are not compared across the
-    split. Among millions of similar images, a few therefore remain.
-    """
-    tables: list[pa.Table] = []
-    for part in parts:
-        table = read_group(search.storage, search.rows(part), group)
-        if table is None:
-            continue
-        if tables and sum(map(len, tables)) + len(table) > MAX_ROWS:
-            yield pa.concat_tables(tables).sort_by("rank")
-            tables = []
-        tables.append(table)
-    if tables:
-        yield pa.concat_tables(tables).sort_by("rank")
-
-
-def _compare(
-    index: Any, new_rows: Any, table: pa.Table, threshold: float
-) -> Iterator[tuple[Integers, Integers]]:
-    """Add rows to the indices and yield the ranks of their pairs: (preferred row, other row).
-
-    New rows are compared with all preferred rows, and the others with the new ones of them.
-    """
-    ivf_tools = import_faiss().contrib.ivf_tools
-    ranks, clusters = table["rank"].to_numpy(), to_matrix(table["clusters"])[0]
-    is_new, vectors = table["is_new"].to_numpy(), _normalize(table)
-    is_home = clusters[:, 0] >= 0  # the nearest cluster is in this group
-    for rows, is_added, is_searched in (
-        (index, is_home, is_new),
-        (new_rows, is_home & is_new, ~is_new),
-    ):
-        if is_new.all() and rows is new_rows:
-            continue
-        added = ranks[is_added]  # a variable, because faiss does not keep a reference
-        ivf_tools.add_preassigned(rows, vectors[is_added], clusters[is_added, 0], added)
-        yield _find_preferred(
-            rows, vectors[is_searched], clusters[is_searched], ranks[is_searched], threshold
-        )
-
-
-def _find_preferred(
-    index: Any, vectors: NDArray[np.float32], clusters: Integers, ranks: Integers, threshold: float
-) -> tuple[Integers, Integers]:
-    """Return the pairs of rows with preferred rows of the index, which full rows leave."""
-    ivf_tools = import_faiss().contrib.ivf_tools
-    ends, _, similar = ivf_tools.range_search_preassigned(index, vectors, threshold, clusters)
-    rows = np.repeat(np.arange(len(ranks)), np.diff(ends.astype(np.int64)))
-    order = np.lexsort((similar, rows))
-    order = order[similar[order] < ranks[rows[order]]]
-    rows, similar = rows[order], similar[order]
-    counts = np.bincount(rows, minlength=len(ranks))
-    full = ranks[counts >= MAX_PAIRS]
-    index.remove_ids(full)
-    first = np.cumsum(counts) - counts
-    is_paired = np.arange(len(rows)) - first[rows] < MAX_PAIRS
-    better, worse = similar[is_paired], ranks[rows[is_paired]]
-    return np.concatenate([better, full]), np.concatenate([worse, full])
+def _blocks(rows: Integers) -> Iterator[Integers]:
+    return (rows[start : start + BLOCK_ROWS] for start in range(0, len(rows), BLOCK_ROWS))

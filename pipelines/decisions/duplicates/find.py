@@ -6,12 +6,13 @@ and one row per group as its representative. Rules can reject the other rows by 
 ``exact_group_size``, ``exact_group_captions`` and so on count the rows and captions of the group.
 """
 
+import json
 import logging
 import re
 import time
 from collections.abc import Sequence
-from dataclasses import dataclass, field
-from functools import cached_property, partial
+from dataclasses import asdict, dataclass, field, replace
+from functools import cached_property
 from typing import Any, Literal
 
 import duckdb
@@ -20,27 +21,27 @@ import pyarrow as pa
 from nextscale.infra.config import check_range
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import DUPLICATES, digest
-from nextscale.infra.sql.queries import literal, scan
+from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
 from nextscale.infra.tables.names import Tables, parse_table
-from nextscale.infra.tables.records import Part, TableRecord
+from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.image.perceptual_hash import DEFAULT_MAX_DIFFERENCE, DEFAULT_RADIUS
 from nextscale.pipelines.decisions.columns import ScoredPart, duplicate_columns, scores_sql
-from nextscale.pipelines.decisions.duplicates import (
-    embeddings,
-    groups,
-    hashes,
-    known_pairs,
-    signatures,
-)
-from nextscale.pipelines.decisions.duplicates.embeddings import Semantic
-from nextscale.pipelines.decisions.duplicates.signatures import NearText
+from nextscale.pipelines.decisions.duplicates import embeddings
+from nextscale.pipelines.decisions.duplicates.buckets import Search
+from nextscale.pipelines.decisions.duplicates.embeddings import EmbeddingSearch, Semantic
+from nextscale.pipelines.decisions.duplicates.groups import PREFERENCE
+from nextscale.pipelines.decisions.duplicates.hashes import HashSearch
+from nextscale.pipelines.decisions.duplicates.signatures import NearText, SignatureSearch
+from nextscale.pipelines.decisions.duplicates.state import FOLDER, State, load_state
+from nextscale.pipelines.decisions.duplicates.steps import Job, PartInput
+from nextscale.pipelines.decisions.duplicates.update import update_groups
 from nextscale.pipelines.decisions.rules import Rule, check_rule
+from nextscale.pipelines.decisions.values import value_sql
 from nextscale.pipelines.engine.pool import Retry, RunCosts
-from nextscale.pipelines.engine.progress import Progress
 from nextscale.pipelines.engine.table import stored
-from nextscale.pipelines.engine.temporary_folder import temporary_folder
+from nextscale.pipelines.engine.tasks import each
 from nextscale.pipelines.engine.whole_table import WholeTable
 
 logger = logging.getLogger(__name__)
@@ -89,7 +90,7 @@ class Duplicates:
     near_text: NearText | None = None
     perceptual: Perceptual | None = field(default_factory=Perceptual)
     semantic: Semantic | None = None
-    memory_gb: float = 4.0  # approximate limit; the semantic search has its own (see `embeddings`)
+    memory_gb: float = 4.0  # of a task, approximately; it determines how many rows a task reads
 
     def __post_init__(self) -> None:
         check_range(self, ("memory_gb",), 0.5)
@@ -187,136 +188,110 @@ class DuplicatesPhase:
     ) -> TableRecord:
         """Write the table if it is outdated, and return its record.
 
-        The record's metadata are those of `groups.group_metadata` and `hashes.search_metadata`.
+        The record's metadata are those of `State.summarize`, and the number of ``searched`` rows.
         """
         old = stored(storage, self)
         if old is not None and old.fingerprint == self.fingerprint:
             logger.info(f"  {self.table:<28} up to date ({old.num_rows:,} rows)")
-            # It exists if the last run was killed at its end.
-            storage.remove(f"{self.table}/_units/{old.metadata.get('search')}")
+            _remove_temporary_files(storage, old)  # if the last run was killed at its end
             return old
-        started = time.time()
-        known, kept, search = [], "", digest(self.fingerprint)[:12]
-        if old is not None and old.parts:
-            known = [p for p in old.metadata.get("files", ()) if p.startswith(self._pairs)]
-            # A copy that is added later does not replace a sample whose document is packed.
-            kept = f"SELECT sample_id FROM {scan(storage, old)} WHERE representative"
-            search = digest(search, old.version, *known)[:12]  # it depends on them
-        units = f"{self.table}/_units/{search}"
-        parts = self._write_parts(storage, units, known, kept)
-        metadata = groups.group_metadata(storage, [f"{self.table}/{part.file}" for part in parts])
-        if self.kind == "perceptual":
-            metadata |= hashes.search_metadata(storage, units)
-        if self.kind != "exact":
-            pairs = known_pairs.pairs_metadata(storage, f"{self._pairs}-{search}")
-            metadata |= {"search": search, **pairs}
+        started, state = time.time(), load_state(storage, old)
+        if state is None or state.settings != self._index_settings:
+            state = State(self._index_settings)
+        # Of equal rows, the one that was kept stays, so the result depends on the previous one.
+        version = digest(self.fingerprint, *([old.version] if old else []))[:12]
+        name = digest(version, repr(state), str(self.config.memory_gb))[:12]
+        if self._num_clusters > 1 and not state.centroids:
+            state = replace(state, centroids=self._write_centroids(storage, name))
+        job = self._create_job(storage, name, state)
+        writer = WholeTable(storage, self.table, version, DUPLICATES, "sample_id")
+        inputs = [self._part_input(storage, part) for part in self.parts]
+        state, parts, num_new = update_groups(job, inputs, state, old, writer)
+        path = f"{job.folder}/state.json"
+        job.write(path, json.dumps(asdict(state)).encode())
+        metadata = {"search": name, "searched": num_new, "state": path}
+        metadata |= {"files": [path, *state.files], **state.summarize()}
         record = TableRecord(
             self.table, self.fingerprint, self.row_spec, "sample_id", parts, metadata
         )
         record = records.finish(storage, record, self.spec, self.inputs, started)
-        storage.remove(units)
+        _remove_temporary_files(storage, record)
         return record
 
-    @property
-    def _pairs(self) -> str:
-        """The start of the paths of stored pairs that this phase can use.
+    @cached_property
+    def _index_settings(self) -> str:
+        """Digest of what the stored index depends on. If it changes, all rows are added again.
 
-        All rows are compared again with other settings, and after `nextscale workspace compact`,
-        because a search in steps is not always exactly equal.
+        The layout changes with `nextscale workspace compact`, and DuckDB computes hashes of keys.
         """
         layout = max(part.place.origin.split("/")[1].rpartition("-")[0] for part in self.parts)
         settings = records.row_spec({"near": getattr(self.config, self.kind), "version": VERSION})
-        return f"{self.table}/{known_pairs.FOLDER}/{digest(settings, layout)[:12]}"
+        return digest(settings, layout, str(self._num_clusters), duckdb.__version__)
 
-    def _write_parts(
-        self, storage: Storage, units: str, known: Sequence[str], kept: str
-    ) -> tuple[Part, ...]:
-        """Group all rows, and write the parts that are missing."""
-        version = units.rpartition("/")[2]
-        writer = WholeTable(storage, self.table, version, DUPLICATES, "sample_id")
-        # DuckDB and the search for pairs use half of the memory each.
-        memory_bytes = int(self.config.memory_gb * 2**30 / 2)
-        with temporary_folder("duplicates") as temporary:
-            con = groups.open_database(storage, temporary, memory_bytes)
+    @property
+    def _num_clusters(self) -> int:
+        if self.kind != "semantic" or self.config.semantic is None:
+            return 1
+        num_rows = sum(record.num_rows - record.num_failed for record in self.embeddings)
+        return self.config.semantic.count_clusters(num_rows)
+
+    def _write_centroids(self, storage: Storage, name: str) -> str:
+        path = f"{self.table}/{FOLDER}/{name}/centroids.parquet"
+        if not storage.exists(path):
+            parts = [(record, n) for record in self.embeddings for n in range(len(record.parts))]
+            files = [r.path(n) for r, n in parts if r.parts[n].num_rows > r.parts[n].num_failed]
+            list(each(embeddings.write_centroids, [(storage, files, self._num_clusters, path)]))
+        return path
+
+    def _create_job(self, storage: Storage, name: str, state: State) -> Job:
+        """Return the settings of the tasks. Raises ConfigError if they do not fit the scores."""
+        config, key = self.config, KEYS[self.kind]
+        with catalog.connect(storage, views=False) as con:
             scores = f"SELECT * EXCLUDE (error) FROM ({scores_sql(storage, self.parts[:1])})"
             columns = con.sql(f"{scores} LIMIT 0").to_arrow_table().schema
-            self.config.check(columns)
-            preferences = (
-                *self.config.rule_preferences(self.rules),
-                *self.config.preferences(columns),
-            )
-            selects = [self._members_sql(storage, part, preferences) for part in self.parts]
-            if not all(writer.is_written(part.place.origin) for part in self.parts):
-                groups.create_members(con, selects, len(preferences), kept)
-                self._find_pairs(con, storage, units, known, memory_bytes)
-                self._form_groups(con, storage, "miniature" in columns.names)
-            progress = Progress(self.table, len(self.parts), "parts")
-            parts = []
-            for number, part in enumerate(self.parts):
-                compute = partial(groups.group_part, con, number, selects[number])
-                parts.append(writer.write(part.place.origin, compute))
-                progress.add(1)
-            progress.close()
-            con.close()
-        return tuple(parts)
+        config.check(columns)
+        preferences = (*config.rule_preferences(self.rules), *config.preferences(columns))
+        details = ["hash(caption) AS caption"]
+        details += [f"{value_sql(p)}::DOUBLE AS {PREFERENCE}{i}" for i, p in enumerate(preferences)]
+        search, max_difference = Search(), None
+        if self.kind == "near_text" and config.near_text:
+            search = SignatureSearch(config.near_text)
+        elif self.kind == "semantic" and config.semantic:
+            search = EmbeddingSearch(config.semantic, storage, state.centroids)
+        elif self.kind == "perceptual" and config.perceptual:
+            search = HashSearch(config.perceptual.radius)
+            if "miniature" in columns.names and config.perceptual.max_difference is not None:
+                max_difference = config.perceptual.max_difference
+                details.append("miniature")
+        return Job(
+            storage,
+            search,
+            units=f"{self.table}/_units/{name}",
+            folder=f"{self.table}/{FOLDER}/{name}",
+            key=key,
+            is_member=f"error IS NULL AND {key} IS NOT NULL AND {value_sql(config.gate or 'true')}",
+            details=", ".join(details),
+            max_difference=max_difference,
+            memory_bytes=int(config.memory_gb * 2**30),
+        )
 
-    def _form_groups(
-        self, con: duckdb.DuckDBPyConnection, storage: Storage, has_miniatures: bool
-    ) -> None:
-        """Form groups from the pairs, confirm those of perceptual hashes, and count their rows."""
-        perceptual = self.config.perceptual if self.kind == "perceptual" else None
-        limit = perceptual.max_difference if perceptual and has_miniatures else None
-        columns = f"sample_id, caption, {'NULL AS ' if limit is None else ''}miniature"
-        selects = [f"SELECT {columns} FROM ({scores_sql(storage, (p,))})" for p in self.parts]
-        if limit is not None:
-            groups.link_candidates(con)
-        elif self.kind != "exact":
-            groups.link(con)
-        groups.create_copies(con)
-        groups.create_details(con, selects)
-        if limit is not None:
-            groups.confirm(con, limit)
-        groups.create_sizes(con)
-
-    def _members_sql(self, storage: Storage, part: ScoredPart, preferences: tuple[str, ...]) -> str:
-        rows = f"SELECT * FROM ({scores_sql(storage, (part,))})"
+    def _part_input(self, storage: Storage, part: ScoredPart) -> PartInput:
+        place, tables, path = part.place, [part.place.samples, *part.groups], ""
         if self.kind == "semantic":
-            file = literal(storage.path(self._embedding_path(part)))
-            vectors = f"SELECT sample_id, hash(embedding) AS vector FROM read_parquet({file})"
-            rows += f" JOIN ({vectors} WHERE embedding IS NOT NULL) USING (sample_id)"
-            return groups.members_sql(rows, "vector", self.config.gate, preferences)
-        return groups.members_sql(rows, KEYS[self.kind], self.config.gate, preferences)
+            tables += [r for r in self.embeddings if parse_table(r.table).name == place.source.name]
+            path = tables[-1].path(place.part)
+        files = [table.parts[place.part] for table in tables]
+        inputs = digest(self.row_spec, *(file.version or file.file for file in files))
+        return PartInput(
+            place.origin, inputs, files[0].num_rows, scores_sql(storage, (part,)), path
+        )
 
-    def _find_pairs(
-        self,
-        con: duckdb.DuckDBPyConnection,
-        storage: Storage,
-        folder: str,
-        known: Sequence[str],
-        memory_bytes: int,
-    ) -> None:
-        """Find and store the pairs of similar rows. Rows with equal keys need no pairs."""
-        if self.kind == "exact":
-            return
-        num_new, num_rows = known_pairs.mark_known_rows(con, storage, known)
-        logger.info(f"  {self.table:<28} compares {num_new:,} of {num_rows:,} rows with all others")
-        paths: list[str] = []
-        column = "key"
-        if self.kind == "perceptual" and self.config.perceptual:
-            radius = self.config.perceptual.radius
-            paths = hashes.find_pairs(con, storage, folder, radius, memory_bytes)
-        elif self.kind == "near_text" and self.config.near_text:
-            paths = signatures.find_pairs(con, storage, folder, self.config.near_text)
-            column = "rank"
-        elif self.kind == "semantic" and self.config.semantic:
-            files = [self._embedding_path(part) for part in self.parts]
-            paths = embeddings.find_pairs(con, storage, files, self.config.semantic, folder)
-            column = "rank"
-        known_pairs.collect_pairs(con, storage, paths, column)
-        stem = f"{self._pairs}-{folder.rpartition('/')[2]}"
-        known_pairs.write_pairs(con, storage, stem, num_new)
 
-    def _embedding_path(self, part: ScoredPart) -> str:
-        source = part.place.source.name
-        [record] = [r for r in self.embeddings if parse_table(r.table).name == source]
-        return record.path(part.place.part)
+def _remove_temporary_files(storage: Storage, record: TableRecord) -> None:
+    """Remove the files of the run that wrote a record, except for its state."""
+    name, kept = record.metadata.get("search"), set(record.metadata.get("files", ()))
+    if storage.exists(units := f"{record.table}/_units/{name}"):
+        for path, *_ in storage.find(f"{record.table}/{FOLDER}/{name}"):
+            if path not in kept:  # a run that was merged
+                storage.remove(path)
+        storage.remove(units)

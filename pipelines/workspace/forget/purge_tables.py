@@ -11,12 +11,11 @@ from nextscale.infra.tables import records
 from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.own_files import own_parquet_files
 from nextscale.infra.tables.records import Part, TableRecord
-from nextscale.pipelines.decisions.duplicates.known_pairs import FOLDER as PAIRS
+from nextscale.pipelines.decisions.duplicates.state import purge_state
 from nextscale.pipelines.engine.id_search import (
     Ids,
     Rows,
     Wanted,
-    drop_rows,
     find_rows,
     other_rows,
     read_without,
@@ -30,9 +29,6 @@ from nextscale.pipelines.engine.row_inputs import (
 from nextscale.pipelines.engine.tasks import each
 from nextscale.pipelines.sources.source import listing_path
 from nextscale.pipelines.workspace.forget.removal import Removal
-
-_STATE = (PAIRS,)
-"""Folders of a table whose files lose the rows and keep their names. Other files are replaced."""
 
 
 def id_columns(removal: Removal, table: str) -> Wanted:
@@ -62,9 +58,6 @@ def purge_table(
     Returns the files that still contain them, which no version of the table uses any more, and the
     parts that replace some of them.
     """
-    state = {path for path in affected if path.removeprefix(f"{table}/").split("/")[0] in _STATE}
-    drop_rows(storage, sorted(state), id_columns(removal, table))
-    affected = {path: rows for path, rows in affected.items() if path not in state}
     versions = records.load_versions(storage, table)
     current = {path: record for path, record in versions.items() if "/_versions/" not in path}
     tasks = {
@@ -92,6 +85,8 @@ def purge_table(
         files |= set(record.metadata.get("files", []))
         if path not in current and not files.isdisjoint(affected):
             storage.remove(path)
+    if Tables.DUPLICATES.includes(table):
+        purge_state(storage, table, affected)
     unused = dict.fromkeys(file for path in affected for file in (path_of(path), path))
     return unused | {old: f"{table}/{new['file']}" for old, new in new_parts.items()}
 

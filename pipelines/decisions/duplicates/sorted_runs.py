@@ -1,0 +1,89 @@
+"""Pass rows from the tasks of one step to those of the next, in sorted Parquet files.
+
+Each row has a ``slot``, and a task reads a range of slots from all runs. As in an external merge
+sort, runs are merged until at most `MAX_RUNS` are left. The number of requests per task is
+therefore bounded, instead of growing with the number of tasks that have written the rows.
+"""
+
+import io
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.parquet as pq
+
+from nextscale.infra.store.storage import Storage
+
+SLOTS = 1 << 16
+MAX_RUNS = 32
+MAX_ROW_GROUPS = 256  # of a file, because each reader parses the metadata of all of them
+MIN_ROW_GROUP_BYTES = 1 << 20
+
+
+class Run(NamedTuple):
+    """Rows that are sorted by slot, in files that divide the slots equally."""
+
+    files: list[str]
+    size_bytes: int
+    parts: list[int]  # the numbers of the parts that its rows come from
+
+
+class SlotRange(NamedTuple):
+    """The slots from ``start`` to before ``stop``, and the files that may contain them."""
+
+    files: list[str]
+    start: int
+    stop: int
+
+    def read(self, storage: Storage) -> pa.Table:
+        """Return the rows in the order of the files. Without files, there are no columns."""
+        tables = [self._read_file(storage, path) for path in self.files]
+        return pa.concat_tables(tables) if tables else pa.table({})
+
+    def _read_file(self, storage: Storage, path: str) -> pa.Table:
+        with storage.open(path) as opened:
+            file = pq.ParquetFile(opened, pre_buffer=not storage.is_local)
+            column = file.schema_arrow.get_field_index("slot")
+            groups = []
+            for number in range(file.num_row_groups):
+                slots = file.metadata.row_group(number).column(column).statistics
+                if slots is not None and slots.min < self.stop and slots.max >= self.start:
+                    groups.append(number)
+            rows = file.read_row_groups(groups, use_threads=False)
+        if self.stop - self.start == SLOTS:
+            return rows
+        first, last = np.searchsorted(rows["slot"].to_numpy(), [self.start, self.stop])
+        return rows.take(np.arange(first, last))  # a slice would keep all rows in memory
+
+
+def select_slots(runs: Sequence[Run], start: int, stop: int) -> SlotRange:
+    """Return a range of slots of the runs."""
+    files = []
+    for run in runs:
+        first, last = (slot * len(run.files) // SLOTS for slot in (start, stop - 1))
+        files += run.files[first : last + 1]
+    return SlotRange(files, start, stop)
+
+
+def divide_slots(runs: Sequence[Run], max_bytes: int) -> list[SlotRange]:
+    """Return equal ranges of all slots, with at most ``max_bytes`` on average."""
+    count = min(SLOTS, -(-sum(run.size_bytes for run in runs) // max_bytes))
+    starts = [-(-number * SLOTS // count) for number in range(count)]
+    return [select_slots(runs, *ends) for ends in zip(starts, [*starts[1:], SLOTS], strict=False)]
+
+
+def encode_run(rows: pa.Table) -> bytes:
+    """Return a Parquet file with the rows, sorted by their column ``slot`` (uint16)."""
+    rows = rows.take(np.argsort(rows["slot"].to_numpy(), kind="stable"))
+    num_groups = min(MAX_ROW_GROUPS, 1 + rows.nbytes // MIN_ROW_GROUP_BYTES)
+    buffer = io.BytesIO()
+    pq.write_table(
+        rows,
+        buffer,
+        row_group_size=1 + len(rows) // num_groups,
+        compression="none",  # most columns are hashes
+        use_dictionary=["slot", "band"],
+        write_statistics=["slot"],
+    )
+    return buffer.getvalue()
