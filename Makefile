@@ -97,7 +97,7 @@ bench: setup  ## a selection of the measurements of BENCHMARKS.md
 	$(BIN)/python tests/benchmarks/ray_overhead.py
 	$(BIN)/python tests/benchmarks/object_store.py
 	$(BIN)/python tests/benchmarks/decisions.py 100
-	$(BIN)/python tests/benchmarks/duplicates.py phase
+	$(BIN)/python tests/benchmarks/duplicates_growth.py
 	$(BIN)/python tests/benchmarks/what_if.py 10
 	$(BIN)/python tests/benchmarks/extraction.py workspace/demo-photos
 	$(BIN)/python -m tests.benchmarks.packing_strategies

@@ -1,54 +1,39 @@
-"""Perceptual duplicates: recall, number of comparisons, and duration of the phase.
+"""Perceptual duplicates: recall, and the time of the search among hashes.
 
     python tests/benchmarks/duplicates.py recall FOLDER       # a folder of different images
     python tests/benchmarks/duplicates.py search FOLDER       # 0.5 to 4 million hashes
-    python tests/benchmarks/duplicates.py phase [ROWS]        # default: 2 million
 
 `recall` creates altered copies of every image and reports how many of them are found. `search`
-counts comparisons among uniform hashes, and among hashes of random crops in eight orientations,
+links uniform hashes, and hashes of random crops in eight orientations,
 whose bits are as uneven and dependent as those of real images.
 """
 
 import io
-import resource
 import sys
-import tempfile
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
 import cv2
-import duckdb
 import numpy as np
 import pyarrow as pa
 from numpy.typing import NDArray
 from PIL import Image, ImageDraw, ImageEnhance, ImageFont, ImageOps
 
 from nextscale.infra.image.pixels import Pixels, decode
-from nextscale.infra.schema import ERROR, ERROR_TYPE, SAMPLES, sample_id
-from nextscale.infra.store.storage import Storage
-from nextscale.infra.tables.records import Part, TableRecord
+from nextscale.infra.schema import ERROR_TYPE
 from nextscale.operators.image.perceptual_hash import (
     PerceptualHash,
     local_differences,
     perceptual_hash,
 )
 from nextscale.operators.image.probe import Probe
-from nextscale.pipelines.decisions.columns import ScoredPart
-from nextscale.pipelines.decisions.duplicates.find import Duplicates, DuplicatesPhase, Perceptual
-from nextscale.pipelines.decisions.duplicates.hashes import (
-    Hashes,
-    choose_bands,
-    create_keys,
-    find_pairs,
-    search_metadata,
-)
-from nextscale.pipelines.sources.parts import dataset_parts
-from nextscale.pipelines.sources.source import Source
+from nextscale.pipelines.decisions.duplicates.buckets import Hashes, find_components
+from nextscale.pipelines.decisions.duplicates.find import Perceptual
+from nextscale.pipelines.decisions.duplicates.hashes import HashSearch
 
 SHORT_SIDE = 768  # pixels of the images that are altered
-PART_ROWS = 100_000
 ORIGINAL = "the same file"
 
 
@@ -233,128 +218,22 @@ def search(folder: str, total: int = 4_000_000) -> None:
         "uniform": rng.integers(0, 2**64, total, dtype=np.uint64),
         "crops of images": rng.permutation(hash_crops(read_images(folder, 256), total)),
     }
-    print("| hashes | distinct | keys of bits | comparisons per hash | five bands | time |")
-    print("|---|---|---|---|---|---|")
+    print("| hashes | distinct | linked | largest component | CPU time |\n|---|---|---|---|---|")
     for name, every in kinds.items():
         for count in (total // 8, total // 4, total // 2, total):
-            hashes = np.unique(every[:count])
-            con = duckdb.connect(config={"threads": 2, "memory_limit": "2GB"})
-            con.register("hashes", pa.table({"key": hashes, "rank": np.arange(len(hashes))}))
-            con.execute("CREATE TABLE nodes AS SELECT *, true AS is_new FROM hashes")
-            bands = choose_bands(hashes[:: max(1, len(hashes) >> 18)], len(hashes), 4)
-            widths = [key.width for key in create_keys(bands, 4)]
-            with tempfile.TemporaryDirectory() as workspace:
-                storage = Storage(workspace)
-                started = time.perf_counter()
-                find_pairs(con, storage, "d/v-1/_units", 4, 2**31)
-                search_s = time.perf_counter() - started
-                metadata = search_metadata(storage, "d/v-1/_units")
-            comparisons = metadata["comparisons"] / len(hashes)
-            keys = f"{len(widths)} of {min(widths)}-{max(widths)}"
+            hashes, started_s = np.unique(every[:count]), time.process_time()
+            rows = pa.table({"row": np.arange(len(hashes)), "key": hashes})
+            entries = HashSearch(4).create_entries(rows)
+            links = HashSearch(4).link(entries, np.ones(len(entries), np.bool_))
+            _, components = find_components(entries["row"].to_numpy()[links])
             print(
-                f"| {name}, {count / 1e6:g} million | {len(hashes):,} | {keys} | "
-                f"{comparisons:.1f} | {five_bands(hashes):.0f} | {search_s:.1f} s |",
+                f"| {name}, {count / 1e6:g} million | {len(hashes):,} | {len(components):,} | "
+                f"{np.bincount(components).max(initial=0):,} | "
+                f"{time.process_time() - started_s:.1f} s |",
                 flush=True,
             )
 
 
-def five_bands(hashes: Hashes) -> float:
-    """Return the comparisons per hash if each of five fixed bands is a key."""
-    comparisons = 0
-    for key in create_keys(5, 4):
-        _, counts = np.unique(key.permute(hashes) >> np.uint64(64 - key.width), return_counts=True)
-        comparisons += int((counts * (counts - 1) // 2).sum())
-    return comparisons / len(hashes)
-
-
-def phase(rows: int = 2_000_000) -> None:
-    """Run the perceptual phase over score tables. A tenth of the rows are known copies.
-
-    Then, a hundredth of the rows is added.
-    """
-    rng = np.random.default_rng(0)
-    hashes = rng.integers(0, 2**64, rows, dtype=np.uint64)
-    copies = np.arange(rows // 10) + rows - rows // 10
-    originals = rng.integers(0, rows - rows // 10, len(copies))
-    bits = rng.random((len(copies), 64)).argsort(axis=1)
-    flips = np.uint64(1) << bits[:, :4].astype(np.uint64)
-    flips[np.arange(4) >= rng.integers(0, 5, len(copies))[:, None]] = 0
-    hashes[copies] = hashes[originals] ^ np.bitwise_or.reduce(flips, axis=1)
-    ids = np.array([sample_id("some", str(row)) for row in range(rows)])
-    widths = np.full(rows, 800)
-    widths[copies] = 400  # the original is the larger one
-    with tempfile.TemporaryDirectory() as workspace:
-        storage = Storage(workspace)
-        parts = write_tables(storage, ids, hashes, widths)
-        started, started_cpu_s = time.perf_counter(), time.process_time()
-        record = DuplicatesPhase("d", "perceptual", parts, Duplicates()).materialize(storage)
-        phase_s, cpu_s = time.perf_counter() - started, time.process_time() - started_cpu_s
-        peak_gib = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 2**20
-        groups = dict[str, str]()
-        for part in range(len(record.parts)):
-            table = storage.read_table(record.path(part))
-            groups |= dict(
-                zip(*(table[c].to_pylist() for c in ("sample_id", "group")), strict=True)
-            )
-        new = rng.integers(0, 2**64, rows // 100, dtype=np.uint64)
-        new_ids = [sample_id("new", str(row)) for row in range(len(new))]
-        arrays = ([ids, new_ids], [hashes, new], [widths, np.full(len(new), 800)])
-        parts = write_tables(storage, *map(np.concatenate, arrays))
-        started_cpu_s = time.process_time()
-        update = DuplicatesPhase("d", "perceptual", parts, Duplicates()).materialize(storage)
-        update_cpu_s = time.process_time() - started_cpu_s
-    share = np.mean([groups[ids[c]] == ids[o] for c, o in zip(copies, originals, strict=True)])
-    print(f"{rows:,} rows in {len(record.parts)} parts, {len(copies):,} of them known copies")
-    print(f"phase          {phase_s:7.1f} s")
-    print(f"peak memory    {peak_gib:7.2f} GiB, including the creation of the rows")
-    print(f"recall         {share:7.4f}")
-    print(f"comparisons    {record.metadata['comparisons'] / rows:7.1f} per row")
-    print(f"copies         {record.metadata['copies']:,}")
-    print(f"CPU time       {cpu_s:7.1f} s")
-    print(f"1% more rows   {update_cpu_s:7.1f} s, {update.metadata['searched']:,} rows compared")
-
-
-def write_tables(
-    storage: Storage, ids: NDArray[np.str_], hashes: Hashes, widths: NDArray[np.int64]
-) -> tuple[ScoredPart, ...]:
-    """Write samples and scores as earlier phases do."""
-    heuristics = pa.schema(
-        [
-            ("sample_id", pa.string()),
-            ("width", pa.int32()),
-            ("height", pa.int32()),
-            ("phash", pa.uint64()),
-            ("sha256", pa.string()),
-            ERROR,
-        ]
-    )
-    records = []
-    for table, schema in (("samples/some", SAMPLES), ("scores/some/heuristics", heuristics)):
-        parts = []
-        for number, start in enumerate(range(0, len(ids), PART_ROWS)):
-            rows = slice(start, start + PART_ROWS)
-            columns = {
-                "sample_id": pa.array(ids[rows]),
-                "width": pa.array(widths[rows]),
-                "height": pa.array(np.full(len(ids[rows]), 600)),
-                "phash": pa.array(hashes[rows]),
-                "sha256": pa.array(ids[rows]),
-                "error": pa.nulls(len(ids[rows]), ERROR_TYPE),
-            }
-            empty = {f.name: pa.nulls(len(ids[rows]), f.type) for f in schema}
-            table_part = pa.table({name: columns.get(name, empty[name]) for name in schema.names})
-            file = f"v-1/part-{number:05d}.parquet"
-            storage.write_part(f"{table}/{file}", table_part, schema, "sample_id")
-            parts.append(Part(file, len(table_part)))
-        records.append(TableRecord(table, table, table, "sample_id", tuple(parts)))
-    samples, scores = records
-    sources = (Source(name="some", kind="folder", path="."),)
-    return tuple(ScoredPart(part, (scores,)) for part in dataset_parts(sources, (samples,)))
-
-
 if __name__ == "__main__":
-    command, *arguments = sys.argv[1:]
-    if command == "phase":
-        phase(*map(int, arguments))
-    else:
-        {"recall": recall, "search": search}[command](*arguments)
+    command, folder = sys.argv[1:]
+    {"recall": recall, "search": search}[command](folder)

@@ -20,7 +20,6 @@ from nextscale.operators.models.thresholds import THRESHOLDS
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
-import duckdb
 import numpy as np
 import pyarrow as pa
 from numpy.typing import NDArray
@@ -31,7 +30,12 @@ from nextscale.infra.schema import ERROR_TYPE, digest
 from nextscale.infra.store.storage import Storage
 from nextscale.operators.image.image_embedding import ImageEmbedding
 from nextscale.pipelines.decisions.duplicates import embeddings
-from nextscale.pipelines.decisions.duplicates.embeddings import Semantic, find_pairs
+from nextscale.pipelines.decisions.duplicates.buckets import find_components
+from nextscale.pipelines.decisions.duplicates.embeddings import (
+    EmbeddingSearch,
+    Semantic,
+    write_centroids,
+)
 
 SAME = {"exif_portrait_8": "exif_portrait_1"}  # the same image with different numbers on it
 PART_ROWS = 16_384
@@ -136,30 +140,30 @@ def copies_table(names: list[str], originals: Vectors, copies: dict[str, Vectors
 
 
 class Dataset:
-    """Embeddings in parts, and the table ``members`` that `find_pairs` reads. Row i has rank i."""
+    """Embeddings in parts, and the steps of the search that find their pairs."""
 
     def __init__(self, folder: str, vectors: Vectors) -> None:
-        self.storage, self.con = Storage(folder), duckdb.connect()
-        self.con.execute("CREATE TABLE members (sample_id VARCHAR, part BIGINT, rank BIGINT)")
-        self.con.execute("CREATE VIEW nodes AS SELECT rank, true AS is_new FROM members")
+        self.storage, halves = Storage(folder), vectors.astype(np.float16)
+        self.keys = pa.array([vector.tobytes() for vector in halves], pa.large_binary())
         self.paths = []
         for part, start in enumerate(range(0, len(vectors), PART_ROWS)):
-            rows = vectors[start : start + PART_ROWS].astype(np.float16)
+            rows = halves[start : start + PART_ROWS]
             lists = pa.FixedSizeListArray.from_arrays(pa.array(rows.reshape(-1)), rows.shape[1])
             ids = [digest(str(start + row)) for row in range(len(rows))]
             columns = {"sample_id": ids, "embedding": lists.cast(pa.list_(pa.float16()))}
             table = pa.table(columns)
             self.paths.append(f"embeddings/part-{part:05d}.parquet")
             self.storage.write_part(self.paths[-1], table, table.schema, "sample_id")
-            ranks = np.arange(start, start + len(rows))
-            members = pa.table({"id": ids, "part": np.full(len(ids), part), "rank": ranks})
-            self.con.register("new_members", members)
-            self.con.execute("INSERT INTO members FROM new_members")
 
     def find(self, semantic: Semantic, folder: str) -> set[tuple[int, int]]:
-        paths = find_pairs(self.con, self.storage, self.paths, semantic, folder)
-        pairs = pa.concat_tables([self.storage.read_table(path) for path in paths])
-        return set(zip(pairs["a"].to_pylist(), pairs["b"].to_pylist(), strict=True))
+        centroids, count = f"{folder}/centroids.parquet", len(self.keys)
+        write_centroids(self.storage, self.paths, semantic.count_clusters(count), centroids)
+        search = EmbeddingSearch(semantic, self.storage, centroids)
+        entries = search.create_entries(pa.table({"row": range(count), "key": self.keys}))
+        links = search.link(entries, np.ones(len(entries), np.bool_))
+        rows, components = find_components(entries["row"].to_numpy()[links])
+        pairs = rows[search.find_pairs(self.keys.take(rows), components)]
+        return {(a, b) for a, b in np.sort(pairs, axis=0).T.tolist()}
 
 
 def search_table(vectors: Vectors) -> None:

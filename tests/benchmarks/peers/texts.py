@@ -101,32 +101,24 @@ def datatrove_quality(folder: str) -> Work:
 
 def find_copies(folder: str) -> tuple[int, set[int]]:
     """Return the number of texts, and the rows that are near-duplicates of others."""
+    import numpy as np
     import pyarrow as pa
 
-    from nextscale.infra.sql.queries import literal
-    from nextscale.infra.store.storage import Storage
     from nextscale.operators.text.minhash import Minhash
-    from nextscale.pipelines.decisions.duplicates import groups
-    from nextscale.pipelines.decisions.duplicates.signatures import NearText, find_pairs
+    from nextscale.pipelines.decisions.duplicates.buckets import find_components
+    from nextscale.pipelines.decisions.duplicates.groups import form_groups
+    from nextscale.pipelines.decisions.duplicates.signatures import NearText, SignatureSearch
 
-    rows = _read(folder)
+    rows, search = _read(folder), SignatureSearch(NearText())
     batches = [rows[start : start + BATCH_ROWS] for start in range(0, len(rows), BATCH_ROWS)]
-    signatures = pa.concat_tables([Minhash()(batch) for batch in batches]).select(["minhash"])
-    storage = Storage(f"{folder}-minhash")
-    storage.remove("")  # of the previous run
-    storage.write(".created", b"")
-    con = groups.open_database(storage, storage.root, 1 << 30)
-    ids = pa.array([f"{row:06}" for row in range(len(rows))])
-    con.register("signatures", signatures.add_column(0, "sample_id", ids))
-    groups.create_members(con, ["SELECT sample_id, minhash AS key FROM signatures"], 0)
-    paths = find_pairs(con, storage, "pairs", NearText())
-    scans = ", ".join(literal(storage.path(path)) for path in paths)
-    ordered = "SELECT least(a, b) AS a, greatest(a, b) AS b"
-    con.execute(f"CREATE VIEW pairs AS {ordered} FROM read_parquet([{scans}])")
-    groups.link(con)
-    groups.create_copies(con)
-    copies = con.execute("SELECT sample_id FROM copies").fetchall()
-    return len(rows), {int(row) for (row,) in copies}
+    keys = pa.concat_tables([Minhash()(batch) for batch in batches])["minhash"]
+    entries = search.create_entries(pa.table({"row": range(len(rows)), "key": keys}).drop_null())
+    links = search.link(entries, np.ones(len(entries), np.bool_))
+    linked, components = find_components(entries["row"].to_numpy()[links])
+    columns = {"key": keys.take(linked), "component": components, "was_kept": linked < 0}
+    columns |= dict.fromkeys(("row", "sample_id", "caption"), linked)
+    groups, _ = form_groups(pa.table(columns), search)
+    return len(rows), {row["row"] for row in groups.to_pylist() if not row["representative"]}
 
 
 def nextscale_duplicates(folder: str) -> Work:

@@ -1,31 +1,24 @@
-"""Semantic pairs: recall, crowds of similar images, workers, and interrupted searches."""
+"""Semantic pairs: recall, and crowds of similar images."""
 
 import sys
 
-import duckdb
 import numpy as np
 import pyarrow as pa
 import pytest
 
 from nextscale.infra.config import build
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.schema import ERROR, digest
 from nextscale.infra.store.storage import Storage
-from nextscale.operators.image.image_embedding import ImageEmbedding
 from nextscale.pipelines.decisions.duplicates import embeddings
 from nextscale.pipelines.decisions.duplicates.embeddings import (
     MAX_PAIRS,
-    PAIRS,
+    EmbeddingSearch,
     Semantic,
-    find_pairs,
     import_faiss,
+    write_centroids,
 )
-from tests.pipelines.conftest import this_process
+from tests.pipelines.decisions.duplicates.test_buckets import link_rows, to_set
 
-FAILED = {"stage": "probe", "type": "corrupt", "message": ""}
-SCHEMA = pa.schema(
-    [pa.field("sample_id", pa.string()), ImageEmbedding.writes[0].remove_metadata(), ERROR]
-)
 ROUNDING = 1e-5
 
 
@@ -40,145 +33,51 @@ def vectors():
     return noisy.astype(np.float16)
 
 
-class Dataset:
-    """Embeddings in parts, and the members that duplicates are searched among.
-
-    Row i is in part i % num_parts and has rank i + 1. Every 100th row has failed.
-    """
-
-    def __init__(self, root, vectors, num_parts=3):
-        self.storage = Storage(str(root))
-        self.con = duckdb.connect()
-        self.con.execute("CREATE TABLE members (sample_id VARCHAR, part BIGINT, rank BIGINT)")
-        self.con.execute("CREATE VIEW nodes AS SELECT rank, true AS is_new FROM members")
-        self.paths = []
-        for part in range(num_parts):
-            rows = [
-                {
-                    "sample_id": digest(str(i)),
-                    "embedding": vectors[i] if i % 100 else None,
-                    "error": None if i % 100 else FAILED,
-                }
-                for i in range(part, len(vectors), num_parts)
-            ]
-            self.paths.append(f"scores/s/embeddings/v/part-{part:05d}.parquet")
-            table = pa.Table.from_pylist(rows, SCHEMA)
-            self.storage.write_part(self.paths[-1], table, SCHEMA, "sample_id")
-        numbers = np.array([i for i in range(len(vectors)) if i % 100], np.int64)
-        ids = [digest(str(i)) for i in numbers]
-        members = pa.table({"id": ids, "part": numbers % num_parts, "rank": numbers + 1})
-        self.con.register("numbers", members)
-        self.con.execute("INSERT INTO members FROM numbers")
-
-    def find(self, semantic, folder="pairs"):
-        return find_pairs(self.con, self.storage, self.paths, semantic, folder)
-
-    def read(self, paths):
-        tables = [self.storage.read_table(path) for path in paths]
-        pairs = [(row["a"] - 1, row["b"] - 1) for row in pa.concat_tables(tables).to_pylist()]
-        assert all(table.schema == PAIRS for table in tables)
-        assert len(set(pairs)) == len(pairs)
-        return {(a, b) for a, b in pairs if a != b}
+def find_pairs(folder, vectors, semantic):
+    """Return the pairs of rows that the index connects, and that their component confirms."""
+    storage, centroids = Storage(str(folder)), ""
+    if (num_clusters := semantic.count_clusters(len(vectors))) > 1:
+        ids, centroids = [*map(str, range(len(vectors)))], "centroids.parquet"
+        storage.write_rows("all.parquet", pa.table({"sample_id": ids, "embedding": [*vectors]}))
+        write_centroids(storage, ["all.parquet"], num_clusters, centroids)
+    search = EmbeddingSearch(semantic, storage, centroids)
+    keys = pa.array([vector.tobytes() for vector in vectors])
+    return to_set(search.find_pairs(keys, link_rows(search, keys)))
 
 
 def compare_all(vectors, threshold):
     units = vectors.astype(np.float64)
     units /= np.linalg.norm(units, axis=1, keepdims=True)
-    similar = np.triu(units @ units.T >= threshold, 1)
-    similar[::100] = similar[:, ::100] = False
-    return {(a, b) for a, b in np.argwhere(similar).tolist()}
-
-
-@pytest.fixture
-def small_groups(monkeypatch):
-    """Search in clusters and in several groups, although there are few rows."""
-    monkeypatch.setattr(embeddings, "EXACT_ROWS", 0)
-    monkeypatch.setattr(embeddings, "GROUP_ROWS", 500)
+    return to_set(np.argwhere(units @ units.T >= threshold).T)
 
 
 def test_few_rows_are_compared_exactly(tmp_path, vectors):
-    dataset = Dataset(tmp_path, vectors)
-    pairs = dataset.read(dataset.find(Semantic(threshold=0.9)))
+    pairs = find_pairs(tmp_path, vectors, Semantic(threshold=0.9))
     assert compare_all(vectors, 0.9 + ROUNDING) <= pairs
     assert pairs <= compare_all(vectors, 0.9 - ROUNDING)
     assert len(pairs) > 1_000
 
 
 @pytest.mark.parametrize("threshold", [0.85, 0.95])
-def test_recall_of_the_clustered_search(tmp_path, vectors, small_groups, threshold):
-    dataset = Dataset(tmp_path, vectors)
-    paths = dataset.find(Semantic(threshold=threshold))
-    assert len(paths) == 6
-    pairs = dataset.read(paths)
+def test_recall_of_the_clustered_search(tmp_path, vectors, monkeypatch, threshold):
+    monkeypatch.setattr(embeddings, "EXACT_ROWS", 6)  # so that components have clusters, too
+    pairs = find_pairs(tmp_path, vectors, Semantic(threshold=threshold))
     assert pairs <= compare_all(vectors, threshold - ROUNDING)
     expected = compare_all(vectors, threshold + ROUNDING)
     assert len(pairs & expected) >= 0.98 * len(expected)
-    fewer = dataset.read(dataset.find(Semantic(threshold=threshold, probes=1), "fewer"))
-    assert len(fewer) < len(pairs)
+    assert len(find_pairs(tmp_path, vectors, Semantic(threshold=threshold, probes=1))) < len(pairs)
 
 
 def test_a_crowd_of_similar_images_costs_linear_time(tmp_path, monkeypatch):
     monkeypatch.setattr(embeddings, "BLOCK_ROWS", 100)
-    rng = np.random.default_rng(0)
-    crowd = (1 + 0.1 * rng.normal(size=(2_000, 16))).astype(np.float16)
-    compare, sizes = embeddings._compare, []
-
-    def record_size(index, *args):
-        pairs = list(compare(index, *args))
-        sizes.append(index.ntotal)
-        return pairs
-
-    monkeypatch.setattr(embeddings, "_compare", record_size)
-    dataset = Dataset(tmp_path, crowd)
-    pairs = dataset.read(dataset.find(Semantic(threshold=0.9)))
-    assert len(sizes) == 20
-    assert max(sizes) == MAX_PAIRS
+    crowd = (1 + 0.1 * np.random.default_rng(0).normal(size=(2_000, 16))).astype(np.float16)
+    nonzero, sizes = np.nonzero, []
+    monkeypatch.setattr(np, "nonzero", lambda mask: sizes.append(mask.size) or nonzero(mask))
+    pairs = find_pairs(tmp_path, crowd, Semantic(threshold=0.9))
+    assert sum(sizes) < 250 * len(crowd)
     # All rows are paired with the first, so it remains as the only one.
-    members = [row for row in range(2_000) if row % 100]
-    assert pairs == {(a, b) for b in members for a in members[:MAX_PAIRS] if a < b}
-
-
-def test_workers_write_the_same_files(tmp_path, vectors, ray_session):
-    dataset = Dataset(tmp_path, vectors[:500])
-    with this_process():
-        alone = dataset.find(Semantic(threshold=0.85), "alone")
-    with_workers = dataset.find(Semantic(threshold=0.85), "workers")
-    read = dataset.storage.read
-    assert [read(path) for path in with_workers] == [read(path) for path in alone]
-
-
-def test_an_interrupted_search_resumes(tmp_path, vectors, small_groups, monkeypatch):
-    dataset = Dataset(tmp_path, vectors)
-    expected = dataset.find(Semantic(threshold=0.85), "expected")
-    write, written = Storage.write, []
-
-    def interrupt(storage, path, data):
-        write(storage, path, data)
-        written.append(path)
-        if len(written) in (1, 3, 6):
-            raise KeyboardInterrupt
-
-    monkeypatch.setattr(Storage, "write", interrupt)
-    for _ in range(3):
-        with pytest.raises(KeyboardInterrupt):
-            dataset.find(Semantic(threshold=0.85))
-    paths = dataset.find(Semantic(threshold=0.85))
-    assert len(written) == len(set(written)) == 1 + 3 + 6  # the index, parts, and groups
-    assert [dataset.storage.read(p) for p in paths] == [dataset.storage.read(p) for p in expected]
-    assert dataset.find(Semantic(threshold=0.85)) == paths
-    assert len(written) == 10
-
-
-def test_a_group_that_exceeds_the_memory_is_split_by_parts(tmp_path, vectors, monkeypatch):
-    monkeypatch.setattr(embeddings, "MAX_ROWS", 250)
-    dataset = Dataset(tmp_path, vectors[:600])
-    pairs = dataset.read(dataset.find(Semantic(threshold=0.9)))
-    expected = compare_all(vectors[:600], 0.9)
-    assert pairs == {(a, b) for a, b in expected if a % 3 == b % 3}
-
-
-def test_without_embeddings(tmp_path, vectors):
-    assert Dataset(tmp_path, vectors[:1]).find(Semantic(threshold=0.85)) == []
+    assert pairs >= {(a, b) for b in range(2_000) for a in range(min(b, MAX_PAIRS))}
+    assert len(pairs) <= MAX_PAIRS * len(crowd)
 
 
 def test_invalid_settings(monkeypatch):

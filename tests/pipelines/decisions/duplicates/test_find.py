@@ -1,4 +1,4 @@
-"""The kinds of duplicates: groups, interrupted runs, fingerprints and settings."""
+"""The kinds of duplicates: groups, fingerprints and settings."""
 
 import math
 import random
@@ -202,75 +202,6 @@ def test_groups_equal_those_of_a_loop(tmp_path_factory, kind, seed, count, part_
     assert [size for _, size in record.metadata["largest"]] == [n for n in sizes if n > 1][:20]
 
 
-class Killed(BaseException):
-    """Simulates the end of the process, so product code must not catch it."""
-
-
-@pytest.mark.integration
-@pytest.mark.parametrize("kind", ["exact", "near_text", "perceptual", "semantic"])
-def test_a_run_that_is_killed_after_every_write(tmp_path, kind, monkeypatch):
-    rows = {"a": make_rows(2, 30, "a"), "b": make_rows(2, 10, "b")}
-    whole, storage = Storage(str(tmp_path / "whole")), Storage(str(tmp_path / "killed"))
-    config = replace(CONFIG, perceptual=Perceptual(radius=1))
-    phase = make_phase(write_tables(whole, rows, 15), kind, config)
-    record = phase.materialize(whole)
-    files = {path: whole.read(path) for path, *_ in whole.find("duplicates")}
-    write_tables(storage, rows, 15)
-    write, written = Storage.write, []
-
-    def write_once(self, relative, data):
-        if written and written[-1] is not None:
-            written.append(None)
-            raise Killed
-        written.append(relative)
-        write(self, relative, data)
-
-    monkeypatch.setattr(Storage, "write", write_once)
-    for _ in range(30):
-        try:
-            assert phase.materialize(storage) == record
-            break
-        except Killed:
-            continue
-    paths = [path for path in written if path is not None]
-    assert len(paths) > len(phase.parts)
-    assert len(paths) == len(set(paths)), "a finished step was repeated"
-    assert {path: storage.read(path) for path, *_ in storage.find("duplicates")} == files
-    assert not any("_units" in path for path in files)
-
-
-@pytest.mark.integration
-@pytest.mark.parametrize("kind", ["near_text", "perceptual", "semantic"])
-def test_only_new_rows_are_compared_with_all_others(tmp_path, kind):
-    """Add, remove and change rows at random, and compare the groups with those of a new table."""
-    storage, draw = Storage(str(tmp_path / "grown")), random.Random(1)
-    unused = [row | {"aesthetic": draw.random()} for row in make_rows(3, 150, "a")]  # no ties
-    rows, known = [], set()
-    other = {"perceptual": Perceptual(radius=2), "semantic": Semantic(threshold=0.95)}
-    for step in range(5):
-        rows = draw.sample(rows, len(rows) * 3 // 4) + [unused.pop() for _ in range(15)]
-        for row in draw.sample(rows, 2):  # the file of a sample was replaced
-            row.update(unused.pop() | {"sample_id": row["sample_id"]})
-        is_changed = step >= 3  # another threshold
-        config = replace(CONFIG, near_text=NearText(threshold=0.9), **other)
-        config = config if is_changed else CONFIG
-        phase = make_phase(write_tables(storage, {"a": rows}, 20), kind, config)
-        record = phase.materialize(storage)
-        fresh = Storage(str(tmp_path / f"fresh-{step}"))
-        write_tables(fresh, {"a": rows}, 20)
-        expected = phase.materialize(fresh)
-        assert read_groups(storage, record) == read_groups(fresh, expected)
-        column = {"near_text": "minhash", "perceptual": "phash", "semantic": "embedding"}[kind]
-        ids = read_groups(storage, record).keys()
-        keys = {str(row[column]) for row in rows if row["sample_id"] in ids}
-        assert expected.metadata["searched"] == len(keys)
-        if step == 3:
-            assert record.metadata["searched"] == len(keys)
-        elif kind != "near_text":  # crowds of similar texts are compared again
-            assert record.metadata["searched"] == len(keys - known)
-        known = keys
-
-
 @pytest.mark.parametrize("kind", ["exact", "near_text", "perceptual", "semantic"])
 def test_a_new_copy_does_not_replace_the_sample_that_is_kept(tmp_path, kind):
     storage = Storage(str(tmp_path))
@@ -335,10 +266,14 @@ def test_radius(tmp_path):
 
 
 def test_metadata_counts_hashes_that_may_lack_pairs(tmp_path, monkeypatch):
-    monkeypatch.setattr(hashes.compare, "__defaults__", (1, None))
+    monkeypatch.setattr(hashes, "REACH", 1)
     storage = Storage(str(tmp_path))
-    records = write_tables(storage, {"a": make_rows(5, 90, "a")}, 40)
-    assert make_phase(records, "perceptual").materialize(storage).metadata["crowded"] > 0
+    rows, counts = make_rows(5, 90, "a"), []
+    other = {"b": [row | {"phash": row["phash"] and 1} for row in make_rows(6, 3, "b")]}
+    for sources in ({"a": rows}, {"a": rows} | other, other):
+        phase = make_phase(write_tables(storage, sources, 40), "perceptual")
+        counts.append(phase.materialize(storage).metadata["crowded"])
+    assert counts[0] == counts[1] > counts[2] == 0
 
 
 @pytest.mark.integration

@@ -1,4 +1,4 @@
-"""Pairs of similar texts: recall, precision, crowds of copies, and batches."""
+"""Pairs of similar texts: recall, precision, and crowds of copies."""
 
 import itertools
 import random
@@ -7,30 +7,23 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from nextscale.infra.store.storage import Storage
 from nextscale.operators.text.minhash import VALUES
 from nextscale.operators.text.minhash_signature import sign
-from nextscale.pipelines.decisions.duplicates import groups, signatures
-from nextscale.pipelines.decisions.duplicates.signatures import LEADERS, NearText, find_pairs
+from nextscale.pipelines.decisions.duplicates.signatures import LEADERS, NearText, SignatureSearch
 from tests.operators.text.test_minhash import ngrams
+from tests.pipelines.decisions.duplicates.test_buckets import link_rows, to_set
 
 
-def search(folder, keys, near_text=NearText()):  # noqa: B008
-    """Return the pairs among signatures, as positions in ``keys``, and how many were written."""
-    folder.mkdir()
-    storage = Storage(str(folder))
-    con = groups.open_database(storage, str(folder), 1 << 29)
-    table = pa.table({"sample_id": [f"{i:06}" for i in range(len(keys))], "key": keys})
-    con.register("signatures", table)
-    groups.create_members(con, ["FROM signatures"], 0)
-    paths = find_pairs(con, storage, "d/_units/f", near_text)
-    table = pa.concat_tables([storage.read_table(path) for path in paths])
-    con.close()
-    pairs = zip(*table.to_pydict().values(), strict=True)
-    return {(a - 1, b - 1) for a, b in pairs if a != b}, len(table)
+def search(keys):
+    """Return the pairs among signatures, as the first positions of each in ``keys``."""
+    search = SignatureSearch(NearText())
+    components, first = link_rows(search, keys), np.unique([*map(keys.index, keys)])
+    pairs = to_set(first[search.find_pairs(pa.array(keys).take(first), components[first])])
+    assert all(components[a] == components[b] for a, b in pairs)
+    return pairs
 
 
-def test_recall_and_precision(tmp_path):
+def test_recall_and_precision():
     """Compared with the exact similarity of all pairs of versions of a text."""
     draw = random.Random(3)
     vocabulary = [f"{number:x}" for number in range(5000)]
@@ -40,7 +33,7 @@ def test_recall_and_precision(tmp_path):
         for rate in (0.0, 0.005, 0.01, 0.02, 0.04):
             texts.append([draw.choice(vocabulary) if draw.random() < rate else w for w in words])
     keys = [sign(" ".join(text), VALUES) for text in texts]
-    pairs, _ = search(tmp_path / "a", keys)
+    pairs = search(keys)
     first_rows = [keys.index(key) for key in keys]  # equal signatures are one node
     similarities = {}
     for first in range(0, len(texts), 5):
@@ -72,16 +65,13 @@ def test_bands_find_most_pairs_at_the_threshold(threshold):
         NearText(threshold=0.4)
 
 
-@pytest.mark.integration
-def test_crowds_cost_linear_time_and_batches_do_not_matter(tmp_path, monkeypatch):
+def test_crowds_cost_linear_time():
     draw = np.random.default_rng(1)
     rows = draw.integers(0, 1 << 16, (900, VALUES), np.uint16)
     rows[100:, 8:] = np.where(draw.random((800, VALUES - 8)) < 0.97, rows[0, 8:], rows[100:, 8:])
     rows[100:, :8], rows[100:, 8] = 7, range(800)  # all are distinct
     keys = [row.tobytes() for row in rows]
-    pairs, num_written = search(tmp_path / "whole", keys)
+    pairs = search(keys)
     # Every copy is similar to the first one, although a band has at most 16 pairs per row.
     assert {(100, row) for row in range(101, 900)} <= pairs
-    assert num_written <= 800 * LEADERS * 16
-    monkeypatch.setattr(signatures, "BATCH_ROWS", 50)
-    assert search(tmp_path / "batches", keys) == (pairs, num_written)
+    assert len(pairs) <= 800 * LEADERS * 16 / 4

@@ -1,0 +1,233 @@
+"""Updates of duplicates: equal to a search from nothing, with work that follows the change."""
+
+import random
+from collections import Counter
+from dataclasses import replace
+
+import numpy as np
+import pyarrow as pa
+import pytest
+
+from nextscale.infra.schema import sample_id
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import load_record
+from nextscale.infra.tables.versions import remove_unused
+from nextscale.pipelines.decisions.duplicates import embeddings, sorted_runs, steps, update
+from nextscale.pipelines.decisions.duplicates.buckets import PART_SHIFT
+from nextscale.pipelines.decisions.duplicates.embeddings import Semantic
+from nextscale.pipelines.decisions.duplicates.find import Perceptual
+from nextscale.pipelines.decisions.duplicates.signatures import NearText
+from nextscale.pipelines.decisions.duplicates.state import load_state
+from nextscale.pipelines.workspace.forget.purge_tables import purge_table
+from nextscale.pipelines.workspace.forget.removal import Removal
+from tests.pipelines.conftest import this_process
+from tests.pipelines.decisions.duplicates.test_find import (
+    CONFIG,
+    group_in_a_loop,
+    make_phase,
+    make_rows,
+    read_groups,
+    write_tables,
+)
+
+pytestmark = pytest.mark.integration
+all_kinds = pytest.mark.parametrize("kind", CONFIG.kinds)
+
+
+def copies_of(images, source="a"):
+    """Return a row for each image. Rows are only similar if they have the same image."""
+    rows = []
+    for number, image in enumerate(images):
+        draw, id_ = np.random.default_rng(image), sample_id(source, str(number))
+        keys = {
+            "sha256": str(image),
+            "phash": int(draw.integers(2**63)),
+            "minhash": draw.bytes(224),
+        }
+        scores = {"width": 1, "height": 1, "aesthetic": int(id_[:4], 16), "failed": ""}
+        row = {"sample_id": id_, "source": source, "embedding": draw.normal(size=32).tolist()}
+        rows.append(row | keys | scores)
+    return rows
+
+
+def search(storage, kind, sources, part_rows=10, config=CONFIG):
+    return make_phase(write_tables(storage, sources, part_rows), kind, config).materialize(storage)
+
+
+def result_of(record):
+    counts = [record.metadata[name] for name in ("groups", "copies", "largest", "crowded")]
+    return [part.version for part in record.parts], counts
+
+
+def removal_of(id_):
+    return Removal(frozenset([id_]), *[frozenset()] * 4)
+
+
+def use_small_tasks(patch, task_bytes=2_000):
+    """Give each part its own task, and merge runs in several passes."""
+    patch.setattr(steps.Job, "task_bytes", task_bytes)
+    patch.setattr(sorted_runs, "MAX_RUNS", 2)
+
+
+@all_kinds
+def test_updates_with_small_tasks_equal_a_search_from_nothing(tmp_path, monkeypatch, kind):
+    storage, draw, config = Storage(str(tmp_path / "grown")), random.Random(1), CONFIG
+    unused = [row | {"aesthetic": draw.random()} for row in make_rows(3, 60, "a")]  # no ties
+    sources = {"a": unused[:15], "b": copies_of([1, 2, 3, 1, 4, 5, 6, 7, 8, 9, 2, 4], "b")}
+    for step in ("first", "add", "replace", "prefer", "remove", "source", "return", "threshold"):
+        rows = sources["a"]
+        if step == "add":
+            rows += unused[15:30]
+        elif step == "replace":  # the file of a sample
+            rows[3] = unused[-1] | {"sample_id": rows[3]["sample_id"]}
+        elif step == "prefer":
+            rows[10:20] = [row | {"aesthetic": 1 + draw.random()} for row in rows[10:20]]
+        elif step == "remove":
+            del rows[20:]
+            sources["b"][0] |= {"height": 0}
+        elif step == "source":
+            sources = {"c": copies_of([2, 5, 77], "c"), "a": rows}
+        elif step == "return":
+            rows += unused[20:30]
+        elif step == "threshold":
+            other = {"perceptual": Perceptual(radius=2), "semantic": Semantic(threshold=0.95)}
+            config = replace(CONFIG, near_text=NearText(threshold=0.9), **other)
+        with monkeypatch.context() as patch:
+            use_small_tasks(patch)
+            record = search(storage, kind, sources, config=config)
+        expected = search(Storage(str(tmp_path / step)), kind, sources, config=config)
+        assert result_of(record) == result_of(expected), step
+        assert step != "prefer" or record.metadata["searched"] == 0
+        remove_unused(storage, record.table, 0, 1e12)
+        assert len(load_state(storage, record).runs) <= 2
+        state_files = [path for path, *_ in storage.find(f"{record.table}/_state")]
+        assert state_files == sorted(record.metadata["files"])
+
+
+@all_kinds
+def test_only_parts_of_changed_groups_are_read_and_written(tmp_path, monkeypatch, kind):
+    storage, images = Storage(str(tmp_path)), [*range(39), 25]
+    old = search(storage, kind, {"a": copies_of(images)})
+    rows = copies_of([*images, 100, 101, 15])
+    phase = make_phase(write_tables(storage, {"a": rows}, 10), kind)
+    untouched = {f"{table.table}/{table.parts[n].file}" for table in phase.inputs for n in (2, 3)}
+    for path in (*untouched, old.path(0), old.path(2), old.path(3)):
+        storage.write(f"hidden/{path}", storage.read(path))
+        storage.write(path, b"damaged")
+    record = phase.materialize(storage)
+    assert record.metadata["searched"] == 3
+    is_same = [a.file == b.file for a, b in zip(old.parts, record.parts, strict=False)]
+    assert is_same == [True, False, True, True]
+    for path, *_ in storage.find("hidden"):
+        storage.copy(path, path.removeprefix("hidden/"))
+    assert read_groups(storage, record) == group_in_a_loop(rows, kind)
+    assert (record.metadata["groups"], record.metadata["copies"]) == (2, 2)
+
+
+def test_requests_grow_with_the_rows(tmp_path, monkeypatch):
+    """With a request for each pair of tasks, 4 times the rows would need 16 times as many."""
+    use_small_tasks(monkeypatch, 400)
+    monkeypatch.setattr(sorted_runs, "MAX_RUNS", 4)
+    open_file, counts = Storage.open, Counter()
+
+    def count(storage, path):
+        counts[storage.root] += 1
+        return open_file(storage, path)
+
+    monkeypatch.setattr(Storage, "open", count)
+    for size in (80, 320):
+        rows = copies_of([*range(size // 2)] * 2)
+        record = search(Storage(str(tmp_path / str(size))), "exact", {"a": rows})
+        assert record.metadata["copies"] == size // 2
+    small, large = counts.values()
+    assert large < 8 * small
+
+
+class Killed(BaseException):
+    """Simulates the end of the process, so product code must not catch it."""
+
+
+@all_kinds
+def test_an_update_that_is_killed_after_every_write(tmp_path, kind, monkeypatch):
+    use_small_tasks(monkeypatch, 20_000 if kind == "near_text" else 4_000)
+    monkeypatch.setattr(embeddings, "EXACT_ROWS", 15)  # the update needs centroids
+    sources = {"a": make_rows(2, 20, "a"), "b": make_rows(2, 5, "b")}
+    whole, storage = Storage(str(tmp_path / "whole")), Storage(str(tmp_path / "killed"))
+    for workspace in (whole, storage):
+        search(workspace, kind, {"a": sources["a"][:10]})
+        phase = make_phase(write_tables(workspace, sources, 10), kind)
+    record, write, written = phase.materialize(whole), Storage.write, []
+
+    def write_once(self, relative, data):
+        write(self, relative, data)
+        if "/_versions/" not in relative:  # whose names are times
+            written.append(relative)
+            raise Killed
+
+    monkeypatch.setattr(Storage, "write", write_once)
+    for _ in range(100):
+        try:
+            phase.materialize(storage)
+            break
+        except Killed:
+            continue
+    assert load_record(storage, record.table) == record
+    assert any("merge-entries" in path for path in written)
+    assert len(written) == len(set(written)), "a finished step was repeated"
+    files, expected = (
+        {path: each.read(path) for path, *_ in each.find("duplicates") if "/_versions/" not in path}
+        for each in (storage, whole)
+    )
+    assert files == expected
+    assert not any("_units" in path for path in files)
+
+
+@all_kinds
+def test_forget_removes_a_sample_from_the_index(tmp_path, kind):
+    storage, rows = Storage(str(tmp_path / "grown")), copies_of([*range(28), 3, 3])
+    search(storage, kind, {"a": rows[:20]}, config=replace(CONFIG, prefer=("width",)))
+    old = search(storage, kind, {"a": rows})
+    removed = read_groups(storage, old)[rows[3]["sample_id"]]
+    for path in purge_table(storage, old.table, removal_of(removed)):
+        storage.remove(path)
+    state = load_state(storage, load_record(storage, old.table))
+    assert list(state.parts) == ["a/00001"]  # the other parts had rows of its group
+    files = {path for path, *_ in storage.find(f"{old.table}/_state")}
+    assert files == {old.metadata["state"], *state.files}
+    assert not any(removed.encode() in storage.read(path) for path in files)
+    entries = pa.concat_tables(storage.read_table(f) for run in state.runs for f in run.files)
+    assert set(entries["row"].to_numpy() >> PART_SHIFT) == {state.parts["a/00001"].number}
+    rows = [row | {"height": int(row["sample_id"] != removed)} for row in rows]
+    record = search(storage, kind, {"a": rows})
+    assert record.metadata["searched"] == 19
+    fresh = search(Storage(str(tmp_path / "fresh")), kind, {"a": rows})
+    assert result_of(record) == result_of(fresh)
+
+
+def test_forget_removes_centroids_that_depend_on_the_sample(tmp_path, monkeypatch):
+    monkeypatch.setattr(embeddings, "EXACT_ROWS", 10)
+    storage, rows = Storage(str(tmp_path)), copies_of([*range(29), 3])
+    record = search(storage, "semantic", {"a": rows})
+    assert read_groups(storage, record) == group_in_a_loop(rows, "semantic")
+    purge_table(storage, record.table, removal_of(rows[0]["sample_id"]))
+    assert storage.find(f"{record.table}/_state") == []
+
+
+def test_a_sample_that_moves_to_another_part_stays_the_representative(tmp_path):
+    storage = Storage(str(tmp_path))
+    rows = sorted(copies_of([1] * 3), key=lambda row: row["sample_id"])
+    rows = [row | {"aesthetic": 1} for row in rows]
+    search(storage, "exact", {"a": [*copies_of([2], "other"), rows[2]]}, 1)
+    groups = read_groups(storage, search(storage, "exact", {"a": rows}, 3))
+    assert set(groups.values()) == {rows[2]["sample_id"]}
+
+
+def test_workers_write_the_same_files(tmp_path, ray_session, monkeypatch):
+    monkeypatch.setattr(update, "MAX_TASK_PARTS", 1)
+    alone, storage = Storage(str(tmp_path / "alone")), Storage(str(tmp_path / "workers"))
+    sources = {"a": make_rows(2, 20, "a")}
+    for kind in CONFIG.kinds:
+        with this_process():
+            expected = search(alone, kind, sources)
+        assert search(storage, kind, sources) == expected
+        assert all(storage.read(path) == alone.read(path) for path in expected.metadata["files"])
