@@ -114,6 +114,9 @@ def purge_state(storage: Storage, table: str, affected: Container[str]) -> None:
     is_current = state.to_mask(parts.values())
     files = (path for run in state.runs if not is_current[run.parts].all() for path in run.files)
     list(each(_purge_file, ((storage, path, is_current) for path in files)))
+    # So that the next call does not read these files again.
+    runs = [run._replace(parts=[n for n in run.parts if is_current[n]]) for run in state.runs]
+    storage.write_json(record.metadata["state"], asdict(replace(state, runs=runs)))
 
 
 def _remove_other_files(storage: Storage, table: str, kept: Set[str]) -> None:

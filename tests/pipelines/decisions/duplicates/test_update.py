@@ -1,6 +1,7 @@
 """Updates of duplicates: equal to a search from nothing, with work that follows the change."""
 
 import random
+import re
 from collections import Counter
 from dataclasses import replace
 
@@ -18,7 +19,7 @@ from nextscale.pipelines.decisions.duplicates.embeddings import Semantic
 from nextscale.pipelines.decisions.duplicates.find import Perceptual
 from nextscale.pipelines.decisions.duplicates.signatures import NearText
 from nextscale.pipelines.decisions.duplicates.state import load_state
-from nextscale.pipelines.workspace.forget.purge_tables import purge_table
+from nextscale.pipelines.workspace.forget.purge_tables import affected_files, purge_table
 from nextscale.pipelines.workspace.forget.removal import Removal
 from tests.pipelines.conftest import this_process
 from tests.pipelines.decisions.duplicates.test_find import (
@@ -45,7 +46,8 @@ def copies_of(images, source="a"):
             "minhash": draw.bytes(224),
         }
         scores = {"width": 1, "height": 1, "aesthetic": int(id_[:4], 16), "failed": ""}
-        row = {"sample_id": id_, "source": source, "embedding": draw.normal(size=32).tolist()}
+        embedding = draw.choice([-1, 1], 32) / 32**0.5
+        row = {"sample_id": id_, "source": source, "embedding": embedding.tolist()}
         rows.append(row | keys | scores)
     return rows
 
@@ -59,8 +61,10 @@ def result_of(record):
     return [part.version for part in record.parts], counts
 
 
-def removal_of(id_):
-    return Removal(frozenset([id_]), *[frozenset()] * 4)
+def forget(storage, table, id_):
+    removal = Removal(frozenset([id_]), *[frozenset()] * 4)
+    for path in purge_table(storage, table, removal, affected_files(storage, table, removal)):
+        storage.remove(path)
 
 
 def use_small_tasks(patch, task_bytes=2_000):
@@ -73,6 +77,8 @@ def use_small_tasks(patch, task_bytes=2_000):
 def test_updates_with_small_tasks_equal_a_search_from_nothing(tmp_path, monkeypatch, kind):
     storage, draw, config = Storage(str(tmp_path / "grown")), random.Random(1), CONFIG
     unused = [row | {"aesthetic": draw.random()} for row in make_rows(3, 60, "a")]  # no ties
+    for row in unused:  # the length of those of `copies_of`
+        row["embedding"] = row["embedding"] and row["embedding"] + [0.0] * 29
     sources = {"a": unused[:15], "b": copies_of([1, 2, 3, 1, 4, 5, 6, 7, 8, 9, 2, 4], "b")}
     for step in ("first", "add", "replace", "prefer", "remove", "source", "return", "threshold"):
         rows = sources["a"]
@@ -149,7 +155,7 @@ class Killed(BaseException):
 
 @all_kinds
 def test_an_update_that_is_killed_after_every_write(tmp_path, kind, monkeypatch):
-    use_small_tasks(monkeypatch, 20_000 if kind == "near_text" else 4_000)
+    use_small_tasks(monkeypatch, 12_000 if kind == "near_text" else 4_000)
     monkeypatch.setattr(embeddings, "EXACT_ROWS", 15)  # the update needs centroids
     sources = {"a": make_rows(2, 20, "a"), "b": make_rows(2, 5, "b")}
     whole, storage = Storage(str(tmp_path / "whole")), Storage(str(tmp_path / "killed"))
@@ -160,7 +166,7 @@ def test_an_update_that_is_killed_after_every_write(tmp_path, kind, monkeypatch)
 
     def write_once(self, relative, data):
         write(self, relative, data)
-        if "/_versions/" not in relative:  # whose names are times
+        if not re.search("/_(versions|settings)/", relative):  # repeated until the record exists
             written.append(relative)
             raise Killed
 
@@ -188,8 +194,7 @@ def test_forget_removes_a_sample_from_the_index(tmp_path, kind):
     search(storage, kind, {"a": rows[:20]}, config=replace(CONFIG, prefer=("width",)))
     old = search(storage, kind, {"a": rows})
     removed = read_groups(storage, old)[rows[3]["sample_id"]]
-    for path in purge_table(storage, old.table, removal_of(removed)):
-        storage.remove(path)
+    forget(storage, old.table, removed)
     state = load_state(storage, load_record(storage, old.table))
     assert list(state.parts) == ["a/00001"]  # the other parts had rows of its group
     files = {path for path, *_ in storage.find(f"{old.table}/_state")}
@@ -209,7 +214,7 @@ def test_forget_removes_centroids_that_depend_on_the_sample(tmp_path, monkeypatc
     storage, rows = Storage(str(tmp_path)), copies_of([*range(29), 3])
     record = search(storage, "semantic", {"a": rows})
     assert read_groups(storage, record) == group_in_a_loop(rows, "semantic")
-    purge_table(storage, record.table, removal_of(rows[0]["sample_id"]))
+    forget(storage, record.table, rows[0]["sample_id"])
     assert storage.find(f"{record.table}/_state") == []
 
 

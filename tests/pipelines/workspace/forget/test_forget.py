@@ -16,6 +16,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten, leases
+from nextscale.infra.tables.records import load_record
 from nextscale.packing.packs import open_packs, read_pack
 from nextscale.packing.reader import PackStream
 from nextscale.pipelines.commands.cli import main
@@ -152,6 +153,8 @@ def test_forget(recipe_file, update, images, capsys):
     assert update() == 5  # samples, scores, captions, documents and tokens of the new image
     assert rows(storage, f"SELECT count(*) FROM samples WHERE {ANNA}") == [(0,)]
     assert rows(storage, "SELECT count(*) FROM duplicates_perceptual") == [(before["samples"] - 1,)]
+    duplicates = load_record(storage, "duplicates/photos/perceptual")
+    assert duplicates.metadata["searched"] == duplicates.parts[-1].num_rows < duplicates.num_rows
 
 
 def files_in(folder):
