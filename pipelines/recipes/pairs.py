@@ -41,6 +41,7 @@ class PairRecipe(Recipe):
 
     media: ClassVar[str] = "pair"
     images_per_document: ClassVar[int] = 2
+    samples_per_part: ClassVar[int] = 1_024
 
     probe: PairProbe = field(default_factory=PairProbe)  # how images are decoded for scores
     scores: tuple[ScoreGroup, ...] = field(default_factory=default_scores)

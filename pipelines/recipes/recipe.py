@@ -203,6 +203,8 @@ class Recipe:
     media: ClassVar[str]  # the name of its `Medium`
     inner_images: ClassVar[str] = "page_images"  # the column that `InnerEmbeddings` reads
     images_per_document: ClassVar[int] = 1  # a typical number, to size batches of documents
+    # Of documents and tokens. With images of 100 kB, a file has about 200 MB.
+    samples_per_part: ClassVar[int] = 2_048
 
     dataset: str  # its name, which is part of the names of its tables
     workspace: FilePath  # a folder or an s3:// prefix

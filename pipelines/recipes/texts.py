@@ -34,6 +34,7 @@ class TextRecipe(Recipe):
     """A recipe whose sources contain texts."""
 
     media: ClassVar[str] = "text"
+    samples_per_part: ClassVar[int] = 65_536  # for pages of 3 kB
 
     scores: tuple[ScoreGroup, ...] = field(default_factory=default_scores)
     duplicates: TextDuplicates | None = None

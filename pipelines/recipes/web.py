@@ -32,6 +32,7 @@ class WebRecipe(Recipe):
 
     media: ClassVar[str] = "web"
     images_per_document: ClassVar[int] = 4
+    samples_per_part: ClassVar[int] = 512
 
     scores: tuple[ScoreGroup, ...] = field(default_factory=default_scores)
     duplicates: TextDuplicates | None = None

@@ -9,9 +9,6 @@ from dataclasses import dataclass
 from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.sources.source import Source
 
-SAMPLES_PER_MEDIA_PART = 2_048  # with images of 100 kB, about 200 MB per file
-SAMPLES_PER_TEXT_PART = 65_536  # with pages of 3 kB, the same size
-
 
 @dataclass(frozen=True)
 class DatasetPart:

@@ -17,7 +17,7 @@ from nextscale.pipelines.phases.curate.clip_samples import clip_phase, shot_phas
 from nextscale.pipelines.phases.curate.inputs import KeptInput
 from nextscale.pipelines.recipes.videos import VideoRecipe
 from nextscale.pipelines.sources.index import Listings, index_phase, list_sources
-from nextscale.pipelines.sources.parts import SAMPLES_PER_MEDIA_PART, DatasetPart, dataset_parts
+from nextscale.pipelines.sources.parts import DatasetPart, dataset_parts
 
 
 def curate(
@@ -27,7 +27,7 @@ def curate(
     storage = recipe.storage
     samples = index_clips(recipe, run, listings)
     curated = flow.score_and_decide(recipe, samples, run)
-    parts = dataset_parts(recipe.sources, samples, SAMPLES_PER_MEDIA_PART)
+    parts = dataset_parts(recipe.sources, samples, recipe.samples_per_part)
     frames = run(storage, frame_phase(recipe, parts, curated.decisions))
     captions = run(storage, transitions.transition_phase(recipe, parts, frames))
     decisions = flow.decide_captions(recipe, curated, captions, run)

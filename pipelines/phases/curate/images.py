@@ -30,7 +30,7 @@ from nextscale.pipelines.phases.curate.choices import (
 from nextscale.pipelines.recipes.images import ImageRecipe, Vllm
 from nextscale.pipelines.sources.first_samples import samples_to_check
 from nextscale.pipelines.sources.index import Listings
-from nextscale.pipelines.sources.parts import SAMPLES_PER_MEDIA_PART, dataset_parts
+from nextscale.pipelines.sources.parts import dataset_parts
 from nextscale.pipelines.sources.selection import warn_once
 from nextscale.pipelines.sources.source import Entry, Source
 
@@ -116,7 +116,7 @@ def document_phase(
 ) -> Phase:
     """Documents of the kept samples and their captions, with images cropped to their schedules."""
     section = recipe.documents
-    parts = dataset_parts(recipe.sources, curated.samples, SAMPLES_PER_MEDIA_PART)
+    parts = dataset_parts(recipe.sources, curated.samples, recipe.samples_per_part)
     crop_bars = recipe.probe.crop_bars and bool(recipe.scores)
     scores = flow.score_columns(recipe, curated, text_scores(recipe) + ("crop",) * crop_bars)
     return Phase(

@@ -29,8 +29,6 @@ from nextscale.pipelines.sources.parts import DatasetPart, dataset_parts
 from nextscale.pipelines.sources.read import read_media
 from nextscale.pipelines.sources.source import failure
 
-SAMPLES_PER_PART = 1_024  # with two images of 100 kB each, about 200 MB per file
-
 
 def curate(
     recipe: PairRecipe, run: Run = materialize, listings: Listings | None = None
@@ -53,7 +51,7 @@ def check_rules(recipe: PairRecipe) -> None:
 def document_phase(recipe: PairRecipe, curated: flow.Curated) -> Phase:
     """One document per kept pair, or per series of kept turns of a conversation."""
     section = recipe.documents
-    parts = dataset_parts(recipe.sources, curated.samples, SAMPLES_PER_PART)
+    parts = dataset_parts(recipe.sources, curated.samples, recipe.samples_per_part)
     names = (section.instruction,) if section.instruction else ()
     scores = flow.score_columns(recipe, curated, names)
     kept = KeptInput(parts, curated.decisions, media=False, scores=scores)

@@ -15,7 +15,7 @@ from nextscale.pipelines.phases.curate.inputs import KeptInput
 from nextscale.pipelines.recipes.texts import TextRecipe
 from nextscale.pipelines.sources.first_samples import first_media
 from nextscale.pipelines.sources.index import Listings
-from nextscale.pipelines.sources.parts import SAMPLES_PER_TEXT_PART, dataset_parts
+from nextscale.pipelines.sources.parts import dataset_parts
 from nextscale.tokenize_offline import text
 
 
@@ -45,7 +45,7 @@ def check_inputs(recipe: TextRecipe) -> Listings:
 def document_phase(recipe: TextRecipe, curated: flow.Curated) -> Phase:
     """One document per kept sample."""
     section = recipe.documents
-    parts = dataset_parts(recipe.sources, curated.samples, SAMPLES_PER_TEXT_PART)
+    parts = dataset_parts(recipe.sources, curated.samples, recipe.samples_per_part)
     return Phase(
         table=Tables.DOCUMENTS.of(recipe.dataset),
         key="doc_id",

@@ -24,8 +24,6 @@ from nextscale.pipelines.sources.index import Listings
 from nextscale.pipelines.sources.page_images import image_places, read_page_images, wanted_names
 from nextscale.pipelines.sources.parts import dataset_parts
 
-SAMPLES_PER_PART = 512  # with 4 images of 100 kB per page, about 200 MB per file
-
 
 def curate(
     recipe: WebRecipe, run: Run = materialize, listings: Listings | None = None
@@ -41,7 +39,7 @@ def curate(
 def document_phase(recipe: WebRecipe, curated: flow.Curated) -> Phase:
     """One document per kept page. Its kept images are cropped to their schedules."""
     section = recipe.documents
-    parts = dataset_parts(recipe.sources, curated.samples, SAMPLES_PER_PART)
+    parts = dataset_parts(recipe.sources, curated.samples, recipe.samples_per_part)
     number = recipe.scores.index(recipe.images_group)
     verdicts = tuple(groups[number] for groups in curated.groups.values())
     return Phase(

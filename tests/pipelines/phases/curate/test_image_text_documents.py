@@ -29,7 +29,7 @@ from nextscale.pipelines.phases.curate.inputs import DocumentInput, KeptInput, S
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.run import check
-from nextscale.pipelines.sources.parts import SAMPLES_PER_MEDIA_PART, dataset_parts
+from nextscale.pipelines.sources.parts import dataset_parts
 from nextscale.tokenize_offline.extract_codes import ExtractCodes
 
 PROMPTS = ("Describe the image.", "What is in the image?")
@@ -44,7 +44,7 @@ def document_phase(recipe: Recipe, decisions: TableRecord, ocr: TableRecord, sha
     )
     assert samples is not None
     assert captions is not None
-    parts = dataset_parts(recipe.sources, (samples,), SAMPLES_PER_MEDIA_PART)
+    parts = dataset_parts(recipe.sources, (samples,), recipe.samples_per_part)
     operator = ImageText(prompts=PROMPTS, text=("{text}", " It reads: {ocr_text}"))
     phase = Phase(
         table="documents/mixed",
