@@ -3,7 +3,8 @@
     nextscale estimate web.yaml --rows 2000 --gpu-hour-price 2.5
 
 The sample runs through every phase in a temporary workspace below the recipe's. Counts, sizes and
-times are then scaled to the whole sources, with a bootstrap range.
+times are then scaled to the whole sources, with a bootstrap range. `at_scale` adds the steps over
+all rows, and the requests to object stores.
 """
 
 import io
@@ -43,6 +44,7 @@ from nextscale.pipelines.phases.pack.spec import PackPhase
 from nextscale.pipelines.phases.tokenize import token_phases
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.run import check, curate, pack_table, require_pools
+from nextscale.pipelines.workspace.estimate import at_scale
 from nextscale.pipelines.workspace.estimate.sample import (
     MIN_GROUPS,
     REPLICATES,
@@ -86,6 +88,7 @@ class PhaseEstimate:
     answer_s: Floats = field(default_factory=ZERO.copy)  # waiting time, summed over requests
     cpu_s: Floats = field(default_factory=ZERO.copy)  # reserved CPUs x seconds
     gpu_s: Floats = field(default_factory=ZERO.copy)  # reserved GPUs x seconds
+    requests: Floats = field(default_factory=ZERO.copy)  # to object stores
 
 
 def estimate_recipe(
@@ -149,7 +152,13 @@ def estimate(recipe: Recipe, rows: int, seed: int = 0) -> tuple[list[PhaseEstima
     notes = [
         f"based on {len(sample.ids):,} of {sample.num_source_rows:,.0f} rows (seed {seed}); ranges "
         "cover the sampling error 9 times out of 10, not how much machines vary",
-        "times apply to machines like these, without indexing, rules, duplicates and packing",
+        "times apply to machines like these. Those of duplicates, decisions and packs are from "
+        "nextscale's benchmarks, and listing the sources is not included",
+    ]
+    notes += [
+        f"writing {phase.table} needs another {format_range(phase.size_bytes, SIZE)} for a while"
+        for phase in phases
+        if Tables.PACKS.includes(phase.table)
     ]
     notes += [
         f"{phase.table} needs about {math.ceil(phase.cpu_s[0] / phase.gpu_s[0]):,} CPU cores per "
@@ -169,12 +178,26 @@ def estimate(recipe: Recipe, rows: int, seed: int = 0) -> tuple[list[PhaseEstima
 def _run_sample(recipe: Recipe, sample: Sample) -> list[PhaseEstimate]:
     """Run the sample through all phases and scale what each of them took and wrote."""
     phases: list[PhaseEstimate] = []
+    source_rows = sample.weights.sum(axis=1)
+
+    def add(estimate: PhaseEstimate, requests: Floats = ZERO, rows: Floats | None = None) -> None:
+        rows = estimate.rows if rows is None else rows
+        cost = at_scale.row_cost(estimate.table)
+        estimate = replace(
+            estimate,
+            cpu_s=estimate.cpu_s + cost.cpu_s * rows,
+            size_bytes=estimate.size_bytes + cost.state_bytes * rows,
+            requests=requests + at_scale.table_requests(recipe, estimate.table, source_rows),
+        )
+        phases.append(estimate)
 
     def run(storage: Storage, phase: Table) -> TableRecord:
         kind, name, _ = parse_table(phase.table)
         if kind == ("links" if recipe.media_phase else "samples"):
             record = _write_samples(storage, phase.table, sample.tables[name])
-            phases.append(scale_table(storage, record, sample))
+            scaled = scale_table(storage, record, sample)
+            source = next(source for source in recipe.sources if source.name == name)
+            add(scaled, at_scale.index_requests(source, sample.tables[name], scaled.rows))
         elif isinstance(phase, PackPhase):
             record = phase.materialize(storage)
             tokens = phase.components[0].tokens
@@ -182,10 +205,12 @@ def _run_sample(recipe: Recipe, sample: Sample) -> list[PhaseEstimate]:
             factor = documents.kept / max(tokens.num_rows - tokens.num_failed, 1)
             size = factor * sum(size for _, size, _ in storage.find(phase.folder))
             packs = factor * record.num_rows
-            phases.append(PhaseEstimate(phase.table, packs, packs, ZERO, size))
+            requests = at_scale.pack_requests(recipe, record, factor, source_rows)
+            add(PhaseEstimate(phase.table, packs, packs, ZERO, size), requests, documents.kept)
         elif isinstance(phase, PhaseSpec):
             # Small units, so that the start of a worker can be separated from its work.
             sized = size_pool(f"phase {phase.table}", phase.pool, phase.operators)
+            full_size = replace(phase, pool=sized.pool)
             pool, num_workers = sized.pool, sized.pool.workers or sized.workers
             phase = replace(phase, pool=replace(pool, workers=num_workers))
             batch_rows = max(1, min(pool.batch_rows, len(sample.ids) // BATCHES))
@@ -195,12 +220,13 @@ def _run_sample(recipe: Recipe, sample: Sample) -> list[PhaseEstimate]:
             resized = replace(phase, pool=replace(pool, gpu_batch_rows=None))
             record = run_phase(storage, resized, costs=RunCosts(lambda unit: units.append(unit)))
             scaled = scale_table(storage, record, sample)
-            phases.append(_add_times(recipe, phase, units, scaled) if units else scaled)
+            requests = at_scale.unit_requests(recipe, full_size, scaled.rows)
+            add(_add_times(recipe, phase, units, scaled) if units else scaled, requests)
         elif isinstance(phase, FittedTable):  # its rows are not samples
             record = phase.materialize(storage)
         else:
             record = phase.materialize(storage)
-            phases.append(scale_table(storage, record, sample))
+            add(scale_table(storage, record, sample), rows=source_rows)
         return record
 
     records = curate(recipe, run)
@@ -307,6 +333,7 @@ COLUMNS = {
     "CPU time": ("cpu_s", TIME),
     "GPU time": ("gpu_s", TIME),
     "storage": ("size_bytes", SIZE),
+    "requests": ("requests", COUNT),
     "VLM tokens read": ("prompt_tokens", COUNT),
     "VLM tokens written": ("answer_tokens", COUNT),
 }

@@ -1,5 +1,6 @@
 """Estimates compared with complete tables, and a recipe that runs through all phases."""
 
+import math
 from collections import Counter
 from pathlib import Path
 from typing import Any
@@ -9,15 +10,20 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pytest
 import yaml
+from PIL import Image
 
 from nextscale.infra.schema import ERROR_TYPE
+from nextscale.infra.store.s3 import S3Client
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.pipelines.commands.cli import main
-from nextscale.pipelines.recipes.load import load_recipe
-from nextscale.pipelines.run import curate
+from nextscale.pipelines.engine import session
+from nextscale.pipelines.engine.table import Table, materialize
+from nextscale.pipelines.phases.tokenize import token_phases
+from nextscale.pipelines.recipes.load import build_recipe, load_recipe
+from nextscale.pipelines.run import curate, pack_table
 from nextscale.pipelines.sources.source import Source
-from nextscale.pipelines.workspace.estimate.estimate import scale_table, value_range
+from nextscale.pipelines.workspace.estimate.estimate import estimate, scale_table, value_range
 from nextscale.pipelines.workspace.estimate.sample import sample_sources
 
 
@@ -99,6 +105,53 @@ def test_a_sample_runs_through_all_phases_up_to_the_packs(
     assert next_answer != "Boat number 0 leaves the harbour at night."
     assert curate(load_recipe(recipe, [operator])).num_rows == 6
     assert answers[0] == next_answer
+
+
+@pytest.mark.integration
+def test_requests_are_close_to_those_of_a_whole_run(
+    s3: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The sample has a tenth of the rows, and one part and few units instead of many."""
+    monkeypatch.setattr(session, "MIN_SECONDS", math.inf)  # requests are counted in this process
+    rng, bucket = np.random.default_rng(0), Storage(s3)
+    for number in range(200):
+        image = Image.fromarray(rng.integers(0, 256, (8, 8, 3), np.uint8)).resize((70, 70))
+        image.save(tmp_path / "image.jpg")
+        bucket.write(f"photos/{number}.jpg", (tmp_path / "image.jpg").read_bytes())
+        bucket.write(f"photos/{number}.txt", f"Colour field number {number}".encode())
+    pool = {"batch_rows": 10, "unit_rows": 10}
+    tree = {
+        "dataset": "photos",
+        "workspace": f"{s3}/workspace",
+        "sources": [{"name": "photos", "kind": "folder", "path": f"{s3}/photos", "part_rows": 50}],
+        "scores": [{"name": "heuristics", "operators": ["clarity"], "pool": pool}],
+        "documents": {"level": 64, "pool": pool},
+        "tokenizer": {"use": "nextscale"},
+        "tokenize": {"operator": {"level": 64}, "pool": pool},
+        "pack": {"packing": {"tokens_per_pack": 2816}},
+    }
+    recipe = build_recipe(tree)
+    counted: Counter[str] = Counter()
+    tables, call = [""], S3Client._call_s3
+
+    def count(*arguments: Any, **options: Any) -> Any:
+        counted[tables[-1]] += 1
+        return call(*arguments, **options)
+
+    def run(storage: Storage, phase: Table) -> TableRecord:
+        tables.append(phase.table)
+        return materialize(storage, phase)
+
+    with session.lazy_session(None, 1, (), ()):
+        phases, _ = estimate(recipe, 20)
+        monkeypatch.setattr(S3Client, "_call_s3", count)
+        tokens = [run(recipe.storage, p) for p in token_phases(recipe, curate(recipe, run))]
+        run(recipe.storage, pack_table(recipe, *tokens))
+    estimated = {phase.table: phase.requests[0] for phase in phases}
+    assert [*estimated] == tables[1:]
+    assert sum(estimated.values()) == pytest.approx(counted.total(), rel=0.2)
+    for table in tables[1:]:
+        assert estimated[table] == pytest.approx(counted[table], rel=0.25, abs=50), table
 
 
 @pytest.mark.parametrize(
