@@ -9,6 +9,7 @@ decide: {rules: [{name: small, keep: "least(width, height) >= 256"}]}
 import os
 from collections.abc import Iterable
 from dataclasses import dataclass, field, fields, replace
+from functools import cached_property
 from types import ModuleType
 from typing import Any, ClassVar, Literal, get_type_hints
 
@@ -375,9 +376,14 @@ class Recipe:
     def check_sampling(self) -> None:
         """Raise ConfigError if ``nextscale estimate`` cannot draw samples from the sources."""
 
+    @cached_property
+    def _root(self) -> str:
+        # It is sent with the recipe to workers, which may have another current folder.
+        return Storage(self.workspace).root
+
     @property
     def storage(self) -> Storage:
-        return Storage(self.workspace)
+        return Storage(self._root)
 
     @property
     def media_phase(self) -> Downloads | Generate | None:

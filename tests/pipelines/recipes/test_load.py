@@ -1,5 +1,7 @@
 """Recipes: those of the project are valid, and mistakes get one message with the remedy."""
 
+import pickle
+
 import pytest
 import yaml
 
@@ -165,3 +167,10 @@ def test_thresholds_follow_the_encoder():
     for key, value in changes.items():
         with pytest.raises(ConfigError, match="no measured default for lab/other: set it"):
             load_recipe("demo", {key: value, "encoder.model": "lab/other"})
+
+
+def test_a_relative_workspace_is_the_same_in_a_worker_with_another_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    sent = pickle.dumps(build_recipe(SMALLEST))
+    monkeypatch.chdir(tmp_path.parent)
+    assert pickle.loads(sent).storage.root == str(tmp_path / "w")
