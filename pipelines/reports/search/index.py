@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from nextscale.infra.schema import digest, uniform
+from nextscale.infra.schema import digest
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import leases
 from nextscale.infra.tables.names import Tables
@@ -35,6 +35,7 @@ FOLDER = "indexes"
 ROW_BITS = 32
 _SEED = 0
 _POINTS_PER_LIST = 40  # on which the lists are fitted
+_MIN_POINTS = 10  # of a list, so that its centre does not resemble a single image
 _MAX_GROWTH = 8  # after which they are fitted again
 _PROBED_SHARE = 1 / 8  # of the lists; a text is far from all images, and so needs many
 
@@ -103,8 +104,9 @@ def _update(
     if state.get("row_spec") == row_spec and num_rows <= _MAX_GROWTH * state["fitted_rows"]:
         index = _load(storage, f"{folder}/{state['file']}", is_changed=True)
     else:
-        index, share = _create(storage, tables, column)
-        state = {"row_spec": row_spec, "fitted_rows": num_rows, "fitted_share": share, "slots": {}}
+        index = _create(storage, tables, column)
+        state = {"row_spec": row_spec, "fitted_rows": num_rows, "slots": {}}
+        state["min_points"] = _MIN_POINTS
     return _write(storage, folder, index, state | {"column": column}, part_paths(tables))
 
 
@@ -134,33 +136,38 @@ def _write(
     return state
 
 
-def _create(storage: Storage, tables: Sequence[TableRecord], column: str) -> tuple[Any, float]:
-    """Return an empty index, which is fitted to the samples up to some value of `uniform`.
-
-    The second result is this value.
-    """
+def _create(storage: Storage, tables: Sequence[TableRecord], column: str) -> Any:
+    """Return an empty index whose lists are fitted to a random sample of the embeddings."""
     import faiss
 
     num_lists = math.isqrt(sum(table.num_rows for table in tables))
     ids = choose_ids(storage, tables, _POINTS_PER_LIST * num_lists, _SEED)
     _, sample = vectors_of(storage, tables, ids, column)
-    name = f"IVF{min(num_lists, len(sample))},SQ8"
+    kmeans = faiss.Kmeans(
+        sample.shape[1],
+        min(num_lists, len(sample)),
+        niter=10,  # as for the lists of faiss itself
+        spherical=True,
+        min_points_per_centroid=1,  # or it prints a warning
+    )
+    kmeans.train(sample)
+    lists, sizes = np.unique(kmeans.assign(sample)[1], return_counts=True)
+    centres = kmeans.centroids[lists[sizes >= min(_MIN_POINTS, sizes.max())]]
+    name = f"IVF{len(centres)},SQ8"
     index: Any = faiss.index_factory(sample.shape[1], name, faiss.METRIC_INNER_PRODUCT)
-    index.cp.min_points_per_centroid = 1  # or it prints a warning
-    index.train(sample)
-    return index, max(uniform(id_, _SEED) for id_ in ids)
+    index.quantizer.add(centres)
+    index.train(sample)  # only the ranges of the bytes
+    return index
 
 
-def unusable_files(storage: Storage, sample_ids: Collection[str]) -> Iterator[str]:
-    """Yield the files in `FOLDER` from which `purge_indexes` cannot remove these samples.
+def unusable_files(storage: Storage) -> Iterator[str]:
+    """Yield the files in `FOLDER` from which `purge_indexes` cannot remove samples, in this order.
 
-    These are files of killed updates, and indexes that may be fitted to one of the samples: the
-    centre of a small list resembles its images. Remove them in this order.
+    These are files of killed updates, and older indexes, in which a centre may be a single image.
     """
-    lowest = min((uniform(id_, _SEED) for id_ in sample_ids), default=1.0)
     for folder in (f"{FOLDER}/{name}" for name in storage.names(FOLDER)):
         state, files = _read_state(storage, folder), own_files(storage, folder)
-        if lowest > state.get("fitted_share", 1.0) and importlib.util.find_spec("faiss"):
+        if "min_points" in state and importlib.util.find_spec("faiss"):
             files = [p for p in files if p.rpartition("/")[2] not in ("_index.json", state["file"])]
         yield from sorted(files, key=lambda path: not path.endswith(".json"))
 

@@ -3,6 +3,7 @@
 import json
 import shutil
 from pathlib import Path
+from types import SimpleNamespace
 
 import faiss
 import numpy as np
@@ -12,6 +13,7 @@ from PIL import Image
 import nextscale
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import uniform
+from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.commands.cli import main
 from nextscale.pipelines.reports.search import index, search
 from nextscale.pipelines.run import curate
@@ -103,7 +105,51 @@ def test_forget_leaves_the_index_that_a_search_would_build(monkeypatch):
     assert content() == updated
 
     assert main(["forget", "scenes.yaml", "--where", f"sample_id = '{fitted}'"]) == 0
-    assert storage.find("indexes") == []  # because a centre may resemble the image
+    assert storage.find("indexes") != []
+    assert content()[0] == before[0]
+
+
+@pytest.mark.integration
+def test_forget_is_killed_while_it_updates_the_index(monkeypatch):
+    monkeypatch.setattr(search, "MIN_INDEXED_ROWS", 10)
+    add_shapes(range(12))
+    recipe, copies = curate_scenes(), []
+    keys(recipe, Path("images/007.png"))
+    old = {path for path, _, _ in recipe.storage.find("indexes") if path.endswith(".faiss")}
+
+    def copy_before(change):
+        def run(storage, path, *data):
+            if path.startswith("indexes/"):
+                copies.append(shutil.copytree(storage.root, f"copy-{len(copies)}", symlinks=True))
+            change(storage, path, *data)
+
+        return run
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Storage, "write", copy_before(Storage.write))
+        patch.setattr(Storage, "remove", copy_before(Storage.remove))
+        assert main(["forget", "scenes.yaml", "--where", "key = '007.png'"]) == 0
+    assert len(copies) == 3
+    for copy in copies:
+        shutil.rmtree(recipe.storage.root)
+        shutil.move(copy, recipe.storage.root)
+        recipe.storage.remove("leases")
+        assert main(["forget", "scenes.yaml"]) == 0
+        [_] = new = {path for path, _, _ in recipe.storage.find("indexes") if ".faiss" in path}
+        assert new != old
+        assert search.Searcher(recipe)._index.vectors.ntotal == 11
+
+
+def test_no_centre_of_the_index_is_a_single_image(monkeypatch):
+    draw, outlier = np.random.default_rng(0), np.eye(16, dtype=np.float32)[-1]
+    sample = (np.eye(16)[np.arange(200) % 4] + draw.normal(0, 0.01, (200, 16))).astype(np.float32)
+    sample[:3] = outlier
+    monkeypatch.setattr(index, "choose_ids", lambda *_: [])
+    monkeypatch.setattr(index, "vectors_of", lambda *_: ([], sample))
+    vectors = index._create(None, [SimpleNamespace(num_rows=100**2)], "embedding")
+    assert (vectors.quantizer.reconstruct_n() @ outlier).max() < 0.9
+    vectors.add(sample)
+    assert set(index.Index(vectors, {"file": 0}).search(outlier, 1)[0][2:]) < {0, 1, 2}
 
 
 @pytest.mark.integration
