@@ -9,14 +9,15 @@ import pyarrow.compute as pc
 
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.own_files import own_files, own_parquet_files
-from nextscale.infra.tables.records import load_record
+from nextscale.infra.tables.records import TableRecord, load_record, load_versions, run_of
 from nextscale.packing.cost import Coefficients
-from nextscale.packing.index import has_index, replace_shards
+from nextscale.packing.index import replace_shards
 from nextscale.packing.members import Document, decode_documents
 from nextscale.packing.packs import METADATA
 from nextscale.packing.shards import shard_name, split_members, split_shard_name, write_shard
 from nextscale.pipelines.engine.id_search import Ids, drop_rows, find_rows, read_matches
 from nextscale.pipelines.engine.table import build_described, load_run
+from nextscale.pipelines.engine.tasks import each
 from nextscale.pipelines.phases.pack.packed_versions import VERSIONS
 
 
@@ -27,28 +28,22 @@ def affected_packs(storage: Storage, folder: str, documents: frozenset[str]) -> 
     return {row["pack"] for row in rows} - {None}
 
 
-def is_plan_file(path: str) -> bool:
-    """Return whether a file of packs lists documents before they are written to any other file."""
-    return path.split("/")[3:4] in (["plan"], ["_plan"]) and path.endswith(".parquet")
-
-
-def unfinished_files(storage: Storage, table: str, documents: frozenset[str]) -> Iterator[str]:
-    """Yield the files of killed runs that may contain documents, in the order to remove them."""
+def unfinished_files(storage: Storage, table: str) -> Iterator[str]:
+    """Yield the files that a killed run or `gc` has left. They may contain any document."""
     complete = pack_folders(storage, table)
     for folder in (f"{table}/{name}" for name in storage.names(table) if name.startswith("v-")):
-        if folder in complete:
-            for name in ("_shuffle", "_units", "_plan"):
-                yield from own_files(storage, f"{folder}/{name}")
-            continue
-        files = own_files(storage, folder)
-        if found := find_rows(storage, [*filter(is_plan_file, files)], {"doc_id": Ids(documents)}):
-            yield from sorted(files, key=found.__contains__)
+        for name in ("/_shuffle", "/_units", "/_plan") if folder in complete else ("",):
+            yield from own_files(storage, folder + name)
 
 
 def pack_folders(storage: Storage, table: str) -> list[str]:
     """Return the folders with complete packs of a table, also of earlier versions."""
-    folders = [f"{table}/{name}" for name in storage.names(table) if name.startswith("v-")]
-    return [folder for folder in folders if has_index(storage, folder)]
+    return sorted(_records_by_folder(storage, table))
+
+
+def _records_by_folder(storage: Storage, table: str) -> dict[str, TableRecord]:
+    records = load_versions(storage, table).values()
+    return {f"{table}/{part.file.partition('/')[0]}": r for r in records for part in r.parts}
 
 
 def purge_packs(
@@ -62,7 +57,9 @@ def purge_packs(
     for folder in folders:
         packs = affected_packs(storage, folder, documents)
         if packs:
-            _, run = load_run(storage, table)
+            # The table may have only earlier versions, such as validation packs that were disabled.
+            run = run_of(storage, _records_by_folder(storage, table)[folder])
+            run = run or load_run(storage, table)[1]
             coefficients = build_described(Coefficients, run["config"]["coefficients"])
             _write_shards_again(storage, folder, packs, documents, coefficients)
         for listing in ("plan", VERSIONS):  # last, because they list the documents
@@ -93,7 +90,7 @@ def _write_shards_again(
         storage.write(f"{folder}/{name}", buffer.getvalue())
         return rows
 
-    for shard in replace_shards(storage, folder, packs, write_again):
+    for shard in replace_shards(storage, folder, packs, write_again, each):
         number, version = split_shard_name(shard)
         for earlier in range(version):
             storage.remove(f"{folder}/{shard_name(number, earlier)}")

@@ -221,7 +221,7 @@ def find_places(storage: Storage, removal: Removal) -> Places:
         answers=affected_files(storage, ANSWERS, removal),
         downloads=affected_downloads(storage, removal),
         exports=dict(affected_exports(storage, removal.samples)),
-        others=dict(_derived_files(storage, removal)),
+        others=dict(_derived_files(storage)),
     )
 
 
@@ -263,15 +263,15 @@ def describe_removal(storage: Storage, removal: Removal, places: Places) -> Iter
         yield f"  {path:<30} {kind}"
 
 
-def _derived_files(storage: Storage, removal: Removal) -> Iterator[tuple[str, str]]:
+def _derived_files(storage: Storage) -> Iterator[tuple[str, str]]:
     """Yield path and kind of our files that may show samples without a column with their ids."""
-    for path in index.unusable_files(storage, removal.samples):
+    for path in index.unusable_files(storage):
         yield path, "index, which the next search writes again"
     for table in catalog.table_paths(storage, {Tables.DUPLICATES}):
         for path in own_files(storage, f"{table}/_units"):
             yield path, "unfinished search of a killed run"
     for table in catalog.table_paths(storage, {Tables.PACKS}):
-        for path in unfinished_files(storage, table, removal.documents):
+        for path in unfinished_files(storage, table):
             yield path, "unfinished packs of a killed run"
     for path in stored_subsets(storage):
         yield path, "subset for reports, which the next run writes again"

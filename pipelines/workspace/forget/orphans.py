@@ -13,15 +13,16 @@ from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.own_files import own_parquet_files
 from nextscale.infra.tables.records import TableRecord, load_versions
 from nextscale.pipelines.phases.curate.inputs import DocumentInput
-from nextscale.pipelines.phases.pack.purge_packs import is_plan_file
+from nextscale.pipelines.phases.pack.purge_packs import pack_folders
 
 
 def find_orphans(con: duckdb.DuckDBPyConnection, storage: Storage) -> frozenset[str]:
     """Return their ids. Reads no files if the records show that all documents are still stored."""
     known = _made_from_stored_documents(storage)
-    plans = filter(is_plan_file, own_parquet_files(storage, Tables.PACKS))
+    packs = catalog.table_paths(storage, {Tables.PACKS})
+    folders = {folder for table in packs for folder in pack_folders(storage, table)} - known
     files = [path for path in own_parquet_files(storage, Tables.TOKENS) if path not in known]
-    files += [path for path in plans if "/".join(path.split("/")[:3]) not in known]
+    files += [path for folder in folders for path in own_parquet_files(storage, f"{folder}/plan")]
     if not files:
         return frozenset()
     sql = f"SELECT DISTINCT doc_id FROM {scan_files(storage, files, by_name=True)} AS used"
