@@ -143,7 +143,7 @@ def _create(storage: Storage, tables: Sequence[TableRecord], column: str) -> Any
     num_lists = math.isqrt(sum(table.num_rows for table in tables))
     ids = choose_ids(storage, tables, _POINTS_PER_LIST * num_lists, _SEED)
     _, sample = vectors_of(storage, tables, ids, column)
-    kmeans = faiss.Kmeans(
+    kmeans: Any = faiss.Kmeans(
         sample.shape[1],
         min(num_lists, len(sample)),
         niter=10,  # as for the lists of faiss itself
