@@ -102,7 +102,7 @@ bench: setup  ## a selection of the measurements of BENCHMARKS.md
 	$(BIN)/python tests/benchmarks/extraction.py workspace/demo-photos
 	$(BIN)/python -m tests.benchmarks.packing_strategies
 	$(BIN)/python -m tests.benchmarks.planner --documents 1000000
-	$(BIN)/python -m tests.benchmarks.plan_out_of_core
+	$(BIN)/python -m tests.benchmarks.packs_growth
 	$(BIN)/python -m tests.benchmarks.reader
 	$(BIN)/python -m tests.benchmarks.large_index
 	$(BIN)/python -m tests.benchmarks.real_steps

@@ -11,7 +11,7 @@ from nextscale.infra.store.storage import TEMPORARY, Storage
 SUMMARIES = "summaries"
 """The folder with the counts and the subset of each large dataset."""
 _NAMES = (
-    r"_(table|index)\.json",
+    r"_(table|index|complete)\.json",
     r"_(files|pairs|state|units|without_media)/.+",
     r"_settings/[0-9a-f]{12}\.json",
     r"_versions/[0-9]{13}\.json",

@@ -70,7 +70,8 @@ def unused_files(storage: Storage, table: str, keep_days: float, now_s: float) -
     oldest_s = now_s - keep_days * _DAY_S
     used: set[str] = set()
     if storage.exists(f"{table}/_table.json"):
-        used |= {"_table.json", *_files_of(storage.read_json(f"{table}/_table.json"))}
+        record = storage.read_json(f"{table}/_table.json")
+        used |= {"_table.json", "_complete.json", *_files_of(record)}
     for name in storage.names(f"{table}/_versions"):
         if int(name.removesuffix(".json")) / 1000 >= oldest_s:  # when the version was replaced
             record = storage.read_json(f"{table}/_versions/{name}")

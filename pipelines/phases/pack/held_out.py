@@ -25,6 +25,7 @@ from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.decisions.values import value_sql
 from nextscale.pipelines.engine.table import load_existing, load_input
 from nextscale.pipelines.engine.whole_table import DriverTable, write_rows
+from nextscale.pipelines.phases.pack.blocks import HELD_OUT_VERSIONS
 from nextscale.pipelines.phases.pack.write_packs import PackTable
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.sources.source import find_medium
@@ -68,8 +69,9 @@ class HeldOutTable(DriverTable):
         with catalog.connect(storage, *catalog.machine_limits(), views=False) as con:
             _create_links(con, storage, self.splits)
             rows = _select_roles(con).cast(HELD_OUT)
+            versions = _digest_by_origin(con, storage, self.splits, rows)
         record = write_rows(storage, self.table, self.fingerprint, rows)
-        return replace(record, metadata=dict(self.spec))
+        return replace(record, metadata={**self.spec, HELD_OUT_VERSIONS: versions})
 
 
 def _create_links(
@@ -163,6 +165,22 @@ def _select_roles(con: duckdb.DuckDBPyConnection) -> pa.Table:
         SELECT sample_id, 'related' FROM shared
         SEMI JOIN relating USING (link) ANTI JOIN validation USING (sample_id)
     """).to_arrow_table()
+
+
+def _digest_by_origin(
+    con: duckdb.DuckDBPyConnection, storage: Storage, splits: tuple[Split, ...], held_out: pa.Table
+) -> dict[str, str]:
+    """Return the `HELD_OUT_VERSIONS` of these rows."""
+    con.register("held_out", held_out)
+    versions = {}
+    for samples in (record for split in splits for record in split.of_kind(Tables.SAMPLES)):
+        rows = con.sql(f"""
+            SELECT part, md5(string_agg(sample_id ORDER BY sample_id))
+            FROM (SELECT file_index AS part, sample_id FROM {scan(storage, samples)})
+            SEMI JOIN held_out USING (sample_id) GROUP BY part
+        """)
+        versions |= {samples.parts[part].origin: version for part, version in rows.fetchall()}
+    return versions
 
 
 def load_split(storage: Storage, dataset: str, share: float = 0.0, by: str | None = None) -> Split:

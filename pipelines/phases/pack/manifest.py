@@ -1,36 +1,35 @@
-"""Write the manifest: numbers for each slice of a document to pack, in files that DuckDB sorts.
+"""Write the manifest: numbers for each slice of a document to pack, in the order of their keys.
 
-Each file covers about 260,000 documents and is written by one Ray task, so that neither the driver
-nor a worker holds all rows. A resumed run keeps the files that exist.
+Tasks slice the documents of some blocks, and split the rows by ranges of keys. Other tasks sort one
+range each, so that neither the driver nor a worker holds all rows. A resumed run keeps the slices.
 """
 
-import io
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from itertools import pairwise
 from typing import Any
 
-import duckdb
 import numpy as np
 import pyarrow as pa
-import pyarrow.parquet as pq
+import pyarrow.compute as pc
 from numpy.typing import NDArray
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.sql.queries import scan_files
 from nextscale.infra.store.storage import Storage
 from nextscale.packing.cost import Coefficients, cost
 from nextscale.packing.order import order_keys
 from nextscale.packing.plan import MANIFEST
 from nextscale.packing.slices import COLUMNS, COUNTS, Slicing, slice_documents
 from nextscale.packing.strategies import Packing
+from nextscale.pipelines.engine.exchange import Section, gather_groups, group_by_size, write_run
 from nextscale.pipelines.engine.progress import Progress
 from nextscale.pipelines.engine.tasks import each
+from nextscale.pipelines.phases.pack.blocks import Block
 from nextscale.pipelines.phases.pack.noise_variants import find_mismatch
-from nextscale.pipelines.phases.pack.selection import read_copies
-from nextscale.pipelines.phases.pack.spec import PackComponent, group_parts
 
-FILE_ROWS = 1 << 18  # documents per file, which take about 30 MB in memory
-BATCH_ROWS = 1 << 16  # rows that are read at a time
+FILE_ROWS = 1 << 18  # copies of documents per task, which take about 30 MB in memory
+_SCHEMA = pa.schema([field.remove_metadata() for field in MANIFEST])
+_ORDER = [(name, "ascending") for name in ("key", "doc_id", "copy", "piece")]
 
 
 @dataclass(frozen=True)
@@ -44,90 +43,58 @@ class Limits:
 
 
 @dataclass(frozen=True)
-class EpochSize:
-    """Size of one epoch of a component, without the rejected rows."""
+class Epoch:
+    """The rows of `packing.plan.MANIFEST` for one epoch of a component."""
 
-    num_rows: int
-    num_tokens: int
+    num_rows: int  # without the rejected rows
+    num_tokens: int  # of these rows
+    files: list[str]  # with these rows, by key, doc_id, copy and piece
+    rejected: list[str]  # files with the rows that do not fit into a pack, in the same order
 
 
-@dataclass(frozen=True, eq=False)
+@dataclass(frozen=True)
 class Manifest:
-    """The rows of `packing.plan.MANIFEST` for all components of a set of packs."""
+    """Writes the epochs of a component."""
 
-    con: duckdb.DuckDBPyConnection  # with the tables of `selection.count_copies`
     storage: Storage
     folder: str
-    components: tuple[PackComponent, ...]
+    selected: str  # the folder of `selection.select_documents`
+    component: int
     limits: Limits
 
-    def write(self, epochs: Sequence[int]) -> None:
-        """Write the files that are missing for this number of epochs of each component.
+    def write_epoch(self, epoch: int, blocks: Sequence[tuple[Block, int]]) -> Epoch:
+        """Write an epoch unless it exists, given the blocks with copies and their number.
 
         Raises ConfigError if noise variants have different documents.
         """
-        existing = {path for path, *_ in self.storage.find(self.folder)}
-        missing = [
-            (component, epoch, path, parts)
-            for component, count in enumerate(epochs)
-            for epoch in range(count)
-            for path, parts in self._files(component, epoch)
-            if path not in existing
-        ]
-        if not missing:
-            return
-        arguments = (
-            (
-                *(self.storage, path, self.limits, self.components[component], component, epoch),
-                {
-                    part: read_copies(self.con, self.components[component], component, part)
-                    for part in parts
-                },
+        storage, folder = self.storage, f"{self.folder}/epoch-{epoch:02d}"
+        if not storage.exists(f"{folder}/epoch.json"):
+            num_copies = [count for _, count in blocks]
+            num_ranges = -(-sum(num_copies) // FILE_ROWS)
+            batches = {
+                f"{folder}/runs/{number:06d}": [blocks[i][0] for i in batch]
+                for number, batch in enumerate(group_by_size(num_copies, FILE_ROWS))
+            }
+            existing = {f"{folder}/runs/{name}" for name in storage.names(f"{folder}/runs")}
+            missing = [pair for pair in batches.items() if pair[0] not in existing]
+            progress = Progress("manifest", len(missing), "files")
+            for mismatch in each(_write_slices, ((self, epoch, *m, num_ranges) for m in missing)):
+                if mismatch:
+                    raise ConfigError(mismatch)
+                progress.add(1)
+            progress.close()
+            ranges = gather_groups(storage, f"{folder}/runs", list(batches), num_ranges)
+            tasks = ((storage, rows, f"{folder}/{n:06d}") for n, rows in enumerate(ranges))
+            pieces = list(each(_sort_range, tasks))
+            whole = Epoch(
+                sum(piece.num_rows for piece in pieces),
+                sum(piece.num_tokens for piece in pieces),
+                [path for piece in pieces for path in piece.files],
+                [path for piece in pieces for path in piece.rejected],
             )
-            for component, epoch, path, parts in missing
-        )
-        progress = Progress("manifest", len(missing), "files")
-        for mismatch in each(_write_file, arguments):
-            if mismatch:
-                raise ConfigError(mismatch)
-            progress.add(1)
-        progress.close()
-
-    def measure(self, component: int, epoch: int) -> EpochSize:
-        """Return the size of an epoch of a component."""
-        [row] = self.con.execute(f"""
-            SELECT count(*), coalesce(sum(num_tokens), 0)::BIGINT
-            FROM {self._scan(component, epoch)}
-            WHERE reason IS NULL
-        """).fetchall()
-        return EpochSize(*row)
-
-    def read(self, component: int, epochs: int, rejected: bool = False) -> Iterator[pa.Table]:
-        """Yield the rows of a component by epoch, key, doc_id, copy and piece.
-
-        These are the rows that fit into a pack, or only the ``rejected`` rows. Each epoch is sorted
-        when its first row is needed. Several streams can be read at the same time.
-        """
-        for epoch in range(epochs):
-            with self.con.cursor() as cursor:
-                rows = cursor.sql(f"""
-                    FROM {self._scan(component, epoch)}
-                    WHERE (reason IS NOT NULL) = {rejected}
-                    ORDER BY key, doc_id, copy, piece
-                """)
-                for batch in rows.to_arrow_reader(BATCH_ROWS):
-                    yield pa.Table.from_batches([batch]).cast(MANIFEST)
-
-    def _files(self, component: int, epoch: int) -> Iterator[tuple[str, range]]:
-        """Yield the path of each file, and the parts of the tokens that it covers."""
-        folder = f"{self.folder}/component-{component:02d}-epoch-{epoch:02d}"
-        ranges = group_parts(self.components[component].tokens, FILE_ROWS)
-        for number, parts in enumerate(ranges):
-            yield f"{folder}/part-{number:05d}.parquet", parts
-
-    def _scan(self, component: int, epoch: int) -> str:
-        paths = [path for path, _ in self._files(component, epoch)]
-        return scan_files(self.storage, paths)
+            storage.write_json(f"{folder}/epoch.json", vars(whole))
+            storage.remove(f"{folder}/runs")
+        return Epoch(**storage.read_json(f"{folder}/epoch.json"))
 
 
 def take_tokens(stream: Iterator[pa.Table], num_tokens: int) -> Iterator[pa.Table]:
@@ -146,45 +113,57 @@ def take_tokens(stream: Iterator[pa.Table], num_tokens: int) -> Iterator[pa.Tabl
             return
 
 
-def _write_file(
-    storage: Storage,
-    path: str,
-    limits: Limits,
-    component: PackComponent,
-    number: int,
-    epoch: int,
-    copies: dict[int, NDArray[np.int64]],
+def _write_slices(
+    manifest: Manifest, epoch: int, path: str, blocks: Sequence[Block], num_ranges: int
 ) -> str | None:
-    """Write the slices of some parts. Returns an error message if noise variants do not match."""
-    tables = []
-    for part, part_copies in copies.items():
-        for variant in component.noise_variants:
-            if mismatch := find_mismatch(storage, component.tokens, variant, part):
-                return mismatch  # not raised, because Ray would add its traceback
-        tables.append(_slice_part(storage, limits, component, number, epoch, part, part_copies))
-    schema = pa.schema([field.remove_metadata() for field in MANIFEST])
-    buffer = io.BytesIO()
-    rows = pa.concat_tables(tables).cast(schema).combine_chunks()
-    pq.write_table(rows, buffer, compression="zstd")
-    storage.write(path, buffer.getvalue())
+    """Write the slices of some blocks. Returns an error message if noise variants do not match."""
+    storage, tables = manifest.storage, []
+    for block in blocks:
+        selected = storage.read_table(
+            f"{manifest.selected}/{block.name}.parquet", ["row", "copies"]
+        )
+        copies = np.zeros(block.part_starts[-1], np.int64)
+        copies[selected["row"].to_numpy()] = selected["copies"].to_numpy()
+        tokens, *noise_variants = block.component.tables
+        for part, (start, stop) in enumerate(pairwise(block.part_starts)):
+            for variant in noise_variants:
+                if mismatch := find_mismatch(storage, tokens, variant, part, block.first_part):
+                    return mismatch  # not raised, because Ray would add its traceback
+            if copies[start:stop].any():
+                rows = storage.read_table(tokens.path(part), COLUMNS)
+                number = block.first_part + part
+                tables.append(_slice_part(manifest, epoch, number, rows, copies[start:stop]))
+    rows = pa.concat_tables(tables).combine_chunks()
+    # Keys are hashes, so that equal ranges have about equally many rows.
+    key_range = (rows["key"].to_numpy() >> 32) * np.uint64(num_ranges) >> 32
+    write_run(storage, path, rows, key_range.astype(np.int64), num_ranges)
     return None
 
 
+def _sort_range(storage: Storage, section: Section, prefix: str) -> Epoch:
+    """Write the rows of a range of keys in their order, and return this piece of the epoch."""
+    rows = (section.read(storage) or _SCHEMA.empty_table()).sort_by(_ORDER)
+    is_rejected = pc.field("reason").is_valid()
+    fitting = rows.filter(~is_rejected)
+
+    def write(path: str, table: pa.Table) -> list[str]:
+        if len(table):
+            storage.write_rows(path, table)
+        return [path] if len(table) else []
+
+    return Epoch(
+        len(fitting),
+        int(fitting["num_tokens"].to_numpy().sum()),
+        write(f"{prefix}.parquet", fitting),
+        write(f"{prefix}-rejected.parquet", rows.filter(is_rejected)),
+    )
+
+
 def _slice_part(
-    storage: Storage,
-    limits: Limits,
-    component: PackComponent,
-    number: int,
-    epoch: int,
-    part: int,
-    copies: NDArray[np.int64],
+    manifest: Manifest, epoch: int, part: int, tokens: pa.Table, copies: NDArray[np.int64]
 ) -> pa.Table:
-    """Return the rows of the manifest for one part of the tokens, without reading the codes."""
-    tokens = storage.read_table(component.tokens.path(part), [*COLUMNS, "error"])
-    is_included = tokens["error"].is_null().to_numpy()
-    if component.tasks:
-        is_included &= np.isin(np.array(tokens["task"].to_pylist(), np.str_), component.tasks)
-    copies = np.where(is_included, copies, 0)
+    """Return the rows of the manifest for one part of the tokens, given its `COLUMNS`."""
+    limits = manifest.limits
     slices = slice_documents(
         tokens,
         copies,
@@ -198,7 +177,7 @@ def _slice_part(
     doc_ids = tokens["doc_id"].combine_chunks().take(slices["row"].combine_chunks())
     num_tokens, num_loss, num_pairs = (slices[name].to_numpy() for name in COUNTS)
     columns: dict[str, Any] = {name: slices[name] for name in slices.column_names} | {
-        "component": np.full(num_rows, number),
+        "component": np.full(num_rows, manifest.component),
         "epoch": np.full(num_rows, epoch),
         "key": order_keys(doc_ids, slices["copy"].to_numpy(), 0, limits.packing.seed),
         "doc_id": doc_ids,
@@ -206,4 +185,4 @@ def _slice_part(
         "token_row": slices["row"],
         "cost": cost(num_tokens, num_loss, num_pairs, limits.coefficients),
     }
-    return pa.table({name: columns[name] for name in MANIFEST.names}).cast(MANIFEST)
+    return pa.table({name: columns[name] for name in MANIFEST.names}).cast(_SCHEMA)

@@ -65,9 +65,16 @@ def has_images(storage: Storage, tokens: TableRecord) -> bool:
 
 
 def find_mismatch(
-    storage: Storage, tokens: TableRecord, noise_variant: TableRecord, part: int
+    storage: Storage,
+    tokens: TableRecord,
+    noise_variant: TableRecord,
+    part: int,
+    first_part: int = 0,
 ) -> str | None:
-    """Return an error message if a noise variant has other documents or lengths in a part."""
+    """Return an error message if a noise variant has other documents or lengths in a part.
+
+    The records may list only the parts of their tables from ``first_part`` on.
+    """
     if len(tokens.parts) == len(noise_variant.parts):
         rows, other_rows = (
             _read_lengths(storage, table.path(part)) for table in (tokens, noise_variant)
@@ -76,8 +83,8 @@ def find_mismatch(
             return None
     return (
         f"{tokens.table} and its noise variant {noise_variant.table} have different documents or "
-        f"failures in part {part}: run `nextscale run --until tokenize` or `nextscale "
-        "workspace retry`"
+        f"failures in part {first_part + part}: run `nextscale run --until tokenize` or "
+        "`nextscale workspace retry`"
     )
 
 

@@ -1,38 +1,37 @@
 """Write the plan of a set of packs: which document is in which pack, in the order of the packs.
 
     <packs>/plan/part-000000.parquet …  rows of `packing.plan.PLAN`, rejected rows last
-    <packs>/_plan/                      the manifest, which is removed when the packs are complete
+    <packs>/_plan/                      selection and manifest, until the packs are complete
 
-Memory does not grow with the number of documents, because DuckDB sorts them on disk. The bytes of
-the plan depend only on the tokens and the settings.
+Tasks select, slice and sort the documents, and write the files. The driver only assigns the packs,
+one window after another, and its memory does not grow with the documents. The bytes of the plan
+depend only on the tokens and the settings.
 """
 
 import math
-import os
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
+from itertools import chain
 from typing import Any
 
-import duckdb
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.packing.blend import blend, quotas
 from nextscale.packing.plan import PLAN, plan_windows
 from nextscale.packing.summary import PlanSummary
 from nextscale.pipelines.engine.progress import Progress
-from nextscale.pipelines.engine.temporary_folder import temporary_folder
+from nextscale.pipelines.engine.tasks import each
 from nextscale.pipelines.phases.pack import selection
-from nextscale.pipelines.phases.pack.manifest import EpochSize, Limits, Manifest, take_tokens
+from nextscale.pipelines.phases.pack.blocks import split_blocks
+from nextscale.pipelines.phases.pack.manifest import Epoch, Limits, Manifest, take_tokens
 from nextscale.pipelines.phases.pack.noise_variants import check_metadata
+from nextscale.pipelines.phases.pack.packed_versions import find_new
 from nextscale.pipelines.phases.pack.spec import PackPhase
 
-MEMORY = "1GiB"  # of DuckDB; larger tables are sorted in the temporary folder (TMPDIR)
-MAX_THREADS = 4  # of DuckDB, because each thread needs a part of this memory
 PLAN_PART_ROWS = 1 << 18  # minimum number of rows in a part of the plan; packs are not split
 
 
@@ -41,55 +40,61 @@ def plan_packs(storage: Storage, phase: PackPhase) -> dict[str, Any]:
 
     Raises ConfigError if there is nothing to pack, or if tables or shares do not match.
     """
-    done = f"{phase.folder}/_plan/planned.json"
+    done = f"{phase.folder}/_plan/plan.json"
     if not storage.exists(done):
         for component in phase.components:
             for variant in component.noise_variants:
                 check_metadata(storage, variant, component.tokens)
-        with temporary_folder("plan") as folder:
-            threads = min(os.cpu_count() or 1, MAX_THREADS)
-            with catalog.connect(storage, MEMORY, threads, False, f"{folder}/plan.duckdb") as con:
-                storage.write_json(done, _write_plan(con, storage, phase))
+        storage.write_json(done, _write_plan(storage, phase))
     metadata: dict[str, Any] = storage.read_json(done)
     return metadata
 
 
-def _write_plan(
-    con: duckdb.DuckDBPyConnection, storage: Storage, phase: PackPhase
-) -> dict[str, Any]:
+def selected_folder(phase: PackPhase, component: int) -> str:
+    """Return the folder of a component for `selection.select_documents`."""
+    return f"{phase.folder}/_plan/component-{component:02d}/selected"
+
+
+def _write_plan(storage: Storage, phase: PackPhase) -> dict[str, Any]:
     packing, components, earlier = phase.packing, phase.components, phase.earlier
-    totals = []
+    selected, totals = [], []
     for number, component in enumerate(components):
-        selection.count_copies(con, storage, component, number)
-        if earlier is not None and not selection.leave_out_packed(con, storage, component, earlier):
-            return {"plan": [], "num_packs": 0}
-        totals.append(
-            selection.add_up(con, storage, component, number, packing, phase.coefficients)
+        candidates: selection.Candidates = ((block, None) for block in split_blocks(component))
+        if earlier is not None:
+            candidates = find_new(storage, earlier, component)
+        blocks = selection.select_documents(
+            storage, selected_folder(phase, number), candidates, packing, phase.coefficients
         )
+        selected.append([(block, total.num_copies) for block, total in blocks if total.num_copies])
+        if earlier is not None and not selected[-1]:
+            return {"plan": [], "num_packs": 0}
+        totals.append(selection.add_up(component, [total for _, total in blocks]))
     _check_copies(phase, totals)
     budget = selection.mixture_budget(components, totals, packing, phase.coefficients)
     if earlier is not None and earlier.metadata["budget"] is not None:
         # New packs cost as much as the others, unless a document does not fit into them.
         budget = max(earlier.metadata["budget"], *(total.max_cost for total in totals))
     limits = Limits(phase.slicing, packing, phase.coefficients, budget)
-    manifest = Manifest(con, storage, f"{phase.folder}/_plan", components, limits)
-    manifest.write([1] * len(components))
-    first_epochs = [manifest.measure(number, 0) for number in range(len(components))]
-    epochs = _count_epochs(phase, first_epochs)
-    manifest.write(epochs)
 
-    # Later epochs drop other prompts than the first, so they may have slightly fewer tokens.
-    available = [
-        sum(manifest.measure(number, epoch).num_tokens for epoch in range(count))
-        for number, count in enumerate(epochs)
+    def write_epoch(number: int, epoch: int) -> Epoch:
+        folder = selected_folder(phase, number)
+        manifest = Manifest(storage, folder.rpartition("/")[0], folder, number, limits)
+        return manifest.write_epoch(epoch, selected[number])
+
+    first_epochs = [write_epoch(number, 0) for number in range(len(components))]
+    epochs = [
+        [first_epochs[number], *(write_epoch(number, epoch) for epoch in range(1, count))]
+        for number, count in enumerate(_count_epochs(phase, first_epochs))
     ]
+    # Later epochs drop other prompts than the first, so they may have slightly fewer tokens.
+    available = [sum(epoch.num_tokens for epoch in of_component) for of_component in epochs]
     num_tokens = _count_tokens(phase, available)
     shares = [count / sum(num_tokens) for count in num_tokens]
     streams = [
-        take_tokens(manifest.read(number, epochs[number]), count)
-        for number, count in enumerate(num_tokens)
+        take_tokens((storage.read_table(f) for epoch in of_component for f in epoch.files), count)
+        for of_component, count in zip(epochs, num_tokens, strict=True)
     ]
-    writer = _PlanWriter(storage, f"{phase.folder}/plan", PlanSummary(packing, budget, shares))
+    writer = _PlanWriter(f"{phase.folder}/plan", PlanSummary(packing, budget, shares))
     if earlier is not None:
         writer.first_pack, writer.num_rows = (
             earlier.metadata[name] for name in ("num_packs", "num_rows")
@@ -99,16 +104,24 @@ def _write_plan(
         for epoch, count in zip(first_epochs, num_tokens, strict=True)
     )
     progress = Progress(f"plan of {phase.table}", num_rows, "documents")
-    for table in plan_windows(blend(streams, shares), packing, budget):
-        writer.add(table)
-        progress.add(len(table))
-    for number, count in enumerate(epochs):
-        for table in manifest.read(number, count, rejected=True):
-            table = table.append_column("pack", pa.nulls(len(table), pa.int64()))
-            writer.add(table.append_column("position", pa.nulls(len(table), pa.int32())))
-    writer.close()
+    packed = plan_windows(blend(streams, shares), packing, budget)
+    rejected = (_read_rejected(storage, file) for e in chain(*epochs) for file in e.rejected)
+    parts = writer.split_parts(chain(packed, rejected))
+    for count in each(_write_part, ((storage, *part) for part in parts)):
+        progress.add(count)
     progress.close()
     return _metadata(phase, writer, first_epochs, shares)
+
+
+def _read_rejected(storage: Storage, path: str) -> pa.Table:
+    rows = storage.read_table(path)
+    rows = rows.append_column("pack", pa.nulls(len(rows), pa.int64()))
+    return rows.append_column("position", pa.nulls(len(rows), pa.int32()))
+
+
+def _write_part(storage: Storage, path: str, rows: pa.Table) -> int:
+    storage.write_part(path, rows, PLAN, "row")
+    return len(rows)
 
 
 def _check_copies(phase: PackPhase, totals: Sequence[selection.Totals]) -> None:
@@ -123,7 +136,7 @@ def _check_copies(phase: PackPhase, totals: Sequence[selection.Totals]) -> None:
             )
 
 
-def _count_epochs(phase: PackPhase, sizes: Sequence[EpochSize]) -> list[int]:
+def _count_epochs(phase: PackPhase, sizes: Sequence[Epoch]) -> list[int]:
     """Return the number of epochs that each component needs to reach its share.
 
     ``sizes`` are those of the first epochs. Raises ConfigError if ``max_epochs`` is too low.
@@ -171,9 +184,8 @@ def _count_tokens(phase: PackPhase, available: Sequence[int]) -> list[int]:
 
 @dataclass
 class _PlanWriter:
-    """Writes the tables of a plan in their order, and counts what they contain."""
+    """Numbers the rows of a plan, divides them into files, and counts what they contain."""
 
-    storage: Storage
     folder: str
     summary: PlanSummary
     files: list[str] = field(default_factory=list)
@@ -181,13 +193,26 @@ class _PlanWriter:
     first_pack: int = 0  # number of the earlier packs
     num_dropped_captions: int = 0
     num_cut: int = 0  # copies of documents that are cut into several pieces
-    pending: list[pa.Table] = field(default_factory=list)
 
-    def add(self, table: pa.Table) -> None:
+    def split_parts(self, tables: Iterable[pa.Table]) -> Iterator[tuple[str, pa.Table]]:
+        """Yield the path and the rows of each part, given all tables of the plan in their order."""
+        pending: list[pa.Table] = []
+        for table in tables:
+            pending.append(self._add(table))
+            if sum(map(len, pending)) >= PLAN_PART_ROWS:
+                yield self._next_path(), pa.concat_tables(pending)
+                pending = []
+        if pending:
+            yield self._next_path(), pa.concat_tables(pending)
+
+    def _next_path(self) -> str:
+        self.files.append(f"{self.folder}/part-{len(self.files):06d}.parquet")
+        return self.files[-1]
+
+    def _add(self, table: pa.Table) -> pa.Table:
         rows = pa.array(np.arange(self.num_rows, self.num_rows + len(table)))
         numbers = pc.add(table["pack"], self.first_pack)
         numbered = table.set_column(table.column_names.index("pack"), "pack", numbers)
-        self.pending.append(numbered.append_column("row", rows).select(PLAN.names))
         self.num_rows += len(table)
         self.summary.add(table)
         piece, first_segment = table["piece"].to_numpy(), table["first_segment"].to_numpy()
@@ -195,19 +220,11 @@ class _PlanWriter:
         is_packed = table["pack"].is_valid().to_numpy()
         self.num_dropped_captions += int((is_packed & (piece == 0) & loses_text).sum())
         self.num_cut += int((is_packed & (piece == 1)).sum())
-        if sum(map(len, self.pending)) >= PLAN_PART_ROWS:
-            self.close()
-
-    def close(self) -> None:
-        """Write the pending rows, if there are any, as the next part."""
-        if self.pending:
-            self.files.append(f"{self.folder}/part-{len(self.files):06d}.parquet")
-            self.storage.write_part(self.files[-1], pa.concat_tables(self.pending), PLAN, "row")
-            self.pending = []
+        return numbered.append_column("row", rows).select(PLAN.names)
 
 
 def _metadata(
-    phase: PackPhase, writer: _PlanWriter, first_epochs: Sequence[EpochSize], quota: Sequence[float]
+    phase: PackPhase, writer: _PlanWriter, first_epochs: Sequence[Epoch], quota: Sequence[float]
 ) -> dict[str, Any]:
     """Return the metadata of the plan for the record of the packs."""
     summary = writer.summary

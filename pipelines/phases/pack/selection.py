@@ -1,35 +1,47 @@
 """Count the documents to pack, their copies and their cost, before the manifest is written.
 
-DuckDB reads the columns without segments once. All sums are integers, so that the budget does not
-depend on the number of threads or the order of rows.
+Tasks read the columns without segments, one block each. All sums are integers, so that the budget
+does not depend on the blocks or the order of rows.
 """
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from operator import mul
 
 import duckdb
 import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
 from numpy.typing import NDArray
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.schema import uniform_sql
-from nextscale.infra.sql import catalog
-from nextscale.infra.sql.queries import scan, scan_files
+from nextscale.infra.schema import uniform
+from nextscale.infra.sql.queries import scan
 from nextscale.infra.store.storage import Storage
-from nextscale.infra.tables.records import TableRecord
 from nextscale.packing.cost import Coefficients, cost
 from nextscale.packing.slices import COUNTS
 from nextscale.packing.strategies import Packing, pack_budget
-from nextscale.pipelines.phases.pack.spec import PackComponent, group_parts
+from nextscale.pipelines.engine.tasks import each
+from nextscale.pipelines.phases.pack.blocks import (
+    Block,
+    is_in_split,
+    min_over_samples,
+    read_columns,
+    split_blocks,
+)
+from nextscale.pipelines.phases.pack.spec import PackComponent
 
-GROUPED_ROWS = 1 << 21  # rows that DuckDB joins or groups at a time, because it does so in memory
+Candidates = Iterable[tuple[Block, NDArray[np.int64] | None]]
+"""Blocks, each with the rows that may be packed, or with None for all rows."""
 
 
 @dataclass(frozen=True)
 class Totals:
-    """Totals of one epoch of a component. The sums include all copies."""
+    """Totals of one epoch of a block or a component. The sums include all copies."""
 
+    num_documents: int  # also those without a copy
+    num_copies: int
     max_copies: int  # of one document
     num_tokens: int
     num_loss: int
@@ -37,184 +49,138 @@ class Totals:
     max_cost: float  # of a document within the token cap; 0 if there is none
 
 
+def select_documents(
+    storage: Storage,
+    folder: str,
+    candidates: Candidates,
+    packing: Packing,
+    coefficients: Coefficients,
+) -> list[tuple[Block, Totals]]:
+    """Write the documents to pack to ``<folder>/<block>.parquet``, and return the blocks' totals.
+
+    The columns are doc_id, row (in the block) and copies. A block without copies has no file.
+    """
+    tasks = ((storage, folder, *candidate, packing, coefficients) for candidate in candidates)
+    return list(each(_select, tasks))
+
+
+def _select(
+    storage: Storage,
+    folder: str,
+    block: Block,
+    candidates: NDArray[np.int64] | None,
+    packing: Packing,
+    coefficients: Coefficients,
+) -> tuple[Block, Totals]:
+    rows = _read_copies(storage, block, ["doc_id", *COUNTS])
+    num_documents = len(rows)
+    rows = rows.filter(pc.field("copies") > 0)
+    if candidates is not None:
+        rows = rows.filter(np.isin(rows["row"].to_numpy(), candidates))
+    copies = rows["copies"].to_numpy() * block.component.copies
+    if len(rows):
+        selected = rows.select(["doc_id", "row"]).append_column("copies", pa.array(copies))
+        storage.write_rows(f"{folder}/{block.name}.parquet", selected)
+    tokens, loss, pairs = (rows[name].to_numpy() for name in COUNTS)
+    costs = cost(tokens, loss, pairs, coefficients)
+    factors = copies.tolist()  # Python's integers, because sums of pairs may exceed 64 bits
+    return block, Totals(
+        num_documents,
+        num_copies=sum(factors),
+        max_copies=max(factors, default=0),
+        num_tokens=sum(map(mul, tokens.tolist(), factors)),
+        num_loss=sum(map(mul, loss.tolist(), factors)),
+        num_pairs=sum(map(mul, pairs.tolist(), factors)),
+        max_cost=float(costs[tokens <= packing.token_cap].max(initial=0)),
+    )
+
+
+def _read_copies(storage: Storage, block: Block, columns: list[str]) -> pa.Table:
+    """Return columns of the component's documents in a block, with their ``row`` and ``copies``.
+
+    The copies of a sample are the product over all decisions, and 0 if it has none any more. Those
+    of a document are the minimum over its samples, without the factor of the component.
+    """
+    component = block.component
+    rows = block.read(storage, ["sample_ids", "task", "error", *columns])
+    sample_ids = rows["sample_ids"]
+    samples = pc.list_flatten(sample_ids)
+    of_samples = np.ones(len(samples), np.int64)
+    is_decided = np.full(len(samples), not component.all_decisions)
+    for record in (record for record in component.all_decisions if record.parts):
+        decisions = read_columns(storage, record, ["sample_id", "copies"])
+        index = pc.index_in(samples, decisions["sample_id"].combine_chunks())
+        of_samples *= decisions["copies"].take(index).fill_null(1).to_numpy()
+        is_decided |= index.is_valid().to_numpy()
+    copies = min_over_samples(sample_ids, of_samples * is_decided)
+    copies *= is_in_split(storage, component, sample_ids)
+    if subset := component.subset:
+        lists = sample_ids.to_pylist()
+        copies *= np.array(
+            [not i or uniform(i[0], subset.seed) < subset.limit for i in lists], bool
+        )
+    is_included = rows["error"].is_null()
+    if component.tasks:
+        is_included = pc.and_(is_included, pc.is_in(rows["task"], pa.array(component.tasks)))
+    rows = rows.select(columns).append_column("row", pa.array(np.arange(len(rows))))
+    return rows.append_column("copies", pa.array(copies)).filter(is_included)
+
+
 def count_copies(
     con: duckdb.DuckDBPyConnection, storage: Storage, component: PackComponent, number: int
 ) -> None:
     """Create the table ``copies_<number>`` with the documents whose number of copies is not 1.
 
-    Its columns are part, token_row and copies. The copies of a sample are the product over all
-    decisions, and 0 if it has none any more. Those of a document are the minimum over its samples.
-    Both sides of the join are split into buckets by sample, and the result into ranges of parts
-    (see `GROUPED_ROWS`).
+    Its columns are part, token_row and copies, without the factor of the component.
     """
-    columns = "(part INTEGER, token_row INTEGER, copies BIGINT)"
-    con.execute(f"CREATE TABLE copies_{number} {columns}")
-    if not (component.all_decisions or component.held_out or component.subset):
-        return
-    if not component.tokens.parts:
-        return
-    num_rows = sum(record.num_rows for record in (component.tokens, *component.all_decisions))
-    num_buckets = max(1, num_rows // GROUPED_ROWS)
-    samples = scan_documents(storage, component, "unnest(sample_ids) AS sample_id")
-    factors = [f"SELECT sample_id, copies FROM {scan(storage, r)}" for r in component.all_decisions]
-    for record in component.held_out:
-        left_out = scan(storage, record)
-        if component.is_validation:
-            left_out = (
-                f"samples ANTI JOIN (FROM {left_out} WHERE role = 'validation') USING (sample_id)"
-            )
-        factors.append(f"SELECT sample_id, 0 AS copies FROM {left_out}")
-    if subset := component.subset:
-        first = scan_documents(storage, component, "sample_ids[1] AS sample_id")
-        is_outside = f"{uniform_sql('sample_id', subset.seed)} >= '{subset.limit!r}'::DOUBLE"
-        factors.append(f"SELECT sample_id, 0 AS copies FROM ({first}) WHERE {is_outside}")
-    decisions = " UNION ALL ".join(factors)
-    for name, query in (("samples", samples), ("decisions", decisions)):
-        con.execute(f"""
-            CREATE TABLE {name} AS
-            SELECT *, (hash(sample_id) % {num_buckets})::INTEGER AS bucket
-            FROM ({query})
-            ORDER BY bucket
-        """)
-    con.execute(f"CREATE TABLE unsorted {columns}")
-    for bucket in range(num_buckets):
-        con.execute(f"""
-            INSERT INTO unsorted
-            SELECT part, token_row, coalesce(copies, {0 if component.all_decisions else 1})
-            FROM (FROM samples WHERE bucket = {bucket})
-            LEFT JOIN (
-                SELECT sample_id, product(copies)::BIGINT AS copies
-                FROM decisions
-                WHERE bucket = {bucket}
-                GROUP BY sample_id
-            ) USING (sample_id)
-        """)
-    con.execute("CREATE TABLE sorted AS FROM unsorted ORDER BY part, token_row")
-    for parts in group_parts(component.tokens, GROUPED_ROWS):
-        con.execute(f"""
-            INSERT INTO copies_{number}
-            SELECT part, token_row, min(copies)
-            FROM sorted
-            WHERE part BETWEEN {parts.start} AND {parts.stop - 1}
-            GROUP BY part, token_row
-            HAVING min(copies) <> 1
-            ORDER BY part, token_row
-        """)
-    for name in ("samples", "decisions", "unsorted", "sorted"):
-        con.execute(f"DROP TABLE {name}")
+    con.execute(f"CREATE TABLE copies_{number} (part INTEGER, token_row INTEGER, copies BIGINT)")
+    for rows in each(_locate_copies, ((storage, block) for block in split_blocks(component))):
+        con.from_arrow(rows).insert_into(f"copies_{number}")
+
+
+def _locate_copies(storage: Storage, block: Block) -> pa.Table:
+    rows = _read_copies(storage, block, ["doc_id"]).filter(pc.field("copies") != 1)
+    row = rows["row"].to_numpy()
+    part = np.searchsorted(block.part_starts, row, side="right") - 1
+    place = {"part": block.first_part + part, "token_row": row - block.part_starts[part]}
+    return pa.table(place | {"copies": rows["copies"]})
 
 
 def has_documents(storage: Storage, component: PackComponent, token_cap: int) -> bool:
     """Return whether a component has a copy of a document with at most ``token_cap`` tokens."""
-    with catalog.connect(storage, *catalog.machine_limits(), views=False) as con:
-        count_copies(con, storage, component, 0)
-        first = con.sql(f"""
-            FROM ({scan_documents(storage, component, "num_tokens")})
-            ANTI JOIN (FROM copies_0 WHERE copies = 0) USING (part, token_row)
-            WHERE num_tokens <= {token_cap} LIMIT 1
-        """)
-        return bool(first.fetchall())
+    tables = (_read_copies(storage, block, ["num_tokens"]) for block in split_blocks(component))
+    fits = (pc.field("copies") > 0) & (pc.field("num_tokens") <= token_cap)
+    return any(len(rows.filter(fits)) for rows in tables)
 
 
-def leave_out_packed(
-    con: duckdb.DuckDBPyConnection, storage: Storage, component: PackComponent, earlier: TableRecord
-) -> int:
-    """Set the copies of documents in ``earlier`` packs to 0. Returns the number of other documents.
-
-    ``component`` is the only one of its packs, and `count_copies` has counted its copies.
-    """
-    plan = scan_files(storage, earlier.metadata["plan"])
-    con.execute(f"CREATE TABLE planned AS SELECT DISTINCT doc_id FROM {plan}")
-    con.execute(f"""
-        CREATE TABLE packed AS
-        SELECT part, token_row
-        FROM ({scan_documents(storage, component, "doc_id")})
-        SEMI JOIN planned USING (doc_id)
-    """)
-    con.execute("DROP TABLE planned")
-    con.execute("""
-        CREATE OR REPLACE TABLE copies_0 AS
-        SELECT part, token_row, copies FROM copies_0 ANTI JOIN packed USING (part, token_row)
-        UNION ALL
-        SELECT part, token_row, 0::BIGINT FROM packed
-        ORDER BY part, token_row
-    """)
-    [(num_new,)] = con.execute(f"""
-        SELECT count(*)
-        FROM ({scan_documents(storage, component, "doc_id")})
-        ANTI JOIN (FROM copies_0 WHERE copies = 0) USING (part, token_row)
-    """).fetchall()
-    con.execute("DROP TABLE packed")
-    return int(num_new)
-
-
-def read_copies(
-    con: duckdb.DuckDBPyConnection, component: PackComponent, number: int, part: int
-) -> NDArray[np.int64]:
-    """Return the number of copies of each row in a part of the tokens, from `count_copies`."""
-    copies = np.ones(component.tokens.parts[part].num_rows, np.int64)
-    rows = con.execute(f"SELECT token_row, copies FROM copies_{number} WHERE part = {part}")
-    changed = rows.fetchnumpy()
-    copies[changed["token_row"]] = changed["copies"]
-    return copies * component.copies
-
-
-def add_up(
-    con: duckdb.DuckDBPyConnection,
-    storage: Storage,
-    component: PackComponent,
-    number: int,
-    packing: Packing,
-    coefficients: Coefficients,
-) -> Totals:
-    """Return the totals of a component, whose copies `count_copies` has counted.
+def add_up(component: PackComponent, blocks: Sequence[Totals]) -> Totals:
+    """Return the totals of a component, given those of its blocks.
 
     Raises ConfigError if the component does not have any documents, or any copies of them.
     """
-    parameters = {
-        "token": coefficients.per_token,
-        "pair": coefficients.per_pair,
-        "loss": coefficients.per_loss,
-        "cap": packing.token_cap,
-    }
-    sums = ", ".join(f"coalesce(sum({name}::HUGEINT * copies), 0)" for name in COUNTS)
-    rows = []
-    for parts in group_parts(component.tokens, GROUPED_ROWS):
-        is_in_parts = f"part BETWEEN {parts.start} AND {parts.stop - 1}"
-        # The cost has the order of `packing.cost.cost`, so that both are equal to the last bit.
-        rows += con.execute(
-            f"""
-            SELECT
-                count(*),
-                coalesce(max(copies), 0),
-                {sums},
-                coalesce(max(num_tokens * $token + num_pairs * $pair + num_loss * $loss)
-                    FILTER (num_tokens <= $cap AND copies > 0), 0)
-            FROM (
-                SELECT documents.*, coalesce(copies, 1) AS copies
-                FROM ({scan_documents(storage, component, ", ".join(COUNTS), parts)}) AS documents
-                LEFT JOIN (FROM copies_{number} WHERE {is_in_parts}) USING (part, token_row)
-            )
-            """,
-            parameters,
-        ).fetchall()
-    if not any(num_documents for num_documents, *_ in rows):
+    totals = Totals(
+        num_documents=sum(block.num_documents for block in blocks),
+        num_copies=sum(block.num_copies for block in blocks),
+        max_copies=max((block.max_copies for block in blocks), default=0),
+        num_tokens=sum(block.num_tokens for block in blocks),
+        num_loss=sum(block.num_loss for block in blocks),
+        num_pairs=sum(block.num_pairs for block in blocks),
+        max_cost=max((block.max_cost for block in blocks), default=0),
+    )
+    if not totals.num_documents:
         tasks = f" of task {' or '.join(component.tasks)}" if component.tasks else ""
         raise ConfigError(
             f"{component.tokens.table} has no documents{tasks} to pack: run `nextscale stats`"
         )
-    _, max_copies, tokens, loss, pairs, max_cost = zip(*rows, strict=True)
-    if not max(max_copies) and component.is_validation:
+    if not totals.num_copies and component.is_validation:
         raise ConfigError(f"{component.name}: `hold_out` selects none of its documents: raise it")
-    if not max(max_copies) and component.where:
+    if not totals.num_copies and component.where:
         raise ConfigError(f"component {component.name}: `where` leaves no document: relax it")
-    if not max(max_copies):
+    if not totals.num_copies:
         raise ConfigError(
             f"{component.name}: the decisions leave no copy of any document: relax `balance`"
         )
-    copies = component.copies
-    num_tokens, num_loss, num_pairs = (copies * int(sum(n)) for n in (tokens, loss, pairs))
-    return Totals(copies * max(max_copies), num_tokens, num_loss, num_pairs, max(max_cost))
+    return totals
 
 
 def mixture_budget(
@@ -235,17 +201,10 @@ def mixture_budget(
     return pack_budget(math.fsum(per_token) / weight, max_cost, packing)
 
 
-def scan_documents(
-    storage: Storage, component: PackComponent, columns: str, parts: range | None = None
-) -> str:
+def scan_documents(storage: Storage, component: PackComponent, columns: str) -> str:
     """Return SQL for the documents of a component, with their part and row in the tokens table."""
-    parts = parts or range(len(component.tokens.parts))
-    files = scan_files(storage, [component.tokens.path(part) for part in parts])
     return f"""
-        SELECT
-            file_index::INTEGER + {parts.start} AS part,
-            file_row_number::INTEGER AS token_row,
-            {columns}
-        FROM {files}
+        SELECT file_index::INTEGER AS part, file_row_number::INTEGER AS token_row, {columns}
+        FROM {scan(storage, component.tokens)}
         WHERE {component.row_filter}
     """

@@ -144,17 +144,6 @@ class PackPhase:
         return f"{self.table}/v-{name[:12]}"
 
 
-def group_parts(tokens: TableRecord, num_rows: int) -> list[range]:
-    """Split the parts of a table into ranges that have at least ``num_rows`` rows each."""
-    ranges, start, rows = [], 0, 0
-    for number, part in enumerate(tokens.parts):
-        rows += part.num_rows
-        if rows >= num_rows or number + 1 == len(tokens.parts):
-            ranges.append(range(start, number + 1))
-            start, rows = number + 1, 0
-    return ranges
-
-
 def count_text_ids(storage: Storage, tokens: TableRecord) -> int:
     """Return the number of different text ids in a tokens table, at least 1.
 

@@ -20,8 +20,12 @@ from nextscale.packing.shards import PACKS_PER_SHARD
 from nextscale.pipelines.engine.pool import Retry, RunCosts
 from nextscale.pipelines.phases.pack.dataset_card import write_card
 from nextscale.pipelines.phases.pack.noise_variants import OF_TOKENIZER, SHARED
-from nextscale.pipelines.phases.pack.packed_versions import find_outdated, write_versions
-from nextscale.pipelines.phases.pack.plan import plan_packs
+from nextscale.pipelines.phases.pack.packed_versions import (
+    find_outdated,
+    store_complete,
+    write_versions,
+)
+from nextscale.pipelines.phases.pack.plan import plan_packs, selected_folder
 from nextscale.pipelines.phases.pack.purge_packs import purge_packs
 from nextscale.pipelines.phases.pack.spec import PackPhase
 from nextscale.tokenize_offline.protocol import VisualTokenizer, tokenizer_id
@@ -63,6 +67,8 @@ class PackTable(PackPhase):
             index = f"{new.folder.rpartition('/')[2]}/{top_file(plan['num_packs'])}"
             parts = (*parts, Part(index, plan["num_packs"]))
         record = TableRecord(self.table, self.fingerprint, self.row_spec, "pack", parts, metadata)
+        if self.append:
+            store_complete(storage, record, self.components[0])
         record = records.finish(storage, record, self.spec, self.inputs, started)
         storage.remove(f"{new.folder}/_plan")
         _write_card(storage, record)
@@ -95,8 +101,7 @@ class PackTable(PackPhase):
         if old is None or not self._continues(old):
             return fresh, 0
         folders = [old.path(number).rpartition("/")[0] for number in range(len(old.parts))]
-        component = self.components[0]
-        documents = find_outdated(storage, folders, component.tokens, component.held_out)
+        documents = find_outdated(storage, old, self.components[0])
         if not documents:
             return replace(fresh, earlier=old), 0
         problem = f"{len(documents):,} packed documents were since rejected, deleted or changed"
@@ -145,8 +150,9 @@ class PackTable(PackPhase):
             first_shard=sum(-(-part.num_rows // PACKS_PER_SHARD) for part in parts),
         )
         write_shards(storage, job)
-        if len(self.components) == 1:  # later runs may append to these packs
-            write_versions(storage, self.folder, plan["plan"], self.components[0].tokens)
+        first, *others = self.components
+        if not (others or first.is_validation or self.num_tokens):  # later runs may append packs
+            write_versions(storage, self.folder, selected_folder(self, 0), first)
         self._write_codebook(storage.path(f"{self.folder}/{CODEBOOK}"))
         metadata = PackMetadata(
             **{name: tokens[name] for name in (*SHARED, *OF_TOKENIZER) if name in tokens},

@@ -1,23 +1,23 @@
 """The manifest on disk: its rows, their order, its epochs, and resumed runs."""
 
 import math
-import os
 
 import numpy as np
 import pyarrow as pa
 import pytest
 
 from nextscale.infra.sequence.segments import Text
-from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.packing.cost import Coefficients
 from nextscale.packing.order import order_keys
 from nextscale.packing.plan import MANIFEST
 from nextscale.packing.slices import Slicing
 from nextscale.packing.strategies import Packing
+from nextscale.pipelines.engine import exchange
 from nextscale.pipelines.phases.pack import manifest as module
-from nextscale.pipelines.phases.pack.manifest import EpochSize, Limits, Manifest, take_tokens
-from nextscale.pipelines.phases.pack.selection import count_copies
+from nextscale.pipelines.phases.pack.blocks import split_blocks
+from nextscale.pipelines.phases.pack.manifest import Limits, Manifest, take_tokens
+from nextscale.pipelines.phases.pack.selection import select_documents
 from nextscale.pipelines.phases.pack.spec import PackComponent
 
 PACKING = Packing(tokens_per_pack=40, token_slack=1.25, seed=5)
@@ -30,24 +30,34 @@ def lengths():
 
 
 @pytest.fixture
-def manifest(tmp_path, token_table, monkeypatch, lengths):
-    """A manifest of 90 texts with 2 copies each; texts above 50 tokens do not fit into a pack."""
-    monkeypatch.setattr(module, "FILE_ROWS", 25)
-    storage = Storage(str(tmp_path))
+def storage(tmp_path):
+    return Storage(str(tmp_path))
+
+
+@pytest.fixture
+def tokens(storage, token_table, lengths):
     texts = {name: ("text", [Text(np.zeros(n, np.int32))]) for name, n in lengths.items()}
-    tokens = token_table(storage, "texts-256", texts, part_rows=10)
-    component = PackComponent("texts", tokens, copies=2)
+    return token_table(storage, "texts-256", texts, part_rows=10)
+
+
+@pytest.fixture
+def write_epoch(storage, tokens):
+    """Writes 90 texts with 2 copies each; texts above 50 tokens do not fit into a pack."""
+    blocks = [(block, None) for block in split_blocks(PackComponent("texts", tokens, copies=2))]
     limits = Limits(Slicing(drop_captions=0.0), PACKING, Coefficients(1.0, 0.01, 0.5), math.inf)
-    with catalog.connect(storage, views=False) as con:
-        count_copies(con, storage, component, 0)
-        yield Manifest(con, storage, "packs/x/v/_plan", (component,), limits)
+    totals = select_documents(storage, "selected", blocks, PACKING, limits.coefficients)
+    manifest = Manifest(storage, "manifest", "selected", 0, limits)
+    return lambda epoch: manifest.write_epoch(epoch, [(block, t.num_copies) for block, t in totals])
 
 
-@pytest.mark.parametrize("batch_rows", [7, 1 << 16])
-def test_rows_are_sorted_and_complete(manifest, lengths, monkeypatch, batch_rows):
-    monkeypatch.setattr(module, "BATCH_ROWS", batch_rows)
-    manifest.write([3])
-    rows = pa.concat_tables(manifest.read(0, 3))
+@pytest.mark.parametrize("file_rows", [20, 1 << 18])
+def test_rows_are_sorted_and_complete(
+    storage, tokens, write_epoch, lengths, monkeypatch, file_rows
+):
+    monkeypatch.setattr(module, "FILE_ROWS", file_rows)
+    monkeypatch.setattr(exchange, "MAX_SECTIONS", 3)
+    epochs = [write_epoch(epoch) for epoch in range(3)]
+    rows = pa.concat_tables(storage.read_table(path) for epoch in epochs for path in epoch.files)
     assert rows.schema.equals(MANIFEST)
     fitting = sorted(name for name, n in lengths.items() if n <= PACKING.token_cap)
     expected = []
@@ -58,41 +68,26 @@ def test_rows_are_sorted_and_complete(manifest, lengths, monkeypatch, batch_rows
         expected += [(epoch, *row) for row in sorted(zip(keys, names, copies, strict=True))]
     names = ("epoch", "key", "doc_id", "copy")
     assert list(zip(*(rows[name].to_pylist() for name in names), strict=True)) == expected
-    tokens = manifest.components[0].tokens
-    doc_ids = [manifest.storage.read_table(tokens.path(part))["doc_id"] for part in range(9)]
+    doc_ids = [storage.read_table(tokens.path(part))["doc_id"] for part in range(9)]
     for row in rows.to_pylist():
         assert doc_ids[row["part"]][row["token_row"]].as_py() == row["doc_id"]
         assert row["num_tokens"] == lengths[row["doc_id"]]
-    rejected = pa.concat_tables(manifest.read(0, 3, rejected=True))
+    rejected = pa.concat_tables(storage.read_table(f) for epoch in epochs for f in epoch.rejected)
     assert set(rejected["reason"].to_pylist()) == {"over_token_cap"}
     too_long = [name for name in lengths if name not in fitting]
     assert sorted(rejected["doc_id"].to_pylist()) == sorted(6 * too_long)
-    size = EpochSize(2 * len(fitting), 2 * sum(lengths[name] for name in fitting))
-    assert [manifest.measure(0, epoch) for epoch in range(3)] == [size] * 3
+    size = 2 * len(fitting), 2 * sum(lengths[name] for name in fitting)
+    assert [(epoch.num_rows, epoch.num_tokens) for epoch in epochs] == [size] * 3
 
 
-def test_only_missing_files_are_written(manifest):
-    storage = manifest.storage
-    manifest.write([2])
-    before = {path: storage.read(path) for path, *_ in storage.find(manifest.folder)}
-    paths = list(before)
-    times = {path: os.stat(storage.path(path)).st_mtime_ns for path in paths}
-    storage.remove(paths[1])
-    storage.remove(paths[5])
-    manifest.write([2])
-    changed = [path for path in paths if os.stat(storage.path(path)).st_mtime_ns != times[path]]
-    assert changed == [paths[1], paths[5]]
-    assert {path: storage.read(path) for path in paths} == before
-
-
-def test_several_streams_can_be_read_at_the_same_time(manifest, monkeypatch):
-    monkeypatch.setattr(module, "BATCH_ROWS", 5)
-    manifest.write([1])
-    expected = pa.concat_tables(manifest.read(0, 1))
-    first, second = manifest.read(0, 1), manifest.read(0, 1)
-    next(first)
-    assert pa.concat_tables(second).equals(expected)
-    assert pa.concat_tables(first).equals(expected.slice(5))
+def test_a_resumed_run_does_not_slice_documents_again(storage, tokens, write_epoch, monkeypatch):
+    monkeypatch.setattr(module, "FILE_ROWS", 50)
+    with monkeypatch.context() as patch:
+        patch.setattr(Storage, "write_json", None)
+        with pytest.raises(TypeError):
+            write_epoch(0)
+    storage.remove(tokens.table)
+    assert write_epoch(0).num_rows > 150
 
 
 @pytest.mark.parametrize("cut", [1, 3, 100])

@@ -15,11 +15,12 @@ from nextscale.infra.tables.records import Part, TableRecord, save_record
 from nextscale.packing.cost import Coefficients, cost
 from nextscale.packing.slices import COUNTS
 from nextscale.packing.strategies import Packing, default_budget
+from nextscale.pipelines.phases.pack.blocks import split_blocks
 from nextscale.pipelines.phases.pack.selection import (
     add_up,
     count_copies,
     mixture_budget,
-    read_copies,
+    select_documents,
 )
 from nextscale.pipelines.phases.pack.spec import PackComponent
 
@@ -54,19 +55,19 @@ def tokens_of(storage, rng, name="photos-256", size=60, samples=()):
     return rows, write(storage, f"tokens/{name}", rows, TOKENS, "doc_id")
 
 
-def _totals(con, storage, number, component, packing):
-    count_copies(con, storage, component, number)
-    return add_up(con, storage, component, number, packing, COST)
+def _totals(storage, component, packing):
+    blocks = [(block, None) for block in split_blocks(component)]
+    selected = select_documents(storage, "selected", blocks, packing, COST)
+    return add_up(component, [totals for _, totals in selected])
 
 
-@pytest.mark.parametrize(("num_stages", "grouped_rows"), [(0, 25), (1, 25), (2, 25), (2, 1 << 21)])
-def test_copies_and_totals_are_those_of_the_rows(tmp_path, monkeypatch, num_stages, grouped_rows):
+@pytest.mark.parametrize("num_stages", [0, 1, 2])
+def test_copies_and_totals_are_those_of_the_rows(tmp_path, num_stages):
     """A document has the minimum of its samples' copies, a sample the product of its stages.
 
     A sample without any decision was deleted.
     """
     seed = num_stages
-    monkeypatch.setattr("nextscale.pipelines.phases.pack.selection.GROUPED_ROWS", grouped_rows)
     storage, rng = Storage(str(tmp_path)), np.random.default_rng(seed)
     samples = [hashlib.md5(f"s{n}".encode()).hexdigest() for n in range(60)]
     rows, tokens = tokens_of(storage, rng, samples=samples)
@@ -88,10 +89,9 @@ def test_copies_and_totals_are_those_of_the_rows(tmp_path, monkeypatch, num_stag
         fine = [row["error"] is None and row["task"] in (tasks or (row["task"],)) for row in rows]
         with catalog.connect(storage, views=False) as con:
             count_copies(con, storage, component, 0)
-            totals = add_up(con, storage, component, 0, packing, COST)
-            parts = range(len(tokens.parts))
-            copies = np.concatenate([read_copies(con, component, 0, part) for part in parts])
-        assert copies[fine].tolist() == np.array(due)[fine].tolist()
+            other = con.sql("SELECT 17 * part + token_row, 3 * copies FROM copies_0").fetchall()
+        assert other == [(row, n) for row, n in enumerate(due) if fine[row] and n != 3]
+        totals = _totals(storage, component, packing)
         chosen = [(row, n) for row, n, is_fine in zip(rows, due, fine, strict=True) if is_fine]
         assert totals.max_copies == max(n for _, n in chosen)
         for name in COUNTS:
@@ -112,8 +112,7 @@ def test_the_budget_of_a_mixture_is_that_of_its_shares(tmp_path):
         for name, size, share in (("a-256", 50, 3.0), ("b-256", 20, 1.0))
     ]
     packing = Packing(tokens_per_pack=5_000, token_slack=1.5)
-    with catalog.connect(storage, views=False) as con:
-        a, b = (_totals(con, storage, *item, packing) for item in enumerate(components))
+    a, b = (_totals(storage, component, packing) for component in components)
     means = [
         float(cost(t.num_tokens, t.num_loss, t.num_pairs, COST)) / t.num_tokens for t in (a, b)
     ]
@@ -125,7 +124,6 @@ def test_the_budget_of_a_mixture_is_that_of_its_shares(tmp_path):
 def test_missing_documents_are_reported_with_the_task(tmp_path):
     storage, rng = Storage(str(tmp_path)), np.random.default_rng(0)
     _, tokens = tokens_of(storage, rng)
-    with catalog.connect(storage, views=False) as con:
-        component = PackComponent("p", tokens, tasks=("edit", "i2t"))
-        with pytest.raises(ConfigError, match=r"has no documents of task edit or i2t to pack"):
-            _totals(con, storage, 0, component, Packing(tokens_per_pack=9))
+    component = PackComponent("p", tokens, tasks=("edit", "i2t"))
+    with pytest.raises(ConfigError, match=r"has no documents of task edit or i2t to pack"):
+        _totals(storage, component, Packing(tokens_per_pack=9))

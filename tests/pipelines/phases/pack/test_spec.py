@@ -1,4 +1,4 @@
-"""Ranges of parts, the fingerprint of packs, and the number of text ids."""
+"""The fingerprint of packs and the number of text ids."""
 
 import dataclasses
 
@@ -15,29 +15,12 @@ from nextscale.pipelines.phases.pack.spec import (
     PackComponent,
     PackPhase,
     count_text_ids,
-    group_parts,
 )
 from tests.schedules import first_scales
 
 TOKENS = TableRecord("tokens/a-256", "f" * 32, "r" * 32, "doc_id", (Part("v/0", 9),))
 COMPONENT = PackComponent("a", TOKENS)
 PHASE = PackPhase("p", (COMPONENT,), Packing(), Coefficients(1.0, 1.0, 1.0))
-
-
-@pytest.mark.parametrize(
-    ("sizes", "num_rows", "expected"),
-    [
-        ([10] * 5, 25, [range(3), range(3, 5)]),
-        ([10] * 5, 1000, [range(5)]),
-        ([10] * 3, 1, [range(1), range(1, 2), range(2, 3)]),
-        ([0, 0, 7], 5, [range(3)]),
-        ([7, 0, 0], 5, [range(1), range(1, 3)]),
-        ([], 5, []),
-    ],
-)
-def test_ranges_of_parts_have_a_minimum_number_of_rows(sizes, num_rows, expected):
-    parts = tuple(Part(f"v/{number}", size) for number, size in enumerate(sizes))
-    assert group_parts(dataclasses.replace(TOKENS, parts=parts), num_rows) == expected
 
 
 @pytest.mark.parametrize(

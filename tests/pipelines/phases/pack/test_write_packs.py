@@ -149,7 +149,6 @@ def test_the_plan_equals_a_plan_in_memory(
 ) -> None:
     monkeypatch.setattr("nextscale.pipelines.phases.pack.plan.PLAN_PART_ROWS", 20)
     monkeypatch.setattr("nextscale.pipelines.phases.pack.manifest.FILE_ROWS", 30)
-    monkeypatch.setattr("nextscale.pipelines.phases.pack.manifest.BATCH_ROWS", 7)
     packs = pack_table(tokens, copies=2, window=16, token_slack=1.1)
     metadata = packs.materialize(storage).metadata
     assert len(metadata["plan"]) > 2

@@ -1,0 +1,214 @@
+"""Appended packs only read the blocks that have changed, and find the same as a complete search."""
+
+import json
+from contextlib import suppress
+from dataclasses import replace
+
+import numpy as np
+import pyarrow as pa
+import pytest
+
+from nextscale.infra.errors import ConfigError
+from nextscale.infra.schema import DECISIONS, HELD_OUT, digest
+from nextscale.infra.sequence.layout import Text
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import Part, TableRecord
+from nextscale.infra.tables.versions import remove_unused
+from nextscale.packing.cost import Coefficients
+from nextscale.packing.packs import open_packs, read_pack
+from nextscale.packing.strategies import Packing
+from nextscale.pipelines.engine.table import materialize
+from nextscale.pipelines.phases.pack import packed_versions
+from nextscale.pipelines.phases.pack.blocks import HELD_OUT_VERSIONS
+from nextscale.pipelines.phases.pack.purge_packs import pack_folders, purge_packs
+from nextscale.pipelines.phases.pack.spec import PackComponent
+from nextscale.pipelines.phases.pack.write_packs import PackTable
+from nextscale.pipelines.phases.tokenize import token_phases
+from nextscale.pipelines.recipes.load import build_recipe
+from nextscale.pipelines.run import curate, pack_table, update_held_out
+
+TABLE = "packs/texts"
+
+
+@pytest.fixture
+def storage(tmp_path):
+    return Storage(str(tmp_path))
+
+
+@pytest.fixture
+def pack(storage, token_table, monkeypatch):
+    """Packs blocks of documents. A letter is an id, and its capital another version of it."""
+    monkeypatch.setattr(PackTable, "_write_codebook", lambda *_: None)
+    versions = {}
+    monkeypatch.setattr(packed_versions, "row_versions", lambda _, r, n: versions[r.path(n)])
+
+    def write(table, origin, rows, schema):
+        file, rows = f"{digest(origin, str(rows))}.parquet", pa.Table.from_pylist(rows, schema)
+        version = storage.write_part(f"{table}/{file}", rows, schema, schema.names[0])
+        return Part(file, len(rows), origin=origin, version=version)
+
+    def write_tokens(origin, letters):
+        letters = sorted(letters, key=str.lower)
+        texts = {x.lower(): ("text", [Text(np.full(5, ord(x) % 64))]) for x in letters}
+        record = token_table(storage, digest(origin, *letters), texts or {"-": ("text", [])})
+        rows = storage.read_table(record.path(0))[: len(letters)]
+        part = write("tokens/texts", origin, rows.to_pylist(), rows.schema)
+        versions[f"tokens/texts/{part.file}"] = pa.array(map(ord, letters), pa.uint64())
+        return replace(record, table="tokens/texts", row_spec="", parts=(part,))
+
+    def run(*blocks, held_out="", copies=(), **settings):
+        tokens, decisions, held = [], [], {}
+        for number, letters in enumerate(blocks):
+            origin, ids = f"texts/{number:05d}", letters.lower()
+            tokens += [write_tokens(f"{origin}/{n + 1}of2", letters[n::2]) for n in range(2)]
+            rows = [{"sample_id": x, "copies": dict(copies).get(x, 1)} for x in ids]
+            decisions.append(write("decisions/texts", origin, rows, DECISIONS))
+            held[origin] = "".join(x for x in held_out if x in ids)
+        rows = [{"sample_id": x, "role": "related"} for x in held_out]
+        parts = (write("held_out/texts", "all", rows, HELD_OUT),)
+        component = PackComponent(
+            "texts",
+            replace(tokens[0], parts=tuple(record.parts[0] for record in tokens)),
+            decisions=(TableRecord("decisions/texts", "", "", "", tuple(decisions)),),
+            held_out=(TableRecord("held_out/texts", "", "", "", parts, {HELD_OUT_VERSIONS: held}),),
+        )
+        packing, settings = Packing(tokens_per_pack=40), {"append": True} | settings
+        PackTable("texts", (component,), packing, Coefficients(1, 0, 0), **settings).materialize(
+            storage
+        )
+        return packed_letters(storage)
+
+    return run
+
+
+def packed_letters(storage):
+    packs = open_packs(storage.path(TABLE))
+    documents = (d for number in range(len(packs)) for d in read_pack(packs, number).documents)
+    return "".join(sorted(chr(64 + d.segments[0].ids[0]) for d in documents))
+
+
+@pytest.fixture
+def read_blocks(monkeypatch):
+    """The names of the blocks whose small columns were read."""
+    names, read = set(), packed_versions.Block.read
+    monkeypatch.setattr(
+        packed_versions.Block, "read", lambda self, *args: names.add(self.name) or read(self, *args)
+    )
+    return names
+
+
+def test_only_new_and_changed_blocks_are_read(storage, pack, read_blocks):
+    pack("abc", "def", "gh", held_out="b")
+    remove_unused(storage, TABLE, 0, 2e9)
+    read_blocks.clear()
+    assert pack("abc", "def", "ghi", "jk", held_out="bk", copies={"j": 2}) == "acdefghijj"
+    assert read_blocks == {"texts.00002", "texts.00003"}
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    ("blocks", "held_out", "expected"),
+    [
+        pytest.param(("aBc", "de"), "", "Bacde", id="changed"),
+        pytest.param(("abc", "de"), "d", "abce", id="held out"),
+        pytest.param(("abcd",), "", "abcd", id="moved, and a block is removed"),
+        pytest.param(("ac", "Bdef"), "", "Bacdef", id="moved and changed"),
+    ],
+)
+def test_the_documents_are_those_of_a_first_run(pack, blocks, held_out, expected):
+    pack("abc", "de")
+    with pytest.raises(ConfigError, match=": 1 packed documents"):
+        pack(*blocks, held_out=held_out)
+    assert pack(*blocks, held_out=held_out, outdated="remove") == expected
+    assert pack("abc", "de", outdated="remove") == "abcde"
+
+
+def test_a_kept_version_is_not_packed_again(pack):
+    pack("abc", "de")
+    assert pack("aBc", "dEf", outdated="keep") == "abcdef"
+
+
+def test_a_document_is_added_when_it_gets_a_copy(pack):
+    assert pack("abc", "de", copies={"a": 0}) == "bcde"
+    assert pack("abc", "de") == "abcde"
+
+
+def test_a_block_is_not_complete_after_a_purge(storage, pack):
+    pack("abc", "de")
+    purge_packs(storage, TABLE, pack_folders(storage, TABLE), frozenset("a"))
+    assert pack("abc", "de", "f") == "abcdef"
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("has_versions", [True, False])
+def test_packs_of_earlier_releases_grow(storage, pack, has_versions):
+    pack("abc", "de", append=False)
+    folder = f"{pack_folders(storage, TABLE)[0]}/versions"
+    rows = pa.concat_tables(storage.read_table(path) for path, *_ in storage.find(folder))
+    storage.remove(folder)
+    if has_versions:
+        storage.write_rows(f"{folder}/part-000000.parquet", rows)
+    assert pack("abc", "def", "g") == "abcdefg"
+    assert pack("Abc", "def", "g", outdated="remove") == "Aa"[not has_versions] + "bcdefg"
+
+
+@pytest.mark.integration
+def test_an_earlier_folder_is_written_again_without_its_old_versions(storage, pack):
+    pack("abc", append=False)
+    folder = f"{pack_folders(storage, TABLE)[0]}/versions"
+    storage.write(f"{folder}/part-000000.parquet", storage.read(f"{folder}/texts.00000.parquet"))
+    storage.remove(f"{TABLE}/_table.json")
+    pack("abc", append=False)
+    assert pack("abc", "d") == "abcd"
+
+
+@pytest.mark.integration
+def test_growth_can_be_interrupted_before_each_write(pack, monkeypatch):
+    pack("abc", "de")
+    write, seen, letters = Storage.write, set(), None
+
+    def write_or_stop(self, path, data):
+        if path.startswith(TABLE) and "/_versions/" not in path and path not in seen:
+            seen.add(path)
+            raise KeyboardInterrupt
+        write(self, path, data)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Storage, "write", write_or_stop)
+        while letters is None:
+            with suppress(KeyboardInterrupt):
+                letters = pack("aBc", "de", "fg", outdated="remove")
+    assert letters == "Bacdefg"
+    assert pack("aBc", "de", "fg", "h") == "Bacdefgh"
+
+
+@pytest.mark.integration
+def test_packed_texts_are_removed_if_new_duplicates_are_held_out(tmp_path, read_blocks):
+    def add_file(name, seeds):
+        words = (np.random.default_rng(seed).integers(0, 999, 40) for seed in seeds)
+        lines = (json.dumps({"text": f"{' '.join(map(str, row))} {name}"}) for row in words)
+        (tmp_path / "texts").mkdir(exist_ok=True)
+        (tmp_path / "texts" / f"{name}.jsonl").write_text("\n".join(lines))
+
+    def update(workspace):
+        source = {"name": "s", "kind": "jsonl", "path": str(tmp_path / "texts"), "part_files": 1}
+        tree = {"media": "text", "dataset": "texts", "workspace": str(tmp_path / workspace)}
+        tree |= {"sources": [source], "scores": [{"name": "all", "operators": ["minhash"]}]}
+        tree |= {"duplicates": {"near_text": {}}, "decide": {"rules": []}, "hold_out": 0.3}
+        recipe = build_recipe(tree | {"tokenize": {}, "pack": {"outdated": "remove"}})
+        documents = curate(recipe)
+        update_held_out(recipe, documents, materialize)
+        [tokens] = [materialize(recipe.storage, p) for p in token_phases(recipe, documents)]
+        table = pack_table(recipe, tokens).materialize(recipe.storage).table
+        packs = open_packs(recipe.storage.path(table))
+        return sorted(d.doc_id for n in range(len(packs)) for d in read_pack(packs, n).documents)
+
+    add_file("a", range(20))
+    add_file("b", range(20, 40))
+    before = update("grown")
+    add_file("c", range(30, 50))
+    read_blocks.clear()
+    after = update("grown")
+    assert read_blocks == {"s.00001", "s.00002"}
+    assert set(before) - set(after)
+    assert after == update("fresh")
