@@ -13,6 +13,7 @@ from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.run import check, curate, outdated_tables
+from tests.pipelines.as_large import check_as_large
 
 NAMES = (
     "bigbuckbunny.mp4",
@@ -105,6 +106,11 @@ def test_documents_contain_the_kept_frames(workspace: Path) -> None:
         )
     classes = {key: [frame["class"] for frame in candidates] for key, _, candidates in rows}
     assert classes["four_pictures.mp4"][1:] == ["cut"] * 3
+
+
+@pytest.mark.integration
+def test_pages_of_a_large_dataset(workspace: Path, clips: Path) -> None:
+    check_as_large(make_recipe(workspace, clips))
 
 
 def test_a_new_threshold_only_computes_decisions(workspace: Path, clips: Path) -> None:

@@ -23,6 +23,7 @@ from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.reports.contact_sheets import Choice, previews
 from nextscale.tokenize_offline import text
 from nextscale.tokenize_offline.extract_codes import ExtractCodes
+from tests.pipelines.as_large import check_as_large
 
 
 def conversation(images, *texts):
@@ -118,6 +119,8 @@ def test_init_recognises_the_layout_and_only_answers_have_loss(
     for preview in previews(con, recipe.sources, recipe.dataset, choices):
         assert preview.uri
         assert preview.caption.startswith("user: ")
+    if layout == "zip":
+        check_as_large(recipe)
 
 
 @pytest.mark.integration

@@ -21,6 +21,7 @@ from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.reports.report import write_report
 from nextscale.pipelines.run import check, pack_table
 from nextscale.pipelines.workspace.estimate.sample import sample_sources
+from tests.pipelines.as_large import check_as_large
 
 SIZES = {"wide": (640, 480), "tiny": (64, 48)}
 
@@ -110,6 +111,7 @@ def test_from_files_to_packs(imgedit, tmp_path):
     roles = [[getattr(segment, "role", "text") for segment in s] for s in pack.segments]
     turn = ["condition", "text", "target"]
     assert sorted(roles, key=len) == [[*turn, "text"], [*turn * 3, "text"]]  # the end of text
+    check_as_large(recipe)
 
 
 def test_a_rejected_turn_ends_the_document(imgedit, tmp_path):

@@ -23,6 +23,7 @@ from nextscale.pipelines.phases.tokenize import token_phases
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.recipes.web import WebRecipe
 from nextscale.pipelines.run import check, compare_recipe, pack_table
+from tests.pipelines.as_large import check_as_large
 from tests.pipelines.conftest import this_process
 
 pytest.importorskip("py3langid")
@@ -168,6 +169,11 @@ def test_every_line_ends_once_and_documents_keep_order(storage: Storage) -> None
         "repeated": 1 + 98,
         "too_many_images": 9_901,
     }
+
+
+@pytest.mark.integration
+def test_pages_of_a_large_dataset(web: Path, storage: Storage) -> None:
+    check_as_large(make_recipe(storage.root, web))
 
 
 @pytest.mark.integration

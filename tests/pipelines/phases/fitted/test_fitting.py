@@ -20,6 +20,7 @@ from nextscale.pipelines.phases.fitted.fit_clusters import fit_hierarchy
 from nextscale.pipelines.phases.fitted.fit_filter import cross_validate, group_copies
 from nextscale.pipelines.phases.fitted.marks import save_marks
 from nextscale.pipelines.reports.report import write_report
+from tests.pipelines.as_large import check_as_large
 from tests.scenes import EMBEDDINGS, add_photos, add_shapes, curate_scenes, query
 
 
@@ -124,6 +125,7 @@ def test_the_report_warns_about_what_the_rules_remove():
     assert "words of the captions: <b>red</b> (0 of 15 pass)." in page
     assert "The clusters of the top level" in page
     assert main(["explain", "007.png", "-w", "workspace"]) == 0
+    check_as_large(recipe)
 
 
 @pytest.mark.integration
