@@ -1,6 +1,6 @@
 """CPU time of looking at a large dataset, and of its decisions before and after it grows by 1%.
 
-    python tests/benchmarks/looking.py [rows] [folder] [look|decide]
+    python -m tests.benchmarks.looking [rows] [folder] [look|decide]
 
 The tables are those of large_workspace.py. Tasks run in this process, and their time is counted
 separately. The report is without reconstructions, whose time does not depend on the rows.
@@ -17,8 +17,6 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
-from large_workspace import build
-
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.decisions import decide
@@ -32,6 +30,7 @@ from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.reports.explore.views import Explorer, GridQuery
 from nextscale.pipelines.reports.report import write_report
 from nextscale.pipelines.reports.stats import dataset_stats
+from tests.benchmarks.large_workspace import build
 
 
 @contextmanager
@@ -80,7 +79,7 @@ def look(recipe: Recipe) -> None:
 
 
 def measure_decisions(storage: Storage, table: Table) -> TableRecord:
-    """Update a table. Decisions are also computed with a best share and balancing."""
+    """Update a table. Decisions are also computed with other rules."""
     if not isinstance(table, decide.Decision):
         return materialize(storage, table)
     if table.stage == "decisions":
@@ -88,6 +87,9 @@ def measure_decisions(storage: Storage, table: Table) -> TableRecord:
         config = decide.Decide(rules=rules, balance=Balance(cap=20_000))
         with measure("decisions with `top` and `balance`"):
             materialize(storage, replace(table, dataset="best", config=config))
+        with measure("decisions without duplicates"):
+            config = decide.Decide(rules=tuple(r for r in table.config.rules if r.name != "copy"))
+            materialize(storage, replace(table, dataset="plain", config=config))
     with measure(table.stage):
         return materialize(storage, table)
 
