@@ -1,7 +1,7 @@
 """Write tables whose rows depend on all rows of their inputs, such as decisions and duplicates.
 
-Every new version computes all rows. A part whose content is unchanged keeps its file and its
-version, so that later tables stay up to date.
+A part whose content is unchanged keeps its file and its version, so that later tables stay up to
+date.
 """
 
 import copy
