@@ -20,6 +20,7 @@ from nextscale.pipelines.decisions.duplicates.find import Duplicates
 from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.decisions.snapshot import decided
 from nextscale.pipelines.phases.summary import funnel
+from nextscale.pipelines.phases.summary.subset import Subset
 from nextscale.pipelines.recipes.images import Captions
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.reports import report as reporting
@@ -153,7 +154,7 @@ def test_rules_on_captions_and_duplicates_are_shown(
     with catalog.connect(storage) as con:
         ends = dict(con.execute("SELECT key, reason FROM results").fetchall())
         made = decided(storage, recipe.dataset, recipe.sources)
-        sections = reporting._sections(con, recipe, made)
+        sections = reporting._sections(con, con, Subset(storage, storage), recipe, made)
     shown = {
         sheet.name: (sheet.total, [preview.key for preview in sheet.previews])
         for sheet in sections["sheets"]
