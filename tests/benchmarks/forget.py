@@ -8,7 +8,6 @@ workspace and its own process, without Ray. The times do not include imports.
 """
 
 import os
-import resource
 import shutil
 import subprocess
 import sys
@@ -43,7 +42,8 @@ def measure(recipe: str, *options: str) -> None:
         assert main(["forget", recipe, *options]) == 0
     total_s = time.process_time() - started_s
     read, written = (now - earlier for now, earlier in zip(_megabytes(), before, strict=True))
-    peak_mb = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1e3
+    # Unlike `getrusage`, this does not include the process that has built the workspace.
+    peak_mb = int(Path("/proc/self/status").read_text().split("VmHWM:")[1].split()[0]) / 1e3
     print(
         f"{total_s:.1f} CPU s (driver {total_s - tasks_s[0]:.1f}, tasks {tasks_s[0]:.1f}), "
         f"{read:,.0f} MB read, {written:,.0f} MB written, peak {peak_mb:,.0f} MB"
