@@ -236,3 +236,15 @@ def test_workers_write_the_same_files(tmp_path, ray_session, monkeypatch):
             expected = search(alone, kind, sources)
         assert search(storage, kind, sources) == expected
         assert all(storage.read(path) == alone.read(path) for path in expected.metadata["files"])
+
+
+def test_an_update_on_s3_writes_the_same_files(tmp_path, s3):
+    local, remote = Storage(str(tmp_path)), Storage(f"{s3}/duplicates")
+    rows = copies_of([*range(18), 3, 12, 5])
+    for count in (20, 21):
+        expected, record = (search(s, "perceptual", {"a": rows[:count]}) for s in (local, remote))
+        assert record == expected
+    assert record.metadata["searched"] == 1
+    files = [[path for path, *_ in s.find(f"{record.table}/_state")] for s in (local, remote)]
+    assert files[0] == files[1]
+    assert remote.find(f"{record.table}/_units") == []
