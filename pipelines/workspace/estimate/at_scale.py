@@ -19,21 +19,22 @@ from nextscale.pipelines.sources.source import Source
 from nextscale.pipelines.workspace.estimate.sample import Floats
 
 
-class RowCost(NamedTuple):
-    """What a step over all rows costs for each of them."""
+class StepCost(NamedTuple):
+    """What a step over all rows costs for a million of them."""
 
     cpu_s: float = 0.0
     state_bytes: float = 0.0  # that it keeps besides its table, for updates
+    power: float = 1.0  # of the rows, with which the time grows
 
 
 GLOBAL_STEPS = {  # by the kind of table, or of duplicates
-    "exact": RowCost(10e-6, 20),
-    "perceptual": RowCost(30e-6, 80),
-    "near_text": RowCost(100e-6, 260),
-    "semantic": RowCost(500e-6, 1600),
-    Tables.DECISIONS: RowCost(5e-6),
-    Tables.CAPTION_DECISIONS: RowCost(5e-6),
-    Tables.PACKS: RowCost(250e-6),  # per document: the plan, the shuffle and the shards
+    "exact": StepCost(7, 20e6),
+    "perceptual": StepCost(18, 82e6),
+    "near_text": StepCost(20, 260e6),
+    "semantic": StepCost(280, 1600e6, power=1.5),  # the state has 768 dimensions
+    Tables.DECISIONS: StepCost(6),
+    Tables.CAPTION_DECISIONS: StepCost(4),
+    Tables.PACKS: StepCost(250),  # for documents: the plan, the shuffle and the shards
 }
 
 TABLE_REQUESTS = 20  # its record, its lease and the listing of its folder
@@ -47,10 +48,12 @@ UNIT_REQUESTS = 3  # to write a unit, and to read it for the merge
 DOCUMENT_UNIT_REQUESTS = 6  # to read the documents of a unit of tokens
 
 
-def row_cost(table: str) -> RowCost:
-    """Return the cost per row of a step over all rows. It is zero for other tables."""
+def global_costs(table: str, rows: Floats) -> tuple[Floats, Floats]:
+    """Return the CPU seconds and the bytes of state of a step over all rows, or else zeros."""
     kind, _, group = parse_table(table)
-    return GLOBAL_STEPS.get(group if kind == Tables.DUPLICATES else kind, RowCost())
+    cost = GLOBAL_STEPS.get(group if kind == Tables.DUPLICATES else kind, StepCost())
+    millions = np.maximum(rows, 0) / 1e6
+    return cost.cpu_s * millions**cost.power, cost.state_bytes * millions
 
 
 def table_requests(recipe: Recipe, table: str, source_rows: Floats) -> Floats:

@@ -180,13 +180,12 @@ def _run_sample(recipe: Recipe, sample: Sample) -> list[PhaseEstimate]:
     phases: list[PhaseEstimate] = []
     source_rows = sample.weights.sum(axis=1)
 
-    def add(estimate: PhaseEstimate, requests: Floats = ZERO, rows: Floats | None = None) -> None:
-        rows = estimate.rows if rows is None else rows
-        cost = at_scale.row_cost(estimate.table)
+    def add(estimate: PhaseEstimate, requests: Floats = ZERO, rows: Floats = source_rows) -> None:
+        cpu_s, state_bytes = at_scale.global_costs(estimate.table, rows)
         estimate = replace(
             estimate,
-            cpu_s=estimate.cpu_s + cost.cpu_s * rows,
-            size_bytes=estimate.size_bytes + cost.state_bytes * rows,
+            cpu_s=estimate.cpu_s + cpu_s,
+            size_bytes=estimate.size_bytes + state_bytes,
             requests=requests + at_scale.table_requests(recipe, estimate.table, source_rows),
         )
         phases.append(estimate)
@@ -226,7 +225,7 @@ def _run_sample(recipe: Recipe, sample: Sample) -> list[PhaseEstimate]:
             record = phase.materialize(storage)
         else:
             record = phase.materialize(storage)
-            add(scale_table(storage, record, sample), rows=source_rows)
+            add(scale_table(storage, record, sample))
         return record
 
     records = curate(recipe, run)
