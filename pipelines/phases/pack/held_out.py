@@ -172,7 +172,7 @@ def _digest_by_origin(
 ) -> dict[str, str]:
     """Return the `HELD_OUT_VERSIONS` of these rows."""
     con.register("held_out", held_out)
-    versions = {}
+    versions: dict[str, str] = {}
     for samples in (record for split in splits for record in split.of_kind(Tables.SAMPLES)):
         rows = con.sql(f"""
             SELECT part, md5(string_agg(sample_id ORDER BY sample_id))
