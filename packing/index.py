@@ -72,9 +72,10 @@ class IndexFile:
     def _buffers(self) -> list[memoryview]:
         """The columns of `Entry` as typed buffers, because Arrow's scalars take longer to read."""
         columns = [self.rows[name].combine_chunks() for name in Entry._fields]
+        layouts: tuple[Any, ...] = ("iB", "q", "q", "iB")  # the codes of `struct` for each buffer
         return [
             memoryview(buffer).cast(kind)[0 if kind == "B" else values.offset :]
-            for values, kinds in zip(columns, ("iB", "q", "q", "iB"), strict=True)
+            for values, kinds in zip(columns, layouts, strict=True)
             for buffer, kind in zip(values.buffers()[1:], kinds, strict=True)
         ]
 

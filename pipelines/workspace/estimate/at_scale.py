@@ -22,7 +22,7 @@ from nextscale.pipelines.workspace.estimate.sample import Floats
 class StepCost(NamedTuple):
     """What a step over all rows costs for a million of them."""
 
-    cpu_s: float = 0.0
+    cpu_s: float
     state_bytes: float = 0.0  # that it keeps besides its table, for updates
     power: float = 1.0  # of the rows, with which the time grows
 
@@ -32,10 +32,11 @@ GLOBAL_STEPS = {  # by the kind of table, or of duplicates
     "perceptual": StepCost(18, 82e6),
     "near_text": StepCost(20, 260e6),
     "semantic": StepCost(280, 1600e6, power=1.5),  # the state has 768 dimensions
-    Tables.DECISIONS: StepCost(6),
+    Tables.DECISIONS: StepCost(15),  # with the counts and the subset for reports
     Tables.CAPTION_DECISIONS: StepCost(4),
-    Tables.PACKS: StepCost(250),  # for documents: the plan, the shuffle and the shards
+    Tables.PACKS: StepCost(330),  # for documents: the plan, the shuffle and the shards
 }
+START_S = 0.2  # of each of them, however few the rows are
 
 TABLE_REQUESTS = 20  # its record, its lease and the listing of its folder
 PART_REQUESTS = 15  # to read the parts of the inputs, and to write one
@@ -51,9 +52,11 @@ DOCUMENT_UNIT_REQUESTS = 6  # to read the documents of a unit of tokens
 def global_costs(table: str, rows: Floats) -> tuple[Floats, Floats]:
     """Return the CPU seconds and the bytes of state of a step over all rows, or else zeros."""
     kind, _, group = parse_table(table)
-    cost = GLOBAL_STEPS.get(group if kind == Tables.DUPLICATES else kind, StepCost())
+    cost = GLOBAL_STEPS.get(group if kind == Tables.DUPLICATES else kind)
+    if cost is None:
+        return np.zeros_like(rows), np.zeros_like(rows)
     millions = np.maximum(rows, 0) / 1e6
-    return cost.cpu_s * millions**cost.power, cost.state_bytes * millions
+    return START_S + cost.cpu_s * millions**cost.power, cost.state_bytes * millions
 
 
 def table_requests(recipe: Recipe, table: str, source_rows: Floats) -> Floats:
@@ -98,6 +101,6 @@ def pack_requests(
 def _count_parts(recipe: Recipe, table: str, source_rows: Floats) -> Floats:
     # A part of tars or tables has about as many rows as one of a folder.
     rows = min(source.part_rows for source in recipe.sources)
-    if parse_table(table).kind in (Tables.FRAMES, Tables.DOCUMENTS, Tables.TOKENS):
+    if parse_table(table).kind in (Tables.FRAMES, Tables.DOCUMENTS, Tables.TOKENS, Tables.PACKS):
         rows = min(rows, recipe.samples_per_part)
     return np.ceil(source_rows / rows)
