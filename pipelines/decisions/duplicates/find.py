@@ -223,10 +223,12 @@ class DuplicatesPhase:
         """Digest of what the stored index depends on. If it changes, all rows are added again.
 
         The layout changes with `nextscale workspace compact`, and DuckDB computes hashes of keys.
+        Centroids only fit the embeddings of one encoder.
         """
         layout = max(part.place.origin.split("/")[1].rpartition("-")[0] for part in self.parts)
         settings = records.row_spec({"near": getattr(self.config, self.kind), "version": VERSION})
-        return digest(settings, layout, str(self._num_clusters), duckdb.__version__)
+        encoders = sorted({r.row_spec for r in self.embeddings}) if self._num_clusters > 1 else []
+        return digest(settings, layout, str(self._num_clusters), duckdb.__version__, *encoders)
 
     @property
     def _num_clusters(self) -> int:

@@ -218,6 +218,17 @@ def test_forget_removes_centroids_that_depend_on_the_sample(tmp_path, monkeypatc
     assert storage.find(f"{record.table}/_state") == []
 
 
+def test_another_encoder_gets_its_own_centroids(tmp_path, monkeypatch):
+    monkeypatch.setattr(embeddings, "EXACT_ROWS", 10)
+    storage, rows = Storage(str(tmp_path)), copies_of([*range(29), 3])
+    search(storage, "semantic", {"a": rows})
+    rows = [row | {"embedding": [*row["embedding"], 0.0]} for row in rows]
+    phase = make_phase(write_tables(storage, {"a": rows}, 10), "semantic")
+    tables = tuple(replace(table, row_spec="wider") for table in phase.embeddings)
+    record = replace(phase, embeddings=tables).materialize(storage)
+    assert read_groups(storage, record) == group_in_a_loop(rows, "semantic")
+
+
 def test_a_sample_that_moves_to_another_part_stays_the_representative(tmp_path):
     storage = Storage(str(tmp_path))
     rows = sorted(copies_of([1] * 3), key=lambda row: row["sample_id"])
