@@ -83,9 +83,13 @@ def unused_files(storage: Storage, table: str, keep_days: float, now_s: float) -
             used |= {name, *_files_of(storage.read_json(path))}
     files = _own_files(storage, table)[::-1]
     files.sort(key=lambda file: file[0].split("/")[-2] not in ("_settings", "_versions"))
+    # A resumed run trusts its finished tasks, so their files must go together.
+    worked_s = max((time_s for path, _, time_s in files if "/_units/" in path), default=0.0)
     for path, size_bytes, modified_s in files:
         name = path.removeprefix(f"{table}/")
         is_used = name in used or name.partition("/")[0] in used
+        if name.startswith(("_units/", "_state/")):
+            modified_s = max(modified_s, worked_s)
         if not is_used and modified_s < oldest_s:
             yield Unused(path, size_bytes)
 

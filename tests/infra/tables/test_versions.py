@@ -166,3 +166,13 @@ def test_gc_keeps_versions_as_long_as_any_dataset(tmp_path: Path, capsys) -> Non
     assert names(storage) == {"old-00000-0123456789ab.parquet"}
     remove_expired(storage, ["samples/s"])
     assert not names(storage)
+
+
+def test_the_files_of_unfinished_work_are_removed_together(tmp_path: Path) -> None:
+    storage, now_s = Storage(str(tmp_path)), time.time()
+    earlier = ["_units/x/link-00000.parquet", "_state/0123456789ab/index-00000.parquet"]
+    write(storage, *earlier, "_units/x/tasks/link-00000.json")
+    for file in earlier:
+        os.utime(storage.path(f"samples/s/{file}"), (0, now_s - 8 * DAY_S))
+    assert not list(unused_files(storage, "samples/s", 7, now_s))
+    assert len(list(unused_files(storage, "samples/s", 7, now_s + 8 * DAY_S))) == 3
