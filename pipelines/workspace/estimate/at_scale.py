@@ -29,7 +29,7 @@ class StepCost(NamedTuple):
 
 GLOBAL_STEPS = {  # by the kind of table, or of duplicates
     "exact": StepCost(7, 20e6),
-    "perceptual": StepCost(18, 82e6),
+    "perceptual": StepCost(16, 82e6, power=1.3),
     "near_text": StepCost(20, 260e6),
     "semantic": StepCost(280, 1600e6, power=1.5),  # the state has 768 dimensions
     Tables.DECISIONS: StepCost(15),  # with the counts and the subset for reports
