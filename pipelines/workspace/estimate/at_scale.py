@@ -39,11 +39,13 @@ GLOBAL_STEPS = {  # by the kind of table, or of duplicates
 START_S = 0.2  # of each of them, however few the rows are
 
 TABLE_REQUESTS = 20  # its record, its lease and the listing of its folder
+PLAN_REQUESTS = 40  # of packs: to list, mark and remove the folders of the plan and the shuffle
 PART_REQUESTS = 15  # to read the parts of the inputs, and to write one
 OTHER_PART_REQUESTS: dict[str, int] = {
     Tables.DECISIONS: 3,
     Tables.CAPTION_DECISIONS: 3,
     Tables.DOCUMENTS: 35,
+    Tables.PACKS: 20,
 }
 UNIT_REQUESTS = 3  # to write a unit, and to read it for the merge
 DOCUMENT_UNIT_REQUESTS = 6  # to read the documents of a unit of tokens
@@ -95,7 +97,7 @@ def pack_requests(
         sampled["token_cap"],
         sampled["num_codes"],
     )
-    return requests * factor / factor[0] * (not recipe.storage.is_local)
+    return (PLAN_REQUESTS + requests * factor / factor[0]) * (not recipe.storage.is_local)
 
 
 def _count_parts(recipe: Recipe, table: str, source_rows: Floats) -> Floats:
