@@ -7,7 +7,7 @@ from typing import Any, ClassVar
 
 import pyarrow as pa
 import pytest
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from nextscale.infra.schema import ERROR, REJECTIONS, column
@@ -124,24 +124,28 @@ LISTINGS = st.dictionaries(IDS, st.builds(File.newer, st.integers(0, 5)))
 @pytest.mark.integration
 @settings(max_examples=15, deadline=None)
 @given(history=st.lists(LISTINGS, min_size=2, max_size=4))
+@example(history=[{"0": File.newer(0)}, {}, {"0": File.newer(0)}])
 def test_rows_are_computed_if_their_content_has_changed(
     update: Any, history: list[dict[str, File]]
 ) -> None:
     with TemporaryDirectory() as folder:
         storage = Storage(folder)
         before: dict[str, File] = {}
+        stored: list[InputPart] = []  # parts of earlier versions keep their files for some days
         for files in history:
             record, computed = update(storage, files)
+            parts = [Files(files).part(number) for number in range(2)]
             changed = [
                 name
                 for name, file in files.items()
+                if parts[int(name) % 2] not in stored
                 if name not in before
                 or (file.content, file.error) != (before[name].content, before[name].error)
             ]
             assert computed == sorted(changed)
             expected = {n: (None if f.error else f.content, f.error) for n, f in files.items()}
             assert rows_of(storage, record) == expected
-            before = files
+            before, stored = files, stored + parts
         other = Storage(f"{folder}/fresh")
         fresh, _ = update(other, before)
         for part in range(2):
