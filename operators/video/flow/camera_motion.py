@@ -197,7 +197,9 @@ def warp(second: Grey, flow: FlowField) -> tuple[Grey, NDArray[np.bool_]]:
 
 def lengths(flow: FlowField) -> NDArray[np.float32]:
     """Return the length of each flow vector, [h, w] in pixels."""
-    return np.asarray(cv2.magnitude(*cv2.split(flow)), np.float32)
+    # The last bit of `cv2.magnitude` depends on the address of its result (OpenCV 5.0 with IPP).
+    squares = flow * flow
+    return np.asarray(np.sqrt(squares[..., 0] + squares[..., 1]), np.float32)
 
 
 def _camera_flow(parameters: NDArray[np.float64], height: int, width: int) -> FlowField:

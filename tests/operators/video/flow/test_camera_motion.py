@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from numpy.typing import NDArray
 
 from nextscale.infra.image.pixels import Pixels
-from nextscale.operators.video.flow.camera_motion import FlowField, find_moving, fit_camera
+from nextscale.operators.video.flow.camera_motion import FlowField, find_moving, fit_camera, lengths
 from nextscale.operators.video.flow.optical_flow import Flow
 from tests.motion_cases import make
 
@@ -179,3 +179,10 @@ def test_flow_of_a_real_pair() -> None:
     # A turn about the centre: no shift, no zoom, and points go faster the farther out they are.
     dx, dy, zoom, turn = camera.parameters[:4]
     assert abs(turn) > 10 * max(abs(dx), abs(dy), abs(zoom))
+
+
+def test_lengths_do_not_depend_on_their_place_in_memory() -> None:
+    for flow in np.random.default_rng(0).normal(size=(20, 9, 25, 2)).astype(np.float32):
+        results = [lengths(flow) for _ in range(8)]  # each has another address
+        assert len({result.tobytes() for result in results}) == 1
+        np.testing.assert_allclose(results[0], np.linalg.norm(flow, axis=2), rtol=1e-6)
