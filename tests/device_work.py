@@ -201,6 +201,8 @@ def count_work() -> Iterator[Work]:
     }
     with pytest.MonkeyPatch.context() as patch, counter:
         patch.setattr(F, "scaled_dot_product_attention", attend)
+        # `zero.Init` of an earlier test replaces it by a function that `_Autocast` does not know.
+        patch.setattr(F, "linear", torch._C._nn.linear)
         patch.setattr(nn.RMSNorm, "forward", normalise)
         patch.setattr(torch, "autocast", cast)
         patch.setattr(torch, "compile", partial(torch.compile, backend=backend))
