@@ -36,13 +36,14 @@ def process_group() -> Iterator[Ranks]:
     # On CPUs, DeepSpeed would compile a shared-memory all-reduce at its first start (25 s, and it
     # needs a compiler). Without compatible extensions, it uses gloo.
     deepspeed.ops.__compatible_ops__ = {}
-    is_new = not torch.distributed.is_initialized()
+    is_new, linear = not torch.distributed.is_initialized(), nn.functional.linear
     with _local_rank(), join_ranks() as ranks:
         backend = torch.distributed.get_backend()
         deepspeed.init_distributed(dist_backend=backend, verbose=False)
         try:
             yield ranks
         finally:
+            nn.functional.linear = linear  # ZeRO-3 replaces it for the whole process
             if is_new:  # DeepSpeed's function, because DeepSpeed also stores the group
                 deepspeed.comm.destroy_process_group()
 

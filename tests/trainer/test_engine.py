@@ -38,3 +38,4 @@ def test_many_small_gradients_in_bf16_are_added_up_in_fp32(zero_stage):
             norm = finish_pass(engine)
         assert float(norm) == pytest.approx(sum(values), rel=1e-3)
         engine.destroy()
+    assert torch.nn.functional.linear is torch._C._nn.linear
