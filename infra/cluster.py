@@ -1,15 +1,18 @@
 """Start a Ray session on this machine, or join a cluster."""
 
+import ast
 import json
 import logging
 import os
 import shutil
 import signal
 import socket
+import sys
+import sysconfig
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from pathlib import Path
 from tempfile import TemporaryDirectory, gettempdir
 from types import ModuleType
@@ -20,14 +23,15 @@ from ray.autoscaler.sdk import request_resources
 from ray.data import DataContext
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from nextscale.infra.errors import ConfigError
-from nextscale.infra.global_settings import RUN_ATTEMPTS, S3_ATTEMPTS
+from nextscale.infra.errors import LOST_CLUSTER, ConfigError
+from nextscale.infra.global_settings import S3_WAIT, S3_WAIT_S
+from nextscale.infra.tables.leases import release_all
 
 logger = logging.getLogger(__name__)
 
 PACKAGES = ("infra", "operators", "tokenize_offline", "packing", "trainer", "pipelines")
-# Variables that workers on other nodes need to access the store.
-CREDENTIALS = ("AWS_", "FSSPEC_")
+# Variables that workers on other nodes need to access the store and the hub.
+CREDENTIALS = ("AWS_", "FSSPEC_", "HF_TOKEN", "HF_ENDPOINT", S3_WAIT)
 # Keep the large buffers of images in the process. By default, glibc returns them to the kernel, and
 # page faults take a tenth of the decoding time.
 ALLOCATOR = {
@@ -37,11 +41,22 @@ ALLOCATOR = {
 }
 # Each core already has a worker, and rows contain the errors.
 OPENCV = {"OPENCV_FOR_THREADS_NUM": "1", "OPENCV_LOG_LEVEL": "SILENT"}
-# Of all processes of a session. Workers that have not reserved a GPU must not see one.
-ENVIRONMENT = ALLOCATOR | OPENCV | {S3_ATTEMPTS: RUN_ATTEMPTS}
+# Ray 2.61 repeats the task of a silent node only when the connection to its worker ends, by default
+# after six minutes.
+KEEPALIVE = {
+    "RAY_grpc_client_keepalive_time_ms": "20000",
+    "RAY_grpc_client_keepalive_timeout_ms": "30000",
+}
+# Of all processes of a session. Workers also wait for a store that has never answered them, and
+# those that have not reserved a GPU must not see one.
+ENVIRONMENT = ALLOCATOR | OPENCV | KEEPALIVE | {S3_WAIT: str(S3_WAIT_S)}
 ENVIRONMENT["RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO"] = "1"
+CONNECT_S = 10
 START_S = 300  # Ray starts in seconds, but a busy machine may need minutes
+# After this time without its head, Ray ends the driver's process and does not print anything.
+RECONNECT_S = "RAY_gcs_rpc_server_reconnect_timeout_s"
 RAY_SETTINGS = {
+    RECONNECT_S: "120",
     "RAY_USAGE_STATS_ENABLED": "0",
     # By default, Ray retries a task without end if it runs out of memory. The engine needs
     # some retries to find the reason.
@@ -114,12 +129,43 @@ def _new_session(
         else:
             logger.info("  starting Ray on this machine")
             _start(num_cpus)
-        yield
+        with _end_without_head() if address else nullcontext():
+            yield
     finally:
         ray.shutdown()
         _wait_s = 0.0
         for name in added:
             os.environ.pop(name, None)
+
+
+@contextmanager
+def _end_without_head() -> Iterator[None]:
+    """End this process with a message and without leases if the head is lost during the block.
+
+    An exception is not possible, because the calls of Ray do not return without the head.
+    """
+    address, is_over = ray.get_runtime_context().gcs_address, threading.Event()
+    limit_s = float(os.environ[RECONNECT_S]) / 2
+
+    def watch() -> None:
+        missed_s = 0.0  # not since the last answer, because this process may have been paused
+        while not is_over.wait(limit_s / 12):
+            started_s = time.monotonic()
+            try:
+                _check_port(address)
+                missed_s = 0.0
+            except OSError:
+                missed_s += limit_s / 12 + min(time.monotonic() - started_s, CONNECT_S)
+            if missed_s >= limit_s:
+                logger.error(f"nextscale: {LOST_CLUSTER}")
+                release_all()
+                os._exit(2)
+
+    threading.Thread(target=watch, daemon=True).start()
+    try:
+        yield
+    finally:
+        is_over.set()
 
 
 def _start(num_cpus: int | None) -> None:
@@ -141,7 +187,8 @@ def _start(num_cpus: int | None) -> None:
 
 def _join(address: str, secrets: tuple[str, ...], modules: tuple[ModuleType, ...]) -> None:
     job = json.loads(os.environ.get(RAY_JOB, "{}")).get("runtime_env") or {}
-    environment = ENVIRONMENT | {
+    environment = ENVIRONMENT | _hub_token()
+    environment |= {
         name: value
         for name, value in os.environ.items()
         if name.startswith(CREDENTIALS) or name in secrets
@@ -162,6 +209,15 @@ def _join(address: str, secrets: tuple[str, ...], modules: tuple[ModuleType, ...
         ) from None
 
 
+def _hub_token() -> dict[str, str]:
+    """Return the token of `hf auth login` as a variable, because other nodes lack its file."""
+    try:
+        from huggingface_hub import get_token
+    except ImportError:
+        return {}
+    return {"HF_TOKEN": token} if (token := get_token()) else {}
+
+
 @contextmanager
 def _copied_code(modules: tuple[ModuleType, ...]) -> Iterator[list[str]]:
     """Yield folders that Ray ships to workers: ``nextscale``, and one per custom module."""
@@ -173,16 +229,49 @@ def _copied_code(modules: tuple[ModuleType, ...]) -> Iterator[list[str]]:
         for name in ("__init__.py", "__init__.pyi"):
             shutil.copy(root / name, f"{folder}/nextscale")
         folders = [f"{folder}/nextscale"]
-        for module in modules:
-            package_folders = list(getattr(module, "__path__", ()))
-            if package_folders:
-                folders.append(package_folders[0])
+        for source in _with_local_imports(modules):
+            if source.is_dir():
+                folders.append(str(source))
             else:  # Ray ships folders only, so the module becomes a package of the same name
-                copy = Path(folder, module.__name__)
+                copy = Path(folder, source.stem)
                 copy.mkdir()
-                shutil.copy(str(module.__file__), copy / "__init__.py")
+                shutil.copy(source, copy / "__init__.py")
                 folders.append(str(copy))
         yield folders
+
+
+def _with_local_imports(modules: tuple[ModuleType, ...]) -> list[Path]:
+    """Return the files or folders of modules, and of those next to them that they import."""
+    installed = {Path(sysconfig.get_path(name)) for name in ("purelib", "platlib")}
+    places = ([*getattr(module, "__path__", ()), module.__file__][0] for module in modules)
+    sources = [*dict.fromkeys(Path(str(place)) for place in places)]
+    for source in sources:  # which grows
+        if source.parent in installed:
+            continue
+        files = source.rglob("*.py") if source.is_dir() else [source]
+        names = {name for file in files for name in _imported_names(file)}
+        for name in sorted(names - {"nextscale", *sys.stdlib_module_names}):
+            package, file = source.parent / name, source.parent / f"{name}.py"
+            # A folder of data may have the name of an installed package, such as `datasets`.
+            is_package = (package / "__init__.py").exists()
+            is_package |= not file.exists() and any(package.glob("*.py"))
+            found = package if is_package else file
+            if found.exists() and found not in sources:
+                sources.append(found)
+    return sources
+
+
+def _imported_names(file: Path) -> Iterator[str]:
+    """Yield the top-level modules that a file imports, also inside of its functions."""
+    try:
+        nodes = ast.walk(ast.parse(file.read_bytes()))
+    except SyntaxError:  # a file of the package that is never imported
+        return
+    for node in nodes:
+        if isinstance(node, ast.Import):
+            yield from (alias.name.partition(".")[0] for alias in node.names)
+        elif isinstance(node, ast.ImportFrom) and node.module and not node.level:
+            yield node.module.partition(".")[0]
 
 
 def _check_owner(address: str) -> None:
@@ -202,7 +291,7 @@ def _check_port(address: str) -> None:
     """Raise OSError if the port is closed, because Ray would retry for minutes."""
     host, colon, port = address.rpartition("://")[2].rpartition(":")
     if colon and port.isdigit():
-        socket.create_connection((host.strip("[]"), int(port)), timeout=10).close()
+        socket.create_connection((host.strip("[]"), int(port)), timeout=CONNECT_S).close()
 
 
 def _init(**options: Any) -> None:
@@ -273,18 +362,20 @@ def run_on_other_nodes(work: Callable[[], None]) -> None:
         return
     own = ray.get_runtime_context().get_node_id()
     task = ray.remote(lambda: work())  # Ray only accepts functions
-    results = [
+    results = {
         task.options(
             num_cpus=0,
             scheduling_strategy=NodeAffinitySchedulingStrategy(node["NodeID"], soft=False),
-        ).remote()
+        ).remote(): node["NodeManagerHostname"]
         for node in ray.nodes()  # type: ignore[no-untyped-call]
         if node["Alive"] and node["NodeID"] != own and node["Resources"].get("CPU")
-    ]
-    for result in results:
+    }
+    for result, host in results.items():
         try:
             ray.get(result)
         except ray.exceptions.RayTaskError as error:
+            if isinstance(error.cause, ConfigError):
+                raise ConfigError(f"on the node {host}: {error.cause}") from None
             raise error.cause from None
         except ray.exceptions.RayError:
             pass  # the node has left

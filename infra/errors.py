@@ -3,6 +3,11 @@
 Any other exception is a bug. Bad samples do not raise, but become failed rows.
 """
 
+LOST_CLUSTER = (
+    "the head of the Ray cluster or Ray on this node has ended: start it again, and run the same "
+    "command to resume"
+)
+
 
 class NextscaleError(Exception):
     """The base class of all errors that users can solve."""
@@ -52,6 +57,14 @@ class StorageError(NextscaleError, OSError):
     """A disk or an object store has failed."""
 
 
+class StoreUnavailableError(StorageError, ConnectionError):
+    """An object store does not answer, or refuses all files. This is never the fault of a row."""
+
+
+class LeaseLostError(StorageError):
+    """A process was silent for so long that others have treated its run as ended."""
+
+
 class WorkspaceBusyError(NextscaleError):
     """Files cannot be deleted, because a run uses the workspace."""
 
@@ -61,4 +74,4 @@ class MissingExtraError(NextscaleError, ImportError):
 
 
 class WorkerError(NextscaleError, RuntimeError):
-    """The workers of a phase keep crashing."""
+    """The workers of a phase keep crashing, or their cluster is lost."""

@@ -3,24 +3,12 @@
 nextscale runs inside of notebooks and training programs, whose settings must stay as they are.
 """
 
-import os
 import threading
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from collections.abc import Callable
+from contextlib import AbstractContextManager, ExitStack
 
-# A run sets this variable: how often its S3 clients try a request. 12 attempts need a minute.
-# Other commands must report an address that does not answer within seconds.
-S3_ATTEMPTS, RUN_ATTEMPTS = "NEXTSCALE_S3_ATTEMPTS", "12"
-
-
-@contextmanager
-def repeat_s3_requests() -> Iterator[None]:
-    """Let S3 clients wait a minute for a store that fails, unless the user has set a number."""
-    with ExitStack() as restore:
-        if S3_ATTEMPTS not in os.environ:
-            os.environ[S3_ATTEMPTS] = RUN_ATTEMPTS
-            restore.callback(os.environ.pop, S3_ATTEMPTS, None)
-        yield
+# The variable and its default: how long S3 clients repeat a request while the store fails.
+S3_WAIT, S3_WAIT_S = "NEXTSCALE_S3_WAIT_S", 60.0
 
 
 class SharedSettings:

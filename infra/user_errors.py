@@ -2,12 +2,20 @@
 
 import errno
 import importlib.util
+import re
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from nextscale.infra.errors import MissingExtraError, NextscaleError, StorageError
+from nextscale.infra.errors import (
+    LOST_CLUSTER,
+    MissingExtraError,
+    NextscaleError,
+    StorageError,
+    StoreUnavailableError,
+    WorkerError,
+)
 from nextscale.infra.store.storage import client_errors
 
 EXTRAS = {  # of pyproject.toml, by the modules that they install
@@ -75,8 +83,14 @@ def explain_errors() -> Iterator[None]:
     """Raise MissingExtraError and StorageError instead of the exceptions of libraries."""
     try:
         yield
+    except StorageError as error:
+        if isinstance(own := getattr(error, "cause", None), StorageError):  # of a worker
+            raise type(own)(_without_advice_of_ray(own)) from error
+        raise
     except (NextscaleError, BrokenPipeError):
         raise
+    except _lost_cluster_errors() as error:
+        raise WorkerError(LOST_CLUSTER) from error
     except ModuleNotFoundError as error:
         cause: Any = getattr(error, "cause", error)  # Ray wraps the exceptions of workers
         package = (cause.name or "").partition(".")[0]
@@ -86,6 +100,9 @@ def explain_errors() -> Iterator[None]:
     except getattr(sys.modules.get("duckdb"), "Error", ()) as error:
         if "KeyboardInterrupt" in str(error):  # DuckDB 2.0 wraps it while it reads from a store
             raise KeyboardInterrupt from None
+        # DuckDB 2.0 raises the errors of our client as its base class, with their text.
+        if fault := re.search(r"StoreUnavailableError: (.+)", str(error)):
+            raise StoreUnavailableError(fault[1]) from error
         raise
     except client_errors("s3://") as error:
         cause = getattr(error, "cause", error)
@@ -93,5 +110,15 @@ def explain_errors() -> Iterator[None]:
         if is_file_error and cause.errno not in DISK_ERRORS:
             raise
         advice = "check the path, permissions, free space and, for S3, the AWS_* variables"
-        text = str(cause).partition("Failed to apply UDF")[0].removesuffix(": '")  # Ray's advice
-        raise StorageError(f"{' '.join(text.split()).rstrip('.')}: {advice}") from error
+        raise StorageError(f"{_without_advice_of_ray(cause)}: {advice}") from error
+
+
+def _without_advice_of_ray(error: BaseException) -> str:
+    text = str(error).partition("Failed to apply UDF")[0].removesuffix(": '")
+    return " ".join(text.split()).rstrip(".")
+
+
+def _lost_cluster_errors() -> tuple[type[Exception], ...]:
+    """Return the exceptions of Ray which mean that the driver's node or the head has ended."""
+    errors = sys.modules.get("ray.exceptions")
+    return (errors.LocalRayletDiedError, errors.RpcError) if errors else ()

@@ -149,7 +149,11 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         groups[item] = shared[0] if shared else str(item.path)
         item.add_marker(pytest.mark.xdist_group(groups[item]))
     if "PYTEST_XDIST_WORKER" in os.environ:
-        items.sort(key=lambda item: groups[item] == str(item.path))
+        items.sort(key=lambda item: groups[item] == str(item.path) and not _waits_long(item))
+
+
+def _waits_long(item: pytest.Item) -> bool:
+    return item.path.parent.name == "clusters"
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -230,7 +234,7 @@ def ray_session(s3_server: str) -> Iterator[None]:
     open, but tests without this fixture do not see it, and compute in their own process.
     """
     from nextscale.infra import cluster
-    from nextscale.infra.global_settings import S3_ATTEMPTS
+    from nextscale.infra.global_settings import S3_WAIT
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("RAY_OVERRIDE_RESOURCES", '{"GPU": 2}')
@@ -240,7 +244,7 @@ def ray_session(s3_server: str) -> Iterator[None]:
         patch.setattr(session, "is_ray_open", lambda: "ray_session" in _current_fixtures)
         with cluster.session(num_cpus=4):
             patch.delenv("RAY_OVERRIDE_RESOURCES")
-            patch.delenv(S3_ATTEMPTS)  # for tests of stores that do not answer
+            patch.delenv(S3_WAIT)  # for tests of stores that do not answer
             yield
 
 

@@ -1,73 +1,165 @@
-"""The S3 client, which distinguishes faults of the store from errors of a file."""
+"""The S3 client, which waits for a failing store, and never blames a file for its faults."""
 
-import asyncio
 import os
-from collections.abc import Iterator
-from contextlib import contextmanager
+import posixpath
+import random
+import time
+from collections.abc import AsyncIterator
+from contextlib import suppress
 from typing import Any
 
 from botocore.exceptions import ConnectionError as BrokenConnection
+from botocore.exceptions import HTTPClientError
 from fsspec.asyn import sync_wrapper
 from s3fs import S3FileSystem
+from s3fs.core import _error_wrapper
 
-from nextscale.infra.global_settings import S3_ATTEMPTS
+from nextscale.infra.errors import StoreUnavailableError
+from nextscale.infra.global_settings import S3_WAIT, S3_WAIT_S
 
-# Answers of S3 that are not about the file. By default, an expired token is a PermissionError, so
-# that all remaining rows would fail. 400 is its answer to HEAD requests.
-FAULTS = (
-    "400 500 503 ExpiredToken InternalError InvalidAccessKeyId InvalidToken RequestTimeTooSkewed "
-    "ServiceUnavailable SignatureDoesNotMatch SlowDown TokenRefreshRequired"
+# For an address that has never answered, which is probably wrong, and for cleanup after an outage
+SHORT_WAIT_S = 2.0
+FIRST_DELAY_S, MAX_DELAY_S = 0.005, 3.0  # between two attempts; most faults hit single requests
+OVERLOADED = (429, 500, 502, 503, 504)
+# Answers about the credentials. s3fs raises PermissionError, so that all remaining rows would fail.
+# 400 is the same answer to a HEAD request.
+REFUSALS = (
+    "400 ExpiredToken InvalidAccessKeyId InvalidToken RequestTimeTooSkewed SignatureDoesNotMatch "
+    "TokenRefreshRequired"
 ).split()
+NUM_NEIGHBOURS = 20  # files that show whether the store refuses a single file or all of them
+
+# Endpoints, shared by all clients of this process
+_answering: set[str] = set()
+_given_up: set[str] = set()
+_jitter = random.SystemRandom()  # does not change the state of the program's generator
 
 
 class S3Client(S3FileSystem):
-    """Raises ConnectionError for `FAULTS`, and repeats requests in an outage.
+    """Repeats requests in an outage, and raises StoreUnavailableError if it lasts.
 
-    The hooks of s3fs would change all clients of the program. `botocore` could repeat requests,
-    but only 100 at the same time (AWS_RETRY_MODE=standard).
+    The hooks of s3fs would change all clients of the program. `botocore` counts attempts instead of
+    seconds, and repeats only 100 requests at the same time (AWS_RETRY_MODE=standard).
     """
 
-    @property
-    def retries(self) -> int:
-        """Attempts of s3fs itself, after a timeout or SlowDown."""
-        return int(os.environ.get(S3_ATTEMPTS, S3FileSystem.retries))
+    _last_read: tuple[str, str] | None = None  # bucket and key
 
-    async def _call_s3(self, *args: Any, **kwargs: Any) -> Any:
-        with _faults_as_connection_errors():
-            for attempt in range(int(os.environ.get(S3_ATTEMPTS, 1)) - 1):
-                try:
-                    return await super()._call_s3(*args, **kwargs)
-                except (OSError, BrokenConnection) as error:
-                    if not _is_outage(error):
-                        raise
-                await asyncio.sleep(min(0.1 * 1.7**attempt, 15))  # as s3fs waits
-            return await super()._call_s3(*args, **kwargs)
+    async def get_s3(self, bucket: str | None = None) -> Any:
+        client = await super().get_s3(bucket)
+        if not hasattr(client, "waits_for_store"):
+            client.meta.events.register_first("needs-retry.s3", _delay_s)
+            client.waits_for_store = True
+        return client
+
+    async def _call_s3(self, method: str, *args: Any, **kwargs: Any) -> Any:
+        try:
+            return await self._request(method, *args, **kwargs)
+        except PermissionError as error:
+            if method not in ("get_object", "head_object"):
+                raise
+            if not await self._reads_neighbour(kwargs["Bucket"], kwargs["Key"]):
+                raise StoreUnavailableError(
+                    f"the store refuses s3://{kwargs['Bucket']}/{kwargs['Key']} and the files next "
+                    f"to it ({error}): check the credentials and the policy of the bucket, and run "
+                    "the same command again"
+                ) from None
+        return await self._request(method, *args, **kwargs)  # the refusal may have ended
 
     call_s3 = sync_wrapper(_call_s3)
 
-    async def _lsdir(self, *args: Any, **kwargs: Any) -> Any:
-        with _faults_as_connection_errors():  # listings do not use `_call_s3`
-            return await super()._lsdir(*args, **kwargs)
+    async def _request(self, method: str, *args: Any, **kwargs: Any) -> Any:
+        try:
+            answer = await super()._call_s3(method, *args, **kwargs)
+        except OSError as error:
+            response = getattr(error.__cause__, "response", None) or {}
+            if response.get("Error", {}).get("Code") in REFUSALS:
+                raise StoreUnavailableError(
+                    f"the store refuses the credentials ({error.strerror or error}): renew the "
+                    "AWS_* variables, and run the same command again"
+                ) from None
+            raise
+        if method == "get_object":
+            self._last_read = kwargs["Bucket"], kwargs["Key"]
+        # The status is 200 even if nothing was deleted, and s3fs 2026.9 ignores these errors.
+        if method == "delete_objects" and answer.get("Errors"):
+            refused = answer["Errors"][0]
+            path = f"s3://{kwargs['Bucket']}/{refused.get('Key')}"
+            raise PermissionError(f"the store does not delete {path} ({refused.get('Code')})")
+        return answer
+
+    async def _reads_neighbour(self, bucket: str, key: str) -> bool:
+        """Return False if the store also refuses the similar files next to a refused one."""
+        prefix, suffix = key.removesuffix(posixpath.basename(key)), posixpath.splitext(key)[1]
+        try:
+            options = {"Prefix": prefix, "Delimiter": "/", "MaxKeys": NUM_NEIGHBOURS}
+            listing = await self._request("list_objects_v2", Bucket=bucket, **options)
+            keys = (entry["Key"] for entry in listing.get("Contents", ()) if entry["Size"])
+            others = [(bucket, other) for other in keys if other != key and other.endswith(suffix)]
+            if not others:
+                return True
+        except PermissionError:  # without this right, S3 also refuses files that do not exist
+            others = [self._last_read] if self._last_read else []
+        for place, other in others:
+            with suppress(PermissionError, FileNotFoundError):
+                answer = await self._request("get_object", Bucket=place, Key=other)
+                answer["Body"].close()
+                return True
+        return False
+
+    async def _cat_file_concurrent(self, *args: Any, **kwargs: Any) -> Any:
+        # s3fs 2026.9 reads a broken answer again only if the file is small.
+        read = super()._cat_file_concurrent
+        return await _error_wrapper(read, args=args, kwargs=kwargs, retries=self.retries)
+
+    async def _isfile(self, path: str) -> bool:
+        # fsspec returns False after any error.
+        try:
+            return bool((await self._info(path))["type"] == "file")
+        except FileNotFoundError:
+            return False
+
+    async def _walk(self, *args: Any, **kwargs: Any) -> AsyncIterator[Any]:
+        # fsspec treats a folder as empty after any error.
+        async for folder in super()._walk(*args, **kwargs | {"on_error": _raise_unless_missing}):
+            yield folder
 
 
-def _answer(error: Exception) -> tuple[str | None, int | None]:
-    """Return the error code and the HTTP status of the answer that has caused an error."""
-    response = getattr(error.__cause__, "response", None) or {}
-    status = response.get("ResponseMetadata", {}).get("HTTPStatusCode")
-    return response.get("Error", {}).get("Code"), status
+def _raise_unless_missing(error: OSError) -> None:
+    if not isinstance(error, FileNotFoundError):
+        raise error
 
 
-def _is_outage(error: Exception) -> bool:
-    code, status = _answer(error)
-    is_overloaded = status in (429, 500, 502, 503, 504) and code != "SlowDown"
-    return is_overloaded or isinstance(error, BrokenConnection)
+def _delay_s(
+    response: Any,
+    caught_exception: Exception | None,
+    attempts: int,
+    endpoint: Any,
+    request_dict: dict[str, Any],
+    **_: Any,
+) -> float | None:
+    """Return the time until the next attempt of a request, or None if the store has not failed.
 
-
-@contextmanager
-def _faults_as_connection_errors() -> Iterator[None]:
-    try:
-        yield
-    except OSError as error:
-        if _answer(error)[0] in FAULTS:
-            raise ConnectionError(error.strerror or str(error)) from error.__cause__
-        raise
+    `botocore` calls this after each attempt. Raises StoreUnavailableError after `S3_WAIT_S`.
+    """
+    if response is not None:
+        _answering.add(endpoint.host)
+        status, code = response[0].status_code, response[1].get("Error", {}).get("Code")
+        if status not in OVERLOADED and code != "RequestTimeout":
+            _given_up.discard(endpoint.host)
+            return None
+        reason = f"{status} {code}"
+    elif isinstance(caught_exception, BrokenConnection | HTTPClientError):
+        reason = type(caught_exception).__name__
+    else:
+        return None
+    default_s = S3_WAIT_S if endpoint.host in _answering else SHORT_WAIT_S
+    wait_s = float(os.environ.get(S3_WAIT, default_s))
+    since_s = request_dict["context"].setdefault("failing_since_s", time.monotonic())
+    if time.monotonic() - since_s >= (SHORT_WAIT_S if endpoint.host in _given_up else wait_s):
+        _given_up.add(endpoint.host)
+        raise StoreUnavailableError(
+            f"the store at {endpoint.host} has failed for {wait_s:g} s ({reason}): check it and "
+            "AWS_ENDPOINT_URL, and run the same command again"
+        )
+    delay_s = min(FIRST_DELAY_S * 3.0 ** min(attempts - 1, 10), MAX_DELAY_S)
+    return delay_s * _jitter.uniform(0.5, 1.0)

@@ -25,7 +25,8 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from nextscale.infra.errors import ConfigError
+from nextscale.infra.errors import ConfigError, LeaseLostError, StoreUnavailableError
+from nextscale.infra.store.fence import check_fences
 from nextscale.infra.store.part_files import encode, encode_part, has_media, without_media
 
 # Object stores are slow per request, so that ranges with small gaps are fetched in one.
@@ -40,6 +41,8 @@ CLIENTS = {  # the packages of fsspec's schemes
     **dict.fromkeys(("gs", "gcs"), "gcsfs"),
     **dict.fromkeys(("az", "abfs", "abfss"), "adlfs"),
 }
+# Errors that concern one file. All others are faults of the store.
+FILE_ERRORS = (FileNotFoundError, IsADirectoryError, NotADirectoryError, PermissionError)
 # What the clients of S3, Google, Azure, Hugging Face and others know about a file's version.
 _VERSIONS = ("ETag", "etag", "blob_id", "mtime", "last_modified", "created")
 
@@ -98,6 +101,12 @@ class Storage:
             path = os.fsdecode(_ESCAPED.sub(lambda m: bytes.fromhex(m[1].decode()), encoded))
         return path
 
+    def _fenced_path(self, relative: str) -> str:
+        """Return the `path` of a file that is about to change. Raises LeaseLostError."""
+        path = self.path(relative)
+        check_fences(path)
+        return path
+
     def check(self, writable: bool = False) -> None:
         """Raise ConfigError if the store cannot be read, or optionally written."""
         try:
@@ -105,6 +114,8 @@ class Storage:
             if writable:
                 self.write(".writable", b"")
                 self.remove(".writable")
+        except StoreUnavailableError as error:
+            raise ConfigError(f"cannot access `{self.root}`, because {error}") from None
         except client_errors(self.root) as error:
             reason = " ".join(str(error).split())
             raise ConfigError(
@@ -143,10 +154,10 @@ class Storage:
     def read_ranges(
         self, paths: Sequence[str], starts: Sequence[int], ends: Sequence[int]
     ) -> list[bytes | BaseException]:
-        """Return the bytes of each range, or the client's exception. ``paths`` are full paths.
+        """Return the bytes of each range, or the exception of its file. ``paths`` are full paths.
 
         A range past the end of its file is shorter. Neighbouring ranges are read together, and
-        object stores answer several requests at once.
+        object stores answer several requests at once. Faults of an object store are raised.
         """
         merged: list[tuple[str, int, int]] = []
         block_of = [0] * len(paths)
@@ -167,13 +178,15 @@ class Storage:
                 content = b""  # S3 returns this error for ranges past the end, as in empty files
             if isinstance(content, bytes):
                 content = content[start - first : end - first]
+            elif not self.is_local and not isinstance(content, FILE_ERRORS):
+                raise content
             contents.append(content)
         return contents
 
     def write(self, relative: str, data: bytes) -> None:
         """Write a whole file atomically."""
         if not self.is_local:
-            self.fs.pipe_file(self.path(relative), data)
+            self.fs.pipe_file(self._fenced_path(relative), data)
             return
         with self.writing(relative) as file:
             file.write(data)
@@ -187,7 +200,7 @@ class Storage:
             with tempfile.NamedTemporaryFile() as local:
                 yield cast(BinaryIO, local)
                 local.flush()
-                self.fs.put_file(local.name, target)
+                self.fs.put_file(local.name, self._fenced_path(relative))
             return
         os.makedirs(os.path.dirname(target), exist_ok=True)
         temporary = f"{target}.tmp-{uuid.uuid4().hex}"
@@ -196,7 +209,9 @@ class Storage:
                 yield file
                 file.flush()
                 os.fsync(file.fileno())
-            os.replace(temporary, target)
+            os.replace(temporary, self._fenced_path(relative))
+        except LeaseLostError:
+            raise
         except OSError as error:  # for example, the disk is full
             # Ray 2.60 replaces the attribute `filename` of errors in workers by its own message.
             raise OSError(error.errno, f"{error.strerror}: {target}") from None
@@ -209,7 +224,7 @@ class Storage:
             self.write(relative, data)
             return
         try:
-            with open(self.path(relative), "wb") as file:
+            with open(self._fenced_path(relative), "wb") as file:
                 file.write(data)
         except FileNotFoundError:  # the first file of its folder
             self.write(relative, data)
@@ -219,14 +234,14 @@ class Storage:
         if self.is_local:
             self.write(target, self.read(source))
         else:
-            self.fs.cp_file(self.path(source), self.path(target))
+            self.fs.cp_file(self.path(source), self._fenced_path(target))
 
     def create(self, relative: str, data: bytes) -> None:
         """Write a small file. Raises FileExistsError, so only one of several processes succeeds.
 
         A local file is empty for a moment. S3 needs conditional writes (``If-None-Match``).
         """
-        target = self.path(relative)
+        target = self._fenced_path(relative)
         if self.is_local:
             os.makedirs(os.path.dirname(target), exist_ok=True)
             with open(target, "xb") as file:  # O_EXCL
@@ -285,13 +300,15 @@ class Storage:
             self.fs._strip_protocol(self.path(path)).rstrip("/") + "/" for path in ("", relative)
         )
         for path, info in self.fs.find(folder, None if is_deep else 1, detail=True).items():
+            if path.endswith("/"):  # SeaweedFS lists a folder whose files were removed
+                continue
             modified = info.get("mtime") or info.get("LastModified")
             yield path[len(root) :], int(info.get("size") or 0), version_of(info), modified
 
     def remove(self, relative: str) -> None:
         """Remove a file or a folder with its contents, if it exists."""
         if self.exists(relative):
-            self.fs.rm(self.path(relative), recursive=True)
+            self.fs.rm(self._fenced_path(relative), recursive=True)
 
     def remove_unfinished(self, relative: str) -> None:
         """Remove the temporary files of killed writers from a folder."""

@@ -40,6 +40,11 @@ def show_current_files(storage: Storage, table: str, record: TableRecord | None)
             storage.copy(f"{table}/{wanted[name]}", f"{table}/{name}")
 
 
+def is_current_file(path: str) -> bool:
+    """Return whether a path is a link or a copy of `show_current_files`."""
+    return bool(_NAME.fullmatch(path.rpartition("/")[2]))
+
+
 def _link(target: str, path: str) -> bool:
     """Create a symbolic link. Returns False if the file system does not support this."""
     try:

@@ -5,6 +5,8 @@
     hold             one process updates a table, and others wait for the result
 
 A lease is a file that only one process can create. Its owner rewrites it every few seconds.
+Another process takes it over if the owner's process has ended. If the owner is only silent, the
+lease of its run is removed first, after which it and its workers cannot write (`store.fence`).
 """
 
 import getpass
@@ -18,15 +20,18 @@ import uuid
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass, replace
+from functools import partial
+from pathlib import Path
 
-from nextscale.infra.errors import StorageError, WorkspaceBusyError
+from nextscale.infra.errors import ConfigError, LeaseLostError, WorkspaceBusyError
 from nextscale.infra.schema import digest
+from nextscale.infra.store import fence
 from nextscale.infra.store.storage import Storage, client_errors
 from nextscale.infra.tables.names import Tables
 
 logger = logging.getLogger(__name__)
 
-FOLDER = "leases"
+FOLDER = fence.LEASES
 BEAT_S = 10.0
 POLL_S = 0.5
 EXPIRY_S = 60.0  # a lease whose owner is silent for this time has ended
@@ -34,6 +39,8 @@ EXPIRY_S = 60.0  # a lease whose owner is silent for this time has ended
 RUN, REMOVAL, TAKEOVER = "run", "removal", "takeover"
 TRAINING = "train/"
 """Training runs on packs/NAME hold leases of train/NAME, so that their packs are not removed."""
+
+_held: dict[str, Callable[[], None]] = {}  # the functions that release this process's leases
 
 
 def trainers_of(packs: str) -> str:
@@ -53,6 +60,8 @@ class Lease:
     token: str = ""  # random, because a process may hold the same lease later
     beat: int = 0
     progress: str = ""
+    namespace: str = ""  # in which ``pid`` is valid: see `pid_namespace`
+    run: str = ""  # the file of the lease of the owner's run
 
     def __str__(self) -> str:
         started = time.strftime("%H:%M on %Y-%m-%d", time.localtime(self.started_unix_s))
@@ -63,8 +72,8 @@ class Lease:
 
     @property
     def has_ended(self) -> bool:
-        """Whether the owner is known to be dead, which is only visible on its own host."""
-        if self.host != socket.gethostname():
+        """Whether the owner is known to be dead, which other hosts and containers cannot see."""
+        if (self.host, self.namespace) != (socket.gethostname(), pid_namespace()):
             return False
         try:
             os.kill(self.pid, 0)  # does not send a signal
@@ -73,6 +82,15 @@ class Lease:
         except PermissionError:
             pass  # it belongs to another user
         return False
+
+
+def pid_namespace() -> str:
+    """Return a name of the processes that this one sees. Containers may share their host's name."""
+    try:
+        boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+        return f"{boot} {os.readlink('/proc/self/ns/pid')}"
+    except OSError:  # not Linux
+        return ""
 
 
 @contextmanager
@@ -86,22 +104,16 @@ def hold(
     """Hold the lease of a table with these parameters while the block runs.
 
     If another process holds it, call ``wait`` with its lease, and wait until it ends. The result of
-    ``progress`` is stored in the lease now and then. Yields a function that raises StorageError if
-    this process was silent for so long that it has lost the lease.
+    ``progress`` is stored in the lease now and then. Yields a function that raises LeaseLostError
+    if this process was silent for so long that it has lost the lease. Raises ConfigError if the
+    store does not support leases.
     """
     path = _path(table, row_spec)
     owner = user_name(), socket.gethostname(), os.getpid()
-    own = Lease(table, *owner, time.time(), uuid.uuid4().hex)
-    _acquire(storage, path, own, wait)
-    is_over = threading.Event()
-
-    def confirm() -> None:
-        lease = _parse(_read(storage, path))
-        if lease is None or lease.token != own.token:
-            raise StorageError(
-                f"this process has lost its lease {storage.path(path)}, because it was silent for "
-                "too long: run the command again"
-            )
+    runs = [f.lease for f in fence.current_fences() if f.root == storage.root]
+    own = Lease(table, *owner, time.time(), uuid.uuid4().hex, namespace=pid_namespace())
+    own = replace(own, run=runs[-1] if runs else "")
+    confirm, is_over = partial(_confirm, storage, path, own.token), threading.Event()
 
     def beat() -> None:
         number = 0
@@ -111,16 +123,59 @@ def hold(
                 confirm()
                 storage.write(path, replace(own, beat=number, progress=progress()).encode())
 
-    thread = threading.Thread(target=beat, daemon=True)
-    thread.start()
-    try:
-        yield confirm
-    finally:
+    def release() -> None:
         is_over.set()
-        thread.join()
+        if thread.is_alive():
+            thread.join()
         with suppress(*client_errors(storage.root)):  # it expires, and must not hide another error
             confirm()
             storage.remove(path)
+        _held.pop(own.token, None)
+
+    thread = threading.Thread(target=beat, daemon=True)
+    _held[own.token] = release
+    try:
+        _acquire(storage, path, own, wait)
+        thread.start()
+        if not storage.is_local and not own.run:  # once for each run
+            _require_conditions(storage, path, own)
+        yield confirm
+    finally:
+        release()
+
+
+def release_all() -> None:
+    """Release the leases of this process, before it ends without leaving their blocks."""
+    for release in reversed([*_held.values()]):
+        release()
+
+
+def _confirm(storage: Storage, path: str, token: str) -> None:
+    lease = _parse(_read(storage, path))
+    if lease is None or lease.token != token:
+        raise LeaseLostError(
+            f"this process has lost its lease {storage.path(path)}, because it was silent for "
+            "too long: run the command again"
+        )
+
+
+def _require_conditions(storage: Storage, path: str, own: Lease) -> None:
+    """Raise ConfigError if the store creates the file of our lease a second time."""
+    with suppress(FileExistsError):
+        storage.create(path, own.encode())
+        raise ConfigError(
+            f"{storage.root} ignores conditional writes (If-None-Match), so that two runs would "
+            "damage each other's tables: update the server, or use another store"
+        )
+
+
+@contextmanager
+def _hold_fenced(storage: Storage, table: str, row_spec: str) -> Iterator[Callable[[], None]]:
+    """Hold a lease without which this process and its workers cannot change the workspace."""
+    with hold(storage, table, row_spec, _report_removal) as confirm:
+        own = fence.Fence(storage.root, _path(table, row_spec), uuid.uuid4().hex, confirm)
+        with fence.fenced([own]):
+            yield confirm
 
 
 @contextmanager
@@ -130,8 +185,9 @@ def use_workspace(storage: Storage) -> Iterator[Callable[[], None]]:
     Yields the function of `hold`.
     """
     # Both sides write their lease before they look for the other's, so at least one sees it.
-    with hold(storage, RUN, uuid.uuid4().hex, _report_removal) as confirm:
-        _wait_for_owner(storage, _path(REMOVAL, ""), _report_removal)
+    with _hold_fenced(storage, RUN, uuid.uuid4().hex) as confirm:
+        if abandoned := _wait_for_owner(storage, _path(REMOVAL, ""), _report_removal):
+            _take_over(storage, _path(REMOVAL, ""), abandoned)
         yield confirm
 
 
@@ -141,17 +197,23 @@ def lock_workspace(storage: Storage) -> Iterator[Callable[[], None]]:
 
     Training runs may continue, because they only read packs. Yields the function of `hold`.
     """
-    with hold(storage, REMOVAL, "", _report_removal) as confirm:
-        earlier_runs = storage.names(_folder(RUN))
-        for lease in list_leases(storage):
-            if lease.table not in (REMOVAL, TAKEOVER) and not lease.table.startswith(TRAINING):
+    with _hold_fenced(storage, REMOVAL, "") as confirm:
+        times = {path: time_s for path, _, time_s in storage.ages(FOLDER) if path.endswith(".json")}
+        oldest_s = times.pop(_path(REMOVAL, "")) - 2 * EXPIRY_S  # by the clock of the store
+        ended = {}
+        for path, modified_s in times.items():
+            lease = _parse(_read(storage, path))  # None for a run that is starting
+            if lease is None or lease.table == TAKEOVER or lease.table.startswith(TRAINING):
+                continue
+            if modified_s > oldest_s and not lease.has_ended:
                 raise WorkspaceBusyError(
                     f"{storage.root} is being updated by {lease}: run the command later"
                 )
-        for name in earlier_runs:  # if one was only suspended, it must not continue
-            path = f"{_folder(RUN)}/{name}"
-            if _read(storage, path):  # an empty file belongs to a run that is starting
-                storage.remove(path)
+            ended[path] = lease
+        for path in ended:  # if a run was only suspended, it must not continue
+            storage.remove(path)
+        if not all(lease.has_ended for lease in ended.values()):
+            time.sleep(fence.VALID_S)
         yield confirm
 
 
@@ -204,21 +266,32 @@ def _acquire(storage: Storage, path: str, own: Lease, wait: Callable[[Lease], No
             return None
         abandoned = _wait_for_owner(storage, path, wait)
         if abandoned is not None:
-            # Without this lease, a slower process could remove the file of the next owner.
-            with hold(storage, TAKEOVER, digest(path, abandoned.decode()), lambda _: None):
-                if _read(storage, path) == abandoned:
-                    storage.remove(path)
+            _take_over(storage, path, abandoned)
+
+
+def _take_over(storage: Storage, path: str, abandoned: bytes) -> None:
+    """Remove the lease of a dead or silent owner, and end its run."""
+    # Without this lease, a slower process could remove the file of the next owner.
+    with hold(storage, TAKEOVER, digest(path, abandoned.decode()), lambda _: None):
+        if _read(storage, path) != abandoned:
+            return
+        lease = _parse(abandoned)
+        if lease is not None and lease.run.startswith(f"{_folder(RUN)}/"):
+            storage.remove(lease.run)
+            time.sleep(0 if lease.has_ended else fence.VALID_S)
+        storage.remove(path)
 
 
 def _wait_for_owner(storage: Storage, path: str, wait: Callable[[Lease], None]) -> bytes | None:
     """Wait until a lease ends. Returns its file if the owner has died without removing it."""
-    seen, seen_s, is_reported = None, time.monotonic(), False
+    seen, silent_s, read_s, is_reported = None, 0.0, time.monotonic(), False
     while (content := _read(storage, path)) is not None:
-        if content != seen:
-            # The clocks of two hosts differ, so that only changes show that the owner is alive.
-            seen, seen_s = content, time.monotonic()
+        # The clocks of two hosts differ, so that only changes show that the owner is alive.
+        # During an outage of the store, which delays our request, the owner cannot write either.
+        passed_s, read_s = min(time.monotonic() - read_s, 4 * POLL_S), time.monotonic()
+        seen, silent_s = content, silent_s + passed_s if content == seen else 0.0
         lease = _parse(content)
-        if time.monotonic() - seen_s > EXPIRY_S or (lease is not None and lease.has_ended):
+        if silent_s > EXPIRY_S or (lease is not None and lease.has_ended):
             return content
         if lease is not None and not is_reported:
             wait(lease)

@@ -17,7 +17,6 @@ from pathlib import Path
 from typing import Any
 
 from nextscale.infra.errors import ConfigError, StorageError
-from nextscale.infra.global_settings import repeat_s3_requests
 from nextscale.infra.store.folders import is_url, list_files, upload_files
 from nextscale.infra.store.storage import Storage, client_errors
 from nextscale.infra.tables import leases
@@ -54,7 +53,6 @@ def open_output(output: str, settings: LogSettings, ranks: Ranks) -> Iterator[Tr
         log.output = storage.root
         with _raise_together(ranks):
             storage.check(writable=ranks.is_first)
-            stack.enter_context(repeat_s3_requests())
             if ranks.is_first:
                 refuse = partial(_refuse_live_owner, storage)
                 confirm = stack.enter_context(leases.hold(storage, _LEASE, "", refuse))

@@ -68,8 +68,9 @@ def main(argv: Sequence[str] | None = None) -> int:
     except BrokenPipeError:  # the reader of our output has closed it, as `head` does
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # Python flushes at exit
         return 0
-    except KeyboardInterrupt:
-        print("\ninterrupted: run the same command again to resume", file=sys.stderr)
+    except KeyboardInterrupt as interrupt:
+        cause = "".join(interrupt.args)
+        print(f"\ninterrupted{cause}: run the same command again to resume", file=sys.stderr)
         return 130
 
 
@@ -224,8 +225,13 @@ def show_messages() -> None:
 @contextmanager
 def _interrupt_at_sigterm() -> Iterator[None]:
     """Treat the signal of schedulers like Ctrl-C, so that a run releases its leases."""
+
+    def interrupt(*_: object) -> None:
+        signal.signal(signal.SIGTERM, lambda *_: None)  # a second one would end the cleanup
+        raise KeyboardInterrupt(" by SIGTERM, as when a job is cancelled or preempted")
+
     with ExitStack() as restore:
         with suppress(ValueError):  # in another thread
-            handler = signal.signal(signal.SIGTERM, signal.default_int_handler)
+            handler = signal.signal(signal.SIGTERM, interrupt)
             restore.callback(signal.signal, signal.SIGTERM, handler or signal.SIG_DFL)
         yield

@@ -25,6 +25,7 @@ import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from nextscale.infra.errors import PluginError, WorkerError
+from nextscale.infra.store.fence import call_fenced, fenced
 from nextscale.pipelines.engine import workers
 from nextscale.pipelines.engine.budget import Allowance
 from nextscale.pipelines.engine.crashes import MAX_CRASHES, Board, Rounds
@@ -239,7 +240,8 @@ class Actor:
 @contextmanager
 def _attempt(worker: workers.UnitWorker, stage: str, unit: dict[str, Any]) -> Iterator[bool]:
     """Enclose a task, given its first unit, and yield whether it must be postponed."""
-    with worker.watch((stage, unit["number"], unit["batch_rows"])) as num_crashes:
+    key = stage, unit["number"], unit["batch_rows"]
+    with fenced(worker.job.fences), worker.watch(key) as num_crashes:
         yield num_crashes >= MAX_CRASHES and not unit["is_watched"]
 
 
@@ -340,7 +342,8 @@ class SideWorker:
     """
 
     def run(self, job: list[ray.ObjectRef], work: Callable[..., Any], *arguments: Any) -> Any:
-        return work(_fetch_job(job[0]), *arguments)
+        fetched = _fetch_job(job[0])
+        return call_fenced(fetched.fences, work, fetched, *arguments)
 
 
 def _session_id() -> tuple[str, str]:

@@ -6,7 +6,7 @@ unless they are retried.
 
 from collections import defaultdict
 from collections.abc import Iterable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import NamedTuple
 
@@ -15,6 +15,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from nextscale.infra.schema import ERROR_TYPE, digest
+from nextscale.infra.store.fence import Fence, current_fences
 from nextscale.infra.store.part_files import PARTS, part_file
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import Part, TableRecord
@@ -55,6 +56,7 @@ class Job:
     phase: PhaseSpec
     previous: TableRecord | None
     retry: Retry | None = None
+    fences: tuple[Fence, ...] = field(default_factory=current_fences)  # of the driver
 
     @cached_property
     def _old_parts(self) -> dict[str, list[int]]:

@@ -12,7 +12,6 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from types import ModuleType
 
-from nextscale.infra.global_settings import repeat_s3_requests
 from nextscale.infra.networks.memory import release_models
 
 MIN_SECONDS = 20.0  # twice the start of Ray and of a worker with PyTorch (see BENCHMARKS.md)
@@ -56,7 +55,6 @@ def lazy_session(
         address = address or "auto"
     with ExitStack() as block:
         block.callback(release_models)
-        block.enter_context(repeat_s3_requests())
         _session = _Session(address, num_cpus, secrets, modules, wait_s, block)
         try:
             if address or is_ray_open():

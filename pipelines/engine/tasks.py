@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable, Iterator
 from itertools import chain
 from typing import Any, TypeVar
 
+from nextscale.infra.store.fence import call_fenced, current_fences
 from nextscale.pipelines.engine.session import is_ray_faster, local_cpus, start_ray, uses_ray
 
 T = TypeVar("T")
@@ -33,7 +34,9 @@ def each(work: Callable[..., T], arguments: Iterable[tuple[Any, ...]]) -> Iterat
 def _each_on_ray(work: Callable[..., T], arguments: Iterable[tuple[Any, ...]]) -> Iterator[T]:
     import ray
 
-    task = ray.remote(work).options(num_cpus=1)
+    fences = current_fences()
+    task = ray.remote(lambda *values: call_fenced(fences, work, *values))
+    task = task.options(num_cpus=1, name=getattr(work, "__name__", None))
     cpus = ray.cluster_resources().get("CPU", 1.0)
     ahead = max(2, 2 * int(cpus))
     running: deque[Any] = deque()

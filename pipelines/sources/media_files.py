@@ -14,14 +14,14 @@ from typing import Any
 import pyarrow as pa
 
 from nextscale.infra.schema import WORKSPACE
-from nextscale.infra.store.storage import Storage
+from nextscale.infra.store.storage import FILE_ERRORS, Storage
 from nextscale.pipelines.engine.row_inputs import text_digests
 from nextscale.pipelines.sources.compressed import ArchiveError
 from nextscale.pipelines.sources.paths import real_path
 from nextscale.pipelines.sources.source import Errors, Source, failure
 
 # Errors that mean bad data. All others are errors of the storage and stop the run.
-MISSING = (FileNotFoundError, IsADirectoryError, NotADirectoryError, PermissionError, ArchiveError)
+MISSING = (*FILE_ERRORS, ArchiveError)
 
 BLOCKS, BLOCK_BYTES = 8, 4096
 PIECE = re.compile(r"(?P<archive>.+\.tar)\.(?:split\.|part-?)?(?P<number>\d+)")

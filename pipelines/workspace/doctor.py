@@ -15,6 +15,7 @@ from tempfile import gettempdir
 
 from nextscale.infra.errors import ConfigError, NextscaleError
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables import leases
 from nextscale.infra.user_errors import explain_errors
 from nextscale.pipelines.recipes.built_in import is_recipe
 from nextscale.pipelines.recipes.locate import workspace_path
@@ -164,19 +165,11 @@ def check_hub() -> str:
 
 def check_store(storage: Storage) -> str:
     """Check that the workspace can be written, and refuses to create a file twice."""
-    name = f".doctor-{uuid.uuid4().hex}"
     storage.check(writable=True)
-    storage.create(name, b"")
-    try:
-        storage.create(name, b"")
-    except FileExistsError:
-        return f"{storage.root} is writable, and supports leases"
-    finally:
-        storage.remove(name)
-    raise ConfigError(
-        f"{storage.root} ignores conditional writes (If-None-Match), so that two runs would damage "
-        "each other's tables: update the server, or use another store"
-    )
+    if not storage.is_local:
+        with leases.hold(storage, leases.RUN, uuid.uuid4().hex, lambda _: None):
+            pass
+    return f"{storage.root} is writable, and supports leases"
 
 
 def check_recipe(name: str) -> str:
@@ -206,6 +199,6 @@ def check_cluster(address: str | None, storage: Storage) -> str:
 def _require_file(storage: Storage, name: str) -> None:
     if not storage.exists(name):
         raise ConfigError(
-            f"the node {os.uname().nodename} does not see the files of {storage.root}: set "
+            f"the files of {storage.root} are not visible: set "
             "`workspace` to an s3:// prefix or a shared file system"
         )

@@ -7,6 +7,7 @@ import subprocess
 import sys
 from contextlib import suppress
 from pathlib import Path
+from types import ModuleType
 
 import pytest
 import ray
@@ -144,3 +145,20 @@ def test_a_cluster_receives_our_packages_only() -> None:
             "__init__.pyi",
         }
         assert Path(folder, "packing/reader.py").is_file()
+
+
+def test_a_cluster_receives_the_local_imports_of_an_operator(tmp_path: Path) -> None:
+    files = {
+        "my_op.py": "import json, numpy\ndef run():\n    from my_helpers import x\n    return x\n",
+        "my_helpers.py": "from my_lab.sizes import x\n",
+        "my_lab/sizes.py": "import my_op\nx = 7\n",
+        "numpy/data.txt": "",
+        "unused.py": "",
+    }
+    for name, code in files.items():
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).write_text(code)
+    module = ModuleType("my_op")
+    module.__file__ = str(tmp_path / "my_op.py")
+    with _copied_code((module,)) as folders:
+        assert [Path(f).name for f in folders] == ["nextscale", "my_op", "my_helpers", "my_lab"]

@@ -140,7 +140,7 @@ def test_a_second_job_continues_when_the_first_is_stopped(
     client.stop_job(first)
     (tmp_path / "allowed").touch()
     assert wait_for(lambda: status(first)) == JobStatus.STOPPED
-    assert "interrupted: run the same command again" in client.get_job_logs(first)
+    assert "preempted: run the same command again" in client.get_job_logs(first)
     assert wait_for(lambda: status(second)) == JobStatus.SUCCEEDED, client.get_job_logs(second)
     assert "joined a Ray cluster: 1 node with 2 CPUs" in client.get_job_logs(second)
     with catalog.connect(Storage(f"{s3}/workspace")) as con:

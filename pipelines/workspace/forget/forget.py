@@ -54,6 +54,7 @@ from nextscale.pipelines.workspace.forget.purge_tables import (
     id_columns,
     purge_table,
 )
+from nextscale.pipelines.workspace.forget.purge_versions import purge_versions
 from nextscale.pipelines.workspace.forget.removal import (
     Removal,
     earlier_removal,
@@ -65,8 +66,8 @@ NOT_REACHED = (
     "the sources, the file of --ids, hidden folders, reference images, trained models and their "
     "checkpoints, training images and prompts in the folders tensorboard/, wandb/ and samples/ of "
     "a training or uploaded to Weights & Biases, the weights of learned scores until the next "
-    "`curate`, pages outside of the workspace, copies of exports, and the caches that trainers "
-    "have made from exports"
+    "`curate`, pages outside of the workspace, copies of exports, the caches that trainers "
+    "have made from exports, and backups, snapshots and replicas of the store"
 )
 
 
@@ -160,7 +161,12 @@ def _carry_out(recipe: Recipe, removal: Removal, request: Request) -> int:
     if verifies and (remains := _print_remains(recipe, removal, request)):
         replace(removal, remains=frozenset(remains)).save(storage)
         return 1
-    storage.remove(forgotten.PENDING)  # which contains the ids
+    exports = [export for export, exists in exports_elsewhere(storage).items() if exists]
+    is_input = _input_test(recipe, request.ids)
+    if num_versions := purge_versions(storage, exports, is_input):
+        print(f"removed: {num_versions:,} earlier versions of files that the bucket had kept")
+    storage.remove(forgotten.PENDING)  # which contains the ids, as its last version does
+    purge_versions(storage, (), is_input)
     if verifies:
         print("removed: no file of the workspace contains an id, a key or a hash of the samples")
     else:

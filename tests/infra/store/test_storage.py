@@ -9,8 +9,7 @@ import pyarrow as pa
 import pytest
 import s3fs
 
-from nextscale.infra.errors import ConfigError
-from nextscale.infra.global_settings import S3_ATTEMPTS
+from nextscale.infra.errors import ConfigError, StoreUnavailableError
 from nextscale.infra.schema import column
 from nextscale.infra.store.s3 import S3Client
 from nextscale.infra.store.storage import Storage
@@ -223,7 +222,7 @@ def test_an_unreachable_store(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", "testing")
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "testing")
     S3Client.clear_instance_cache()
-    with pytest.raises(ConfigError, match=r"cannot access `s3://nowhere` \(EndpointConn.*AWS_"):
+    with pytest.raises(ConfigError, match=r"cannot access `s3://nowhere`.*EndpointConn.*AWS_"):
         Storage("s3://nowhere").check()
     S3Client.clear_instance_cache()
 
@@ -233,20 +232,18 @@ def test_faults_of_s3(monkeypatch: pytest.MonkeyPatch) -> None:
     """A run waits for the end of an outage, also with more requests than `botocore` repeats."""
     for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"):
         monkeypatch.setenv(name, "testing")
-    monkeypatch.setenv("AWS_MAX_ATTEMPTS", "1")  # of `botocore`, which waits longer between them
-    monkeypatch.setenv(S3_ATTEMPTS, "6")
     with misbehaving_server({"/": b"x"}) as server:
         monkeypatch.setenv("AWS_ENDPOINT_URL", server.url)
         S3Client.clear_instance_cache()
         paths = [f"s3://outage/{number}" for number in range(200)]
         contents = Storage("s3://outage").read_ranges(paths, [0] * 200, [1] * 200)
-        [error] = Storage("s3://expired").read_ranges(["s3://expired/a.jpg"], [0], [1])
+        # Not PermissionError, because the sample would fail instead of the run.
+        with pytest.raises(StoreUnavailableError, match="token has expired"):
+            Storage("s3://expired").read_ranges(["s3://expired/a.jpg"], [0], [1])
         with pytest.raises(PermissionError):  # the program's own clients behave as usual
             s3fs.S3FileSystem(skip_instance_cache=True).cat_file("expired/a.jpg", start=0, end=1)
     S3Client.clear_instance_cache()
     assert contents == [b"x"] * 200
-    # Not PermissionError, because the sample would fail instead of the run.
-    assert repr(error) == "ConnectionError('The provided token has expired.')"
 
 
 def test_a_store_that_is_not_writable(tmp_path: Path, s3: str) -> None:

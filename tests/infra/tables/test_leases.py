@@ -1,16 +1,19 @@
 """A second process waits until the first has finished, has died, or is silent for too long."""
 
 import os
+import pickle
 import socket
 import subprocess
 import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 
 import pytest
 
-from nextscale.infra.errors import StorageError, WorkspaceBusyError
+from nextscale.infra.errors import LeaseLostError, StorageError, WorkspaceBusyError
+from nextscale.infra.store import fence
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import leases
 
@@ -114,6 +117,7 @@ def test_only_one_of_many_holds_a_lease(storage, monkeypatch, is_abandoned):
     if is_abandoned:  # all of them take it over at the same time
         with subprocess.Popen(["true"]) as ended:
             lease = leases.Lease("t", "anna", socket.gethostname(), ended.pid, 0.0)
+            lease = replace(lease, namespace=leases.pid_namespace())
         storage.write("leases/t/spec.json", lease.encode())
     start, inside, counts = threading.Barrier(6), [], []
 
@@ -179,3 +183,51 @@ def test_a_suspended_run_does_not_continue_after_a_removal(tmp_path):
             pass
         with pytest.raises(StorageError, match="has lost its lease"):
             confirm()
+
+
+@pytest.fixture
+def quick_fences(monkeypatch):
+    monkeypatch.setattr(fence, "VALID_S", 0.0)
+
+
+def test_a_worker_cannot_change_files_after_its_run(storage, quick_fences):
+    with leases.use_workspace(storage):
+        fences = pickle.loads(pickle.dumps(fence.current_fences()))
+        fence.call_fenced(fences, storage.write, "a/old", b"1")
+    changes = [(storage.write, "a/new", b"2"), (storage.write_quickly, "a/old", b"2")]
+    changes += [(storage.create, "a/new", b"2"), (storage.copy, "a/old", "a/new")]
+    for change in [*changes, (storage.remove, "a/old")]:
+        with pytest.raises(LeaseLostError):
+            fence.call_fenced(fences, *change)
+    assert [path for path, *_ in storage.find()] == ["a/old"]
+    assert storage.read("a/old") == b"1"
+
+
+def test_taking_a_table_over_ends_the_run_of_its_silent_owner(storage, quick_fences, monkeypatch):
+    monkeypatch.setattr(leases, "EXPIRY_S", 0.2)
+    monkeypatch.setattr(leases, "BEAT_S", 600.0)
+    with leases.use_workspace(storage), leases.hold(storage, "t", "spec", pytest.fail):
+        storage.write("t/part", b"first")
+        with leases.use_workspace(storage), leases.hold(storage, "t", "spec", lambda _: None):
+            storage.write("t/part", b"second")
+        with pytest.raises(LeaseLostError):
+            storage.write("t/part", b"first")
+    assert storage.read("t/part") == b"second"
+    assert not storage.find("leases")
+
+
+def test_an_outage_is_not_the_silence_of_the_owner(tmp_path, monkeypatch):
+    """Our request waits for longer than a lease lasts, and is answered before the next beat."""
+    storage, read, delays_s = Storage(str(tmp_path)), Storage.read, [0, 1.0, 0, 0]
+    monkeypatch.setattr(leases, "EXPIRY_S", 0.5)
+    monkeypatch.setattr(leases, "POLL_S", 0.01)
+    storage.write("lease.json", leases.Lease("t", "anna", "elsewhere", 1, 0.0).encode())
+
+    def read_slowly(self, path):
+        if not delays_s:
+            raise FileNotFoundError  # the owner has finished
+        time.sleep(delays_s.pop(0))
+        return read(self, path)
+
+    monkeypatch.setattr(Storage, "read", read_slowly)
+    assert leases._wait_for_owner(storage, "lease.json", lambda _: None) is None
