@@ -47,7 +47,9 @@ class S3Client(S3FileSystem):
     async def get_s3(self, bucket: str | None = None) -> Any:
         client = await super().get_s3(bucket)
         if not hasattr(client, "waits_for_store"):
-            client.meta.events.register_first("needs-retry.s3", _delay_s)
+            # The default handler would raise the error of the fifth broken connection.
+            client.meta.events.unregister("needs-retry.s3", unique_id="retry-config-s3")
+            client.meta.events.register("needs-retry.s3", _delay_s)
             client.waits_for_store = True
         return client
 

@@ -300,7 +300,7 @@ class Storage:
             self.fs._strip_protocol(self.path(path)).rstrip("/") + "/" for path in ("", relative)
         )
         for path, info in self.fs.find(folder, None if is_deep else 1, detail=True).items():
-            if path.endswith("/"):  # SeaweedFS lists a folder whose files were removed
+            if info["type"] == "directory":  # SeaweedFS keeps a folder whose files were removed
                 continue
             modified = info.get("mtime") or info.get("LastModified")
             yield path[len(root) :], int(info.get("size") or 0), version_of(info), modified

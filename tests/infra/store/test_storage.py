@@ -217,12 +217,13 @@ def test_unknown_stores() -> None:
 
 
 def test_an_unreachable_store(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("AWS_MAX_ATTEMPTS", "1")
     monkeypatch.setenv("AWS_ENDPOINT_URL", "http://127.0.0.1:9")
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", "testing")
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "testing")
     S3Client.clear_instance_cache()
-    with pytest.raises(ConfigError, match=r"cannot access `s3://nowhere`.*EndpointConn.*AWS_"):
+    with pytest.raises(
+        ConfigError, match=r"cannot access `s3://nowhere`, because .*EndpointConn.*AWS_"
+    ):
         Storage("s3://nowhere").check()
     S3Client.clear_instance_cache()
 
