@@ -7,6 +7,8 @@ CPU_TORCH ?= https://download.pytorch.org/whl/cpu
 # Of pip's hundreds of lines, show the large downloads and the start of its slow last step.
 PROGRESS := { grep --line-buffered -oE 'Downloading.*[MG]B\)|^Installing collected packages' || true; }
 SHELL := bash
+# The S3 server of tests/clusters, where CONTRIBUTING.md installs it
+export PATH := $(PATH):$(CURDIR)/.venv/seaweedfs/bin
 PACKAGE ?=
 # Three processes for two cores, because many tests wait for Ray or a server.
 TEST_OPTIONS ?= -n 3 --dist loadgroup --no-loadscope-reorder --durations 20

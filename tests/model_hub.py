@@ -15,16 +15,18 @@ import pytest
 
 from nextscale.infra.networks.hub import _download
 
+TOKEN = "hf_testing"
 _REQUEST = re.compile(r"(/api/models)?/([^/]+/[^/]+)(?:/(revision|tree|resolve)/([^/]+)/?(.*))?")
 
 
 @dataclass
 class Hub:
-    """Repositories whose names contain `gated` refuse their files."""
+    """Repositories whose names contain `gated` refuse their files without `TOKEN`."""
 
     commits: dict[str, dict[str, bytes]] = field(default_factory=dict)  # their files by name
     refs: dict[str, dict[str, str]] = field(default_factory=dict)  # commits by hub id and revision
     requests: list[str] = field(default_factory=list)
+    url: str = ""
 
     def publish(self, hub_id: str, folder: Path, tag: str = "main") -> str:
         """Commit the files of a folder to the main branch. Returns the commit."""
@@ -34,7 +36,7 @@ class Hub:
         self.refs.setdefault(hub_id, {}).update(dict.fromkeys(("main", tag, commit), commit))
         return commit
 
-    def answer(self, path: str) -> tuple[int, dict[str, str], bytes]:
+    def answer(self, path: str, authorization: str = "") -> tuple[int, dict[str, str], bytes]:
         self.requests.append(path)
         match = _REQUEST.fullmatch(path)
         if match is None or match[2] not in self.refs:
@@ -48,14 +50,14 @@ class Hub:
             return 200, {}, json.dumps(tree).encode()
         if kind != "resolve":
             return 200, {}, json.dumps({"id": hub_id, "sha": commit}).encode()
-        if "gated" in hub_id:
+        if "gated" in hub_id and authorization != f"Bearer {TOKEN}":
             return 403, {"X-Error-Code": "GatedRepo"}, b""
         etag = hashlib.sha256(files[name]).hexdigest()
         return 200, {"X-Repo-Commit": commit, "ETag": etag}, files[name]
 
 
 @contextmanager
-def serve_hub(cache: Path) -> Iterator[Hub]:
+def serve_hub(cache: Path, address: str = "127.0.0.1") -> Iterator[Hub]:
     """Let huggingface_hub use a new hub and this cache."""
     from huggingface_hub import constants, hf_api
 
@@ -63,7 +65,8 @@ def serve_hub(cache: Path) -> Iterator[Hub]:
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
-            status, headers, body = hub.answer(unquote(urlsplit(self.path).path))
+            path = unquote(urlsplit(self.path).path)
+            status, headers, body = hub.answer(path, self.headers.get("Authorization", ""))
             self.send_response(status)
             for name, value in (headers | {"Content-Length": str(len(body))}).items():
                 self.send_header(name, value)
@@ -76,10 +79,10 @@ def serve_hub(cache: Path) -> Iterator[Hub]:
         def log_message(self, *_: object) -> None:
             pass
 
-    server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
+    server = ThreadingHTTPServer((address, 0), Handler)
     with server, pytest.MonkeyPatch.context() as patch:
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
-        url = f"http://127.0.0.1:{server.server_port}"
+        hub.url = url = f"http://{address}:{server.server_port}"
         template = f"{url}/{{repo_id}}/resolve/{{revision}}/{{filename}}"
         patch.setattr(hf_api.api, "endpoint", url)
         patch.setattr(constants, "ENDPOINT", url)

@@ -1,6 +1,6 @@
 """The demo's recipe from files to trained steps.
 
-`tests/pipelines/test_changing_cluster.py` interrupts runs and compares their bytes, and
+`tests/clusters/test_fault_runs.py` interrupts runs and compares their bytes, and
 `tests/pipelines/phases/curate/test_real_models.py` runs the demo's encoder.
 """
 

@@ -25,4 +25,5 @@ jobs:
           path: ~/.cache/huggingface
           key: models-${{ hashFiles('tests/conftest.py') }}
       - run: sudo apt-get update && sudo apt-get install -y prometheus
-      - run: .ci/run
+      - uses: mamba-org/setup-micromamba@v2
+      - run: sudo --preserve-env env "PATH=$PATH" .ci/run

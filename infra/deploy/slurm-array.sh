@@ -3,52 +3,79 @@
 # Run it from the checkout, which every node must see. Arguments are those of `nextscale`.
 #SBATCH --job-name nextscale
 #SBATCH --exclusive
+#SBATCH --requeue
+#SBATCH --open-mode append
 set -euo pipefail
 
 bin=$PWD/.venv/bin
-cluster=$PWD/.nextscale-cluster-$SLURM_ARRAY_JOB_ID # exists while the head runs
+# Exists until the command has finished. It has a numbered folder for each head.
+cluster=$PWD/.nextscale-cluster-$SLURM_ARRAY_JOB_ID
+log=$PWD/ray-${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID.log # apart from the output of the command
 port=${NEXTSCALE_PORT:-6379}
+silence_s=120 # after which workers replace a head
 # The tasks share a secret, so that nobody else can join.
 export RAY_AUTH_MODE=token RAY_AUTH_TOKEN
 
+start_ray() {
+  "$bin/ray" start "$@" --block >>"$log" 2>&1 &
+  ray=$!
+  disown
+}
+
+# Not SIGTERM, after which Ray waits half a minute for its head.
+stop_ray() { [ -z "${ray:-}" ] || kill -KILL "$ray" 2>/dev/null || true; }
+
+answers() { timeout 10 bash -c ": </dev/tcp/${1/://}" 2>/dev/null; }
+
 run_head() {
-  trap 'rm -rf "$cluster"; kill $(jobs -p) 2>/dev/null || true' EXIT
+  trap 'stop_ray; touch "$head/ended" 2>/dev/null || true' EXIT
   local address status=0
   address=$(hostname):$port
   RAY_AUTH_TOKEN=$(head -c 32 /dev/urandom | od -An -tx1 | tr -d ' \n')
-  "$bin/ray" start --head --port "$port" --include-dashboard false --block &
-  until (: <"/dev/tcp/${address/://}") 2>/dev/null; do
-    kill -0 $! # ends this task if Ray has ended
+  start_ray --head --port "$port" --include-dashboard false
+  until answers "$address"; do
+    kill -0 "$ray" 2>/dev/null || { echo "Ray did not start: see $log" >&2; exit 2; }
     sleep 1
   done
-  echo "$address $RAY_AUTH_TOKEN" >"$cluster/new"
-  mv "$cluster/new" "$cluster/head"
+  echo "$address $RAY_AUTH_TOKEN" >"$head/new"
+  mv "$head/new" "$head/address"
+  trap : TERM # Slurm ends a task when this shell ends, but the command must release its leases
   "$bin/nextscale" "$@" --ray "$address" || status=$?
-  # After an interruption (130), a waiting task becomes the next head and resumes the run.
-  [ "$status" = 130 ] || scancel --state PENDING "$SLURM_ARRAY_JOB_ID"
-  return "$status"
+  if [ "$status" != 130 ]; then # after an interruption, another task resumes the run
+    scancel --state PENDING "$SLURM_ARRAY_JOB_ID"
+    rm -rf "$cluster"
+  fi
+  exit "$status"
 }
 
+# Returns when the head has ended or is silent.
 run_worker() {
-  trap 'kill $(jobs -p) 2>/dev/null || true' EXIT
-  local address
-  until read -r address RAY_AUTH_TOKEN 2>/dev/null <"$cluster/head"; do
-    [ -d "$cluster" ] || return 0
+  local address heard_s=$SECONDS
+  while [ -d "$head" ] && [ ! -e "$head/ended" ]; do
+    if read -r address RAY_AUTH_TOKEN 2>/dev/null <"$head/address" && answers "$address"; then
+      heard_s=$SECONDS
+      kill -0 "${ray:-none}" 2>/dev/null || start_ray --address "$address"
+    elif ((SECONDS - heard_s > silence_s)); then
+      touch "$head/ended"
+    fi
     sleep 1
   done
-  "$bin/ray" start --address "$address" --block &
-  while [ -d "$cluster" ]; do
-    kill -0 $! # ends this task if Ray has ended
-    sleep 1
-  done
+  stop_ray
+  ray=
 }
 
-# Only the task that starts first can create the folder.
-if mkdir -m 700 "$cluster" 2>/dev/null; then
-  run_head "$@"
-elif [ -w "$PWD" ]; then
-  run_worker
-else
+trap 'echo "this task was cancelled or preempted: the other tasks continue the run" >&2; exit 130' TERM
+trap stop_ray EXIT
+if ! (umask 077 && mkdir -p "$cluster") 2>/dev/null; then
   echo "cannot create $cluster: submit the job from a folder that you can write to" >&2
   exit 2
 fi
+number=0
+while [ -d "$cluster" ]; do
+  head=$cluster/$((++number))
+  if mkdir "$head" 2>/dev/null; then # only one task can create it
+    run_head "$@"
+  fi
+  run_worker
+done
+echo "the command has ended: see the output of the task that was the head" >&2

@@ -3,6 +3,8 @@
 # Run it from the checkout, whose .venv every node must see. Arguments are those of `nextscale`.
 #SBATCH --job-name nextscale
 #SBATCH --ntasks-per-node 1
+#SBATCH --requeue
+#SBATCH --open-mode append
 set -euo pipefail
 
 bin=$PWD/.venv/bin
@@ -13,13 +15,18 @@ address=$head:6379
 export RAY_AUTH_MODE=token RAY_AUTH_TOKEN
 RAY_AUTH_TOKEN=$(head -c 32 /dev/urandom | od -An -tx1 | tr -d ' \n')
 
+# Slurm ends a job when this shell ends. After SIGTERM, the command must first release its leases.
+trap 'echo "the job was cancelled or preempted before the command has started" >&2; exit 130' TERM
+trap 'kill $(jobs -p) 2>/dev/null || true' EXIT
+log=$PWD/ray-$SLURM_JOB_ID.log # so that the job's output ends with the last line of the command
+
 # Ray gives up if a node does not start within 30 s, for example because the file system is busy.
 repeat='until "$@"; do sleep 5; done'
 srun --nodes 1 --ntasks 1 --nodelist "$head" bash -c "$repeat" _ \
-  "$bin/ray" start --head --port 6379 --include-dashboard false --block &
+  "$bin/ray" start --head --port 6379 --include-dashboard false --block >>"$log" 2>&1 &
 if [ "$SLURM_JOB_NUM_NODES" -gt 1 ]; then
   srun --nodes $((SLURM_JOB_NUM_NODES - 1)) --ntasks $((SLURM_JOB_NUM_NODES - 1)) --exclude "$head" \
-    bash -c "$repeat" _ "$bin/ray" start --address "$address" --block &
+    bash -c "$repeat" _ "$bin/ray" start --address "$address" --block >>"$log" 2>&1 &
 fi
 "$bin/python" - "$address" "$SLURM_JOB_NUM_NODES" <<'PYTHON'
 import socket, sys, time
@@ -38,7 +45,8 @@ while num_nodes < count and time.monotonic() < deadline_s:
     except OSError:
         pass
 if not num_nodes:
-    sys.exit(f"the Ray head at {address} did not start in ten minutes")
+    sys.exit(f"the Ray head at {address} did not start in ten minutes: see the file ray-*.log of this job")
 print(f"{num_nodes} of {count} nodes have joined", file=sys.stderr)  # others may join later
 PYTHON
+trap : TERM
 "$bin/nextscale" "$@" --ray "$address"

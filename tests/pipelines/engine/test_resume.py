@@ -1,6 +1,6 @@
 """Killed workers: a run repeats no committed unit, and the bytes are equal.
 
-`tests/pipelines/test_changing_cluster.py` kills nodes and the driver.
+`tests/clusters/test_fault_runs.py` kills nodes and the driver.
 """
 
 import hashlib

@@ -1,0 +1,102 @@
+"""A Ray cluster of three hosts, whose workers lack the driver's folder and credentials."""
+
+import signal
+import time
+
+import pytest
+
+from tests.clusters.hosts import NAMES
+from tests.clusters.runs import Command, count_rows, slow_scores, write_recipe
+from tests.clusters.servers import wait_until
+from tests.clusters.store import Proxy
+from tests.model_hub import TOKEN, serve_hub
+
+pytestmark = pytest.mark.integration
+
+FROM_THE_HUB = """
+import pyarrow as pa
+from nextscale.infra.networks.hub import find_checkpoint
+
+def size(batch):
+    folder = find_checkpoint("lab/gated").download(also=("config.json",))
+    size = (folder / "model.safetensors").stat().st_size
+    return batch.append_column("weight_bytes", pa.array([size] * len(batch), pa.int32()))
+"""
+
+
+@pytest.fixture
+def cluster_proxy(store, hosts):
+    with Proxy(hosts.gateway) as proxy:
+        yield proxy
+
+
+@pytest.fixture
+def curate(tmp_path, hosts, cluster_proxy):
+    for host in NAMES:
+        hosts.start_ray(host, hidden=[tmp_path] * (host != "n1"))
+    variables = cluster_proxy.variables | {"RAY_AUTH_MODE": "disabled"}
+    line = f"curate recipe.yaml --ray {hosts.ray}"
+    return lambda **more: Command(tmp_path, line, hosts.on("n1"), **variables, **more)
+
+
+def start_with_a_unit_on_n3(curate, hosts):
+    """Return a run that waits for one unit of n3, because its operator is paused."""
+    for host in ("n2", "n3"):
+        (hosts.folder / f"pause-{host}").touch()
+    run = curate()
+    wait_until(lambda: run.poll() is not None or (hosts.folder / "computes-n3").exists())
+    assert run.poll() is None, run.log.read_text()
+    (hosts.folder / "pause-n2").unlink()
+    return run
+
+
+def test_a_silent_node_is_replaced_and_cannot_write_after_forget(
+    tmp_path, bucket, workspace, hosts, curate, cluster_proxy
+):
+    write_recipe(tmp_path, bucket, 24, scores=[slow_scores(tmp_path, hosts.folder)])
+    run = start_with_a_unit_on_n3(curate, hosts)
+    hosts.cut("n3")
+    hosts.send("n3", signal.SIGSTOP)
+    silent_s = time.monotonic()
+    wait_until(lambda: workspace.exists("scores/a/slow/_table.json"), 300)  # 380 s by default
+    print(f"the silent node has delayed its phase by {time.monotonic() - silent_s:.0f} s")
+    run.finish()
+    assert count_rows(workspace) == (24, 0)
+
+    Command(tmp_path, "forget recipe.yaml --where width>0").finish()
+    before, requests = workspace.find(), []
+    cluster_proxy.rule = lambda method, path: requests.append((method, path))
+    (hosts.folder / "pause-n3").unlink()
+    hosts.heal("n3")
+    hosts.resume_workers("n3")
+    wait_until(lambda: any(m == "PUT" or "/leases/run/" in path for m, path in requests))
+    time.sleep(3)
+    assert workspace.find() == before
+
+
+def test_a_lost_head(tmp_path, bucket, workspace, hosts, curate):
+    write_recipe(tmp_path, bucket, 24, scores=[slow_scores(tmp_path, hosts.folder)])
+    limit = {"RAY_gcs_rpc_server_reconnect_timeout_s": "40"}
+    run = start_with_a_unit_on_n3(lambda: curate(**limit), hosts)
+    hosts.kill("n1", spared=run.pid)
+    assert "the head of the Ray cluster" in run.finish(2)
+    assert not workspace.find("leases")
+
+
+def test_workers_download_a_gated_model_with_the_token_of_the_driver(
+    tmp_path, bucket, workspace, hosts, curate
+):
+    (tmp_path / "model").mkdir()
+    (tmp_path / "model/config.json").write_text("{}")
+    (tmp_path / "model/model.safetensors").write_bytes(b"weights")
+    (tmp_path / "token").write_text(TOKEN)
+    (tmp_path / "my_model.py").write_text(FROM_THE_HUB)
+    operator = {"use": "my_model:size", "reads": ["width"], "columns": {"weight_bytes": "int32"}}
+    scores = [{"name": "model", "operators": [operator]}]
+    rules = [{"name": "weights", "keep": "weight_bytes = 7"}]
+    write_recipe(tmp_path, bucket, scores=scores, decide={"rules": rules})
+    with serve_hub(tmp_path / "cache", hosts.gateway) as hub:
+        hub.publish("lab/gated", tmp_path / "model")
+        curate(HF_ENDPOINT=hub.url, HF_HOME=str(tmp_path)).finish()
+    assert count_rows(workspace) == (12, 0)
+    assert list(hosts.folder.glob("n[23]/.cache/huggingface/hub/models--lab--gated"))

@@ -1,0 +1,74 @@
+"""Our scripts on a real Slurm, whose jobs are cancelled and requeued."""
+
+import pytest
+
+from tests.clusters.runs import count_rows, slow_scores, write_recipe
+from tests.clusters.servers import wait_until
+from tests.clusters.slurm import NODES, open_slurm
+from tests.clusters.store import Proxy
+
+pytestmark = pytest.mark.integration
+
+INTERRUPTED = "interrupted by SIGTERM, as when a job is cancelled or preempted: run the same"
+ACTIVE = {"PENDING", "RUNNING", "COMPLETING"}
+
+
+@pytest.fixture
+def slurm(tmp_path, hosts, bucket):
+    """Slurm, and a recipe whose operator waits until `resume`."""
+    write_recipe(tmp_path, bucket, 24, scores=[slow_scores(tmp_path, hosts.folder)])
+    for node in NODES:
+        (hosts.folder / f"pause-{node}").touch()
+    with Proxy(hosts.gateway) as proxy, open_slurm(hosts, tmp_path, proxy.variables) as slurm:
+        yield slurm
+
+
+def wait_for_both_nodes(slurm, hosts):
+    def are_computing():
+        assert ACTIVE & {*slurm.states().values()}, [*map(slurm.output, slurm.states())]
+        return all((hosts.folder / f"computes-{node}").exists() for node in NODES)
+
+    wait_until(are_computing)
+
+
+def resume(hosts):
+    for node in NODES:
+        (hosts.folder / f"pause-{node}").unlink()
+
+
+def last_line(output):
+    lines = [line for line in output.splitlines() if not line.startswith("slurmstepd")]
+    return lines[-1]
+
+
+def test_a_requeued_job_releases_its_leases_and_continues(slurm, hosts, workspace):
+    job = slurm.submit("--nodes 2", "slurm.sh", "curate recipe.yaml")
+    wait_for_both_nodes(slurm, hosts)
+    slurm.run(f"scontrol requeuehold {job}")  # sends the signals of `scancel`
+    wait_until(lambda: slurm.states()[job] not in ("RUNNING", "COMPLETING"))
+    assert last_line(slurm.output(job)).startswith(INTERRUPTED), slurm.output(job)
+    assert not workspace.find("leases")
+
+    resume(hosts)
+    slurm.run(f"scontrol release {job}")
+    wait_until(lambda: slurm.states()[job] not in ACTIVE)
+    assert slurm.states()[job] == "COMPLETED", slurm.output(job)
+    assert "Traceback" not in slurm.output(job)
+    assert count_rows(workspace) == (24, 0)
+
+
+def test_a_worker_of_an_array_replaces_its_cancelled_head(slurm, hosts, workspace, tmp_path):
+    job = slurm.submit("--array 1-2", "slurm-array.sh", "curate recipe.yaml")
+    wait_for_both_nodes(slurm, hosts)
+    worker, head = sorted(slurm.states(), key=lambda task: "joined" in slurm.output(task))
+    slurm.run(f"scancel {head}")
+    wait_until(lambda: slurm.states()[head] not in ACTIVE)
+    assert last_line(slurm.output(head)).startswith(INTERRUPTED), slurm.output(head)
+
+    resume(hosts)
+    wait_until(lambda: slurm.states()[worker] not in ACTIVE)
+    assert slurm.states()[worker] == "COMPLETED", slurm.output(worker)
+    assert "is being updated by" not in slurm.output(worker)
+    assert count_rows(workspace) == (24, 0)
+    assert not workspace.find("leases")
+    assert not (tmp_path / f".nextscale-cluster-{job}").exists()

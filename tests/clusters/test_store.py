@@ -1,0 +1,178 @@
+"""Runs on a real S3 server that fails, refuses requests, or ignores conditions."""
+
+import random
+import subprocess
+import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from nextscale.infra.errors import StoreUnavailableError
+from nextscale.infra.store.s3 import S3Client
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables import leases
+from tests.clusters.runs import Command, contents, count_rows, write_recipe
+from tests.clusters.servers import require_root
+from tests.clusters.store import PASSING
+
+pytestmark = pytest.mark.integration
+
+
+@pytest.fixture
+def curate(tmp_path, bucket, proxy):
+    write_recipe(tmp_path, bucket)
+    return lambda options="", **variables: Command(
+        tmp_path, f"curate recipe.yaml {options}", **proxy.variables, **variables
+    )
+
+
+@pytest.fixture
+def behind_proxy(bucket, proxy):
+    client = S3Client(endpoint_url=proxy.variables["AWS_ENDPOINT_URL"], use_listings_cache=False)
+    return bucket.with_client(client)
+
+
+def outage_in_a_query(duration_s):
+    """Return a rule whose outage begins when DuckDB reads the scores for the decisions."""
+    times = {}
+
+    def rule(method, path):
+        if method == "PUT" and "/leases/decisions-" in path:
+            times.setdefault("deciding", time.monotonic())
+        if "deciding" in times and "/scores/" in path and path.endswith(".parquet"):
+            times.setdefault("end", time.monotonic() + duration_s)
+        return "SlowDown" if time.monotonic() < times.get("end", 0) else None
+
+    return rule
+
+
+def test_duckdb_waits_for_an_outage_of_55_s(curate, proxy, workspace):
+    proxy.rule = outage_in_a_query(55)
+    curate().finish()
+    assert proxy.counts["SlowDown"] > 10
+    assert count_rows(workspace) == (12, 0)
+
+
+def test_a_store_that_stays_away(curate, proxy, workspace):
+    proxy.rule = outage_in_a_query(10_000)
+    last = curate(NEXTSCALE_S3_WAIT_S="3").finish(2)
+    assert "has failed for 3 s (503" in last
+    assert last.endswith("run the same command again")
+    proxy.rule = lambda *_: None
+    curate().finish()
+    assert count_rows(workspace) == (12, 0)
+    assert not workspace.find("leases")
+
+
+def test_faults_in_a_tenth_of_the_requests(curate, proxy, workspace, bucket):
+    curate(f"workspace={bucket.path('undisturbed')}").finish()
+    draws = random.Random(0)
+    proxy.rule = lambda *_: draws.choice(PASSING) if draws.random() < 0.1 else None
+    curate().finish()
+    assert all(proxy.counts[fault] for fault in PASSING)
+    assert contents(workspace) == contents(Storage(bucket.path("undisturbed")))
+    assert not workspace.find("leases")
+
+
+@pytest.mark.parametrize(
+    ("suffix", "code", "problem"),
+    [
+        (".jpg", "AccessDenied", "and the files next to it"),
+        (".txt", "AccessDenied", "and the files next to it"),
+        (".jpg", "ExpiredToken", "refuses the credentials"),
+    ],
+)
+def test_refusals_stop_the_run_instead_of_its_rows(curate, proxy, workspace, suffix, code, problem):
+    proxy.rule = lambda _, path: code if path.endswith(suffix) else None
+    assert problem in curate().finish(2)
+    proxy.rule = lambda *_: None
+    curate().finish()
+    assert count_rows(workspace) == (12, 0)
+
+
+def test_ten_refusals_are_not_noticed(curate, proxy, workspace):
+    answers = iter(["AccessDenied"] * 10)
+    proxy.rule = lambda _, path: next(answers, None) if path.endswith(".jpg") else None
+    curate().finish()
+    assert count_rows(workspace) == (12, 0)
+
+
+def test_a_single_forbidden_file_is_a_failed_row(curate, proxy, workspace):
+    proxy.rule = lambda _, path: "AccessDenied" if path.endswith("photo0003.jpg") else None
+    curate().finish()
+    assert count_rows(workspace)[0] == 11
+
+
+def test_a_store_that_ignores_conditions(curate, proxy, workspace):
+    proxy.rule = lambda method, _: "unconditional" if method == "PUT" else None
+    assert "ignores conditional writes" in curate().finish(2)
+    assert not workspace.find()
+
+
+@pytest.mark.parametrize("fault", ["InternalError", "reset"])
+def test_a_failing_store_does_not_look_empty(behind_proxy, proxy, monkeypatch, fault):
+    monkeypatch.setenv("NEXTSCALE_S3_WAIT_S", "1")
+    behind_proxy.write("a/b", b"1")
+    proxy.rule = lambda *_: fault
+    for look in (behind_proxy.exists, behind_proxy.is_file, behind_proxy.names, behind_proxy.find):
+        with pytest.raises(StoreUnavailableError):
+            look("a/b")
+    with pytest.raises(StoreUnavailableError):
+        behind_proxy.find("a", is_deep=False)
+
+
+def test_an_emptied_folder_is_not_a_file(bucket):
+    bucket.write("a/b/c", b"1")
+    bucket.remove("a/b/c")
+    assert bucket.find("a") == bucket.find() == []
+
+
+def test_a_large_file_with_a_broken_answer(behind_proxy, proxy):
+    data = random.Random(0).randbytes(behind_proxy.fs.default_block_size + 1)
+    behind_proxy.write("large", data)
+    answers = iter(["half body"] * 2)
+    proxy.rule = lambda method, _: next(answers, None) if method == "GET" else None
+    assert behind_proxy.read("large") == data
+
+
+def test_leases_exclude_each_other(workspace, monkeypatch):
+    monkeypatch.setattr(leases, "POLL_S", 0.05)
+    inside, counts = [], []
+
+    def enter(_):
+        with leases.hold(workspace, "t", "spec", lambda _: None):
+            inside.append(1)
+            time.sleep(0.05)
+            counts.append(len(inside))
+            inside.pop()
+
+    with ThreadPoolExecutor(6) as threads:
+        list(threads.map(enter, range(18)))
+    assert counts == [1] * 18
+
+
+def test_a_container_with_the_name_of_its_host_respects_leases(workspace):
+    require_root()
+    code = "import sys; from nextscale.pipelines.commands.cli import main; sys.exit(main())"
+    workspace.write("catalog.sql", b"")
+    command = ["unshare", "--pid", "--fork", sys.executable, "-c", code, "workspace", "gc"]
+    with leases.use_workspace(workspace) as confirm:
+        done = subprocess.run([*command, workspace.root], capture_output=True, text=True)
+        confirm()
+    assert "is being updated by" in done.stderr
+
+
+def test_a_full_disk(tmp_path, bucket):
+    require_root()
+    disk = tmp_path / "disk"
+    disk.mkdir()
+    write_recipe(tmp_path, bucket, workspace=str(disk))
+    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=48k", "none", disk], check=True)
+    try:
+        assert "No space left" in Command(tmp_path, "curate recipe.yaml").finish(2)
+        subprocess.run(["mount", "-o", "remount,size=50m", disk], check=True)
+        Command(tmp_path, "curate recipe.yaml").finish()
+        assert count_rows(Storage(str(disk))) == (12, 0)
+    finally:
+        subprocess.run(["umount", disk], check=True)

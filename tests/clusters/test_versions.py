@@ -1,0 +1,59 @@
+"""`forget` in a bucket that keeps the earlier versions of its files."""
+
+import io
+
+import pyarrow.parquet as pq
+import pytest
+from botocore.session import Session
+
+from tests.clusters.runs import Command, write_recipe
+
+pytestmark = pytest.mark.integration
+
+
+def versions_with_the_sample(bucket):
+    """Read all versions of the workspace's files with another client."""
+    name, client, keys = bucket.root.removeprefix("s3://"), Session().create_client("s3"), []
+    for page in client.get_paginator("list_object_versions").paginate(Bucket=name, Prefix="ws/"):
+        for version in page.get("Versions", ()):
+            place = {"Key": version["Key"], "VersionId": version["VersionId"]}
+            data = client.get_object(Bucket=name, **place)["Body"].read()
+            if data.startswith(b"PAR1"):
+                data = str(pq.read_table(io.BytesIO(data)).to_pylist()).encode()
+            keys += [version["Key"]] * (b"photo0003" in data or b"colours number 3" in data)
+    client.close()
+    return keys
+
+
+def test_earlier_versions_are_removed_or_named(tmp_path, bucket, proxy):
+    name, enabled = bucket.root.removeprefix("s3://"), {"Status": "Enabled"}
+    bucket.fs.call_s3("put_bucket_versioning", Bucket=name, VersioningConfiguration=enabled)
+    write_recipe(tmp_path, bucket, 6)
+    for draft in (b"first", b"second"):
+        bucket.write("ws/notes.txt", draft)
+    for line in ("curate recipe.yaml", "export recipe.yaml", "report recipe.yaml"):
+        Command(tmp_path, line).finish()
+    (tmp_path / "ids.txt").write_text("photo0003.jpg\n")
+
+    def forget(options=""):
+        return Command(tmp_path, f"forget recipe.yaml {options}", **proxy.variables)
+
+    proxy.rule = lambda _, path: "AccessDenied" if "?versions" in path else None
+    assert "Allow s3:GetBucketVersioning and s3:List" in forget("--ids ids.txt").finish(2)
+
+    requests = [""]
+
+    def refuse_after_the_listing(method, path):
+        requests.append(path)
+        is_listed = any("?versions" in earlier for earlier in requests)
+        return "AccessDenied" if is_listed and method == "POST" else None
+
+    proxy.rule = refuse_after_the_listing
+    assert "earlier versions of files that may contain the samples, such as" in forget().finish(2)
+    assert len(versions_with_the_sample(bucket)) >= 4
+
+    proxy.rule = lambda *_: None
+    forget().finish()
+    assert versions_with_the_sample(bucket) == []
+    notes = bucket.fs.call_s3("list_object_versions", Bucket=name, Prefix="ws/notes.txt")
+    assert len(notes["Versions"]) == 2
