@@ -4,7 +4,7 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from nextscale.infra.store.fence import check_fences
-from nextscale.infra.store.storage import Storage
+from nextscale.infra.store.storage import Storage, http_status
 
 MAX_DELETED = 1000  # S3's limit for one request
 
@@ -27,8 +27,7 @@ def earlier_versions(storage: Storage) -> Iterator[Version]:
     except PermissionError:
         pass  # the listing may still be allowed
     except OSError as error:
-        answer = getattr(error.__cause__, "response", {}).get("ResponseMetadata", {})
-        if answer.get("HTTPStatusCode") == 501:  # the store does not have versions
+        if http_status(error) == 501:  # the store does not have versions
             return
         raise
     position: dict[str, str] = {}

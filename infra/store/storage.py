@@ -251,8 +251,7 @@ class Storage:
             self.fs.pipe_file(target, data, mode="create")
         except OSError as error:
             # s3fs 2026.9 only recognises the 412 of AWS, and not the 409 of concurrent requests.
-            answer = getattr(error.__cause__, "response", {}).get("ResponseMetadata", {})
-            if answer.get("HTTPStatusCode") in (409, 412):
+            if http_status(error) in (409, 412):
                 raise FileExistsError(target) from None
             raise
 
@@ -375,6 +374,12 @@ def content_digest(data: bytes) -> str:
 
 def _unix_s(modified: Any) -> float:
     return float(modified if isinstance(modified, (int, float)) else modified.timestamp())
+
+
+def http_status(error: OSError) -> int | None:
+    """Return the status of the answer of S3 that has caused an error, if there is one."""
+    answer = getattr(error.__cause__, "response", {}).get("ResponseMetadata", {})
+    return answer.get("HTTPStatusCode")
 
 
 def client_errors(root: str) -> tuple[type[Exception], ...]:
