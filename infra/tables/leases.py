@@ -138,7 +138,7 @@ def hold(
         _acquire(storage, path, own, wait)
         thread.start()
         if not storage.is_local and not own.run:  # once for each run
-            _require_conditions(storage, path, own)
+            require_exclusive_create(storage, path, own.encode())
         yield confirm
     finally:
         release()
@@ -159,10 +159,10 @@ def _confirm(storage: Storage, path: str, token: str) -> None:
         )
 
 
-def _require_conditions(storage: Storage, path: str, own: Lease) -> None:
-    """Raise ConfigError if the store creates the file of our lease a second time."""
+def require_exclusive_create(storage: Storage, path: str, content: bytes) -> None:
+    """Raise ConfigError if the store creates a file again, which exists with this content."""
     with suppress(FileExistsError):
-        storage.create(path, own.encode())
+        storage.create(path, content)
         raise ConfigError(
             f"{storage.root} ignores conditional writes (If-None-Match), so that two runs would "
             "damage each other's tables: update the server, or use another store"

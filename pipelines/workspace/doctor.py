@@ -15,7 +15,7 @@ from tempfile import gettempdir
 
 from nextscale.infra.errors import ConfigError, NextscaleError
 from nextscale.infra.store.storage import Storage
-from nextscale.infra.tables import leases
+from nextscale.infra.tables.leases import require_exclusive_create
 from nextscale.infra.user_errors import explain_errors
 from nextscale.pipelines.recipes.built_in import is_recipe
 from nextscale.pipelines.recipes.locate import workspace_path
@@ -165,10 +165,13 @@ def check_hub() -> str:
 
 def check_store(storage: Storage) -> str:
     """Check that the workspace can be written, and refuses to create a file twice."""
+    name = f".doctor-{uuid.uuid4().hex}"
     storage.check(writable=True)
-    if not storage.is_local:
-        with leases.hold(storage, leases.RUN, uuid.uuid4().hex, lambda _: None):
-            pass
+    storage.create(name, b"")
+    try:
+        require_exclusive_create(storage, name, b"")
+    finally:
+        storage.remove(name)
     return f"{storage.root} is writable, and supports leases"
 
 
@@ -199,6 +202,6 @@ def check_cluster(address: str | None, storage: Storage) -> str:
 def _require_file(storage: Storage, name: str) -> None:
     if not storage.exists(name):
         raise ConfigError(
-            f"the files of {storage.root} are not visible: set "
-            "`workspace` to an s3:// prefix or a shared file system"
+            f"the files of {storage.root} are not visible: set `workspace` to an s3:// prefix or "
+            "a shared file system"
         )
