@@ -12,7 +12,6 @@ from botocore.exceptions import ConnectionError as BrokenConnection
 from botocore.exceptions import HTTPClientError
 from fsspec.asyn import sync_wrapper
 from s3fs import S3FileSystem
-from s3fs.core import _error_wrapper
 
 from nextscale.infra.errors import StoreUnavailableError
 from nextscale.infra.global_settings import S3_WAIT, S3_WAIT_S
@@ -108,10 +107,15 @@ class S3Client(S3FileSystem):
                 return True
         return False
 
-    async def _cat_file_concurrent(self, *args: Any, **kwargs: Any) -> Any:
-        # s3fs 2026.9 reads a broken answer again only if the file is small.
-        read = super()._cat_file_concurrent
-        return await _error_wrapper(read, args=args, kwargs=kwargs, retries=self.retries)
+    async def _cat_file_concurrent(
+        self, bucket: str, key: str, size: int, chunk_bytes: int, **options: Any
+    ) -> bytes:
+        # s3fs 2026.9 repeats and closes a broken answer for a range, but not for its own chunks.
+        starts = [*range(0, size, chunk_bytes)]
+        ends, paths = [*starts[1:], size], [f"{bucket}/{key}"] * len(starts)
+        at_once = options.pop("max_concurrency", None) or self.max_concurrency
+        options |= {"batch_size": at_once, "on_error": "raise"}
+        return b"".join(await self._cat_ranges(paths, starts, ends, **options))
 
     async def _isfile(self, path: str) -> bool:
         # fsspec returns False after any error.
