@@ -1,10 +1,10 @@
 """Runs on a real S3 server that fails, refuses requests, or ignores conditions."""
 
+import gc
 import random
 import subprocess
 import sys
 import time
-from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -15,6 +15,7 @@ from nextscale.infra.tables import leases
 from tests.clusters.runs import Command, contents, count_rows, write_recipe
 from tests.clusters.servers import require_root
 from tests.clusters.store import PASSING
+from tests.lease_race import count_holders
 
 pytestmark = pytest.mark.integration
 
@@ -134,22 +135,12 @@ def test_a_large_file_with_a_broken_answer(behind_proxy, proxy):
     answers = iter(["half body"] * 2)
     proxy.rule = lambda method, _: next(answers, None) if method == "GET" else None
     assert behind_proxy.read("large") == data
+    gc.collect()  # a connection that was left open fails this test, and not a later one
 
 
 def test_leases_exclude_each_other(workspace, monkeypatch):
     monkeypatch.setattr(leases, "POLL_S", 0.05)
-    inside, counts = [], []
-
-    def enter(_):
-        with leases.hold(workspace, "t", "spec", lambda _: None):
-            inside.append(1)
-            time.sleep(0.05)
-            counts.append(len(inside))
-            inside.pop()
-
-    with ThreadPoolExecutor(6) as threads:
-        list(threads.map(enter, range(18)))
-    assert counts == [1] * 18
+    assert count_holders(workspace, num_rounds=3) == [1] * 18
 
 
 def test_a_container_with_the_name_of_its_host_respects_leases(workspace):

@@ -16,6 +16,7 @@ from nextscale.infra.errors import LeaseLostError, StorageError, WorkspaceBusyEr
 from nextscale.infra.store import fence
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import leases
+from tests.lease_race import count_holders
 
 HOLD = """
 import sys
@@ -119,19 +120,7 @@ def test_only_one_of_many_holds_a_lease(storage, monkeypatch, is_abandoned):
             lease = leases.Lease("t", "anna", socket.gethostname(), ended.pid, 0.0)
             lease = replace(lease, namespace=leases.pid_namespace())
         storage.write("leases/t/spec.json", lease.encode())
-    start, inside, counts = threading.Barrier(6), [], []
-
-    def work(_):
-        start.wait()
-        with leases.hold(storage, "t", "spec", lambda _: None):
-            inside.append(1)
-            time.sleep(0.02)
-            counts.append(len(inside))
-            inside.pop()
-
-    with ThreadPoolExecutor(6) as pool:
-        list(pool.map(work, range(6)))
-    assert counts == [1] * 6
+    assert count_holders(storage, num_rounds=1) == [1] * 6
     assert not storage.find("leases")
 
 
