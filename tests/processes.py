@@ -4,6 +4,7 @@ import multiprocessing
 import os
 import socket
 from multiprocessing.connection import wait
+from multiprocessing.util import get_temp_dir
 from pathlib import Path
 from tempfile import NamedTemporaryFile
 
@@ -11,6 +12,7 @@ import torch
 
 if not torch.cuda.is_available():
     os.environ.setdefault("DS_ACCELERATOR", "cpu")  # or DeepSpeed warns that it guesses
+get_temp_dir()  # for the server's socket, before a test selects a folder whose path is too long
 SERVER = multiprocessing.get_context("forkserver")
 # Every optimizer imports the first, and every evaluation of a tokenizer the second.
 SERVER.set_forkserver_preload(["torch._dynamo", "torchmetrics", "deepspeed"])
