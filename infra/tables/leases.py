@@ -192,12 +192,12 @@ def use_workspace(storage: Storage) -> Iterator[Callable[[], None]]:
 
 
 @contextmanager
-def lock_workspace(storage: Storage) -> Iterator[Callable[[], None]]:
+def lock_workspace(storage: Storage) -> Iterator[None]:
     """Be the only process that changes the workspace. Raises WorkspaceBusyError during a run.
 
-    Training runs may continue, because they only read packs. Yields the function of `hold`.
+    Training runs may continue, because they only read packs.
     """
-    with _hold_fenced(storage, REMOVAL, "") as confirm:
+    with _hold_fenced(storage, REMOVAL, ""):
         times = {path: time_s for path, _, time_s in storage.ages(FOLDER) if path.endswith(".json")}
         oldest_s = times.pop(_path(REMOVAL, "")) - 2 * EXPIRY_S  # by the clock of the store
         ended = {}
@@ -214,7 +214,7 @@ def lock_workspace(storage: Storage) -> Iterator[Callable[[], None]]:
             storage.remove(path)
         if not all(lease.has_ended for lease in ended.values()):
             time.sleep(fence.VALID_S)
-        yield confirm
+        yield
 
 
 def _report_removal(lease: Lease) -> None:

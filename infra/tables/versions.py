@@ -53,9 +53,8 @@ def remove_expired(storage: Storage, tables: Iterable[str]) -> None:
     """Remove the versions of these tables that no dataset keeps, unless a run is active."""
     # Datasets may share tables, so the longest time applies.
     days = max(load_keep_days(storage).values(), default=KEEP_DAYS)
-    with suppress(WorkspaceBusyError), leases.lock_workspace(storage) as confirm_lease:
+    with suppress(WorkspaceBusyError), leases.lock_workspace(storage):
         for table in tables:
-            confirm_lease()
             remove_unused(storage, table, days, time.time())
 
 

@@ -1,7 +1,7 @@
 """Remove earlier versions of tables, and unfinished work of killed runs."""
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
@@ -31,9 +31,9 @@ def collect_garbage(place: str, days: float | None = None, dry_run: bool = False
     storage = open_workspace(place)
     days = keep_days(storage, place) if days is None else days
     if dry_run:
-        return [*_collect(storage, days, None)]
-    with leases.lock_workspace(storage) as confirm_lease:
-        return [*_collect(storage, days, confirm_lease)]
+        return [*_collect(storage, days, is_dry_run=True)]
+    with leases.lock_workspace(storage):
+        return [*_collect(storage, days, is_dry_run=False)]
 
 
 def keep_days(storage: Storage, place: str) -> float:
@@ -45,11 +45,8 @@ def keep_days(storage: Storage, place: str) -> float:
     return max(days.values(), default=KEEP_DAYS)
 
 
-def _collect(
-    storage: Storage, days: float, confirm_lease: Callable[[], None] | None
-) -> Iterator[str]:
-    """Yield the sizes of the unused files, and remove them if there is a lease."""
-    is_dry_run = confirm_lease is None
+def _collect(storage: Storage, days: float, is_dry_run: bool) -> Iterator[str]:
+    """Yield the sizes of the unused files, and remove them unless it is a dry run."""
     tables, now_s = catalog.table_paths(storage), time.time()
     unused = {table: list(unused_files(storage, table, days, now_s)) for table in tables}
     unused["media"] = list(unused_media(storage, days, now_s))
@@ -61,9 +58,8 @@ def _collect(
         total += size_bytes
         if files:
             yield f"{table:<30} {len(files):>7,} files  {size_bytes / MEGABYTE:>12,.1f} MB"
-        if confirm_lease is not None:
+        if not is_dry_run:
             for file in files:
-                confirm_lease()  # after a long pause, a run may use the file again
                 storage.remove(file.path)
     verb = "can be removed" if is_dry_run else "removed"
     yield f"{total / MEGABYTE:,.1f} MB {verb}, versions of the last {days:g} days are kept"
