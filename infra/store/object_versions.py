@@ -14,10 +14,14 @@ class Version(NamedTuple):
 
     path: str  # relative to the root of the storage
     id: str
+    size_bytes: int
 
 
-def earlier_versions(storage: Storage) -> Iterator[Version]:
-    """Yield the versions that are not current. Raises PermissionError if they cannot be listed."""
+def earlier_versions(storage: Storage, start: str = "") -> Iterator[Version]:
+    """Yield the versions that are not current, of the files whose paths begin with ``start``.
+
+    Raises PermissionError if they cannot be listed.
+    """
     if not storage.root.startswith("s3://"):
         return
     bucket, prefix = _bucket_and_prefix(storage)
@@ -30,15 +34,23 @@ def earlier_versions(storage: Storage) -> Iterator[Version]:
         if http_status(error) == 501:  # the store does not have versions
             return
         raise
-    position: dict[str, str] = {}
+    query, position = {"Bucket": bucket, "Prefix": prefix + start}, {}
     while True:
-        page = storage.fs.call_s3("list_object_versions", Bucket=bucket, Prefix=prefix, **position)
+        page = storage.fs.call_s3("list_object_versions", **query, **position)
         for entry in page.get("Versions", ()):
             if not entry["IsLatest"]:
-                yield Version(entry["Key"].removeprefix(prefix), entry["VersionId"])
+                yield Version(entry["Key"].removeprefix(prefix), entry["VersionId"], entry["Size"])
         if not page.get("IsTruncated"):
             return
         position = {name: page[f"Next{name}"] for name in ("KeyMarker", "VersionIdMarker")}
+
+
+def read_start(storage: Storage, version: Version, num_bytes: int) -> bytes:
+    """Return the first bytes of a version. Raises PermissionError."""
+    if version.size_bytes == 0:  # S3 refuses all ranges of an empty file
+        return b""
+    path = storage.path(version.path)
+    return bytes(storage.fs.cat_file(path, version_id=version.id, start=0, end=num_bytes))
 
 
 def remove_versions(storage: Storage, versions: Sequence[Version]) -> None:
@@ -47,7 +59,7 @@ def remove_versions(storage: Storage, versions: Sequence[Version]) -> None:
     for start in range(0, len(versions), MAX_DELETED):
         chosen = versions[start : start + MAX_DELETED]
         check_fences(storage.path(chosen[0].path))
-        objects = [{"Key": prefix + path, "VersionId": id_} for path, id_ in chosen]
+        objects = [{"Key": prefix + path, "VersionId": id_} for path, id_, _ in chosen]
         storage.fs.call_s3("delete_objects", Bucket=bucket, Delete={"Objects": objects})
 
 

@@ -16,7 +16,8 @@ from nextscale.infra.store.storage import Storage
 POLICY = "default-src 'none'; img-src data:; style-src 'unsafe-inline'"
 """The Content-Security-Policy for the ``<meta>`` element of every template."""
 
-_GENERATOR = b'<meta name="generator" content="nextscale">'  # at the start of page.html
+GENERATOR = b'<meta name="generator" content="nextscale">'  # at the start of page.html
+START_BYTES = 256  # of a page, which contain it
 _JOINERS = "\u200c\u200d"  # not printable, but part of words and emoji
 
 
@@ -89,8 +90,8 @@ def write_page(path: str, page: str) -> str:
 
 def is_own_page(storage: Storage, name: str) -> bool:
     """Return whether a file was rendered from our templates."""
-    [start] = storage.read_ranges([storage.path(name)], [0], [256])
-    return isinstance(start, bytes) and _GENERATOR in start
+    [start] = storage.read_ranges([storage.path(name)], [0], [START_BYTES])
+    return isinstance(start, bytes) and GENERATOR in start
 
 
 def clean(value: object, limit: int = 200) -> str:

@@ -1,6 +1,7 @@
 """`forget` in a bucket that keeps the earlier versions of its files."""
 
 import io
+from itertools import product
 
 import pyarrow.parquet as pq
 import pytest
@@ -12,10 +13,12 @@ pytestmark = pytest.mark.integration
 
 
 def versions_with_the_sample(bucket):
-    """Read all versions of the workspace's files with another client."""
+    """Read all versions of all files but the sources with another client."""
     name, client, keys = bucket.root.removeprefix("s3://"), Session().create_client("s3"), []
-    for page in client.get_paginator("list_object_versions").paginate(Bucket=name, Prefix="ws/"):
+    for page in client.get_paginator("list_object_versions").paginate(Bucket=name):
         for version in page.get("Versions", ()):
+            if version["Key"].startswith("source/"):
+                continue
             place = {"Key": version["Key"], "VersionId": version["VersionId"]}
             data = client.get_object(Bucket=name, **place)["Body"].read()
             if data.startswith(b"PAR1"):
@@ -29,17 +32,21 @@ def test_earlier_versions_are_removed_or_named(tmp_path, bucket, proxy):
     name, enabled = bucket.root.removeprefix("s3://"), {"Status": "Enabled"}
     bucket.fs.call_s3("put_bucket_versioning", Bucket=name, VersioningConfiguration=enabled)
     write_recipe(tmp_path, bucket, 6)
-    for draft in (b"first", b"second"):
-        bucket.write("ws/notes.txt", draft)
-    for line in ("curate recipe.yaml", "export recipe.yaml", "report recipe.yaml"):
+    elsewhere = f"export recipe.yaml --format folder --output {bucket.path('out')}"
+    for line in ("curate recipe.yaml", "export recipe.yaml", elsewhere, "report recipe.yaml"):
         Command(tmp_path, line).finish()
+    [export] = {*bucket.names("ws/exports")} - {"_elsewhere"}
+    of_the_user = ["ws/notes.txt", "ws/index.html", "ws/exports/notes.txt", "out/train/0.npz"]
+    of_the_user.append(f"ws/exports/{export}/data/latents.npz")
+    for path, draft in product(of_the_user, (b"", b"first", b"second")):
+        bucket.write(path, draft)
     (tmp_path / "ids.txt").write_text("photo0003.jpg\n")
 
     def forget(options=""):
         return Command(tmp_path, f"forget recipe.yaml {options}", **proxy.variables)
 
     proxy.rule = lambda _, path: "AccessDenied" if "?versions" in path else None
-    assert "Allow s3:GetBucketVersioning and s3:List" in forget("--ids ids.txt").finish(2)
+    assert "Allow s3:GetBucketVersioning, s3:List" in forget("--ids ids.txt").finish(2)
 
     requests = [""]
 
@@ -50,10 +57,13 @@ def test_earlier_versions_are_removed_or_named(tmp_path, bucket, proxy):
 
     proxy.rule = refuse_after_the_listing
     assert "earlier versions of files that may contain the samples, such as" in forget().finish(2)
-    assert len(versions_with_the_sample(bucket)) >= 4
+    places = {key.partition("/")[0] for key in versions_with_the_sample(bucket)}
+    assert places == {"ws", "out"}
+    assert any(key.endswith(".html") for key in versions_with_the_sample(bucket))
 
     proxy.rule = lambda *_: None
     forget().finish()
     assert versions_with_the_sample(bucket) == []
-    notes = bucket.fs.call_s3("list_object_versions", Bucket=name, Prefix="ws/notes.txt")
-    assert len(notes["Versions"]) == 2
+    for path in of_the_user:
+        listing = bucket.fs.call_s3("list_object_versions", Bucket=name, Prefix=path)
+        assert len(listing["Versions"]) == 3, path

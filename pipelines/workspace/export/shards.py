@@ -55,6 +55,14 @@ def write_shards(inputs: Inputs, export: Storage, jobs: Sequence[ExportJob]) -> 
     return len(jobs)
 
 
+def is_export_file(path: str) -> bool:
+    """Return whether a path in the folder of an export has one of our names."""
+    is_record = path == MARKER or path.startswith(f"{LISTS}/")
+    return is_record or bool(
+        _SHARD.fullmatch(path) or _SUMMARY.fullmatch(path) or TEMPORARY.search(path)
+    )
+
+
 def files_except(export: Storage, list_names: Collection[str]) -> list[str]:
     """Return our files of the export, except those of the shards with these lists.
 

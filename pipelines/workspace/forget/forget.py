@@ -54,7 +54,7 @@ from nextscale.pipelines.workspace.forget.purge_tables import (
     id_columns,
     purge_table,
 )
-from nextscale.pipelines.workspace.forget.purge_versions import purge_versions
+from nextscale.pipelines.workspace.forget.purge_versions import purge_request, purge_versions
 from nextscale.pipelines.workspace.forget.removal import (
     Removal,
     earlier_removal,
@@ -162,11 +162,10 @@ def _carry_out(recipe: Recipe, removal: Removal, request: Request) -> int:
         replace(removal, remains=frozenset(remains)).save(storage)
         return 1
     exports = [export for export, exists in exports_elsewhere(storage).items() if exists]
-    is_input = _input_test(recipe, request.ids)
-    if num_versions := purge_versions(storage, exports, is_input):
+    if num_versions := purge_versions(storage, exports, _input_test(recipe, request.ids)):
         print(f"removed: {num_versions:,} earlier versions of files that the bucket had kept")
-    storage.remove(forgotten.PENDING)  # which contains the ids, as its last version does
-    purge_versions(storage, (), is_input)
+    storage.remove(forgotten.PENDING)
+    purge_request(storage)
     if verifies:
         print("removed: no file of the workspace contains an id, a key or a hash of the samples")
     else:
