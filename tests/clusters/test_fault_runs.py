@@ -5,11 +5,13 @@ The seed chooses their order, moments, hosts and durations. NEXTSCALE_SEEDS=20 r
 
 import os
 import random
+import threading
 import time
 from pathlib import Path
 
 import pytest
 
+from nextscale.infra.global_settings import S3_WAIT, S3_WAIT_S
 from nextscale.infra.store.storage import Storage
 from tests.clusters.hosts import NAMES, Hosts
 from tests.clusters.runs import HASHES, POOL, Command, contents, write_recipe
@@ -18,7 +20,7 @@ from tests.clusters.store import PASSING, Proxy, new_bucket
 
 pytestmark = pytest.mark.integration
 
-SEEDS = range(int(os.environ.get("NEXTSCALE_SEEDS", "1")))
+SEEDS = range(int(os.environ.get("NEXTSCALE_SEEDS", "2")))
 SETTINGS = {
     "scores": [HASHES, {"name": "heuristics", "operators": ["clarity"], "pool": POOL}],
     "captions": {"operator": {"engine": "given"}, "pool": POOL},
@@ -31,12 +33,13 @@ SETTINGS = {
 class FaultRun:
     """The drivers of a recipe on the host of the head, and the faults that they meet."""
 
-    def __init__(self, seed: int, folder: Path, hosts: Hosts, proxy: Proxy) -> None:
+    def __init__(self, seed: int, folder: Path, hosts: Hosts, proxy: Proxy, num_files: int) -> None:
         self.folder, self.hosts, self.proxy = folder, hosts, proxy
         self.line = f"pack recipe.yaml workspace={{}} --ray {hosts.ray}"
         self.choices, self.errors = random.Random(seed), random.Random(seed)
         self.written: set[str] = set()
         self.is_away, self.drivers = False, []
+        self.last_moment, self.may_finish = num_files * 4 // 5, threading.Event()
         proxy.rule = self.choose_fault
 
     def choose_fault(self, method: str, path: str) -> str | None:
@@ -44,6 +47,8 @@ class FaultRun:
             return "reset"
         if method == "PUT" and "/leases/" not in path:
             self.written.add(path)
+            if len(self.written) > self.last_moment:  # or a long fault could outlast the run
+                self.may_finish.wait(60)
         return self.errors.choice(PASSING) if self.errors.random() < 0.05 else None
 
     def start(self, workspace: Storage) -> None:
@@ -53,7 +58,8 @@ class FaultRun:
         self.start_driver()
 
     def start_driver(self) -> None:
-        variables = self.proxy.variables | {"RAY_AUTH_MODE": "disabled"}
+        # Without the variable, a driver that starts during the outage reports a wrong address.
+        variables = self.proxy.variables | {"RAY_AUTH_MODE": "disabled", S3_WAIT: str(S3_WAIT_S)}
         self.drivers.append(Command(self.folder, self.line, self.hosts.on("n1"), **variables))
 
     def wait_for_files(self, count: int) -> None:
@@ -94,16 +100,17 @@ class FaultRun:
         for _ in killed:
             self.start_driver()
 
-    def inject_faults(self, num_files: int) -> None:
+    def inject_faults(self) -> None:
         """Let each fault happen at a random moment, before the run has written all of its files."""
         faults = [self.outage, self.kill_worker, self.cut_and_heal, self.kill_head]
         faults.append(self.start_driver)
         self.choices.shuffle(faults)
-        moments = sorted(self.choices.sample(range(3, num_files * 4 // 5), len(faults)))
+        moments = sorted(self.choices.sample(range(3, self.last_moment), len(faults)))
         for moment, fault in zip(moments, faults, strict=True):
             self.wait_for_files(moment)
-            print(f"{fault.__name__} after {len(self.written)} of {num_files} files")
+            print(f"{fault.__name__} after {len(self.written)} files")
             fault()
+        self.may_finish.set()
 
 
 @pytest.fixture(scope="module")
@@ -122,9 +129,9 @@ def undisturbed(store, tmp_path_factory):
 def test_faults_do_not_change_a_byte(seed, undisturbed, hosts, workspace):
     folder, expected, num_files = undisturbed
     with Proxy(hosts.gateway) as proxy:
-        run = FaultRun(seed, folder, hosts, proxy)
+        run = FaultRun(seed, folder, hosts, proxy, num_files)
         run.start(workspace)
-        run.inject_faults(num_files)
+        run.inject_faults()
         for driver in run.drivers:
             driver.finish()
     assert expected["packs"]
