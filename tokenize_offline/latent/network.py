@@ -23,7 +23,11 @@ class AutoencoderNetwork:
         name, model = files.config["_class_name"], files.checkpoint.model
         with explain_loading(f"model {model!r}", f"an {name}"):
             network, loaded = getattr(diffusers, name).from_pretrained(
-                files.folder, dtype=torch.float32, use_safetensors=True, output_loading_info=True
+                files.folder,
+                dtype=torch.float32,
+                use_safetensors=True,
+                output_loading_info=True,
+                low_cpu_mem_usage=False,  # the default needs `accelerate`, and warns without it
             )
         if missing := sorted(loaded["missing_keys"]):
             raise ConfigError(f"model {model!r} lacks {missing[0]}: copy or download it again")
