@@ -13,7 +13,7 @@ from tempfile import TemporaryDirectory
 
 import psutil
 
-from tests.clusters.servers import is_listening, require, require_root, unavailable, wait_until
+from tests.clusters.servers import require, require_root, unavailable, wait_until
 
 NAMES = ("n1", "n2", "n3")
 RAY_PORT = 6379
@@ -71,13 +71,18 @@ class Hosts:
         line += f" --object-store-memory={100 << 20} --node-ip-address={self.addresses[host]}"
         variables = {"RAY_TMPDIR": str(self.folder), "RAY_AUTH_MODE": "disabled"}
         variables |= {"RAY_USAGE_STATS_ENABLED": "0", "RAY_worker_niceness": "0"}
-        variables |= {"HOME": str(self.folder / host)}
+        variables |= {"HOME": str(self.folder / host), "PYTHONUNBUFFERED": "1"}
+        num_starts = self.count_starts(host)
         # As a service manager does, because a node ends when the head has declared it dead.
         self.start(
             host, "sh", "-c", f"while :; do {line}; sleep 1; done", hidden=hidden, **variables
         )
-        if host == "n1":
-            wait_until(lambda: is_listening(self.addresses[host], RAY_PORT))
+        if host == "n1":  # its port opens earlier, and closes again if the start takes 30 s
+            wait_until(lambda: self.count_starts(host) > num_starts)
+
+    def count_starts(self, host: str) -> int:
+        log = self.folder / f"{host}.log"
+        return log.read_text().count("Ray runtime started") if log.exists() else 0
 
     def cut(self, host: str) -> None:
         """Drop all packets of a host, without closing its connections."""
