@@ -12,7 +12,7 @@ import os
 import re
 import tempfile
 import uuid
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cached_property
@@ -254,6 +254,19 @@ class Storage:
             if http_status(error) in (409, 412):
                 raise FileExistsError(target) from None
             raise
+
+    def rewrite(self, relative: str, data: bytes, confirm: Callable[[], None]) -> None:
+        """Replace a small file, unless ``confirm`` raises. Raises OSError if it changes meanwhile.
+
+        Only S3 notices such a change (``If-Match``), where requests may be repeated for minutes.
+        """
+        if not self.root.startswith("s3://"):
+            confirm()
+            self.write(relative, data)
+            return
+        version = self.fs.info(self.path(relative))["ETag"]
+        confirm()
+        self.fs.pipe_file(self._fenced_path(relative), data, IfMatch=version)
 
     def read_json(self, relative: str) -> Any:
         # With a length, S3's client does not request the size of the file first.

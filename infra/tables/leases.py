@@ -120,8 +120,8 @@ def hold(
         while not is_over.wait(BEAT_S):
             number += 1
             with suppress(*client_errors(storage.root)):  # the next one may succeed
-                confirm()
-                storage.write(path, replace(own, beat=number, progress=progress()).encode())
+                content = replace(own, beat=number, progress=progress()).encode()
+                storage.rewrite(path, content, confirm)
 
     def release() -> None:
         is_over.set()

@@ -13,7 +13,7 @@ from nextscale.infra.store.s3 import S3Client
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import leases
 from tests.clusters.runs import Command, contents, count_rows, write_recipe
-from tests.clusters.servers import require_root
+from tests.clusters.servers import require_root, wait_until
 from tests.clusters.store import PASSING
 from tests.lease_race import count_holders
 
@@ -141,6 +141,27 @@ def test_a_large_file_with_a_broken_answer(behind_proxy, proxy):
 def test_leases_exclude_each_other(workspace, monkeypatch):
     monkeypatch.setattr(leases, "POLL_S", 0.05)
     assert count_holders(workspace, num_rounds=3) == [1] * 18
+
+
+@pytest.mark.parametrize("has_new_owner", [False, True])
+def test_a_delayed_beat_does_not_restore_a_lease(
+    bucket, behind_proxy, proxy, monkeypatch, has_new_owner
+):
+    monkeypatch.setattr(leases, "BEAT_S", 0.05)
+    successor = leases.Lease("t", "other", "host", 1, 0.0).encode()
+    with leases.hold(behind_proxy, "t", "spec", pytest.fail):
+        [(path, *_)] = bucket.find("leases")
+        first = bucket.read(path)
+        wait_until(lambda: bucket.read(path) != first)
+        proxy.rule = lambda method, _: "SlowDown" if method == "PUT" else None
+        wait_until(lambda: proxy.counts["SlowDown"])
+        bucket.remove(path)
+        if has_new_owner:
+            bucket.create(path, successor)
+        delayed = []
+        proxy.rule = lambda method, _: delayed.append(method)
+        wait_until(lambda: "PUT" in delayed and delayed[-1] != "PUT")
+        assert [bucket.read(path) for path, *_ in bucket.find()] == [successor] * has_new_owner
 
 
 def test_a_container_with_the_name_of_its_host_respects_leases(workspace):
