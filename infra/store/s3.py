@@ -4,6 +4,7 @@ import os
 import posixpath
 import random
 import time
+from collections import deque
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from typing import Any
@@ -31,6 +32,7 @@ NUM_NEIGHBOURS = 20  # files that show whether the store refuses a single file o
 # Endpoints, shared by all clients of this process
 _answering: set[str] = set()
 _given_up: set[str] = set()
+_recent_reads: deque[tuple[str, str]] = deque(maxlen=100)  # bucket and key
 _jitter = random.SystemRandom()  # does not change the state of the program's generator
 
 
@@ -40,8 +42,6 @@ class S3Client(S3FileSystem):
     The hooks of s3fs would change all clients of the program. `botocore` counts attempts instead of
     seconds, and repeats only 100 requests at the same time (AWS_RETRY_MODE=standard).
     """
-
-    _last_read: tuple[str, str] | None = None  # bucket and key
 
     async def get_s3(self, bucket: str | None = None) -> Any:
         client = await super().get_s3(bucket)
@@ -80,7 +80,7 @@ class S3Client(S3FileSystem):
                 ) from None
             raise
         if method == "get_object":
-            self._last_read = kwargs["Bucket"], kwargs["Key"]
+            _recent_reads.append((kwargs["Bucket"], kwargs["Key"]))
         # The status is 200 even if nothing was deleted, and s3fs 2026.9 ignores these errors.
         if method == "delete_objects" and answer.get("Errors"):
             refused = answer["Errors"][0]
@@ -91,18 +91,16 @@ class S3Client(S3FileSystem):
     async def _reads_neighbour(self, bucket: str, key: str) -> bool:
         """Return False if the store also refuses the similar files next to a refused one."""
         prefix, suffix = key.removesuffix(posixpath.basename(key)), posixpath.splitext(key)[1]
-        try:
+        near: list[str] = []
+        with suppress(PermissionError):  # without this right, S3 also refuses missing files
             options = {"Prefix": prefix, "Delimiter": "/", "MaxKeys": NUM_NEIGHBOURS}
             listing = await self._request("list_objects_v2", Bucket=bucket, **options)
-            keys = (entry["Key"] for entry in listing.get("Contents", ()) if entry["Size"])
-            others = [(bucket, other) for other in keys if other != key and other.endswith(suffix)]
-            if not others:
-                return True
-        except PermissionError:  # without this right, S3 also refuses files that do not exist
-            others = [self._last_read] if self._last_read else []
-        for place, other in others:
+            near = [e["Key"] for e in listing.get("Contents", ()) if e["Size"] and e["Key"] != key]
+        # Not any recent file, because the workspace may be readable while the source is not.
+        recent = [k for b, k in [*_recent_reads] if b == bucket and k.endswith(suffix) and k != key]
+        for other in [k for k in near if k.endswith(suffix)] or [*recent[-1:], *near]:
             with suppress(PermissionError, FileNotFoundError):
-                answer = await self._request("get_object", Bucket=place, Key=other)
+                answer = await self._request("get_object", Bucket=bucket, Key=other)
                 answer["Body"].close()
                 return True
         return False

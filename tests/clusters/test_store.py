@@ -4,6 +4,7 @@ import gc
 import random
 import subprocess
 import sys
+import threading
 import time
 
 import pytest
@@ -14,7 +15,7 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import leases
 from tests.clusters.runs import Command, contents, count_rows, write_recipe
 from tests.clusters.servers import require_root, wait_until
-from tests.clusters.store import PASSING
+from tests.clusters.store import PASSING, new_bucket
 from tests.lease_race import count_holders
 
 pytestmark = pytest.mark.integration
@@ -90,6 +91,33 @@ def test_refusals_stop_the_run_instead_of_its_rows(curate, proxy, workspace, suf
     proxy.rule = lambda *_: None
     curate().finish()
     assert count_rows(workspace) == (12, 0)
+
+
+def test_a_source_that_refuses_everything_next_to_a_readable_workspace(curate, proxy, bucket):
+    workspace, is_scoring = new_bucket(), threading.Event()
+
+    def rule(_, path):
+        if "/leases/scores-" in path:
+            is_scoring.set()
+        is_source = path.startswith(bucket.root.removeprefix("s3:/"))
+        return "AccessDenied" if is_scoring.is_set() and is_source else None
+
+    proxy.rule = rule
+    assert "and the files next to it" in curate(f"workspace={workspace.root}").finish(2)
+    proxy.rule = lambda *_: None
+    curate(f"workspace={workspace.root}").finish()
+    assert count_rows(workspace) == (12, 0)
+
+
+def test_a_refused_file_without_neighbours(behind_proxy, proxy):
+    for path in ("all/rows.jsonl", "1/photo.jpg", "2/photo.jpg"):
+        behind_proxy.write(path, b"1")
+    behind_proxy.read("1/photo.jpg")
+    proxy.rule = lambda _, path: "AccessDenied" if path.endswith(("jsonl", "2/photo.jpg")) else None
+    with pytest.raises(StoreUnavailableError):
+        behind_proxy.read("all/rows.jsonl")
+    with pytest.raises(PermissionError):  # only its row fails
+        behind_proxy.read("2/photo.jpg")
 
 
 def test_ten_refusals_are_not_noticed(curate, proxy, workspace):
