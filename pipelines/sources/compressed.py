@@ -20,6 +20,7 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any, BinaryIO, cast
 
+from nextscale.infra.errors import StorageError
 from nextscale.infra.store.storage import Storage, version_of
 
 if sys.version_info >= (3, 14):
@@ -82,6 +83,9 @@ def _as_damage(error: Exception) -> ArchiveError:
     """Return the error of a library as ours. Raises faults of the store again."""
     if isinstance(error, ArchiveError):
         return error
+    for cause in (error, error.__context__):  # zipfile replaces any OSError by BadZipFile
+        if isinstance(cause, StorageError | PermissionError):
+            raise cause from None
     if isinstance(error, ConnectionError | TimeoutError) or getattr(error, "errno", None):
         raise error
     # A checksum covers a whole file, and is only known at its end.

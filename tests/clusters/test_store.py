@@ -1,11 +1,13 @@
 """Runs on a real S3 server that fails, refuses requests, or ignores conditions."""
 
 import gc
+import gzip
 import random
 import subprocess
 import sys
 import threading
 import time
+import zipfile
 
 import pytest
 
@@ -13,6 +15,7 @@ from nextscale.infra.errors import StoreUnavailableError
 from nextscale.infra.store.s3 import S3Client
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import leases
+from nextscale.pipelines.sources.compressed import SourceStorage
 from tests.clusters.runs import Command, contents, count_rows, write_recipe
 from tests.clusters.servers import require_root, wait_until
 from tests.clusters.store import PASSING, new_bucket
@@ -118,6 +121,23 @@ def test_a_refused_file_without_neighbours(behind_proxy, proxy):
         behind_proxy.read("all/rows.jsonl")
     with pytest.raises(PermissionError):  # only its row fails
         behind_proxy.read("2/photo.jpg")
+
+
+@pytest.mark.parametrize(
+    ("code", "error"), [("ExpiredToken", StoreUnavailableError), ("AccessDenied", PermissionError)]
+)
+def test_a_refused_archive_is_not_damaged(behind_proxy, proxy, code, error):
+    with behind_proxy.writing("a.zip") as file, zipfile.ZipFile(file, "w") as archive:
+        archive.writestr("a.txt", "text")
+    behind_proxy.write("a.jsonl.gz", gzip.compress(b"{}"))
+    behind_proxy.write("README", b"a readable neighbour")
+    source = SourceStorage(behind_proxy.root)
+    vars(source)["fs"] = behind_proxy.fs
+    proxy.rule = lambda m, path: code if m == "GET" and path.endswith((".zip", ".gz")) else None
+    with pytest.raises(error):
+        source.members("a.zip")
+    with pytest.raises(error):
+        source.read("a.jsonl.gz")
 
 
 def test_ten_refusals_are_not_noticed(curate, proxy, workspace):
