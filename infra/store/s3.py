@@ -16,6 +16,7 @@ from s3fs import S3FileSystem
 
 from nextscale.infra.errors import StoreUnavailableError
 from nextscale.infra.global_settings import S3_WAIT, S3_WAIT_S
+from nextscale.infra.store.storage import outage_listeners
 
 # For an address that has never answered, which is probably wrong, and for cleanup after an outage
 SHORT_WAIT_S = 2.0
@@ -165,5 +166,7 @@ def _delay_s(
             f"the store at {endpoint.host} has failed for {wait_s:g} s ({reason}): check it and "
             "AWS_ENDPOINT_URL, and run the same command again"
         )
+    for notify in outage_listeners:
+        notify()
     delay_s = min(FIRST_DELAY_S * 3.0 ** min(attempts - 1, 10), MAX_DELAY_S)
     return delay_s * _jitter.uniform(0.5, 1.0)

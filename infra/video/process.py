@@ -18,6 +18,7 @@ from multiprocessing.connection import Connection, Pipe
 from typing import Any, Self, TypeVar
 
 from nextscale.infra.image.pixels import DecodeError
+from nextscale.infra.store.storage import outage_listeners
 
 R = TypeVar("R")
 
@@ -25,6 +26,7 @@ ADDRESS_SPACE = 6 << 30  # bytes; limit of the child, enforced by the kernel
 MAX_RESIDENT = 1 << 30  # bytes; a child that has used more is replaced before the next call
 START_S = 120.0  # the child imports numpy, OpenCV and pyarrow, possibly from a cold disk
 _PR_SET_PDEATHSIG = 1
+_WAITING = "waiting for the store"
 _MAIN = (
     "import sys; from nextscale.infra.video.process import serve; serve(*map(int, sys.argv[1:]))"
 )
@@ -64,10 +66,8 @@ class VideoProcess:
             is_done = False
             try:
                 connection.send((function, args))
-                if not connection.poll(limit_s):
-                    raise DecodeError("timeout", f"not finished within {limit_s:g} s")
                 result: R
-                result, error, max_resident = connection.recv()
+                result, error, max_resident = _receive(connection, limit_s)
                 is_done = max_resident <= MAX_RESIDENT
             except (EOFError, ConnectionError):
                 raise DecodeError("decoder_crashed", _exit_reason(child.wait())) from None
@@ -119,6 +119,14 @@ def worker_process() -> VideoProcess:
     return VideoProcess()
 
 
+def _receive(connection: Connection, limit_s: float) -> Any:
+    """Return the answer of the child. Its time starts again whenever it waits for a store."""
+    while connection.poll(limit_s):
+        if (answer := connection.recv()) != _WAITING:
+            return answer
+    raise DecodeError("timeout", f"not finished within {limit_s:g} s")
+
+
 def _kill(child: subprocess.Popen[bytes], connection: Connection) -> None:
     child.kill()
     child.wait()
@@ -140,6 +148,7 @@ def serve(parent: int, descriptor: int) -> None:
     resource.setrlimit(resource.RLIMIT_AS, (ADDRESS_SPACE, ADDRESS_SPACE))
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     connection = Connection(descriptor)
+    outage_listeners.append(lambda: connection.send(_WAITING))
     connection.send(None)
     while True:
         try:

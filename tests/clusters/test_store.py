@@ -15,6 +15,7 @@ from nextscale.infra.errors import StoreUnavailableError
 from nextscale.infra.store.s3 import S3Client
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import leases
+from nextscale.infra.video.process import VideoProcess
 from nextscale.pipelines.sources.compressed import SourceStorage
 from tests.clusters.runs import Command, contents, count_rows, write_recipe
 from tests.clusters.servers import require_root, wait_until
@@ -57,6 +58,17 @@ def test_duckdb_waits_for_an_outage_of_55_s(curate, proxy, workspace):
     curate().finish()
     assert proxy.counts["SlowDown"] > 10
     assert count_rows(workspace) == (12, 0)
+
+
+def test_an_outage_does_not_count_as_time_of_a_decoder(bucket, proxy, monkeypatch):
+    bucket.write("clip.mp4", b"frames")
+    monkeypatch.setenv("AWS_ENDPOINT_URL", proxy.variables["AWS_ENDPOINT_URL"])
+    with VideoProcess() as process:
+        process.call(bucket.read, "clip.mp4")  # imports the client
+        end_s = time.monotonic() + 12
+        proxy.rule = lambda *_: "SlowDown" if time.monotonic() < end_s else None
+        assert process.call(bucket.read, "clip.mp4", limit_s=10) == b"frames"
+    assert proxy.counts["SlowDown"]
 
 
 def test_a_store_that_stays_away(curate, proxy, workspace):
