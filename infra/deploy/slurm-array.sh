@@ -41,7 +41,8 @@ run_head() {
   mv "$head/new" "$head/address"
   trap : TERM # Slurm ends a task when this shell ends, but the command must release its leases
   "$bin/nextscale" "$@" --ray "$address" || status=$?
-  if [ "$status" != 130 ]; then # after an interruption, another task resumes the run
+  # After an interruption, or if this head was silent, another task resumes the run.
+  if [ "$status" != 130 ] && [ ! -e "$head/ended" ]; then
     scancel --state PENDING "$SLURM_ARRAY_JOB_ID"
     rm -rf "$cluster"
   fi
