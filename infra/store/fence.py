@@ -7,8 +7,8 @@ Stores cannot check another file during a write, so a pause between the two step
 
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
-from dataclasses import dataclass, field
+from contextlib import AbstractContextManager, contextmanager
+from dataclasses import dataclass, field, replace
 from typing import Any, TypeVar
 
 from nextscale.infra.errors import LeaseLostError
@@ -47,6 +47,11 @@ def fenced(fences: Sequence[Fence]) -> Iterator[None]:
     finally:
         for fence in fences:
             _fences.remove(fence)
+
+
+def fenced_too(root: str) -> AbstractContextManager[None]:
+    """Let the current fences also protect another folder, while the block runs."""
+    return fenced([replace(fence, root=root) for fence in current_fences()])
 
 
 def call_fenced(fences: Sequence[Fence], work: Callable[..., T], *arguments: Any) -> T:

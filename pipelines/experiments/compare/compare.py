@@ -16,6 +16,7 @@ from typing import Any
 
 from nextscale.infra.config import Overrides
 from nextscale.infra.errors import ConfigError, NextscaleError
+from nextscale.infra.store.fence import call_fenced, current_fences
 from nextscale.infra.tables.accounting import USES
 from nextscale.infra.user_errors import explain_errors
 from nextscale.pipelines.engine.progress import MAX_SILENCE_S, Progress, clock
@@ -57,8 +58,8 @@ class _Workers:
     def submit(self, work: Callable[..., Any], *arguments: Any) -> Any:
         import ray
 
-        task = ray.remote(work).options(num_cpus=self.num_cpus, num_gpus=self.num_gpus)
-        return task.remote(*arguments)
+        task = ray.remote(call_fenced).options(num_cpus=self.num_cpus, num_gpus=self.num_gpus)
+        return task.remote(current_fences(), work, *arguments)
 
     def used(self, seconds: float) -> dict[str, float]:
         """Return what trainings of this total duration reserve."""

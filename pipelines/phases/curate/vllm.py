@@ -23,6 +23,7 @@ import pyarrow.compute as pc
 import ray
 
 from nextscale.infra.schema import make_schema
+from nextscale.infra.store.fence import call_fenced, current_fences
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.accounting import USED
 from nextscale.operators.vlm.caption import Caption
@@ -70,7 +71,7 @@ def fetch_answers(
     and ``key``, or with ``__inference_error__``, which fails the sample. ``workers`` processes
     prepare questions. Needs a Ray session. Raises ConfigError when the budget is used.
     """
-    job = make_job(storage, phase, retry)
+    job, fences = make_job(storage, phase, retry), current_fences()
     outdated = [
         part for part in range(phase.num_parts) if retry is not None or job.current(part) is None
     ]
@@ -91,7 +92,9 @@ def fetch_answers(
             concurrency=min(workers, len(tasks)),
         )
         answers = processor(questions).map_batches(
-            keep_answers, fn_args=(storage,), batch_size=None, batch_format="pyarrow"
+            lambda batch: call_fenced(fences, keep_answers, batch, storage),
+            batch_size=None,
+            batch_format="pyarrow",
         )
         for row in answers.iter_rows():
             kept, failed = kept + row["kept"], failed + row["failed"]

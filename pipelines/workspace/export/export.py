@@ -13,6 +13,7 @@ from nextscale.infra.errors import ConfigError, ConfirmationError
 from nextscale.infra.schema import digest
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import scan
+from nextscale.infra.store.fence import fenced_too
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten, leases
 from nextscale.infra.tables.names import Tables
@@ -118,7 +119,7 @@ def export_dataset(
     export = Storage(os.fspath(output or storage.path(folder)))
     _check_output(recipe, export)
     listings = _check_dataset(recipe, name)
-    with leases.use_workspace(storage):
+    with leases.use_workspace(storage), fenced_too(export.root):
         forgotten.require_finished(storage)
         inputs, jobs = _plan(recipe, settings, listings, export)
         list_names = [job.list_name for job in jobs]

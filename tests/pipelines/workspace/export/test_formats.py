@@ -21,6 +21,7 @@ import nextscale
 from nextscale.infra.errors import ConfigError, ConfirmationError, StorageError
 from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.commands.cli import main
+from nextscale.pipelines.workspace.export.examples import read_examples
 from nextscale.pipelines.workspace.export.export import export_dataset
 from tests.scenes import query
 
@@ -353,6 +354,18 @@ def test_forget_reaches_and_names_folders_of_the_user(images, capsys):
     assert main(["curate", "a.yaml"]) == 0
     export_dataset(images, "folder", output="out")
     assert texts_by_source("out/train").keys() == CAPTIONS.keys() - {"one"}
+
+
+def test_an_export_that_has_lost_its_lease_writes_no_sample(images, monkeypatch):
+    def remove_leases(*arguments):
+        images.storage.remove("leases")
+        return read_examples(*arguments)
+
+    monkeypatch.setattr("nextscale.infra.store.fence.VALID_S", 0.0)
+    monkeypatch.setattr("nextscale.pipelines.workspace.export.shards.read_examples", remove_leases)
+    with pytest.raises(StorageError, match="has lost its lease"):
+        export_dataset(images, "folder", output="out")
+    assert {path.name for path in Path("out").rglob("*.*")} == {"_export.json"}
 
 
 def test_an_output_never_replaces_other_files(images, curate):
