@@ -45,6 +45,10 @@ def test_earlier_versions_are_removed_or_named(tmp_path, bucket, proxy):
     def forget(options=""):
         return Command(tmp_path, f"forget recipe.yaml {options}", **proxy.variables)
 
+    answers = iter(["ExpiredToken"])
+    proxy.rule = lambda _, path: next(answers, None) if "/out/" in path else None
+    assert "cannot look at the export in" in forget("--ids ids.txt").finish(2)
+
     proxy.rule = lambda _, path: "AccessDenied" if "?versions" in path else None
     assert "Allow s3:GetBucketVersioning, s3:List" in forget("--ids ids.txt").finish(2)
 

@@ -10,13 +10,12 @@ The hash covers everything that the shard is made from, so only changed shards a
 import math
 import re
 from collections.abc import Collection, Iterator, Sequence
-from contextlib import suppress
 
 import pyarrow as pa
 
-from nextscale.infra.errors import ConfigError
+from nextscale.infra.errors import ConfigError, StorageError
 from nextscale.infra.schema import digest
-from nextscale.infra.store.storage import TEMPORARY, Storage
+from nextscale.infra.store.storage import TEMPORARY, Storage, client_errors
 from nextscale.pipelines.engine.id_search import Ids, find_rows
 from nextscale.pipelines.sources.formats.folder import IMAGES
 from nextscale.pipelines.workspace.export.examples import ExportJob, Inputs, read_examples
@@ -101,13 +100,20 @@ def remember_export(storage: Storage, export: Storage) -> None:
 
 
 def exports_elsewhere(storage: Storage) -> dict[Storage, bool]:
-    """Return the folders of the user's choice with exports, and whether these can be read now."""
-    notes = (storage.read_json(f"{_ELSEWHERE}/{name}") for name in storage.names(_ELSEWHERE))
-    exports = dict.fromkeys((Storage(note["path"]) for note in notes), False)
-    for export in exports:
-        with suppress(ConfigError):
-            export.check()
+    """Return the folders of the user's choice with exports, and whether these still exist.
+
+    Raises StorageError if a store does not tell, because its export may still contain samples.
+    """
+    exports = {}
+    for note in (f"{_ELSEWHERE}/{name}" for name in storage.names(_ELSEWHERE)):
+        export = Storage(storage.read_json(note)["path"])
+        try:
             exports[export] = export.exists(MARKER)
+        except (ConfigError, *client_errors(export.root)) as error:
+            raise StorageError(
+                f"cannot look at the export in {export.root} ({error}). If it does not exist any "
+                f"more, delete {storage.path(note)}"
+            ) from None
     return exports
 
 
