@@ -37,7 +37,8 @@ def test_earlier_versions_are_removed_or_named(tmp_path, bucket, proxy):
         Command(tmp_path, line).finish()
     [export] = {*bucket.names("ws/exports")} - {"_elsewhere"}
     of_the_user = ["ws/notes.txt", "ws/index.html", "ws/exports/notes.txt", "out/train/0.npz"]
-    of_the_user.append(f"ws/exports/{export}/data/latents.npz")
+    of_the_user += [f"ws/exports/{export}/data/latents.npz", "ws/exports/mine/README.md"]
+    of_the_user += ["ws/leases/contract.pdf", "ws/site/_index.json", "ws/b/samples/a/_table.json"]
     for path, draft in product(of_the_user, (b"", b"first", b"second")):
         bucket.write(path, draft)
     (tmp_path / "ids.txt").write_text("photo0003.jpg\n")

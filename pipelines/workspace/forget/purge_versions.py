@@ -3,6 +3,7 @@
 They are not searched, because nextscale never reads them: `keep_versions_days` has its own files.
 """
 
+import re
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 
@@ -17,11 +18,18 @@ from nextscale.infra.store.object_versions import (
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.current_files import is_current_file
 from nextscale.infra.tables.forgotten import PENDING
-from nextscale.infra.tables.own_files import is_own_file
+from nextscale.infra.tables.names import Tables
+from nextscale.infra.tables.own_files import SUMMARIES, is_own_file
+from nextscale.operators.vlm.stored_answers import ANSWERS
 from nextscale.pipelines.pages.html import GENERATOR, START_BYTES
+from nextscale.pipelines.reports.search import index
+from nextscale.pipelines.workspace.export.formats import WRITERS
 from nextscale.pipelines.workspace.export.shards import EXPORTS, is_export_file
 
 NUM_NAMED = 3  # versions in a message
+_FOLDERS = {*Tables, "media", ANSWERS, SUMMARIES, index.FOLDER}
+_IN_EXPORT = re.compile(rf"{EXPORTS}/[^/]+-(?:{'|'.join(WRITERS)})/(.+)")
+_LEASE = re.compile(rf"{LEASES}/[^/]+/([0-9a-f]{{12}}|lease)\.json")  # a run leaves thousands
 
 
 def purge_versions(
@@ -48,11 +56,13 @@ def purge_request(storage: Storage) -> None:
 def _is_written_by_us(storage: Storage, version: Version) -> bool:
     path = version.path
     folder, _, below = path.partition("/")
-    if folder == EXPORTS:
-        return is_export_file(below.partition("/")[2])
+    if folder in _FOLDERS:
+        return is_own_file(path) or is_current_file(path)
+    if in_export := _IN_EXPORT.fullmatch(path):
+        return is_export_file(in_export[1])
     if not below and path.endswith(".html"):
         return GENERATOR in read_start(storage, version, START_BYTES)
-    return path == PENDING or folder == LEASES or is_own_file(path) or is_current_file(path)
+    return path == PENDING or bool(_LEASE.fullmatch(path))
 
 
 def _purge(storage: Storage, is_wanted: Callable[[Version], bool], start: str = "") -> int:
