@@ -67,7 +67,7 @@ NOT_REACHED = (
     "checkpoints, training images and prompts in the folders tensorboard/, wandb/ and samples/ of "
     "a training or uploaded to Weights & Biases, the weights of learned scores until the next "
     "`curate`, pages outside of the workspace, copies of exports, the caches that trainers "
-    "have made from exports, and backups, snapshots and replicas of the store"
+    "have made from exports, and backups, snapshots, replicas and incomplete uploads of the store"
 )
 
 
