@@ -34,15 +34,15 @@ def earlier_versions(storage: Storage, start: str = "") -> Iterator[Version]:
         if http_status(error) == 501:  # the store does not have versions
             return
         raise
-    query, position = {"Bucket": bucket, "Prefix": prefix + start}, {}
+    query = {"Bucket": bucket, "Prefix": prefix + start}
     while True:
-        page = storage.fs.call_s3("list_object_versions", **query, **position)
+        page = storage.fs.call_s3("list_object_versions", **query)
         for entry in page.get("Versions", ()):
             if not entry["IsLatest"]:
                 yield Version(entry["Key"].removeprefix(prefix), entry["VersionId"], entry["Size"])
         if not page.get("IsTruncated"):
             return
-        position = {name: page[f"Next{name}"] for name in ("KeyMarker", "VersionIdMarker")}
+        query |= {name: page[f"Next{name}"] for name in ("KeyMarker", "VersionIdMarker")}
 
 
 def read_start(storage: Storage, version: Version, num_bytes: int) -> bytes:

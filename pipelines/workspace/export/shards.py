@@ -107,9 +107,10 @@ def exports_elsewhere(storage: Storage) -> dict[Storage, bool]:
     exports = {}
     for note in (f"{_ELSEWHERE}/{name}" for name in storage.names(_ELSEWHERE)):
         export = Storage(storage.read_json(note)["path"])
+        errors = (ConfigError, *client_errors(export.root))
         try:
             exports[export] = export.exists(MARKER)
-        except (ConfigError, *client_errors(export.root)) as error:
+        except errors as error:
             raise StorageError(
                 f"cannot look at the export in {export.root} ({error}). If it does not exist any "
                 f"more, delete {storage.path(note)}"
