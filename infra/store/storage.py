@@ -322,8 +322,13 @@ class Storage:
 
     def remove(self, relative: str) -> None:
         """Remove a file or a folder with its contents, if it exists."""
-        if self.exists(relative):
+        if not self.exists(relative):
+            return
+        try:
             self.fs.rm(self._fenced_path(relative), recursive=True)
+        except FileNotFoundError:  # another run was faster
+            if self.exists(relative):
+                raise
 
     def remove_unfinished(self, relative: str) -> None:
         """Remove the temporary files of killed writers from a folder."""

@@ -284,3 +284,13 @@ def test_links_are_followed_once(tmp_path: Path) -> None:
     assert sizes["broken"] == 0
     assert len(sizes) < 10
     assert "pipe" not in sizes
+
+
+def test_two_runs_check_a_workspace_at_the_same_time(storage, monkeypatch):
+    def let_the_other_remove(path):
+        if storage.fs.exists(path):
+            storage.fs.rm_file(path)
+
+    monkeypatch.setattr("nextscale.infra.store.storage.check_fences", let_the_other_remove)
+    storage.check(writable=True)
+    assert not storage.find()
