@@ -16,7 +16,7 @@ from s3fs import S3FileSystem
 
 from nextscale.infra.errors import StoreUnavailableError
 from nextscale.infra.global_settings import S3_WAIT, S3_WAIT_S
-from nextscale.infra.store.storage import outage_listeners
+from nextscale.infra.store.outages import outage_listeners
 
 # For an address that has never answered, which is probably wrong, and for cleanup after an outage
 SHORT_WAIT_S = 2.0

@@ -46,9 +46,6 @@ FILE_ERRORS = (FileNotFoundError, IsADirectoryError, NotADirectoryError, Permiss
 # What the clients of S3, Google, Azure, Hugging Face and others know about a file's version.
 _VERSIONS = ("ETag", "etag", "blob_id", "mtime", "last_modified", "created")
 
-outage_listeners: list[Callable[[], None]] = []
-"""Called whenever this process repeats a request to S3, so that time limits can wait."""
-
 
 @dataclass(frozen=True)
 class Storage:

@@ -18,7 +18,7 @@ from multiprocessing.connection import Connection, Pipe
 from typing import Any, Self, TypeVar
 
 from nextscale.infra.image.pixels import DecodeError
-from nextscale.infra.store.storage import outage_listeners
+from nextscale.infra.store.outages import outage_listeners
 
 R = TypeVar("R")
 
