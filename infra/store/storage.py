@@ -266,7 +266,12 @@ class Storage:
             return
         version = self.fs.info(self.path(relative))["ETag"]
         confirm()
-        self.fs.pipe_file(self._fenced_path(relative), data, IfMatch=version)
+        try:
+            self.fs.pipe_file(self._fenced_path(relative), data, IfMatch=version)
+        except OSError as error:
+            if http_status(error) != 501:  # the store lacks this condition
+                raise
+            self.write(relative, data)
 
     def read_json(self, relative: str) -> Any:
         # With a length, S3's client does not request the size of the file first.

@@ -25,6 +25,7 @@ from tests.clusters.servers import free_ports, is_listening, require, wait_until
 
 KEY, SECRET, REGION = "testing", "testing-secret", "us-east-1"
 STATUS = {"SlowDown": 503, "InternalError": 500, "AccessDenied": 403, "ExpiredToken": 400}
+STATUS["NotImplemented"] = 501
 # A reset comes before the server sees the request, and a lost answer after it.
 PASSING = ("SlowDown", "InternalError", "reset", "lost answer", "half body")
 

@@ -224,6 +224,14 @@ def test_a_delayed_beat_does_not_restore_a_lease(
         assert [bucket.read(path) for path, *_ in bucket.find()] == [successor] * has_new_owner
 
 
+def test_a_store_without_if_match_still_gets_beats(behind_proxy, proxy):
+    behind_proxy.write("lease", b"1")
+    answers = iter(["NotImplemented"])
+    proxy.rule = lambda method, _: next(answers, None) if method == "PUT" else None
+    behind_proxy.rewrite("lease", b"2", lambda: None)
+    assert behind_proxy.read("lease") == b"2"
+
+
 def test_a_container_with_the_name_of_its_host_respects_leases(workspace):
     require_root()
     code = "import sys; from nextscale.pipelines.commands.cli import main; sys.exit(main())"
