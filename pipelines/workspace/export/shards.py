@@ -107,7 +107,7 @@ def exports_elsewhere(storage: Storage) -> dict[Storage, bool]:
     exports = {}
     for note in (f"{_ELSEWHERE}/{name}" for name in storage.names(_ELSEWHERE)):
         export = Storage(storage.read_json(note)["path"])
-        errors = (ConfigError, *client_errors(export.root))
+        errors: tuple[type[Exception], ...] = (ConfigError, *client_errors(export.root))
         try:
             exports[export] = export.exists(MARKER)
         except errors as error:
