@@ -16,6 +16,7 @@ import time
 from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import fields
+from functools import partial
 from typing import Any
 
 import pyarrow as pa
@@ -23,7 +24,7 @@ import pyarrow.compute as pc
 import ray
 
 from nextscale.infra.schema import make_schema
-from nextscale.infra.store.fence import call_fenced, current_fences
+from nextscale.infra.store.fence import call_fenced
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.accounting import USED
 from nextscale.operators.vlm.caption import Caption
@@ -71,7 +72,7 @@ def fetch_answers(
     and ``key``, or with ``__inference_error__``, which fails the sample. ``workers`` processes
     prepare questions. Needs a Ray session. Raises ConfigError when the budget is used.
     """
-    job, fences = make_job(storage, phase, retry), current_fences()
+    job = make_job(storage, phase, retry)
     outdated = [
         part for part in range(phase.num_parts) if retry is not None or job.current(part) is None
     ]
@@ -92,7 +93,8 @@ def fetch_answers(
             concurrency=min(workers, len(tasks)),
         )
         answers = processor(questions).map_batches(
-            lambda batch: call_fenced(fences, keep_answers, batch, storage),
+            partial(call_fenced, job.fences, keep_answers),
+            fn_args=(storage,),
             batch_size=None,
             batch_format="pyarrow",
         )
