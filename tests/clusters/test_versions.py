@@ -62,9 +62,10 @@ def test_earlier_versions_are_removed_or_named(tmp_path, bucket, proxy):
 
     proxy.rule = refuse_after_the_listing
     assert "earlier versions of files that may contain the samples, such as" in forget().finish(2)
-    places = {key.partition("/")[0] for key in versions_with_the_sample(bucket)}
-    assert places == {"ws", "out"}
-    assert any(key.endswith(".html") for key in versions_with_the_sample(bucket))
+    kept = versions_with_the_sample(bucket)
+    assert len(kept) >= 4
+    assert {key.partition("/")[0] for key in kept} == {"ws", "out"}
+    assert any(key.endswith(".html") for key in kept)
 
     proxy.rule = lambda *_: None
     forget().finish()
