@@ -30,6 +30,9 @@ def unit_and_meaning(field: pa.Field) -> tuple[str, str]:
 ERROR_TYPE = pa.struct([("stage", pa.string()), ("type", pa.string()), ("message", pa.string())])
 ERROR = column("error", ERROR_TYPE, "", "why the row failed; null if it did not")
 
+REPEATED_KEY = "repeated_key"
+"""The type of error of a row whose value in the ``key_column`` belongs to another row."""
+
 REJECTIONS = (
     "too_small_for_level",
     "too_elongated",
@@ -69,6 +72,9 @@ FRAME_TYPE = pa.struct(
 ALL_IMAGES = pa.field("all_images", pa.list_(FRAME_TYPE))
 """The decoded images that the document of a clip, pair or page may contain. Not stored."""
 
+PREVIOUS = "previous"
+"""The column with the outdated version of a row, or null, in phases that ask for it. Not stored."""
+
 WORKSPACE = "workspace:"
 """Start of a sample's `uri` if its file is in the workspace, because it was downloaded."""
 
@@ -78,9 +84,12 @@ PAIR_FILE = pa.struct(
 )
 
 SAMPLES = make_schema(
-    column("sample_id", pa.string(), "", "blake2b-128 of (source, key) as hex; unique"),
+    column("sample_id", pa.string(), "", "blake2b-128 of (source, key, occurrence); unique"),
     column("source", pa.string(), "", "name of the source in the recipe"),
-    column("key", pa.string(), "", "path in the source, and the position in a file"),
+    column("key", pa.string(), "", "value of `key_column`, or else path, URL or hash of the media"),
+    column("occurrence", pa.int64(), "", "separates rows with an equal key; null for the first"),
+    column("table_row", pa.string(), "", "current place in a table: `file#row`, or `file#byte`"),
+    column("content_hash", pa.string(), "", "SHA-256 of the media, if a table contains them"),
     column(
         "uri",
         pa.string(),
@@ -352,9 +361,9 @@ def digest(*parts: str) -> str:
     return h.hexdigest()
 
 
-def sample_id(source: str, key: str) -> str:
-    """Return the id of a sample, which only depends on the source's name and the key."""
-    return digest(source, key)
+def sample_id(source: str, key: str, occurrence: int = 0) -> str:
+    """Return the id of a sample. ``occurrence`` separates the rows of a source with one key."""
+    return digest(source, key, str(occurrence)) if occurrence else digest(source, key)
 
 
 TASKS = ("t2i", "i2t", "edit", "subject", "interleaved", "conversation", "text")

@@ -12,8 +12,8 @@ from nextscale.infra.tables.records import TableRecord
 KINDS = "samples scores decisions frames captions caption_decisions documents tokens".split()
 """The kinds of tables that the view reads."""
 COLUMNS = frozenset(
-    "dataset sample_id source key status reason location caption failed_rules topic copies "
-    "failed_stage failed_type failed_message num_kept doc_id num_tokens".split()
+    "dataset sample_id source key status reason location table_row caption failed_rules topic "
+    "copies failed_stage failed_type failed_message num_kept doc_id num_tokens".split()
 )
 """The columns besides the scores. A score with one of these names becomes ``score_<name>``."""
 NOT_SCORES = ("embedding", "embeddings", "miniature", "minhash")
@@ -86,7 +86,8 @@ def _source_sql(
                 scores.setdefault(alias.lower(), f", g{number}.{quote(name)} AS {quote(alias)}")
     return (
         f"SELECT s.sample_id, s.source, s.key, {_location_sql(storage, samples)} AS location,\n"
-        f"  s.caption, coalesce({', '.join(errors)}) AS error{''.join(scores.values())}\n"
+        f"  s.table_row, s.caption, coalesce({', '.join(errors)}) AS error"
+        f"{''.join(scores.values())}\n"
         f"FROM {scan(storage, samples, absolute)} AS s{joins}"
     )
 
@@ -181,11 +182,11 @@ def _dataset_sql(
         f"  CASE WHEN {is_rejection(failure)} THEN 'rejected'\n"
         f"    WHEN {failure} IS NOT NULL THEN 'failed' ELSE {status} END AS status,\n"
         f"  coalesce({reason}, {failure}.stage || ':' || {failure}.type) AS reason, s.location,\n"
-        f"  {caption} AS caption,\n"
+        f"  s.table_row, {caption} AS caption,\n"
         f"  {rules} AS failed_rules, d.topic, {copies} AS copies,\n"
         f"  {failure}.stage AS failed_stage, {failure}.type AS failed_type,\n"
         f"  {', '.join([f'{failure}.message AS failed_message', *columns])},\n"
-        "  s.* EXCLUDE (sample_id, source, key, location, caption, error)\n"
+        "  s.* EXCLUDE (sample_id, source, key, location, table_row, caption, error)\n"
         f"FROM {scan(storage, decisions, absolute)} AS d JOIN ({scored}) AS s USING (sample_id)"
     ) + "".join(f"\nLEFT JOIN {rows} AS {name} USING (sample_id)" for name, rows in joins.items())
 

@@ -20,17 +20,19 @@ def part_file(origin: str, digest: str) -> str:
     return f"{PARTS}/{origin.replace('/', '-')}-{digest[:12]}.parquet"
 
 
-def encode_part(table: pa.Table, schema: pa.Schema, key: str, name: str = "a part") -> bytes:
+def encode_part(
+    table: pa.Table, schema: pa.Schema, key: str, name: str = "a part", *, is_unique: bool = True
+) -> bytes:
     """Return a table as a Parquet file in canonical form: equal rows give equal bytes.
 
-    Rows are sorted by ``key``. Raises AssertionError if ``key`` is not unique.
+    Rows are sorted by ``key``. Raises AssertionError if a key repeats, although it ``is_unique``.
     """
     bare = pa.schema([field.remove_metadata() for field in schema])
     table = table.select(bare.names).cast(bare).replace_schema_metadata(None)
     table = table.take(pc.sort_indices(table[key])).combine_chunks()
     ids = table[key]
     repeated = pc.any(pc.equal(ids.slice(1), ids.slice(0, max(len(ids) - 1, 0)))).as_py()
-    assert not repeated, f"{name}: {key} is not unique"
+    assert not (is_unique and repeated), f"{name}: {key} is not unique"
     return encode(table)
 
 

@@ -371,7 +371,9 @@ class Storage:
         """Write a table as it is."""
         self.write(relative, encode(table))
 
-    def write_part(self, relative: str, table: pa.Table, schema: pa.Schema, key: str) -> str:
+    def write_part(
+        self, relative: str, table: pa.Table, schema: pa.Schema, key: str, *, is_unique: bool = True
+    ) -> str:
         """Write a table in canonical form. Returns the digest of the file (see `encode_part`).
 
         If it has media, also write its other columns to a file of their own: in the first file, a
@@ -380,7 +382,7 @@ class Storage:
         if has_media(schema):
             others = pa.schema([field for field in schema if not has_media(pa.schema([field]))])
             self.write(without_media(relative), encode_part(table, others, key, relative))
-        data = encode_part(table, schema, key, relative)
+        data = encode_part(table, schema, key, relative, is_unique=is_unique)
         self.write(relative, data)
         return content_digest(data)
 

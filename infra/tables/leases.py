@@ -28,6 +28,7 @@ from nextscale.infra.schema import digest
 from nextscale.infra.store import fence
 from nextscale.infra.store.storage import Storage, client_errors
 from nextscale.infra.tables.names import Tables
+from nextscale.infra.tables.record_format import check_workspace_format
 
 logger = logging.getLogger(__name__)
 
@@ -172,6 +173,7 @@ def require_exclusive_create(storage: Storage, path: str, content: bytes) -> Non
 @contextmanager
 def _hold_fenced(storage: Storage, table: str, row_spec: str) -> Iterator[Callable[[], None]]:
     """Hold a lease without which this process and its workers cannot change the workspace."""
+    check_workspace_format(storage)
     with hold(storage, table, row_spec, _report_removal) as confirm:
         own = fence.Fence(storage.root, _path(table, row_spec), uuid.uuid4().hex, confirm)
         with fence.fenced([own]):

@@ -24,20 +24,18 @@ from importlib import metadata
 from pathlib import Path
 from typing import Any
 
-from nextscale.infra.errors import ConfigError
 from nextscale.infra.plugins import is_built_in, source_of
 from nextscale.infra.recipe_paths import as_written
 from nextscale.infra.schema import digest
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.accounting import current_account
 from nextscale.infra.tables.leases import user_name
+from nextscale.infra.tables.record_format import FORMAT, check_record_format
 
 LIBRARIES = (
     "numpy pyarrow ray duckdb pillow opencv-python-headless torch torchvision open-clip-torch "
     "transformers faiss-cpu rapidocr onnxruntime tiktoken py3langid"
 ).split()
-FORMAT = 1
-"""Of records. Increase it if earlier code would misread them, but not for a new optional field."""
 
 
 @dataclass(frozen=True)
@@ -150,12 +148,7 @@ def _read_record(storage: Storage, path: str) -> TableRecord | None:
         raw = storage.read_json(path)
     except FileNotFoundError:
         return None
-    if raw.get("format", FORMAT) != FORMAT:
-        # Treating it as missing would compute the table again, and replace it.
-        raise ConfigError(
-            f"{storage.path(path)} has the format {raw['format']}, but this version of nextscale "
-            f"reads format {FORMAT}: install the version that has written it"
-        )
+    check_record_format(storage, raw)  # Treating it as missing would replace the table.
     parts = tuple(_from_json(Part, part) for part in raw["parts"])
     return _from_json(TableRecord, raw | {"parts": parts})
 

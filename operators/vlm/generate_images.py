@@ -16,6 +16,7 @@ from nextscale.operators.web.download_images import (
     LOCATION,
     DownloadImages,
     move_samples,
+    previous_rows,
     write_images,
 )
 
@@ -48,11 +49,17 @@ class GenerateImages(Endpoint):
 
     def __call__(self, batch: pa.Table) -> pa.Table:
         errors = batch["error"].to_pylist()
+        previous = previous_rows(batch)
         requests = {}
+        downloads = {}
         for row, caption in enumerate(batch["caption"].to_pylist()):
-            if errors[row] is None and (caption or "").strip():
+            if errors[row] is not None:
+                continue
+            if previous[row].get("downloads") and previous[row]["caption"] == caption:
+                [downloads[row]] = previous[row]["downloads"]
+            elif (caption or "").strip():
                 requests[str(row)] = {"prompt": caption, "model": self.model, "size": self.size}
-            elif errors[row] is None:
+            else:
                 errors[row] = _failure("no_caption", "the row has no text from which to generate")
         started_s = time.time()
         images: dict[int, bytes] = {}
@@ -63,10 +70,10 @@ class GenerateImages(Endpoint):
                 images[int(key)] = result
         USED["generated_images"] += len(images)
         written = write_images(self.workspace, images.values()) if images else []
-        places = dict(zip(images, written, strict=True))
         facts = {"status": "ok", "unix_s": started_s, "url": f"{self.base_url} {self.model}"}
-        results = [[places[row] | facts] if row in places else [] for row in range(len(batch))]
-        batch = move_samples(batch, places)
+        downloads |= {row: place | facts for row, place in zip(images, written, strict=True)}
+        results = [[downloads[row]] if row in downloads else [] for row in range(len(batch))]
+        batch = move_samples(batch, downloads)
         return append_results(batch, self.writes, {"downloads": results}, errors)
 
     async def _generate(self, client: "AsyncOpenAI", request: Mapping[str, Any]) -> bytes:

@@ -51,12 +51,13 @@ class StoredAnswers:
 
     storage: Storage
     folder: str
-    estimate: str = ""  # the folder with the answers of estimates, if any
+    # These folders are only read: those of estimates, and of parts that samples have moved from.
+    other_folders: tuple[str, ...] = ()
 
     @cached_property
     def _known(self) -> list[pa.Table]:
         """The rows of all files, which are read once, and those that `add` has written since."""
-        folders = filter(None, (self.folder, self.estimate))
+        folders = (self.folder, *self.other_folders)
         return [StoredAnswers(self.storage, folder).read()[1] for folder in folders]
 
     def find(self, sample_ids: Iterable[str]) -> dict[tuple[str, str], Answer]:
@@ -85,8 +86,10 @@ class StoredAnswers:
     def read(self) -> tuple[list[str], pa.Table]:
         """Return the names of all files, and their rows."""
         while True:
-            names = self.storage.names(self.folder)
-            paths = [f"{self.folder}/{name}" for name in names]
+            # A part that was divided into slices has a subfolder for each.
+            files = self.storage.find(self.folder)
+            paths = [path for path, _, _ in files if path.endswith(".parquet")]
+            names = [path.removeprefix(f"{self.folder}/") for path in paths]
             try:
                 tables = [self.storage.read_table(path, STORED.names) for path in paths]
             except FileNotFoundError:  # another process has merged them

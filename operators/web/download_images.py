@@ -15,7 +15,7 @@ from typing import Any, ClassVar
 import pyarrow as pa
 
 from nextscale.infra.event_loop import run_coroutine
-from nextscale.infra.schema import WORKSPACE, column
+from nextscale.infra.schema import PREVIOUS, WORKSPACE, column
 from nextscale.infra.store.storage import Storage, content_digest
 from nextscale.operators.columns import append_results
 from nextscale.operators.image.blocklist import Blocklist, Matcher, listed_error
@@ -86,10 +86,8 @@ class DownloadImages(HttpOptions):
                 errors, batch["uri"], pairs, batch["bytes"], strict=True
             )
         ]
-        urls = {name for row in names for name in row if is_url(name)}
-        downloads = run_coroutine(self._download(urls, matcher)) if urls else {}
+        results = self._download_missing(names, previous_rows(batch), matcher)
         places = {}
-        results = [[downloads[name] for name in row if name in downloads] for row in names]
         for i, (row, page) in enumerate(zip(results, batch["bytes"], strict=True)):
             failed = [image for image in row if image["status"] != "ok"]
             if listed := [image["message"] for image in failed if image["status"] == BLOCKED]:
@@ -109,6 +107,17 @@ class DownloadImages(HttpOptions):
         index = batch.column_names.index("files")
         batch = batch.set_column(index, "files", pa.array(pairs, batch["files"].type))
         return append_results(batch, self.writes, {"downloads": results}, errors)
+
+    def _download_missing(
+        self, names: list[list[str]], previous: list[dict[str, Any]], matcher: Matcher | None
+    ) -> list[list[dict[str, Any]]]:
+        """Return the `DOWNLOAD` of each URL of each row. A row keeps those that it already has."""
+        urls = [list(filter(is_url, row)) for row in names]
+        known = [{image["url"]: image for image in row.get("downloads") or ()} for row in previous]
+        rows = list(zip(urls, known, strict=True))
+        missing = {url for wanted, stored in rows for url in wanted if url not in stored}
+        new = run_coroutine(self._download(missing, matcher)) if missing else {}
+        return [[stored.get(url) or new[url] for url in wanted] for wanted, stored in rows]
 
     async def _download(
         self, urls: Iterable[str], matcher: Matcher | None
@@ -141,6 +150,13 @@ class DownloadImages(HttpOptions):
         if images:
             write()
         return downloads
+
+
+def previous_rows(batch: pa.Table) -> list[dict[str, Any]]:
+    """Return the values that each row had in the previous version of the samples, if any."""
+    if PREVIOUS not in batch.column_names:
+        return [{} for _ in range(len(batch))]
+    return batch[PREVIOUS].to_pylist()
 
 
 def write_images(workspace: str, images: Collection[bytes]) -> list[dict[str, Any]]:

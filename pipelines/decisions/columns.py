@@ -17,7 +17,7 @@ from nextscale.pipelines.decisions.values import parse, walk
 from nextscale.pipelines.engine.phase_spec import is_transient
 from nextscale.pipelines.sources.parts import DatasetPart
 
-SAMPLE_COLUMNS = ("sample_id", "source", "key", "caption", "metadata")
+SAMPLE_COLUMNS = ("sample_id", "source", "key", "table_row", "caption", "metadata")
 EMBEDDING = "embedding"  # large, and of a type that DuckDB cannot read from Arrow
 NOT_FOR_RULES = ("sample_id", "error", EMBEDDING, "embeddings")
 GROUP_COUNTS = ("group_size", "group_captions")

@@ -23,6 +23,7 @@ from nextscale.infra.store.part_files import PARTS
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
 from nextscale.infra.tables.accounting import Prices, current_account, take_used
+from nextscale.infra.tables.moves import moves_of, with_moves
 from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.pipelines.engine import workers
 from nextscale.pipelines.engine.bottleneck import advise, busy_shares
@@ -94,6 +95,10 @@ def run_phase(
         if (storage, path) not in costs.files:
             costs.add_amounts(storage.read_json(path))
     record = TableRecord(phase.table, fingerprint, phase.row_spec, phase.key, parts, phase.metadata)
+    if phase.assign_ids is not None:
+        record = phase.assign_ids(storage, record, stored(storage, phase))
+    else:
+        record = with_moves(record, moves_of(*phase.inputs))
     spec = {"operators": phase.operators, **phase.spec}
     work = {
         "pool": _size_again(job, sized).resources,

@@ -78,6 +78,11 @@ class PhaseSpec:
     metadata: dict[str, Any] = field(default_factory=dict)  # stored with the table
     # Called with the storage before work starts, but not if the table is up to date.
     prepare: Callable[[Storage, "PhaseSpec", Retry | None], None] | None = None
+    # If it is set, the workers may write equal ids. It receives the new and the previous version
+    # before the table is saved, and returns the new one with unique ids.
+    assign_ids: Callable[[Storage, TableRecord, TableRecord | None], TableRecord] | None = None
+    # If it is set, operators find the outdated version of each row in the column `PREVIOUS`.
+    reads_previous: bool = False
 
     @cached_property
     def row_spec(self) -> str:

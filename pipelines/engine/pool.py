@@ -12,7 +12,7 @@ import pyarrow.compute as pc
 
 from nextscale.infra.config import check_range
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.schema import REJECTIONS
+from nextscale.infra.schema import REJECTIONS, REPEATED_KEY
 from nextscale.infra.store.storage import Storage, client_errors
 from nextscale.infra.tables.accounting import USES, current_account
 
@@ -61,9 +61,10 @@ class Retry:
         return f"{self.stage or '*'}:{self.type or '*'}"
 
     def mask(self, errors: pa.ChunkedArray) -> pa.ChunkedArray:
-        """Return which rows have such an error. Rejections are final and never match."""
+        """Return which rows have such an error. Rejections and repeated keys are final."""
         types = pc.struct_field(errors, "type")
-        matches = pc.and_(pc.is_valid(errors), pc.invert(pc.is_in(types, pa.array(REJECTIONS))))
+        is_final = pc.is_in(types, pa.array([*REJECTIONS, REPEATED_KEY]))
+        matches = pc.and_(pc.is_valid(errors), pc.invert(is_final))
         if self.stage is not None:
             matches = pc.and_(matches, pc.equal(pc.struct_field(errors, "stage"), self.stage))
         if self.type is not None:

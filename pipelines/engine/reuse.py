@@ -18,6 +18,7 @@ from nextscale.infra.schema import ERROR_TYPE, digest
 from nextscale.infra.store.fence import Fence, current_fences
 from nextscale.infra.store.part_files import PARTS, part_file
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.moves import Moves, earlier_origins, moves_of
 from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.operators.vlm.stored_answers import ANSWERS, ESTIMATE, StoredAnswers
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
@@ -67,6 +68,12 @@ class Job:
                 numbers[name].append(number)
         return dict(numbers)
 
+    @cached_property
+    def _new_moves(self) -> list[Moves]:
+        """The moves of samples between parts since the previous version was computed."""
+        followed = {entry["id"] for entry in moves_of(self.previous)} if self.previous else set()
+        return [entry for entry in moves_of(*self.phase.inputs) if entry["id"] not in followed]
+
     def old_parts(self, number: int) -> list[int]:
         """Return the previous parts that may contain rows of a part."""
         origin = self.phase.input.part(number).origin
@@ -74,7 +81,9 @@ class Job:
         if layout not in self._old_parts:  # compacted: rows may come from any part of the source
             return self._old_parts.get(source, [])
         # A part of a source that has grown may be divided into more slices than before.
-        return self._old_parts.get(origin) or self._old_parts.get(source_part, [])
+        own = self._old_parts.get(origin) or self._old_parts.get(source_part, [])
+        others = earlier_origins(self._new_moves, source_part)
+        return own + [old for other in others for old in self._old_parts.get(other, [])]
 
     def current(self, number: int) -> Part | None:
         """Return the previous part if its specification and its inputs are unchanged."""
@@ -117,11 +126,16 @@ class Job:
 
     def answers(self, number: int) -> StoredAnswers:
         """Return the answers of vision-language models about a part's samples."""
-        return self.answers_of(self.phase.input.part(number).origin)
+        origin = self.phase.input.part(number).origin
+        source_part, _, _ = _groups(origin)
+        # All moves count, because a sample may have been rejected when it moved.
+        earlier = earlier_origins(moves_of(*self.phase.inputs), source_part)
+        others = tuple(map(self.answers_folder, (*earlier, ESTIMATE)))
+        return StoredAnswers(self.storage, self.answers_folder(origin), others)
 
-    def answers_of(self, origin: str) -> StoredAnswers:
-        folder = f"{ANSWERS}/{self.phase.table}"
-        return StoredAnswers(self.storage, f"{folder}/{origin}", f"{folder}/{ESTIMATE}")
+    def answers_folder(self, origin: str) -> str:
+        """Return the folder with the stored answers about the samples of a part."""
+        return f"{ANSWERS}/{self.phase.table}/{origin}"
 
     def split(self, number: int) -> Split:
         """Return what to compute and what to reuse for a part."""
@@ -222,6 +236,13 @@ class Job:
                 )
             )
         return pa.concat_tables(tables)
+
+    def read_previous(self, old: pa.Table) -> pa.ChunkedArray:
+        """Return a struct with the values of each row of `Split.old`, which may all be null."""
+        key = self.phase.key
+        rows = self.read_old(old.filter(pc.is_valid(old[key])))
+        order = pc.index_in(old[key], rows[key].combine_chunks())
+        return rows.select(self.phase.schema.names).take(order).to_struct_array()
 
     def keep(self, number: int) -> Part:
         """Return the record of a part whose previous file is kept."""

@@ -87,6 +87,12 @@ def _number(data: bytes) -> int:
     return int.from_bytes(hashlib.blake2b(data, digest_size=8).digest(), "little")
 
 
+def part_version(file_digest: str, rows: pa.Table) -> str:
+    """Return the version of a part, given the digest of its file and the digests of its rows."""
+    # What a row refers to may change without its values, such as the file of a sample.
+    return digest(file_digest, *map(str, rows[CONTENT_DIGEST].to_pylist()))
+
+
 def path_of(part: str) -> str:
     """Return the path of the digests of a part's rows."""
     return f"{part.removesuffix('.parquet')}.rows"

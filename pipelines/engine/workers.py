@@ -21,13 +21,12 @@ import pyarrow.compute as pc
 
 from nextscale.infra.errors import PluginError, WorkerError
 from nextscale.infra.networks.memory import is_out_of_memory, limit_batch_rows, max_batch_rows
-from nextscale.infra.schema import ERROR_TYPE, digest
+from nextscale.infra.schema import ERROR_TYPE, PREVIOUS
 from nextscale.infra.store.part_files import encode_part
 from nextscale.infra.tables.accounting import USED, USES, take_used
 from nextscale.infra.tables.records import Part
 from nextscale.operators.operator import Operator, apply, asks_model
 from nextscale.operators.vlm.stored_answers import (
-    ESTIMATE,
     StoredAnswers,
     merge_answers,
     use_answers,
@@ -41,6 +40,7 @@ from nextscale.pipelines.engine.row_inputs import (
     INPUT_DIGEST,
     ROW_INPUTS,
     content_digests,
+    part_version,
     path_of,
     read_row_inputs,
     write_row_inputs,
@@ -220,7 +220,8 @@ class UnitWorker:
         job, part = self.job, unit["part"]
         if unit["is_only"]:
             return pickle.dumps(_write_part(job, part, self._split(part), [rows]))
-        data = encode_part(rows, pa.schema([*job.phase.schema, *ROW_INPUTS]), job.phase.key)
+        schema = pa.schema([*job.phase.schema, *ROW_INPUTS])
+        data = encode_part(rows, schema, job.phase.key, is_unique=job.phase.assign_ids is None)
         job.storage.write(job.unit_path(part, unit["start"]), data)
         return None
 
@@ -262,6 +263,8 @@ class UnitWorker:
         )
         old = split.old.take(rows[OLD])
         is_equal = pc.fill_null(pc.equal(old[CONTENT_DIGEST], read), False)
+        if self.job.phase.reads_previous:
+            loaded = loaded.append_column(PREVIOUS, self.job.read_previous(old))
         if not pc.any(is_equal).as_py():
             return [], loaded
         # The file is newer, but its content is the same.
@@ -468,7 +471,8 @@ def _write_part(job: Job, part: int, split: Split, computed: list[pa.Table]) -> 
     if len(split.old) or not tables:
         tables.append(job.read_old(split.old.filter(split.reused)))
     table = pa.concat_tables(tables).sort_by(phase.key)
-    content = storage.write_part(path, table, phase.schema, phase.key)
+    is_unique = phase.assign_ids is None
+    content = storage.write_part(path, table, phase.schema, phase.key, is_unique=is_unique)
     if any(map(asks_model, phase.operators)):
         _merge_answers(job, part, split, table[phase.key])
     num_recovered = 0
@@ -476,8 +480,7 @@ def _write_part(job: Job, part: int, split: Split, computed: list[pa.Table]) -> 
         failed = table.filter(pc.is_valid(table["error"]))[phase.key].combine_chunks()
         num_recovered = pc.sum(pc.invert(pc.is_in(split.retried, failed))).as_py()
     metadata = {
-        # What a row refers to may change without its values, such as the file of a sample.
-        "version": digest(content, *map(str, table[CONTENT_DIGEST].to_pylist())),
+        "version": part_version(content, table),
         "num_failed": str(_num_failed(table)),
         "num_retried": str(len(split.retried)),
         "num_recovered": str(num_recovered),
@@ -489,10 +492,11 @@ def _write_part(job: Job, part: int, split: Split, computed: list[pa.Table]) -> 
 def _merge_answers(job: Job, part: int, split: Split, ids: pa.ChunkedArray) -> None:
     """Merge the stored answers about a part. Those about rows of other parts are copied."""
     own = job.answers(part)
-    old = pc.unique(split.old["part"].filter(split.reused)).to_pylist()
+    is_in_part = pc.is_in(split.old[job.phase.key], ids.combine_chunks())
+    old = pc.unique(split.old["part"].filter(is_in_part)).to_pylist()
     origins = {job.previous.parts[number].origin for number in old if job.previous}
-    others = [answers for o in sorted(origins) if (answers := job.answers_of(o)) != own]
-    others.append(job.answers_of(ESTIMATE))
+    folders = dict.fromkeys([*map(job.answers_folder, sorted(origins)), *own.other_folders])
+    others = [StoredAnswers(job.storage, folder) for folder in folders if folder != own.folder]
     merge_answers(own, others, ids)
 
 

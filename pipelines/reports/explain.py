@@ -87,11 +87,11 @@ def _match_samples(
     scans = [scan(storage, r) for r in records if Tables.SAMPLES.includes(r.table) and r.parts]
     if not scans:
         raise ConfigError(f"{storage.path()} does not contain any samples: check --workspace")
-    samples = " UNION ALL ".join(f"SELECT sample_id, key FROM {table_scan}" for table_scan in scans)
+    samples = " UNION ALL ".join(f"SELECT sample_id, key, table_row FROM {rows}" for rows in scans)
     return con.execute(
         f"SELECT sample_id, key FROM ({samples}) WHERE starts_with(sample_id, $text) "
         "OR ends_with('/' || key, '/' || $text) OR ends_with($text, '/' || key) "
-        "QUALIFY rank() OVER (ORDER BY key = $text DESC) = 1 "
+        "OR table_row = $text QUALIFY rank() OVER (ORDER BY key = $text DESC) = 1 "
         f"ORDER BY sample_id LIMIT {MAX_MATCHES + 1}",
         {"text": sample},
     ).fetchall()

@@ -29,6 +29,7 @@ CHECKED_SAMPLES = 1_000
 READ_SAMPLES = 8  # that are read at once, until one is readable
 NOTED_SAMPLES = 64  # in which unknown fields are searched
 _EXPLAINED = (
+    "no_key",
     "no_text",
     "has_images",
     "unsupported",

@@ -37,11 +37,13 @@ from nextscale.pipelines.sources.formats.file_types import (
     table_suffix,
 )
 from nextscale.pipelines.sources.formats.video_rows import clip_key
+from nextscale.pipelines.sources.keys import identify_by_column
 from nextscale.pipelines.sources.media_files import video_versions, zip_problem
+from nextscale.pipelines.sources.occurrences import assign_ids
 from nextscale.pipelines.sources.pairs import pairs
 from nextscale.pipelines.sources.pairs.pair_images import locate_images
 from nextscale.pipelines.sources.selection import select_files, warn_once
-from nextscale.pipelines.sources.source import Entry, File, Source, listing_paths, sample_row
+from nextscale.pipelines.sources.source import Entry, File, Row, Source, listing_paths, sample_row
 
 logger = logging.getLogger(__name__)
 # Files with less data share a part, because each part has a fixed cost.
@@ -99,6 +101,7 @@ class IndexInput:
     listings: tuple[str, ...] = ()  # path of each part's files in the workspace
     layout: int = 0  # how often the files were divided into parts again
     archives: TableRecord | None = None  # tars that contain the images of pairs
+    reads_cells: bool = True  # Without it, the caller must `identify` the rows that it uses.
     columns: tuple[str, ...] = tuple(SAMPLES.names)
 
     @property
@@ -131,8 +134,8 @@ class IndexInput:
         tables = [_table([], rows)]
         # Millions of rows as dicts would need ten times the memory of a table.
         while some := list(itertools.islice(samples, INDEX_ROWS)):
-            if self.source.kind == "pairs":
-                locate_images(storage, self.source, self.archives, [row for row, _ in some])
+            if self.reads_cells:
+                self.identify(storage, [row for row, _ in some])
             tables.append(_table(some, rows))
         table = forgotten.drop(storage, pa.concat_tables(tables))
         if not self.source.medium.is_streamed:
@@ -143,6 +146,12 @@ class IndexInput:
         known = video_versions(self.source.storage, table.filter(is_known))
         versions = pc.replace_with_mask(versions, is_known, known)
         return table.set_column(table.column_names.index(FILE_VERSION), FILE_VERSION, versions)
+
+    def identify(self, storage: Storage, rows: list[Row]) -> None:
+        """Complete the keys and the locations of samples, which may read media in tables."""
+        self.source.medium.identify(self.source, rows)
+        if self.source.kind == "pairs":
+            locate_images(storage, self.source, self.archives, rows)
 
 
 def files_table(entries: Iterable[Entry]) -> pa.Table:
@@ -202,7 +211,10 @@ def index_files(source: Source, entries: pa.Table) -> Iterator[dict[str, Any]]:
                 yield sample_row(source, f"{uri}#broken", uri, error=zip_problem(source, uri))
             else:
                 file = entries.slice(number, 1)
-                yield from FORMATS[source.kind].index(source, source.storage, file)
+                for row in FORMATS[source.kind].index(source, source.storage, file):
+                    if source.key_column:
+                        identify_by_column(source, row)
+                    yield row
 
 
 def _table(samples: list[tuple[dict[str, Any], int]], files: pa.Table) -> pa.Table:
@@ -249,6 +261,7 @@ def index_phase(
     unit_rows = 4096 if source.kind == "folder" else files_per_unit(entries)
     if source.is_remote and source.kind != "folder":  # each file waits for several requests
         unit_rows = min(unit_rows, math.ceil(len(entries) / MIN_REMOTE_UNITS) or 1)
+    may_repeat_keys = source.may_repeat_keys and not Tables.ARCHIVES.includes(table)
     return Phase(
         table=table,
         key="sample_id",
@@ -262,11 +275,13 @@ def index_phase(
         metadata={
             "path": source.storage.root,
             "kind": source.kind,
+            "key_column": source.key_column,
             "files": listings,
             "num_files": len(entries),
             "layout": layout,
         },
         prepare=partial(_write_listings, source, listings, parts),
+        assign_ids=partial(assign_ids, key_column=source.key_column) if may_repeat_keys else None,
     )
 
 

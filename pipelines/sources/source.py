@@ -96,12 +96,12 @@ class Source:
     conversation is a chat with images (see `formats.messages`). All other columns are metadata.
     """
 
-    version: ClassVar[int] = 6  # of the results of the built-in readers
+    version: ClassVar[int] = 7  # of the results of the built-in readers
 
     name: str  # part of every sample's id
     kind: str  # folder, webdataset, parquet, jsonl, csv, pairs, or the import path of a class
     # A folder, a file, a pattern such as data/*.tar, or a list; local or a URL such as s3://bucket.
-    # Ids depend on the names of the files below the folder that contains all of them.
+    # The key of a file is its path below the folder that contains all of them.
     path: FilePath | tuple[FilePath, ...] = ""
     exclude: tuple[str, ...] = ()  # patterns of files and folders that are not read
     split: Literal["train", "all"] = "train"  # all: also read files for validation and tests
@@ -110,6 +110,9 @@ class Source:
     # Default: text for jsonl, video for csv, else image.
     media: str | None = None
     options: dict[str, Any] = field(default_factory=dict, hash=False)  # parameters of a class
+    # A column of tables, or a field in the JSON of tars, that identifies each sample even if its
+    # media are replaced. By default, the URL, path or content of the media identifies it.
+    key_column: str = ""
     image_column: str = "image"  # Parquet: a file or its URI; tars: NAME in 1.NAME.jpg; "": none
     caption_column: str = "caption"  # tars: NAME in 1.NAME.txt; optional, unless renamed
     # Whether each line of the text file of an image is a caption. auto: unless they look like
@@ -150,6 +153,11 @@ class Source:
             raise ConfigError("part_rows and part_files must be at least 1")
         if self.media is None:
             object.__setattr__(self, "media", KINDS.get(self.kind, DEFAULT_MEDIA))
+        if self.key_column and (self.is_custom or self.kind == "folder"):
+            raise ConfigError(
+                f"source `{self.name}`: `key_column` is for tables and tars, and the samples of "
+                f"kind `{self.kind}` already have keys: remove it"
+            )
         if not self.is_custom:
             self._check_kind()
             # Workers may have another current folder.
@@ -221,7 +229,13 @@ class Source:
         """The settings that determine the samples."""
         if self.is_custom:
             return {name: getattr(self, name) for name in ("name", "kind", "media", "options")}
-        return self.medium.identity(self)
+        return self.medium.identity(self) | {"key_column": self.key_column}
+
+    @property
+    def may_repeat_keys(self) -> bool:
+        """Whether several rows can have one key, which paths in folders and tars cannot."""
+        is_table = not self.is_custom and self.kind not in ("folder", "webdataset")
+        return is_table or bool(self.key_column)
 
     @property
     def storage(self) -> SourceStorage:
@@ -348,6 +362,16 @@ class Medium(ABC):
         if source.max_expansion != MAX_EXPANSION:
             names.append("max_expansion")
         return {name: getattr(source, name) for name in names} | {"columns": self.columns(source)}
+
+    def sample_key(self, source: Source, value: str, row: Row) -> str:
+        """Return the key of a row of `samples`, given the value of its ``key_column``.
+
+        A modality that creates several samples from one row of a table adds what separates them.
+        """
+        return value
+
+    def identify(self, source: Source, rows: Sequence[Row]) -> None:  # noqa: B027
+        """Set the keys that depend on media which indexing has not read (see `sources.keys`)."""
 
     def image_names(self, source: Source, rows: pa.Table) -> Iterable[str | None]:
         """Return the paths or URLs of the images of these rows of `samples`."""

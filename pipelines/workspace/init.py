@@ -22,6 +22,7 @@ from nextscale.pipelines.sources.index import files_table, index_files, list_sou
 from nextscale.pipelines.sources.pair_columns import PRESETS, PairColumns
 from nextscale.pipelines.sources.source import Source, all_media, find_medium
 from nextscale.pipelines.workspace.caption_count import CaptionCount, count_captions
+from nextscale.pipelines.workspace.key_column import suggest_key_column
 from nextscale.pipelines.workspace.layouts import detect_layout
 
 # What a recipe contains for pairs without a published layout, by the pattern of their files.
@@ -148,12 +149,34 @@ def create_recipe(
         notes.append(note)
     output.parent.mkdir(parents=True, exist_ok=True)
     output.write_text(text, encoding="utf-8")
+    with suppress(ConfigError):  # `check` reports it below.
+        notes += add_key_suggestion(output)
     notes.append(f"{output}: a recipe for {path} ({kind})")
     try:
         check(load_recipe(str(output)), with_tokens=False)
     except ConfigError as error:
         notes.append(f"First, change {output}: {error}")
     return NewRecipe(output, notes)
+
+
+def add_key_suggestion(recipe: Path) -> list[str]:
+    """Add a ``key_column`` to a new recipe as a comment, and return the notes about it.
+
+    It stays a comment because only the first rows are checked, and a later repeat would fail.
+    """
+    [source] = load_recipe(str(recipe)).sources
+    column = suggest_key_column(source)
+    if column is None:
+        return []
+    option = f"# key_column: {column}"
+    line = f"    {option:<30} # identifies a row, instead of its URL, path or content"
+    text = recipe.read_text(encoding="utf-8")
+    text = re.sub(r"(?m)^    path: .*", rf"\g<0>\n{line}", text, count=1)
+    recipe.write_text(text, encoding="utf-8")
+    return [
+        f"`{column}` is unique in the first rows. If it always identifies a sample, uncomment "
+        "`key_column` before the first run"
+    ]
 
 
 def _path_from(recipe: Path, path: str) -> str:

@@ -92,7 +92,7 @@ def test_a_run_holds_its_lease_between_tables(texts, monkeypatch):
 
 
 def test_the_gate_of_the_first_group_applies(texts):
-    scores = [{"name": "g", "gate": "key LIKE '%#0'", "operators": ["minhash"]}]
+    scores = [{"name": "g", "gate": "table_row LIKE '%#0'", "operators": ["minhash"]}]
     assert run.run(texts(scores=scores)).tables["scores/s/g"] == 1
 
 

@@ -24,6 +24,7 @@ from nextscale.infra.schema import DUPLICATES, digest
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
+from nextscale.infra.tables.moves import earlier_origins, moves_of
 from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.image.perceptual_hash import DEFAULT_MAX_DIFFERENCE, DEFAULT_RADIUS
@@ -284,9 +285,9 @@ class DuplicatesPhase:
             path = tables[-1].path(place.part)
         files = [table.parts[place.part] for table in tables]
         inputs = digest(self.row_spec, *(file.version or file.file for file in files))
-        return PartInput(
-            place.origin, inputs, files[0].num_rows, scores_sql(storage, (part,)), path
-        )
+        earlier = tuple(earlier_origins(moves_of(place.samples), place.origin))
+        scores = scores_sql(storage, (part,))
+        return PartInput(place.origin, inputs, files[0].num_rows, scores, path, earlier)
 
 
 def _remove_temporary_files(storage: Storage, record: TableRecord) -> None:

@@ -81,6 +81,7 @@ class PartInput(NamedTuple):
     num_rows: int  # with those that are not compared
     scores: str  # SQL
     embeddings: str  # a file, for semantic duplicates
+    earlier_origins: tuple[str, ...] = ()  # Some of its rows have moved here from these parts.
     number: int = 0  # see `state`
     slot: int = 0  # of the rows that are sent to this part
     rows: str = ""  # a file with the sorted ids that are compared, and their groups if known

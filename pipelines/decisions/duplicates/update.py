@@ -103,6 +103,8 @@ def _locate_parts(
         else:
             rows = f"{job.units}/ids-{index:06d}.parquet"
             results += removed.get(part.origin.partition("/")[0], [])
+            earlier = (records[origin] for origin in part.earlier_origins if origin in records)
+            results += [f"{table}/{other.file}" for other in earlier]
         yield part._replace(slot=index * SLOTS // len(parts), rows=rows, results=tuple(results))
 
 

@@ -26,6 +26,7 @@ from nextscale.pipelines.sources.formats.metadata import given_choices
 from nextscale.pipelines.sources.parts import DatasetPart
 
 Choices = Mapping[str, Sequence[Mapping[str, Any]]]  # by sample_id
+_SAMPLE_COLUMNS = ["key", "occurrence", "table_row", "caption", "metadata"]
 
 
 @dataclass(frozen=True)
@@ -81,7 +82,7 @@ class GivenChoicesInput(_ChoicesInput):
             return {}
         with connect_in_memory() as con:
             for name, path, columns in (
-                ("samples", place.samples.path(place.part), ["key", "caption", "metadata"]),
+                ("samples", place.samples.path(place.part), _SAMPLE_COLUMNS),
                 ("duplicates", self.duplicates.path(place.index), ["group"]),
                 ("decisions", self.decisions.path(place.index), ["status", "failed_rules"]),
             ):
@@ -94,8 +95,8 @@ class GivenChoicesInput(_ChoicesInput):
                 JOIN decisions USING (sample_id) JOIN samples AS kept ON kept.sample_id = "group"
                 WHERE status = 'rejected' AND len(failed_rules) > 0
                     AND list_has_all(?::VARCHAR[], failed_rules)
-                    AND rtrim(other.key, '0123456789') = rtrim(kept.key, '0123456789')
-                ORDER BY len(other.key), other.key
+                    AND rtrim(other.table_row, '0123456789') = rtrim(kept.table_row, '0123456789')
+                ORDER BY len(other.key), other.key, other.occurrence NULLS FIRST
                 """,
                 [sorted(self.duplicate_rules)],
             ).fetchall()

@@ -11,7 +11,7 @@ from typing import Any
 
 import pyarrow as pa
 
-from nextscale.infra.schema import ERROR, SAMPLES, sample_id
+from nextscale.infra.schema import ERROR, SAMPLES
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten
 from nextscale.infra.tables.names import Tables
@@ -29,6 +29,8 @@ from nextscale.pipelines.engine.row_inputs import (
 )
 from nextscale.pipelines.phases.curate.inputs import SampleInput
 from nextscale.pipelines.sources.formats.video_rows import clip_key, fragment
+from nextscale.pipelines.sources.keys import set_key
+from nextscale.pipelines.sources.occurrences import assign_ids
 from nextscale.pipelines.sources.source import Source
 
 FILE = "_file"
@@ -62,6 +64,8 @@ def clip_phase(source: Source, videos: TableRecord, shots: TableRecord) -> Phase
         inputs=(videos, shots),
         spec={"clips_of": source.name, "stream": source.video_stream},
         metadata=dict(videos.metadata),
+        # Several rows of a table may name the same video.
+        assign_ids=assign_ids if source.may_repeat_keys else None,
     )
 
 
@@ -117,6 +121,7 @@ def _clips(source: Source, video: dict[str, Any]) -> list[dict[str, Any]]:
     file = video["key"][: -len(span_suffix) - 1] if span_suffix else video["key"]
     clips = []
     for span in spans:
-        key = clip_key(file, source.video_stream, span["start_s"], span["end_s"])
-        clips.append(video | span | {"key": key, "sample_id": sample_id(source.name, key)})
+        clip = video | span | {"occurrence": None}
+        set_key(clip, clip_key(file, source.video_stream, span["start_s"], span["end_s"]))
+        clips.append(clip)
     return clips

@@ -61,6 +61,7 @@ def download_phase(recipe: Recipe, source: Source, links: TableRecord) -> Phase:
         pool=replace(section.pool, batch_rows=section.pool.unit_rows),
         inputs=(links,),
         metadata=links.metadata | {"downloads": True},
+        reads_previous=True,  # A row that has moved or has new metadata keeps its images.
     )
 
 

@@ -26,6 +26,7 @@ def protect_results(storage: Storage, outdated: Sequence[Comparison]) -> None:
     """Raise ConfirmationError if updating these tables repeats expensive work."""
     changed = [comparison.table.table for comparison in outdated if comparison.has_new_parameters]
     new_content = {table for table in changed if parse_table(table).kind in CONTENT}
+    new_content |= {comparison.table.table for comparison in outdated if _has_new_keys(comparison)}
     gpu_s, losses = 0.0, list[str]()
     for comparison in outdated:
         table, record = comparison.table, comparison.record
@@ -45,6 +46,14 @@ def protect_results(storage: Storage, outdated: Sequence[Comparison]) -> None:
             f"the parameters or operators of {', '.join(changed)} have changed, so the run would "
             f"repeat {' and '.join(losses)}"
         )
+
+
+def _has_new_keys(comparison: Comparison) -> bool:
+    """Return whether a source has another ``key_column``, which gives all samples new ids."""
+    if comparison.record is None or not isinstance(comparison.table, PhaseSpec):
+        return False
+    stored = comparison.record.metadata.get("key_column")
+    return stored != comparison.table.metadata.get("key_column", stored)
 
 
 def _requests(

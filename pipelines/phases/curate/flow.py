@@ -10,6 +10,7 @@ import pyarrow as pa
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import ALL_IMAGES, SAMPLES
 from nextscale.infra.tables.names import Tables
+from nextscale.infra.tables.record_format import check_workspace_format
 from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.image.frame_scores import FrameScores
 from nextscale.operators.image.topics import OTHER, Topics
@@ -290,6 +291,7 @@ def check_workspace(
     check_weights((*scores, *operators, *filter(None, [recipe.blocklist])))
     check_references(scores)
     recipe.storage.check(writable=True)
+    check_workspace_format(recipe.storage)
     listings = list_sources(recipe.sources)
     for source in recipe.sources:
         check_samples(recipe.storage, source, listings[source.name], needs_captions, shows_faces)

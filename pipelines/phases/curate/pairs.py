@@ -105,16 +105,19 @@ class ConversationInput:
 
     def rows(self, storage: Storage, part: int) -> pa.Table:
         samples = self.kept.rows(storage, part)
-        order = [("uri", "ascending"), ("group", "ascending"), ("turn", "ascending")]
-        samples = samples.take(
-            pc.sort_indices(samples, sort_keys=[*order, ("offset", "ascending")])
-        )
-        groups, turns = (samples[name].to_pylist() for name in ("group", "turn"))
+        # Without a column for groups, a conversation is one record, even if another one is equal.
+        has_groups = self.parts[part].source.pair_columns.group
+        order = ["group", "turn", "offset"] if has_groups else ["offset", "group", "turn"]
+        samples = samples.sort_by([(name, "ascending") for name in ("uri", *order)])
+        groups = samples["group"].to_pylist()
+        turns = samples["turn"].to_pylist()
+        conversations = samples["group" if has_groups else "table_row"].to_pylist()
         starts = [
             row
             for row, (group, turn) in enumerate(zip(groups, turns, strict=True))
             if row == 0
             or group is None
+            or conversations[row] != conversations[row - 1]
             or (group, turn) != (groups[row - 1], _next(turns[row - 1]))
         ]
         ids = samples["sample_id"].to_pylist()

@@ -185,7 +185,7 @@ def _image_losses(recipe: Recipe, subset: Subset) -> list[str]:
 
 
 def _example(storage: Storage, dataset: str, reason: str) -> tuple[str, str | None] | None:
-    """Return the key of a sample that was lost for a reason, and the message of its error."""
+    """Return the place of a sample that was lost for a reason, and the message of its error."""
     decided = "sample_id", "if(starts_with(reason, 'balance:'), 'balance', reason)"
     error = "error.stage || ':' || error.type"
     places = {"decisions": decided, "caption_decisions": decided, "captions": ("sample_id", error)}
@@ -199,7 +199,10 @@ def _example(storage: Storage, dataset: str, reason: str) -> tuple[str, str | No
                 f"SELECT {id_} FROM {scan(storage, record)} WHERE {column} = ? LIMIT 1", [reason]
             ).fetchall()
             if samples:
-                sql = "SELECT key, failed_message FROM results WHERE (dataset, sample_id) = (?, ?)"
+                sql = (
+                    "SELECT coalesce(table_row, key), failed_message FROM results "
+                    "WHERE (dataset, sample_id) = (?, ?)"
+                )
                 [(key, message)] = con.execute(sql, [dataset, *samples[0]]).fetchall()
                 return key, message
     return None

@@ -1,6 +1,6 @@
 """CSV and TSV tables of videos, or of images by URL or path. They are read row by row.
 
-Cells with JSON numbers become numbers in the metadata. All others remain text. A sample's key is
+Cells with JSON numbers become numbers in the metadata. All others remain text. ``table_row`` is
 ``<file>#<row>``, and row 0 follows the header.
 """
 
@@ -81,6 +81,7 @@ def _index_piece(
         header = next(rows, [])
         columns = _find_columns(source, uri, header)
         texts = {*source.medium.columns(source), *columns.media, caption_column(source, header)}
+        texts.add(source.key_column)  # As numbers, 1.10 and 1.1 would be one key.
         for number, cells in enumerate(rows):
             if (end := file.tell()) > stop:
                 break

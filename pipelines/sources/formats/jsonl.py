@@ -1,8 +1,8 @@
 """JSON Lines and JSON arrays: a text, a chat, a document or a video's span per line or item.
 
 Files may have any size. They are listed in pieces, so that many workers index a large file. A line
-belongs to the piece that contains its first byte. A sample's key is ``<file>#<byte>``, the offset
-of its line, after decompression. Blank lines, a byte order mark and CRLF are ignored.
+belongs to the piece that contains its first byte. Its ``table_row`` is ``<file>#<byte>``, with its
+offset after decompression. Blank lines, a byte order mark and CRLF are ignored.
 """
 
 import re
@@ -27,6 +27,7 @@ from nextscale.pipelines.sources.formats.json_records import (
     iterate_records,
 )
 from nextscale.pipelines.sources.formats.metadata import parse_json
+from nextscale.pipelines.sources.keys import table_sample
 from nextscale.pipelines.sources.media_files import MISSING, explain_missing
 from nextscale.pipelines.sources.source import Entry, File, Source, failure, sample_row
 
@@ -92,7 +93,7 @@ def index(source: Source, storage: Storage, entries: pa.Table) -> Iterator[dict[
                 if line is None:
                     message = f"the line is longer than {MAX_LINE_BYTES:,} bytes"
                     problem = failure("index", "too_long", message)
-                    yield sample_row(source, f"{uri}#{offset}", uri, offset=offset, error=problem)
+                    yield table_sample(source, uri, offset, offset=offset, error=problem)
                 elif line.removeprefix(_MARK).strip():
                     yield from source.medium.index_line(source, uri, offset, line)
         except BrokenArrayError as error:

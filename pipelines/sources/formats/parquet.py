@@ -7,7 +7,7 @@ import binascii
 import json
 import re
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from functools import lru_cache, partial
 from typing import Any, BinaryIO
 
@@ -31,8 +31,18 @@ from nextscale.pipelines.sources.formats.parquet_schema import (
     WrongSchemaError,
 )
 from nextscale.pipelines.sources.formats.video_rows import failed_row
+from nextscale.pipelines.sources.keys import identify_by_content
 from nextscale.pipelines.sources.media_files import MISSING, explain_missing, read_files
-from nextscale.pipelines.sources.source import Columns, Entry, File, Source, failure, sample_row
+from nextscale.pipelines.sources.source import (
+    Columns,
+    Entry,
+    Errors,
+    File,
+    Row,
+    Source,
+    failure,
+    sample_row,
+)
 
 PIECE_BYTES = 32 << 20
 """Of a table with URLs, which a worker indexes at a time: about 300,000 rows of LAION."""
@@ -46,6 +56,7 @@ _URL_SAFE = str.maketrans("-_", "+/")  # TensorFlow writes this variant
 
 _CACHE = re.compile(r"(^|/)cache-\w+\.arrow$")  # copies that `Dataset.map` leaves behind
 _BUFFER_BYTES = 32 << 20  # per request; larger pages are read at once
+_CONTENT_ROWS = 64  # `iterate_contents` holds the media of this many rows in memory.
 _MAX_DAMAGED = 100  # files, before a source is rejected
 
 
@@ -158,6 +169,31 @@ def index_row(
         yield from source.medium.index_row(source, columns, uri, number, values)
 
 
+def identify_rows(source: Source, rows: Sequence[Row]) -> None:
+    """Identify rows of `samples` by the media in their cells, which are read for this."""
+    if source.kind != "parquet" or not source.medium.columns(source):
+        return
+    with_cells = [row for row in rows if row.get("table_row") and row.get("offset") is not None]
+    for row, content in iterate_contents(source, with_cells):
+        identify_by_content(source, row, content)
+
+
+def iterate_contents(source: Source, rows: Sequence[Row]) -> Iterator[tuple[Row, Any]]:
+    """Yield rows of `samples` with their `Medium.content`.
+
+    Unreadable rows are skipped, because they fail when the first scores are computed.
+    """
+    for start in range(0, len(rows), _CONTENT_ROWS):
+        batch = rows[start : start + _CONTENT_ROWS]
+        wanted = [(i, row["uri"], row["offset"]) for i, row in enumerate(batch)]
+        contents: list[Any] = [None] * len(batch)
+        errors: Errors = [None] * len(batch)
+        _read_cells(source, source.storage, wanted, contents, errors)
+        for row, content in zip(batch, contents, strict=True):
+            if content is not None:
+                yield row, content
+
+
 def read_rows(
     source: Source,
     storage: Storage,
@@ -169,20 +205,41 @@ def read_rows(
 
     The media of a pair are the values of its columns with images.
     """
-    by_file: dict[str, dict[int, int]] = {}
+    _read_cells(source, storage, wanted, data, errors)
+    with_paths = [(i, uri, data[i]) for i, uri, _ in wanted if isinstance(data[i], str)]
+    for i, _, _ in with_paths:
+        data[i] = None
+    read_files(source, [(i, path, 0, None) for i, _, path in with_paths], data, errors)
+    for i, uri, _ in with_paths:
+        problem = errors[i]
+        if problem is not None and problem["type"] != "outside_source":
+            message = f"{uri}: the image has no bytes, and its file cannot be read: "
+            errors[i] = failure("load", "no_image", message + problem["message"])
+
+
+def _read_cells(
+    source: Source,
+    storage: Storage,
+    wanted: list[tuple[int, str, int]],
+    data: list[Any],
+    errors: Errors,
+) -> None:
+    """Do the same as `read_rows`, but leave the path of a file that a cell only names."""
+    # A row may be wanted several times, because each turn of an edit is a sample.
+    by_file: dict[str, list[tuple[int, int]]] = {}
     for i, uri, number in wanted:
-        by_file.setdefault(uri, {})[number] = i
-    for uri, row_of in by_file.items():
+        by_file.setdefault(uri, []).append((number, i))
+    for uri, rows in by_file.items():
         try:
             version = source.storage.version(uri)
             first = 0
             for group, count in enumerate(_group_rows(storage, uri, version)):
-                in_group = {n - first: i for n, i in row_of.items() if first <= n < first + count}
+                in_group = [(n - first, i) for n, i in rows if first <= n < first + count]
                 if in_group:
                     _read_group(source, storage, (uri, version, group), in_group, data, errors)
                 first += count
         except UNREADABLE as error:
-            for i in row_of.values():
+            for _, i in rows:
                 errors[i] = explain(error, "load", uri)
 
 
@@ -190,13 +247,12 @@ def _read_group(
     source: Source,
     storage: Storage,
     group: tuple[str, str, int],
-    row_of: dict[int, int],
+    wanted: list[tuple[int, int]],
     data: list[Any],
     errors: list[dict[str, str] | None],
 ) -> None:
     uri, _, number = group
-    files: list[tuple[int, str, int, int | None]] = []
-    rows_in_order = sorted(row_of.items())
+    rows_in_order = sorted(wanted)
     for row, i in rows_in_order:
         label = f"{uri} row {row} of row group {number}"
         try:
@@ -209,21 +265,11 @@ def _read_group(
             break
         try:
             values = {name: rows[name][position].as_py() for name in rows.column_names}
-            content = source.medium.content(source, values)
-            if isinstance(content, str):
-                files.append((i, content, 0, None))
-            else:
-                data[i] = content
+            data[i] = source.medium.content(source, values)
         except UnicodeDecodeError:
             errors[i] = failure("load", "bad_utf8", f"{label} is not UTF-8")
         except TextError as error:
             errors[i] = failure("load", error.type, f"{label}: {error}")
-    read_files(source, files, data, errors)
-    for i, *_ in files:
-        problem = errors[i]
-        if problem is not None and problem["type"] != "outside_source":
-            message = f"{uri}: the image has no bytes, and its file cannot be read: "
-            errors[i] = failure("load", "no_image", message + problem["message"])
 
 
 def image_of(value: Any) -> bytes | str:

@@ -17,7 +17,8 @@ from nextscale.pipelines.sources.formats.metadata import (
     split_caption,
     to_json,
 )
-from nextscale.pipelines.sources.source import Source, failure, sample_row
+from nextscale.pipelines.sources.keys import identify_by_content, table_sample
+from nextscale.pipelines.sources.source import Source, failure
 
 _CLOCK = re.compile(r"(?:(?:(\d+):)?([0-5]?\d):(?=[0-5]?\d(?:\.|$)))?(\d+(?:\.\d*)?|\.\d+)")
 _MAX_TIME_S = 1e9  # 30 years; also excludes JSON numbers that do not fit into a float
@@ -31,13 +32,8 @@ def video_rows(
 
     ``number`` identifies the row in its file. A row without a video or with an invalid span fails.
     """
-    keys = set()
-    for i, values in enumerate(_split_spans(source, row)):
-        clip = _video_row(source, table, number, values)
-        if clip["key"] in keys:  # equal spans
-            clip = _video_row(source, table, f"{number}.{i}", values)
-        keys.add(clip["key"])
-        yield clip
+    for values in _split_spans(source, row):
+        yield _video_row(source, table, number, values)
 
 
 def _split_spans(source: Source, row: Mapping[str, Any]) -> list[Mapping[str, Any]]:
@@ -63,9 +59,7 @@ def _parse_list(value: Any) -> Sequence[Any] | None:
     return value if isinstance(value, list | tuple) else None
 
 
-def _video_row(
-    source: Source, table: str, number: int | str, row: Mapping[str, Any]
-) -> dict[str, Any]:
+def _video_row(source: Source, table: str, number: int, row: Mapping[str, Any]) -> dict[str, Any]:
     problem = caption = metadata = None
     start_s = end_s = None
     video = row.get(source.video_column)
@@ -87,24 +81,27 @@ def _video_row(
         metadata = to_json({k: v for k, v in others.items() if k not in places})
     except ValueError as error:
         problem, video, caption = ("bad_text", str(error)), table, None
-    return sample_row(
+    sample = table_sample(
         source,
-        clip_key(f"{table}#{number}", source.video_stream, start_s, end_s),
-        video,
+        table,
+        number,
+        uri=video,
         start_s=start_s,
         end_s=end_s,
         caption=caption,
         metadata=metadata,
         error=problem and failure("index", problem[0], f"{table} row {number}: {problem[1]}"),
     )
+    if problem is None:
+        identify_by_content(source, sample, clip_key(video, source.video_stream, start_s, end_s))
+    return sample
 
 
 def failed_row(
     source: Source, table: str, number: int | str, type_: str, message: str
 ) -> dict[str, Any]:
     """Return the row of `samples` for an unreadable row of a table, or for the whole table."""
-    key = clip_key(f"{table}#{number}", source.video_stream)
-    return sample_row(source, key, table, error=failure("index", type_, f"{table}: {message}"))
+    return table_sample(source, table, number, error=failure("index", type_, f"{table}: {message}"))
 
 
 def span_of(
@@ -159,7 +156,6 @@ def clip_key(
 ) -> str:
     """Return the key of a clip of the file, or of the table's row, with the given key."""
     clip = fragment(stream, start_s, end_s)
-    # The text before the last `#` is the source's file (see `reuse.Job.split`).
     return f"{key}{'&' if '#' in key else '#'}{clip}" if clip else key
 
 

@@ -9,6 +9,7 @@ from typing import Any
 import pyarrow as pa
 
 from nextscale.infra.image.pixels import decode
+from nextscale.infra.schema import digest
 from nextscale.infra.video.process import VideoProcess
 from nextscale.pipelines.sources.dropped_orientation import restore_orientation
 from nextscale.pipelines.sources.formats.folder import IMAGES
@@ -18,7 +19,7 @@ from nextscale.pipelines.sources.formats.metadata import (
     split_caption,
     to_json,
 )
-from nextscale.pipelines.sources.formats.parquet import BASE64, image_of
+from nextscale.pipelines.sources.formats.parquet import BASE64, identify_rows, image_of
 from nextscale.pipelines.sources.formats.parquet_schema import (
     WrongSchemaError,
     is_bytes,
@@ -30,6 +31,7 @@ from nextscale.pipelines.sources.formats.parquet_schema import (
     plain_type,
     require_columns,
 )
+from nextscale.pipelines.sources.keys import identify_by_content, table_sample
 from nextscale.pipelines.sources.read import read_bytes
 from nextscale.pipelines.sources.source import (
     Columns,
@@ -39,7 +41,6 @@ from nextscale.pipelines.sources.source import (
     Row,
     Source,
     failure,
-    sample_row,
 )
 
 # What datasets call the column of images or their URLs, in order of preference.
@@ -135,7 +136,7 @@ class Images(Medium):
     ) -> Iterator[Row]:
         image = values.pop(columns.media[0]) if columns.has_uris else None
         is_base64 = image and source.kind == "parquet" and BASE64.match(image)
-        row = sample_row(source, f"{uri}#{number}", uri, offset=number)
+        row = table_sample(source, uri, number, offset=number)
         if columns.has_uris and not is_base64:
             row |= {"uri": image or uri, "offset": None}
         try:
@@ -145,7 +146,15 @@ class Images(Medium):
             row["error"] = failure("index", "bad_text", f"{row['key']}: {error}")
         if columns.has_uris and not image:
             row["error"] = failure("load", "no_image", f"{row['key']}: the URI is null")
+        elif image and not is_base64:
+            identify_by_content(source, row, image)
+        elif not columns.media and row.get("caption"):
+            # The image will be generated from the caption.
+            identify_by_content(source, row, digest(row["caption"]))
         yield row
+
+    def identify(self, source: Source, rows: Sequence[Row]) -> None:
+        identify_rows(source, rows)
 
     def content(self, source: Source, values: Mapping[str, Any]) -> bytes | str:
         return image_of(next(iter(values.values())))

@@ -2,7 +2,7 @@
 
 import json
 from abc import abstractmethod
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any
 
 import pyarrow as pa
@@ -12,6 +12,8 @@ from nextscale.pipelines.sources.formats.jsonl import parse_object
 from nextscale.pipelines.sources.formats.metadata import (
     to_json,
 )
+from nextscale.pipelines.sources.formats.parquet import identify_rows
+from nextscale.pipelines.sources.keys import identify_by_content, table_sample
 from nextscale.pipelines.sources.read import read_bytes
 from nextscale.pipelines.sources.source import (
     Columns,
@@ -20,7 +22,6 @@ from nextscale.pipelines.sources.source import (
     Row,
     Source,
     failure,
-    sample_row,
 )
 
 
@@ -44,7 +45,7 @@ class JsonRows(Medium):
     def index_row(
         self, source: Source, columns: Columns, uri: str, number: int, values: dict[str, Any]
     ) -> Iterator[Row]:
-        row = sample_row(source, f"{uri}#{number}", uri, offset=number)
+        row = table_sample(source, uri, number, offset=number)
         try:
             row["metadata"] = to_json(values)
         except ValueError as error:
@@ -52,15 +53,18 @@ class JsonRows(Medium):
         yield row
 
     def index_line(self, source: Source, uri: str, offset: int, line: bytes) -> Iterator[Row]:
-        row = sample_row(source, f"{uri}#{offset}", uri, offset=offset, length=len(line))
+        row = table_sample(source, uri, offset, offset=offset, length=len(line))
         try:
             values = parse_object(line)
-            self.content(source, values)
+            identify_by_content(source, row, self.content(source, values))
             content = self.content_columns(source, values)
             row["metadata"] = to_json({k: v for k, v in values.items() if k not in content})
         except TextError as error:
             row["error"] = failure("index", error.type, f"byte {offset:,}: {error}")
         yield row
+
+    def identify(self, source: Source, rows: Sequence[Row]) -> None:
+        identify_rows(source, rows)
 
     def content(self, source: Source, values: Mapping[str, Any]) -> bytes:
         try:

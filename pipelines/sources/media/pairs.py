@@ -1,6 +1,7 @@
 """Pairs: input images, an instruction and the output image. `sources.pairs` lists them."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from fnmatch import fnmatchcase
 from typing import Any
 
 import pyarrow as pa
@@ -9,6 +10,7 @@ from nextscale.infra.image.pixels import decode
 from nextscale.infra.video.process import VideoProcess
 from nextscale.pipelines.sources.formats.parquet_schema import has_bytes
 from nextscale.pipelines.sources.pairs.pair_images import read_pairs
+from nextscale.pipelines.sources.pairs.pair_keys import identify_pairs
 from nextscale.pipelines.sources.source import Columns, Errors, Glimpse, Medium, Row, Source
 
 _FIRST_TURN = 'OVER (PARTITION BY coalesce("group", sample_id) ORDER BY turn)'
@@ -50,13 +52,25 @@ class Pairs(Medium):
     def identity(self, source: Source) -> dict[str, Any]:
         return {name: getattr(source, name) for name in ("name", "kind", "pair_columns", "version")}
 
+    def sample_key(self, source: Source, value: str, row: Row) -> str:
+        number = row.get("number_in_record", 1)
+        return f"{value}#turn={number}" if number > 1 else value
+
+    def identify(self, source: Source, rows: Sequence[Row]) -> None:
+        identify_pairs(source, rows)
+
     def image_names(self, source: Source, rows: pa.Table) -> list[str | None]:
         return [file["uri"] for files in rows["files"].to_pylist() for file in files or ()]
 
     def find_columns(self, source: Source, uri: str, schema: pa.Schema) -> Columns:
         files = [field.name for field in schema if has_bytes(field.type)]
         others = [name for name in schema.names if name not in files]
-        return Columns([name for name in files if name in self.columns(source)], None, others)
+        names = self.columns(source)
+        of_turns = [name.format(turn="*", previous="*") for name in names]
+        images = [
+            name for name in files if name in names or any(fnmatchcase(name, p) for p in of_turns)
+        ]
+        return Columns(images, None, others)
 
     def content(self, source: Source, values: Mapping[str, Any]) -> Mapping[str, Any]:
         return values  # `read_pairs` takes the images from these cells

@@ -19,7 +19,7 @@ from nextscale.pipelines.sources.formats.parquet_schema import (
     metadata_columns,
     require_columns,
 )
-from nextscale.pipelines.sources.formats.video_rows import failed_row, video_rows
+from nextscale.pipelines.sources.formats.video_rows import clip_key, failed_row, video_rows
 from nextscale.pipelines.sources.media_files import locate
 from nextscale.pipelines.sources.source import (
     Columns,
@@ -64,6 +64,9 @@ class Videos(Medium):
 
     def read(self, source: Source, rows: pa.Table, errors: Errors) -> list[list[Any]]:
         return [locate(source, rows, errors)]
+
+    def sample_key(self, source: Source, value: str, row: Row) -> str:
+        return clip_key(value, source.video_stream, row.get("start_s"), row.get("end_s"))
 
     def glimpse(self, source: Source, row: Row, short_side: int, videos: VideoProcess) -> Glimpse:
         return Glimpse(images=[middle_frame(videos, row["file"])])

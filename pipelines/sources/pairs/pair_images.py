@@ -69,7 +69,7 @@ def read_pairs(source: Source, rows: pa.Table, errors: Errors) -> list[list[byte
     for i, places in enumerate(files):
         try:
             if errors[i] is None:
-                images += [(i, image) for image in _images_of(places, cells[i], mask)]
+                images += [(i, image) for image in images_of(places, cells[i], mask)]
         except TextError as error:
             errors[i] = failure("load", error.type, f"{rows['key'][i]}: {error}")
     data = [image if isinstance(image, bytes) else None for _, image in images]
@@ -95,7 +95,7 @@ def read_pairs(source: Source, rows: pa.Table, errors: Errors) -> list[list[byte
     return [None if error else pair for error, pair in zip(errors, pairs, strict=True)]
 
 
-def _images_of(places: Sequence[Place], cells: Any, mask: str) -> list[bytes | Place]:
+def images_of(places: Sequence[Place], cells: Any, mask: str) -> list[bytes | Place]:
     """Return the content or the place of each image. Raises TextError for an empty cell.
 
     Only the cell in the column ``mask`` may be empty.

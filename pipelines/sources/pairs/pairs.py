@@ -1,7 +1,7 @@
 """Pairs of images with an instruction: tables with images, or with paths of files or tar members.
 
-`PairColumns` describes the records. Each turn of a record is a sample. Its key is ``<file>#<row>``,
-and the later turns of a record have ``.2``, ``.3``, … after it.
+`PairColumns` describes the records. Each turn of a record is a sample. `pair_keys` identifies it by
+its images, except in a tar, where the name of its members is its key.
 """
 
 import posixpath
@@ -18,6 +18,7 @@ from nextscale.pipelines.sources.formats.file_types import split_name
 from nextscale.pipelines.sources.formats.metadata import check_text, to_json
 from nextscale.pipelines.sources.formats.parquet_rows import UNREADABLE
 from nextscale.pipelines.sources.formats.tar_members import DAMAGED
+from nextscale.pipelines.sources.keys import set_key, table_sample
 from nextscale.pipelines.sources.pair_columns import EditTurn
 from nextscale.pipelines.sources.pairs.pair_records import PairImage, Record, read_records
 from nextscale.pipelines.sources.source import Entry, File, Source, failure, sample_row
@@ -73,7 +74,7 @@ def _rows(
     key, columns = f"{uri}#{place}", source.pair_columns
     if isinstance(record, TextError):
         error = failure("index", record.type, f"{key}: {record}")
-        yield sample_row(source, key, uri, error=error)
+        yield table_sample(source, uri, place, error=error)
         return
     file = split_name(posixpath.basename(uri))[0]
     pairs = list(columns.pairs({"_file": file, **record}))
@@ -82,17 +83,24 @@ def _rows(
         for name, value in record.items()
         if name not in columns.names and not isinstance(value, PairImage)
     }
-    group = record.get(columns.group) if columns.group else key if len(pairs) > 1 else None
+    group = None
+    if columns.group:
+        group = record.get(columns.group)
+    elif len(pairs) > 1:
+        group = [posixpath.dirname(uri), *((pair.images, pair.instruction) for pair in pairs)]
     for number, pair in enumerate(pairs, start=1):
         turn = record.get(columns.turn) if columns.turn else number
-        row = sample_row(
+        row = table_sample(
             source,
-            f"{key}.{number}" if number > 1 else key,
             uri,
+            place,
+            number_in_record=number,
             offset=place if isinstance(place, int) else None,  # rows are read in this order
             group=None if group is None else sample_id(source.name, ascii(group)),
             turn=turn if group is not None and isinstance(turn, int) else None,
         )
+        if number > 1:
+            set_key(row, f"{key}.{number}")
         try:
             given = {"edit_type": pair.edit_type, "given_score": pair.score}
             added = {name: value for name, value in given.items() if value is not None}

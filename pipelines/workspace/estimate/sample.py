@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 import numpy as np
 import pyarrow as pa
+import pyarrow.compute as pc
 from numpy.typing import NDArray
 
 from nextscale.infra.errors import ConfigError
@@ -17,6 +18,7 @@ from nextscale.infra.schema import SAMPLES, uniform
 from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.sources.archives import split_archives
 from nextscale.pipelines.sources.index import IndexInput, files_table, list_source
+from nextscale.pipelines.sources.occurrences import number_in_order
 from nextscale.pipelines.sources.source import Entry, Source
 
 Floats = NDArray[np.float64]
@@ -66,9 +68,13 @@ def sample_sources(
     share = min(1.0, num_rows / total)
     counts = [max(MIN_GROUPS, round(share * files.num_rows)) for files in indexed]
     samples = [_sample_rows(*pair, seed) for pair in zip(indexed, counts, strict=True)]
+    tables = {
+        source.name: _identify(source, rows, workspace or source.storage)
+        for source, (rows, _) in zip(sources, samples, strict=True)
+    }
     return Sample(
-        tables={source.name: rows for source, (rows, _) in zip(sources, samples, strict=True)},
-        ids=[id_ for rows, _ in samples for id_ in rows["sample_id"].to_pylist()],
+        tables=tables,
+        ids=[id_ for rows in tables.values() for id_ in rows["sample_id"].to_pylist()],
         weights=np.concatenate([weights for _, weights in samples], axis=1),
     )
 
@@ -116,14 +122,25 @@ def _index(source: Source, num_rows: int, seed: int, workspace: Storage) -> _Ind
 
 
 def _load(source: Source, entries: Sequence[Entry], workspace: Storage) -> pa.Table:
-    files = IndexInput(source).load(workspace, files_table(entries))
+    files = IndexInput(source, reads_cells=False).load(workspace, files_table(entries))
     return files.select(SAMPLES.names)
+
+
+def _identify(source: Source, sampled: pa.Table, workspace: Storage) -> pa.Table:
+    """Return sampled rows with their final ids. Only their own media are read for this."""
+    rows = sampled.to_pylist()
+    in_file_order = sorted(rows, key=lambda row: (row["uri"], row["offset"] or 0))
+    IndexInput(source).identify(workspace, in_file_order)
+    number_in_order(in_file_order, source.key_column)
+    return pa.Table.from_pylist(rows, sampled.schema)
 
 
 def _sample_rows(files: _Indexed, num_rows: int, seed: int) -> tuple[pa.Table, Floats]:
     """Return rows with their weights."""
     rows = pa.concat_tables(files.tables)
-    ids = rows["sample_id"].to_pylist()
+    # Rows with equal keys still have equal ids, but must be drawn independently.
+    places = rows["table_row"].fill_null("")
+    ids = pc.binary_join_element_wise(rows["sample_id"], places, "").to_pylist()
     order = sorted(range(len(ids)), key=lambda row: uniform(f"estimate {ids[row]}", seed))
     order = order[:num_rows]
     share = len(order) / max(files.num_rows, 1.0)

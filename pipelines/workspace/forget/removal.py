@@ -171,10 +171,10 @@ def _add_repeated_rows(con: duckdb.DuckDBPyConnection) -> None:
     con.execute(r"""
         INSERT INTO removed
         WITH repeated AS (
-            SELECT sample_id, (d."group", s.source, rtrim(s.key, '0123456789')) AS image
+            SELECT sample_id, (d."group", s.source, rtrim(s.table_row, '0123456789')) AS image
             FROM duplicates_exact AS d JOIN samples AS s USING (sample_id)
             WHERE d."group" IN (FROM with_captions) AND media = 'image'
-                AND regexp_matches(s.key, '#\d+$')
+                AND regexp_matches(s.table_row, '#\d+$')
         )
         SELECT sample_id FROM repeated
         WHERE image IN (SELECT image FROM repeated SEMI JOIN removed USING (sample_id))

@@ -47,7 +47,7 @@ def find(folder, references, texts, **settings):
         decide={"rules": [{"name": "quotes", "keep": "reference IS NULL"}]},
     )
     curate(recipe)
-    rows = query(recipe, "SELECT reference, reason FROM results ORDER BY len(key), key")
+    rows = query(recipe, "SELECT reference, reason FROM results ORDER BY len(table_row), table_row")
     assert all(reason == (name and "quotes") for name, reason in rows)
     return [name for name, _ in rows]
 
@@ -113,4 +113,7 @@ def test_all_captions_of_an_image_are_compared(tmp_path):
         documents={"level": 64},
     )
     curate(recipe)
-    assert query(recipe, "SELECT reference FROM results ORDER BY key") == [("test.txt:1",), (None,)]
+    assert query(recipe, "SELECT reference FROM results ORDER BY table_row") == [
+        ("test.txt:1",),
+        (None,),
+    ]

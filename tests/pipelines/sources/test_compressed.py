@@ -60,7 +60,7 @@ def read(put, workspace, index, fetched):
     def read_files(kind, files, **settings):
         source = Source(name="s", kind=kind, path=put(files), **settings)
         samples = index(workspace, source)
-        assert len({*samples["key"].to_pylist()}) == len(samples)
+        assert len({*samples["sample_id"].to_pylist()}) == len(samples)
         return fetched(source, samples)
 
     return read_files

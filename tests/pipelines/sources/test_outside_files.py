@@ -65,7 +65,9 @@ def read_errors(source: Source, workspace: Path) -> list[dict[str, str] | None]:
         rows = [row | {"error": row["page_images"][0]["error"]} for row in rows]
     else:
         rows = read_media(source, storage.read_table(record.path(0))).to_pylist()
-    return [row["error"] for row in sorted(rows, key=lambda r: int(r["key"].partition("#")[2]))]
+    return [
+        row["error"] for row in sorted(rows, key=lambda r: int(r["table_row"].partition("#")[2]))
+    ]
 
 
 @pytest.fixture

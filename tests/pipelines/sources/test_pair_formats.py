@@ -89,14 +89,16 @@ PICO = "https://farm8.staticflickr.com/1/1_o.jpg"
 
 
 def index_pairs(source, workspace):
-    """Return the samples in the order of their keys."""
+    """Return the samples in the order of their rows and turns."""
     storage = Storage(str(workspace))
     tables, tars = split_archives(source, list_source(source))
     archives = None
     if tars:
         archives = materialize(storage, index_phase(storage, source, tars, "archives/s"))
     record = materialize(storage, index_phase(storage, source, tables, None, archives))
-    return storage.read_table(record.path(0)).sort_by("key")
+    return storage.read_table(record.path(0)).sort_by(
+        [("table_row", "ascending"), ("turn", "ascending")]
+    )
 
 
 # Files, then the expected (images by grey level, instruction, edit type) of each sample.

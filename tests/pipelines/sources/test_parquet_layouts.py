@@ -35,7 +35,7 @@ def read_table(put, workspace, index, fetched):
         source = Source(name="s", kind="parquet", path=root, **options)
         samples = index(workspace, source)
         images = fetched(source, samples)
-        return [images[key] for key in samples["key"].to_pylist()], samples.to_pylist()
+        return [images[key] for key in samples["table_row"].to_pylist()], samples.to_pylist()
 
     return read
 
@@ -126,6 +126,7 @@ def test_large_row_groups_are_read_in_chunks(put, workspace, jpegs, index, monke
     data = parquet(table, **pages)
     source = Source(name="s", kind="parquet", path=put({"a.parquet": data}))
     samples = index(workspace, source)
+    parquet_source._reader.cache_clear()  # Indexing has opened the file, too.
     opened = []
     open_file = Storage.open
     monkeypatch.setattr(Storage, "open", lambda *a: opened.append(open_file(*a)) or opened[-1])

@@ -11,6 +11,7 @@ import pytest
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.sources.first_samples import first_media
+from nextscale.pipelines.sources.formats import parquet as parquet_source
 from nextscale.pipelines.sources.index import (
     index_phase,
     list_source,
@@ -68,7 +69,7 @@ def test_parquet_of_chats(put, workspace, type_, index, samples_of):
             "a.parquet#3": {"messages": CHAT[:1] * 3},
         }
     )
-    rows = {row["key"]: row for row in samples.to_pylist()}
+    rows = {row["table_row"]: row for row in samples.to_pylist()}
     assert json.loads(rows["a.parquet#0"]["metadata"]) == {"topic": "a"}
     assert first_media(source, list_source(source)) == json.dumps({"messages": CHAT}).encode()
 
@@ -138,6 +139,7 @@ def test_a_row_group_is_read_once_per_version(tmp_path, workspace, monkeypatch, 
     path.write_bytes(parquet(pa.table({"text": [f"{i:04d}" for i in range(1_000)]})))
     source = text_source(str(tmp_path))
     samples = load_order(index(workspace, source))
+    parquet_source._reader.cache_clear()  # Indexing has read the row group, too.
     reads = []
     whole = pq.ParquetFile.iter_batches
     monkeypatch.setattr(

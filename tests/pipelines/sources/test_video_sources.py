@@ -147,12 +147,12 @@ def test_tables_refer_to_videos(put, workspace, kind, index):
         "missing",
         "bad_uri",
     ]
-    places = [row["key"].removeprefix(f"t.{kind}#").partition("&")[0] for row in rows]
+    places = [row["table_row"].removeprefix(f"t.{kind}#") for row in rows]
     if kind == "jsonl":
         assert [table[int(place) :][:9] for place in places] == [b'{"video":'] * len(ROWS)
     else:
         assert places == [str(number) for number in range(len(ROWS))]
-    assert [row["key"].partition("&")[2] for row in rows[:4]] == [
+    assert [row["key"].partition("#")[2] for row in rows[:4]] == [
         "t=1.000,2.500",
         "t=1.000,2.500",
         "t=2.500",
@@ -179,7 +179,7 @@ def test_files_in_another_folder_of_the_storage(put, workspace, index):
         end_column="span",
     )
     [(key, file)] = listed(source, index(workspace, source)).items()
-    assert key == "t.jsonl#0&t=1.000,2.500"
+    assert key.endswith("/v/a.mp4#t=1.000,2.500")
     assert file == ("a.mp4", 0, None, 1.0, 2.5)
     assert index(workspace, source)["uri"].to_pylist() == [f"{root}/v/a.mp4"]
 
@@ -228,7 +228,7 @@ def test_irregular_csv(put, workspace, index):
     data = b"\xef\xbb\xbf" + "\n".join(rows).encode() + b"\na.mp4\t\xff\t1\t2\t3\n"
     source = Source(name="s", kind="csv", path=put({"t.tsv": data, "a.mp4": b"a"}))
     assert source.media == "video"
-    samples = {row["key"]: row for row in index(workspace, source).to_pylist()}
+    samples = {row["table_row"]: row for row in index(workspace, source).to_pylist()}
     kinds = {key: row["error"] and row["error"]["type"] for key, row in samples.items()}
     assert kinds == {
         "t.tsv#0": None,

@@ -89,7 +89,8 @@ def source_of(folder: Path, layout: str, photos: Path, url: str | None) -> dict[
 
 def reasons(recipe: Any) -> list[str | None]:
     with catalog.connect(recipe.storage) as con:
-        return [row[0] for row in con.execute("SELECT reason FROM results ORDER BY key").fetchall()]
+        rows = con.execute("SELECT reason FROM results ORDER BY table_row, key").fetchall()
+    return [reason for (reason,) in rows]
 
 
 def thumbnails(recipe: Any) -> bytes:

@@ -66,7 +66,8 @@ def curate():
     """Return the captions of each document with their weights."""
     assert main(["curate", "cats.yaml"]) == 0
     rows = nextscale.connect(nextscale.load_recipe("cats.yaml")).sql(
-        "SELECT key, segments[1] FROM documents JOIN samples ON sample_id = sample_ids[1]"
+        "SELECT coalesce(table_row, key), segments[1] "
+        "FROM documents JOIN samples ON sample_id = sample_ids[1]"
     )
     return {
         key: {c["text"]: round(c["weight"], 3) for c in s["choices"] or [s | {"weight": 1}]}
@@ -135,8 +136,7 @@ def test_repeated_rows_share_a_document_and_are_forgotten_together():
     assert choices == dict.fromkeys(CAPTIONS, 0.333)
 
     other = next(f"train.parquet#{row}" for row in range(3) if not key.endswith(str(row)))
-    Path("ids.txt").write_text(other)
-    assert main(["forget", "cats.yaml", "--ids", "ids.txt", "--verify"]) == 0
+    assert main(["forget", "cats.yaml", "--where", f"table_row = '{other}'", "--verify"]) == 0
     for path in Path("workspace").rglob("*.parquet"):
         assert "tabby" not in str(pq.read_table(path).to_pylist()), path
     assert curate() == {"train.parquet#4": {captions[4]: 1}}

@@ -121,12 +121,17 @@ def test_spans_of_a_table_are_cut_further(videos: Path, tmp_path: Path) -> None:
     storage = Storage(str(tmp_path))
     samples = make_samples(storage, source, Shots(min_clip_s=1.0), materialize).to_pylist()
     second = (videos / "t.jsonl").read_bytes().index(b"\n") + 1
-    fine = {r["key"]: json.loads(r["metadata"])["motion"] for r in samples if not r["error"]}
+    fine = {
+        (r["key"], r["table_row"]): json.loads(r["metadata"])["motion"]
+        for r in samples
+        if not r["error"]
+    }
+    assert len({row["sample_id"] for row in samples}) == len(samples)
     assert fine == {
-        "t.jsonl#0&t=1.000,3.000": 5.5,
-        "t.jsonl#0&t=3.000,7.000": 5.5,
-        f"t.jsonl#{second}&t=1.000,3.000": 6.5,
-        f"t.jsonl#{second}&t=3.000,7.000": 6.5,
+        ("a.mp4#t=1.000,3.000", "t.jsonl#0"): 5.5,
+        ("a.mp4#t=3.000,7.000", "t.jsonl#0"): 5.5,
+        ("a.mp4#t=1.000,3.000", f"t.jsonl#{second}"): 6.5,
+        ("a.mp4#t=3.000,7.000", f"t.jsonl#{second}"): 6.5,
     }
     assert sorted(r["error"]["type"] for r in samples if r["error"]) == ["bad_span", "missing"]
     # The media of a clip contain its file and its span.
@@ -162,9 +167,8 @@ def test_a_missing_file_that_arrives_later(videos: Path, tmp_path: Path) -> None
         return {(row["key"], row["error"] is None) for row in rows}
 
     first = keys(materialize)
-    last = (root / "t.jsonl").read_bytes().rindex(b"\n") + 1
-    gone = f"t.jsonl#{last}"
+    gone = "gone.mp4"
     write_video(root / "gone.mp4", (3, 4))
     after = keys(partial(materialize, retry=Retry()))
     assert first - after == {(gone, False)}
-    assert after - first == {(f"{gone}&t={span}", True) for span in ("0.000,3.000", "3.000,7.000")}
+    assert after - first == {(f"{gone}#t={span}", True) for span in ("0.000,3.000", "3.000,7.000")}

@@ -70,7 +70,9 @@ def test_an_image_table_with_urls(server: Server, photos: Path, tmp_path: Path) 
     check(recipe)
     images.curate(recipe, materialize)
     with catalog.connect(recipe.storage) as con:
-        rows = con.execute("SELECT key, status, reason FROM results ORDER BY key").fetchall()
+        rows = con.execute(
+            "SELECT table_row, status, reason FROM results ORDER BY table_row"
+        ).fetchall()
         assert [row[1:] for row in rows] == [
             ("kept", None),
             ("failed", "download:http_503"),

@@ -111,7 +111,9 @@ TABLES = ("samples", "scores", "duplicates", "decisions", "documents")
 
 def results(storage: Storage) -> dict[str, tuple[str, str | None]]:
     with catalog.connect(storage) as con:
-        rows = con.execute("SELECT source || '/' || key, status, reason FROM results").fetchall()
+        rows = con.execute(
+            "SELECT source || '/' || table_row, status, reason FROM results"
+        ).fetchall()
     found = {key: (status, reason) for key, status, reason in rows}
     assert len(found) == len(rows)
     return found
@@ -169,7 +171,7 @@ def test_from_jsonl_and_parquet_to_tokens(texts: Path, local: TextRecipe, tmp_pa
     words = text.load()
     with catalog.connect(storage) as con:
         rows = con.execute(
-            "SELECT key, segments FROM tokens JOIN samples ON sample_id = sample_ids[1] "
+            "SELECT table_row, segments FROM tokens JOIN samples ON sample_id = sample_ids[1] "
             "WHERE tokens.error IS NULL"
         ).fetchall()
     predicted = {

@@ -112,7 +112,9 @@ def make_recipe(workspace: Path | str, root: Path | str, **changes: Any) -> WebR
 def results(storage: Storage) -> list[tuple[str, str | None]]:
     """Return status and reason of each line of source a, in order."""
     with catalog.connect(storage) as con:
-        rows = con.execute("SELECT key, status, reason FROM results WHERE source = 'a'").fetchall()
+        rows = con.execute(
+            "SELECT table_row, status, reason FROM results WHERE source = 'a'"
+        ).fetchall()
     return [(s, r) for _, s, r in sorted(rows, key=lambda row: int(row[0].partition("#")[2]))]
 
 
@@ -123,10 +125,10 @@ def content(storage: Storage) -> dict[str, list[str]]:
 
 
 def documents(storage: Storage) -> dict[str, list[str]]:
-    """Return the texts and image sizes of each document, by the key of its sample."""
+    """Return the texts and image sizes of each document, by the table_row of its sample."""
     with catalog.connect(storage) as con:
         rows = con.execute(
-            "SELECT key, segments FROM documents JOIN samples ON sample_id = sample_ids[1]"
+            "SELECT table_row, segments FROM documents JOIN samples ON sample_id = sample_ids[1]"
         ).fetchall()
     return {
         key: [s["text"] if s["kind"] == "text" else f"{s['width']}x{s['height']}" for s in segments]
@@ -201,7 +203,7 @@ def test_with_ray_to_tokens(web: Path, storage: Storage, tmp_path: Path) -> None
     with catalog.connect(recipe.storage) as con:
         kinds = con.execute(
             "SELECT [s.kind FOR s IN segments], num_loss FROM tokens "
-            "JOIN samples ON sample_id = sample_ids[1] WHERE key = 'pages.jsonl#0'"
+            "JOIN samples ON sample_id = sample_ids[1] WHERE table_row = 'pages.jsonl#0'"
         ).fetchall()
     [(kinds_of, num_loss)] = kinds
     assert kinds_of[:5] == ["text", "image", "text", "image", "text"]
@@ -313,7 +315,7 @@ def test_a_page_that_loses_an_image_is_outdated_in_its_pack(web: Path, tmp_path:
         operators = ["web_text", {"use": "web_images", "min_side": min_side}]
         changes = {
             "scores": [{"name": "pages", "operators": operators}],
-            "decide": {"rules": [{"name": "first", "keep": "key = 'pages.jsonl#0'"}]},
+            "decide": {"rules": [{"name": "first", "keep": "table_row = 'pages.jsonl#0'"}]},
             "pack": {"outdated": outdated},
         }
         recipe = make_recipe(tmp_path, web, **changes)

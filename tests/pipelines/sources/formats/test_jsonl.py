@@ -48,7 +48,7 @@ def test_texts_instructions_and_chats(put, tmp_path, index, samples_of):
     assert found == {"b.jsonl#0": {"text": "b"}} | dict(
         zip(keys, [*expected, {"text": "with a prompt alone"}], strict=True)
     )
-    rows = {row["key"]: row for row in samples.to_pylist()}
+    rows = {row["table_row"]: row for row in samples.to_pylist()}
     assert json.loads(rows[keys[0]]["metadata"]) == {"lang": "de", "n": 1, "meta": {"set": "web"}}
     assert [rows[key]["length"] for key in keys] == [len(one) - 1 for one in lines]
     assert {row["media"] for row in rows.values()} == {"text"}
@@ -161,7 +161,7 @@ def test_a_file_of_many_pieces_is_one_source(put, tmp_path, small_pieces, index,
     assert pieces.sort_by("sample_id").equals(whole.sort_by("sample_id"))
     by_place = load_order(pieces)
     found = samples_of(source, pieces)
-    assert [found[key]["text"] for key in by_place["key"].to_pylist()] == texts
+    assert [found[key]["text"] for key in by_place["table_row"].to_pylist()] == texts
     # The samples do not depend on which lines are read together.
     shuffled = pieces.sort_by("sample_id")
     parts = [samples_of(source, shuffled[start : start + 60]) for start in range(0, 200, 60)]

@@ -38,7 +38,7 @@ def test_parquet_bytes(put, tmp_path, jpegs, index, fetched):
     source = Source(name="s", kind="parquet", path=put(files))
     samples = index(tmp_path / "ws", source)
     assert len(samples) == len(images) + 2
-    rows = {row["key"]: row for row in samples.to_pylist()}
+    rows = {row["table_row"]: row for row in samples.to_pylist()}
     assert rows["a.parquet#1"]["caption"] == "c1"
     assert rows["a.parquet#2"]["caption"] is None
     assert json.loads(rows["a.parquet#1"]["metadata"]) == {"score": 0.5}
@@ -65,7 +65,7 @@ def test_parquet_hugging_face_struct(tmp_path, jpegs, fields, index, fetched):
     )
     samples = index(tmp_path / "ws", source)
     assert [
-        row["caption"] for row in {row["key"]: row for row in samples.to_pylist()}.values()
+        row["caption"] for row in {row["table_row"]: row for row in samples.to_pylist()}.values()
     ] == list("abcde")
     expected = dict(enumerate([*jpegs, "no_image", "no_image"]))
     assert fetched(source, samples) == {f"a.parquet#{i}": value for i, value in expected.items()}
@@ -114,7 +114,7 @@ def test_large_tables_of_urls_are_divided(put, tmp_path, monkeypatch, index):
     }
     source = Source(name="s", kind="parquet", path=put(files), image_column="URL")
     whole = index(tmp_path / "whole", source)
-    assert whole["key"].to_pylist()[999:] == ["a.parquet#999", "b.parquet#0"]
+    assert whole["table_row"].to_pylist()[999:] == ["a.parquet#999", "b.parquet#0"]
     monkeypatch.setattr(parquet_source, "PIECE_BYTES", len(files["a.parquet"]) // 3 - 7)
     phase = index_phase(Storage(str(tmp_path / "pieces")), source, list_source(source))
     assert phase.num_parts == 4

@@ -39,9 +39,11 @@ def make_recipe(workspace: Path, source: dict[str, Any], **sections: Any) -> Vid
 
 
 def read_numbers(recipe: VideoRecipe) -> list[list[int]]:
-    """Return the numbers in the frames of each clip, ordered by key."""
+    """Return the numbers in the frames of each clip, ordered by row and key."""
     [record] = index_clips(recipe, materialize, None)
-    samples = recipe.storage.read_table(record.path(0)).sort_by("key")
+    samples = recipe.storage.read_table(record.path(0)).sort_by(
+        [("table_row", "ascending"), ("key", "ascending")]
+    )
     clips = list(read_clips(recipe.sources[0], samples, recipe.clips.probe))
     assert [clip[0] for clip in clips] == samples["sample_id"].to_pylist()
     assert {clip[2:] for clip in clips} == {SIZE}

@@ -202,7 +202,7 @@ def test_the_files_of_a_killed_run(monkeypatch):
         shutil.rmtree("workspace")
         shutil.move(copy, "workspace")
         recipe.storage.remove("leases")
-        forget_and_search(recipe.storage, "key = 'a.jsonl#0'", {"samples"})
+        forget_and_search(recipe.storage, "table_row = 'a.jsonl#0'", {"samples"})
 
 
 @pytest.mark.integration
@@ -214,7 +214,7 @@ def test_a_removal_that_is_killed_at_any_change(monkeypatch, rows_of):
         add_conversation(name, None)
     update()
     export_dataset(nextscale.load_recipe("d.yaml"))
-    removal = select_samples(storage, "key = 'a.jsonl#0'", [], False)
+    removal = select_samples(storage, "table_row = 'a.jsonl#0'", [], False)
     answers = StoredAnswers(storage, "responses/scores/s/judge/s/00000")
     answers.add({(id_, "question"): Answer("An answer.", 3, None) for id_ in removal.samples})
 
@@ -232,7 +232,7 @@ def test_a_removal_that_is_killed_at_any_change(monkeypatch, rows_of):
     with monkeypatch.context() as patch:
         patch.setattr(Storage, "write", copy_before(Storage.write))
         patch.setattr(Storage, "remove", copy_before(Storage.remove))
-        assert main(["forget", "d.yaml", "--where", "key = 'a.jsonl#0'"]) == 0
+        assert main(["forget", "d.yaml", "--where", "table_row = 'a.jsonl#0'"]) == 0
     assert {kind for _, kind, _ in copies} >= {"samples", "packs", "responses", "exports"}
     expected = rows_of(storage)
     for kind, copy in copies.items():
@@ -252,8 +252,9 @@ def test_tasks_on_ray_and_s3(ray_session, s3, monkeypatch, max_flat_packs, capsy
         patch.setattr(session, "is_ray_open", lambda: False)
         patch.setattr(index, "MAX_FLAT_PACKS", max_flat_packs)
         update()
-    recipe.storage.write("notes.txt", b"a.jsonl#0")
-    assert main(["forget", "d.yaml", "--where", "key = 'a.jsonl#0'", "--verify"]) == 1
+    [(key,)] = query(recipe, "SELECT key FROM samples WHERE table_row = 'a.jsonl#0'")
+    recipe.storage.write("notes.txt", key.encode())
+    assert main(["forget", "d.yaml", "--where", "table_row = 'a.jsonl#0'", "--verify"]) == 1
     assert re.findall("removed sample: .*/(.*)", capsys.readouterr().out) == ["notes.txt"]
 
 
@@ -274,7 +275,7 @@ def test_only_the_files_of_a_sample_are_read_and_written(monkeypatch):
     recipe = write_recipe("text", pack={"packing": {"tokens_per_pack": 4096}})
     storage, root = recipe.storage, f"{recipe.storage.root}/"
     update()
-    remains = find_remains(storage, select_samples(storage, "key = 'c.jsonl#0'", [], False))
+    remains = find_remains(storage, select_samples(storage, "table_row = 'c.jsonl#0'", [], False))
     before = {path: (size, version) for path, size, version in storage.find()}
     read, whole, originals = Counter(), set(), (Storage.read, Storage.read_table)
 
@@ -294,7 +295,7 @@ def test_only_the_files_of_a_sample_are_read_and_written(monkeypatch):
     monkeypatch.setattr(pa, "OSFile", open_counted)
     monkeypatch.setattr(Storage, "read", read_bytes)
     monkeypatch.setattr(Storage, "read_table", read_table)
-    assert main(["forget", "d.yaml", "--where", "key = 'c.jsonl#0'"]) == 0
+    assert main(["forget", "d.yaml", "--where", "table_row = 'c.jsonl#0'"]) == 0
 
     def data(paths):
         is_data = (p for p in paths if p.endswith((".parquet", ".tar")) and "/current." not in p)
@@ -318,10 +319,12 @@ def test_only_the_files_of_a_sample_are_read_and_written(monkeypatch):
 @pytest.mark.integration
 def test_a_later_search_by_names(capsys):
     add_text("a", None)
-    storage = write_recipe("text").storage
+    recipe = write_recipe("text")
+    storage = recipe.storage
     update()
-    Path("ids.txt").write_text("a.jsonl#0\n")
-    storage.write("notes.txt", sample_id("s", "a.jsonl#0").encode())
+    [(key,)] = query(recipe, "SELECT min(key) FROM samples")
+    Path("ids.txt").write_text(f"{key}\n")
+    storage.write("notes.txt", sample_id("s", key).encode())
     command = ["forget", "d.yaml", "--ids", "ids.txt"]
     assert main(command) == 0
     assert main([*command, "--verify"]) == 1

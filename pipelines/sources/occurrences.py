@@ -1,0 +1,215 @@
+"""Give each row of a source its own id, although rows in any of its files may have equal keys.
+
+Workers index their files independently, so equal keys get equal ids at first. When all parts are
+written, DuckDB finds the repeated keys and numbers their *occurrences*. The number becomes a part
+of the id, and only the parts whose numbers change are written again.
+
+A row keeps the number that it had in the previous version. Deleting or reordering the other rows
+with its key therefore never gives it their labels. With a ``key_column``, a key names one sample,
+and all further occurrences fail.
+"""
+
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+
+import duckdb
+import pyarrow as pa
+
+from nextscale.infra.schema import REPEATED_KEY, SAMPLES, digest, sample_id
+from nextscale.infra.sql import catalog
+from nextscale.infra.sql.queries import scan_files
+from nextscale.infra.store.part_files import part_file
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.moves import add_moves
+from nextscale.infra.tables.records import Part, TableRecord
+from nextscale.pipelines.engine.id_search import other_rows
+from nextscale.pipelines.engine.row_inputs import (
+    ROW_INPUTS,
+    part_version,
+    read_row_inputs,
+    write_row_inputs,
+)
+from nextscale.pipelines.engine.tasks import each
+from nextscale.pipelines.sources.source import Row, failure
+
+# The queries read three views: the parts that this update has `written`, those of the previous
+# version that it has `replaced`, and the `unchanged` ones.
+_ROWS = """
+    SELECT {part} AS part, file_row_number AS row, sample_id, key, hash(key) AS key_hash,
+        coalesce(occurrence, 0) AS occurrence,
+        hash(caption, metadata, coalesce(content_hash, files::VARCHAR, uri)) AS details,
+        coalesce(rtrim(table_row, '0123456789'), uri) AS file,
+        (part, file, len(table_row), table_row, "offset", turn) AS place
+    FROM {files}
+"""
+_FIND_REPEATED_KEYS = """
+    CREATE TABLE repeated AS
+    SELECT key_hash FROM written GROUP BY key_hash HAVING count(*) > 1 OR max(occurrence) > 0
+    UNION SELECT key_hash FROM replaced WHERE occurrence > 0
+    UNION SELECT key_hash FROM unchanged
+    WHERE key_hash IN (SELECT key_hash FROM written UNION ALL SELECT key_hash FROM replaced)
+"""
+_NUMBER_ROWS = """
+    CREATE TABLE numbered AS
+    WITH new_repeats AS (
+        FROM written SEMI JOIN repeated USING (key_hash)
+    ), old_repeats AS (
+        FROM replaced SEMI JOIN repeated USING (key_hash)
+    ), same_files AS (  -- Among identical rows, those that stay in their file are paired first.
+        SELECT DISTINCT key, details, file, true AS stays
+        FROM new_repeats SEMI JOIN old_repeats USING (key, details, file)
+    ), new_rows AS (
+        SELECT *, row_number() OVER (PARTITION BY key, details ORDER BY stays, place) AS twin
+        FROM new_repeats LEFT JOIN same_files USING (key, details, file)
+    ), old_rows AS (
+        SELECT *, row_number() OVER (PARTITION BY key, details ORDER BY stays, place) AS twin
+        FROM old_repeats LEFT JOIN same_files USING (key, details, file)
+    ), fixed_rows AS (
+        FROM unchanged SEMI JOIN repeated USING (key_hash)
+    ), unmatched_new AS (
+        SELECT *, row_number() OVER (PARTITION BY key ORDER BY place, details) AS nth
+        FROM new_rows ANTI JOIN old_rows USING (key, details, twin)
+    ), unmatched_old AS (
+        SELECT key, occurrence, row_number() OVER (PARTITION BY key ORDER BY occurrence) AS nth
+        FROM old_rows ANTI JOIN new_rows USING (key, details, twin)
+    ), used AS (
+        SELECT key, max(occurrence) AS highest
+        FROM (FROM old_rows UNION ALL BY NAME FROM fixed_rows) GROUP BY key
+    )
+    SELECT part, row, key, occurrence AS stored, occurrence AS number FROM fixed_rows
+    UNION ALL  -- A row with the same media, caption and metadata as before keeps its number.
+    SELECT n.part, n.row, key, n.occurrence, o.occurrence
+    FROM new_rows AS n JOIN old_rows AS o USING (key, details, twin)
+    UNION ALL  -- An edited row takes a number that became free, and an added row a new one.
+    SELECT part, row, key, n.occurrence, coalesce(o.occurrence, coalesce(highest, -1) + nth)
+    FROM unmatched_new AS n LEFT JOIN unmatched_old AS o USING (key, nth) LEFT JOIN used USING (key)
+"""
+# If the sample with a key was deleted, the next row with this key becomes the sample.
+_PROMOTE_LOWEST = """
+    UPDATE numbered SET number = 0
+    FROM (SELECT key, min(number) AS lowest FROM numbered GROUP BY key) AS keys
+    WHERE numbered.key = keys.key AND number = lowest
+"""
+
+
+def assign_ids(
+    storage: Storage, record: TableRecord, previous: TableRecord | None, key_column: str = ""
+) -> TableRecord:
+    """Return a table of samples with unique ids, and with the moves of rows between its parts.
+
+    Args:
+        storage: The workspace.
+        record: The new version, which is not saved yet. Its new parts may repeat ids.
+        previous: The version before this update, if there is one.
+        key_column: The column that the keys come from. If it is set, repeated keys fail.
+    """
+    if not record.parts:
+        return record
+    with catalog.connect(storage, views=False) as con:
+        _create_views(con, storage, record, previous)
+        tasks = (
+            (storage, record.table, record.parts[part], numbers, key_column)
+            for part, numbers in _changed_numbers(con, is_unique=bool(key_column))
+        )
+        renumbered = {part.origin: part for part in each(_renumber_part, tasks)}
+        parts = tuple(renumbered.get(part.origin, part) for part in record.parts)
+        record = replace(record, parts=parts)
+        if previous is None:
+            return record
+        if renumbered:
+            _create_views(con, storage, record, previous)
+        query = "SELECT DISTINCT w.part, r.part FROM written w JOIN replaced r USING (sample_id)"
+        pairs = con.execute(query).fetchall()
+    origins = [(parts[new].origin, previous.parts[old].origin) for new, old in pairs]
+    return add_moves(record, previous, origins)
+
+
+def number_in_order(rows: list[Row], key_column: str = "") -> None:
+    """Do the same as `assign_ids` for a few rows in memory, which have no previous version."""
+    seen: Counter[str] = Counter()
+    for row in rows:
+        _set_occurrence(row, seen[row["key"]], key_column)
+        seen[row["key"]] += 1
+
+
+def _create_views(
+    con: duckdb.DuckDBPyConnection,
+    storage: Storage,
+    record: TableRecord,
+    previous: TableRecord | None,
+) -> None:
+    new_parts = _numbers_by_path(record)
+    old_parts = _numbers_by_path(previous) if previous else {}
+    views = {
+        "written": {path: part for path, part in new_parts.items() if path not in old_parts},
+        "unchanged": {path: part for path, part in new_parts.items() if path in old_parts},
+        "replaced": {path: part for path, part in old_parts.items() if path not in new_parts},
+    }
+    for name, parts in views.items():
+        # A view without files still needs the types of the columns.
+        files = scan_files(storage, parts or [record.path(0)])
+        part = f"({list(parts.values())}::INTEGER[])[file_index::BIGINT + 1]"
+        rows = _ROWS.format(part=part, files=files)
+        con.execute(f"CREATE OR REPLACE VIEW {name} AS {rows} WHERE {bool(parts)}")
+
+
+def _numbers_by_path(record: TableRecord) -> Mapping[str, int]:
+    return {record.path(number): number for number in range(len(record.parts))}
+
+
+def _changed_numbers(
+    con: duckdb.DuckDBPyConnection, is_unique: bool
+) -> Iterator[tuple[int, pa.Table]]:
+    """Yield each part that has wrong numbers, with the columns ``row`` and ``number``."""
+    [(num_repeated,)] = con.execute(_FIND_REPEATED_KEYS).fetchall()
+    if not num_repeated:
+        return
+    con.execute(_NUMBER_ROWS)
+    if is_unique:
+        con.execute(_PROMOTE_LOWEST)
+    # The order lets DuckDB skip the rows of all other parts in the loop.
+    con.execute("CREATE TABLE changes AS FROM numbered WHERE number <> stored ORDER BY part")
+    for (part,) in con.execute("SELECT DISTINCT part FROM changes").fetchall():
+        query = f"SELECT row, number FROM changes WHERE part = {part} ORDER BY row"
+        yield part, con.sql(query).to_arrow_table()
+
+
+def _renumber_part(
+    storage: Storage, table: str, part: Part, numbers: pa.Table, key_column: str
+) -> Part:
+    """Write a part again with the new numbers of some rows, and return its record."""
+    old_path = f"{table}/{part.file}"
+    rows = storage.read_table(old_path)
+    inputs = read_row_inputs(storage, old_path)
+    for name in ROW_INPUTS.names:
+        rows = rows.append_column(name, inputs[name])
+
+    changed = rows.take(numbers["row"]).to_pylist()
+    for row, number in zip(changed, numbers["number"].to_pylist(), strict=True):
+        _set_occurrence(row, number, key_column)
+    others = rows.filter(other_rows(len(rows), numbers["row"].to_numpy()))
+    rows = pa.concat_tables([others, pa.Table.from_pylist(changed, rows.schema)])
+    rows = rows.sort_by("sample_id")
+
+    file = part_file(part.origin, digest(part.version, str(numbers.to_pydict())))
+    path = f"{table}/{file}"
+    version = part_version(storage.write_part(path, rows, SAMPLES, "sample_id"), rows)
+    num_failed = len(rows) - rows["error"].null_count
+    write_row_inputs(storage, path, rows, {"version": version, "num_failed": str(num_failed)})
+    return replace(part, file=file, version=version, num_failed=num_failed)
+
+
+def _set_occurrence(row: Row, number: int, key_column: str) -> None:
+    row["occurrence"] = number or None
+    row["sample_id"] = sample_id(row["source"], row["key"], number)
+    if not key_column:
+        return
+    if row["error"] and row["error"]["type"] == REPEATED_KEY:
+        row["error"] = None
+    if number and not row["error"]:
+        message = (
+            f"{row['table_row'] or row['uri']}: another row has the `{key_column}` "
+            f"{row['key'][:100]!r}: make the values unique, or remove `key_column`"
+        )
+        row["error"] = failure("index", REPEATED_KEY, message)

@@ -1,0 +1,54 @@
+"""Find a column that identifies the rows of a source, which ``nextscale init`` suggests."""
+
+import itertools
+import json
+import re
+from typing import Any
+
+from nextscale.pipelines.sources.archives import split_archives
+from nextscale.pipelines.sources.index import files_table, index_files, list_source
+from nextscale.pipelines.sources.keys import parse_key
+from nextscale.pipelines.sources.source import Source
+
+CHECKED_FILES = 3  # Several files show whether the numbers start again in each of them.
+CHECKED_ROWS_PER_FILE = 500
+# These names are those of identifiers, in order of preference. A column such as `user_id` names
+# something else, even if its first values happen to be unique.
+_NAMES = (
+    r"uu?id",
+    r"_?id",
+    r"(sample|doc|document|image|img|photo|video|clip|edit|pair|conversation)_?id",
+    r"key",
+)
+
+
+def suggest_key_column(source: Source) -> str | None:
+    """Return a column with the name of an identifier and unique first values, if there is one.
+
+    Raises ConfigError if the source cannot be listed.
+    """
+    if source.kind == "folder":
+        return None
+    rows = _read_first_metadata(source)
+    if not rows:
+        return None
+    for pattern, name in itertools.product(_NAMES, rows[0]):
+        if re.fullmatch(pattern, name, re.IGNORECASE):
+            keys = {parse_key(row.get(name)) for row in rows}
+            if len(keys - {None}) == len(rows):
+                return name
+    return None
+
+
+def _read_first_metadata(source: Source) -> list[dict[str, Any]]:
+    entries, _ = split_archives(source, list_source(source))
+    first_pieces = [entry for entry in entries if entry.start == 0]
+    metadata = {}
+    for entry in first_pieces[:CHECKED_FILES]:
+        samples = index_files(source, files_table([entry]))
+        for sample in itertools.islice(samples, CHECKED_ROWS_PER_FILE):
+            if not sample.get("error"):
+                # The turns or spans of one row count once.
+                place = sample.get("table_row") or sample["key"]
+                metadata[place] = json.loads(sample.get("metadata") or "{}")
+    return list(metadata.values())

@@ -1,0 +1,329 @@
+"""A sample keeps its id and its results when the table around it changes."""
+
+import base64
+import hashlib
+import io
+import json
+import random
+from collections import Counter
+from pathlib import Path
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+from PIL import Image
+
+import nextscale
+from nextscale.infra.errors import ConfigError
+from nextscale.infra.store.storage import Storage
+from nextscale.pipelines.commands.cli import main
+from nextscale.pipelines.engine.table import materialize
+from nextscale.pipelines.phases.curate.flow import index_sources
+from nextscale.pipelines.phases.fitted.marks import load_marks, save_marks
+from nextscale.pipelines.recipes.load import build_recipe
+from nextscale.pipelines.run import check, curate
+from nextscale.pipelines.sources import index
+from nextscale.pipelines.sources.formats import jsonl
+from nextscale.pipelines.workspace.estimate.sample import sample_sources
+from nextscale.pipelines.workspace.init import create_recipe
+from tests.chat_server import chat_server, completion
+from tests.misbehaving_server import misbehaving_server
+from tests.scenes import query
+
+PAIRS = {"kind": "pairs", "columns": {"images": ["before", "after"]}}
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(index, "MIN_PART_ROWS", 0)  # Each new file forms a new part.
+    Path("data").mkdir()
+
+
+def png(seed):
+    cells = np.random.default_rng(seed).integers(0, 256, (6, 6, 3), np.uint8)
+    file = io.BytesIO()
+    Image.fromarray(cells).resize((64, 64)).save(file, "PNG")
+    return file.getvalue()
+
+
+def save_png(seed):
+    Path(f"data/{seed}.png").write_bytes(png(seed))
+    return f"{seed}.png"
+
+
+def write_table(name, rows):
+    if name.endswith(".parquet"):
+        pq.write_table(pa.Table.from_pylist(rows), f"data/{name}")
+    else:
+        Path(f"data/{name}").write_text("".join(json.dumps(row) + "\n" for row in rows))
+
+
+def make_recipe(media, source, **sections):
+    operator = {"text": "minhash", "web": "web_images", "conversation": "web_images"}
+    tree = {
+        "media": media,
+        "dataset": "d",
+        "workspace": "workspace",
+        "sources": [{"name": "s", "path": "data", "part_files": 1} | source],
+        "scores": [{"name": "g", "operators": [operator.get(media, "clarity")]}],
+    }
+    if media not in ("text", "video"):
+        tree["documents"] = {"level": 64}
+    return build_recipe(tree | sections)
+
+
+def index_by_name(recipe):
+    """Update the samples, and return them by the field ``name`` of their metadata."""
+    [record] = index_sources(recipe, materialize, None)
+    parts = (recipe.storage.read_table(record.path(n)) for n in range(len(record.parts)))
+    rows = pa.concat_tables(parts).to_pylist()
+    assert len({row["sample_id"] for row in rows}) == len(rows)
+    return {json.loads(row["metadata"])["name"]: row for row in rows}
+
+
+def ids_by_name(recipe):
+    return {name: row["sample_id"] for name, row in index_by_name(recipe).items()}
+
+
+def count_computed(recipe):
+    """Curate, and return the number of rows that operators have computed in each kind of table."""
+    earlier = set(recipe.storage.names("runs"))
+    curate(recipe)
+    counts = Counter()
+    for name in set(recipe.storage.names("runs")) - earlier:
+        run = recipe.storage.read_json(f"runs/{name}")
+        if run["config"].get("operators"):
+            counts[run["table"].partition("/")[0]] += run["rows_computed"]
+    return +counts
+
+
+def chat(number):
+    return [
+        {"role": "user", "content": "<image>What?"},
+        {"role": "assistant", "content": f"{number}"},
+    ]
+
+
+LAYOUTS = {  # Each has the modality, the suffix of its tables, and the media of a row.
+    "image bytes": ("image", "parquet", lambda n: {"image": png(n), "caption": f"Pattern {n}."}),
+    "image paths": ("image", "parquet", lambda n: {"image": save_png(n), "caption": "A pattern."}),
+    "text lines": ("text", "jsonl", lambda n: {"text": f"This is text number {n}."}),
+    "text rows": ("text", "parquet", lambda n: {"text": f"This is text number {n}."}),
+    "web": ("web", "jsonl", lambda n: {"texts": ["A page.", None], "images": [None, save_png(n)]}),
+    "conversation": (
+        "conversation",
+        "jsonl",
+        lambda n: {"messages": chat(n), "images": [save_png(n)]},
+    ),
+    "pair bytes": (
+        "pair",
+        "parquet",
+        lambda n: {"before": png(9), "after": png(n), "instruction": "Mix."},
+    ),
+    "pair paths": (
+        "pair",
+        "jsonl",
+        lambda n: {"before": save_png(9), "after": save_png(n), "instruction": "Mix."},
+    ),
+}
+
+
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_rows_that_move_keep_their_ids_labels_and_results(layout):
+    media, suffix, content = LAYOUTS[layout]
+    recipe = make_recipe(media, PAIRS if media == "pair" else {"kind": suffix})
+    rows = [content(number) | {"name": number} for number in range(5)]
+    write_table(f"a.{suffix}", rows)
+    assert count_computed(recipe)["scores"] == 5
+    ids = ids_by_name(recipe)
+    save_marks(recipe.storage, "d", "bad", {ids[3]: True})
+
+    # The later tables miss the first move, and must follow both.
+    Path(f"data/a.{suffix}").rename(f"data/b.{suffix}")
+    assert ids_by_name(recipe) == ids
+    write_table(f"b.{suffix}", [rows[2], rows[1]])
+    write_table(f"c.{suffix}", [rows[4], rows[3]])
+    assert count_computed(recipe) == {}
+    del ids[0]
+    assert ids_by_name(recipe) == ids
+    assert load_marks(recipe.storage, "d", "bad") == {ids[3]: True}
+
+
+def test_keys_do_not_depend_on_the_format_or_the_release():
+    expected = hashlib.sha256('{"text": "Grüße"}'.encode()).hexdigest()[:32]
+    for kind in ("jsonl", "parquet"):
+        write_table(f"a.{kind}", [{"text": "Grüße", "name": 0}])
+        assert index_by_name(make_recipe("text", {"kind": kind}))[0]["key"] == expected
+
+
+def test_lines_that_slide_into_another_part_are_not_scored_again(monkeypatch):
+    monkeypatch.setattr(jsonl, "PIECE_BYTES", 200)
+    rows = [{"text": f"This is text number {number}."} for number in range(20)]
+    recipe = make_recipe("text", {"kind": "jsonl"})
+    write_table("a.jsonl", rows)
+    assert len(curate(recipe).parts) > 3
+    write_table("a.jsonl", rows[2:])
+    assert count_computed(recipe) == {}
+
+
+def test_rows_with_equal_media_keep_their_own_ids():
+    recipe = make_recipe("text", {"kind": "jsonl"})
+    chance = random.Random(0)
+    files = {name: [] for name in "abc"}
+    before = {}
+    for step in range(8):
+        source, target = chance.sample(sorted(files), 2)
+        files[target] += [{"text": chance.choice("xy"), "name": 3 * step + n} for n in range(3)]
+        files[target] += files[source][:1]
+        del files[source][:2]  # One row has moved, and the other is deleted.
+        chance.shuffle(files[target])
+        for name in (source, target):
+            write_table(f"{name}.jsonl", files[name])
+        ids = ids_by_name(recipe)
+        assert ids.keys() == {row["name"] for rows in files.values() for row in rows}
+        assert all(ids[name] == before[name] for name in ids.keys() & before.keys())
+        before = ids
+
+
+def test_one_of_several_captions_of_an_image_is_corrected():
+    recipe = make_recipe("image", {"kind": "parquet"})
+    rows = [{"image": png(0), "caption": f"Caption {n}.", "name": n} for n in range(3)]
+    write_table("a.parquet", rows)
+    ids = ids_by_name(recipe)
+    write_table("a.parquet", [rows[2] | {"caption": "Corrected."}, *rows[:2]])
+    assert ids_by_name(recipe) == ids
+
+
+@pytest.mark.parametrize("other_file", ["a.jsonl", "0.jsonl"])
+def test_a_missing_or_repeated_key_never_replaces_a_sample(other_file):
+    recipe = make_recipe("text", {"kind": "jsonl", "key_column": "id"})
+    original = {"id": 7, "text": "The original.", "name": "original"}
+    write_table("a.jsonl", [original])
+    first_id = ids_by_name(recipe)["original"]
+    keys = {"repeat": 7.0, "null": None, "blank": " ", "list": [7], "true": True}
+    others = [{"id": key, "text": "Another.", "name": name} for name, key in keys.items()]
+    others.append({"text": "Another.", "name": "missing"})
+    write_table(other_file, [*others, original] if other_file == "a.jsonl" else others)
+
+    rows = index_by_name(recipe)
+    kept = rows.pop("original")
+    assert (kept["sample_id"], kept["key"], kept["error"]) == (first_id, "7", None)
+    assert rows.pop("repeat")["error"]["message"].startswith(f"{other_file}#0: another row has")
+    assert [row["error"]["type"] for row in rows.values()] == ["no_key"] * 5
+
+    write_table("a.jsonl", others if other_file == "a.jsonl" else [])
+    successor = index_by_name(recipe)["repeat"]
+    assert (successor["sample_id"], successor["error"]) == (first_id, None)
+
+
+def test_a_wrong_key_column_stops_before_any_work():
+    write_table("a.jsonl", [{"uid": "x", "text": "A text."}])
+    with pytest.raises(ConfigError, match=r"a\.jsonl#0 has no metadata `id`.* one of uid$"):
+        check(make_recipe("text", {"kind": "jsonl", "key_column": "id"}))
+    with pytest.raises(ConfigError, match="`key_column` is for tables and tars"):
+        make_recipe("image", {"kind": "folder", "key_column": "id"})
+
+
+def test_paid_answers_follow_a_sample_that_was_rejected_when_it_moved():
+    write_table("a.parquet", [{"image": png(n), "name": n} for n in range(2)])
+    requests = []
+
+    def respond(body):
+        requests.append(body)
+        return 200, completion("A pattern of coloured squares.")
+
+    with chat_server(respond) as url:
+        captions = {"operator": {"engine": "openai", "base_url": url, "model": "seer"}}
+        recipe = make_recipe("image", {"kind": "parquet"}, captions=captions)
+        curate(recipe)
+        Path("data/a.parquet").rename("data/b.parquet")
+        rules = {"rules": [{"name": "first", "keep": "table_row = 'b.parquet#0'"}]}
+        curate(make_recipe("image", {"kind": "parquet"}, captions=captions, decide=rules))
+        assert curate(recipe).num_rows == 2
+    assert len(requests) == 2
+
+
+def test_downloads_follow_their_rows():
+    with misbehaving_server({f"/{n}.png": png(n) for n in range(3)}) as server:
+        rows = [{"url": f"{server.url}/{n}.png", "caption": "Old.", "name": n} for n in range(3)]
+        downloads = {"operator": {"allow_private": True, "robots": False}}
+        recipe = make_recipe("image", {"kind": "parquet"}, downloads=downloads)
+        write_table("a.parquet", rows)
+        curate(recipe)
+        write_table("a.parquet", rows[1:2])
+        write_table("b.parquet", [rows[2] | {"caption": "New."}])
+        assert count_computed(recipe)["scores"] == 0
+    assert server.requests == {f"/{n}.png": 1 for n in range(3)}
+    results = query(recipe, "SELECT table_row, caption, status FROM results ORDER BY 1")
+    assert results == [("a.parquet#0", "Old.", "kept"), ("b.parquet#0", "New.", "kept")]
+
+
+@pytest.mark.parametrize("key_column", ["", "name"])
+def test_only_a_new_prompt_generates_a_new_image(key_column):
+    prompts = []
+
+    def respond(body):
+        prompts.append(body["prompt"])
+        image = {"b64_json": base64.b64encode(png(len(prompts))).decode()}
+        return 200, json.dumps({"data": [image]}).encode()
+
+    with chat_server(respond) as url:
+        source = {"kind": "parquet", "image_column": "", "key_column": key_column}
+        recipe = make_recipe(
+            "image", source, generate={"operator": {"base_url": url, "model": "m"}}
+        )
+        write_table("a.parquet", [{"caption": text, "name": text} for text in "abc"])
+        index_by_name(recipe)
+        write_table("a.parquet", [{"caption": "b", "name": "b"}, {"caption": "d", "name": "c"}])
+        assert all(row["uri"].startswith("workspace:") for row in index_by_name(recipe).values())
+    assert sorted(prompts) == list("abcd")
+
+
+@pytest.mark.parametrize("image", [save_png, png])
+def test_equal_records_with_several_turns_stay_separate_conversations(image):
+    record = {f"image{n}": image(n) for n in range(3)} | {"text1": "Mix.", "text2": "Stir."}
+    write_table("a.parquet", [record, record])
+    columns = {"images": ["image{previous}", "image{turn}"], "instruction": "text{turn}"}
+    recipe = make_recipe("pair", {"kind": "pairs", "columns": columns})
+    curate(recipe)
+    assert query(recipe, "SELECT len(sample_ids), error FROM documents") == [(2, None)] * 2
+
+
+def test_an_estimate_uses_the_ids_of_the_run():
+    write_table("a.parquet", [{"image": png(n // 2), "name": n} for n in range(4)])
+    recipe = make_recipe("image", {"kind": "parquet"})
+    assert sorted(sample_sources(recipe.sources, 4, 0).ids) == sorted(ids_by_name(recipe).values())
+
+
+def test_init_suggests_a_column_that_is_unique_across_files():
+    for name in "ab":
+        rows = [{"id": n, "user_id": f"u{name}{n}", "doc_id": f"{name}{n}"} for n in range(2)]
+        write_table(f"{name}.jsonl", [row | {"text": "A text."} for row in rows])
+    path, notes = create_recipe("texts", "data", offline=True)
+    assert any(note.startswith("`doc_id` is unique") for note in notes)
+    path.write_text(path.read_text().replace("# key_column", "key_column"))
+    assert nextscale.load_recipe(path).sources[0].key_column == "doc_id"
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "curate",
+        "pack",
+        "forget --where true",
+        "workspace gc --days 0",
+    ],
+)
+def test_a_workspace_with_ids_of_positions_is_left_untouched(command, capsys):
+    write_table("a.jsonl", [{"text": "A text."}])
+    path, _ = create_recipe("texts", "data", offline=True)
+    storage = nextscale.load_recipe(path).storage
+    storage.write_json("samples/other/_table.json", {"format": 1, "parts": [], "metadata": {}})
+    storage.write("samples/other/_parts/other-00000-0123456789ab.parquet", b"An earlier version.")
+    before = Storage(".").find()
+    assert main([*command.split(), str(path)]) == 2
+    [message] = capsys.readouterr().err.splitlines()
+    assert "has the format 1" in message
+    assert Storage(".").find() == before
