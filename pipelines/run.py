@@ -179,6 +179,8 @@ def update_packs(recipe: Recipe, tokens: Sequence[TableRecord], run: Run) -> Non
     run(recipe.storage, packs)
     if recipe.hold_out:
         run(recipe.storage, validation_packs(recipe.validation_name, packs))
+    else:  # Earlier validation packs contain documents that are now trained on.
+        hide_table(recipe.storage, Tables.PACKS.of(recipe.validation_name))
 
 
 def open_session(

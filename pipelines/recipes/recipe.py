@@ -146,8 +146,9 @@ class Pack(PackOptions):
     # New documents are appended as new packs, so that a trainer can continue. `rebuild` mixes all
     # documents again.
     mode: Literal["append", "rebuild"] = "append"
-    # What to do if appended packs contain documents that were since rejected, deleted or changed:
-    # `stop` the run, `remove` them from their packs, `rebuild` all packs, or `keep` them.
+    # What to do if appended packs contain documents that were since rejected, deleted or changed,
+    # or too many copies: `stop` the run, `remove` them from their packs, `rebuild` all packs, or
+    # `keep` them.
     outdated: Literal["stop", "remove", "rebuild", "keep"] = "stop"
 
     def __post_init__(self) -> None:

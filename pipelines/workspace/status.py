@@ -9,6 +9,7 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten
 from nextscale.infra.tables.leases import BEAT_S, RUN, Lease, list_leases
 from nextscale.infra.tables.names import Tables
+from nextscale.infra.tables.records import load_record
 from nextscale.pipelines.engine.bottleneck import advise, busy_shares
 from nextscale.pipelines.engine.progress import clock
 from nextscale.pipelines.engine.status import Comparison, State, state_of
@@ -63,6 +64,14 @@ def _format_costs(run: Mapping[str, Any]) -> tuple[str, ...]:
     return f"{run['cpu_s'] / 3600:,.2f}", f"{run['gpu_s'] / 3600:,.2f}", f"{run['cost']:,.2f}"
 
 
+def _has_other_decisions(storage: Storage, comparison: Comparison) -> bool:
+    """Return whether a run would restore earlier decisions, as after a change that was undone."""
+    table = comparison.table.table
+    if not (Tables.DECISIONS.includes(table) or Tables.CAPTION_DECISIONS.includes(table)):
+        return False
+    return comparison.record != load_record(storage, table)
+
+
 def status(recipe: Recipe) -> list[State]:
     """Return the state of every table, and of the training run."""
     storage, name = recipe.storage, Tables.TOKENS.of(recipe.tokens_name)
@@ -75,7 +84,9 @@ def status(recipe: Recipe) -> list[State]:
     if recipe.tokenize is None or recipe.pack is None:
         return states
     tokens = tables[-recipe.tokenize.noise_variants :]
-    if outdated := [table.table.table for table in tokens if table.is_outdated]:
+    outdated = [table.table.table for table in tokens if table.is_outdated]
+    outdated += [table.table.table for table in tables if _has_other_decisions(storage, table)]
+    if outdated:
         waiting = State(Tables.PACKS.of(recipe.tokens_name), "waiting", f"for {outdated[0]}")
         return [*states, waiting]
     if recipe.hold_out:
@@ -85,14 +96,19 @@ def status(recipe: Recipe) -> list[State]:
             waiting = State(Tables.PACKS.of(recipe.tokens_name), "waiting", f"for {held_out.table}")
             return [*states, waiting]
     table = pack_table(recipe, *(table.record for table in tokens if table.record is not None))
-    packs = stored(storage, table)
+    # Trainers read the packs that were written last, even if earlier packs have these settings.
+    packs = load_record(storage, table.table)
     state = state_of(storage, Comparison(table, packs))
     if packs is not None and state.state == "done" and not table.is_current(packs):
         state = State(table.table, "stale", "`pack.mode` or `pack.outdated` has changed")
+    if packs is not None and state.state == "done" and packs.metadata.get("num_outdated"):
+        kept = f"{packs.metadata['num_outdated']:,} outdated documents (pack.outdated: keep)"
+        state = state._replace(reason=f"{state.reason}, with {kept}")
     states.append(state)
     if recipe.hold_out:
         validation = validation_packs(recipe.validation_name, table)
-        states.append(state_of(storage, Comparison(validation, stored(storage, validation))))
+        record = load_record(storage, validation.table)
+        states.append(state_of(storage, Comparison(validation, record)))
     if recipe.train is not None and packs is not None:
         states.append(train_state(recipe, packs))
     return states

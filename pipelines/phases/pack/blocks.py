@@ -29,7 +29,7 @@ class Block:
     name: str  # of the files that are derived from it
     first_part: int  # in the whole table of tokens
     component: PackComponent  # whose tables only list the parts for this block
-    version: str  # changes with its tokens, and with which of its samples are held out
+    version: str  # It changes with the tokens, the decisions and the held-out samples.
 
     @property
     def part_starts(self) -> NDArray[np.int64]:
@@ -70,7 +70,8 @@ def split_blocks(component: PackComponent) -> list[Block]:
             held_out=tuple(_with_parts(record, record.parts) for record in component.held_out),
         )
         held_out = (_held_out_version(record, origin) for record in component.held_out)
-        version = digest(own.row_spec, own.version, *held_out)
+        decisions = (record.version for record in restricted.all_decisions)
+        version = digest(own.row_spec, own.version, *decisions, *held_out)
         blocks.append(Block(origin.replace("/", "."), start, restricted, version))
         start = stop
     return blocks

@@ -119,11 +119,13 @@ def _write_slices(
     """Write the slices of some blocks. Returns an error message if noise variants do not match."""
     storage, tables = manifest.storage, []
     for block in blocks:
-        selected = storage.read_table(
-            f"{manifest.selected}/{block.name}.parquet", ["row", "copies"]
-        )
+        selected = storage.read_table(f"{manifest.selected}/{block.name}.parquet")
+        selected_rows = selected["row"].to_numpy()
         copies = np.zeros(block.part_starts[-1], np.int64)
-        copies[selected["row"].to_numpy()] = selected["copies"].to_numpy()
+        copies[selected_rows] = selected["copies"].to_numpy()
+        # Copies are numbered across epochs and runs, because the number selects caption and noise.
+        first_copy = epoch * copies
+        first_copy[selected_rows] += selected["first_copy"].to_numpy()
         tokens, *noise_variants = block.component.tables
         for part, (start, stop) in enumerate(pairwise(block.part_starts)):
             for variant in noise_variants:
@@ -132,7 +134,10 @@ def _write_slices(
             if copies[start:stop].any():
                 rows = storage.read_table(tokens.path(part), COLUMNS)
                 number = block.first_part + part
-                tables.append(_slice_part(manifest, epoch, number, rows, copies[start:stop]))
+                slices = _slice_part(
+                    manifest, epoch, number, rows, copies[start:stop], first_copy[start:stop]
+                )
+                tables.append(slices)
     rows = pa.concat_tables(tables).combine_chunks()
     # Keys are hashes, so that equal ranges have about equally many rows.
     key_range = (rows["key"].to_numpy() >> 32) * np.uint64(num_ranges) >> 32
@@ -160,7 +165,12 @@ def _sort_range(storage: Storage, section: Section, prefix: str) -> Epoch:
 
 
 def _slice_part(
-    manifest: Manifest, epoch: int, part: int, tokens: pa.Table, copies: NDArray[np.int64]
+    manifest: Manifest,
+    epoch: int,
+    part: int,
+    tokens: pa.Table,
+    copies: NDArray[np.int64],
+    first_copy: NDArray[np.int64],
 ) -> pa.Table:
     """Return the rows of the manifest for one part of the tokens, given its `COLUMNS`."""
     limits = manifest.limits
@@ -171,7 +181,7 @@ def _slice_part(
         limits.packing.token_cap,
         limits.budget,
         limits.coefficients,
-        first_copy=epoch * copies,
+        first_copy=first_copy,
     )
     num_rows = len(slices)
     doc_ids = tokens["doc_id"].combine_chunks().take(slices["row"].combine_chunks())

@@ -1,13 +1,15 @@
-"""The version of each packed document, which shows when appended packs become outdated.
+"""The version and the samples of each packed copy of a document.
 
-A stricter rule removes documents from the dataset. It may also change one that keeps its id, such
-as a web page without one of its images.
+The versions show when appended packs become outdated. A stricter rule removes documents from the
+dataset, and balancing changes their number of copies. A document may also change and keep its id,
+such as a web page without one of its images. `forget` finds packed documents by their samples.
+
+The packed copies of a document always have the numbers from 0 on, without gaps.
 
 A task compares each block of the tokens with its packed documents, and only returns the
 differences. A block without any is *complete*, and is not read again until it changes.
 """
 
-import re
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -15,7 +17,6 @@ from contextlib import contextmanager
 import duckdb
 import numpy as np
 import pyarrow as pa
-import pyarrow.compute as pc
 from numpy.typing import NDArray
 
 from nextscale.infra.schema import digest
@@ -25,58 +26,77 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.engine.row_inputs import row_versions
 from nextscale.pipelines.engine.tasks import each
-from nextscale.pipelines.phases.pack.blocks import Block, is_in_split, split_blocks
+from nextscale.pipelines.phases.pack.blocks import Block, split_blocks
+from nextscale.pipelines.phases.pack.selection import read_copies
 from nextscale.pipelines.phases.pack.spec import PackComponent
 
 VERSIONS = "versions"
-"""The folder next to the plan of packs with a file for each block, sorted by doc_id."""
-SCHEMA = pa.schema([("doc_id", pa.string()), ("version", pa.uint64())])
+"""The folder next to the plan of packs with a file ``<component>-<block>.parquet`` for each block.
+
+The files have the columns of `SCHEMA` and sample_ids, and are sorted by doc_id. For a mixture, they
+list one epoch, including the documents beyond a component's share.
+"""
+SCHEMA = pa.schema([("doc_id", pa.string()), ("copy", pa.int64()), ("version", pa.uint64())])
+"""The columns that are compared. The version is null while a copy is being removed."""
 COMPLETE = "_complete.json"
 """The file in a table of packs with the digests of complete blocks. It only saves time."""
-_WITHOUT_BLOCKS = re.compile(r"part-\d{6}\.parquet")  # the files of earlier releases
 
 
-def write_versions(storage: Storage, folder: str, selected: str, component: PackComponent) -> None:
-    """Write the versions of the documents in the folder of `selection.select_documents`."""
-    existing = storage.names(f"{folder}/{VERSIONS}")
-    missing = set(storage.names(selected)) - set(existing)
-    tasks = (
-        (storage, block, f"{selected}/{name}", f"{folder}/{VERSIONS}/{name}")
-        for block in split_blocks(component)
-        if (name := f"{block.name}.parquet") in missing
-    )
+def write_versions(
+    storage: Storage, folder: str, selected: str, component: PackComponent, number: int
+) -> None:
+    """Write the versions of the component with this ``number`` into a ``folder`` of packs.
+
+    ``selected`` is the folder of `selection.select_documents`.
+    """
+    existing = set(storage.names(f"{folder}/{VERSIONS}"))
+    with_copies = set(storage.names(selected))
+    tasks = []
+    for block in split_blocks(component):
+        name = f"{block.name}.parquet"
+        target = f"{number:02d}-{name}"
+        if name in with_copies and target not in existing:
+            tasks.append((storage, block, f"{selected}/{name}", f"{folder}/{VERSIONS}/{target}"))
     for _ in each(_write_block, tasks):
         pass
-    for name in filter(_WITHOUT_BLOCKS.fullmatch, existing):  # or documents would be listed twice
-        storage.remove(f"{folder}/{VERSIONS}/{name}")
 
 
-def find_outdated(storage: Storage, packs: TableRecord, component: PackComponent) -> frozenset[str]:
-    """Return the documents of packs that the tokens lack, or contain in another version.
+def block_name_of(path: str) -> str:
+    """Return the name of the block whose versions are in a file."""
+    name = path.rpartition("/")[2].removesuffix(".parquet")
+    return name.partition("-")[2]
 
-    A document is also outdated if a new duplicate of one of its samples is held out.
+
+def find_outdated(storage: Storage, packs: TableRecord, component: PackComponent) -> dict[str, int]:
+    """Return the number of the first outdated copy of packed documents, by their doc_id.
+
+    A copy is outdated if the tokens lack its document or contain another version, if the decisions
+    ask for fewer copies, or if a new duplicate of one of its samples is held out.
     """
     with _compare(storage, packs, component) as con:
         rows = con.sql("""
-            SELECT doc_id FROM only_packed ANTI JOIN only_tokens USING (doc_id, version)
-            WHERE version IS NOT NULL
+            SELECT doc_id, min(copy)
+            FROM only_packed ANTI JOIN only_tokens USING (doc_id, copy, version)
+            GROUP BY doc_id
         """)
-        return frozenset(id_ for (id_,) in rows.fetchall())
+        return dict(rows.fetchall())
 
 
 def find_new(
     storage: Storage, packs: TableRecord, component: PackComponent
-) -> Iterator[tuple[Block, NDArray[np.int64]]]:
-    """Yield the blocks with documents that the packs lack in any version, and their rows."""
+) -> Iterator[tuple[Block, pa.Table]]:
+    """Yield the `selection.Candidates` with the copies that the packs lack in any version."""
     blocks = split_blocks(component)
     with _compare(storage, packs, component) as con:
         con.execute("""
             CREATE TEMP TABLE added AS
-            SELECT block, row FROM only_tokens ANTI JOIN only_packed USING (doc_id) ORDER BY block
+            SELECT block, row, min(copy) AS first_copy
+            FROM only_tokens ANTI JOIN only_packed USING (doc_id, copy)
+            GROUP BY block, row ORDER BY block
         """)
         for (number,) in con.sql("SELECT DISTINCT block FROM added ORDER BY block").fetchall():
-            rows = con.sql(f"SELECT row FROM added WHERE block = {number}")
-            yield blocks[number], rows.fetchnumpy()["row"]
+            rows = con.sql(f"SELECT row, first_copy FROM added WHERE block = {number} ORDER BY row")
+            yield blocks[number], rows.to_arrow_table()
 
 
 def store_complete(storage: Storage, packs: TableRecord, component: PackComponent) -> None:
@@ -92,9 +112,9 @@ def _compare(
     """Yield a database with the results of `_compare_block`, and update the file `COMPLETE`.
 
     Its tables are ``only_tokens`` and ``only_packed``. A document that has moved to another block
-    is in both. The version is null if the packs were written without versions.
+    is in both.
     """
-    sizes, plans = _list_files(storage, packs)
+    sizes = _list_files(storage, packs)
     path = f"{packs.table}/{COMPLETE}"
     stored = set(storage.read_json(path)) if storage.exists(path) else set()
     complete, unknown = set(), []
@@ -106,7 +126,7 @@ def _compare(
         else:
             unknown.append((number, key, (storage, block, list(files))))
     with catalog.connect(storage, views=False) as con:
-        columns = "doc_id VARCHAR, version UBIGINT"
+        columns = "doc_id VARCHAR, copy BIGINT, version UBIGINT"
         con.execute(f"CREATE TEMP TABLE only_packed ({columns})")
         con.execute(f"CREATE TEMP TABLE only_tokens ({columns}, row BIGINT, block BIGINT)")
         results = each(_compare_block, (task for _, _, task in unknown))
@@ -117,37 +137,37 @@ def _compare(
             else:
                 complete.add(key)
         without_block = [file for files in sizes.values() for file in files]
-        for paths, version in ((without_block, "version"), (plans, "NULL")):
-            if paths:
-                rows = con.sql(f"SELECT doc_id, {version} FROM {scan_files(storage, paths)}")
-                rows.insert_into("only_packed")
+        if without_block:
+            rows = con.sql(f"FROM {scan_files(storage, without_block)}")
+            rows.select(*SCHEMA.names).insert_into("only_packed")
         if complete != stored:
             storage.write_json(path, sorted(complete))
         yield con
 
 
-def _list_files(
-    storage: Storage, packs: TableRecord
-) -> tuple[dict[str, dict[str, int]], list[str]]:
-    """Return path and size of each block's versions, and the plans of folders without versions."""
+def _list_files(storage: Storage, packs: TableRecord) -> dict[str, dict[str, int]]:
+    """Return the size of each file with versions, by block and path."""
     sizes: dict[str, dict[str, int]] = defaultdict(dict)
-    plans = []
     for number in range(len(packs.parts)):
         folder = packs.path(number).rpartition("/")[0]
-        files = [f for f in storage.find(f"{folder}/{VERSIONS}") if f[0].endswith(".parquet")]
-        for path, size, _ in files:
-            sizes[path.rpartition("/")[2].removesuffix(".parquet")][path] = size
-        if not files:
-            plans += [path for path in packs.metadata["plan"] if path.startswith(folder)]
-    return sizes, plans
+        for path, size, _ in storage.find(f"{folder}/{VERSIONS}"):
+            if path.endswith(".parquet"):
+                sizes[block_name_of(path)][path] = size
+    return sizes
 
 
 def _compare_block(
     storage: Storage, block: Block, files: Sequence[str]
 ) -> tuple[pa.Table, pa.Table]:
-    """Return the `_read_documents` that the files lack, and the rows that only the files have."""
-    documents = _read_documents(storage, block)
-    packed = pa.concat_tables([SCHEMA.empty_table(), *map(storage.read_table, files)])
+    """Return the copies that the files lack, with their rows, and the files' other copies."""
+    decided = read_copies(storage, block, ["doc_id"])
+    index, copy = _number_copies(decided["copies"].to_numpy() * block.component.copies)
+    decided = decided.take(index)
+    versions = _read_versions(storage, block).take(decided["row"])
+    documents = pa.table([decided["doc_id"], copy, versions], schema=SCHEMA)
+    documents = documents.append_column("row", decided["row"])
+    stored = (storage.read_table(path, SCHEMA.names) for path in files)
+    packed = pa.concat_tables([SCHEMA.empty_table(), *stored])
 
     def subtract(left: pa.Table, right: pa.Table) -> pa.Table:
         return left.join(right, SCHEMA.names, join_type="left anti", use_threads=False)
@@ -156,20 +176,22 @@ def _compare_block(
 
 
 def _write_block(storage: Storage, block: Block, selected: str, path: str) -> None:
-    rows = storage.read_table(selected, ["doc_id", "row"])
+    rows = storage.read_table(selected)
+    index, copy = _number_copies(rows["copies"].to_numpy())
+    rows = rows.take(index)
+    copy += rows["first_copy"].to_numpy()
+    documents = block.read(storage, ["doc_id", "sample_ids"]).take(rows["row"])
     versions = _read_versions(storage, block).take(rows["row"])
-    storage.write_part(path, pa.table([rows["doc_id"], versions], SCHEMA.names), SCHEMA, "doc_id")
+    table = pa.table([documents["doc_id"], copy, versions], schema=SCHEMA)
+    table = table.append_column("sample_ids", documents["sample_ids"])
+    storage.write_rows(path, table.sort_by("doc_id").combine_chunks())
 
 
-def _read_documents(storage: Storage, block: Block) -> pa.Table:
-    """Return id, version and row of the documents that have not failed, and are not held out."""
-    has_held_out = bool(block.component.held_out)
-    rows = block.read(storage, ["doc_id", "error", *(["sample_ids"] if has_held_out else [])])
-    is_valid = pc.is_null(rows["error"]).to_numpy()
-    if has_held_out:
-        is_valid &= is_in_split(storage, block.component, rows["sample_ids"])
-    documents = pa.table([rows["doc_id"], _read_versions(storage, block)], schema=SCHEMA)
-    return documents.append_column("row", pa.array(np.arange(len(rows)))).filter(is_valid)
+def _number_copies(counts: NDArray[np.int64]) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
+    """Return the document and the number of each copy: [0, 0, 1] and [0, 1, 0] for [2, 1]."""
+    index = np.repeat(np.arange(len(counts)), counts)
+    starts = np.cumsum(counts) - counts
+    return index, np.arange(len(index)) - starts[index]
 
 
 def _read_versions(storage: Storage, block: Block) -> pa.Array:

@@ -9,6 +9,7 @@ depend only on the tokens and the settings.
 """
 
 import math
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import chain
@@ -69,7 +70,8 @@ def _write_plan(storage: Storage, phase: PackPhase) -> dict[str, Any]:
         if earlier is not None and not selected[-1]:
             return {"plan": [], "num_packs": 0}
         totals.append(selection.add_up(component, [total for _, total in blocks]))
-    _check_copies(phase, totals)
+    if earlier is None:  # Otherwise, the earlier packs have passed this check.
+        _check_copies(phase, totals)
     budget = selection.mixture_budget(components, totals, packing, phase.coefficients)
     if earlier is not None and earlier.metadata["budget"] is not None:
         # New packs cost as much as the others, unless a document does not fit into them.
@@ -82,6 +84,11 @@ def _write_plan(storage: Storage, phase: PackPhase) -> dict[str, Any]:
         return manifest.write_epoch(epoch, selected[number])
 
     first_epochs = [write_epoch(number, 0) for number in range(len(components))]
+    if earlier is not None and not first_epochs[0].num_rows:
+        reasons = Counter[str]()
+        for path in first_epochs[0].rejected:
+            reasons.update(storage.read_table(path, ["reason"])["reason"].to_pylist())
+        return {"plan": [], "num_packs": 0, "rejected": reasons}
     epochs = [
         [first_epochs[number], *(write_epoch(number, epoch) for epoch in range(1, count))]
         for number, count in enumerate(_count_epochs(phase, first_epochs))

@@ -1,7 +1,7 @@
 """Remove documents from packs, which keep their numbers, so that trainers can continue."""
 
 import io
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, replace
 
 import pyarrow as pa
@@ -15,17 +15,32 @@ from nextscale.packing.index import replace_shards
 from nextscale.packing.members import Document, decode_documents
 from nextscale.packing.packs import METADATA
 from nextscale.packing.shards import shard_name, split_members, split_shard_name, write_shard
-from nextscale.pipelines.engine.id_search import Ids, drop_rows, find_rows, read_matches
+from nextscale.pipelines.engine.id_search import Ids, find_rows, read_matches
 from nextscale.pipelines.engine.table import build_described, load_run
 from nextscale.pipelines.engine.tasks import each
 from nextscale.pipelines.phases.pack.packed_versions import VERSIONS
 
+FirstCopies = Mapping[str, int]
+"""The number of the first copy to remove, by doc_id. All later copies are removed, too."""
+_Edit = Callable[[pa.Table, pa.Array], pa.Table]  # It receives rows and a mask of those to remove.
+
 
 def affected_packs(storage: Storage, folder: str, documents: frozenset[str]) -> set[int]:
     """Return the numbers of the packs in a folder ``packs/<name>/v-…`` that contain documents."""
+    return _find_packs(storage, folder, dict.fromkeys(documents, 0))
+
+
+def _find_packs(storage: Storage, folder: str, documents: FirstCopies) -> set[int]:
     plan = own_parquet_files(storage, f"{folder}/plan")
-    rows = read_matches(storage, plan, {"doc_id": Ids(documents)}, ["pack"])
-    return {row["pack"] for row in rows} - {None}
+    wanted = {"doc_id": Ids(frozenset(documents))}
+    rows = read_matches(storage, plan, wanted, ["pack", "doc_id", "copy"])
+    return {row["pack"] for row in rows if _is_removed(documents, row["doc_id"], row["copy"])} - {
+        None
+    }
+
+
+def _is_removed(documents: FirstCopies, doc_id: str, copy: int) -> bool:
+    return doc_id in documents and copy >= documents[doc_id]
 
 
 def unfinished_files(storage: Storage, table: str) -> Iterator[str]:
@@ -49,13 +64,30 @@ def _records_by_folder(storage: Storage, table: str) -> dict[str, TableRecord]:
 def purge_packs(
     storage: Storage, table: str, folders: Iterable[str], documents: frozenset[str]
 ) -> None:
-    """Write the shards in these folders of a table again without the documents.
+    """Remove all copies of the documents from these folders of a table."""
+    _remove_copies(storage, table, folders, dict.fromkeys(documents, 0))
+
+
+def remove_outdated(storage: Storage, packs: TableRecord, documents: FirstCopies) -> None:
+    """Remove the copies that `packed_versions.find_outdated` has found."""
+    # The last copies go first, so that an interruption leaves no gaps in their numbers.
+    folders = [f"{packs.table}/{part.file.partition('/')[0]}" for part in reversed(packs.parts)]
+    # After an interruption, the copies must stay outdated even if the user undoes the change.
+    for folder in folders:
+        _edit_listing(storage, f"{folder}/{VERSIONS}", documents, _clear_versions)
+    _remove_copies(storage, packs.table, folders, documents)
+
+
+def _remove_copies(
+    storage: Storage, table: str, folders: Iterable[str], documents: FirstCopies
+) -> None:
+    """Write the shards in these folders of a table again without the copies.
 
     The index is replaced before the old shards are deleted. A reader that has opened the packs
     before finds its shard missing and reads the index again (`packing.packs.fetch_pack`).
     """
     for folder in folders:
-        packs = affected_packs(storage, folder, documents)
+        packs = _find_packs(storage, folder, documents)
         if packs:
             # The table may have only earlier versions, such as validation packs that were disabled.
             run = run_of(storage, _records_by_folder(storage, table)[folder])
@@ -63,7 +95,7 @@ def purge_packs(
             coefficients = build_described(Coefficients, run["config"]["coefficients"])
             _write_shards_again(storage, folder, packs, documents, coefficients)
         for listing in ("plan", VERSIONS):  # last, because they list the documents
-            _purge_listing(storage, f"{folder}/{listing}", documents)
+            _edit_listing(storage, f"{folder}/{listing}", documents, _drop_copies)
     if record := load_record(storage, table):
         metadata = record.metadata | {"purged": True}  # `verify` accepts that the tokens changed
         storage.write_json(f"{table}/_table.json", asdict(replace(record, metadata=metadata)))
@@ -73,7 +105,7 @@ def _write_shards_again(
     storage: Storage,
     folder: str,
     packs: set[int],
-    documents: frozenset[str],
+    documents: FirstCopies,
     coefficients: Coefficients,
 ) -> None:
     num_codes = storage.read_json(f"{folder}/{METADATA}")["num_codes"]
@@ -97,15 +129,38 @@ def _write_shards_again(
 
 
 def _read_without(
-    storage: Storage, shard: str, index: pa.Table, documents: frozenset[str]
+    storage: Storage, shard: str, index: pa.Table, documents: FirstCopies
 ) -> Iterator[tuple[int, Sequence[Document]]]:
     """Yield the packs of a shard without these documents."""
     for row in index.to_pylist():
         data = storage.read(shard, row["offset"], row["length"])
         decoded = decode_documents(split_members(data, row["pack"]))
-        yield row["pack"], [doc for doc in decoded if doc.doc_id not in documents]
+        yield (
+            row["pack"],
+            [doc for doc in decoded if not _is_removed(documents, doc.doc_id, doc.copy)],
+        )
 
 
-def _purge_listing(storage: Storage, folder: str, documents: frozenset[str]) -> None:
-    wanted = {"doc_id": Ids(documents)}
-    drop_rows(storage, find_rows(storage, own_parquet_files(storage, folder), wanted), wanted)
+def _edit_listing(storage: Storage, folder: str, documents: FirstCopies, edit: _Edit) -> None:
+    """Apply an edit to the files of a plan, or of versions, that list the copies."""
+    wanted = {"doc_id": Ids(frozenset(documents))}
+    paths = find_rows(storage, own_parquet_files(storage, folder), wanted)
+    for _ in each(_edit_file, ((storage, path, documents, edit) for path in paths)):
+        pass
+
+
+def _edit_file(storage: Storage, path: str, documents: FirstCopies, edit: _Edit) -> None:
+    rows = storage.read_table(path)
+    copies = zip(rows["doc_id"].to_pylist(), rows["copy"].to_pylist(), strict=True)
+    is_removed = [_is_removed(documents, doc_id, copy) for doc_id, copy in copies]
+    if any(is_removed):
+        storage.write_rows(path, edit(rows, pa.array(is_removed)).combine_chunks())
+
+
+def _drop_copies(rows: pa.Table, is_removed: pa.Array) -> pa.Table:
+    return rows.filter(pc.invert(is_removed))
+
+
+def _clear_versions(rows: pa.Table, is_removed: pa.Array) -> pa.Table:
+    versions = pc.if_else(is_removed, None, rows["version"])
+    return rows.set_column(rows.column_names.index("version"), "version", versions)

@@ -13,7 +13,6 @@ import duckdb
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
-from numpy.typing import NDArray
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import uniform
@@ -32,8 +31,8 @@ from nextscale.pipelines.phases.pack.blocks import (
 )
 from nextscale.pipelines.phases.pack.spec import PackComponent
 
-Candidates = Iterable[tuple[Block, NDArray[np.int64] | None]]
-"""Blocks, each with the rows that may be packed, or with None for all rows."""
+Candidates = Iterable[tuple[Block, pa.Table | None]]
+"""Blocks, each with the ``row`` and ``first_copy`` of the documents to pack, or None for all."""
 
 
 @dataclass(frozen=True)
@@ -58,7 +57,8 @@ def select_documents(
 ) -> list[tuple[Block, Totals]]:
     """Write the documents to pack to ``<folder>/<block>.parquet``, and return the blocks' totals.
 
-    The columns are doc_id, row (in the block) and copies. A block without copies has no file.
+    The columns are row (in the block), first_copy and copies. Earlier packs contain the copies
+    before first_copy, which are not counted. A block without copies has no file.
     """
     tasks = ((storage, folder, *candidate, packing, coefficients) for candidate in candidates)
     return list(each(_select, tasks))
@@ -68,18 +68,20 @@ def _select(
     storage: Storage,
     folder: str,
     block: Block,
-    candidates: NDArray[np.int64] | None,
+    candidates: pa.Table | None,
     packing: Packing,
     coefficients: Coefficients,
 ) -> tuple[Block, Totals]:
-    rows = _read_copies(storage, block, ["doc_id", *COUNTS])
+    rows = read_copies(storage, block, [*COUNTS])
     num_documents = len(rows)
     rows = rows.filter(pc.field("copies") > 0)
+    first_copy = np.zeros(len(rows), np.int64)
     if candidates is not None:
-        rows = rows.filter(np.isin(rows["row"].to_numpy(), candidates))
-    copies = rows["copies"].to_numpy() * block.component.copies
+        rows = rows.take(pc.index_in(candidates["row"], rows["row"].combine_chunks()))
+        first_copy = candidates["first_copy"].to_numpy()
+    copies = rows["copies"].to_numpy() * block.component.copies - first_copy
     if len(rows):
-        selected = rows.select(["doc_id", "row"]).append_column("copies", pa.array(copies))
+        selected = pa.table({"row": rows["row"], "first_copy": first_copy, "copies": copies})
         storage.write_rows(f"{folder}/{block.name}.parquet", selected)
     tokens, loss, pairs = (rows[name].to_numpy() for name in COUNTS)
     costs = cost(tokens, loss, pairs, coefficients)
@@ -95,7 +97,7 @@ def _select(
     )
 
 
-def _read_copies(storage: Storage, block: Block, columns: list[str]) -> pa.Table:
+def read_copies(storage: Storage, block: Block, columns: list[str]) -> pa.Table:
     """Return columns of the component's documents in a block, with their ``row`` and ``copies``.
 
     The copies of a sample are the product over all decisions, and 0 if it has none any more. Those
@@ -139,7 +141,7 @@ def count_copies(
 
 
 def _locate_copies(storage: Storage, block: Block) -> pa.Table:
-    rows = _read_copies(storage, block, ["doc_id"]).filter(pc.field("copies") != 1)
+    rows = read_copies(storage, block, ["doc_id"]).filter(pc.field("copies") != 1)
     row = rows["row"].to_numpy()
     part = np.searchsorted(block.part_starts, row, side="right") - 1
     place = {"part": block.first_part + part, "token_row": row - block.part_starts[part]}
@@ -148,7 +150,7 @@ def _locate_copies(storage: Storage, block: Block) -> pa.Table:
 
 def has_documents(storage: Storage, component: PackComponent, token_cap: int) -> bool:
     """Return whether a component has a copy of a document with at most ``token_cap`` tokens."""
-    tables = (_read_copies(storage, block, ["num_tokens"]) for block in split_blocks(component))
+    tables = (read_copies(storage, block, ["num_tokens"]) for block in split_blocks(component))
     fits = (pc.field("copies") > 0) & (pc.field("num_tokens") <= token_cap)
     return any(len(rows.filter(fits)) for rows in tables)
 

@@ -26,7 +26,7 @@ from nextscale.pipelines.phases.pack.packed_versions import (
     write_versions,
 )
 from nextscale.pipelines.phases.pack.plan import plan_packs, selected_folder
-from nextscale.pipelines.phases.pack.purge_packs import purge_packs
+from nextscale.pipelines.phases.pack.purge_packs import remove_outdated
 from nextscale.pipelines.phases.pack.spec import PackPhase
 from nextscale.tokenize_offline.protocol import VisualTokenizer, tokenizer_id
 
@@ -100,11 +100,13 @@ class PackTable(PackPhase):
         fresh = replace(self, num_purges=old.metadata.get("num_purges", 0) if old else 0)
         if old is None or not self._continues(old):
             return fresh, 0
-        folders = [old.path(number).rpartition("/")[0] for number in range(len(old.parts))]
         documents = find_outdated(storage, old, self.components[0])
         if not documents:
             return replace(fresh, earlier=old), 0
-        problem = f"{len(documents):,} packed documents were since rejected, deleted or changed"
+        problem = (
+            f"{len(documents):,} packed documents were since rejected, deleted or changed, or "
+            "have too many copies"
+        )
         if self.outdated == "stop":
             raise ConfigError(
                 f"{self.table}: {problem}. Set pack.outdated=remove to take them out of their "
@@ -120,7 +122,7 @@ class PackTable(PackPhase):
         metadata = old.metadata | {"num_purges": fresh.num_purges + 1, "purged": True}
         old = replace(old, metadata=metadata | {"num_outdated": len(documents)})
         records.save_record(storage, old)
-        purge_packs(storage, self.table, folders, documents)
+        remove_outdated(storage, old, documents)
         return replace(self, earlier=old, num_purges=fresh.num_purges + 1), 0
 
     def _continues(self, old: TableRecord) -> bool:
@@ -150,9 +152,8 @@ class PackTable(PackPhase):
             first_shard=sum(-(-part.num_rows // PACKS_PER_SHARD) for part in parts),
         )
         write_shards(storage, job)
-        first, *others = self.components
-        if not (others or first.is_validation or self.num_tokens):  # later runs may append packs
-            write_versions(storage, self.folder, selected_folder(self, 0), first)
+        for number, component in enumerate(self.components):
+            write_versions(storage, self.folder, selected_folder(self, number), component, number)
         self._write_codebook(storage.path(f"{self.folder}/{CODEBOOK}"))
         metadata = PackMetadata(
             **{name: tokens[name] for name in (*SHARED, *OF_TOKENIZER) if name in tokens},

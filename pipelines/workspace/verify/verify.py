@@ -92,10 +92,18 @@ COMPARE_WITH_TOKENS = """
 """
 
 FIND_UNPACKED = """
-    SELECT format('document {}: it is not in any pack', doc_id)
+    WITH planned AS (SELECT doc_id, count(*) FILTER (piece = 0) AS copies FROM plan GROUP BY doc_id)
+    SELECT if(
+        planned.copies IS NULL,
+        format('document {}: it is not in any pack', doc_id),
+        format(
+            'document {}: the plan has {} copies, expected {}',
+            doc_id, planned.copies, documents.copies
+        )
+    )
     FROM documents
-    ANTI JOIN plan USING (doc_id)
-    WHERE copies > 0 AND NOT $has_quota
+    LEFT JOIN planned USING (doc_id)
+    WHERE coalesce(planned.copies, 0) < documents.copies AND NOT $has_quota
     ORDER BY doc_id
 """
 
@@ -288,7 +296,7 @@ def _group_by_file(
 def create_views(con: duckdb.DuckDBPyConnection, storage: Storage, phase: PackPhase) -> bool:
     """Create the views ``plan``, ``packs`` (the index) and ``documents`` (see `_documents`).
 
-    Returns whether the packs were written from several versions of the tokens.
+    Returns whether the packs were written from several versions of the tokens or the decisions.
     """
     record = records.load_record(storage, phase.table)
     assert record is not None
@@ -298,7 +306,9 @@ def create_views(con: duckdb.DuckDBPyConnection, storage: Storage, phase: PackPh
     con.execute(f"CREATE VIEW documents AS {' UNION ALL '.join(selects)}")
     planned = [component["versions"] for component in record.metadata["components"]]
     current = [[table.version for table in component.tables] for component in phase.components]
-    return len(record.parts) > 1 or planned != current
+    has_lost_copies = record.metadata.get("purged") and record.metadata.get("num_purges")
+    has_other_decisions = bool(has_lost_copies or record.metadata.get("num_outdated"))
+    return len(record.parts) > 1 or planned != current or has_other_decisions
 
 
 def compare_plan(
@@ -306,7 +316,7 @@ def compare_plan(
 ) -> Iterator[str]:
     """Yield an error for each difference between the plan and the index, or the tokens.
 
-    If packs were written from several versions of the tokens, only missing documents are errors.
+    If packs were written from several versions of the tokens, only missing copies are errors.
     """
     has_quota = len(phase.components) > 1 or phase.num_tokens is not None
     compare_with_tokens = FIND_UNPACKED if is_appended else COMPARE_WITH_TOKENS

@@ -97,6 +97,14 @@ def test_new_documents_are_new_packs(storage, pack):
     assert pack(1, 90, outdated="keep")[1] == third
 
 
+def test_new_documents_that_do_not_fit_leave_the_packs_unchanged(storage, pack, token_table):
+    table, first = pack(0, 5)
+    too_long = {"long": ("text", [Text(np.zeros(900, np.int32))])}
+    tokens = token_table(storage, "photos-256", documents(0, 5) | too_long)
+    grown = replace(table, components=(PackComponent("photos-256", tokens),))
+    assert grown.materialize(storage).parts == first.parts
+
+
 def packed_ids(storage):
     packs = open_packs(storage.path("packs/photos-256"))
     return [id_ for some in ids_of(packs, range(packs.num_packs)) for id_ in some]

@@ -139,27 +139,56 @@ def test_a_block_is_not_complete_after_a_purge(storage, pack):
     assert pack("abc", "de", "f") == "abcdef"
 
 
-@pytest.mark.integration
-@pytest.mark.parametrize("has_versions", [True, False])
-def test_packs_of_earlier_releases_grow(storage, pack, has_versions):
-    pack("abc", "de", append=False)
-    folder = f"{pack_folders(storage, TABLE)[0]}/versions"
-    rows = pa.concat_tables(storage.read_table(path) for path, *_ in storage.find(folder))
-    storage.remove(folder)
-    if has_versions:
-        storage.write_rows(f"{folder}/part-000000.parquet", rows)
-    assert pack("abc", "def", "g") == "abcdefg"
-    assert pack("Abc", "def", "g", outdated="remove") == "Aa"[not has_versions] + "bcdefg"
+def copy_numbers(storage, doc_id):
+    packs = open_packs(storage.path(TABLE))
+    documents = (d for number in range(len(packs)) for d in packs[number].documents)
+    return sorted(d.copy for d in documents if d.doc_id == doc_id)
 
 
-@pytest.mark.integration
-def test_an_earlier_folder_is_written_again_without_its_old_versions(storage, pack):
-    pack("abc", append=False)
-    folder = f"{pack_folders(storage, TABLE)[0]}/versions"
-    storage.write(f"{folder}/part-000000.parquet", storage.read(f"{folder}/texts.00000.parquet"))
-    storage.remove(f"{TABLE}/_table.json")
-    pack("abc", append=False)
-    assert pack("abc", "d") == "abcd"
+def test_missing_copies_are_appended_with_the_next_numbers(storage, pack):
+    """The number of a copy selects its caption and its noise variant."""
+    pack("ab", copies={"a": 2})
+    assert pack("ab", copies={"a": 4}) == "aaaab"
+    assert copy_numbers(storage, "a") == [0, 1, 2, 3]
+
+
+@pytest.mark.parametrize(
+    ("choice", "expected"), [("remove", "abb"), ("rebuild", "abb"), ("keep", "aaabbc")]
+)
+def test_surplus_copies_are_outdated(pack, choice, expected):
+    pack("abc", copies={"a": 3})
+    with pytest.raises(ConfigError, match=r": 2 packed documents .*pack\.outdated"):
+        pack("abc", copies={"b": 2, "c": 0})
+    assert pack("abc", copies={"b": 2, "c": 0}, outdated=choice) == expected
+
+
+def test_kept_copies_of_two_versions_are_replaced(storage, pack):
+    pack("ab")
+    assert pack("Ab", copies={"a": 2}, outdated="keep") == "Aab"
+    assert pack("Ab", copies={"a": 2}, outdated="remove") == "AAb"
+    assert copy_numbers(storage, "a") == [0, 1]
+
+
+def test_documents_that_move_to_another_block_keep_their_copies(pack):
+    pack("abc", "de", held_out="b", copies={"a": 2})
+    assert pack("cd", "abe", held_out="b", copies={"a": 3}) == "aaacde"
+    assert pack("abcde", held_out="b", outdated="remove") == "acde"
+
+
+def test_a_change_is_undone_after_an_interrupted_removal(pack, monkeypatch):
+    pack("ab", copies={"a": 2})
+    write = Storage.write
+
+    def stop_after_the_shards(self, path, data):
+        if "/plan/" in path:
+            raise KeyboardInterrupt
+        write(self, path, data)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Storage, "write", stop_after_the_shards)
+        with pytest.raises(KeyboardInterrupt):
+            pack("ab", outdated="remove")
+    assert pack("ab", copies={"a": 2}, outdated="remove") == "aab"
 
 
 @pytest.mark.integration

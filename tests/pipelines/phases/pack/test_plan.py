@@ -78,7 +78,8 @@ def test_repeatedly_killed_runs_write_the_same_bytes(tmp_path, token_table, monk
     names = [path.rpartition("/")[2] for path in whole]
     assert sum(name.startswith("part-") for name in names) > 2
     assert sum(name.startswith("shard-") for name in names) > 5
-    assert len(names) == sum(name.startswith(("part-", "shard-")) for name in names) + 4
+    numbered = ("part-", "shard-", "00-part.", "01-part.")  # The last two contain versions.
+    assert len(names) == sum(name.startswith(numbered) for name in names) + 4
 
     killed, packs = packs_in("killed")
     job, script = tmp_path / "job", tmp_path / "run.py"

@@ -1,0 +1,68 @@
+"""The packs of a recipe follow its decisions, and `status` shows when they do not."""
+
+import json
+from collections import Counter
+
+import pytest
+
+import nextscale
+from nextscale.infra.tables.records import load_record
+from nextscale.pipelines.phases.pack.write_packs import PackTable
+from nextscale.pipelines.recipes.load import build_recipe
+from nextscale.pipelines.run import run
+from nextscale.pipelines.workspace.status import status
+from nextscale.pipelines.workspace.verify.verify import find_errors, load_phase
+
+BALANCED = {"balance": {"by": "source", "target": {"common": 0.5, "rare": 0.5}, "max_copies": 4}}
+
+
+@pytest.fixture
+def make_recipe(tmp_path, monkeypatch):
+    """Returns recipes for 8 common and 2 rare texts."""
+    monkeypatch.setattr(PackTable, "_write_codebook", lambda *_: None)
+    sources = []
+    for name, count in (("common", 8), ("rare", 2)):
+        lines = (json.dumps({"text": f"Text {n} is {name}."}) for n in range(count))
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "texts.jsonl").write_text("\n".join(lines))
+        sources.append({"name": name, "kind": "jsonl", "path": str(tmp_path / name)})
+    tree = {
+        "media": "text",
+        "dataset": "texts",
+        "workspace": str(tmp_path / "workspace"),
+        "sources": sources,
+        "scores": [{"name": "all", "operators": ["minhash"]}],
+        "tokenize": {},
+        "pack": {},
+    }
+    return lambda **changes: build_recipe(tree | changes)
+
+
+def pack_and_count(recipe):
+    packs = nextscale.open_packs(run(recipe).packs)
+    phase = load_phase(recipe.storage, recipe.tokens_name)
+    assert list(find_errors(recipe.storage, phase, Counter())) == []
+    return Counter(d.source for number in range(len(packs)) for d in packs[number].documents)
+
+
+def test_balancing_is_removed_and_restored(make_recipe):
+    balanced = make_recipe(decide=BALANCED)
+    assert pack_and_count(balanced) == {"common": 8, "rare": 8}
+
+    keeping = make_recipe(pack={"outdated": "keep"})
+    assert pack_and_count(keeping) == {"common": 8, "rare": 8}
+    assert "2 outdated documents" in status(keeping)[-1].reason
+    assert pack_and_count(make_recipe(pack={"outdated": "remove"})) == {"common": 8, "rare": 2}
+
+    assert status(balanced)[-1].state != "done"
+    run(balanced, "tokenize")
+    assert status(balanced)[-1].state == "stale"
+    assert pack_and_count(balanced) == {"common": 8, "rare": 8}
+    assert status(balanced)[-1].state == "done"
+
+
+def test_validation_packs_end_with_the_split(make_recipe):
+    run(make_recipe(hold_out=0.4))
+    recipe = make_recipe()
+    assert pack_and_count(recipe).total() == 10
+    assert load_record(recipe.storage, f"packs/{recipe.validation_name}") is None
