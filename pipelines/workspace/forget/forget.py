@@ -232,11 +232,6 @@ def find_places(storage: Storage, removal: Removal) -> Places:
 
 def describe_removal(storage: Storage, removal: Removal, places: Places) -> Iterator[str]:
     """Yield all that a removal deletes: the rows and packs of each table, and other files."""
-    if removal.orphans:
-        yield (
-            f"{len(removal.orphans):,} documents that left the dataset long ago, because no table "
-            "shows any more whether they contain these samples"
-        )
     for table in catalog.table_paths(storage):
         counts: dict[str, int] = {}
         if Tables.PACKS.includes(table):

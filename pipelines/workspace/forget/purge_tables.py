@@ -34,9 +34,10 @@ from nextscale.pipelines.workspace.forget.removal import Removal
 def id_columns(removal: Removal, table: str) -> Wanted:
     """Return the columns that identify the samples in any file of a table, with their values."""
     kind, samples = parse_table(table).kind, Ids(removal.samples)
+    wanted = {"sample_id": samples, "sample_ids": samples}
     # Statistics exclude most files of documents by their samples, but not by their own ids.
-    documents = removal.orphans if kind in (Tables.DOCUMENTS, Tables.TOKENS) else removal.documents
-    wanted = {"sample_id": samples, "sample_ids": samples, "doc_id": Ids(documents)}
+    if kind not in (Tables.DOCUMENTS, Tables.TOKENS):
+        wanted["doc_id"] = Ids(removal.documents)
     # A group has the id of its representative. The next run finds the other duplicates again.
     return wanted | {"group": samples} if kind == Tables.DUPLICATES else wanted
 

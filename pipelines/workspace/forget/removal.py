@@ -1,6 +1,5 @@
 """What a removal on request concerns: samples, and everything that identifies them."""
 
-import itertools
 import logging
 from collections.abc import Iterable
 from dataclasses import asdict, dataclass, replace
@@ -8,7 +7,7 @@ from dataclasses import asdict, dataclass, replace
 import duckdb
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.schema import SAMPLES, TASKS, doc_id, sample_id
+from nextscale.infra.schema import SAMPLES, sample_id
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import literal, quote, scan_files
 from nextscale.infra.store.storage import Storage
@@ -18,7 +17,12 @@ from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.own_files import own_parquet_files
 from nextscale.infra.tables.records import load_versions
 from nextscale.pipelines.engine.id_search import Ids, read_matches
-from nextscale.pipelines.workspace.forget.orphans import find_orphans
+from nextscale.pipelines.workspace.forget.documents import (
+    find_documents,
+    find_samples_in_documents,
+    list_packed_sources,
+    note_unknown_samples,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -30,13 +34,11 @@ class Removal:
     """The samples to remove, and what identifies them in other files."""
 
     samples: frozenset[str]  # their ids, and those of videos without any other clip
-    documents: frozenset[str]  # ids of all documents that they may be in
+    documents: frozenset[str]  # ids of all documents that contain them
     files: frozenset[str]  # their files with the source: SOURCE/URI
     keys: frozenset[str]  # keys and files that no other sample has
     hashes: frozenset[str]  # SHA-256 of files that no other sample has
     conditions: frozenset[str] = frozenset()  # the SQL that has selected them
-    # Those of the documents whose samples are unknown by now, so that they may be among these
-    orphans: frozenset[str] = frozenset()
     remains: frozenset[str] = frozenset()  # files in which `--verify` has found the samples
 
     def __or__(self, other: "Removal") -> "Removal":
@@ -80,18 +82,17 @@ def select_samples(
         _add_earlier_samples(con, storage)
         if where is not None:
             _select_by_condition(con, where, "scores" in views)
+            note_unknown_samples(con, storage)
             if not allow_empty and not con.execute("FROM removed LIMIT 1").fetchall():
                 raise ConfigError(f"no sample matches: nothing was removed. {METADATA}")
-        orphans = find_orphans(con, storage)
-        _select_by_name(con, storage, list(names), orphans)
+        _select_by_name(con, storage, list(names))
         if "duplicates_exact" in views:
             _add_repeated_rows(con)
         if with_copies:
             _add_copies(con, views)
         conditions = frozenset(() if where is None else (where,))
         removal = _describe(con, storage, views)
-        documents, orphans = removal.documents | orphans, orphans - removal.documents
-        return replace(removal, documents=documents, conditions=conditions, orphans=orphans)
+        return replace(removal, conditions=conditions)
 
 
 def earlier_removal(storage: Storage, names: Iterable[str]) -> Removal:
@@ -99,19 +100,13 @@ def earlier_removal(storage: Storage, names: Iterable[str]) -> Removal:
     possible = _possible_ids(storage, names)
     samples = frozenset(forgotten.find(storage, possible))
     keys = frozenset(possible[id_] for id_ in samples) - samples
-    return Removal(samples, _documents_of(storage, samples), frozenset(), keys, frozenset())
+    return Removal(samples, find_documents(storage, samples), frozenset(), keys, frozenset())
 
 
 def _possible_ids(storage: Storage, names: Iterable[str]) -> dict[str, str]:
     """Return these ids or keys by each id that their samples may have."""
-    sources = storage.names(Tables.SAMPLES)
+    sources = {*storage.names(Tables.SAMPLES), *list_packed_sources(storage)}
     return {id_: name for name in names for id_ in (name, *(sample_id(s, name) for s in sources))}
-
-
-def _documents_of(storage: Storage, samples: Iterable[str]) -> frozenset[str]:
-    """Return the ids that documents of one of these samples may have."""
-    choices = itertools.product(storage.names(Tables.DOCUMENTS), TASKS, samples)
-    return frozenset(doc_id(dataset, task, [sample]) for dataset, task, sample in choices)
 
 
 def _add_earlier_samples(con: duckdb.DuckDBPyConnection, storage: Storage) -> None:
@@ -142,19 +137,14 @@ def _select_by_condition(con: duckdb.DuckDBPyConnection, where: str, has_scores:
         raise ConfigError(f"--where `{where}`: {message} {METADATA}") from None
 
 
-def _select_by_name(
-    con: duckdb.DuckDBPyConnection, storage: Storage, names: list[str], orphans: frozenset[str]
-) -> None:
+def _select_by_name(con: duckdb.DuckDBPyConnection, storage: Storage, names: list[str]) -> None:
     if not names:
         return
     sql = "SELECT {0}, sample_id FROM samples WHERE {0} IN (SELECT unnest($names::VARCHAR[]))"
     either = f"{sql.format('sample_id')} UNION ALL {sql.format('key')}"
     found = con.execute(either, {"names": names}).fetchall()
-    possible = _possible_ids(storage, set(names) - {name for name, _ in found})
-    if orphans:
-        found += [
-            (n, id_) for id_, n in possible.items() if _documents_of(storage, [id_]) & orphans
-        ]
+    possible = _possible_ids(storage, names)
+    found += [(possible[id_], id_) for id_ in find_samples_in_documents(storage, possible)]
     known = {name for name, _ in found} | {possible[i] for i in forgotten.find(storage, possible)}
     for name in names:
         if name not in known:
@@ -234,12 +224,9 @@ def _describe(con: duckdb.DuckDBPyConnection, storage: Storage, views: set[str])
         samples |= _column(con, "SELECT sample_id FROM videos SEMI JOIN gone USING (source, uri)")
     hashes, renamed = _find_hashes(con, storage, views)
     samples |= renamed
-    # Documents may have several samples.
-    files = own_parquet_files(storage, Tables.DOCUMENTS)
-    documents = read_matches(storage, files, {"sample_ids": Ids(samples)}, ["doc_id"])
     return Removal(
         samples=samples,
-        documents=_documents_of(storage, samples) | {row["doc_id"] for row in documents},
+        documents=find_documents(storage, samples),
         files=_column(con, f"SELECT source || '/' || uri {single_files}"),
         keys=_column(con, f"({only_removed('key')}) UNION SELECT uri {single_files}"),
         hashes=hashes,

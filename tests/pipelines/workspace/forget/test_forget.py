@@ -291,9 +291,9 @@ def test_packed_samples_that_no_table_knows(recipe_file, update, images, option,
     (path.parent / "ids.txt").write_text(f"anna/{deleted.name}")
     value = ANNA if option == "--where" else str(path.parent / "ids.txt")
     assert main(["forget", recipe_file, option, value, "--verify"]) == 0
-    assert ("1 documents that left" in capsys.readouterr().out) == (option == "--where")
+    assert ("cannot test 1 packed samples" in capsys.readouterr().err) == (option == "--where")
     packs = open_packs(load_recipe(recipe_file).storage.path("packs/photos-256"))
-    assert len(documents_in(packs)) == (3 if option == "--where" else 4)
+    assert len(documents_in(packs)) == 4
 
 
 @pytest.mark.integration
