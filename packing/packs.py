@@ -26,7 +26,7 @@ from nextscale.infra.config import as_dict, build
 from nextscale.infra.errors import PackError
 from nextscale.infra.sequence.segments import PackSegments, Vocabulary, join_segments
 from nextscale.infra.store.storage import Storage, client_errors
-from nextscale.infra.tables.names import SHARD_LIST_FILE
+from nextscale.infra.tables.names import PINS, SHARD_LIST_FILE
 from nextscale.packing.index import (
     INDEX,
     Entry,
@@ -227,6 +227,7 @@ def _freeze_once(process: int) -> None:
 def open_packs(path: str | Path) -> Packs:
     """Open a folder of packs, or the current version of a pack table in a workspace.
 
+    The path of a file in the table's folder ``_pins`` opens the version that a run was trained on.
     Reads only the metadata and the first level of the index. Raises PackError if they are missing,
     unreadable or inconsistent, and ConfigError for invalid metadata.
     """
@@ -236,12 +237,17 @@ def open_packs(path: str | Path) -> Packs:
             f"{given} is not a folder of packs: pass `nextscale.open(recipe).pack().packs`"
         )
     storage = Storage(os.fspath(path))
+    record = COMPLETION
+    table, has_pin, pin = storage.root.rpartition(f"/{PINS}/")
+    if has_pin and pin.endswith(".json"):
+        storage = Storage(table)
+        record = f"{PINS}/{pin}"
     folders = [""]
     try:
         try:
             stored = _read(storage, METADATA)
         except FileNotFoundError:
-            parts = json.loads(_read(storage, COMPLETION))["parts"]
+            parts = json.loads(_read(storage, record))["parts"]
             folders = [f"{part['file'].rpartition('/')[0]}/" for part in parts]
             if len(folders) == 1:
                 storage, folders = Storage(storage.path(folders[0].rstrip("/"))), [""]

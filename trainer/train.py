@@ -45,6 +45,7 @@ from nextscale.trainer.loader import open_stream, read_batches
 from nextscale.trainer.log import StepLog, StepTotals
 from nextscale.trainer.memory import layers_to_recompute
 from nextscale.trainer.model import Decoder
+from nextscale.trainer.pinned_packs import list_versions, pin_or_warn, refuse_replaced_packs
 from nextscale.trainer.pretrained import initial_weights, with_initial_shape
 
 logger = logging.getLogger(__name__)
@@ -68,7 +69,7 @@ class Run:
     to_tensors: Callable[[Any], PackTensors]  # of a Pack
     steps: int  # of the whole run
     # As in a checkpoint: step, packs_consumed, packs_per_step, epoch, epoch_start, epoch_size,
-    # settings, rate_schedule, text_ids, shards, num_packs, and `OF_PACKS`.
+    # settings, rate_schedule, text_ids, shards, num_packs, pack_versions, and `OF_PACKS`.
     state: dict[str, Any]
     labels: list[Label] = field(default_factory=list)  # see `StepTotals`
 
@@ -89,9 +90,11 @@ def train(
     on_step: OnStep | None = None,
     print_line: PrintLine | None = None,
     on_checkpoint: OnCheckpoint | None = None,
+    pins_packs: bool = True,
 ) -> TrainResult:
     """Start or resume a run. All checks come before the first step.
 
+    With ``pins_packs``, the workspace keeps the packs for the checkpoints (`infra.tables.pins`).
     ``print_line`` receives notes for the user. Raises ConfigError if packs, codebook and checkpoint
     do not match, PackError for damaged packs, and FloatingPointError if the loss is not finite.
     """
@@ -112,6 +115,8 @@ def train(
         check_shards(packs, ranks)
         with open_output(config.output, config, ranks) as log:
             run = prepare_run(config, packs, stored, ranks, print_line)
+            if pins_packs and ranks.is_first:
+                pin_or_warn(packs, config.output)
             resumed_from = run.state["step"]
             last = _run_steps(run, log, on_step, on_checkpoint)
             run.engine.destroy()
@@ -321,13 +326,18 @@ def _load_state(
     Raises ConfigError if the checkpoint belongs to other packs or settings.
     """
     settings, shards = _settings(config, packs, code_dim), identify_shards(packs)
-    of_packs = {"shards": shards, "num_packs": packs.num_packs}
+    of_packs = {
+        "shards": shards,
+        "num_packs": packs.num_packs,
+        "pack_versions": list_versions(packs),
+    }
     if newest is None:
         text_ids = find_text_ids(packs, ranks) if config.restrict_text_vocabulary else None
         counts = "step", "packs_consumed", "packs_per_step", "epoch", "epoch_start"
         others = {"settings": settings, "text_ids": text_ids, **of_packs}
         images = {name: getattr(packs.metadata, name) for name in OF_PACKS}
         return dict.fromkeys(counts, 0) | {"epoch_size": packs.num_packs} | others | images
+    refuse_replaced_packs(packs, shards, newest)
     state = read_state(newest, settings)
     if any(shards.get(name) not in (old, "") for name, old in state["shards"].items()):
         raise ConfigError(

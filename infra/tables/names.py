@@ -58,5 +58,7 @@ def parse_table(table: str) -> TableName:
     return TableName(*table.split("/")[:3])
 
 
+PINS = "_pins"
+"""The folder in a table of packs with the versions that were trained on (see `pins`)."""
 SHARD_LIST_FILE, SHARD_INDEXES = "shards.parquet", "index"
 """The file and the folder with the two levels of a large index of packs (`packing.index`)."""

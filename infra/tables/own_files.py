@@ -13,7 +13,7 @@ SUMMARIES = "summaries"
 _NAMES = (
     r"_(table|index|complete)\.json",
     r"_(files|pairs|state|units|without_media)/.+",
-    r"_settings/[0-9a-f]{12}\.json",
+    r"_(settings|pins)/[0-9a-f]{12}\.json",
     r"_versions/[0-9]{13}\.json",
     r"v-[0-9a-f]{12}/.+",  # a version of packs
     # A part starts with its origin, unlike names that end with a UUID or a time.

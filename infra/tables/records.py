@@ -30,6 +30,7 @@ from nextscale.infra.schema import digest
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.accounting import current_account
 from nextscale.infra.tables.leases import user_name
+from nextscale.infra.tables.names import PINS
 from nextscale.infra.tables.record_format import FORMAT, check_record_format
 
 LIBRARIES = (
@@ -102,8 +103,8 @@ def load_record(storage: Storage, table: str, settings: str = "") -> TableRecord
 
 
 def load_versions(storage: Storage, table: str) -> dict[str, TableRecord]:
-    """Return all records of a table by their path, with those that were replaced."""
-    folders = (f"{table}/_settings", f"{table}/_versions")
+    """Return all records of a table by their path, with those that were replaced or pinned."""
+    folders = (f"{table}/_settings", f"{table}/_versions", f"{table}/{PINS}")
     paths = [f"{folder}/{name}" for folder in folders for name in storage.names(folder)]
     records = {path: _read_record(storage, path) for path in (f"{table}/_table.json", *paths)}
     return {path: record for path, record in records.items() if record is not None}

@@ -3,14 +3,14 @@
 Earlier versions of a table stay for some days after they have been replaced, because queries and
 training runs may still read them. Unfinished work of a killed run stays as long, so that it can be
 resumed. If recipes with other settings use the same table, their versions stay as long as their
-datasets.
+datasets. Packs that were trained on stay until the user releases them (see `pins`).
 
 Hold `leases.lock_workspace` from listing unused files until they are removed, because a run would
 use the files that it finds.
 """
 
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from typing import Any, NamedTuple
 
@@ -21,8 +21,9 @@ from nextscale.infra.schema import WORKSPACE
 from nextscale.infra.store.part_files import without_media
 from nextscale.infra.store.storage import TEMPORARY, Storage
 from nextscale.infra.tables import leases
-from nextscale.infra.tables.names import Tables
+from nextscale.infra.tables.names import PINS, Tables
 from nextscale.infra.tables.own_files import SUMMARIES, is_own_file
+from nextscale.infra.tables.pins import list_pins
 from nextscale.infra.tables.records import load_record, load_versions
 
 KEEP_DAYS = 7.0
@@ -58,11 +59,14 @@ def remove_expired(storage: Storage, tables: Iterable[str]) -> None:
             remove_unused(storage, table, days, time.time())
 
 
-def unused_files(storage: Storage, table: str, keep_days: float, now_s: float) -> Iterator[Unused]:
+def unused_files(
+    storage: Storage, table: str, keep_days: float, now_s: float, released: Collection[str] = ()
+) -> Iterator[Unused]:
     """Yield the files of a table that no version uses since ``keep_days`` days.
 
     Remove them in this order: records before their files, and ``.rows`` before ``.parquet``,
     because a part is complete if they exist. Packs that a process trains on have no unused files.
+    ``released`` contains the paths of pins to ignore, which the caller removes first.
     """
     if leases.is_held(storage, leases.trainers_of(table)):
         return
@@ -80,6 +84,10 @@ def unused_files(storage: Storage, table: str, keep_days: float, now_s: float) -
         is_record = name.endswith(".json")  # not the temporary file of a killed run
         if is_record and (modified_s >= oldest_s or _is_in_use(storage, table, name)):
             used |= {name, *_files_of(storage.read_json(path))}
+    used.add(PINS)
+    for path in list_pins(storage, table):
+        if path not in released:
+            used |= _files_of(storage.read_json(path))
     files = _own_files(storage, table)[::-1]
     files.sort(key=lambda file: file[0].split("/")[-2] not in ("_settings", "_versions"))
     # A resumed run trusts its finished tasks, so their files must go together.

@@ -112,14 +112,24 @@ def gc(
             "`keep_versions_days` of the datasets in the workspace)"
         ),
     ] = None,
+    release: Annotated[
+        list[str] | None,
+        option(
+            "stop keeping the packs of the training run with this output folder; may be repeated",
+            metavar="RUN",
+        ),
+    ] = None,
     dry_run: DryRun = False,
 ) -> None:
     """Remove earlier versions of tables, and report their sizes."""
     from nextscale.pipelines.workspace.gc import collect_garbage
 
-    print_lines(collect_garbage(workspace or recipe, days, dry_run))
+    print_lines(collect_garbage(workspace or recipe, days, dry_run, release or ()))
     if dry_run:
-        print_next("workspace gc", workspace or recipe, *([] if days is None else ["--days", days]))
+        options = [] if days is None else ["--days", str(days)]
+        for run in release or ():
+            options += ["--release", run]
+        print_next("workspace gc", workspace or recipe, *options)
 
 
 def diff(

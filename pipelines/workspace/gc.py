@@ -1,11 +1,15 @@
 """Remove earlier versions of tables, and unfinished work of killed runs."""
 
+import shlex
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import leases
+from nextscale.infra.tables.pins import list_pins, run_name
+from nextscale.infra.tables.records import load_record
 from nextscale.infra.tables.versions import (
     KEEP_DAYS,
     load_keep_days,
@@ -22,18 +26,21 @@ from nextscale.pipelines.recipes.locate import open_workspace
 MEGABYTE = 1e6
 
 
-def collect_garbage(place: str, days: float | None = None, dry_run: bool = False) -> list[str]:
+def collect_garbage(
+    place: str, days: float | None = None, dry_run: bool = False, release: Sequence[str] = ()
+) -> list[str]:
     """Remove the unused files of a workspace or a recipe, and return lines with their sizes.
 
-    Versions that were replaced in the last ``days`` are kept (default: `keep_days`). Raises
-    ConfigError, and WorkspaceBusyError during a run.
+    Versions that were replaced in the last ``days`` are kept (default: `keep_days`). Packs that
+    were trained on are also kept, unless ``release`` contains the output folders of all their runs.
+    Raises ConfigError, and WorkspaceBusyError during a run.
     """
     storage = open_workspace(place)
     days = keep_days(storage, place) if days is None else days
     if dry_run:
-        return [*_collect(storage, days, is_dry_run=True)]
+        return [*_collect(storage, days, release, is_dry_run=True)]
     with leases.lock_workspace(storage):
-        return [*_collect(storage, days, is_dry_run=False)]
+        return [*_collect(storage, days, release, is_dry_run=False)]
 
 
 def keep_days(storage: Storage, place: str) -> float:
@@ -45,10 +52,17 @@ def keep_days(storage: Storage, place: str) -> float:
     return max(days.values(), default=KEEP_DAYS)
 
 
-def _collect(storage: Storage, days: float, is_dry_run: bool) -> Iterator[str]:
+def _collect(
+    storage: Storage, days: float, release: Sequence[str], is_dry_run: bool
+) -> Iterator[str]:
     """Yield the sizes of the unused files, and remove them unless it is a dry run."""
     tables, now_s = catalog.table_paths(storage), time.time()
-    unused = {table: list(unused_files(storage, table, days, now_s)) for table in tables}
+    pins = {path: run for table in tables for path, run in list_pins(storage, table).items()}
+    released = _select_pins(storage, pins, release)
+    if not is_dry_run:
+        for path in released:
+            storage.remove(path)
+    unused = {table: list(unused_files(storage, table, days, now_s, released)) for table in tables}
     unused["media"] = list(unused_media(storage, days, now_s))
     unused["responses"] = list(unused_answers(storage, tables, days, now_s))
     unused["summaries"] = list(unused_summaries(storage))
@@ -63,3 +77,31 @@ def _collect(storage: Storage, days: float, is_dry_run: bool) -> Iterator[str]:
                 storage.remove(file.path)
     verb = "can be removed" if is_dry_run else "removed"
     yield f"{total / MEGABYTE:,.1f} MB {verb}, versions of the last {days:g} days are kept"
+    kept = (path for path in pins if path not in released and _is_replaced(storage, path))
+    for run in sorted({pins[path] for path in kept}):
+        yield (
+            "kept: replaced packs that a run was trained on. If you will not resume it, "
+            f"add --release {shlex.quote(run)}"
+        )
+
+
+def _select_pins(storage: Storage, pins: Mapping[str, str], release: Sequence[str]) -> set[str]:
+    """Return the paths of the pins of these runs. Raises ConfigError for an unknown run."""
+    selected: set[str] = set()
+    for name in release:
+        spellings = (name.rstrip("/"), run_name(storage, name))
+        paths = {path for path, run in pins.items() if run in spellings}
+        if not paths:
+            known = ", ".join(sorted(set(pins.values())))
+            advice = f"choose from {known}" if known else "remove the option"
+            raise ConfigError(f"--release {name}: {storage.root} keeps no packs for it: {advice}")
+        selected |= paths
+    return selected
+
+
+def _is_replaced(storage: Storage, pin: str) -> bool:
+    """Return whether a pin keeps packs that the current version of its table does not contain."""
+    pinned = storage.read_json(pin)
+    current = load_record(storage, pinned["table"])
+    files = {part.file for part in current.parts} if current else set()
+    return any(part["file"] not in files for part in pinned["parts"])

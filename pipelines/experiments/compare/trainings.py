@@ -173,7 +173,7 @@ def time_step(config: TrainConfig) -> float:
         short = replace(short, wandb_project=None)
         # The rate does not change the time, and a high one might end the run.
         short = replace(short, steps=_NUM_TIMED_STEPS, warmup_steps=0, learning_rate=1e-9)
-        train(short, lambda entry, _: durations.append(entry.duration_s))
+        train(short, lambda entry, _: durations.append(entry.duration_s), pins_packs=False)
     return statistics.median(durations)
 
 
@@ -211,7 +211,7 @@ def _train(config: TrainConfig, folder: Path) -> None:
     """Export a trained model to ``folder/model``. Raises FloatingPointError if it diverges."""
     if is_exported(folder / "model"):
         return
-    result = train(replace(config, output=str(folder)))
+    result = train(replace(config, output=str(folder)), pins_packs=False)
     losses = [step["loss"] for step in read_log(str(result.log))]
     last = statistics.mean(losses[-math.ceil(len(losses) / 10) :])
     if last > 1.1 * losses[0]:  # packs differ, so a model that has not learned may be a bit worse

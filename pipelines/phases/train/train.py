@@ -9,8 +9,9 @@ from nextscale.infra.config import Overrides, build, load
 from nextscale.infra.errors import ConfigError, PackError
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten, leases
-from nextscale.infra.tables.names import Tables
-from nextscale.infra.tables.records import TableRecord
+from nextscale.infra.tables.names import PINS, Tables
+from nextscale.infra.tables.pins import list_pins
+from nextscale.infra.tables.records import TableRecord, load_versions
 from nextscale.infra.training.log import LOG, read_log
 from nextscale.pipelines.engine.progress import Progress, latest_line
 from nextscale.pipelines.engine.status import State
@@ -62,21 +63,52 @@ def train_config(recipe: "Recipe", packs: TableRecord | None = None) -> "TrainCo
     from nextscale.trainer.config import TrainConfig
 
     tree = dict(recipe.train)
-    for key in ("packs", "codebook"):
-        if key in tree:
-            raise ConfigError(
-                f"train.{key} is set by the recipe's own packs and tokenizer: remove it"
-            )
+    if "codebook" in tree:
+        raise ConfigError(
+            "train.codebook is set by the recipe's own packs and tokenizer: remove it"
+        )
+    packs = _load_pinned(recipe) or packs
     version = packs.parts[0].file.partition("/")[0] if packs else "v"
     output = tree.pop("output", None) or recipe.storage.path(f"train/{recipe.tokens_name}")
     # The table instead of its first folder, because later folders contain appended packs.
     table = recipe.storage.path(Tables.PACKS.of(recipe.tokens_name))
-    tree |= {"output": f"{output}/{version}", "packs": table}
+    tree |= {"output": f"{output}/{version}", "packs": tree.get("packs", table)}
     if recipe.hold_out:
         tree.setdefault(
             "validation_packs", recipe.storage.path(Tables.PACKS.of(recipe.validation_name))
         )
     return build(TrainConfig, tree, "train")
+
+
+def _load_pinned(recipe: "Recipe") -> TableRecord | None:
+    """Return the earlier packs that ``train.packs`` names. Raises ConfigError for other packs."""
+    if recipe.train is None or "packs" not in recipe.train:
+        return None
+    storage = recipe.storage
+    table = Tables.PACKS.of(recipe.tokens_name)
+    given = recipe.train["packs"]
+    for path in list_pins(storage, table):
+        if storage.path(path) == given:
+            return load_versions(storage, table)[path]
+    raise ConfigError(
+        f"train.packs is set by the recipe's own packs and tokenizer: remove `{given}`, or resume "
+        f"on earlier packs with the full path of a file in {storage.path(table)}/{PINS}"
+    )
+
+
+def _note_earlier_runs(storage: Storage, packs: TableRecord) -> None:
+    """Log how to resume the runs of a recipe whose packs were since replaced."""
+    runs = list_pins(storage, packs.table)
+    records = load_versions(storage, packs.table)
+    # A run that has resumed on appended packs has several pins, of which the largest is the last.
+    latest = {runs[path]: path for path in sorted(runs, key=lambda path: records[path].num_rows)}
+    for run, path in latest.items():
+        version = records[path].parts[0].file.partition("/")[0]
+        if run.endswith(version) and not packs.parts[0].file.startswith(version):
+            logger.warning(
+                f"  note: these packs have their own run. To resume {run} instead, add "
+                f"train.packs={storage.path(path)}"
+            )
 
 
 def train_packs(recipe: "Recipe", packs: TableRecord) -> str:
@@ -88,12 +120,15 @@ def train_packs(recipe: "Recipe", packs: TableRecord) -> str:
     assert config is not None
     assert recipe.tokenize is not None
     forgotten.require_finished(recipe.storage)
+    packs = _load_pinned(recipe) or packs
     for name, value in recipe.tokenize.operator.metadata.items():
         if packs.metadata.get(name, value) != value:
             raise ConfigError(
                 f"{packs.table} has {name} {packs.metadata[name]}, the recipe's tokenizer has "
                 f"{value}: use the tokenizer of the packs, or run `nextscale pack` again"
             )
+    if os.environ.get("RANK", "0") == "0":
+        _note_earlier_runs(recipe.storage, packs)
     name, own = leases.trainers_of(packs.table), uuid.uuid4().hex
     with leases.hold(recipe.storage, name, own, lambda _: None, latest_line):
         operator = recipe.tokenize.operator
@@ -138,6 +173,7 @@ def train_state(recipe: "Recipe", packs: TableRecord) -> State:
     """Return how many steps the run on these packs has taken."""
     config = train_config(recipe, packs)
     assert config is not None
+    packs = _load_pinned(recipe) or packs
     name = f"train/{recipe.tokens_name}"
     output = Storage(config.output)
     if not output.exists(LOG):

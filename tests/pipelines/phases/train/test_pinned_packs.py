@@ -1,0 +1,130 @@
+"""Packs that a run was trained on stay until they are released, and the run can resume."""
+
+import re
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from nextscale.infra.errors import ConfigError
+from nextscale.infra.sequence.layout import Text
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.pins import list_pins
+from nextscale.infra.tables.versions import remove_expired, save_keep_days
+from nextscale.packing.cost import Coefficients
+from nextscale.packing.packs import open_packs
+from nextscale.packing.strategies import Packing
+from nextscale.pipelines.commands.cli import main
+from nextscale.pipelines.phases.pack.purge_packs import pack_folders, purge_packs, unfinished_files
+from nextscale.pipelines.phases.pack.spec import PackComponent
+from nextscale.pipelines.phases.pack.write_packs import PackTable
+from nextscale.pipelines.phases.train.train import train_config, train_packs
+from nextscale.pipelines.recipes.load import build_recipe
+from nextscale.pipelines.workspace.forget.documents import find_documents
+from nextscale.trainer.config import TrainConfig
+from nextscale.trainer.pinned_packs import pin_or_warn
+from nextscale.trainer.train import train
+from tests.trainer.conftest import TINY
+
+TABLE = "packs/texts-256"
+
+
+@pytest.fixture
+def storage(tmp_path):
+    return Storage(str(tmp_path / "workspace"))
+
+
+@pytest.fixture
+def pack(storage, token_table, monkeypatch):
+    """Packs a document for each letter."""
+    monkeypatch.setattr(PackTable, "_write_codebook", lambda *_: None)
+
+    def run(letters, append=False):
+        texts = {letter: ("text", [Text(np.arange(8))]) for letter in letters}
+        component = PackComponent("texts", token_table(storage, "texts-256", texts))
+        packing = Packing(tokens_per_pack=24)
+        table = PackTable("texts-256", (component,), packing, Coefficients(1, 0, 0), append=append)
+        return table.materialize(storage)
+
+    return run
+
+
+def gc(storage, *options):
+    return main(["workspace", "gc", "-w", storage.root, "--days", "0", *options])
+
+
+def forget(storage, sample):
+    purge_packs(storage, TABLE, pack_folders(storage, TABLE), find_documents(storage, [sample]))
+
+
+def letters_in(path):
+    packs = open_packs(path)
+    return "".join(sorted(d.doc_id for n in range(len(packs)) for d in packs[n].documents))
+
+
+def test_pinned_packs_stay_until_all_their_runs_are_released(storage, pack, capsys):
+    pack("abc")
+    trained = pack("abcd", append=True)
+    for run in ("train/first", "train/second"):
+        pin_or_warn(open_packs(storage.path(TABLE)), storage.path(run))
+    pin = storage.path(min(list_pins(storage, TABLE)))
+    pack("xyz")
+
+    save_keep_days(storage, "texts", 0)
+    remove_expired(storage, [TABLE])
+    assert gc(storage) == 0
+    assert "--release train/first" in capsys.readouterr().out
+    assert letters_in(pin) == "abcd"
+
+    assert list(unfinished_files(storage, TABLE)) == []
+    forget(storage, "d")
+    assert letters_in(pin) == "abc"
+
+    assert gc(storage, "--release", "train") == 2
+    assert gc(storage, "--release", "train/first") == 0
+    assert gc(storage, "--release", "train/second", "--dry-run") == 0
+    assert storage.exists(trained.path(0))
+    assert gc(storage, "--release", storage.path("train/second")) == 0
+    assert not storage.exists(trained.path(0))
+    assert letters_in(storage.path(TABLE)) == "xyz"
+
+
+def test_a_read_only_workspace_only_warns(storage, pack, monkeypatch, caplog):
+    def refuse(*_):
+        raise PermissionError("read-only")
+
+    pack("abc")
+    monkeypatch.setattr(Storage, "write", refuse)
+    pin_or_warn(open_packs(storage.path(TABLE)), "run")
+    assert "cannot pin" in caplog.text
+
+
+def test_a_checkpoint_resumes_on_its_replaced_packs(storage, pack, tmp_path):
+    pack("abcd")
+    output = str(tmp_path / "run")
+    config = TrainConfig(packs=storage.path(TABLE), output=output, steps=1, model=TINY)
+    train(config)
+    pack("axyz")
+    assert gc(storage) == 0
+    forget(storage, "a")  # The hashes of the shards no longer show that the packs differ.
+    with pytest.raises(ConfigError, match="an earlier version") as error:
+        train(config)
+    [pin] = re.findall(r"to (\S+) to resume", str(error.value))
+    result = train(replace(config, packs=pin, steps=2))
+    assert (result.resumed_from, result.steps) == (1, 2)
+
+
+def test_a_recipe_names_the_packs_of_its_earlier_run(storage, pack, monkeypatch, caplog):
+    source = {"name": "s", "kind": "jsonl", "path": "texts"}
+    tree = {"media": "text", "dataset": "texts", "workspace": storage.root, "sources": [source]}
+    recipe = build_recipe(tree | {"tokenize": {}, "pack": {}, "train": {"steps": 1}})
+    earlier = train_config(recipe, pack("abc"))
+    pin_or_warn(open_packs(earlier.packs), earlier.output)
+    current = replace(pack("xyz"), metadata={})
+    monkeypatch.setattr("nextscale.pipelines.phases.train.train._train", lambda *_: None)
+
+    assert train_packs(recipe, current) != earlier.output
+    [pin] = re.findall(r"train\.packs=(\S+)", caplog.text)
+    resumed = train_config(replace(recipe, train={"steps": 1, "packs": pin}), current)
+    assert resumed.output == earlier.output
+    assert letters_in(resumed.packs) == "abc"
