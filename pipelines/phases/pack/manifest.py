@@ -119,7 +119,9 @@ def _write_slices(
     """Write the slices of some blocks. Returns an error message if noise variants do not match."""
     storage, tables = manifest.storage, []
     for block in blocks:
-        selected = storage.read_table(f"{manifest.selected}/{block.name}.parquet")
+        selected = storage.read_table(
+            f"{manifest.selected}/{block.name}.parquet", ["row", "first_copy", "copies"]
+        )
         selected_rows = selected["row"].to_numpy()
         copies = np.zeros(block.part_starts[-1], np.int64)
         copies[selected_rows] = selected["copies"].to_numpy()

@@ -180,10 +180,9 @@ def _write_block(storage: Storage, block: Block, selected: str, path: str) -> No
     index, copy = _number_copies(rows["copies"].to_numpy())
     rows = rows.take(index)
     copy += rows["first_copy"].to_numpy()
-    documents = block.read(storage, ["doc_id", "sample_ids"]).take(rows["row"])
     versions = _read_versions(storage, block).take(rows["row"])
-    table = pa.table([documents["doc_id"], copy, versions], schema=SCHEMA)
-    table = table.append_column("sample_ids", documents["sample_ids"])
+    table = pa.table([rows["doc_id"], copy, versions], schema=SCHEMA)
+    table = table.append_column("sample_ids", rows["sample_ids"])
     storage.write_rows(path, table.sort_by("doc_id").combine_chunks())
 
 

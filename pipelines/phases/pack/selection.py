@@ -57,8 +57,8 @@ def select_documents(
 ) -> list[tuple[Block, Totals]]:
     """Write the documents to pack to ``<folder>/<block>.parquet``, and return the blocks' totals.
 
-    The columns are row (in the block), first_copy and copies. Earlier packs contain the copies
-    before first_copy, which are not counted. A block without copies has no file.
+    The columns are doc_id, sample_ids, row (in the block), first_copy and copies. Earlier packs
+    contain the copies before first_copy, which are not counted. A block without copies has no file.
     """
     tasks = ((storage, folder, *candidate, packing, coefficients) for candidate in candidates)
     return list(each(_select, tasks))
@@ -72,7 +72,7 @@ def _select(
     packing: Packing,
     coefficients: Coefficients,
 ) -> tuple[Block, Totals]:
-    rows = read_copies(storage, block, [*COUNTS])
+    rows = read_copies(storage, block, ["doc_id", *COUNTS])
     num_documents = len(rows)
     rows = rows.filter(pc.field("copies") > 0)
     first_copy = np.zeros(len(rows), np.int64)
@@ -81,7 +81,9 @@ def _select(
         first_copy = candidates["first_copy"].to_numpy()
     copies = rows["copies"].to_numpy() * block.component.copies - first_copy
     if len(rows):
-        selected = pa.table({"row": rows["row"], "first_copy": first_copy, "copies": copies})
+        selected = rows.select(["doc_id", "sample_ids", "row"])
+        selected = selected.append_column("first_copy", pa.array(first_copy))
+        selected = selected.append_column("copies", pa.array(copies))
         storage.write_rows(f"{folder}/{block.name}.parquet", selected)
     tokens, loss, pairs = (rows[name].to_numpy() for name in COUNTS)
     costs = cost(tokens, loss, pairs, coefficients)
@@ -98,7 +100,7 @@ def _select(
 
 
 def read_copies(storage: Storage, block: Block, columns: list[str]) -> pa.Table:
-    """Return columns of the component's documents in a block, with their ``row`` and ``copies``.
+    """Return columns of a block's documents, with their ``sample_ids``, ``row`` and ``copies``.
 
     The copies of a sample are the product over all decisions, and 0 if it has none any more. Those
     of a document are the minimum over its samples, without the factor of the component.
@@ -124,7 +126,8 @@ def read_copies(storage: Storage, block: Block, columns: list[str]) -> pa.Table:
     is_included = rows["error"].is_null()
     if component.tasks:
         is_included = pc.and_(is_included, pc.is_in(rows["task"], pa.array(component.tasks)))
-    rows = rows.select(columns).append_column("row", pa.array(np.arange(len(rows))))
+    rows = rows.select([*columns, "sample_ids"])
+    rows = rows.append_column("row", pa.array(np.arange(len(rows))))
     return rows.append_column("copies", pa.array(copies)).filter(is_included)
 
 
