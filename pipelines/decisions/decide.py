@@ -44,6 +44,7 @@ from nextscale.pipelines.decisions.rules import Rule, check_expression, check_ru
 from nextscale.pipelines.decisions.values import VERSION, value_sql
 from nextscale.pipelines.engine.pool import Retry, RunCosts
 from nextscale.pipelines.engine.progress import Progress
+from nextscale.pipelines.engine.table import Table
 from nextscale.pipelines.engine.tasks import each
 from nextscale.pipelines.engine.whole_table import WholeTable
 
@@ -99,7 +100,7 @@ class Decide:
 
 
 @dataclass(frozen=True)
-class Decision:
+class Decision(Table):
     """The table of decisions of a dataset: its inputs and its rules."""
 
     dataset: str
@@ -126,25 +127,18 @@ class Decision:
         # Quantiles and caps depend on all rows, so that new rows may change every decision.
         return fingerprint(self.row_spec, self.inputs)
 
-    def materialize(
-        self, storage: Storage, retry: Retry | None = None, costs: RunCosts | None = None
-    ) -> TableRecord:
+    def has_work_left(self, old: TableRecord, retry: Retry | None) -> bool:
+        return bool(old.metadata["cuts"]["held"]) and not self.config.hold_cuts
+
+    def update(self, storage: Storage, retry: Retry | None, costs: RunCosts | None) -> TableRecord:
         return decide(storage, self)
 
 
 def decide(storage: Storage, decision: Decision) -> TableRecord:
-    """Write ``decisions/<dataset>`` unless it is up to date, and return its record."""
+    """Write ``decisions/<dataset>``, and return its record."""
     table, config = decision.table, decision.config
     old = load_record(storage, table)
     held = old.metadata["cuts"] if old and old.row_spec == decision.row_spec else None
-    was_held = held is not None and held["held"]
-    if (
-        old is not None
-        and old.fingerprint == decision.fingerprint
-        and (config.hold_cuts or not was_held)
-    ):
-        logger.info(f"  {table:<28} up to date ({old.num_rows:,} rows)")
-        return old
     started = time.time()
     parts = tuple(_without_unused(part, config) for part in decision.parts)
     con = catalog.connect(storage, *catalog.machine_limits(), views=False)

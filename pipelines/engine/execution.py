@@ -53,7 +53,7 @@ def run_phase(
     retry: Retry | None = None,
     costs: RunCosts | None = None,
 ) -> TableRecord:
-    """Update the phase's table if it is outdated, and return its record.
+    """Compute the outdated parts of the phase's table, and return its record.
 
     With ``retry``, failed rows that match are computed again even if the table is up to date.
     ``costs`` adds up what the run costs. Raises ConfigError before any work if an operator's
@@ -61,14 +61,6 @@ def run_phase(
     """
     check_columns(phase)
     fingerprint = phase.fingerprint  # the phase keeps it, so that workers do not hash any weights
-    old = stored(storage, phase)
-    is_current = old is not None and old.fingerprint == fingerprint
-    if old is not None and is_current and (retry is None or not old.num_failed):
-        logger.info(f"  {phase.table:<28} up to date ({old.num_rows:,} rows)")
-        if "path" in old.metadata:  # the source may have moved, and `results` locates its files
-            old = replace(old, metadata=old.metadata | {"path": phase.metadata["path"]})
-        records.save_record(storage, old)  # a recipe with other settings may have run since
-        return old
     sized = size_pool(f"phase {phase.table}", phase.pool, phase.operators)
     phase = replace(phase, pool=sized.pool)
     started, costs = time.time(), costs or RunCosts()

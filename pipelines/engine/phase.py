@@ -1,19 +1,27 @@
 """A table that operators compute."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.engine.execution import run_phase
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
 from nextscale.pipelines.engine.pool import Retry, RunCosts
+from nextscale.pipelines.engine.table import Table
 
 
 @dataclass(frozen=True)
-class Phase(PhaseSpec):
+class Phase(PhaseSpec, Table):
     """A table that operators compute (see `engine.execution`)."""
 
-    def materialize(
-        self, storage: Storage, retry: Retry | None = None, costs: RunCosts | None = None
-    ) -> TableRecord:
+    def update(self, storage: Storage, retry: Retry | None, costs: RunCosts | None) -> TableRecord:
         return run_phase(storage, self, retry, costs)
+
+    def has_work_left(self, old: TableRecord, retry: Retry | None) -> bool:
+        return retry is not None and old.num_failed > 0
+
+    def reuse(self, storage: Storage, old: TableRecord) -> TableRecord:
+        if "path" not in old.metadata:
+            return old
+        # The source may have moved, and `results` locates its files.
+        return replace(old, metadata=old.metadata | {"path": self.metadata["path"]})

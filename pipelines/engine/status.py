@@ -6,10 +6,11 @@ from typing import Literal, NamedTuple
 
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.leases import is_held
+from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
 from nextscale.pipelines.engine.reuse import make_job
-from nextscale.pipelines.engine.table import Run, Table, stored
+from nextscale.pipelines.engine.table import Run, Table, is_up_to_date, stored
 
 
 class State(NamedTuple):
@@ -36,9 +37,7 @@ class Comparison:
     @property
     def is_outdated(self) -> bool:
         """Whether a run may compute rows of the table."""
-        if self.record is None or self.waits_for:
-            return True
-        return self.record.fingerprint != self.table.fingerprint
+        return bool(self.waits_for) or not is_up_to_date(self.table, self.record)
 
 
 def compare_tables(pipeline: Callable[[Run], object]) -> list[Comparison]:
@@ -83,6 +82,10 @@ def state_of(storage: Storage, comparison: Comparison) -> State:
 
 def _changes(storage: Storage, table: Table, record: TableRecord) -> str:
     """Return how much of an outdated table a run will compute."""
+    if record.fingerprint == table.fingerprint:
+        is_packs = Tables.PACKS.includes(table.table)
+        options = "`pack.mode` or `pack.outdated`" if is_packs else "`decide.hold_cuts`"
+        return f"{options} has changed"
     if not isinstance(table, PhaseSpec):
         return "its rows have changed"
     job = make_job(storage, table)

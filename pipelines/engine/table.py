@@ -1,14 +1,16 @@
 """What the engine asks of a table: its identity, and to update itself."""
 
 import logging
+from abc import ABC, abstractmethod
 from collections.abc import Callable
-from typing import Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar, final
 
 from nextscale.infra.config import build
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.leases import Lease, hold
-from nextscale.infra.tables.records import TableRecord, lineage, load_record, run_of
+from nextscale.infra.tables.names import Tables
+from nextscale.infra.tables.records import TableRecord, lineage, load_record, run_of, save_record
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
 from nextscale.pipelines.engine.pool import Retry, RunCosts
 from nextscale.pipelines.engine.progress import latest_line
@@ -18,33 +20,68 @@ logger = logging.getLogger(__name__)
 T = TypeVar("T")
 
 
-class Table(Protocol):
-    """A table of the workspace that knows how it is computed."""
+class Table(ABC):
+    """A table of the workspace that knows how it is computed. Subclasses define `update`."""
 
-    @property
-    def table(self) -> str:
-        """Its path in the workspace, such as ``scores/photos/heuristics``."""
+    if TYPE_CHECKING:  # At run time, properties would hide the fields of a dataclass.
 
-    @property
-    def row_spec(self) -> str:
-        """Digest of everything that determines a row's values."""
+        @property
+        def table(self) -> str:
+            """Its path in the workspace, such as ``scores/photos/heuristics``."""
 
-    @property
-    def fingerprint(self) -> str:
-        """Digest of the values and of which rows exist."""
+        @property
+        def row_spec(self) -> str:
+            """Digest of everything that determines a row's values."""
 
-    @property
-    def inputs(self) -> tuple[TableRecord, ...]:
-        """The tables that it is computed from."""
+        @property
+        def fingerprint(self) -> str:
+            """Digest of the values and of which rows exist."""
 
+        @property
+        def inputs(self) -> tuple[TableRecord, ...]:
+            """The tables that it is computed from."""
+
+    @abstractmethod
+    def update(self, storage: Storage, retry: Retry | None, costs: RunCosts | None) -> TableRecord:
+        """Compute an outdated table, and save and return its record."""
+
+    def has_work_left(self, old: TableRecord, retry: Retry | None) -> bool:
+        """Return whether a stored version needs an update although its fingerprint matches."""
+        return False
+
+    def reuse(self, storage: Storage, old: TableRecord) -> TableRecord:
+        """Prepare an up-to-date version for its use, and return its record."""
+        return old
+
+    @final
     def materialize(
         self, storage: Storage, retry: Retry | None = None, costs: RunCosts | None = None
     ) -> TableRecord:
-        """Update the stored table if it is outdated, and return its record.
+        """Update the stored table if it is outdated, and return its record. This takes no lease.
 
         With ``retry``, matching failed rows are computed again. ``costs`` adds up what the run
         costs.
         """
+        return _reuse_stored(storage, self, retry) or self.update(storage, retry, costs)
+
+
+def is_up_to_date(table: Table, old: TableRecord | None, retry: Retry | None = None) -> bool:
+    """Return whether a run can use the `stored` version of a table without computing anything."""
+    if old is None or old.fingerprint != table.fingerprint:
+        return False
+    return not table.has_work_left(old, retry)
+
+
+def _reuse_stored(storage: Storage, table: Table, retry: Retry | None) -> TableRecord | None:
+    """Make the stored version visible and return it, or return None if it is outdated."""
+    old = stored(storage, table)
+    if old is None or not is_up_to_date(table, old, retry):
+        return None
+    unit = "packs" if Tables.PACKS.includes(table.table) else "rows"
+    logger.info(f"  {table.table:<28} up to date ({old.num_rows:,} {unit})")
+    record = table.reuse(storage, old)
+    save_record(storage, record)  # A recipe with other settings may have run since.
+    return record
 
 
 Run = Callable[[Storage, Table], TableRecord]
@@ -53,6 +90,9 @@ Run = Callable[[Storage, Table], TableRecord]
 
 def stored(storage: Storage, table: Table | PhaseSpec) -> TableRecord | None:
     """Return the stored version of a table, if possible the one with the same settings."""
+    if Tables.PACKS.includes(table.table):
+        # Packs are extended and purged in place, so only their last record is reliable.
+        return load_record(storage, table.table)
     new = TableRecord(table.table, "", table.row_spec, "", (), inputs=lineage(table.inputs))
     return load_record(storage, table.table, new.settings)
 
@@ -109,11 +149,9 @@ def materialize(
     If another process is updating it, wait and use its result. For the other arguments, see
     `Table.materialize`.
     """
-    old = stored(storage, table)
-    # Packs with an equal fingerprint are still written if they lose their outdated documents.
-    is_current = getattr(table, "is_current", lambda old: old.fingerprint == table.fingerprint)
-    if retry is None and old is not None and is_current(old):
-        return table.materialize(storage, retry, costs)
+    record = _reuse_stored(storage, table, retry)
+    if record is not None:
+        return record
 
     def wait(lease: Lease) -> None:
         logger.info(f"  {table.table:<28} waiting: it is being updated by {lease}")

@@ -5,9 +5,8 @@ date.
 """
 
 import copy
-import logging
 import time
-from abc import ABC, abstractmethod
+from abc import abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -22,9 +21,7 @@ from nextscale.infra.store.storage import Storage, content_digest
 from nextscale.infra.tables import records
 from nextscale.infra.tables.records import Part, TableRecord, load_record
 from nextscale.pipelines.engine.pool import Retry, RunCosts
-from nextscale.pipelines.engine.table import stored
-
-logger = logging.getLogger(__name__)
+from nextscale.pipelines.engine.table import Table
 
 
 class WholeTable:
@@ -85,7 +82,7 @@ def write_rows(storage: Storage, table: str, version: str, rows: pa.Table) -> Ta
 
 
 @dataclass(frozen=True)
-class DriverTable(ABC):
+class DriverTable(Table):
     """A `Table` that the driver computes at once, whenever its ``spec`` or its inputs change."""
 
     table: str
@@ -104,14 +101,8 @@ class DriverTable(ABC):
     def write(self, storage: Storage) -> TableRecord:
         """Compute and write the parts. Returns their record, not yet saved."""
 
-    def materialize(
-        self, storage: Storage, retry: Retry | None = None, costs: RunCosts | None = None
-    ) -> TableRecord:
-        old, started = stored(storage, self), time.time()
-        if old is not None and old.fingerprint == self.fingerprint:
-            logger.info(f"  {self.table:<28} up to date ({old.num_rows:,} rows)")
-            records.save_record(storage, old)  # a recipe with other settings may have run since
-            return old
+    def update(self, storage: Storage, retry: Retry | None, costs: RunCosts | None) -> TableRecord:
+        started = time.time()
         record = replace(self.write(storage), row_spec=self.row_spec)
         return records.finish(storage, record, self.spec, self.inputs, started)
 

@@ -96,18 +96,15 @@ def status(recipe: Recipe) -> list[State]:
             waiting = State(Tables.PACKS.of(recipe.tokens_name), "waiting", f"for {held_out.table}")
             return [*states, waiting]
     table = pack_table(recipe, *(table.record for table in tokens if table.record is not None))
-    # Trainers read the packs that were written last, even if earlier packs have these settings.
-    packs = load_record(storage, table.table)
+    packs = stored(storage, table)
     state = state_of(storage, Comparison(table, packs))
-    if packs is not None and state.state == "done" and not table.is_current(packs):
-        state = State(table.table, "stale", "`pack.mode` or `pack.outdated` has changed")
     if packs is not None and state.state == "done" and packs.metadata.get("num_outdated"):
         kept = f"{packs.metadata['num_outdated']:,} outdated documents (pack.outdated: keep)"
         state = state._replace(reason=f"{state.reason}, with {kept}")
     states.append(state)
     if recipe.hold_out:
         validation = validation_packs(recipe.validation_name, table)
-        record = load_record(storage, validation.table)
+        record = stored(storage, validation)
         states.append(state_of(storage, Comparison(validation, record)))
     if recipe.train is not None and packs is not None:
         states.append(train_state(recipe, packs))

@@ -7,7 +7,6 @@ and one row per group as its representative. Rules can reject the other rows by 
 """
 
 import json
-import logging
 import re
 import time
 from collections.abc import Sequence
@@ -41,11 +40,9 @@ from nextscale.pipelines.decisions.duplicates.update import update_groups
 from nextscale.pipelines.decisions.rules import Rule, check_rule
 from nextscale.pipelines.decisions.values import value_sql
 from nextscale.pipelines.engine.pool import Retry, RunCosts
-from nextscale.pipelines.engine.table import stored
+from nextscale.pipelines.engine.table import Table, stored
 from nextscale.pipelines.engine.tasks import each
 from nextscale.pipelines.engine.whole_table import WholeTable
-
-logger = logging.getLogger(__name__)
 
 Kind = Literal["exact", "near_text", "perceptual", "semantic"]
 
@@ -145,7 +142,7 @@ class TextDuplicates(Duplicates):
 
 
 @dataclass(frozen=True)
-class DuplicatesPhase:
+class DuplicatesPhase(Table):
     """The table with one kind of duplicates of a dataset."""
 
     dataset: str
@@ -184,18 +181,16 @@ class DuplicatesPhase:
         # A group depends on all rows, so each value depends on which rows exist.
         return records.fingerprint(self.row_spec, self.inputs)
 
-    def materialize(
-        self, storage: Storage, retry: Retry | None = None, costs: RunCosts | None = None
-    ) -> TableRecord:
-        """Write the table if it is outdated, and return its record.
+    def reuse(self, storage: Storage, old: TableRecord) -> TableRecord:
+        _remove_temporary_files(storage, old)  # The last run may have been killed at its end.
+        return old
+
+    def update(self, storage: Storage, retry: Retry | None, costs: RunCosts | None) -> TableRecord:
+        """Write the table, and return its record.
 
         The record's metadata are those of `State.summarize`, and the number of ``searched`` rows.
         """
         old = stored(storage, self)
-        if old is not None and old.fingerprint == self.fingerprint:
-            logger.info(f"  {self.table:<28} up to date ({old.num_rows:,} rows)")
-            _remove_temporary_files(storage, old)  # if the last run was killed at its end
-            return old
         started, state = time.time(), load_state(storage, old)
         if state is None or state.settings != self._index_settings:
             state = State(self._index_settings)

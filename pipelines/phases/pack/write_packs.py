@@ -18,6 +18,7 @@ from nextscale.packing.index import top_file
 from nextscale.packing.packs import CODEBOOK, METADATA, PackMetadata
 from nextscale.packing.shards import PACKS_PER_SHARD
 from nextscale.pipelines.engine.pool import Retry, RunCosts
+from nextscale.pipelines.engine.table import Table
 from nextscale.pipelines.phases.pack.dataset_card import write_card
 from nextscale.pipelines.phases.pack.noise_variants import OF_TOKENIZER, SHARED
 from nextscale.pipelines.phases.pack.packed_versions import (
@@ -34,27 +35,25 @@ logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
-class PackTable(PackPhase):
+class PackTable(PackPhase, Table):
     """The table ``packs/<name>`` of the workspace."""
 
-    def materialize(
-        self, storage: Storage, retry: Retry | None = None, costs: RunCosts | None = None
-    ) -> TableRecord:
-        """Write the packs if they are outdated, and return their record.
+    def reuse(self, storage: Storage, old: TableRecord) -> TableRecord:
+        folder = old.path(-1).rpartition("/")[0]
+        storage.remove(f"{folder}/_plan")  # if the last run was killed before it did this
+        _write_card(storage, old)
+        codebook = f"{old.path(0).rpartition('/')[0]}/{CODEBOOK}"
+        if not storage.exists(codebook):
+            self._write_codebook(storage.path(codebook))
+        return old
+
+    def update(self, storage: Storage, retry: Retry | None, costs: RunCosts | None) -> TableRecord:
+        """Write the packs, and return their record.
 
         Raises ConfigError if there is nothing to pack, if tables or shares do not match, or if
         existing packs contain outdated documents and ``outdated`` is `stop`.
         """
         old = records.load_record(storage, self.table)
-        if old is not None and self.is_current(old):
-            logger.info(f"  {self.table:<28} up to date ({old.num_rows:,} packs)")
-            folder = old.path(-1).rpartition("/")[0]
-            storage.remove(f"{folder}/_plan")  # if the last run was killed before it did this
-            _write_card(storage, old)
-            codebook = f"{old.path(0).rpartition('/')[0]}/{CODEBOOK}"
-            if not storage.exists(codebook):
-                self._write_codebook(storage.path(codebook))
-            return old
         started = time.time()
         tokenizer_id(self.tokenizer)  # fails if the file does not exist
         new, num_outdated = self._prepare(storage, old)
@@ -83,14 +82,12 @@ class PackTable(PackPhase):
             logger.info(f"  {self.table:<28} {added:,} packs added to {total:,}")
         return record
 
-    def is_current(self, old: TableRecord) -> bool:
-        """Return whether stored packs are up to date."""
+    def has_work_left(self, old: TableRecord, retry: Retry | None) -> bool:
+        """Return whether the packs must be rebuilt, or must lose their outdated documents."""
+        if not self.append and len(old.parts) != 1:
+            return True
         keeps_outdated = self.append and self.outdated == "keep"
-        return (
-            old.fingerprint == self.fingerprint
-            and (self.append or len(old.parts) == 1)
-            and (keeps_outdated or not old.metadata.get("num_outdated"))
-        )
+        return bool(old.metadata.get("num_outdated")) and not keeps_outdated
 
     def _prepare(self, storage: Storage, old: TableRecord | None) -> tuple["PackTable", int]:
         """Apply the choice ``outdated`` to the stored packs.

@@ -97,7 +97,7 @@ def decided(folder: Path, rows: dict[str, list[Row]], config: Decide, per_part: 
         groups[name] = tuple(others)
     places = dataset_parts(tuple(sources), tuple(samples))
     scored = tuple(ScoredPart(place, groups[place.source.name]) for place in places)
-    record = decide(storage, Decision("d", scored, config))
+    record = Decision("d", scored, config).materialize(storage)
     assert load_record(storage, "decisions/d") == record
     tables = [storage.read_table(record.path(part)) for part in range(len(record.parts))]
     assert all(table.column_names == DECISIONS.names for table in tables)

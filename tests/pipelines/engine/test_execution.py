@@ -206,7 +206,7 @@ def test_a_second_run_computes_nothing(
     storage = Storage(str(tmp_path / "ws"))
     first = run_phase(storage, make_phase(Square(str(log))))
     before, done = content(tmp_path / "ws"), computed(log)
-    assert run_phase(storage, make_phase(Square(str(log)), unit_rows=16, workers=2)) == first
+    assert make_phase(Square(str(log)), unit_rows=16, workers=2).materialize(storage) == first
     assert computed(log) == done
     assert content(tmp_path / "ws") == before
     assert "up to date" in capsys.readouterr().err
@@ -280,7 +280,7 @@ def test_a_changed_parameter_recomputes_all_rows(tmp_path: Path, log: Path) -> N
     assert set(computed(log).values()) == {2}
     assert storage.read_table(record.path(2))["square"].drop_null().to_pylist().count(26) == 1
     # The previous version is kept, and computes nothing if its parameters return.
-    again = run_phase(storage, make_phase(Square(str(log))))
+    again = make_phase(Square(str(log))).materialize(storage)
     assert set(computed(log).values()) == {2}
     assert storage.read_table(again.path(2))["square"].drop_null().to_pylist().count(25) == 1
 

@@ -166,7 +166,7 @@ def test_a_repaired_sidecar(tmp_path: Path, photos: Path) -> None:
     assert broken.num_failed == 1
     sidecar.write_bytes(whole)
     os.utime(sidecar, ns=(stamp, stamp))
-    assert run_phase(storage, index_phase(storage, source, list_source(source))) == broken
+    assert index_phase(storage, source, list_source(source)).materialize(storage) == broken
     repaired = run_phase(storage, index_phase(storage, source, list_source(source)), Retry())
     assert (repaired.num_failed, repaired.num_rows) == (0, broken.num_rows)
     assert repaired.fingerprint == broken.fingerprint

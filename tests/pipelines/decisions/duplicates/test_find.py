@@ -227,6 +227,16 @@ def test_a_table_that_is_up_to_date(tmp_path, capsys):
     assert not Comparison(phase, stored(storage, phase)).is_outdated
 
 
+def test_undoing_a_setting_makes_its_groups_visible_again(tmp_path):
+    storage = Storage(str(tmp_path))
+    phase = make_phase(write_tables(storage, {"a": make_rows(1, 20, "a")}, 7), "perceptual")
+    first = phase.materialize(storage)
+    changed = replace(phase, config=replace(phase.config, gate="false"))
+    assert changed.materialize(storage).version != first.version
+    phase.materialize(storage)
+    assert load_record(storage, phase.table) == first
+
+
 def test_fingerprints_depend_only_on_the_settings_of_the_kind(tmp_path):
     records = write_tables(Storage(str(tmp_path)), {"a": make_rows(1, 20, "a")}, 7)
 
