@@ -175,9 +175,9 @@ def _digest_by_origin(
     versions: dict[str, str] = {}
     for samples in (record for split in splits for record in split.of_kind(Tables.SAMPLES)):
         rows = con.sql(f"""
-            SELECT part, md5(string_agg(sample_id ORDER BY sample_id))
+            SELECT part, md5(string_agg(sample_id || role ORDER BY sample_id))
             FROM (SELECT file_index AS part, sample_id FROM {scan(storage, samples)})
-            SEMI JOIN held_out USING (sample_id) GROUP BY part
+            JOIN held_out USING (sample_id) GROUP BY part
         """)
         versions |= {samples.parts[part].origin: version for part, version in rows.fetchall()}
     return versions

@@ -1,6 +1,7 @@
 """``nextscale export``: the kept samples with their texts, for any trainer."""
 
 import json
+import logging
 import os
 from collections.abc import Sequence
 from dataclasses import asdict
@@ -18,10 +19,12 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten, leases
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord, canonical
+from nextscale.pipelines.engine.id_search import Ids, find_rows
 from nextscale.pipelines.engine.progress import Progress
 from nextscale.pipelines.engine.session import lazy_session
 from nextscale.pipelines.engine.table import Table, load_existing, load_stored, materialize
 from nextscale.pipelines.engine.tasks import each
+from nextscale.pipelines.phases.pack.blocks import HELD_OUT_VERSIONS
 from nextscale.pipelines.phases.pack.held_out import held_out_table
 from nextscale.pipelines.phases.summary.funnel import lost_later
 from nextscale.pipelines.phases.summary.rejections import count_kept
@@ -47,12 +50,15 @@ from nextscale.pipelines.workspace.export.shards import (
     MARKER,
     edited_files,
     files_except,
+    incomplete_shards,
     remember_export,
     write_shards,
 )
 from nextscale.pipelines.workspace.export.summaries import count_rows, write_summaries
 
-VERSION = 2  # of the files; increase it if the same settings give other ones
+logger = logging.getLogger(__name__)
+
+VERSION = 3  # of the files; increase it if the same settings give other ones
 MAX_TASKS = 1_000  # each receives the records of all parts, so more would take quadratic time
 
 
@@ -123,11 +129,19 @@ def export_dataset(
         forgotten.require_finished(storage)
         inputs, jobs = _plan(recipe, settings, listings, export)
         list_names = [job.list_name for job in jobs]
-        outdated = files_except(export, {*list_names})
+        incomplete = incomplete_shards(export, settings, list_names)
+        if incomplete:
+            logger.warning(
+                f"  note: {len(incomplete):,} shards of {export.root} must be written again, "
+                f"because files such as {min(incomplete.values())} are missing"
+            )
+        outdated = files_except(export, set(list_names) - incomplete.keys())
+        edited = set(edited_files(export))
         marker = json.loads(json.dumps(asdict(settings)))
         marker["workspace"] = digest(storage.root) if output else ""
         if not yes:
-            _protect_export(export, marker, outdated)
+            _protect_export(export, marker, sorted(edited.intersection(outdated)))
+        marker["edited"] = sorted(edited.difference(outdated))
         if output:
             export.check(writable=True)
             remember_export(storage, export)
@@ -151,8 +165,8 @@ def export_dataset(
     return Export(export.root, train, validation, documents.num_failed)
 
 
-def _protect_export(export: Storage, marker: dict[str, Any], removed: Sequence[str]) -> None:
-    """Raise ConfirmationError if the export is another one, or ``removed`` files were edited."""
+def _protect_export(export: Storage, marker: dict[str, Any], edited: Sequence[str]) -> None:
+    """Raise ConfirmationError if the export is another one, or would lose ``edited`` files."""
     if not export.exists(MARKER):
         return
     stored = export.read_json(MARKER)
@@ -170,7 +184,7 @@ def _protect_export(export: Storage, marker: dict[str, Any], removed: Sequence[s
         raise ConfirmationError(
             f"this would replace {export.root}, which was written with {', '.join(changes)}"
         )
-    if edited := edited_files(export, removed):
+    if edited:
         raise ConfirmationError(
             f"this would replace {len(edited):,} files of {export.root} that were changed after "
             f"they were exported, such as {edited[0]}"
@@ -275,9 +289,11 @@ def _plan(
         held_out=tuple(record.path(0) for record in held_out),
         not_kept=not_kept,
     )
-    shared = [canonical(settings), export.root, phase.row_spec, *sorted(not_kept)]
-    shared += [record.version for record in held_out]
-    version, jobs = digest(str(VERSION), *shared), []
+    version = digest(str(VERSION), canonical(settings), export.root, phase.row_spec)
+    held_out_versions = held_out[0].metadata[HELD_OUT_VERSIONS] if held_out else {}
+    sample_files = [part.samples.path(part.part) for part in phase.input.parts]
+    not_kept_rows = find_rows(storage, sample_files, {"sample_id": Ids(not_kept)})
+    jobs = []
     for number, part in enumerate(phase.input.parts):
         groups = (tables[Tables.SCORES.of(part.source.name, group.name)] for group in recipe.scores)
         read = [
@@ -286,7 +302,12 @@ def _plan(
             (tables[Tables.DECISIONS.of(recipe.dataset)], part.index),
             *((group, part.part) for group in groups),
         ]
-        versions = digest(version, *(record.parts[index].version for record, index in read))
+        versions = digest(
+            version,
+            *(record.parts[index].version for record, index in read),
+            held_out_versions.get(part.samples.parts[part.part].origin, ""),
+            *map(str, not_kept_rows.get(sample_files[number], ())),
+        )
         first, second, third, *scores = (record.path(index) for record, index in read)
         jobs.append(ExportJob(number, versions, part.source, first, second, third, tuple(scores)))
     return inputs, jobs

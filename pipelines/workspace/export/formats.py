@@ -36,6 +36,7 @@ class Entry(NamedTuple):
     split: str
     stem: str  # the tar or Parquet file without extension, or the folder, that contains it
     sample_id: str
+    files: list[str]  # The shard is only complete if these files exist.
     line: str | None = None  # JSON for a file that lists the rows of all shards
 
 
@@ -73,7 +74,7 @@ def _webdataset(shard: Shard, examples: Iterable[Example]) -> Iterator[Entry]:
                     member = tarfile.TarInfo(f"{example.row['sample_id']}-{number}.{suffix}")
                     member.size = len(content)
                     tar.addfile(member, io.BytesIO(content))
-                yield Entry(example.split, stem, example.row["sample_id"])
+                yield Entry(example.split, stem, example.row["sample_id"], [f"{stem}.tar"])
 
 
 def file_columns(example: str) -> list[pa.Field]:
@@ -104,7 +105,8 @@ def _parquet(shard: Shard, examples: Iterable[Example]) -> Iterator[Entry]:
         with shard.export.writing(f"{stem}.parquet") as file, pq.ParquetWriter(file, schema) as out:
             while group := [example for example, _ in itertools.islice(copies, ROWS_PER_GROUP)]:
                 out.write_table(pa.Table.from_pylist([*map(to_row, group)], schema))
-                yield from (Entry(each.split, stem, each.row["sample_id"]) for each in group)
+                for example in group:
+                    yield Entry(example.split, stem, example.row["sample_id"], [f"{stem}.parquet"])
 
 
 def _imagefolder(shard: Shard, examples: Iterable[Example]) -> Iterator[Entry]:
@@ -114,25 +116,30 @@ def _imagefolder(shard: Shard, examples: Iterable[Example]) -> Iterator[Entry]:
         # `datasets` 5.2 takes the types of an image folder from one file, and not from the card.
         if shard.has_gaps:
             schema = shard.schema.insert(0, pa.field("file_name", pa.string()))
-            shard.export.write_rows(f"{stem}/metadata.parquet", pa.Table.from_pylist(rows, schema))
+            path = f"{stem}/metadata.parquet"
+            shard.export.write_rows(path, pa.Table.from_pylist(rows, schema))
         else:
             lines = "".join(json.dumps(row) + "\n" for row in rows)
-            shard.export.write(f"{stem}/metadata.jsonl", lines.encode())
-        yield from (Entry(example.split, stem, example.row["sample_id"]) for example in some)
+            path = f"{stem}/metadata.jsonl"
+            shard.export.write(path, lines.encode())
+        for example in some:
+            files = [path, f"{stem}/{example.row['file_name']}"]
+            yield Entry(example.split, stem, example.row["sample_id"], files)
 
 
 def _infinity(shard: Shard, examples: Iterable[Example]) -> Iterator[Entry]:
     for stem, copies in _shuffle(shard, _write_images(shard, examples)):
         for example, copy in copies:
             row = dict(example.row)
+            path = f"{stem}/{row.pop('file_name')}"
             values = {
-                "image_path": shard.export.path(f"{stem}/{row.pop('file_name')}"),
+                "image_path": shard.export.path(path),
                 "h_div_w": row["height"] / row["width"],
                 "text": "",  # the short caption, without which its loader fails
                 "long_caption": _caption_of(example, copy),
                 "long_caption_type": "nextscale",
             }
-            yield Entry(example.split, stem, row["sample_id"], json.dumps(values | row))
+            yield Entry(example.split, stem, row["sample_id"], [path], json.dumps(values | row))
 
 
 def _folder(shard: Shard, examples: Iterable[Example]) -> Iterator[Entry]:
@@ -142,15 +149,16 @@ def _folder(shard: Shard, examples: Iterable[Example]) -> Iterator[Entry]:
         split, id_ = example.split, example.row["sample_id"]
         name = f"{shard.number:06d}_{id_}"
         if has_messages:
-            lines = [_write_messages(shard, example, name)] * example.copies
+            line = _write_messages(shard, example, name)
+            written = [(line, line["images"])] * example.copies
         else:
             names = (f"{name}_{copy}" if copy else name for copy in range(example.copies))
-            lines = [_write_captioned(shard, example, *each) for each in enumerate(names)]
-        yield from (Entry(split, split, id_, json.dumps(line)) for line in lines)
+            written = [_write_captioned(shard, example, *each) for each in enumerate(names)]
+        yield from (Entry(split, split, id_, files, json.dumps(line)) for line, files in written)
 
 
-def _write_captioned(shard: Shard, example: Example, copy: int, name: str) -> Row:
-    """Write an image, edit or clip with its sidecars, and return its line for musubi-tuner."""
+def _write_captioned(shard: Shard, example: Example, copy: int, name: str) -> tuple[Row, list[str]]:
+    """Write an image, edit or clip with sidecars. Returns its line for musubi-tuner and paths."""
     export, row, stem = shard.export, example.row, f"{example.split}/{name}"
     *inputs, output = example.files
     is_clip = shard.settings.example == "clip"
@@ -164,17 +172,20 @@ def _write_captioned(shard: Shard, example: Example, copy: int, name: str) -> Ro
         line[f"control_path_{number}"] = controls[-1]
     if inputs:
         line |= {"inputs": controls, "group": row["group"], "turn": row["turn"]}
+    files = [path, *controls]
     captions = row.get(SEVERAL) or [row["caption"]]
     chosen = [line["caption"]] if shard.settings.one_caption else captions
     # Each line is a caption, and kohya's scripts stop at an empty file.
     if text := "\n".join(" ".join(caption.splitlines()) for caption in chosen):
-        export.write_quickly(f"{stem}.txt", text.encode())
+        files.append(f"{stem}.txt")
+        export.write_quickly(files[-1], text.encode())
     has_values = row["metadata"] != "{}" or shard.settings.scores or row.get("transitions")
     if has_values or captions != [text]:
         values = json.loads(row["metadata"]) | row
         del values["metadata"]
-        export.write_quickly(f"{stem}.json", json.dumps(values).encode())
-    return line
+        files.append(f"{stem}.json")
+        export.write_quickly(files[-1], json.dumps(values).encode())
+    return line, files
 
 
 def _write_messages(shard: Shard, example: Example, name: str) -> Row:

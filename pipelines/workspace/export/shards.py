@@ -9,16 +9,16 @@ The hash covers everything that the shard is made from, so only changed shards a
 
 import math
 import re
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Sequence
 
 import pyarrow as pa
+import pyarrow.compute as pc
 
 from nextscale.infra.errors import ConfigError, StorageError
 from nextscale.infra.schema import digest
 from nextscale.infra.store.storage import TEMPORARY, Storage, client_errors
-from nextscale.pipelines.engine.id_search import Ids, find_rows
 from nextscale.pipelines.sources.formats.folder import IMAGES
-from nextscale.pipelines.workspace.export.examples import ExportJob, Inputs, read_examples
+from nextscale.pipelines.workspace.export.examples import ExportJob, Inputs, Settings, read_examples
 from nextscale.pipelines.workspace.export.formats import WRITERS, Entry, Shard
 
 EXPORTS, LISTS = "exports", "_shards"
@@ -27,7 +27,7 @@ _ELSEWHERE = f"{EXPORTS}/_elsewhere"  # a file for each export in a folder of th
 # Other files are the user's, such as the latents that a trainer stores next to the images.
 _IMAGE, _SIZED = "|".join(sorted(IMAGES)), r"(?:data|validation)/(?:\d+x\d+/)?"
 _SHARD = re.compile(
-    rf"{_SIZED}(\d{{6,}})(?:\.tar|\.parquet|/metadata\.(?:jsonl|parquet)|/lines\.txt"
+    rf"{_SIZED}(\d{{6,}})(?:\.tar|\.parquet|/metadata\.(?:jsonl|parquet)"
     rf"|/[0-9a-f]{{32}}\.(?:{_IMAGE}))"
     r"|(?:train|validation)(?:_control_\d+)?/(\d{6,})_[0-9a-f]{32}(?:_\d+)?"
     rf"\.(?:{_IMAGE}|mp4|txt|json)"
@@ -36,7 +36,9 @@ _SUMMARY = re.compile(
     rf"{_SIZED}sizes\.json|(validation/)?\d\.\d{{3}}_\d+\.jsonl|(train|validation)\.jsonl"
     r"|dataset_info\.json|README\.md"
 )
-_ENTRIES = pa.schema([(name, pa.string()) for name in Entry._fields])
+_ENTRIES = pa.schema(
+    [(name, pa.list_(pa.string()) if name == "files" else pa.string()) for name in Entry._fields]
+)
 
 
 def write_shards(inputs: Inputs, export: Storage, jobs: Sequence[ExportJob]) -> int:
@@ -62,6 +64,36 @@ def is_export_file(path: str) -> bool:
     )
 
 
+def shard_of_file(path: str) -> str | None:
+    """Return the padded number of the shard that a file belongs to, or None for other files."""
+    match = _SHARD.fullmatch(path)
+    return (match[1] or match[2]) if match else None
+
+
+def shard_of_list(path: str) -> str:
+    """Return the padded number of a shard, given the name or path of its list."""
+    return path.rpartition("/")[2].partition("-")[0]
+
+
+def incomplete_shards(
+    export: Storage, settings: Settings, list_names: Collection[str]
+) -> dict[str, str]:
+    """Return a missing file of each written shard that has lost files, by the name of its list."""
+    existing = {path for path, _, _ in export.find()}
+    incomplete = {}
+    for name in list_names:
+        if f"{LISTS}/{name}" not in existing:
+            continue
+        files = export.read_table(f"{LISTS}/{name}", ["files"])["files"]
+        expected = set(pc.list_flatten(files).to_pylist())
+        if settings.format == "webdataset" and not settings.by_size:
+            expected.add(f"data/{shard_of_list(name)}.tar")  # It also exists without any rows.
+        missing = expected - existing
+        if missing:
+            incomplete[name] = min(missing)
+    return incomplete
+
+
 def files_except(export: Storage, list_names: Collection[str]) -> list[str]:
     """Return our files of the export, except those of the shards with these lists.
 
@@ -69,29 +101,33 @@ def files_except(export: Storage, list_names: Collection[str]) -> list[str]:
     """
     names = export.names(LISTS)
     files = [f"{LISTS}/{name}" for name in names if name not in list_names]
-    numbers = {name.partition("-")[0] for name in names if name in list_names}
+    numbers = {shard_of_list(name) for name in names if name in list_names}
     for path, _, _ in export.find():
-        shard = _SHARD.fullmatch(path)
-        if (
-            _SUMMARY.fullmatch(path)
-            or TEMPORARY.search(path)
-            or (shard and (shard[1] or shard[2]) not in numbers)
-        ):
+        shard = shard_of_file(path)
+        if _SUMMARY.fullmatch(path) or TEMPORARY.search(path) or (shard and shard not in numbers):
             files.append(path)
     return files
 
 
-def edited_files(export: Storage, paths: Sequence[str]) -> list[str]:
-    """Return those of our files that are newer than the list of their shard, or than the export."""
+def edited_files(export: Storage) -> list[str]:
+    """Return our files that are newer than the list of their shard, or than the whole export.
+
+    `forget` writes lists again, so it notes the files that were edited until then in the marker.
+    """
+    if not export.exists(MARKER):
+        return []
+    marker = export.read_json(MARKER)
+    noted = set(marker.get("edited", ()))
     times = {path: unix_s for path, _, unix_s in export.ages()}
-    ends = {name.partition("-")[0]: times[f"{LISTS}/{name}"] for name in export.names(LISTS)}
-    last = times[MARKER] if export.read_json(MARKER).get("is_complete") else math.inf
+    ends = {shard_of_list(name): times[f"{LISTS}/{name}"] for name in export.names(LISTS)}
+    last = times[MARKER] if marker.get("is_complete") else math.inf
 
     def end_of(path: str) -> float:
-        shard = _SHARD.fullmatch(path)
-        return ends.get(shard[1] or shard[2], math.inf) if shard else last
+        if _SUMMARY.fullmatch(path):
+            return last
+        return ends.get(shard_of_file(path) or "", math.inf)
 
-    return [path for path in paths if times[path] > end_of(path)]
+    return [path for path in times if path in noted or times[path] > end_of(path)]
 
 
 def remember_export(storage: Storage, export: Storage) -> None:
@@ -116,23 +152,3 @@ def exports_elsewhere(storage: Storage) -> dict[Storage, bool]:
                 f"more, delete {storage.path(note)}"
             ) from None
     return exports
-
-
-def affected_exports(
-    storage: Storage, sample_ids: Collection[str]
-) -> Iterator[tuple[Storage, set[str]]]:
-    """Yield each export that still exists, and the lists of its shards that have these samples."""
-    wanted = {"sample_id": Ids(frozenset(sample_ids))}
-    inside = (Storage(storage.path(f"{EXPORTS}/{name}")) for name in storage.names(EXPORTS))
-    outside = (export for export, exists in exports_elsewhere(storage).items() if exists)
-    for export in dict.fromkeys((*inside, *outside)):
-        if export.exists(MARKER):
-            lists = [f"{LISTS}/{name}" for name in export.names(LISTS)]
-            yield export, {path.rpartition("/")[2] for path in find_rows(export, lists, wanted)}
-
-
-def outdated_files(export: Storage, affected: set[str]) -> list[str]:
-    """Return the files to remove for the ``affected`` lists, and of an unfinished export."""
-    if not affected and export.exists("README.md"):
-        return []
-    return files_except(export, {*export.names(LISTS)} - affected)

@@ -8,7 +8,6 @@ The files are found by their columns with ids (`engine.id_search`). Only ``--ver
 bytes of the workspace (`proof`).
 """
 
-import shlex
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -37,10 +36,7 @@ from nextscale.pipelines.reports.search import index
 from nextscale.pipelines.sources.selection import is_in_source
 from nextscale.pipelines.workspace.export.shards import (
     EXPORTS,
-    MARKER,
-    affected_exports,
     exports_elsewhere,
-    outdated_files,
 )
 from nextscale.pipelines.workspace.forget.proof import find_remains
 from nextscale.pipelines.workspace.forget.purge_clusters import purge_clusters
@@ -48,6 +44,11 @@ from nextscale.pipelines.workspace.forget.purge_downloads import (
     Ranges,
     affected_downloads,
     purge_downloads,
+)
+from nextscale.pipelines.workspace.forget.purge_exports import (
+    ExportPurge,
+    affected_exports,
+    purge_exports,
 )
 from nextscale.pipelines.workspace.forget.purge_tables import (
     affected_files,
@@ -88,7 +89,7 @@ class Places:
     rows: dict[str, dict[str, Rows]]  # by table and file
     answers: dict[str, Rows]  # by file
     downloads: dict[str, Ranges]
-    exports: dict[Storage, set[str]]  # the lists of their shards
+    exports: list[ExportPurge]
     others: dict[str, str]  # the kind of each file that is deleted as a whole, in this order
 
     @property
@@ -156,7 +157,7 @@ def _carry_out(recipe: Recipe, removal: Removal, request: Request) -> int:
     if request.dry_run:
         return 0
     forget(recipe, removal, places)
-    _purge_exports(storage, places)
+    purge_exports(storage, places.exports, removal.samples)
     verifies = request.verify or bool(removal.remains)
     if verifies and (remains := _print_remains(recipe, removal, request)):
         replace(removal, remains=frozenset(remains)).save(storage)
@@ -173,23 +174,6 @@ def _carry_out(recipe: Recipe, removal: Removal, request: Request) -> int:
         print("not searched: other files, such as your own. --verify searches all bytes")
     print(f"not reached: {NOT_REACHED}")
     return 0
-
-
-def _purge_exports(storage: Storage, places: Places) -> None:
-    elsewhere = exports_elsewhere(storage)
-    for export, shards in places.exports.items():
-        if outdated := outdated_files(export, shards):
-            # README.md first, because the next attempt recognises an unfinished export by it.
-            for path in sorted(outdated, key=lambda path: path != "README.md"):
-                export.remove(path)
-            options = ["--format", export.read_json(MARKER)["format"]]
-            options += ["--output", export.root] * (export in elsewhere)
-            print(
-                f"{export.root} is incomplete now: run `nextscale curate`, and `nextscale export` "
-                f"with {shlex.join(options)} and its other options"
-            )
-    for export in (export for export, exists in elsewhere.items() if not exists):
-        print(f"not reached: the export that was written to {export.root}, but cannot be found now")
 
 
 def _print_remains(recipe: Recipe, removal: Removal, request: Request) -> list[str]:
@@ -225,7 +209,7 @@ def find_places(storage: Storage, removal: Removal) -> Places:
         rows={table: affected_files(storage, table, removal) for table in tables},
         answers=affected_files(storage, ANSWERS, removal),
         downloads=affected_downloads(storage, removal),
-        exports=dict(affected_exports(storage, removal.samples)),
+        exports=list(affected_exports(storage, removal.samples)),
         others=dict(_derived_files(storage)),
     )
 
@@ -251,11 +235,9 @@ def describe_removal(storage: Storage, removal: Removal, places: Places) -> Iter
         yield f"  {ANSWERS:<30} {num_answers:,} stored answers"
     if num_files := len(places.downloads):
         yield f"  {'media':<30} downloaded images in {num_files:,} files"
-    for export, shards in places.exports.items():
-        if outdated := outdated_files(export, shards):
-            name = export.root.removeprefix(f"{storage.root}/")
-            files_text = f"{len(outdated):,} files with its lists and README.md"
-            yield f"  {name:<30} {len(shards):,} shards, {files_text}"
+    for purge in places.exports:
+        name = purge.export.root.removeprefix(f"{storage.root}/")
+        yield f"  {name:<30} {purge.describe()}"
     for folder in index.outdated_indexes(storage, places.files):
         if f"{folder}/_index.json" not in places.others:
             yield f"  {folder:<30} their vectors"

@@ -119,11 +119,12 @@ class TestReaders:
         forget = ["forget", "photos.yaml", "--where", "key = '03.jpg'"]
         assert main([*forget, "--dry-run"]) == 0
         last_line = capsys.readouterr().out.splitlines()[-1]
-        assert last_line.split()[:4] == [f"exports/{folder.name}", "1", "shards,", "4"]
+        assert last_line.split()[0] == f"exports/{folder.name}"
+        assert last_line.endswith("0 files, and their rows in 1 shared files")
         assert "A cup, number 3." in captions(folder)
         assert main([*forget, "--verify"]) == 0
-        assert f"{folder} is incomplete" in capsys.readouterr().out
-        assert "A cup, number 3." not in captions(folder)
+        assert f"{folder} keeps its other samples" in capsys.readouterr().out
+        assert set(captions(folder)) == expected.keys() - {"A cup, number 3."}
         grown = curate(range(24, 30), decide={})
         assert Counter(captions(export("webdataset"))) == grown
         assert len(grown) == len(expected) + 5

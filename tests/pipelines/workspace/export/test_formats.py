@@ -347,10 +347,10 @@ def test_forget_reaches_and_names_folders_of_the_user(images, capsys):
     Path("out/train/notes.txt").write_text("mine")
     assert main(["forget", "a.yaml", "--where", "key = 'one.jpg'", "--verify"]) == 0
     printed = capsys.readouterr().out
-    assert f"{Path('out').absolute()} is incomplete now" in printed
+    assert f"{Path('out').absolute()} keeps its other samples" in printed
     assert f"not reached: the export that was written to {Path('moved').absolute()}" in printed
-    left = {path.name for path in Path("out").rglob("*.*")}
-    assert left == {"_export.json", "notes.txt"}
+    assert texts_by_source("out/train").keys() == CAPTIONS.keys() - {"one"}
+    assert Path("out/train/notes.txt").exists()
     assert main(["curate", "a.yaml"]) == 0
     export_dataset(images, "folder", output="out")
     assert texts_by_source("out/train").keys() == CAPTIONS.keys() - {"one"}

@@ -1,0 +1,212 @@
+"""Remove samples from exports, and keep all other samples with the edits that users have made.
+
+Files with a sample's id in their name are deleted. Files with several samples are filtered, and not
+written from the workspace again. Every step may be repeated. The lists of the shards change last,
+so an interrupted removal finds the same shards again.
+"""
+
+import json
+import re
+import tarfile
+from collections import Counter, defaultdict
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+
+from nextscale.infra.errors import StorageError
+from nextscale.infra.store.fence import fenced_too
+from nextscale.infra.store.storage import TEMPORARY, Storage
+from nextscale.pipelines.engine.id_search import Ids, drop_rows, find_rows, other_rows
+from nextscale.pipelines.engine.tasks import each
+from nextscale.pipelines.workspace.export.formats import ROWS_PER_GROUP
+from nextscale.pipelines.workspace.export.shards import (
+    EXPORTS,
+    LISTS,
+    MARKER,
+    edited_files,
+    exports_elsewhere,
+    is_export_file,
+    shard_of_file,
+    shard_of_list,
+)
+
+_READ_AHEAD_BYTES = 8 * 2**20
+_SAMPLE_ID = re.compile(r"(?<![0-9a-f])[0-9a-f]{32}(?![0-9a-f])")
+_ROW_COUNT = re.compile(r"(?<=_)\d+(?=\.jsonl$)")  # Infinity reads it from the name of a file.
+
+
+@dataclass(frozen=True)
+class ExportPurge:
+    """What a removal changes in one export. All paths are relative to its folder."""
+
+    export: Storage
+    deleted: list[str]  # Files of the samples, and temporary files of killed runs.
+    filtered: list[str]  # Tars, Parquet and JSONL files that may also contain other samples.
+    lists: list[str]  # The lists of the shards that contain the samples.
+
+    def describe(self) -> str:
+        return f"{len(self.deleted):,} files, and their rows in {len(self.filtered):,} shared files"
+
+
+def affected_exports(storage: Storage, sample_ids: frozenset[str]) -> Iterator[ExportPurge]:
+    """Yield the changes of each export that may contain the samples. Raises StorageError."""
+    inside = (Storage(storage.path(f"{EXPORTS}/{name}")) for name in storage.names(EXPORTS))
+    outside = (export for export, exists in exports_elsewhere(storage).items() if exists)
+    for export in dict.fromkeys((*inside, *outside)):
+        if export.exists(MARKER):
+            purge = _plan_purge(export, sample_ids)
+            if purge.deleted or purge.filtered or purge.lists:
+                yield purge
+
+
+def _plan_purge(export: Storage, sample_ids: frozenset[str]) -> ExportPurge:
+    all_lists = [f"{LISTS}/{name}" for name in export.names(LISTS)]
+    lists = list(find_rows(export, all_lists, {"sample_id": Ids(sample_ids)}))
+    # A killed export leaves shards without a list, which may contain any sample.
+    clean_shards = set(map(shard_of_list, all_lists)) - set(map(shard_of_list, lists))
+    deleted = []
+    filtered = []
+    summaries = []
+    for path, _, _ in export.find():
+        if not is_export_file(path):
+            continue
+        shard = shard_of_file(path)
+        if TEMPORARY.search(path) or _contains_id(path, sample_ids):
+            deleted.append(path)
+        elif shard is None:
+            if path.endswith(".jsonl"):
+                summaries.append(path)
+        elif shard not in clean_shards and not _SAMPLE_ID.search(path):
+            filtered.append(path)
+    if lists or deleted or not export.read_json(MARKER).get("is_complete"):
+        filtered += summaries
+    return ExportPurge(export, deleted, filtered, lists)
+
+
+def purge_exports(storage: Storage, purges: list[ExportPurge], sample_ids: frozenset[str]) -> None:
+    """Remove the samples from the exports, and print what is left to the user.
+
+    Raises StorageError if a file of an export is damaged.
+    """
+    for purge in purges:
+        with fenced_too(purge.export.root):
+            _purge_export(purge, sample_ids)
+        print(
+            f"{purge.export.root} keeps its other samples. The next `nextscale export` updates its "
+            "README.md"
+        )
+    for export, exists in exports_elsewhere(storage).items():
+        if not exists:
+            print(
+                f"not reached: the export that was written to {export.root}, but cannot be found "
+                "now"
+            )
+
+
+def _purge_export(purge: ExportPurge, sample_ids: frozenset[str]) -> None:
+    export = purge.export
+    marker = export.read_json(MARKER)
+    # Edits are recognised by being newer than the lists, which are about to be written again.
+    edited = [path for path in edited_files(export) if not _contains_id(path, sample_ids)]
+    export.write_json(MARKER, marker | {"edited": edited})
+    results = each(_filter_file, ((export, path, sample_ids) for path in purge.filtered))
+    new_paths = dict(zip(purge.filtered, results, strict=True))
+    for path in purge.deleted:
+        export.remove(path)
+    if marker["format"] == "webdataset":
+        _update_sizes(purge, sample_ids)
+    export.write_json(MARKER, marker | {"edited": [new_paths.get(path, path) for path in edited]})
+    drop_rows(export, purge.lists, {"sample_id": Ids(sample_ids)})
+
+
+def _contains_id(text: str, sample_ids: frozenset[str]) -> bool:
+    return not sample_ids.isdisjoint(_SAMPLE_ID.findall(text))
+
+
+def _filter_file(export: Storage, path: str, sample_ids: frozenset[str]) -> str:
+    """Write a file again without the samples, and return its new path.
+
+    A file without rows is deleted, except for a tar, because readers expect consecutive numbers.
+    """
+    if not export.exists(path):  # A task may run twice.
+        return path
+    if path.endswith(".jsonl"):
+        return _filter_lines(export, path, sample_ids)
+    try:
+        if path.endswith(".tar"):
+            _filter_tar(export, path, sample_ids)
+        else:
+            _filter_parquet(export, path, sample_ids)
+    except (tarfile.TarError, pa.ArrowInvalid, KeyError) as error:
+        raise StorageError(
+            f"cannot remove samples from {export.path(path)} ({error}): delete this file, and run "
+            "the command again"
+        ) from None
+    return path
+
+
+def _filter_tar(export: Storage, path: str, sample_ids: frozenset[str]) -> None:
+    with (
+        export.open(path, _READ_AHEAD_BYTES) as source,
+        tarfile.open(fileobj=source, mode="r|") as old_tar,
+        export.writing(path) as target,
+        tarfile.open(fileobj=target, mode="w|") as new_tar,
+    ):
+        for member in old_tar:
+            if not _contains_id(member.name, sample_ids):
+                new_tar.addfile(member, old_tar.extractfile(member) if member.isfile() else None)
+
+
+def _filter_parquet(export: Storage, path: str, sample_ids: frozenset[str]) -> None:
+    ids = Ids(sample_ids)
+    all_ids = export.read_table(path, ["sample_id"])["sample_id"]
+    if sample_ids.issuperset(all_ids.to_pylist()):
+        export.remove(path)
+        return
+    with export.open(path) as source, export.writing(path) as target:
+        old_file = pq.ParquetFile(source)
+        with pq.ParquetWriter(target, old_file.schema_arrow) as writer:
+            for batch in old_file.iter_batches(ROWS_PER_GROUP):
+                kept = batch.filter(other_rows(len(batch), ids.rows_in(batch["sample_id"])))
+                if len(kept):
+                    writer.write_batch(kept)
+
+
+def _filter_lines(export: Storage, path: str, sample_ids: frozenset[str]) -> str:
+    def read_kept_lines() -> Iterator[bytes]:
+        with export.open(path, _READ_AHEAD_BYTES) as file:
+            yield from (line for line in file if not _is_removed_line(line, sample_ids))
+
+    num_kept = sum(1 for line in read_kept_lines() if line.strip())
+    new_path = _ROW_COUNT.sub(f"{num_kept:09d}", path)
+    if num_kept:
+        with export.writing(new_path) as target:
+            target.writelines(read_kept_lines())
+    if new_path != path or not num_kept:
+        export.remove(path)
+    return new_path
+
+
+def _is_removed_line(line: bytes, sample_ids: frozenset[str]) -> bool:
+    if not _contains_id(line.decode(errors="replace"), sample_ids):
+        return False
+    # If the source is an earlier export, the key of another sample may contain the id.
+    with suppress(ValueError, KeyError, TypeError):
+        return json.loads(line)["sample_id"] in sample_ids
+    return True
+
+
+def _update_sizes(purge: ExportPurge, sample_ids: frozenset[str]) -> None:
+    """Correct the numbers of rows in ``sizes.json``, from which open_clip computes an epoch."""
+    export = purge.export
+    counts: dict[str, Counter[str]] = defaultdict(Counter)
+    for path in purge.lists:
+        for row in export.read_table(path, ["stem", "sample_id"]).to_pylist():
+            folder, _, name = row["stem"].rpartition("/")
+            counts[f"{folder}/sizes.json"][f"{name}.tar"] += row["sample_id"] not in sample_ids
+    for path, sizes in counts.items():
+        if export.exists(path):
+            export.write_json(path, export.read_json(path) | dict(sizes))

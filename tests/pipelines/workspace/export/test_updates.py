@@ -1,0 +1,170 @@
+"""An existing export gets back its missing files, and loses nothing but forgotten samples."""
+
+import itertools
+import json
+import shutil
+import tarfile
+import time
+from pathlib import Path
+
+import pyarrow.parquet as pq
+import pytest
+from PIL import Image
+
+import nextscale
+from nextscale.infra.errors import ConfirmationError, StorageError
+from nextscale.infra.store.storage import Storage
+from nextscale.pipelines.commands.cli import main
+from nextscale.pipelines.phases.pack import held_out
+from nextscale.pipelines.workspace.export import export
+from nextscale.pipelines.workspace.export.export import export_dataset
+from nextscale.pipelines.workspace.export.formats import WRITERS
+from nextscale.pipelines.workspace.export.shards import edited_files
+from nextscale.pipelines.workspace.forget.purge_exports import affected_exports, purge_exports
+from tests.scenes import query
+
+RECIPE = {
+    "dataset": "d",
+    "workspace": "workspace",
+    "sources": [{"name": "s", "kind": "folder", "path": "photos", "part_rows": 3}],
+    "scores": [{"name": "g", "operators": ["perceptual_hash"]}],
+    "documents": {"level": 64},
+}
+OUT = Path("out")
+
+
+@pytest.fixture
+def recipe(tmp_path, monkeypatch, curate_here):
+    """Six curated images, in two shards."""
+    monkeypatch.chdir(tmp_path)
+    Path("photos").mkdir()
+    for number in range(6):
+        Image.new("RGB", (64, 64), (40 * number, 0, 0)).save(f"photos/{number}.png")
+        Path(f"photos/{number}.txt").write_text(f"Red number {number}.")
+    Path("d.yaml").write_text(json.dumps(RECIPE))
+    loaded = nextscale.load_recipe("d.yaml")
+    curate_here(loaded)
+    return loaded
+
+
+def read_files():
+    return {path: path.read_bytes() for path in OUT.rglob("*") if path.is_file()}
+
+
+def read_items():
+    """Return all tar members, rows, lines and files of the export's samples, as texts."""
+    items = []
+    for path, data in read_files().items():
+        if path.suffix == ".tar":
+            with tarfile.open(path) as tar:
+                items += [(member.name, tar.extractfile(member).read()) for member in tar]
+        elif path.suffix == ".parquet":
+            items += pq.read_table(path).to_pylist()
+        elif path.suffix == ".jsonl":
+            items += data.splitlines()
+        elif path.name not in ("_export.json", "sizes.json"):
+            items.append((path, data))
+    return sorted(map(repr, items))
+
+
+def id_of(recipe, key):
+    return query(recipe, f"SELECT sample_id FROM samples WHERE key = '{key}'")[0][0]
+
+
+def purge(recipe, *sample_ids):
+    ids = frozenset(sample_ids)
+    purge_exports(recipe.storage, list(affected_exports(recipe.storage, ids)), ids)
+
+
+def interrupt_change(patch, number):
+    """Raise KeyboardInterrupt instead of the change of a file with this number."""
+    changes = itertools.count()
+    fenced_path = Storage._fenced_path
+
+    def count_change(storage, path):
+        if next(changes) == number:
+            raise KeyboardInterrupt
+        return fenced_path(storage, path)
+
+    patch.setattr(Storage, "_fenced_path", count_change)
+
+
+@pytest.mark.parametrize("format_", WRITERS)
+def test_a_missing_file_is_written_again(recipe, format_, capsys):
+    export_dataset(recipe, format_, output=OUT)
+    before = read_files()
+    missing = max(path for path in before if "000001" in str(path))
+    missing.unlink()
+    export_dataset(recipe, format_, output=OUT)
+    assert read_files() == before
+    assert missing.name in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("cause", ["held out", "failed tokens"])
+def test_a_sample_that_leaves_only_changes_its_shard(recipe, cause, monkeypatch):
+    export_dataset(recipe, output=OUT)
+    before = {path: path.stat().st_mtime_ns for path in OUT.glob("data/*.tar")}
+    sample_id = id_of(recipe, "4.png")
+    if cause == "held out":
+        recipe = nextscale.load_recipe("d.yaml", {"hold_out": 0.1})
+        sql = f"SELECT '{sample_id}' AS sample_id, 'validation' AS role"
+        monkeypatch.setattr(held_out, "_select_roles", lambda con: con.sql(sql).to_arrow_table())
+    else:
+        sql = f"SELECT '{sample_id}' AS sample_id, 'tokens' AS place"
+        monkeypatch.setattr(export, "lost_later", lambda *_: sql)
+    assert export_dataset(recipe, output=OUT).num_examples == 5
+    assert sum(path.stat().st_mtime_ns != old for path, old in before.items()) == 1
+
+
+@pytest.mark.parametrize("format_", WRITERS)
+def test_only_the_sample_is_removed_after_any_interruption(recipe, format_, monkeypatch):
+    export_dataset(recipe, format_, output=OUT)
+    sample_id = id_of(recipe, "1.png")
+    expected = [item for item in read_items() if sample_id not in item]
+    assert "Red number 1." not in str(expected)
+    shutil.copytree(OUT, "backup")
+    for number in itertools.count():
+        shutil.rmtree(OUT)
+        shutil.copytree("backup", OUT)
+        try:
+            with monkeypatch.context() as patch:
+                interrupt_change(patch, number)
+                purge(recipe, sample_id)
+            break
+        except KeyboardInterrupt:
+            purge(recipe, sample_id)
+        assert read_items() == expected
+    assert read_items() == expected
+    assert edited_files(Storage("out")) == []
+    if format_ == "webdataset":
+        assert sorted(json.loads((OUT / "data/sizes.json").read_text()).values()) == [2, 3]
+    if format_ == "infinity":
+        assert [path.name for path in OUT.glob("*.jsonl")] == ["1.000_000000005.jsonl"]
+
+
+def test_shards_without_a_list_are_filtered_and_damaged_ones_are_named(recipe):
+    export_dataset(recipe, output=OUT)
+    shutil.rmtree(OUT / "_shards")
+    purge(recipe, id_of(recipe, "1.png"))
+    assert [n for n in range(6) if f"Red number {n}." not in str(read_items())] == [1]
+    (OUT / "data/000000.tar").write_bytes(b"damaged")
+    with pytest.raises(StorageError, match=r"000000\.tar .*delete this file"):
+        purge(recipe, id_of(recipe, "2.png"))
+
+
+def test_edited_captions_survive_forget_and_stay_protected(recipe, curate_here):
+    export_dataset(recipe, "folder", output=OUT)
+    sample_id = id_of(recipe, "1.png")
+    time.sleep(0.02)  # The clock of a file system is coarse.
+    for path in [*OUT.glob("train/*.txt"), OUT / "train.jsonl"]:
+        path.write_text(path.read_text().replace("Red", "Crimson"))
+    assert main(["forget", "d.yaml", "--where", "key = '1.png'"]) == 0
+    captions = sorted(path.read_text() for path in OUT.glob("train/*.txt"))
+    assert captions == [f"Crimson number {number}." for number in (0, 2, 3, 4, 5)]
+    assert (OUT / "train.jsonl").read_text().count("Crimson") == 5
+    assert sample_id not in str(read_files())
+    curate_here(recipe)
+    with pytest.raises(ConfirmationError, match="replace 3 files"):
+        export_dataset(recipe, "folder", output=OUT)
+    assert export_dataset(recipe, "folder", output=OUT, yes=True).num_examples == 5
+    assert len(edited_files(Storage("out"))) == 3  # These are in the other shard.
