@@ -18,6 +18,7 @@ from nextscale.infra.image.arrays import (
     resize,
 )
 from nextscale.infra.image.colour_profiles import Conversion, ProfileError, convert_image
+from nextscale.infra.image.jpeg2000 import restore_highlights
 from nextscale.infra.image.layers import contrast, flatten
 from nextscale.infra.image.pillow_settings import FORMATS, decoding, open_image
 from nextscale.infra.image.properties import (
@@ -92,8 +93,10 @@ def _decode(data: bytes, short_side: int | None, max_pixels: int) -> Decoded:
         image.draft(None, target)  # only has an effect for JPEG
         if format_ != "JPEG":
             image.load()
-        if format_ == "JPEG2000" and (profile := jpeg2000_profile(data)):
-            image.info["icc_profile"] = profile
+        if format_ == "JPEG2000":
+            restore_highlights(image, data)
+            if profile := jpeg2000_profile(data):
+                image.info["icc_profile"] = profile
         points = code_points(image, data)
         rgb, conversion, errors = _to_rgb(image, data, points, target)
     pixels = resize(rgb, target[1], target[0])

@@ -34,6 +34,9 @@ FORMATS = (
 )
 _OF_PILLOW = tuple(name for name in FORMATS if name != "HEIF")
 _HEIF = re.compile(rb"....ftyp(he[iv][cxms]|mif1|msf1)", re.DOTALL)
+_EXTENDED_WEBP = re.compile(rb"RIFF....WEBPVP8X.....", re.DOTALL)  # The last byte has the flags.
+_WEBP_ANIMATION = 0x02
+_WEBP_ALPHA = 0x10
 
 
 def open_image(data: bytes) -> ImageFile.ImageFile:
@@ -41,6 +44,9 @@ def open_image(data: bytes) -> ImageFile.ImageFile:
     if HAS_HEIF and _HEIF.match(data):  # its plugin stays unregistered
         with suppress(SyntaxError):  # AVIF shares the last two brands
             return pillow_heif.HeifImageFile(io.BytesIO(data))  # type: ignore[no-untyped-call]
+    if _EXTENDED_WEBP.match(data) and data[20] & _WEBP_ANIMATION:
+        # The canvas around the frames is transparent, but Pillow 13 needs this flag to show that.
+        data = data[:20] + bytes([data[20] | _WEBP_ALPHA]) + data[21:]
     return Image.open(io.BytesIO(data), formats=_OF_PILLOW)
 
 

@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
+import cv2
 import numpy as np
 import pytest
 from PIL import Image, ImageOps
@@ -246,3 +247,22 @@ def test_threads_decode_at_the_same_time_and_restore_pillow() -> None:
         list(pool.map(look, range(8)))
     assert (Image.MAX_IMAGE_PIXELS, list(warnings.filters)) == before
     assert pillow_settings.decoding._num_users == 0
+
+
+@pytest.mark.parametrize("num_channels", [3, 4])
+def test_white_stays_white_in_a_16_bit_jpeg_2000(num_channels: int) -> None:
+    bgr = np.full((64, 64, num_channels), 65_535, np.uint16)
+    bgr[32:, :, :2] = 0, 32_768
+    _, file = cv2.imencode(".jp2", bgr, [cv2.IMWRITE_JPEG2000_COMPRESSION_X1000, 1000])
+    assert decode(file.tobytes()).rgb[[0, -1], 0].tolist() == [[255, 255, 255], [255, 128, 0]]
+
+
+@pytest.mark.parametrize("lossless", [False, True])
+def test_the_border_of_a_short_webp_animation_is_transparent(lossless: bool) -> None:
+    frames = [Image.new("RGBA", (64, 64)) for _ in range(3)]
+    for number, frame in enumerate(frames):
+        frame.paste((8 * number, 100, 200, 255), (0, 14, 64, 50))
+    data = encode(frames[0], "WEBP", save_all=True, append_images=frames[1:], lossless=lossless)
+    rgb = decode(data).rgb
+    assert rgb[5, 5].tolist() == [255, 255, 255]
+    assert rgb[32, 32].tolist() == pytest.approx([0, 100, 200], abs=4)

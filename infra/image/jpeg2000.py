@@ -1,0 +1,34 @@
+"""Correct the colours of JPEG 2000 images with more than 8 bits per channel."""
+
+import numpy as np
+from PIL import Image
+
+from nextscale.infra.image.arrays import DecodeError
+from nextscale.infra.lazy_modules import cv2
+
+_CODESTREAM = b"\xff\x4f\xff\x51"  # The markers SOC and SIZ (ISO/IEC 15444-1, A.5.1).
+_DEPTH_OFFSET = 42  # The first channel's depth is this many bytes after the start.
+
+
+def restore_highlights(image: Image.Image, data: bytes) -> None:
+    """Replace the pixels of a loaded image if Pillow has reduced them to 8 bits.
+
+    Pillow 13 rounds the brightest values up to 256 and stores 0, so OpenCV decodes ``data`` again.
+    Raises DecodeError ``unsupported_mode`` if it cannot, and any value may be wrong.
+    """
+    start = 0 if data.startswith(_CODESTREAM) else data.index(_CODESTREAM, data.index(b"jp2c"))
+    bits = (data[start + _DEPTH_OFFSET] & 0x7F) + 1
+    if bits <= 8 or image.mode.startswith("I"):
+        return
+    num_channels = len(image.getbands())
+    samples = None
+    if image.mode in ("RGB", "RGBA"):
+        samples = cv2.imdecode(np.frombuffer(data, np.uint8), cv2.IMREAD_UNCHANGED)
+    if samples is not None and samples.shape == (image.height, image.width, num_channels):
+        pixels = (samples >> (bits - 8)).clip(max=255).astype(np.uint8)
+        image.frombytes(pixels.tobytes(), "raw", image.mode.replace("RGB", "BGR"))
+    elif not np.asarray(image).all():
+        raise DecodeError(
+            "unsupported_mode",
+            f"white may be read as black in this {bits}-bit {image.mode} JPEG 2000",
+        )
