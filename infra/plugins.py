@@ -4,19 +4,21 @@ operators: [clarity, {use: clarity, short_side: 256}, {use: my_lab.faces:FaceCou
 """
 
 import difflib
+import hashlib
 import importlib
 import inspect
 import os
 import sys
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, is_dataclass
 from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from nextscale.infra.errors import PluginError
+from nextscale.infra.errors import ConfigError, PluginError
+from nextscale.infra.loaded_code import require_current, source_of
 
 PROJECT = "nextscale"
 
@@ -37,6 +39,8 @@ class Plugin:
     def find(self, name: str) -> type:
         """Return the class called ``name``. Raises ValueError, which states the remedy."""
         found = load(name) if ":" in name else self._find_built_in(name)
+        if (inspect.isfunction(found) or inspect.isclass(found)) and not is_built_in(found):
+            require_current(found)
         if inspect.isfunction(found) and self.function_class is not None:
             return self.function_class
         # Not `hasattr`, because every class has `__call__`: it creates the objects.
@@ -138,15 +142,40 @@ def wrap_error(name: str, error: Exception) -> PluginError:
     return PluginError(f"{name} failed: {type(error).__name__}: {message}{place}")
 
 
-def source_of(value: type | Callable[..., Any]) -> str:
-    """Return the source text of the module that defines a class or function. Raises ValueError."""
-    try:
-        return inspect.getsource(sys.modules[value.__module__])
-    except (OSError, TypeError):
-        raise ValueError(
-            f"cannot read the source of `{value.__module__}`: write the code to a file, or give "
-            "the class a `version`"
-        ) from None
+def code_version(value: type | Callable[..., Any]) -> str:
+    """Return the ``version`` of a custom class, or else a hash of its module's loaded source.
+
+    Raises ConfigError as `source_of` does.
+    """
+    if not hasattr(value, "version") and "version" not in getattr(value, "__annotations__", ()):
+        return hashlib.sha256(source_of(value).encode()).hexdigest()[:32]
+    version = getattr(value, "version", None)  # It may be a property or a field of the objects.
+    return str(version) if isinstance(version, int | float | str) else ""
+
+
+def code_versions(values: Iterable[type | Callable[..., Any]]) -> dict[str, str]:
+    """Return the `code_version` of the custom code that workers import, by its import path."""
+    return {
+        f"{value.__module__}:{value.__qualname__}": code_version(value)
+        for value in values
+        if not is_built_in(value) and value.__module__ != "__main__"
+    }
+
+
+def require_versions(versions: Mapping[str, str]) -> None:
+    """Raise ConfigError if this worker has loaded other code than the driver's `code_versions`."""
+    for name, version in versions.items():
+        try:
+            value = load(name)
+        except ValueError:  # Ray has sent the code itself, or its first use reports the error.
+            continue
+        with suppress(ConfigError):
+            if code_version(value) == version:
+                continue
+        raise ConfigError(
+            f"a worker has another version of `{name}` than this process, because its file was "
+            "edited: restart Python and its Ray session, and run the recipe again"
+        )
 
 
 def is_built_in(value: type | Callable[..., Any]) -> bool:

@@ -1,6 +1,6 @@
 """What an operator is, and how a phase calls one: Arrow table in, Arrow table out."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, fields, is_dataclass, replace
 from typing import Annotated, Any, ClassVar, Protocol, TypeVar
 
@@ -8,7 +8,8 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from nextscale.infra.errors import ConfigError, PluginError
-from nextscale.infra.plugins import Plugin, is_built_in, load, source_of, wrap_error
+from nextscale.infra.loaded_code import source_of
+from nextscale.infra.plugins import Plugin, is_built_in, load, wrap_error
 from nextscale.infra.schema import column, digest
 from nextscale.operators.models.image_features import ImageFeatures
 
@@ -112,6 +113,14 @@ def asks_model(operator: Operator) -> bool:
 
 def is_custom(operator: Operator) -> bool:
     return not is_built_in(type(operator)) or isinstance(operator, FunctionOperator)
+
+
+def code_of(operators: Iterable[Operator]) -> Iterator[Any]:
+    """Yield the classes and functions that operators run, including those of their tokenizers."""
+    for operator in operators:
+        yield load(operator.function) if isinstance(operator, FunctionOperator) else type(operator)
+        if not is_custom(operator) and hasattr(operator, "tokenizer"):
+            yield type(operator.tokenizer)
 
 
 def needs_device(operator: Operator) -> bool | None:

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 
 from nextscale.infra import config
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.networks.memory import file_stamp
 from nextscale.tokenize_offline.model.settings import TokenizerSettings
 
 if TYPE_CHECKING:
@@ -95,11 +96,11 @@ def identity(path: str | Path = "") -> str:
     """Return the blake2b-128 hash of weights and settings as hex, without loading the network."""
     path = _existing(path)
     paths = path, path.with_suffix(".json")
-    return _hash_versions(paths, tuple(path.stat().st_mtime_ns for path in paths))
+    return _hash_versions(paths, tuple(map(file_stamp, paths)))
 
 
 @lru_cache(maxsize=16)
-def _hash_versions(paths: tuple[Path, ...], _mtimes_ns: tuple[int, ...]) -> str:
+def _hash_versions(paths: tuple[Path, ...], _stamps: tuple[object, ...]) -> str:
     """Hash files. The result is cached, because fingerprints ask for it repeatedly."""
     h = hashlib.blake2b(digest_size=16)
     for path in paths:

@@ -18,6 +18,7 @@ from typing import Any
 from safetensors import SafetensorError, safe_open
 
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.networks.memory import file_stamp
 
 CONFIGS = ("config.json", "open_clip_config.json")  # of transformers, and of open_clip
 SETTINGS = ("*.json", "*.jinja", "*.model", "merges.txt", "vocab.txt")
@@ -225,11 +226,10 @@ def hash_file(path: str | Path) -> str:
 
     The result is cached, because fingerprints ask for it repeatedly and weights are gigabytes.
     """
-    status = Path(path).stat()
-    return _hash_version(Path(path), status.st_mtime_ns, status.st_size)
+    return _hash_version(Path(path).absolute(), file_stamp(path))
 
 
 @lru_cache(maxsize=256)
-def _hash_version(path: Path, _mtime_ns: int, _size: int) -> str:
+def _hash_version(path: Path, _stamp: tuple[int, ...]) -> str:
     with path.open("rb") as file:
         return hashlib.file_digest(file, "sha256").hexdigest()

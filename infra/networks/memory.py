@@ -1,13 +1,13 @@
 """Keep models in memory, copy batches to a GPU, and compute smaller ones if memory runs out."""
 
+import os
 import sys
 from collections.abc import Callable
-from functools import lru_cache
-from typing import TYPE_CHECKING, Any, TypeVar
+from functools import lru_cache, update_wrapper
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 if TYPE_CHECKING:
-    from functools import _lru_cache_wrapper
-
     import torch
 
 T = TypeVar("T")
@@ -16,14 +16,58 @@ _max_rows = [sys.maxsize]
 _model_caches: list[Any] = []
 
 
-def cache_models(count: int) -> "Callable[[Callable[..., T]], _lru_cache_wrapper[T]]":
-    """Decorate a function that loads a model: keep its last results until `release_models`."""
+def file_stamp(path: str | os.PathLike[str]) -> tuple[int, ...]:
+    """Return numbers that change when a file is written or replaced. Raises OSError."""
+    status = os.stat(path)
+    # `cp -p` and archives keep the modification time, and new weights often have the same size.
+    return status.st_size, status.st_mtime_ns, status.st_ctime_ns
 
-    def decorate(load: Callable[..., T]) -> "_lru_cache_wrapper[T]":
-        _model_caches.append(cached := lru_cache(count)(load))
-        return cached
 
-    return decorate
+def _stamps_of(argument: object) -> tuple[tuple[int, ...], ...]:
+    """Return the stamp of the file that an argument names, or of each file in its folder."""
+    if not isinstance(argument, str | os.PathLike):
+        return ()
+    paths = sorted(Path(argument).iterdir()) if os.path.isdir(argument) else [Path(argument)]
+    return tuple(file_stamp(path) for path in paths if os.path.isfile(path))
+
+
+class ModelCache(Generic[T]):
+    """A function that `cache_models` has decorated."""
+
+    __wrapped__: Callable[..., T]
+
+    def __init__(self, load: Callable[..., T], count: int) -> None:
+        update_wrapper(self, load)
+        self._count = count
+        self._cached = lru_cache(count)(lambda _stamps, *args, **kwargs: load(*args, **kwargs))
+        self.cache_clear = self._cached.cache_clear
+        self.cache_info = self._cached.cache_info
+        _model_caches.append(self)
+
+    def __call__(self, *args: Any, **kwargs: Any) -> T:
+        stamps = tuple(map(_stamps_of, (*args, *kwargs.values())))
+        return self._cached(stamps, *args, **kwargs)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Send the loader of a notebook to workers without its models."""
+        return ModelCache, (self.__wrapped__, self._count)
+
+
+def cache_models(count: int) -> Callable[[Callable[..., T]], ModelCache[T]]:
+    """Decorate a function that loads a model: keep its last ``count`` results.
+
+    If an argument names a file or a folder, the model is loaded again after these files have
+    changed. `release_models` drops all results.
+    """
+    return lambda load: ModelCache(load, count)
+
+
+def drop_outdated(owner: object, name: str, identity: str) -> None:
+    """Reset a `cached_property` if the ``identity`` of its files differs from the last call's."""
+    key = f"{name}_identity"
+    if vars(owner).get(key) != identity:
+        vars(owner).pop(name, None)
+        vars(owner)[key] = identity
 
 
 def release_models() -> None:

@@ -24,7 +24,8 @@ from importlib import metadata
 from pathlib import Path
 from typing import Any
 
-from nextscale.infra.plugins import is_built_in, source_of
+from nextscale.infra.loaded_code import source_of
+from nextscale.infra.plugins import is_built_in
 from nextscale.infra.recipe_paths import as_written
 from nextscale.infra.schema import digest
 from nextscale.infra.store.storage import Storage

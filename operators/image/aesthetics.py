@@ -3,7 +3,6 @@
 import os
 import re
 from dataclasses import dataclass
-from functools import lru_cache
 from typing import TYPE_CHECKING, ClassVar
 
 import numpy as np
@@ -14,6 +13,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import Pixels, images_of, to_struct
 from nextscale.infra.lazy_modules import cv2
 from nextscale.infra.networks.hub import hash_file
+from nextscale.infra.networks.memory import cache_models
 from nextscale.infra.recipe_paths import FilePath
 from nextscale.infra.schema import ERROR_TYPE, column, make_schema
 from nextscale.operators.models.fixed_batches import (
@@ -126,7 +126,7 @@ def _load_nima(device: str) -> Network:
     return lambda images: network(images) @ ratings
 
 
-@lru_cache(maxsize=4)
+@cache_models(4)
 def load_head(path: str, device: str = "cpu") -> "nn.Sequential":
     """Load a LAION aesthetic head: linear layers without activations, [n, d] -> [n, 1].
 

@@ -1,7 +1,7 @@
 """Probabilities by any image classifier of Hugging Face transformers."""
 
 from dataclasses import dataclass
-from functools import cached_property, lru_cache
+from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar
 
@@ -166,7 +166,7 @@ def load_classifier(folder: Path, device: str) -> Any:
     return load_weights(AutoModelForImageClassification, folder, dtype).to(device)
 
 
-@lru_cache(maxsize=4)
+@cache_models(4)
 def _load_processor(folder: Path) -> Any:
     from nextscale.operators.models.transformers_encoder import load_processor
 

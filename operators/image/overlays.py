@@ -7,6 +7,7 @@ from typing import ClassVar
 import numpy as np
 import pyarrow as pa
 
+from nextscale.infra.networks.memory import drop_outdated
 from nextscale.infra.schema import column, make_schema
 from nextscale.operators.models.image_features import (
     LOGIT_SCALE,
@@ -60,6 +61,7 @@ class Overlays:
 
     def prepare(self) -> None:
         """Encode the prompts, so that workers do not load the text encoder."""
+        drop_outdated(self, "_directions", require_encoder(self.encoder).identity)
         _ = self._directions
 
     def __call__(self, batch: pa.Table) -> pa.Table:

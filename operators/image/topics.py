@@ -3,7 +3,7 @@
 import json
 import re
 from dataclasses import dataclass, field
-from functools import cached_property, lru_cache
+from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, ClassVar
 
@@ -15,6 +15,7 @@ from nextscale.infra.config import check_range
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import images_of, resize_crop
 from nextscale.infra.networks.hub import hash_file
+from nextscale.infra.networks.memory import cache_models, drop_outdated
 from nextscale.infra.recipe_paths import FilePath
 from nextscale.infra.schema import column, make_schema
 from nextscale.operators.models.fixed_batches import Inputs, Network, prepare_rows, run_fixed
@@ -163,6 +164,7 @@ class Topics:
         if self.encoder is None:
             self._check_known()
         else:
+            drop_outdated(self, "_prompt_features", self.encoder.identity)
             _ = self._prompt_features
 
     def __call__(self, batch: pa.Table) -> pa.Table:
@@ -270,7 +272,7 @@ def _column_of(topic: str) -> str:
     return "topic_" + re.sub(r"\W+", "_", topic.lower())
 
 
-@lru_cache(maxsize=4)
+@cache_models(4)
 def _read_prompts(file: Path) -> dict[str, list[str]]:
     """Read the topics of an embeddings file, each with its prompts."""
     with safe_open(file, "np") as opened:

@@ -2,7 +2,6 @@
 
 import json
 from dataclasses import dataclass, field
-from functools import cached_property
 from typing import Any, ClassVar, Literal
 
 import pyarrow as pa
@@ -90,7 +89,7 @@ class Caption(RequestParameters):
         check_styles(self.styles, self.per_image)
         self.check_model()
 
-    @cached_property
+    @property
     def identity(self) -> str:
         """The version of a local model, or the settings of vLLM that change its answers."""
         if self.engine == "transformers":

@@ -117,7 +117,7 @@ class RequestParameters(Endpoint):
         """The version of the model, for the engine `transformers`."""
         return find_checkpoint(self.model, self.revision)
 
-    @cached_property
+    @property
     def identity(self) -> str:
         """The commit or the hashes of a local model."""
         return self.checkpoint.identity if self.engine == "transformers" else ""

@@ -25,7 +25,9 @@ import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from nextscale.infra.errors import PluginError, WorkerError
+from nextscale.infra.plugins import code_versions, require_versions
 from nextscale.infra.store.fence import call_fenced, fenced
+from nextscale.operators.operator import code_of
 from nextscale.pipelines.engine import workers
 from nextscale.pipelines.engine.budget import Allowance
 from nextscale.pipelines.engine.crashes import MAX_CRASHES, Board, Rounds
@@ -69,7 +71,7 @@ def run_on_ray(
                 progress.advance(number, num_rows)
 
     name = f"{job.phase.table} {time.time_ns()}"
-    reference = ray.put((job, board, name))
+    reference = ray.put((job, board, name, code_versions(code_of(job.phase.operators))))
     with PhaseMetrics(progress) as metrics, repeat(read_board, REPORT_S):
         for summary in _summaries(job, reference, units, sized, allowance):
             metrics.add(unit_amounts(sized.pool, summary), summary["errors"])
@@ -290,7 +292,8 @@ def _run_units(units: Any, job: list[ray.ObjectRef]) -> Any:
 @lru_cache(maxsize=1)
 def _unit_worker(job: ray.ObjectRef) -> workers.UnitWorker:
     """Return this process's worker. That of the previous phase is released."""
-    fetched, board, name = ray.get(job)
+    fetched, board, name, versions = ray.get(job)
+    require_versions(versions)  # The workers of a notebook's session outlive edits of its modules.
     unreported: dict[int, int] = {}
     reported_s = -math.inf
 

@@ -1,11 +1,13 @@
 """Classes and functions that a recipe names: built-in names, import paths, and clear mistakes."""
 
+import importlib
 import sys
 from pathlib import Path
 
 import pytest
 
-from nextscale.infra.plugins import is_built_in, load, source_of, top_module
+from nextscale.infra.loaded_code import source_of
+from nextscale.infra.plugins import is_built_in, load, top_module
 from nextscale.infra.tables.records import canonical
 from nextscale.operators.image.clarity import Clarity
 from nextscale.operators.operator import FunctionOperator, NamedOperator
@@ -93,15 +95,15 @@ def test_mistakes(folder: Path, name: str, message: str) -> None:
 
 def test_an_edited_class_has_another_specification(folder: Path) -> None:
     specs = []
-    for number, (module, edit) in enumerate(
-        [("own_a", ""), ("own_b", ""), ("own_a", "# edited"), ("own_a", "version = 1")]
-    ):
-        # A new file name each time, because Python caches modules by the second of their change.
-        path = folder / str(number) / f"{module}.py"
-        path.parent.mkdir()
+    edits = [("own_a", ""), ("own_b", ""), ("own_a", "# edited"), ("own_a", "version = 1")]
+    for module, edit in edits:
+        path = folder / f"{module}.py"
         path.write_text(MODULE.replace("min_px: int = 40", f"min_px: int = 40\n    {edit}"))
-        sys.path.insert(0, str(path.parent))
-        sys.modules.pop(module, None)
+        importlib.invalidate_caches()
+        if edit:
+            with pytest.raises(ValueError, match="has changed since `own_a` was imported"):
+                canonical(load(f"{module}:Faces")())
+            importlib.reload(sys.modules[module])
         class_ = load(f"{module}:Faces")
         assert source_of(class_) == path.read_text()
         specs.append(canonical(class_()))

@@ -1,5 +1,6 @@
 """How recipes name operators, and how mistakes in custom operators are reported."""
 
+import importlib
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -61,7 +62,7 @@ def test_operators_with_and_without_parameters() -> None:
 
 def test_a_function_with_declared_columns(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(sys, "modules", dict(sys.modules))
+    monkeypatch.syspath_prepend(tmp_path)
     code = "def double(batch):\n    y = [2 * x for x in batch['x'].to_pylist()]\n"
     code += "    return batch.append_column('y', [y])\n"
     (tmp_path / "own_double.py").write_text(code)
@@ -72,7 +73,11 @@ def test_a_function_with_declared_columns(tmp_path: Path, monkeypatch: pytest.Mo
     assert apply(operator, BATCH)["y"].to_pylist() == [2, 4, 6]
     before = canonical(operator)
     (tmp_path / "own_double.py").write_text(f"{code}\nEDITED = True\n")
-    assert canonical(operator) != before  # an edited function computes its scores again
+    with pytest.raises(ConfigError, match="has changed since `own_double` was imported"):
+        canonical(operator)
+    importlib.reload(sys.modules["own_double"])
+    edited = build_operator({**use, "columns": {"y": "int64"}})
+    assert canonical(edited) != before  # an edited function computes its scores again
     for columns, message in (
         ({"y": "int46"}, "column `y` has the unknown type 'int46': use an Arrow type"),
         ({}, "`columns` is empty"),

@@ -19,7 +19,8 @@ import numpy as np
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.intervals import estimate_mmd
-from nextscale.infra.plugins import load, source_of
+from nextscale.infra.loaded_code import source_of
+from nextscale.infra.plugins import load
 from nextscale.infra.schema import digest
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord, canonical

@@ -12,7 +12,7 @@ import pyarrow as pa
 
 from nextscale.infra import config
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.plugins import Plugin, wrap_error
+from nextscale.infra.plugins import Plugin, code_version, wrap_error
 from nextscale.operators.text.text_probe import TextError
 from nextscale.pipelines.sources.formats.metadata import check_text, to_json
 from nextscale.pipelines.sources.source import Entry, Source, failure, sample_row
@@ -51,7 +51,10 @@ def reader(source: Source) -> CustomSource:
 def list_entries(source: Source) -> list[Entry]:
     """Return the files of the source."""
     files: dict[str, Entry] = {}
+    reader.cache_clear()  # Its module may have been edited or reloaded since the last run.
     custom = reader(source)
+    # New code may read other samples from the same files.
+    code = getattr(custom, "version", None) or code_version(type(custom))
     with _errors_of(source, "list_files"):
         for file in custom.list_files():
             if not isinstance(file, tuple) or [type(value) for value in file] != [str, str]:
@@ -59,7 +62,7 @@ def list_entries(source: Source) -> list[Entry]:
             name, version = file
             if name in files:
                 raise ValueError(f"it yielded the file {name!r} twice: yield each file once")
-            files[name] = Entry(name, (), 0, version)
+            files[name] = Entry(name, (), 0, f"{version} {code}")
     return list(files.values())
 
 

@@ -5,7 +5,12 @@ import sys
 import pytest
 import torch
 
-from nextscale.infra.networks.memory import is_out_of_memory, limit_batch_rows, max_batch_rows
+from nextscale.infra.networks.memory import (
+    cache_models,
+    is_out_of_memory,
+    limit_batch_rows,
+    max_batch_rows,
+)
 
 
 def test_errors_are_recognized() -> None:
@@ -28,3 +33,11 @@ def test_a_real_allocation_that_does_not_fit() -> None:
     with pytest.raises(MemoryError) as raised:
         bytearray(1 << 60)
     assert is_out_of_memory(raised.value)
+
+
+def test_a_model_is_cached_until_a_file_of_its_folder_changes(tmp_path):
+    load = cache_models(1)(lambda folder: [(folder / "weights").read_text()])
+    for content in "old", "newer":
+        (tmp_path / "weights").write_text(content)
+        assert load(tmp_path) == [content]
+        assert load(tmp_path) is load(tmp_path)

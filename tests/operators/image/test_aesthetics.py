@@ -1,6 +1,8 @@
 """NIMA on real images; LAION heads on real feature vectors."""
 
+import os
 import pickle
+import time
 from pathlib import Path
 
 import numpy as np
@@ -140,3 +142,15 @@ def test_a_file_of_another_kind_is_no_head(tmp_path: Path) -> None:
         ValueError, match=r"is not a LAION aesthetic head: it contains conv\.weight"
     ):
         load_head(str(tmp_path / "other.pth"))
+
+
+def test_a_head_that_was_saved_again_is_loaded_again(tmp_path: Path) -> None:
+    path = str(tmp_path / "head.pth")
+    identities = set()
+    for rating in 1.0, 9.0:
+        time.sleep(0.02)  # The clock of a file system is coarse.
+        torch.save({"weight": torch.zeros(1, 16), "bias": torch.tensor([rating])}, path)
+        os.utime(path, (0, 0))  # An archive may give all files the same date.
+        assert load_head(path)(torch.zeros(1, 16)).item() == rating
+        identities.add(Aesthetics(head=path).identity)
+    assert len(identities) == 2

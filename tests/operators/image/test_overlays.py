@@ -1,5 +1,6 @@
 """Watermarks and collages, with the published SigLIP 2 and the thresholds of the starter."""
 
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -11,6 +12,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import decode, to_struct
 from nextscale.infra.schema import ERROR_TYPE
 from nextscale.operators.image.overlays import Overlays
+from nextscale.operators.image.topics import Topics
 from nextscale.operators.models.image_features import ImageFeatures
 from tests.operators.image.altered_images import make_collage, tile_watermark
 
@@ -39,3 +41,19 @@ def test_rows_without_an_image_have_no_scores(siglip2: str) -> None:
 def test_an_encoder_is_required() -> None:
     with pytest.raises(ConfigError, match="add `encoder: "):
         Overlays().prepare()
+
+
+@pytest.mark.parametrize("class_", [Overlays, partial(Topics, floor=0.5)])
+def test_prompts_are_encoded_again_with_new_weights(class_, monkeypatch) -> None:
+    used_weights = []
+
+    def encode_prompts(encoder, prompts):
+        used_weights.append(encoder.identity)
+        return np.ones((len(prompts), 4), np.float32)
+
+    monkeypatch.setattr(ImageFeatures, "encode_prompts", encode_prompts)
+    operator = class_(encoder=ImageFeatures("my/encoder"))
+    for identity in "old", "old", "new":
+        monkeypatch.setattr(ImageFeatures, "identity", identity)
+        operator.prepare()
+    assert used_weights == ["old", "new"]

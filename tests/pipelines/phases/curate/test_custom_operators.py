@@ -1,5 +1,6 @@
 """Operators of a user's own module: their scores work in all places that built-in scores do."""
 
+import importlib
 import json
 import os
 import subprocess
@@ -148,6 +149,8 @@ def test_custom_scores_work_in_all_places(
     # An edited module computes its scores again.
     assert "scores/p/custom" in output("status", "recipe.yaml")
     (lab / "own_scores.py").write_text(f"{MODULE}\n# edited\n")
+    assert main(["status", "recipe.yaml"]) == 2  # This process still has the old code.
+    importlib.reload(sys.modules["own_scores"])
     assert "stale    scores/p/custom" in output("status", "recipe.yaml")
 
 
