@@ -33,7 +33,11 @@ ERROR = column("error", ERROR_TYPE, "", "why the row failed; null if it did not"
 REPEATED_KEY = "repeated_key"
 """The type of error of a row whose value in the ``key_column`` belongs to another row."""
 
+FORGOTTEN = "forgotten"
+"""The type of error, and the reason, of a row that `nextscale forget` keeps out."""
+
 REJECTIONS = (
+    FORGOTTEN,
     "too_small_for_level",
     "too_elongated",
     "too_few_frames",
@@ -89,7 +93,7 @@ SAMPLES = make_schema(
     column("key", pa.string(), "", "value of `key_column`, or else path, URL or hash of the media"),
     column("occurrence", pa.int64(), "", "separates rows with an equal key; null for the first"),
     column("table_row", pa.string(), "", "current place in a table: `file#row`, or `file#byte`"),
-    column("content_hash", pa.string(), "", "SHA-256 of the media, if a table contains them"),
+    column("content_hash", pa.string(), "", "hash of media in a table, or of parts of a video"),
     column(
         "uri",
         pa.string(),

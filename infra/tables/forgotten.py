@@ -1,24 +1,33 @@
 """Samples that were removed on request, and must not return while their source contains them.
 
-``forgotten/<name>.json`` contains salted hashes of their ids, from which the ids cannot be read.
-All files have the same salt, so that a sample is hashed once for any number of requests.
+``forgotten/<name>.json`` contains salted hashes of their ids and of their content, from which
+neither can be read. All files have the same salt, so that a value is hashed once for any number of
+requests.
+
+Indexing replaces a listed row by a *tombstone*, which contains nothing of the sample but lets the
+funnel count it. A file with a new name is only recognised when it is downloaded or first scored.
 """
 
 import hashlib
 import secrets
 from collections.abc import Iterable
-from functools import lru_cache
+from functools import lru_cache, reduce
 
+import numpy as np
 import pyarrow as pa
+import pyarrow.compute as pc
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.schema import digest
+from nextscale.infra.schema import FORGOTTEN, SAMPLES, digest, sample_id
 from nextscale.infra.store.storage import Storage
 
 FOLDER = "forgotten"
 PENDING = "removal.json"
 """Contains the ids while a removal is in progress, so that an interrupted one can resume."""
 UNFINISHED = "a removal of samples is not finished: run `nextscale forget RECIPE` without options"
+TOMBSTONE = "forgotten://"
+"""The start of the key and the uri of a tombstone."""
+ERROR = {"stage": "forget", "type": FORGOTTEN, "message": "the sample was removed on request"}
 
 
 def require_finished(storage: Storage) -> None:
@@ -27,11 +36,17 @@ def require_finished(storage: Storage) -> None:
         raise ConfigError(f"{storage.root}: {UNFINISHED}")
 
 
-def add(storage: Storage, sample_ids: Iterable[str]) -> None:
-    """Add samples to the list. Needs `leases.lock_workspace`."""
+def add(storage: Storage, values: Iterable[str]) -> None:
+    """Add ids of samples and hashes of their content to the list. Needs `leases.lock_workspace`."""
     salt = next(iter(_hashes(storage)), None) or secrets.token_hex(16)
-    hashes = sorted(_hash(salt, id_) for id_ in sample_ids)
+    hashes = sorted(_hash(salt, value) for value in values)
     storage.write_json(f"{FOLDER}/{digest(salt, *hashes)}.json", {"salt": salt, "hashes": hashes})
+
+
+def copy_list(source: Storage, target: Storage) -> None:
+    """Keep the same samples out of another workspace."""
+    for name in source.names(FOLDER):
+        target.write(f"{FOLDER}/{name}", source.read(f"{FOLDER}/{name}"))
 
 
 def exist(storage: Storage) -> bool:
@@ -39,19 +54,45 @@ def exist(storage: Storage) -> bool:
     return bool(storage.names(FOLDER))
 
 
-def find(storage: Storage, sample_ids: Iterable[str]) -> set[str]:
-    """Return those of these samples that are on the list."""
-    lists = _hashes(storage).items()
-    return {id_ for id_ in sample_ids if any(_hash(salt, id_) in ids for salt, ids in lists)}
+def find(storage: Storage, values: Iterable[str | None]) -> set[str]:
+    """Return the ids or content hashes that are on the list."""
+    return set(tombstone_keys(storage, values))
 
 
-def drop(storage: Storage, samples: pa.Table) -> pa.Table:
-    """Return samples without those that are on the list."""
-    ids = samples["sample_id"].to_pylist()
-    found = find(storage, ids)
-    if not found:
+def tombstone_keys(storage: Storage, values: Iterable[str | None]) -> dict[str, str]:
+    """Return the listed ids or content hashes, each with a key that does not reveal it."""
+    lists = _hashes(storage)
+    keys = {}
+    for value in filter(None, values if lists else ()):
+        for salt, listed in lists.items():
+            salted = _hash(salt, value)
+            if salted in listed:
+                keys[value] = TOMBSTONE + salted
+    return keys
+
+
+def replace_by_tombstones(storage: Storage, samples: pa.Table) -> pa.Table:
+    """Return rows of `samples` in the same order, with a tombstone in place of each listed one."""
+    lists = _hashes(storage)
+    if not lists:
         return samples
-    return samples.filter(pa.array([id_ not in found for id_ in ids], pa.bool_()))
+    listed_ids = find(storage, samples["sample_id"].to_pylist())
+    listed_hashes = find(storage, samples["content_hash"].to_pylist())
+    masks = (
+        pc.is_in(samples["sample_id"], pa.array(listed_ids, pa.string())),
+        pc.is_in(samples["content_hash"], pa.array(listed_hashes, pa.string())),
+        pc.starts_with(samples["key"], TOMBSTONE),  # The listing of a folder already hides names.
+    )
+    positions = np.flatnonzero(reduce(pc.or_, masks))
+    tombstones = []
+    for row in samples.take(positions).to_pylist():
+        key = TOMBSTONE + _hash(min(lists), row["sample_id"])
+        tombstone = row | dict.fromkeys(set(SAMPLES.names) - {"source", "media"})
+        tombstone.update(sample_id=sample_id(row["source"], key), key=key, uri=key, error=ERROR)
+        tombstones.append(tombstone)
+    order = np.arange(len(samples))
+    order[positions] = len(samples) + np.arange(len(positions))
+    return pa.concat_tables([samples, pa.Table.from_pylist(tombstones, samples.schema)]).take(order)
 
 
 def _hashes(storage: Storage) -> dict[str, set[str]]:
@@ -68,5 +109,5 @@ def _read(storage: Storage, names: tuple[str, ...]) -> dict[str, set[str]]:
     return hashes
 
 
-def _hash(salt: str, sample_id: str) -> str:
-    return hashlib.blake2b(f"{salt}{sample_id}".encode(), digest_size=16).hexdigest()
+def _hash(salt: str, value: str) -> str:
+    return hashlib.blake2b(f"{salt}{value}".encode(), digest_size=16).hexdigest()

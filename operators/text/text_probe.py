@@ -89,6 +89,12 @@ class TextProbe:
         return append_rows(batch, self.writes, rows, errors)
 
 
+def hash_text(turns: list[Turn]) -> str:
+    """Return the column ``sha256`` of a text."""
+    normalized = [(turn.role, normalize(turn.text)) for turn in turns]
+    return hashlib.sha256(json.dumps(normalized).encode()).hexdigest()
+
+
 def measure(turns: list[Turn]) -> dict[str, Any]:
     """Return the columns of `TextProbe` for a text that is not empty."""
     text = "\n".join(turn.text for turn in turns)
@@ -96,10 +102,9 @@ def measure(turns: list[Turn]) -> dict[str, Any]:
     lines = [line for line in map(str.strip, text.splitlines()) if line]
     is_chat = turns[0].role is not None
     ellipses = sum(map(text.count, _ELLIPSES))
-    normalized = [(turn.role, normalize(turn.text)) for turn in turns]
     return {
         "kind": "chat" if is_chat else "text",
-        "sha256": hashlib.sha256(json.dumps(normalized).encode()).hexdigest(),
+        "sha256": hash_text(turns),
         "num_chars": sum(len(turn.text) for turn in turns),
         "num_words": len(words),
         "num_lines": len(lines),

@@ -111,8 +111,7 @@ def open_clip(settings: ClipProbe, place: dict[str, Any]) -> tuple[dict[str, Any
 
     Raises DecodeError.
     """
-    names = ("root", "uri", "offset", "length", "stream")
-    file = VideoFile(**{name: place[name] for name in names})
+    file = _file_at(place)
     video = probe(file)
     span = span_in_file(video.duration_s, place["start_s"], place["end_s"])
     place = place | dict(zip(("start_s", "end_s"), span, strict=True))
@@ -136,8 +135,6 @@ def open_clip(settings: ClipProbe, place: dict[str, Any]) -> tuple[dict[str, Any
         )
         frames = [_crop(frame, bars) for frame in read(side, settings.partner_gap_s, partner_side)]
     _, _, height, width = bars.box(video.height, video.width)
-    is_whole_file = place["start_s"] is None and place["end_s"] is None and not file.stream
-    is_hashed = is_whole_file and video.file_bytes <= MAX_HASHED_BYTES
     values = {name: getattr(video, name) for name in _METADATA.names if hasattr(video, name)}
     values |= {
         "width": width,
@@ -145,7 +142,7 @@ def open_clip(settings: ClipProbe, place: dict[str, Any]) -> tuple[dict[str, Any
         "aspect": height / width,
         "crop": bars.geometry(video.height, video.width),
         "duration_s": end_s - start_s,
-        "sha256": _sha256(file) if is_hashed else None,
+        "sha256": hash_video(place, video.file_bytes),
     }
     return values, frames
 
@@ -162,6 +159,17 @@ def _crop(frame: Frame, bars: Bars) -> Frame:
     return replace(frame, rgb=rgb, partner=partner)
 
 
-def _sha256(file: VideoFile) -> str:
+def _file_at(place: dict[str, Any]) -> VideoFile:
+    return VideoFile(
+        **{name: place[name] for name in ("root", "uri", "offset", "length", "stream")}
+    )
+
+
+def hash_video(place: dict[str, Any], size_bytes: int | None = None) -> str | None:
+    """Return the SHA-256 of a `schema.FILE_TYPE`, or None for a part of a file or a large file."""
+    file = _file_at(place)
+    is_whole_file = place["start_s"] is None and place["end_s"] is None and not file.stream
+    if not is_whole_file or (size_bytes or file.num_bytes()) > MAX_HASHED_BYTES:
+        return None
     with file.open() as opened:
         return hashlib.file_digest(opened, "sha256").hexdigest()  # type: ignore[arg-type]

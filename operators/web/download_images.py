@@ -5,6 +5,7 @@ phases read them by byte range, like the members of a tar.
 """
 
 import asyncio
+import hashlib
 import itertools
 import re
 import time
@@ -15,8 +16,9 @@ from typing import Any, ClassVar
 import pyarrow as pa
 
 from nextscale.infra.event_loop import run_coroutine
-from nextscale.infra.schema import PREVIOUS, WORKSPACE, column
+from nextscale.infra.schema import FORGOTTEN, PREVIOUS, WORKSPACE, column
 from nextscale.infra.store.storage import Storage, content_digest
+from nextscale.infra.tables import forgotten
 from nextscale.operators.columns import append_results
 from nextscale.operators.image.blocklist import Blocklist, Matcher, listed_error
 from nextscale.operators.text.text_probe import TextError
@@ -129,7 +131,10 @@ class DownloadImages(HttpOptions):
         images: dict[str, bytes] = {}  # that are not written yet
 
         def write() -> None:
-            places = write_images(self.workspace, images.values())
+            for url in _find_forgotten(self.workspace, images):
+                downloads[url] |= {"status": FORGOTTEN, "message": forgotten.ERROR["message"]}
+                del images[url]
+            places = write_images(self.workspace, images.values()) if images else []
             for url, place in zip(images, places, strict=True):
                 downloads[url] |= place
             images.clear()
@@ -150,6 +155,16 @@ class DownloadImages(HttpOptions):
         if images:
             write()
         return downloads
+
+
+def _find_forgotten(workspace: str, images: Mapping[str, bytes]) -> list[str]:
+    """Return the URLs of the images that were removed on request, and must not be stored again."""
+    storage = Storage(workspace)
+    if not forgotten.exist(storage):
+        return []
+    hashes = {url: hashlib.sha256(image).hexdigest() for url, image in images.items()}
+    listed = forgotten.find(storage, hashes.values())
+    return [url for url, sha256 in hashes.items() if sha256 in listed]
 
 
 def previous_rows(batch: pa.Table) -> list[dict[str, Any]]:

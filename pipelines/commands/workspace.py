@@ -18,6 +18,7 @@ from nextscale.pipelines.commands.options import (
     option,
     print_lines,
     print_next,
+    run_confirmed,
 )
 from nextscale.pipelines.commands.recipe_argument import find_packs
 
@@ -34,8 +35,10 @@ def forget(
         str | None, option("a text file with a sample_id or key per line", metavar="FILE")
     ] = None,
     with_copies: Annotated[
-        bool, option("include equal files and all found duplicates", "--with-copies")
+        bool, option("also remove identical copies and near-duplicates", "--with-copies")
     ] = False,
+    keep_copies: Annotated[bool, option("keep the near-duplicates", "--keep-copies")] = False,
+    yes: Annotated[bool, option("do not ask before identical copies are removed", "--yes")] = False,
     dry_run: DryRun = False,
     verify: Annotated[
         bool, option("then search all bytes of the workspace for the samples", "--verify")
@@ -49,8 +52,11 @@ def forget(
     """
     from nextscale.pipelines.workspace.forget.forget import Request, forget_samples
 
-    request = Request(where, ids, with_copies, dry_run, verify)
-    is_gone = forget_samples(load(recipe, overrides), request, ray, num_cpus)
+    request = Request(where, ids, with_copies, dry_run, verify, keep_copies)
+    loaded = load(recipe, overrides)
+    is_gone = run_confirmed(
+        lambda yes: forget_samples(loaded, request._replace(yes=yes), ray, num_cpus), yes
+    )
     if is_gone and not dry_run:
         print_next("status", recipe, overrides=overrides)
     return 0 if is_gone else 1

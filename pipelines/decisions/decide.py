@@ -21,7 +21,7 @@ import pyarrow as pa
 import xxhash
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.schema import DECISIONS, digest
+from nextscale.infra.schema import DECISIONS, FORGOTTEN, digest
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables
@@ -375,9 +375,10 @@ def decisions_sql(
         share = f"CASE WHEN {passed} THEN {copies_sql(config.balance)} END"
     return f"""
         SELECT sample_id,
-          CASE WHEN error IS NOT NULL THEN 'failed'
+          CASE WHEN error.type = '{FORGOTTEN}' THEN 'rejected' WHEN error IS NOT NULL THEN 'failed'
                WHEN len(failed_rules) > 0 OR share = 0 THEN 'rejected' ELSE 'kept' END AS status,
-          CASE WHEN error IS NOT NULL THEN error.stage || ':' || error.type
+          CASE WHEN error.type = '{FORGOTTEN}' THEN error.type
+               WHEN error IS NOT NULL THEN error.stage || ':' || error.type
                WHEN len(failed_rules) > 0 THEN failed_rules[1]
                WHEN share = 0 THEN 'balance:' || topic END AS reason,
           CASE WHEN error IS NOT NULL THEN []::VARCHAR[] ELSE failed_rules END AS failed_rules,

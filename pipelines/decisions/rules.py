@@ -15,6 +15,7 @@ import duckdb
 import pyarrow as pa
 
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.schema import FORGOTTEN
 from nextscale.infra.sql.queries import connect_in_memory, literal, quote
 from nextscale.pipelines.decisions.values import value_sql, walk
 
@@ -45,8 +46,10 @@ class Rule:
     by: str | None = None  # SQL expression; rows with the highest values are kept
 
     def __post_init__(self) -> None:
-        if not self.name or ":" in self.name or self.name == "balance":
-            raise ConfigError(f"rule name {self.name!r}: use text without `:`, except `balance`")
+        if not self.name or ":" in self.name or self.name in ("balance", FORGOTTEN):
+            raise ConfigError(
+                f"rule name {self.name!r}: use text without `:`, except `balance` and `forgotten`"
+            )
         if (self.keep is None) == (self.top is None) or (self.top is None) != (self.by is None):
             raise ConfigError(f"rule `{self.name}`: set either `keep`, or `top` and `by`")
         if self.top is not None and not 0 < self.top <= 1:

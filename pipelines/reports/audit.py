@@ -14,6 +14,7 @@ import duckdb
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.intervals import share_interval
+from nextscale.infra.schema import FORGOTTEN
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import literal
 from nextscale.infra.tables.names import Tables
@@ -85,7 +86,8 @@ def audit_dataset(
     exact = " --exact" if is_large(decisions) else ""
     for subset in subsets:
         if subset.num_judged < len(subset.items):  # the page has the same random order
-            status = "status = 'kept'" if only_kept else "status <> 'failed'"
+            is_readable = f"status <> 'failed' AND reason IS DISTINCT FROM '{FORGOTTEN}'"
+            status = "status = 'kept'" if only_kept else is_readable
             where = f"{_subset_sql(by)} = {literal(subset.name)} AND {status}"
             command = f"{explore} --where {shlex.quote(where)}{exact}"
             yield f"Mark the first {len(subset.items)} samples of: {command}"

@@ -4,6 +4,7 @@ from typing import NamedTuple
 
 import duckdb
 
+from nextscale.infra.schema import FORGOTTEN
 from nextscale.infra.sql.queries import literal
 from nextscale.pipelines.decisions.snapshot import Decided
 from nextscale.pipelines.phases.summary.funnel import is_kept
@@ -69,7 +70,8 @@ def _outcomes(decided: Decided, column: str) -> str:
     kept = is_kept(decided.storage, decided.dataset)
     decisions = (
         f"SELECT sample_id, len(failed_rules) = 0 AS passed, {kept} AS kept FROM decisions "
-        f"WHERE dataset = {literal(decided.dataset)} AND status <> 'failed'"
+        f"WHERE dataset = {literal(decided.dataset)} AND status <> 'failed' "
+        f"AND reason IS DISTINCT FROM '{FORGOTTEN}'"
     )
     return (
         f"SELECT sample_id, {column}, d.passed, d.kept FROM ({decided.scores}) "

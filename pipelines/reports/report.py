@@ -16,6 +16,7 @@ from urllib.parse import quote
 import duckdb
 
 from nextscale.infra.errors import ConfigError, MissingExtraError
+from nextscale.infra.schema import FORGOTTEN
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import literal, scan
 from nextscale.infra.sql.results import is_rejection
@@ -163,6 +164,7 @@ def _count_rules(rules: list[RuleSection], steps: Sequence[tuple[str, int]]) -> 
     """Return the sections of a subset with the exact counts of the funnel."""
     counts = dict(takewhile(lambda step: step[0] != "selected", steps))
     left = counts["seen"] - sum(n for step, n in counts.items() if step.startswith("failed "))
+    left -= counts.get(f"rejected {FORGOTTEN}", 0)
     counted = []
     for rule in rules:
         num_missing = counts.get(f"rejected {rule.name}:missing", 0)
@@ -232,6 +234,7 @@ def _sheets(
     later = f"FROM ({funnel.lost_later(storage, dataset)}) WHERE status = 'rejected'"
     now = (
         f"SELECT sample_id, {column} FROM decisions WHERE dataset = {literal(dataset)} "
+        f"AND reason IS DISTINCT FROM '{FORGOTTEN}' "
         f"AND (status = 'rejected' OR {funnel.is_kept(storage, dataset)})"
     )
     sheets = []

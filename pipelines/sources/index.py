@@ -19,7 +19,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.schema import SAMPLES, sample_id
+from nextscale.infra.schema import SAMPLES, digest, sample_id
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten, records
 from nextscale.infra.tables.names import Tables
@@ -137,21 +137,45 @@ class IndexInput:
             if self.reads_cells:
                 self.identify(storage, [row for row, _ in some])
             tables.append(_table(some, rows))
-        table = forgotten.drop(storage, pa.concat_tables(tables))
-        if not self.source.medium.is_streamed:
-            return table
-        # Other media are compared when they are read again, but these are never read as a whole.
-        versions = table[FILE_VERSION].combine_chunks()
-        is_known = pc.not_equal(versions, pa.scalar(_UNKNOWN, pa.uint64()))
-        known = video_versions(self.source.storage, table.filter(is_known))
-        versions = pc.replace_with_mask(versions, is_known, known)
-        return table.set_column(table.column_names.index(FILE_VERSION), FILE_VERSION, versions)
+        table = pa.concat_tables(tables)
+        if self.source.medium.is_streamed:
+            table = _hash_videos(self.source, table)
+        return forgotten.replace_by_tombstones(storage, table)
 
     def identify(self, storage: Storage, rows: list[Row]) -> None:
         """Complete the keys and the locations of samples, which may read media in tables."""
         self.source.medium.identify(self.source, rows)
         if self.source.kind == "pairs":
             locate_images(storage, self.source, self.archives, rows)
+
+
+def _hash_videos(source: Source, samples: pa.Table) -> pa.Table:
+    """Return samples whose FILE_VERSION and ``content_hash`` come from blocks of their videos.
+
+    Other media are compared when they are read again, but videos are never read as a whole.
+    """
+    versions = samples[FILE_VERSION].combine_chunks()
+    # A video has no length if a table only refers to it.
+    is_listed = pc.greater(samples["length"], 0).fill_null(False).combine_chunks()
+    of_content = video_versions(source.storage, samples.filter(is_listed))
+    hashes = pa.array((digest(str(version)) for version in of_content.to_pylist()), pa.string())
+    columns = {
+        FILE_VERSION: pc.replace_with_mask(versions, is_listed, of_content),
+        "content_hash": pc.replace_with_mask(pa.nulls(len(samples), "string"), is_listed, hashes),
+    }
+    for name, values in columns.items():
+        samples = samples.set_column(samples.column_names.index(name), name, values)
+    return samples
+
+
+def _hide_forgotten_files(storage: Storage, source: Source, entries: list[Entry]) -> list[Entry]:
+    """Return the files of a folder, with tombstones instead of the names of forgotten ones."""
+    ids = [sample_id(source.name, clip_key(entry.uri, source.video_stream)) for entry in entries]
+    keys = forgotten.tombstone_keys(storage, ids)
+    return sorted(
+        Entry(keys[id_], sidecars=(), size_bytes=0, version="") if id_ in keys else entry
+        for id_, entry in zip(ids, entries, strict=True)
+    )
 
 
 def files_table(entries: Iterable[Entry]) -> pa.Table:
@@ -242,11 +266,7 @@ def index_phase(
     """
     table = table or Tables.SAMPLES.of(source.name)
     if source.kind == "folder" and forgotten.exist(storage):
-        ids = [
-            sample_id(source.name, clip_key(entry.uri, source.video_stream)) for entry in entries
-        ]
-        left_out = forgotten.find(storage, ids)
-        entries = [e for id_, e in zip(ids, entries, strict=True) if id_ not in left_out]
+        entries = _hide_forgotten_files(storage, source, entries)
     record = stored_index(storage, source, table)
     if record is not None and record.metadata["kind"] != source.kind:
         record = None

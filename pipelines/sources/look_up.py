@@ -5,7 +5,8 @@ from collections.abc import Sequence
 import duckdb
 import pyarrow as pa
 
-from nextscale.infra.schema import SAMPLES
+from nextscale.infra.schema import FORGOTTEN, SAMPLES
+from nextscale.infra.tables import forgotten
 
 CREDIT_KEYS = ("attribution", "credit", "author", "photographer", "artist")  # of the metadata
 LICENCE_KEYS = ("licence", "license")
@@ -26,6 +27,13 @@ def look_up(con: duckdb.DuckDBPyConnection, dataset: str, ids: Sequence[str]) ->
     if "scores_blocklist" in views:  # so that no page reads a listed image
         error = "coalesce(s.error, if(b.error.stage = 'blocklist', b.error, NULL))"
         join += " LEFT JOIN scores_blocklist AS b ON b.sample_id = s.sample_id"
+    parameters: dict[str, object] = {"ids": list(ids)}
+    if "captions" in views:
+        parameters["dataset"] = dataset
+    if "decisions" in views:  # No page may show forgotten content that has a new name.
+        rejected = f"SELECT sample_id FROM decisions WHERE reason = '{FORGOTTEN}'"
+        error = f"if(s.sample_id IN ({rejected}), $forgotten, {error})"
+        parameters["forgotten"] = forgotten.ERROR
 
     def first_of(keys: Sequence[str]) -> str:
         values = ", ".join(f"try_cast(s.metadata AS JSON) ->> '$.{key}'" for key in keys)
@@ -40,5 +48,4 @@ def look_up(con: duckdb.DuckDBPyConnection, dataset: str, ids: Sequence[str]) ->
         f"concat_ws(', ', {first_of(CREDIT_KEYS)}, {first_of(LICENCE_KEYS)}) AS credit "
         f"FROM samples AS s {join} WHERE s.sample_id IN (SELECT unnest($ids::VARCHAR[]))"
     )
-    parameters = {"ids": list(ids)} | ({"dataset": dataset} if "captions" in views else {})
     return con.sql(sql, params=parameters).to_arrow_table()

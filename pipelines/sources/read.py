@@ -4,6 +4,8 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from nextscale.infra.schema import ERROR_TYPE, WORKSPACE
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables import forgotten
 from nextscale.pipelines.sources.formats import custom, jsonl, parquet
 from nextscale.pipelines.sources.formats.tar_members import read_sparse
 from nextscale.pipelines.sources.media_files import read_files
@@ -22,6 +24,22 @@ def read_media(source: Source, rows: pa.Table) -> pa.Table:
         rows = rows.append_column(field, pa.array(values, field.type))
     column = rows.column_names.index("error")
     return rows.set_column(column, "error", pa.array(errors, ERROR_TYPE))
+
+
+def reject_forgotten(storage: Storage, source: Source, rows: pa.Table) -> pa.Table:
+    """Return the result of `read_media`, with an error instead of any forgotten content."""
+    names = [*source.medium.loaded.names, "error"]
+    loaded = rows.select(names).to_pylist()
+    hashes = [None if row["error"] else source.medium.sha256(row) for row in loaded]
+    listed = forgotten.find(storage, hashes)
+    if not listed:
+        return rows
+    rejected = {"error": forgotten.ERROR}
+    loaded = [rejected if h in listed else row for row, h in zip(loaded, hashes, strict=True)]
+    for name in names:
+        values = pa.array([row.get(name) for row in loaded], rows[name].type)
+        rows = rows.set_column(rows.column_names.index(name), name, values)
+    return rows
 
 
 def read_bytes(source: Source, rows: pa.Table, errors: Errors) -> list[bytes | None]:

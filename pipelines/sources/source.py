@@ -1,5 +1,6 @@
 """The settings of a source, what is known about its files, and how its medium is read."""
 
+import hashlib
 import math
 import os
 import pkgutil
@@ -372,6 +373,13 @@ class Medium(ABC):
 
     def identify(self, source: Source, rows: Sequence[Row]) -> None:  # noqa: B027
         """Set the keys that depend on media which indexing has not read (see `sources.keys`)."""
+
+    def sha256(self, row: Row) -> str | None:
+        """Return the score ``sha256`` of a row with the columns of `loaded`, without decoding.
+
+        Forgotten content is recognised by it. With None, only ``content_hash`` is compared.
+        """
+        return hashlib.sha256(row["bytes"]).hexdigest() if self.is_image else None
 
     def image_names(self, source: Source, rows: pa.Table) -> Iterable[str | None]:
         """Return the paths or URLs of the images of these rows of `samples`."""

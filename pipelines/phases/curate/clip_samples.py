@@ -11,7 +11,7 @@ from typing import Any
 
 import pyarrow as pa
 
-from nextscale.infra.schema import ERROR, SAMPLES
+from nextscale.infra.schema import ERROR, SAMPLES, digest
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten
 from nextscale.infra.tables.names import Tables
@@ -107,7 +107,7 @@ class ClipInput:
         schema = schema.append(pa.field(INPUT_DIGEST, pa.uint64())).append(
             pa.field(FILE, pa.uint64())
         )
-        table = forgotten.drop(storage, pa.Table.from_pylist(clips, schema=schema))
+        table = forgotten.replace_by_tombstones(storage, pa.Table.from_pylist(clips, schema=schema))
         return table.rename_columns([*SAMPLES.names, INPUT_DIGEST, FILE_VERSION])
 
 
@@ -123,5 +123,8 @@ def _clips(source: Source, video: dict[str, Any]) -> list[dict[str, Any]]:
     for span in spans:
         clip = video | span | {"occurrence": None}
         set_key(clip, clip_key(file, source.video_stream, span["start_s"], span["end_s"]))
+        if video["content_hash"] is not None:
+            span_text = fragment(source.video_stream, span["start_s"], span["end_s"])
+            clip["content_hash"] = digest(video["content_hash"], span_text)
         clips.append(clip)
     return clips

@@ -9,6 +9,7 @@ import pyarrow as pa
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import ALL_IMAGES, SAMPLES
+from nextscale.infra.tables import forgotten
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.record_format import check_workspace_format
 from nextscale.infra.tables.records import TableRecord
@@ -158,6 +159,7 @@ def score_sources(
     ``blocked`` contains the table of the blocklist for each source. Its failed rows are skipped.
     """
     tables: dict[str, tuple[TableRecord, ...]] = {source.name: () for source in sources}
+    rejects_forgotten = forgotten.exist(recipe.storage)
     for group, schema in zip(recipe.scores, score_schemas(recipe), strict=True):
         operators = tuple(
             fit_operator(recipe, operator, samples, tables, run)
@@ -177,7 +179,7 @@ def score_sources(
                 table=Tables.SCORES.of(source.name, group.name),
                 key="sample_id",
                 schema=schema,
-                input=create_input(source, record, earlier, group.gate),
+                input=create_input(source, record, earlier, group.gate, rejects_forgotten),
                 num_parts=len(record.parts),
                 operators=operators,
                 pool=pool,
@@ -187,6 +189,8 @@ def score_sources(
                 metadata={"columns": describe_columns(schema)},
             )
             tables[source.name] += (run(recipe.storage, phase),)
+        if group.gate is None and not recipe.reads_stored(group) and is_for_rules(schema.names):
+            rejects_forgotten = False  # This group has seen all samples.
     return tables
 
 

@@ -25,7 +25,7 @@ from nextscale.pipelines.decisions.values import value_sql
 from nextscale.pipelines.engine.phase_spec import InputPart
 from nextscale.pipelines.engine.row_inputs import FILE_VERSION, row_versions, text_digests
 from nextscale.pipelines.sources.parts import DatasetPart, slice_of
-from nextscale.pipelines.sources.read import load_order, read_media
+from nextscale.pipelines.sources.read import load_order, read_media, reject_forgotten
 from nextscale.pipelines.sources.source import Source
 from nextscale.tokenize_offline.extract_codes import KNOWN_IMAGES
 
@@ -44,6 +44,7 @@ class SampleInput:
     samples: TableRecord
     earlier: tuple[TableRecord, ...] = ()  # score groups that the gate may use
     gate: str | None = None
+    rejects_forgotten: bool = False  # Whether the media are compared with forgotten content.
 
     @property
     def columns(self) -> tuple[str, ...]:
@@ -89,7 +90,8 @@ class SampleInput:
         ).to_arrow_table()
 
     def load(self, storage: Storage, rows: pa.Table) -> pa.Table:
-        return read_media(self.source, rows)
+        rows = read_media(self.source, rows)
+        return reject_forgotten(storage, self.source, rows) if self.rejects_forgotten else rows
 
 
 @dataclass(frozen=True)

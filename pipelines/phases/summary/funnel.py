@@ -11,6 +11,7 @@ from typing import NamedTuple
 import duckdb
 import pyarrow as pa
 
+from nextscale.infra.schema import FORGOTTEN
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import quote, scan
 from nextscale.infra.store.storage import Storage
@@ -101,6 +102,8 @@ def steps_of(
     steps = [("seen", sum(count for *_, count in ends))]
     steps += [(f"failed {reason}", n) for status, reason, n in ends if status == "failed"]
     rejected = {reason or "": n for status, reason, n in ends if status == "rejected"}
+    if FORGOTTEN in rejected:
+        steps.append((f"rejected {FORGOTTEN}", rejected[FORGOTTEN]))
     for rule in rules:
         steps.append((f"rejected {rule}", rejected.get(rule, 0)))
         if f"{rule}:missing" in rejected:

@@ -37,6 +37,9 @@ _FIXES = dict.fromkeys(("corrupt", "truncated", "unknown_format"), _DOWNLOAD) | 
     "coordinates_cropped": "use a tokenizer with more aspect ratios, or a higher documents.level",
     "coordinates_unclear": "set documents.coordinates to `pixels` or `thousandths`, as the dataset "
     "states, or to `ignore` if the numbers are not positions",
+    "forgotten": "`nextscale forget` has removed them for good: delete them from the source",
+    "no_key": "give each row a value in `key_column`, or remove this option",
+    "repeated_key": "choose a `key_column` with unique values, or remove this option",
     "no_image": "set `image_column` of the source",
     "outside_source": "if you trust the table, add the folder to `allowed_folders` of the source",
     "private_address": "set downloads.operator.allow_private, and run `nextscale workspace retry`",

@@ -8,7 +8,7 @@ from typing import Any
 import pyarrow as pa
 
 from nextscale.infra.video.process import VideoProcess
-from nextscale.operators.text.text_probe import TextError, parse
+from nextscale.operators.text.text_probe import TextError, hash_text, parse
 from nextscale.pipelines.sources.formats.messages import (
     CONTEXT,
     VERSION,
@@ -123,6 +123,12 @@ class Texts(Chats):
 
     def columns(self, source: Source) -> tuple[str, ...]:
         return source.text_columns
+
+    def sha256(self, row: Row) -> str | None:
+        try:
+            return hash_text(parse(row["bytes"]))
+        except TextError:  # The probe reports it.
+            return None
 
     def glimpse(self, source: Source, row: Row, short_side: int, videos: VideoProcess) -> Glimpse:
         turns = parse(row["bytes"])

@@ -10,6 +10,7 @@ from nextscale.infra.schema import FILE_TYPE
 from nextscale.infra.video.previews import middle_frame
 from nextscale.infra.video.process import VideoProcess
 from nextscale.operators.text.text_probe import TextError
+from nextscale.operators.video.clip_probe import hash_video
 from nextscale.pipelines.sources.formats.folder import VIDEOS
 from nextscale.pipelines.sources.formats.jsonl import parse_object
 from nextscale.pipelines.sources.formats.parquet_schema import (
@@ -67,6 +68,9 @@ class Videos(Medium):
 
     def sample_key(self, source: Source, value: str, row: Row) -> str:
         return clip_key(value, source.video_stream, row.get("start_s"), row.get("end_s"))
+
+    def sha256(self, row: Row) -> str | None:
+        return hash_video(row["file"])
 
     def glimpse(self, source: Source, row: Row, short_side: int, videos: VideoProcess) -> Glimpse:
         return Glimpse(images=[middle_frame(videos, row["file"])])

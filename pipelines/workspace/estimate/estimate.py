@@ -24,7 +24,7 @@ import pyarrow.parquet as pq
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import REJECTIONS, SAMPLES
 from nextscale.infra.store.storage import Storage
-from nextscale.infra.tables import leases
+from nextscale.infra.tables import forgotten, leases
 from nextscale.infra.tables.accounting import Prices, padded_share
 from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.records import Part, TableRecord, save_record
@@ -144,6 +144,7 @@ def estimate(recipe: Recipe, rows: int, seed: int = 0) -> tuple[list[PhaseEstima
         decide = replace(decide, balance=replace(balance, cap=cap, total=total))
     scaled = replace(recipe, workspace=recipe.storage.path(workspace), decide=decide)
     is_repeated = copy_answers(recipe.storage, scaled.storage, only_estimates=True) > 0
+    forgotten.copy_list(recipe.storage, scaled.storage)
     try:
         phases = _run_sample(scaled, sample)
     finally:  # the run will not pay for these answers again

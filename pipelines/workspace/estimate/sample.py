@@ -16,6 +16,7 @@ from numpy.typing import NDArray
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import SAMPLES, uniform
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables import forgotten
 from nextscale.pipelines.sources.archives import split_archives
 from nextscale.pipelines.sources.index import IndexInput, files_table, list_source
 from nextscale.pipelines.sources.occurrences import number_in_order
@@ -58,7 +59,7 @@ def sample_sources(
 ) -> Sample:
     """Sample ``num_rows`` rows of all sources, each in proportion to its size.
 
-    Samples that were removed from ``workspace`` on request are left out.
+    Samples that were removed from ``workspace`` on request are tombstones, as in a run.
     Raises ConfigError if the sources are missing or empty.
     """
     indexed = [_index(source, num_rows, seed, workspace or source.storage) for source in sources]
@@ -132,7 +133,7 @@ def _identify(source: Source, sampled: pa.Table, workspace: Storage) -> pa.Table
     in_file_order = sorted(rows, key=lambda row: (row["uri"], row["offset"] or 0))
     IndexInput(source).identify(workspace, in_file_order)
     number_in_order(in_file_order, source.key_column)
-    return pa.Table.from_pylist(rows, sampled.schema)
+    return forgotten.replace_by_tombstones(workspace, pa.Table.from_pylist(rows, sampled.schema))
 
 
 def _sample_rows(files: _Indexed, num_rows: int, seed: int) -> tuple[pa.Table, Floats]:

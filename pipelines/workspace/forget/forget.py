@@ -1,7 +1,7 @@
 """``nextscale forget``: remove samples on request from all files of a workspace.
 
-First, salted hashes of their ids are stored, so that no run adds the samples again. Then, their
-rows are removed from the tables, and their documents from the packs. An interrupted removal
+First, salted hashes of their ids and content are stored, so that no run adds them again. Then
+their rows are removed from the tables, and their documents from the packs. An interrupted removal
 resumes when the command runs again. No other sample is computed again.
 
 The files are found by their columns with ids (`engine.id_search`). Only ``--verify`` reads all
@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import NamedTuple
 
-from nextscale.infra.errors import ConfigError
+from nextscale.infra.errors import ConfigError, ConfirmationError
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import TEMPORARY, Storage
 from nextscale.infra.tables import forgotten, leases
@@ -63,6 +63,7 @@ from nextscale.pipelines.workspace.forget.removal import (
     select_samples,
 )
 
+MAX_NAMES = 5  # A question names this many samples, and `--dry-run` names all.
 NOT_REACHED = (
     "the sources, the file of --ids, hidden folders, reference images, trained models and their "
     "checkpoints, training images and prompts in the folders tensorboard/, wandb/ and samples/ of "
@@ -80,6 +81,8 @@ class Request(NamedTuple):
     with_copies: bool = False  # whether to include equal files and all found duplicates
     dry_run: bool = False  # whether to only show what would be removed
     verify: bool = False  # whether to search all bytes of the workspace afterwards
+    keep_copies: bool = False  # whether near-duplicates stay
+    yes: bool = False  # whether samples beyond the request may be removed
 
 
 @dataclass(frozen=True)
@@ -103,8 +106,11 @@ def forget_samples(
 ) -> bool:
     """Remove samples, and print a record of each step. Returns False if a file still contains one.
 
-    Raises ConfigError, and WorkspaceBusyError during a run.
+    Raises ConfirmationError if more than the requested samples would be removed, ConfigError for
+    an invalid or undecided request, and WorkspaceBusyError during a run.
     """
+    if request.with_copies and request.keep_copies:
+        raise ConfigError("--with-copies and --keep-copies contradict each other: remove one")
     with lazy_session(ray_address, num_cpus, wait_s=recipe.cluster.wait_s):
         if request.dry_run:
             return _remove(recipe, request) == 0
@@ -130,6 +136,8 @@ def _remove(recipe: Recipe, request: Request) -> int:
     removal = select_samples(
         storage, request.where, names, request.with_copies, is_repeated, recipe.dataset
     )
+    if not request.dry_run:
+        _require_decisions(removal, request)
     verifies = request.verify and not request.dry_run
     named_before = earlier_removal(storage, names if verifies else [])
     if not removal.samples:
@@ -145,10 +153,37 @@ def _remove(recipe: Recipe, request: Request) -> int:
     return status
 
 
+def _require_decisions(removal: Removal, request: Request) -> None:
+    """Raise ConfigError unless the user has decided about all samples beyond the request."""
+    if removal.near_duplicates and not request.keep_copies:
+        raise ConfigError(
+            f"the samples have near-duplicates ({_shorten(removal.near_duplicates)}): add "
+            "--with-copies to remove them too, or --keep-copies. Nothing was removed"
+        )
+    additions = []
+    if removal.ambiguous:
+        additions.append(f"samples of several sources with one key ({_shorten(removal.ambiguous)})")
+    if removal.identical and not request.with_copies:
+        names = _shorten(removal.identical)
+        additions.append(f"other samples that have or had the same content or key ({names})")
+    if additions and not request.yes:
+        other_fix = "name each `sample_id`" if removal.ambiguous else "use --with-copies"
+        raise ConfirmationError(f"the request also removes {', and '.join(additions)}", other_fix)
+
+
+def _shorten(names: frozenset[str]) -> str:
+    shown = ", ".join(sorted(names)[:MAX_NAMES])
+    return shown if len(names) <= MAX_NAMES else f"{shown} and {len(names) - MAX_NAMES:,} more"
+
+
 def _carry_out(recipe: Recipe, removal: Removal, request: Request) -> int:
     """Remove samples, also those of an unfinished request. Returns the exit status."""
     storage = recipe.storage
     print(f"{len(removal.samples):,} samples")
+    for name in sorted(removal.identical):
+        print(f"  includes the copy {name}")
+    for name in sorted(removal.near_duplicates):
+        print(f"  does not include the near-duplicate {name}")
     if not request.dry_run and (unfinished := load_pending(storage)):
         removal |= unfinished
     places = find_places(storage, removal)
@@ -274,7 +309,7 @@ def forget(recipe: Recipe, removal: Removal, places: Places | None = None) -> No
     storage = recipe.storage
     places = places or find_places(storage, removal)
     removal.save(storage)
-    forgotten.add(storage, removal.samples)
+    forgotten.add(storage, removal.blocked)
     purge_clusters(storage, places.files)  # first, because it needs the embeddings
     unused: dict[str, str | None] = {}
     for table, affected in places.rows.items():

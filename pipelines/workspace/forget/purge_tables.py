@@ -4,6 +4,9 @@ from collections.abc import Mapping
 from dataclasses import asdict, replace
 from typing import Any
 
+import pyarrow as pa
+import pyarrow.compute as pc
+
 from nextscale.infra.schema import digest
 from nextscale.infra.store.part_files import part_file
 from nextscale.infra.store.storage import Storage
@@ -21,7 +24,8 @@ from nextscale.pipelines.engine.id_search import (
     read_without,
 )
 from nextscale.pipelines.engine.row_inputs import (
-    CONTENT_DIGEST,
+    INPUT_DIGEST,
+    part_version,
     path_of,
     read_row_inputs,
     write_row_inputs,
@@ -62,7 +66,7 @@ def purge_table(
     versions = records.load_versions(storage, table)
     current = {path: record for path, record in versions.items() if "/_versions/" not in path}
     tasks = {
-        file: (storage, table, record.key, part, affected[file])
+        file: (storage, table, record.key, part, affected[file], _lists_rows(record))
         for record in current.values()
         for part in record.parts
         if (file := f"{table}/{part.file}") in affected
@@ -79,6 +83,8 @@ def purge_table(
             cuts = cuts | {"quantiles": quantiles, "quota": _shorten_ids(cuts["quota"], removal)}
             metadata = metadata | {"cuts": cuts}
         new = replace(record, parts=tuple(parts), metadata=metadata)
+        if new.parts != record.parts and _lists_rows(record):
+            new = replace(new, fingerprint="")
         if new != record:
             storage.write_json(path, asdict(new))
     for path, record in versions.items():
@@ -92,6 +98,25 @@ def purge_table(
     return unused | {old: f"{table}/{new['file']}" for old, new in new_parts.items()}
 
 
+def _lists_rows(record: TableRecord) -> bool:
+    """Return whether a table lists the samples in tables, tars or videos.
+
+    The next run must index these files again, to write a tombstone for each removed sample.
+    """
+    if parse_table(record.table).kind not in (Tables.LINKS, Tables.VIDEOS, Tables.SAMPLES):
+        return False
+    has_clips = any(map(Tables.SHOTS.includes, record.inputs))
+    return has_clips or record.metadata.get("kind") != "folder"
+
+
+def _outdate_files(inputs: pa.Table, removed: Rows) -> pa.Table:
+    """Return the digests of a part, so that no row of the removed rows' files is reused."""
+    files = inputs[INPUT_DIGEST]
+    is_affected = pc.is_in(files, files.take(removed).combine_chunks())
+    outdated = pc.if_else(is_affected, pa.scalar(0, files.type), files)
+    return inputs.set_column(inputs.column_names.index(INPUT_DIGEST), INPUT_DIGEST, outdated)
+
+
 def _shorten_ids(cuts: list[list[Any]], removal: Removal) -> list[list[Any]]:
     """Return cut-offs, whose last value is an id, without the ids of the samples."""
     # An id only orders rows with equal scores, for which its start is enough.
@@ -99,25 +124,28 @@ def _shorten_ids(cuts: list[list[Any]], removal: Removal) -> list[list[Any]]:
 
 
 def _write_without(
-    storage: Storage, table: str, key: str, part: Part, removed: Rows
+    storage: Storage, table: str, key: str, part: Part, removed: Rows, lists_rows: bool
 ) -> dict[str, Any]:
     """Write a part without some rows, and return the changed fields of its record."""
     old = f"{table}/{part.file}"
     rows = read_without(storage, old, removed)
-    file = part_file(part.origin, digest(part.file, *map(str, removed)))
+    file = part_file(part.origin, digest(part.file, part.version, *map(str, removed)))
     path = f"{table}/{file}"
     version = storage.write_part(path, rows, rows.schema, key)
     num_failed = len(rows) - rows["error"].null_count if "error" in rows.column_names else 0
     if storage.exists(path_of(old)):
         inputs = read_row_inputs(storage, old)
         metadata = {k.decode(): v.decode() for k, v in inputs.schema.metadata.items()}
+        if lists_rows:
+            inputs = _outdate_files(inputs, removed)
         inputs = inputs.filter(other_rows(len(inputs), removed))
-        version = digest(version, *map(str, inputs[CONTENT_DIGEST].to_pylist()))
+        version = part_version(version, inputs)
         counts = {"version": version, "num_failed": str(num_failed)}
         write_row_inputs(storage, path, inputs, metadata | counts)
     elif "status" in rows.column_names:
         num_failed = rows["status"].to_pylist().count("failed")
-    return {"file": file, "num_rows": len(rows), "num_failed": num_failed, "version": version}
+    changes = {"file": file, "num_rows": len(rows), "num_failed": num_failed, "version": version}
+    return changes | {"fingerprint": ""} if lists_rows else changes
 
 
 def _write_listings(

@@ -1,7 +1,8 @@
 """What a removal on request concerns: samples, and everything that identifies them."""
 
-import logging
-from collections.abc import Iterable
+import re
+from collections import defaultdict
+from collections.abc import Iterable, Set
 from dataclasses import asdict, dataclass, replace
 
 import duckdb
@@ -14,9 +15,16 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten
 from nextscale.infra.tables.forgotten import PENDING
 from nextscale.infra.tables.names import Tables, parse_table
-from nextscale.infra.tables.own_files import own_parquet_files
 from nextscale.infra.tables.records import load_versions
-from nextscale.pipelines.engine.id_search import Ids, read_matches
+from nextscale.pipelines.workspace.forget.copies import (
+    IN_LIST,
+    Content,
+    add_identical_samples,
+    add_samples,
+    find_inputs_of_edits,
+    find_near_duplicates,
+    select_values,
+)
 from nextscale.pipelines.workspace.forget.documents import (
     find_documents,
     find_samples_in_documents,
@@ -24,9 +32,9 @@ from nextscale.pipelines.workspace.forget.documents import (
     note_unknown_samples,
 )
 
-logger = logging.getLogger(__name__)
-
 METADATA = "Other fields of a sample are in `metadata`: use metadata->>'user' = 'anna'"
+# A key such as 17 or "cat" is too common in other files for `--verify` to search for it.
+_COMMON_KEY = re.compile(r"[\w -]{1,15}|[\d.]+")
 
 
 @dataclass(frozen=True)
@@ -40,6 +48,11 @@ class Removal:
     hashes: frozenset[str]  # SHA-256 of files that no other sample has
     conditions: frozenset[str] = frozenset()  # the SQL that has selected them
     remains: frozenset[str] = frozenset()  # files in which `--verify` has found the samples
+    blocked: frozenset[str] = frozenset()  # No later run may add these ids and content hashes.
+    # The user must decide about these samples, which are named as in `_name_samples`:
+    identical: frozenset[str] = frozenset()  # They are included because of their content or key.
+    ambiguous: frozenset[str] = frozenset()  # They are included by a key of several sources.
+    near_duplicates: frozenset[str] = frozenset()  # They are similar, and not included.
 
     def __or__(self, other: "Removal") -> "Removal":
         return Removal(**{name: ids | getattr(other, name) for name, ids in asdict(self).items()})
@@ -67,8 +80,8 @@ def select_samples(
 ) -> Removal:
     """Return the removal of samples that match an SQL condition or have one of these ids or keys.
 
-    The condition may use the columns of `samples`, and the scores of ``dataset``. ``with_copies``
-    includes all samples with equal files, and those in the same groups of duplicates. Samples
+    The condition may use the columns of `samples`, and the scores of ``dataset``. Samples with
+    the same content are always included, and near-duplicates only ``with_copies``. Samples
     that only earlier versions of the tables contain are found, too. Names of samples that were
     removed before are skipped. Raises ConfigError for an invalid condition, an unknown name, and,
     unless ``allow_empty``, for a condition that matches no sample.
@@ -85,21 +98,28 @@ def select_samples(
             note_unknown_samples(con, storage)
             if not allow_empty and not con.execute("FROM removed LIMIT 1").fetchall():
                 raise ConfigError(f"no sample matches: nothing was removed. {METADATA}")
-        _select_by_name(con, storage, list(names))
-        if "duplicates_exact" in views:
-            _add_repeated_rows(con)
-        if with_copies:
-            _add_copies(con, views)
-        conditions = frozenset(() if where is None else (where,))
-        removal = _describe(con, storage, views)
-        return replace(removal, conditions=conditions)
+        ambiguous = _select_by_name(con, storage, list(names))
+        requested = select_values(con, "FROM removed")
+        content = add_identical_samples(con, storage, views)
+        near_duplicates = find_near_duplicates(con, views)
+        if with_copies and near_duplicates:
+            add_samples(con, near_duplicates)
+            content = add_identical_samples(con, storage, views)
+        removal = _describe(con, storage, views, content)
+        return replace(
+            removal,
+            conditions=frozenset(() if where is None else (where,)),
+            identical=_name_samples(con, removal.samples - requested),
+            ambiguous=_name_samples(con, ambiguous),
+            near_duplicates=_name_samples(con, near_duplicates - removal.samples),
+        )
 
 
 def earlier_removal(storage: Storage, names: Iterable[str]) -> Removal:
     """Return what these ids or keys show about samples that were removed before."""
     possible = _possible_ids(storage, names)
     samples = frozenset(forgotten.find(storage, possible))
-    keys = frozenset(possible[id_] for id_ in samples) - samples
+    keys = _searchable(frozenset(possible[id_] for id_ in samples) - samples)
     return Removal(samples, find_documents(storage, samples), frozenset(), keys, frozenset())
 
 
@@ -116,12 +136,19 @@ def _add_earlier_samples(con: duckdb.DuckDBPyConnection, storage: Storage) -> No
         versions = load_versions(storage, table)
         paths = {name: {*map(r.path, range(len(r.parts)))} for name, r in versions.items()}
         files |= set().union(*paths.values()) - paths.get(f"{table}/_table.json", set())
+    con.execute("ALTER VIEW samples RENAME TO current_samples")
+    rows = "FROM current_samples"
     if files:
-        columns = ", ".join(map(quote, SAMPLES.names))
-        earlier = f"SELECT {columns} FROM {scan_files(storage, sorted(files), by_name=True)}"
-        con.execute(f"CREATE TABLE earlier AS FROM ({earlier}) ANTI JOIN samples USING (sample_id)")
-        con.execute("ALTER VIEW samples RENAME TO current_samples")
-        con.execute("CREATE VIEW samples AS FROM current_samples UNION ALL BY NAME FROM earlier")
+        # Their positions belong to other rows now.
+        names = (name for name in SAMPLES.names if name not in ("table_row", "offset"))
+        stored = scan_files(storage, sorted(files), by_name=True)
+        con.execute(f"""
+            CREATE TABLE earlier AS SELECT {", ".join(map(quote, names))}
+            FROM {stored} ANTI JOIN current_samples USING (sample_id)
+        """)
+        rows += " UNION ALL BY NAME FROM earlier"
+    is_sample = f"NOT starts_with(key, {literal(forgotten.TOMBSTONE)})"
+    con.execute(f"CREATE VIEW samples AS FROM ({rows}) WHERE {is_sample}")
 
 
 def _select_by_condition(con: duckdb.DuckDBPyConnection, where: str, has_scores: bool) -> None:
@@ -137,73 +164,46 @@ def _select_by_condition(con: duckdb.DuckDBPyConnection, where: str, has_scores:
         raise ConfigError(f"--where `{where}`: {message} {METADATA}") from None
 
 
-def _select_by_name(con: duckdb.DuckDBPyConnection, storage: Storage, names: list[str]) -> None:
+def _select_by_name(con: duckdb.DuckDBPyConnection, storage: Storage, names: list[str]) -> set[str]:
+    """Add the samples with these ids or keys. Returns those whose key is in several sources."""
     if not names:
-        return
-    sql = "SELECT {0}, sample_id FROM samples WHERE {0} IN (SELECT unnest($names::VARCHAR[]))"
-    either = f"{sql.format('sample_id')} UNION ALL {sql.format('key')}"
-    found = con.execute(either, {"names": names}).fetchall()
+        return set()
+    # The key of a video or a record also names all of its clips or turns.
+    columns = ("sample_id", "key", "regexp_replace(key, '[#&](t|track|turn)=[^#]*$', '')")
+    query = " UNION ".join(
+        f"SELECT {column}, source, sample_id FROM samples WHERE {column} {IN_LIST}"
+        for column in columns
+    )
+    found = []
+    sources_by_name = defaultdict(set)
+    for name, source, id_ in con.execute(query, [names] * len(columns)).fetchall():
+        found.append((name, id_))
+        sources_by_name[name].add(source)
     possible = _possible_ids(storage, names)
     found += [(possible[id_], id_) for id_ in find_samples_in_documents(storage, possible)]
     known = {name for name, _ in found} | {possible[i] for i in forgotten.find(storage, possible)}
     for name in names:
         if name not in known:
             raise ConfigError(f"--ids: no sample has the id or key `{name}`: nothing was removed")
-    con.execute("INSERT INTO removed SELECT unnest(?::VARCHAR[])", [[id_ for _, id_ in found]])
+    add_samples(con, (id_ for _, id_ in found))
+    return {id_ for name, id_ in found if len(sources_by_name[name]) > 1}
 
 
-def _add_repeated_rows(con: duckdb.DuckDBPyConnection) -> None:
-    """Add the rows of a table that repeat an image with other captions. They share a document."""
-    groups = 'SELECT "group" FROM duplicates_exact SEMI JOIN removed USING (sample_id)'
-    con.execute(f"CREATE TABLE with_captions AS {groups} WHERE group_captions > 1")
-    if not con.execute("FROM with_captions LIMIT 1").fetchall():
-        return
-    con.execute(r"""
-        INSERT INTO removed
-        WITH repeated AS (
-            SELECT sample_id, (d."group", s.source, rtrim(s.table_row, '0123456789')) AS image
-            FROM duplicates_exact AS d JOIN samples AS s USING (sample_id)
-            WHERE d."group" IN (FROM with_captions) AND media = 'image'
-                AND regexp_matches(s.table_row, '#\d+$')
-        )
-        SELECT sample_id FROM repeated
-        WHERE image IN (SELECT image FROM repeated SEMI JOIN removed USING (sample_id))
-    """)
+def _name_samples(con: duckdb.DuckDBPyConnection, ids: Set[str]) -> frozenset[str]:
+    """Return ``source/place`` for those of the samples that their sources still contain."""
+    if not ids:
+        return frozenset()
+    name = "source || '/' || coalesce(table_row, key)"
+    return select_values(con, f"SELECT {name} FROM current_samples WHERE sample_id {IN_LIST}", ids)
 
 
-def _add_copies(con: duckdb.DuckDBPyConnection, views: set[str]) -> None:
-    """Add samples with equal files, and those in the same groups of duplicates."""
-    ids = "SELECT sample_id FROM removed"
-    selects = [
-        f'SELECT sample_id FROM {quote(view)} WHERE "group" IN '
-        f'(SELECT "group" FROM {quote(view)} WHERE sample_id IN ({ids}))'
-        for view in sorted(views)
-        if view.startswith("duplicates_")
-    ]
-    if hashes := _scores_with(con, views, "sha256"):
-        same = f"SELECT sha256 FROM {hashes} WHERE sample_id IN ({ids})"
-        selects.append(f"SELECT sample_id FROM {hashes} WHERE sha256 IN ({same})")
-    if selects:
-        con.execute(f"INSERT INTO removed {' UNION '.join(selects)}")
-
-
-def _scores_with(con: duckdb.DuckDBPyConnection, views: set[str], name: str) -> str:
-    """Return the SQL of ids and a column of the scores, or "". It is faster than `scores`."""
-    selects = [
-        f"SELECT sample_id, {name} FROM {quote(view)}"
-        for view in sorted(views)
-        if view.startswith("scores_") and name in con.sql(f"FROM {quote(view)} LIMIT 0").columns
-    ]
-    return f"({' UNION ALL '.join(selects)})" if selects else ""
-
-
-def _column(con: duckdb.DuckDBPyConnection, sql: str, *lists: Iterable[str]) -> frozenset[str]:
-    rows = con.execute(sql, [sorted(values) for values in lists]).fetchall()
-    return frozenset(value for (value,) in rows if value is not None)
-
-
-def _describe(con: duckdb.DuckDBPyConnection, storage: Storage, views: set[str]) -> Removal:
+def _describe(
+    con: duckdb.DuckDBPyConnection, storage: Storage, views: set[str], content: Content
+) -> Removal:
     """Return everything that identifies the samples in the table ``removed``, and nothing else."""
+    blocked_ids = select_values(con, "FROM removed")
+    blocked_ids |= _first_occurrences(con, "samples SEMI JOIN removed USING (sample_id)")
+    add_samples(con, content.former_samples)
     chosen = "SELECT source, uri, key FROM samples SEMI JOIN removed USING (sample_id)"
     con.execute(f"CREATE TABLE chosen AS {chosen}")
 
@@ -219,44 +219,31 @@ def _describe(con: duckdb.DuckDBPyConnection, storage: Storage, views: set[str])
     folders = [record.table for record in indexed if record.metadata.get("kind") == "folder"]
     sources = ", ".join(literal(parse_table(table).name) for table in folders)
     single_files = f"FROM gone WHERE source IN ({sources or 'NULL'})"
-    samples = _column(con, "FROM removed")
-    if "videos" in views:  # whose clips are all removed
-        samples |= _column(con, "SELECT sample_id FROM videos SEMI JOIN gone USING (source, uri)")
-    hashes, renamed = _find_hashes(con, storage, views)
-    samples |= renamed
+    samples = blocked_ids | content.former_samples
+    hashes = content.hashes
+    if "videos" in views:  # A video is removed with its last clip.
+        videos = "videos SEMI JOIN gone USING (source, uri)"
+        video_ids = select_values(con, f"SELECT sample_id FROM {videos}")
+        video_ids |= _first_occurrences(con, videos)
+        samples |= video_ids
+        blocked_ids |= video_ids
+        hashes |= select_values(con, f"SELECT content_hash FROM {videos}")
+    keys = select_values(con, f"({only_removed('key')}) UNION SELECT uri {single_files}")
     return Removal(
         samples=samples,
         documents=find_documents(storage, samples),
-        files=_column(con, f"SELECT source || '/' || uri {single_files}"),
-        keys=_column(con, f"({only_removed('key')}) UNION SELECT uri {single_files}"),
-        hashes=hashes,
+        files=select_values(con, f"SELECT source || '/' || uri {single_files}"),
+        keys=_searchable(keys),
+        hashes=hashes - find_inputs_of_edits(con, views, hashes),
+        blocked=blocked_ids | hashes,
     )
 
 
-def _find_hashes(
-    con: duckdb.DuckDBPyConnection, storage: Storage, views: set[str]
-) -> tuple[frozenset[str], frozenset[str]]:
-    """Return the hashes that only removed samples have, and their samples in all versions.
+def _first_occurrences(con: duckdb.DuckDBPyConnection, rows: str) -> frozenset[str]:
+    """Return the ids that these rows get when they are indexed, before equal keys are numbered."""
+    keys = con.execute(f"SELECT source, key FROM {rows}").fetchall()
+    return frozenset(sample_id(source, key) for source, key in keys)
 
-    A file that was renamed is another sample in earlier versions.
-    """
-    if not (scores := _scores_with(con, views, "sha256")):
-        return frozenset(), frozenset()
-    hashes = _column(con, f"SELECT sha256 FROM {scores} SEMI JOIN removed USING (sample_id)")
-    files = own_parquet_files(storage, Tables.SCORES)
-    equal = read_matches(storage, files, {"sha256": Ids(hashes)}, ["sample_id", "sha256"])
-    others = "sample_id NOT IN (FROM removed)"
-    shared = f"SELECT sha256 FROM {scores} WHERE sample_id IN (SELECT unnest(?::VARCHAR[]))"
-    hashes -= _column(con, f"{shared} AND {others}", {row["sample_id"] for row in equal})
-    samples = frozenset(row["sample_id"] for row in equal if row["sha256"] in hashes)
-    if edits := _scores_with(con, views, "input_hashes"):
-        used = f"SELECT unnest(input_hashes) FROM {edits} WHERE {others}"
-        outputs = f"SELECT sha256 FROM {scores} SEMI JOIN removed USING (sample_id)"
-        if inputs := _column(con, f"{outputs} INTERSECT {used}"):
-            condition = f"list_contains(input_hashes, '{min(inputs)}')"
-            logger.warning(
-                f"note: {len(inputs):,} removed images stay as inputs of other edits. To "
-                f'remove these too, use --where "{condition}"'
-            )
-            hashes -= inputs
-    return hashes, samples
+
+def _searchable(keys: frozenset[str]) -> frozenset[str]:
+    return frozenset(key for key in keys if not _COMMON_KEY.fullmatch(key))

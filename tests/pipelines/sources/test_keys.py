@@ -2,17 +2,13 @@
 
 import base64
 import hashlib
-import io
 import json
 import random
 from collections import Counter
 from pathlib import Path
 
-import numpy as np
 import pyarrow as pa
-import pyarrow.parquet as pq
 import pytest
-from PIL import Image
 
 import nextscale
 from nextscale.infra.errors import ConfigError
@@ -21,7 +17,6 @@ from nextscale.pipelines.commands.cli import main
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.phases.curate.flow import index_sources
 from nextscale.pipelines.phases.fitted.marks import load_marks, save_marks
-from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.run import check, curate
 from nextscale.pipelines.sources import index
 from nextscale.pipelines.sources.formats import jsonl
@@ -29,9 +24,8 @@ from nextscale.pipelines.workspace.estimate.sample import sample_sources
 from nextscale.pipelines.workspace.init import create_recipe
 from tests.chat_server import chat_server, completion
 from tests.misbehaving_server import misbehaving_server
+from tests.pipelines.small_tables import LAYOUTS, PAIRS, make_recipe, png, save_png, write_table
 from tests.scenes import query
-
-PAIRS = {"kind": "pairs", "columns": {"images": ["before", "after"]}}
 
 
 @pytest.fixture(autouse=True)
@@ -39,39 +33,6 @@ def folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(index, "MIN_PART_ROWS", 0)  # Each new file forms a new part.
     Path("data").mkdir()
-
-
-def png(seed):
-    cells = np.random.default_rng(seed).integers(0, 256, (6, 6, 3), np.uint8)
-    file = io.BytesIO()
-    Image.fromarray(cells).resize((64, 64)).save(file, "PNG")
-    return file.getvalue()
-
-
-def save_png(seed):
-    Path(f"data/{seed}.png").write_bytes(png(seed))
-    return f"{seed}.png"
-
-
-def write_table(name, rows):
-    if name.endswith(".parquet"):
-        pq.write_table(pa.Table.from_pylist(rows), f"data/{name}")
-    else:
-        Path(f"data/{name}").write_text("".join(json.dumps(row) + "\n" for row in rows))
-
-
-def make_recipe(media, source, **sections):
-    operator = {"text": "minhash", "web": "web_images", "conversation": "web_images"}
-    tree = {
-        "media": media,
-        "dataset": "d",
-        "workspace": "workspace",
-        "sources": [{"name": "s", "path": "data", "part_files": 1} | source],
-        "scores": [{"name": "g", "operators": [operator.get(media, "clarity")]}],
-    }
-    if media not in ("text", "video"):
-        tree["documents"] = {"level": 64}
-    return build_recipe(tree | sections)
 
 
 def index_by_name(recipe):
@@ -97,37 +58,6 @@ def count_computed(recipe):
         if run["config"].get("operators"):
             counts[run["table"].partition("/")[0]] += run["rows_computed"]
     return +counts
-
-
-def chat(number):
-    return [
-        {"role": "user", "content": "<image>What?"},
-        {"role": "assistant", "content": f"{number}"},
-    ]
-
-
-LAYOUTS = {  # Each has the modality, the suffix of its tables, and the media of a row.
-    "image bytes": ("image", "parquet", lambda n: {"image": png(n), "caption": f"Pattern {n}."}),
-    "image paths": ("image", "parquet", lambda n: {"image": save_png(n), "caption": "A pattern."}),
-    "text lines": ("text", "jsonl", lambda n: {"text": f"This is text number {n}."}),
-    "text rows": ("text", "parquet", lambda n: {"text": f"This is text number {n}."}),
-    "web": ("web", "jsonl", lambda n: {"texts": ["A page.", None], "images": [None, save_png(n)]}),
-    "conversation": (
-        "conversation",
-        "jsonl",
-        lambda n: {"messages": chat(n), "images": [save_png(n)]},
-    ),
-    "pair bytes": (
-        "pair",
-        "parquet",
-        lambda n: {"before": png(9), "after": png(n), "instruction": "Mix."},
-    ),
-    "pair paths": (
-        "pair",
-        "jsonl",
-        lambda n: {"before": save_png(9), "after": save_png(n), "instruction": "Mix."},
-    ),
-}
 
 
 @pytest.mark.parametrize("layout", LAYOUTS)

@@ -136,7 +136,9 @@ def test_repeated_rows_share_a_document_and_are_forgotten_together():
     assert choices == dict.fromkeys(CAPTIONS, 0.333)
 
     other = next(f"train.parquet#{row}" for row in range(3) if not key.endswith(str(row)))
-    assert main(["forget", "cats.yaml", "--where", f"table_row = '{other}'", "--verify"]) == 0
+    assert (
+        main(["forget", "cats.yaml", "--where", f"table_row = '{other}'", "--yes", "--verify"]) == 0
+    )
     for path in Path("workspace").rglob("*.parquet"):
         assert "tabby" not in str(pq.read_table(path).to_pylist()), path
     assert curate() == {"train.parquet#4": {captions[4]: 1}}

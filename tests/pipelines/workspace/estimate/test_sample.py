@@ -101,4 +101,6 @@ def test_samples_that_were_removed_on_request_are_left_out(tmp_path: Path) -> No
     source, workspace = write_tars(tmp_path / "tars", [5] * 3), Storage(str(tmp_path / "workspace"))
     removed, *others = sample_sources([source], 100, 0, workspace).ids
     forgotten.add(workspace, [removed])
-    assert sorted(sample_sources([source], 100, 0, workspace).ids) == sorted(others)
+    rows = sample_sources([source], 100, 0, workspace).tables[source.name].to_pylist()
+    assert sorted(row["sample_id"] for row in rows if not row["error"]) == sorted(others)
+    assert removed not in str(rows)

@@ -35,6 +35,7 @@ from nextscale.pipelines.workspace.verify.verify import find_errors, load_phase
 from tests.pipelines.conftest import stored_mixture
 
 ANNA = "key LIKE 'anna/%'"
+FORGET = ["forget", "--keep-copies"]  # Ben's near-duplicate stays.
 
 
 def errors_in(storage, packs):
@@ -44,7 +45,7 @@ def errors_in(storage, packs):
 
 @pytest.fixture
 def images(photos, tmp_path):
-    """Images with captions. Two of them are Anna's, and Ben has uploaded a copy of one."""
+    """Images with captions. Two of them are Anna's, and Ben has a near-duplicate of one."""
     root = tmp_path / "images"
     for number, path in enumerate(sorted(photos.glob("*.[jp][pn]g"))[:5]):
         owner = root / ("anna" if number in (1, 3) else "ben")
@@ -52,7 +53,7 @@ def images(photos, tmp_path):
         shutil.copy(path, owner)
         (owner / f"{path.stem}.txt").write_text(f"The caption of image number {number}.")
     copied = min((root / "anna").glob("*.[jp][pn]g"))
-    shutil.copy(copied, root / "ben" / f"copy{copied.suffix}")
+    (root / "ben" / f"copy{copied.suffix}").write_bytes(copied.read_bytes() + b"\0")
     return root
 
 
@@ -120,11 +121,11 @@ def test_forget(recipe_file, update, images, capsys):
     mixture |= {"packing": packing, "num_tokens": 3000}
     stored_mixture(build(Mixture, mixture)).materialize(storage)
 
-    assert main(["forget", recipe_file, "--where", ANNA, "--dry-run"]) == 0
+    assert main([*FORGET, recipe_file, "--where", ANNA, "--dry-run"]) == 0
     assert "scores/a/heuristics            2 rows" in capsys.readouterr().out
     assert rows(storage, "SELECT count(*) FROM samples") == [(before["samples"],)]
 
-    assert main(["forget", recipe_file, "--where", ANNA, "--verify"]) == 0
+    assert main([*FORGET, recipe_file, "--where", ANNA, "--verify"]) == 0
     assert "removed: no file of the workspace" in capsys.readouterr().out
     assert list(find_remains(storage, removal)) == []
     assert not storage.exists("report.html")
@@ -143,8 +144,8 @@ def test_forget(recipe_file, update, images, capsys):
     for name in ("photos-256", "mix"):
         assert errors_in(storage, name) == []
 
-    # The source still contains them, and nothing is computed again.
-    assert update() == 0
+    # The source still contains them, so their tombstones are indexed and pass the scores.
+    assert update() == 2 + 2
     assert errors_in(storage, "photos-256") == []
     (images / "ben" / "new.txt").write_text("A new image.")
     Image.fromarray(np.random.default_rng(0).integers(0, 255, (300, 300, 3), np.uint8)).save(
@@ -184,7 +185,7 @@ def test_a_project_as_the_workspace(recipe_file, update, images, tmp_path, capsy
     derived = [f"tokens/photos-256/1.parquet.tmp-{0:032x}", "indexes/photos/_index.json"]
     for name in derived:
         storage.write(name, b"{}")
-    before, command = files_in(tmp_path), ["forget", recipe_file, "--ids", storage.path("ids.txt")]
+    before, command = files_in(tmp_path), [*FORGET, recipe_file, "--ids", storage.path("ids.txt")]
 
     assert main([*command, "--dry-run"]) == 0
     listed = [line.split()[0] for line in capsys.readouterr().out.splitlines()[1:]]
@@ -229,15 +230,15 @@ def test_copies_leases_and_cut_offs(recipe_file, update, capsys):
     recipe = load_recipe(recipe_file)
     storage = recipe.storage
     with leases.use_workspace(storage):  # a run between two of its tables
-        assert main(["forget", recipe_file, "--where", ANNA]) == 2
+        assert main([*FORGET, recipe_file, "--where", ANNA]) == 2
     assert "workspace is being updated by" in capsys.readouterr().err
     assert load_pending(storage) is None
     with leases.hold(storage, leases.REMOVAL, "", pytest.fail):
-        assert main(["forget", recipe_file, "--where", ANNA, "--dry-run"]) == 0
+        assert main([*FORGET, recipe_file, "--where", ANNA, "--dry-run"]) == 0
     alone = select_samples(storage, ANNA, [], False)
-    assert len(alone.hashes) == 1  # Ben's copy has the hash of the other one
+    assert len(alone.hashes) == 2
     assert len(select_samples(storage, ANNA, [], True).samples) == 3
-    assert main(["forget", recipe_file, "--where", ANNA, "--verify"]) == 0
+    assert main([*FORGET, recipe_file, "--where", ANNA, "--verify"]) == 0
 
 
 @pytest.mark.integration
@@ -247,19 +248,19 @@ def test_a_request_after_an_unfinished_one(recipe_file, update, images, capsys):
     [(anna,), *_] = rows(storage, f"SELECT key FROM samples WHERE {ANNA}")
     storage.write("notes.csv", f"key\n{anna}\n".encode())
     for options in (["--verify"], []):  # a request that has failed the search must pass it
-        assert main(["forget", recipe_file, "--where", ANNA, *options]) == 1
+        assert main([*FORGET, recipe_file, "--where", ANNA, *options]) == 1
         output = capsys.readouterr().out
         assert "notes.csv" in output
         assert "removed:" not in output
-    assert main(["forget", recipe_file, "--where", "key LIKE 'ben/copy%'"]) == 1
+    assert main([*FORGET, recipe_file, "--where", "key LIKE 'ben/copy%'"]) == 1
     assert rows(storage, "SELECT count(*) FROM samples") == [(3,)]
     storage.remove("notes.csv")
-    assert main(["forget", recipe_file, "--where", "key = 'nobody'"]) == 2
+    assert main([*FORGET, recipe_file, "--where", "key = 'nobody'"]) == 2
     assert load_pending(storage) is None  # the earlier requests are finished
     [(ben,), *_] = rows(storage, "SELECT key FROM samples")
     (images / "ids.txt").write_text(f"{anna}\n{ben}\n")
     for _ in range(2):
-        assert main(["forget", recipe_file, "--ids", str(images / "ids.txt"), "--verify"]) == 0
+        assert main([*FORGET, recipe_file, "--ids", str(images / "ids.txt"), "--verify"]) == 0
         assert rows(storage, "SELECT count(*) FROM samples") == [(2,)]
 
 
@@ -273,7 +274,7 @@ def test_samples_whose_files_were_deleted_before(recipe_file, update, images):
     removal = select_samples(storage, ANNA, [], False)
     max((images / "anna").glob("*.[jp][pn]g")).unlink()
     update()
-    assert main(["forget", recipe_file, "--where", ANNA, "--verify"]) == 0
+    assert main([*FORGET, recipe_file, "--where", ANNA, "--verify"]) == 0
     assert list(find_remains(storage, replace(removal, hashes=frozenset()))) == []
     assert len(documents_in(open_packs(storage.path("packs/photos-256")))) == 3  # of Ben
 
@@ -290,7 +291,7 @@ def test_packed_samples_that_no_table_knows(recipe_file, update, images, option,
     assert main(["workspace", "gc", "-w", recipe_file, "--days", "0"]) == 0
     (path.parent / "ids.txt").write_text(f"anna/{deleted.name}")
     value = ANNA if option == "--where" else str(path.parent / "ids.txt")
-    assert main(["forget", recipe_file, option, value, "--verify"]) == 0
+    assert main([*FORGET, recipe_file, option, value, "--verify"]) == 0
     assert ("cannot test 1 packed samples" in capsys.readouterr().err) == (option == "--where")
     packs = open_packs(load_recipe(recipe_file).storage.path("packs/photos-256"))
     assert len(documents_in(packs)) == 4
@@ -302,9 +303,10 @@ def test_a_conversation_that_a_rule_has_rejected_since(update, photos, tmp_path)
     folder.mkdir()
     for name in ("coffee.png", "chelsea.png"):
         shutil.copy(photos / name, folder)
-    turns = [("secret one", "x", 1), ("secret two", "x", 2), ("other", "y", 1)]
+    turns = [("secret one", "x", 1), ("secret two", "x", 2), ("other", "y", 3)]
     Image.open(folder / "coffee.png").rotate(180).save(folder / "turned.png")
     files = {1: ("coffee.png", "chelsea.png"), 2: ("chelsea.png", "turned.png")}
+    files[3] = ("turned.png", "coffee.png")
     lines = [
         {"a": files[turn][0], "b": files[turn][1], "instruction": text, "g": group, "t": turn}
         for text, group, turn in turns
@@ -338,7 +340,7 @@ def test_runs_wait_for_an_unfinished_removal(recipe_file, update, capsys):
     assert "is not finished" in capsys.readouterr().out
     assert main(["pack", recipe_file]) == 2
     assert "nextscale forget" in capsys.readouterr().err
-    assert main(["forget", recipe_file, "--verify"]) == 0
+    assert main([*FORGET, recipe_file, "--verify"]) == 0
     forgotten.require_finished(storage)
 
 
@@ -367,7 +369,9 @@ pack: {{packing: {{tokens_per_pack: 64}}}}
     for where in ("uri = '00001.jsonl'", f"sample_id IN ({', '.join(repr(i) for (i,) in ids)})"):
         assert main(["forget", str(path), "--where", where, "--verify"]) == 0
     assert 0 in open_packs(storage.path("packs/texts-256")).index["num_documents"].to_pylist()
-    assert update(path) == 0
+    num_computed = update(path)
+    [(num_forgotten,)] = rows(storage, "SELECT count(*) FROM results WHERE reason = 'forgotten'")
+    assert num_computed == 23 + num_forgotten  # Both files are indexed, and no text is scored.
     assert errors_in(storage, "texts-256") == []
 
 
@@ -387,8 +391,10 @@ clips: {{shots: {{}}}}
     [before] = index_clips(recipe, materialize, None)
     assert main(["forget", str(path), "--where", "uri = 'china_pan.mp4'", "--verify"]) == 0
     [after] = index_clips(recipe, materialize, None)
-    assert 0 < after.num_rows < before.num_rows
-    assert rows(recipe.storage, "SELECT DISTINCT uri FROM samples") == [("rocket_short.mp4",)]
+    assert after.num_rows == before.num_rows
+    [(tombstone,), other] = rows(recipe.storage, "SELECT uri FROM samples ORDER BY uri")
+    assert tombstone.startswith(forgotten.TOMBSTONE)
+    assert other == ("rocket_short.mp4",)
 
 
 @pytest.mark.parametrize(
@@ -423,7 +429,7 @@ def test_earlier_versions_without_the_samples_are_kept(recipe_file, update, imag
     storage = load_recipe(recipe_file).storage
     versions = storage.names("samples/a/_versions")
     assert versions
-    assert main(["forget", recipe_file, "--where", ANNA, "--verify"]) == 0
+    assert main([*FORGET, recipe_file, "--where", ANNA, "--verify"]) == 0
     assert storage.names("samples/a/_versions") == versions
 
 
@@ -471,7 +477,7 @@ def test_an_interrupted_removal(recipe_file, update, monkeypatch):
 
 @pytest.mark.integration
 def test_wrong_arguments(recipe_file, update, capsys, tmp_path):
-    assert main(["forget", recipe_file, "--where", ANNA]) == 2
+    assert main([*FORGET, recipe_file, "--where", ANNA]) == 2
     assert "does not contain any samples" in capsys.readouterr().err
     update()
     (tmp_path / "ids.txt").write_text("ben/copy.png\nnobody.jpg\n")
@@ -482,6 +488,6 @@ def test_wrong_arguments(recipe_file, update, capsys, tmp_path):
         (["--ids", str(tmp_path / "none")], "No such file"),
         (["--ids", str(tmp_path / "ids.txt")], "`"),
     ):
-        assert main(["forget", recipe_file, *arguments]) == 2
+        assert main([*FORGET, recipe_file, *arguments]) == 2
         assert message in capsys.readouterr().err
     assert not forgotten.exist(load_recipe(recipe_file).storage)

@@ -313,7 +313,10 @@ def test_only_the_files_of_a_sample_are_read_and_written(monkeypatch):
     others += [path for path in data(before) - changed if path.startswith("tokens/")]
     large = [path for path in others if before[path][0] > 150_000]
     assert large
-    assert all(read[root + path] < (64 << 10) + 300 * 32 for path in others)
+    for path in others:
+        # Samples are also searched for copies, by their `content_hash`.
+        num_searches = 2 if path.startswith("samples/") else 1
+        assert read[root + path] < num_searches * ((64 << 10) + 300 * 32)
 
 
 @pytest.mark.integration

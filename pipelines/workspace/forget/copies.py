@@ -1,0 +1,130 @@
+"""Extend a takedown to the samples with the same content, and find those that are only similar.
+
+The functions read the catalog's views, and the table ``removed`` with the ids of the request.
+"""
+
+import logging
+from collections.abc import Iterable
+from typing import NamedTuple
+
+import duckdb
+
+from nextscale.infra.sql.queries import quote
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.names import Tables
+from nextscale.infra.tables.own_files import own_parquet_files, parquet_files
+from nextscale.pipelines.engine.id_search import Ids, read_matches
+
+logger = logging.getLogger(__name__)
+
+IN_LIST = "IN (SELECT unnest(?::VARCHAR[]))"
+"""SQL that compares a column with one of the lists of `select_values`."""
+
+
+class Content(NamedTuple):
+    """The content of the removed samples."""
+
+    hashes: frozenset[str]  # These are their values of `sha256` and `content_hash`.
+    # These ids had the content in earlier versions, before their files were renamed or replaced.
+    # Their rows must be removed, but the ids may return with other content.
+    former_samples: frozenset[str]
+
+
+def select_values(
+    con: duckdb.DuckDBPyConnection, sql: str, *lists: Iterable[str]
+) -> frozenset[str]:
+    """Return the values of a query with one column, whose parameters are lists of texts."""
+    rows = con.execute(sql, [sorted(values) for values in lists]).fetchall()
+    return frozenset(value for (value,) in rows if value is not None)
+
+
+def add_samples(con: duckdb.DuckDBPyConnection, ids: Iterable[str]) -> None:
+    """Add ids to the table ``removed``."""
+    con.execute("INSERT INTO removed SELECT unnest(?::VARCHAR[])", [sorted(ids)])
+
+
+def add_identical_samples(
+    con: duckdb.DuckDBPyConnection, storage: Storage, views: set[str]
+) -> Content:
+    """Add all samples that have the content or the key of a removed one, and return the content."""
+    hashes = _hashes_of_removed(con, storage, views)
+    files = [
+        *own_parquet_files(storage, Tables.SAMPLES),
+        *own_parquet_files(storage, Tables.SCORES),
+    ]
+    wanted = {"content_hash": Ids(hashes), "sha256": Ids(hashes)}
+    matches = {row["sample_id"] for row in read_matches(storage, files, wanted, ["sample_id"])}
+
+    others = matches - select_values(con, "FROM removed")
+    if others:
+        stored = f"""
+            SELECT sample_id, content_hash AS hash FROM current_samples
+            UNION ALL FROM {_scores_with(con, views, "sha256")}
+        """
+        # A sample has no hash at present if it has failed, or if a gate excludes it.
+        unchanged = f"""
+            SELECT sample_id FROM ({stored}) WHERE sample_id {IN_LIST}
+            GROUP BY sample_id HAVING count(hash) = 0 OR bool_or(hash {IN_LIST})
+        """
+        add_samples(con, select_values(con, unchanged, others, hashes))
+    # Later runs recognise a sample by its key, before they tell its occurrences apart.
+    con.execute("""
+        INSERT INTO removed SELECT sample_id FROM samples
+        SEMI JOIN (FROM samples SEMI JOIN removed USING (sample_id)) USING (source, key)
+    """)
+    return Content(hashes, frozenset(others - select_values(con, "FROM removed")))
+
+
+def find_near_duplicates(con: duckdb.DuckDBPyConnection, views: set[str]) -> frozenset[str]:
+    """Return the ids of other samples that deduplication has grouped with the removed ones."""
+    ids: set[str] = set()
+    for view in views:
+        if view.startswith("duplicates_"):
+            groups = f'SELECT "group" FROM {quote(view)} SEMI JOIN removed USING (sample_id)'
+            members = f'SELECT sample_id FROM {quote(view)} WHERE "group" IN ({groups})'
+            ids |= select_values(con, f"{members} EXCEPT FROM removed")
+    return frozenset(ids)
+
+
+def find_inputs_of_edits(
+    con: duckdb.DuckDBPyConnection, views: set[str], hashes: frozenset[str]
+) -> frozenset[str]:
+    """Return the hashes that the remaining edits have as inputs, and log how to remove these."""
+    edits = _scores_with(con, views, "input_hashes")
+    inputs = f"SELECT unnest(input_hashes) AS hash FROM {edits} ANTI JOIN removed USING (sample_id)"
+    used = select_values(con, f"FROM ({inputs}) WHERE hash::VARCHAR {IN_LIST}", hashes)
+    if used:
+        condition = f"list_contains(input_hashes, '{min(used)}')"
+        logger.warning(
+            f"note: {len(used):,} removed images stay as inputs of other edits. To "
+            f'remove these too, use --where "{condition}"'
+        )
+    return used
+
+
+def _hashes_of_removed(
+    con: duckdb.DuckDBPyConnection, storage: Storage, views: set[str]
+) -> frozenset[str]:
+    """Return the hashes of the removed samples: the present ones, or else the earlier ones."""
+    of_removed = "SEMI JOIN removed USING (sample_id)"
+    hashes = select_values(con, f"SELECT content_hash FROM samples {of_removed}")
+    scores = _scores_with(con, views, "sha256")
+    scored = con.execute(f"FROM {scores} {of_removed} WHERE sha256 IS NOT NULL").fetchall()
+    hashes |= {sha256 for _, sha256 in scored}
+    unscored = select_values(con, "FROM removed") - {id_ for id_, _ in scored}
+    if unscored:
+        files = parquet_files(storage, Tables.SCORES, "sha256")
+        rows = read_matches(storage, files, {"sample_id": Ids(unscored)}, ["sha256"])
+        hashes |= {row["sha256"] for row in rows if row["sha256"]}
+    return hashes
+
+
+def _scores_with(con: duckdb.DuckDBPyConnection, views: set[str], name: str) -> str:
+    """Return the SQL for ids and one column of the scores. It is faster than the view `scores`."""
+    selects = [
+        f"SELECT sample_id, {name} FROM {quote(view)}"
+        for view in sorted(views)
+        if view.startswith("scores_") and name in con.sql(f"FROM {quote(view)} LIMIT 0").columns
+    ]
+    no_rows = f"SELECT '' AS sample_id, NULL AS {name} WHERE false"
+    return f"({' UNION ALL '.join(selects) or no_rows})"

@@ -1,0 +1,161 @@
+"""`forget` removes content wherever it appears, and nothing else without a decision."""
+
+import json
+from pathlib import Path
+
+import pytest
+from PIL import Image
+
+from nextscale.infra.errors import ConfigError, ConfirmationError
+from nextscale.infra.sql import catalog
+from nextscale.infra.tables import forgotten
+from nextscale.pipelines.engine.table import materialize
+from nextscale.pipelines.phases.curate.clips import index_clips
+from nextscale.pipelines.phases.curate.flow import score
+from nextscale.pipelines.phases.summary.funnel import funnel
+from nextscale.pipelines.reports.contact_sheets import Choice, previews
+from nextscale.pipelines.run import curate
+from nextscale.pipelines.workspace.forget.forget import Request, forget_samples
+from nextscale.pipelines.workspace.forget.proof import find_remains
+from nextscale.pipelines.workspace.forget.removal import select_samples
+from tests.misbehaving_server import misbehaving_server
+from tests.pipelines.small_tables import LAYOUTS, PAIRS, make_recipe, png, write_table
+from tests.scenes import query
+
+ANNA = "(metadata ->> 'user') = 'anna'"
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("data").mkdir()
+
+
+def upload(user, seed):
+    Path(f"data/{user}.png").write_bytes(png(seed))
+    Path(f"data/{user}.json").write_text(json.dumps({"user": user, "caption": "A pattern."}))
+
+
+def outcome(recipe):
+    """Curate, and return the users with a selected sample and the funnel's forgotten rows."""
+    curate(recipe)
+    kept = "FROM samples JOIN decisions USING (sample_id) WHERE status = 'kept'"
+    users = query(recipe, f"SELECT metadata ->> 'user' {kept} ORDER BY 1")
+    steps = dict(funnel(recipe.storage, recipe.dataset))
+    return [user for (user,) in users], steps.get("rejected forgotten", 0)
+
+
+@pytest.mark.parametrize("layout", ["text lines", "text rows", "image bytes", "pair paths"])
+def test_a_row_stays_out_wherever_it_moves(layout):
+    media, suffix, content = LAYOUTS[layout]
+    recipe = make_recipe(media, PAIRS if media == "pair" else {"kind": suffix})
+    ben, anna, cem = (content(n) | {"user": u} for n, u in enumerate(["ben", "anna", "cem"]))
+    write_table(f"a.{suffix}", [ben, anna, cem])
+    curate(recipe)
+    removal = select_samples(recipe.storage, ANNA, [], with_copies=False)
+    assert forget_samples(recipe, Request(ANNA, verify=True))
+    assert outcome(recipe) == (["ben", "cem"], 1)
+
+    write_table(f"a.{suffix}", [anna, cem])  # Cem's row now has the position of Anna's.
+    write_table(f"b.{suffix}", [anna | {"user": "dora"}])
+    assert outcome(recipe) == (["cem"], 2)
+    assert find_remains(recipe.storage, removal) == []
+
+
+def test_identical_files_need_a_confirmation_and_stay_out_under_any_name():
+    recipe = make_recipe("image", {"kind": "folder"})
+    for user, seed in {"anna": 0, "ben": 0, "cem": 1}.items():
+        upload(user, seed)
+    curate(recipe)
+    with pytest.raises(ConfirmationError, match=r"\(s/ben\.png\)"):
+        forget_samples(recipe, Request(ANNA))
+    assert not forgotten.exist(recipe.storage)
+    assert forget_samples(recipe, Request(ANNA, yes=True, verify=True))
+
+    upload("dora", 0)
+    assert outcome(recipe) == (["cem"], 3)
+    [(id_, sha256)] = query(recipe, "SELECT sample_id, sha256 FROM results WHERE key = 'dora.png'")
+    with catalog.connect(recipe.storage) as con:
+        [preview] = previews(con, recipe.sources, recipe.dataset, [Choice(id_)])
+    assert (sha256, preview.uri) == (None, None)
+
+
+@pytest.mark.parametrize(("choice", "kept"), [("keep_copies", ["ben"]), ("with_copies", [])])
+def test_near_duplicates_need_a_choice(choice, kept):
+    scores = [{"name": "g", "operators": ["perceptual_hash"]}]
+    recipe = make_recipe("image", {"kind": "folder"}, scores=scores, duplicates={})
+    for user, seed in {"anna": 0, "ben": 0, "cem": 1}.items():
+        upload(user, seed)
+    with Image.open("data/anna.png") as image:
+        image.resize((80, 80)).save("data/ben.png")
+    curate(recipe)
+    with pytest.raises(ConfigError, match=r"near-duplicates \(s/ben\.png\): add --with-copies"):
+        forget_samples(recipe, Request(ANNA, yes=True))
+    assert forget_samples(recipe, Request(ANNA, **{choice: True}))
+    assert outcome(recipe)[0] == [*kept, "cem"]
+
+
+def test_a_file_that_once_had_the_content_returns_with_its_new_content():
+    recipe = make_recipe("image", {"kind": "folder"})
+    upload("ben", 0)
+    curate(recipe)
+    upload("anna", 0)
+    upload("ben", 1)
+    curate(recipe)
+    with pytest.raises(ConfirmationError, match=r"\(s/ben\.png\)"):
+        forget_samples(recipe, Request(ANNA))
+    assert forget_samples(recipe, Request(ANNA, yes=True, verify=True))
+    assert outcome(recipe) == (["ben"], 1)
+
+
+def test_short_keys_in_two_sources():
+    sources = [
+        {"name": n, "kind": "jsonl", "path": f"data/{n}.jsonl", "key_column": "id"} for n in "ab"
+    ]
+    recipe = make_recipe("text", {}, sources=sources)
+    anna = {"id": 1, "text": "Anna's letter.", "user": "anna"}
+    write_table("a.jsonl", [anna])
+    write_table("b.jsonl", [{"id": n, "text": f"Letter {n}.", "user": "ben"} for n in (1, 2)])
+    curate(recipe)
+    Path("ids.txt").write_text("1\n")
+    with pytest.raises(ConfirmationError, match=r"one key \(a/a\.jsonl#0, b/b\.jsonl#0\)"):
+        forget_samples(recipe, Request(ids="ids.txt"))
+    assert forget_samples(recipe, Request(ids="ids.txt", yes=True, verify=True))
+    respaced = anna | {"id": 4, "text": "Anna's  letter."}
+    write_table("a.jsonl", [anna | {"text": "Edited."}, anna | {"id": 3}, respaced])
+    assert outcome(recipe) == (["ben"], 4)
+
+
+def test_a_new_url_of_the_image_is_not_stored():
+    with misbehaving_server({"/anna": png(0), "/ben": png(1), "/cem": png(0)}) as server:
+        rows = [
+            {"url": f"{server.url}/{u}", "caption": "A.", "user": u} for u in ("anna", "ben", "cem")
+        ]
+        downloads = {"operator": {"allow_private": True, "robots": False}}
+        recipe = make_recipe("image", {"kind": "parquet"}, downloads=downloads)
+        write_table("a.parquet", rows[:2])
+        curate(recipe)
+        assert forget_samples(recipe, Request(ANNA, verify=True))
+        write_table("a.parquet", rows)
+        assert outcome(recipe) == (["ben"], 2)
+    assert server.requests == {"/anna": 1, "/ben": 1, "/cem": 1}
+    assert not any(png(0) in path.read_bytes() for path in Path("workspace/media").iterdir())
+
+
+@pytest.mark.parametrize(("kind", "clips"), [("folder", {"shots": {}}), ("jsonl", {})])
+def test_a_renamed_video_stays_out(kind, clips, demo_clips):
+    recipe = make_recipe("video", {"kind": kind}, clips=clips)
+
+    def errors_as(name):
+        for earlier in Path("data").iterdir():
+            earlier.unlink()
+        Path(f"data/{name}").write_bytes(demo_clips["china_pan.mp4"].data)
+        write_table("a.jsonl", [{"video": name}])
+        [samples] = index_clips(recipe, materialize, None)
+        score(recipe, recipe.sources[0], samples)
+        return query(recipe, "SELECT error.type FROM scores_g")
+
+    assert errors_as("a.mp4") == [(None,)]
+    Path("ids.txt").write_text("a.mp4\n")
+    assert forget_samples(recipe, Request(ids="ids.txt", verify=True))
+    assert errors_as("b.mp4") == [("forgotten",)]
