@@ -25,7 +25,7 @@ def restore_highlights(image: Image.Image, data: bytes) -> None:
     if image.mode in ("RGB", "RGBA"):
         samples = cv2.imdecode(np.frombuffer(data, np.uint8), cv2.IMREAD_UNCHANGED)
     if samples is not None and samples.shape == (image.height, image.width, num_channels):
-        pixels = (samples >> (bits - 8)).clip(max=255).astype(np.uint8)
+        pixels = (np.asarray(samples, np.uint16) >> (bits - 8)).clip(max=255).astype(np.uint8)
         image.frombytes(pixels.tobytes(), "raw", image.mode.replace("RGB", "BGR"))
     elif not np.asarray(image).all():
         raise DecodeError(
