@@ -23,6 +23,7 @@ from nextscale.infra.user_errors import explain_errors
 from nextscale.pipelines.decisions.decide import Decide, Decision
 from nextscale.pipelines.decisions.rules import Rule, check_rule
 from nextscale.pipelines.engine.table import load_existing, load_input, load_stored, materialize
+from nextscale.pipelines.phases.calibrate_tokenizer import calibrate_tokenizer, needs_calibration
 from nextscale.pipelines.phases.curate.expensive_results import protect_results
 from nextscale.pipelines.phases.curate.flow import check_scores, score_and_decide
 from nextscale.pipelines.phases.pack.mixture import (
@@ -82,6 +83,7 @@ def mix(
         with open_session([*datasets, *later], ray_address, num_cpus):
             for recipe in later:
                 run(recipe, "curate", yes=True)
+            _calibrate_on_all(datasets)
             for recipe in datasets:
                 run(recipe, "tokenize", yes=True)
                 if not count_kept(recipe):
@@ -96,6 +98,19 @@ def mix(
                 catalog.write_catalog(storage)
     note_demonstration_codes(datasets)
     return result
+
+
+def _calibrate_on_all(datasets: Sequence[Recipe]) -> None:
+    """Calibrate the shared tokenizer on the images of all datasets, if it needs a calibration."""
+    recipes = [recipe for recipe in datasets if recipe.level and needs_calibration(recipe)]
+    if not recipes:
+        return
+    for recipe in recipes:
+        run(recipe, "curate", yes=True)
+    storage = recipes[0].storage
+    with leases.use_workspace(storage):
+        documents = [load_existing(storage, Tables.DOCUMENTS.of(r.dataset)) for r in recipes]
+        calibrate_tokenizer(recipes[0], *documents)
 
 
 def check_mixture(

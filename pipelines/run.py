@@ -27,7 +27,7 @@ from nextscale.pipelines.engine.pool import SPENT
 from nextscale.pipelines.engine.session import WAIT_S, count_workers, lazy_session
 from nextscale.pipelines.engine.status import Comparison, compare_tables
 from nextscale.pipelines.engine.table import Run, Table, materialize
-from nextscale.pipelines.phases.calibrate_tokenizer import calibrate_tokenizer
+from nextscale.pipelines.phases.calibrate_tokenizer import calibrate_tokenizer, check_calibration
 from nextscale.pipelines.phases.curate.blocked import require_no_copies
 from nextscale.pipelines.phases.curate.endpoints import (
     check_endpoints,
@@ -157,6 +157,7 @@ def _update_tables(
     # If no document is left, those in existing packs are outdated.
     has_packs = load_record(recipe.storage, Tables.PACKS.of(recipe.tokens_name)) is not None
     if "tokenize" in steps and (has_packs or documents.num_failed < documents.num_rows):
+        check_calibration(recipe, documents)
         calibrate_tokenizer(recipe, documents)
         tokens = [update(recipe.storage, phase) for phase in token_phases(recipe, documents)]
         if "pack" in steps:

@@ -2,7 +2,7 @@
 
 import hashlib
 import os
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import numpy as np
 from numpy.typing import NDArray
@@ -14,6 +14,7 @@ from nextscale.infra.store.storage import Storage, client_errors
 
 Floats = NDArray[np.float32]
 _VECTORS = "vectors."  # followed by the number of scales
+_RESIDUALS = "residuals."  # The level follows.
 
 
 @dataclass(frozen=True, eq=False)
@@ -27,6 +28,9 @@ class Calibration:
     # For a level with K scales: [K, bits, D]. A bit 1 adds its vector, and a bit 0 subtracts it.
     # The longest vector of a scale comes first.
     vectors: dict[int, Floats]
+    # The mean squared error that the codes leave in the latents of its hardest images, by level.
+    # The bundled files lack it, because they are fitted to varied images.
+    residuals: dict[int, float] = field(default_factory=dict)
 
     @property
     def num_bits(self) -> int:
@@ -46,6 +50,8 @@ class Calibration:
     def to_bytes(self, metadata: dict[str, str] | None = None) -> bytes:
         """Return a safetensors file. Equal calibrations give equal bytes."""
         arrays = {f"{_VECTORS}{key}": vectors for key, vectors in self.vectors.items()}
+        for level, residual in self.residuals.items():
+            arrays[f"{_RESIDUALS}{level}"] = np.array([residual], np.float32)
         # Not metadata, because safetensors writes several entries in a random order.
         texts = {"model": self.model, "weights_hash": self.weights_hash}
         encoded = {name: np.frombuffer(text.encode(), np.uint8) for name, text in texts.items()}
@@ -58,7 +64,12 @@ def parse_calibration(data: bytes) -> Calibration:
     model, weights_hash = (arrays[name].tobytes().decode() for name in ("model", "weights_hash"))
     names = [name for name in arrays if name.startswith(_VECTORS)]
     vectors = {int(name.removeprefix(_VECTORS)): arrays[name] for name in names}
-    return Calibration(model, weights_hash, arrays["mean"], arrays["deviation"], vectors)
+    residuals = {
+        int(name.removeprefix(_RESIDUALS)): float(array[0])
+        for name, array in arrays.items()
+        if name.startswith(_RESIDUALS)
+    }
+    return Calibration(model, weights_hash, arrays["mean"], arrays["deviation"], vectors, residuals)
 
 
 def read_calibration(path: str | os.PathLike[str]) -> Calibration:

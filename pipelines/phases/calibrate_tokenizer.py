@@ -1,26 +1,41 @@
-"""Compute the calibration of the tokenizer `latent` from a sample of the documents, once."""
+"""Compute the calibration of the tokenizer `latent` once, and check that later data fits it."""
 
 import logging
 import os
+from itertools import chain, zip_longest
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import decode
+from nextscale.infra.networks.calibration import read_calibration
 from nextscale.infra.networks.devices import choose_device
 from nextscale.infra.schema import uniform_sql
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import literal, scan
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
+from nextscale.pipelines.engine.table import stored
+from nextscale.pipelines.phases.tokenize import token_phases
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.tokenize_offline.tokenizers.latent import Latent
 
 logger = logging.getLogger(__name__)
 
-NUM_IMAGES, MIN_IMAGES = 48, 16
+NUM_IMAGES = 48
+MIN_IMAGES = 16
+# With sd-vae-ft-mse, photographs had up to 1.3 after a calibration on other photographs, and at
+# least 2.6 after one on texts or drawings.
+MAX_RESIDUAL_RATIO = 2.0
 
 
-def calibrate_tokenizer(recipe: Recipe, documents: TableRecord) -> None:
+def needs_calibration(recipe: Recipe) -> bool:
+    """Return whether `calibrate_tokenizer` must run before the recipe's tokenizer can be used."""
+    return isinstance(recipe.tokenizer, Latent) and recipe.tokenizer.needs_calibration
+
+
+def calibrate_tokenizer(recipe: Recipe, *documents: TableRecord) -> None:
     """Write the calibration of the recipe's tokenizer if it needs one. Call this before its use.
+
+    Each table of ``documents`` contributes equally many images, as far as it has them.
 
     The file is never replaced, so codes keep their meaning if the dataset changes. It contains only
     means and variances. Raises ConfigError if there are too few images.
@@ -30,11 +45,14 @@ def calibrate_tokenizer(recipe: Recipe, documents: TableRecord) -> None:
         return
     from nextscale.tokenize_offline.latent.calibrate import calibrate  # imports PyTorch
 
-    files = _sample_images(recipe.storage, documents)
+    samples = [_sample_images(recipe.storage, table) for table in documents]
+    in_turns = filter(None, chain.from_iterable(zip_longest(*samples)))
+    files = list(dict.fromkeys(in_turns))[:NUM_IMAGES]
     if len(files) < MIN_IMAGES:
+        tables = " with ".join(record.table for record in documents)
         raise ConfigError(
             f"the calibration of {tokenizer.model} needs {MIN_IMAGES} images, but "
-            f"{documents.table} has {len(files)}: add images (for `estimate`: --rows), or set "
+            f"{tables} has {len(files)}: add images (for `estimate`: --rows), or set "
             "`tokenizer.calibration` to the codebook.safetensors of other packs"
         )
     logger.info(f"  calibrating {tokenizer.model} with {len(files)} images, only this once")
@@ -45,6 +63,42 @@ def calibrate_tokenizer(recipe: Recipe, documents: TableRecord) -> None:
     folder, name = os.path.split(tokenizer.calibration_path)
     if tokenizer.needs_calibration:  # another run may have been faster
         Storage(folder).write(name, calibration.to_bytes())
+
+
+def check_calibration(recipe: Recipe, documents: TableRecord) -> None:
+    """Warn if an existing calibration loses much more of these images than of its own.
+
+    This encodes some images. It therefore only runs before new tokens tables, and whenever the
+    number of documents passes a power of two.
+    """
+    tokenizer = recipe.tokenizer
+    if not isinstance(tokenizer, Latent) or tokenizer.needs_calibration or recipe.level is None:
+        return
+    phase = token_phases(recipe, documents)[0]
+    old = stored(recipe.storage, phase)
+    num_tokenized = old.num_rows if old and old.row_spec == phase.row_spec else 0
+    if documents.num_rows.bit_length() <= num_tokenized.bit_length():
+        return
+    calibration = read_calibration(tokenizer.calibration_path)
+    if recipe.level not in calibration.residuals:
+        return
+    files = _sample_images(recipe.storage, documents)
+    if not files:
+        return
+    from nextscale.tokenize_offline.latent.calibrate import residual_ratio  # imports PyTorch
+
+    images = [decode(data).rgb for data in files]
+    ratio = residual_ratio(
+        tokenizer.files, tokenizer.schedules, calibration, images, recipe.level, choose_device()
+    )
+    if ratio > MAX_RESIDUAL_RATIO:
+        fix = "remove `tokenizer.calibration`" if tokenizer.calibration else "delete this file"
+        logger.warning(
+            f"  note: the codes of {documents.table} have {ratio:.1f} times the squared error of "
+            f"the images on which {tokenizer.calibration_path} was fitted. To calibrate again, "
+            f"{fix} and run this recipe again, or a mixture of all datasets. This changes all "
+            "codes, so trained models will not fit the new packs"
+        )
 
 
 def _sample_images(storage: Storage, documents: TableRecord) -> list[bytes]:

@@ -5,6 +5,7 @@ chapter 8): the principal components of its cells share the bits, and each is qu
 """
 
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 
 import numpy as np
 import torch
@@ -21,6 +22,7 @@ from nextscale.tokenize_offline.codes import to_unit
 from nextscale.tokenize_offline.latent.architectures import Autoencoder
 from nextscale.tokenize_offline.latent.network import AutoencoderNetwork
 
+NUM_CHECKED_IMAGES = 8
 MAX_SIDE = 256  # pixels. The latents of higher levels are extrapolated, which is 20 times as fast.
 # The best step of a uniform quantizer for a Gaussian (Max, 1960) is 1.596 deviations for one bit.
 # Each further bit multiplies it by about 0.585.
@@ -57,7 +59,48 @@ def calibrate(
 ) -> Calibration:
     """Return the calibration for all levels, from the central squares of images [H, W, 3]."""
     latents = encode_levels(AutoencoderNetwork(files, device), schedules, images)
-    return fit_calibration(files, schedules, latents, num_bits)
+    calibration = fit_calibration(files, schedules, latents, num_bits)
+    residuals = {
+        level: measure_residual(calibration, values, schedules.nearest(1, 1, level).grids)
+        for level, values in latents.items()
+    }
+    return replace(calibration, residuals=residuals)
+
+
+@torch.inference_mode()
+def residual_ratio(
+    files: Autoencoder,
+    schedules: Schedules,
+    calibration: Calibration,
+    images: Sequence[Pixels],
+    level: int,
+    device: torch.device,
+) -> float:
+    """Return the residual of images [H, W, 3], divided by the residual of the calibration's own."""
+    network = AutoencoderNetwork(files, device)
+    latents = encode_levels(network, schedules, images[:NUM_CHECKED_IMAGES])[level]
+    residual = measure_residual(calibration, latents, schedules.nearest(1, 1, level).grids)
+    return residual / max(calibration.residuals[level], 1e-12)
+
+
+def measure_residual(calibration: Calibration, latents: Tensor, grids: Sequence[Grid]) -> float:
+    """Return the mean squared error of standardized latents [B, C, h, h] after the last scale.
+
+    Only the `NUM_CHECKED_IMAGES` worst images count. Otherwise, the easy datasets of a mixture
+    would make a calibration look unsuitable for its own hard ones.
+    """
+    patch_size = calibration.patch_size
+    centred = latents - torch.tensor(calibration.mean)[:, None, None]
+    residual = F.pixel_unshuffle(centred / float(calibration.deviation[0]), patch_size)
+    for grid, vectors in zip(grids, torch.tensor(calibration.vectors[len(grids)]), strict=True):
+        quantized = _quantize(reduce_cells(residual, grid, patch_size), vectors)
+        residual = residual - enlarge_cells(quantized, grid, grids[-1], patch_size)
+    errors = residual.square().mean(dim=(1, 2, 3))
+    return float(errors.sort().values[-NUM_CHECKED_IMAGES:].mean())
+
+
+def _quantize(rows: Tensor, vectors: Tensor) -> Tensor:
+    return (2 * approximate(rows, vectors).float() - 1) @ vectors
 
 
 def encode_levels(
@@ -114,7 +157,7 @@ def _fit_scales(
         rows = reduce_cells(residual, grid, patch_size)
         is_coarse = scale < min(_NUM_COARSE, len(grids) - 2)
         vectors = fit(rows.flatten(0, 1), num_bits) * (_COARSE_MARGIN if is_coarse else _MARGIN)
-        quantized = (2 * approximate(rows, vectors).float() - 1) @ vectors
+        quantized = _quantize(rows, vectors)
         residual = residual - enlarge_cells(quantized, grid, grids[-1], patch_size)
         by_scale.append(vectors)
     return torch.stack(by_scale).numpy()

@@ -8,15 +8,19 @@ import numpy as np
 import pytest
 import torch
 import yaml
+from PIL import Image
 
 import nextscale
 from nextscale.docs.examples.demo.model import export_model
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.sequence.paper_schedules import PAPER
+from nextscale.infra.sequence.schedules import Schedules
 from nextscale.infra.training.log import read_log
 from nextscale.pipelines.commands.cli import main
 from nextscale.pipelines.mix import mix
 from nextscale.tokenize_offline.codes import to_unit
 from nextscale.tokenize_offline.latent.network import AutoencoderNetwork
+from nextscale.tokenize_offline.tokenizers.latent import Latent
 from nextscale.trainer.config import TrainConfig
 from nextscale.trainer.train import train as train_model
 from tests.pipelines import test_mix as data
@@ -89,6 +93,45 @@ def test_mistakes_stop_a_run_before_it_tokenizes(encoded):
         nextscale.run(nextscale.load_recipe(recipe, ["workspace=other"]))
     assert not encoded
     assert not Path("other/samples").exists()
+
+
+@pytest.fixture
+def only_level_64(monkeypatch):
+    """Fitting the higher levels would take most of the time."""
+    monkeypatch.setattr(Latent, "schedules", Schedules({64: PAPER.levels[64]}))
+
+
+def write_pale_recipe(**changes):
+    """Write a dataset of nearly white images, whose calibration does not suit the photos."""
+    Path("pale").mkdir()
+    for number in range(16):
+        Image.new("RGB", (64, 64), (240 + number,) * 3).save(f"pale/{number}.png")
+        Path(f"pale/{number}.txt").write_text(f"Empty page number {number}.")
+    tree = yaml.safe_load(Path(data.write_recipe("photos", **changes)).read_text())
+    tree |= {"dataset": "pale", "sources": [{"name": "pale", "kind": "folder", "path": "pale"}]}
+    Path("pale.yaml").write_text(yaml.safe_dump(tree))
+
+
+@pytest.mark.usefixtures("only_level_64")
+def test_an_unsuitable_calibration_is_reported_with_a_fix_that_works(capsys):
+    write_pale_recipe(tokenizer=TOKENIZER)
+    nextscale.run("pale.yaml", "tokenize")
+    assert main(["pack", "photos.yaml"]) == 0
+    [path] = Path("workspace/calibrations").absolute().iterdir()
+    assert f"{path} was fitted. To calibrate again, delete this file" in capsys.readouterr().err
+    unsuitable = path.read_bytes()
+    path.unlink()
+    assert main(["pack", "photos.yaml"]) == 0
+    assert path.read_bytes() != unsuitable
+
+
+@pytest.mark.usefixtures("only_level_64")
+def test_a_mixture_calibrates_on_all_components(capsys):
+    write_pale_recipe()
+    mix(data.write_mixture("all", "pale", "photos", tokenizer=TOKENIZER))
+    printed = capsys.readouterr().err
+    assert "with 36 images" in printed
+    assert "To calibrate again" not in printed
 
 
 def test_packs_of_the_bundled_tokenizer_come_with_a_note(capsys):
