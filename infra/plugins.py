@@ -163,7 +163,7 @@ def code_versions(values: Iterable[type | Callable[..., Any]]) -> dict[str, str]
 
 
 def require_versions(versions: Mapping[str, str]) -> None:
-    """Raise ConfigError if this worker has loaded other code than the driver's `code_versions`."""
+    """Raise PluginError if this worker has loaded other code than the driver's `code_versions`."""
     for name, version in versions.items():
         try:
             value = load(name)
@@ -172,7 +172,7 @@ def require_versions(versions: Mapping[str, str]) -> None:
         with suppress(ConfigError):
             if code_version(value) == version:
                 continue
-        raise ConfigError(
+        raise PluginError(
             f"a worker has another version of `{name}` than this process, because its file was "
             "edited: restart Python and its Ray session, and run the recipe again"
         )

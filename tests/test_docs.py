@@ -63,13 +63,15 @@ def all_blocks(language: str) -> list[object]:
 
 
 @pytest.fixture(autouse=True)
-def my_lab(monkeypatch: pytest.MonkeyPatch) -> None:
+def my_lab(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     """The module `my_lab` with the operators and the source that readers are shown."""
     module = ModuleType("my_lab")
     monkeypatch.setitem(sys.modules, "my_lab", module)
-    for code in (*blocks(OWN_OPERATOR, "python"), *blocks("CONTRIBUTING.md", "python")):
-        if "def " in code:
-            exec(code, module.__dict__)
+    examples = (*blocks(OWN_OPERATOR, "python"), *blocks("CONTRIBUTING.md", "python"))
+    source = "\n".join(code for code in examples if "def " in code)
+    module.__file__ = str(tmp_path / "my_lab.py")
+    Path(module.__file__).write_text(source, encoding="utf-8")
+    exec(source, module.__dict__)
 
 
 @pytest.fixture(scope="module")

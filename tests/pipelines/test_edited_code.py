@@ -9,7 +9,7 @@ from types import ModuleType
 import pytest
 
 import nextscale
-from nextscale.infra.errors import ConfigError
+from nextscale.infra.errors import ConfigError, PluginError
 from nextscale.infra.loaded_code import source_of
 from nextscale.infra.plugins import code_versions, require_versions
 from tests.scenes import query
@@ -123,5 +123,5 @@ def test_a_worker_refuses_other_code_than_the_drivers(lab):
     require_versions(versions)
     edit("* 2", "* 500")
     importlib.reload(lab)
-    with pytest.raises(ConfigError, match="a worker has another version of `edited_lab:rate`"):
+    with pytest.raises(PluginError, match="a worker has another version of `edited_lab:rate`"):
         require_versions(versions)
