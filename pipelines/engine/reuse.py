@@ -13,6 +13,7 @@ from typing import NamedTuple
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
+from numpy.typing import NDArray
 
 from nextscale.infra.schema import ERROR_TYPE, digest
 from nextscale.infra.store.fence import Fence, current_fences
@@ -237,13 +238,6 @@ class Job:
             )
         return pa.concat_tables(tables)
 
-    def read_previous(self, old: pa.Table) -> pa.ChunkedArray:
-        """Return a struct with the values of each row of `Split.old`, which may all be null."""
-        key = self.phase.key
-        rows = self.read_old(old.filter(pc.is_valid(old[key])))
-        order = pc.index_in(old[key], rows[key].combine_chunks())
-        return rows.select(self.phase.schema.names).take(order).to_struct_array()
-
     def keep(self, number: int) -> Part:
         """Return the record of a part whose previous file is kept."""
         [old] = self.old_parts(number)
@@ -258,6 +252,32 @@ class Job:
             and not len(split.rows)
             and bool(pc.all(split.reused).as_py())
         )
+
+
+@dataclass(frozen=True)
+class PreviousRows:
+    """The previous values of a part's rows whose inputs may have changed.
+
+    They are read once for all batches. Batches follow the order of the source and stored rows that
+    of their ids, so each batch would otherwise decode all row groups of the part.
+    """
+
+    job: Job
+    split: Split
+
+    @cached_property
+    def _numbers(self) -> NDArray[np.int32]:
+        """The ascending positions of these rows in `Split.old`."""
+        return np.sort(self.split.rows[OLD].drop_null().to_numpy())
+
+    @cached_property
+    def _rows(self) -> pa.Table:
+        return self.job.read_old(self.split.old.take(self._numbers)).combine_chunks()
+
+    def take(self, old: pa.ChunkedArray) -> pa.Table:
+        """Return the row for each value of the column `OLD`, and a row of nulls for a null."""
+        positions = np.searchsorted(self._numbers, old.fill_null(0).to_numpy())
+        return self._rows.take(pa.array(positions, mask=old.is_null().to_numpy()))
 
 
 def make_job(storage: Storage, phase: PhaseSpec, retry: Retry | None = None) -> Job:

@@ -33,7 +33,7 @@ from nextscale.operators.vlm.stored_answers import (
 )
 from nextscale.pipelines.engine.crashes import MAX_ROW_CRASHES, PIECES, check_crashed_rows
 from nextscale.pipelines.engine.pool import Retry
-from nextscale.pipelines.engine.reuse import OLD, Job, Split
+from nextscale.pipelines.engine.reuse import OLD, Job, PreviousRows, Split
 from nextscale.pipelines.engine.row_inputs import (
     CONTENT_DIGEST,
     FILE_VERSION,
@@ -98,7 +98,7 @@ class UnitWorker:
         watch: Callable[[Hashable], AbstractContextManager[int]] = lambda _: nullcontext(0),
     ) -> None:
         self.job, self.pool, self.report, self.watch = job, job.phase.pool, report, watch
-        self.split: tuple[int, Split] | None = None  # of the last part
+        self.previous: tuple[int, PreviousRows] | None = None  # Only the last part is kept.
         self.answers: tuple[int, StoredAnswers] | None = None  # about the samples of a part
         self.stages, self.num_batches = split_stages(job.phase.operators), 0
         self.schema = pa.schema([*(f.remove_metadata() for f in job.phase.schema), *ROW_INPUTS])
@@ -210,16 +210,16 @@ class UnitWorker:
         if self.answers is None or self.answers[0] != part:
             self.answers = part, self.job.answers(part)
 
-    def _split(self, part: int) -> Split:
-        if self.split is None or self.split[0] != part:
-            self.split = part, self.job.split(part)
-        return self.split[1]
+    def _previous_rows(self, part: int) -> PreviousRows:
+        if self.previous is None or self.previous[0] != part:
+            self.previous = part, PreviousRows(self.job, self.job.split(part))
+        return self.previous[1]
 
     def _write(self, unit: dict[str, Any], rows: pa.Table) -> bytes | None:
         """Write the rows of a unit, and return the `FinishedPart` if it is the only one."""
         job, part = self.job, unit["part"]
         if unit["is_only"]:
-            return pickle.dumps(_write_part(job, part, self._split(part), [rows]))
+            return pickle.dumps(_write_part(job, part, self._previous_rows(part).split, [rows]))
         schema = pa.schema([*job.phase.schema, *ROW_INPUTS])
         data = encode_part(rows, schema, job.phase.key, is_unique=job.phase.assign_ids is None)
         job.storage.write(job.unit_path(part, unit["start"]), data)
@@ -235,11 +235,11 @@ class UnitWorker:
         work, before_s = Work(unit, is_first=not self.num_batches), time.perf_counter()
         with self._charge(work):
             self._use_part(unit["part"])
-            split = self._split(unit["part"])
-            listed = split.rows.slice(unit["start"], self.pool.unit_rows)
+            previous = self._previous_rows(unit["part"])
+            listed = previous.split.rows.slice(unit["start"], self.pool.unit_rows)
             for rows, loaded in self._load(unit, listed):
                 loaded_s = time.perf_counter()
-                reused, changed = self._find_changed(split, rows, loaded)
+                reused, changed = self._find_changed(previous, rows, loaded)
                 work.reused += reused
                 if len(changed):
                     work.computed.append(self._fit(run, changed))
@@ -252,7 +252,7 @@ class UnitWorker:
         return work
 
     def _find_changed(
-        self, split: Split, rows: pa.Table, loaded: pa.Table
+        self, previous: PreviousRows, rows: pa.Table, loaded: pa.Table
     ) -> tuple[list[pa.Table], pa.Table]:
         """Return the stored rows of a batch that are still valid, and the rest of the batch."""
         if self.job.phase.key not in rows.column_names:  # files that became any number of rows
@@ -261,15 +261,16 @@ class UnitWorker:
         loaded = _set_column(
             _set_column(loaded, INPUT_DIGEST, rows[INPUT_DIGEST]), CONTENT_DIGEST, read
         )
-        old = split.old.take(rows[OLD])
-        is_equal = pc.fill_null(pc.equal(old[CONTENT_DIGEST], read), False)
+        old_digests = previous.split.old[CONTENT_DIGEST].take(rows[OLD])
+        is_equal = pc.fill_null(pc.equal(old_digests, read), False)
         if self.job.phase.reads_previous:
-            loaded = loaded.append_column(PREVIOUS, self.job.read_previous(old))
+            loaded = loaded.append_column(PREVIOUS, previous.take(rows[OLD]).to_struct_array())
         if not pc.any(is_equal).as_py():
             return [], loaded
         # The file is newer, but its content is the same.
-        same = _set_column(old, INPUT_DIGEST, rows[INPUT_DIGEST]).filter(is_equal)
-        return [self.job.read_old(same)], loaded.filter(pc.invert(is_equal))
+        same = rows.select([OLD, INPUT_DIGEST]).filter(is_equal)
+        reused = _set_column(previous.take(same[OLD]), INPUT_DIGEST, same[INPUT_DIGEST])
+        return [reused], loaded.filter(pc.invert(is_equal))
 
     def _fit(self, run: Callable[[pa.Table], pa.Table], batch: pa.Table) -> pa.Table:
         """Return ``run(batch)``, in smaller batches if memory runs out."""

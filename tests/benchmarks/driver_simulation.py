@@ -36,7 +36,7 @@ from nextscale.pipelines.engine import execution, on_ray, workers
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import InputPart
 from nextscale.pipelines.engine.pool import Pool
-from nextscale.pipelines.engine.reuse import Job, Split
+from nextscale.pipelines.engine.reuse import Job, PreviousRows, Split
 from nextscale.pipelines.engine.sizing import SizedPool
 from nextscale.pipelines.sources.index import index_phase
 from nextscale.pipelines.sources.source import Entry, Source
@@ -78,7 +78,8 @@ def skip_rows() -> None:
     counts = dict.fromkeys(("num_failed", "num_retried", "num_recovered"), "0")
 
     def compute(worker: workers.UnitWorker, unit: dict[str, Any]) -> workers.Work:
-        worker.split, worker.answers = (unit["part"], split), (unit["part"], None)
+        worker.previous = (unit["part"], PreviousRows(worker.job, split))
+        worker.answers = (unit["part"], None)
         num_rows = min(worker.pool.unit_rows, PART_ROWS - unit["start"])
         return workers.Work(unit, num_rows, batches=[[num_rows, 0.0, 0.0]])
 

@@ -98,6 +98,27 @@ def test_lines_that_slide_into_another_part_are_not_scored_again(monkeypatch):
     assert count_computed(recipe) == {}
 
 
+def test_the_stored_scores_of_an_edited_table_are_not_read_for_each_batch(monkeypatch):
+    scores = [{"name": "g", "operators": ["minhash"], "pool": {"batch_rows": 2, "unit_rows": 4}}]
+    recipe = make_recipe("text", {"kind": "jsonl"}, scores=scores)
+    rows = [{"text": "word " * number, "name": number} for number in range(1, 21)]
+    write_table("a.jsonl", rows)
+    curate(recipe)
+    write_table("a.jsonl", rows[1:])
+    reads = Counter()
+    read_rows = Storage.read_rows
+
+    def count_read(storage, path, *arguments):
+        reads[path.partition("/")[0]] += 1
+        return read_rows(storage, path, *arguments)
+
+    monkeypatch.setattr(Storage, "read_rows", count_read)
+    curate(recipe)
+    assert reads["scores"] == 1
+    sql = "SELECT num_words FROM samples JOIN scores USING (sample_id) ORDER BY samples.offset"
+    assert query(recipe, sql) == [(number,) for number in range(2, 21)]
+
+
 def test_rows_with_equal_media_keep_their_own_ids():
     recipe = make_recipe("text", {"kind": "jsonl"})
     chance = random.Random(0)
