@@ -1,0 +1,306 @@
+"""Writes the inputs of a history to files, runs commands, and decodes what they have written."""
+
+import io
+import json
+import os
+import re
+import signal
+import tarfile
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, redirect_stderr, redirect_stdout
+from functools import cache
+from pathlib import Path
+from unittest.mock import patch
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+
+import nextscale
+from nextscale.infra.sequence.segments import Text
+from nextscale.infra.sql import catalog
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import load_record
+from nextscale.pipelines.commands import cli
+from nextscale.pipelines.decisions.duplicates import sorted_runs
+from nextscale.pipelines.engine import session
+from nextscale.pipelines.phases.fitted.marks import load_marks, save_marks
+from nextscale.pipelines.phases.pack import write_packs, write_shards
+from nextscale.pipelines.sources import index
+from nextscale.tokenize_offline import text
+from tests.pipelines.histories import media
+from tests.pipelines.histories.inputs import Inputs, Row
+from tests.pipelines.histories.model import CAP, MAX_COPIES, Document, Sample
+
+DATASET = "main"
+FINISHED = "finished"  # This dataset of texts never changes, and is the rest of the mixture.
+FINISHED_CONTENTS = range(5000, 5008, 2)
+MIXTURE = "mixture"
+PACKS = f"{DATASET}-{media.LEVEL}"
+NOTHING_TO_WRITE = ("no documents", "selects none", "no copy of any")
+
+_REFUSALS = (*NOTHING_TO_WRITE, "pack.outdated", "--yes", "--with-copies")
+_TOPIC = "metadata->>'subject'"
+_BALANCES = {
+    None: None,
+    "cap": {"by": _TOPIC, "cap": CAP},
+    "target": {"by": _TOPIC, "target": {"common": 0.5, "rare": 0.5}, "max_copies": MAX_COPIES},
+}
+_PACKING = {"packing": {"tokens_per_pack": 128}, "drop_captions": 0}
+_TOKENS = {
+    "tokenizer": {"use": f"{media.__name__}:ContentTokenizer"},
+    "tokenize": {"operator": {"level": media.LEVEL}},
+}
+
+
+@contextmanager
+def small_limits() -> Iterator[None]:
+    """Give a dozen rows several parts and shards, and skip work that cannot change results."""
+    changes = (
+        (index, "MIN_PART_ROWS", 3),
+        (sorted_runs, "MAX_RUNS", 2),
+        (write_packs, "PACKS_PER_SHARD", 2),
+        (write_shards, "PACKS_PER_SHARD", 2),
+        (session, "MIN_SECONDS", float("inf")),
+        (session, "has_local_gpus", lambda: False),
+        (catalog, "machine_limits", lambda: ("1GB", 1)),
+        (cli, "create_commands", cache(cli.create_commands)),
+        (os, "fsync", lambda descriptor: None),
+    )
+    with ExitStack() as stack:
+        for owner, name, value in changes:
+            stack.enter_context(patch.object(owner, name, value))
+        yield
+
+
+class Driver:
+    """A folder with the source, the recipes, the workspace and the exports of one history."""
+
+    def __init__(self, root: Path, inputs: Inputs) -> None:
+        self.root = root
+        self.inputs = inputs
+        self.layout = inputs.layout
+        self.storage = Storage(str(root / "workspace"))
+        self.near_kind = "near_text" if self.layout.media == "text" else "perceptual"
+        self.written: dict[str, bytes] = {}
+        self.clock_s = 1_700_000_000
+
+    def try_command(self, command: str, *options: str, recipe: str = DATASET) -> str:
+        """Run a command in this process. Return its output if it has refused, and otherwise ""."""
+        output = io.StringIO()
+        with redirect_stdout(output), redirect_stderr(output):
+            status = cli.main([*command.split(), str(self.root / f"{recipe}.yaml"), *options])
+        if status == 128 + signal.SIGINT:
+            raise KeyboardInterrupt
+        if not status:
+            return ""
+        error = f"{command} failed: {output.getvalue()}"
+        assert any(message in error for message in _REFUSALS), error
+        return error
+
+    def run_command(self, command: str, *options: str, recipe: str = DATASET) -> None:
+        error = self.try_command(command, *options, recipe=recipe)
+        assert not error, error
+
+    def write_inputs(self) -> None:
+        """Write the recipe, and the files of the source that have changed."""
+        files = {}
+        for file, rows in self.inputs.files.items():
+            files |= self._encode_file(file, rows)
+        for name in self.written.keys() - files.keys():
+            (self.root / "source" / name).unlink()
+        self.clock_s += 1
+        for name, data in files.items() - self.written.items():
+            path = self.root / "source" / name
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.write_bytes(data)
+            os.utime(path, (self.clock_s, self.clock_s))
+        self.written = files
+        self._write_recipe(DATASET, self._create_recipe())
+
+    def _encode_file(self, file: str, rows: list[Row]) -> dict[str, bytes]:
+        records = [self._create_record(row) for row in rows]
+        if self.layout.kind == "folder":
+            files = {}
+            for record in records:
+                stem = f"{file}/{record['name']}"
+                files[f"{stem}.png"] = record.pop("image")
+                files[f"{stem}.txt"] = record.pop("caption").encode()
+                files[f"{stem}.json"] = json.dumps(record).encode()
+            return files
+        if self.layout.kind == "jsonl":
+            return {f"{file}.jsonl": "\n".join(map(json.dumps, records)).encode()}
+        buffer = io.BytesIO()
+        pq.write_table(pa.Table.from_pylist(records), buffer, row_group_size=3)
+        return {f"{file}.parquet": buffer.getvalue()}
+
+    def _create_record(self, row: Row) -> dict:
+        record = {"name": row.name, "subject": row.topic}
+        if self.layout.media == "text":
+            return record | {"text": media.create_text(row.content), "note": row.caption}
+        if self.layout.media == "pair":
+            record["before"] = media.create_image(media.input_of(row.content))
+        return record | {"image": media.create_image(row.content), "caption": row.caption}
+
+    def _create_recipe(self) -> dict:
+        settings = self.inputs.settings
+        source = {"name": "source", "kind": self.layout.kind, "path": "source"}
+        source |= {"part_files": 2, "part_rows": 6}
+        if self.layout.has_key_column:
+            source["key_column"] = "name"
+        if self.layout.media == "pair":
+            source["columns"] = {"images": ["before", "image"], "instruction": "caption"}
+
+        scores = {"use": f"{media.__name__}:ContentScores", "offset": settings.quality_offset}
+        if self.layout.media == "text":
+            operators = ["minhash", scores | {"column": "bytes"}]
+            near = {"threshold": 0.5 if settings.finds_near_duplicates else 1.0}
+            documents = {}
+        else:
+            operators = ["perceptual_hash", scores | {"column": "image"}]
+            near = {} if settings.finds_near_duplicates else {"max_difference": 1}
+            documents = {"level": media.LEVEL}
+
+        rules = [{"name": "quality", "keep": f"quality >= {settings.min_quality}"}]
+        if settings.rejects_duplicates:
+            is_unique = f"NOT (exact_duplicate OR {self.near_kind}_duplicate)"
+            rules.append({"name": "duplicate", "keep": is_unique})
+        return _TOKENS | {
+            "media": self.layout.media,
+            "dataset": DATASET,
+            "sources": [source],
+            "scores": [{"name": "all", "operators": operators, "all_images": False}],
+            "duplicates": {self.near_kind: near, "prefer": ["content"]},
+            "decide": {"rules": rules, "balance": _BALANCES[settings.balance]},
+            "hold_out": 0.3 if settings.holds_out else 0,
+            "documents": documents,
+            "pack": _PACKING,
+        }
+
+    def _write_recipe(self, name: str, recipe: dict) -> None:
+        (self.root / f"{name}.yaml").write_text(json.dumps(recipe | {"workspace": "workspace"}))
+
+    def write_finished_dataset(self) -> None:
+        lines = (json.dumps({"text": media.create_text(n)}) for n in FINISHED_CONTENTS)
+        (self.root / "finished.jsonl").write_text("\n".join(lines))
+        recipe = {
+            "media": "text",
+            "dataset": FINISHED,
+            "sources": [{"name": FINISHED, "kind": "jsonl", "path": "finished.jsonl"}],
+            "scores": [{"name": "all", "operators": ["minhash"]}],
+        }
+        self._write_recipe(FINISHED, _TOKENS | recipe)
+
+    def write_mixture(self, uses_stored_tokens: bool) -> None:
+        """Write a mixture with one epoch of the main dataset, and as many finished tokens."""
+        main = {"name": DATASET, "share": 1, "recipe": f"{DATASET}.yaml"}
+        finished = {"name": FINISHED, "share": 1, "max_epochs": 50}
+        if uses_stored_tokens:
+            finished["tokens"] = f"{FINISHED}-{media.LEVEL}"
+        else:
+            finished["recipe"] = f"{FINISHED}.yaml"
+        recipe = {"kind": "mixture", "name": MIXTURE, "components": [main, finished]}
+        self._write_recipe(MIXTURE, _PACKING | recipe)
+
+    def save_label(self, sample_id: str, value: bool) -> None:
+        save_marks(self.storage, DATASET, "good", {sample_id: value})
+
+    def read_results(self) -> list[Sample]:
+        duplicates = {"exact": "duplicates_exact", "near": f"duplicates_{self.near_kind}"}
+        own = f"WHERE dataset = '{DATASET}'"
+        queries = {kind: f"FROM {view} {own}" for kind, view in duplicates.items()}
+        queries["results"] = f"FROM results {own}"
+        queries["samples"] = "SELECT sample_id, metadata FROM samples"
+        if load_record(self.storage, f"held_out/{DATASET}"):
+            queries["held_out"] = f"FROM held_out {own}"
+        with catalog.connect(self.storage, threads=1, query=" ".join(queries.values())) as con:
+            views = {
+                name: con.sql(query).to_arrow_table().to_pylist() for name, query in queries.items()
+            }
+        metadata = {row["sample_id"]: row["metadata"] for row in views["samples"]}
+        roles = {row["sample_id"]: row["role"] for row in views.get("held_out", ())}
+        labels = load_marks(self.storage, DATASET, "good")
+        groups = {row["sample_id"]: {} for row in views["results"]}
+        for kind in duplicates:
+            for row in views[kind]:
+                assert row["sample_id"] in groups, f"{kind} duplicates: unknown sample {row}"
+                groups[row["sample_id"]][kind] = (row["group"], row["group_size"])
+
+        samples = []
+        for result in views["results"]:
+            id_ = result["sample_id"]
+            fields = json.loads(metadata.get(id_) or "{}")
+            caption = fields.get("note") or result["caption"]
+            file = re.search(r"file-\d+", result["location"] or "")
+            sample = Sample(
+                id=id_,
+                file=file and file[0],
+                row=Row(fields.get("name"), result["content"], caption, fields.get("subject")),
+                quality=result["quality"],
+                status=result["status"],
+                reason=result["failed_type" if result["status"] == "failed" else "reason"],
+                copies=result["copies"],
+                groups=groups[id_],
+                role=roles.get(id_),
+                label=labels.get(id_),
+            )
+            samples.append(sample)
+        return samples
+
+    def read_packed_documents(self, table: str) -> list:
+        """Return the documents of ``packs/<table>``, as a trainer receives them."""
+        if load_record(self.storage, f"packs/{table}") is None:
+            return []
+        packs = nextscale.open_packs(self.storage.path(f"packs/{table}"))
+        return [document for n in range(len(packs)) for document in packs[n].documents]
+
+    def read_packs(self, name: str, split: str) -> list[Document]:
+        table = name if split == "train" else f"{name}-validation"
+        return [decode_document(document) for document in self.read_packed_documents(table)]
+
+    def export_folder(self, format: str) -> Path:
+        return self.root / f"export-{format}"
+
+    def list_export(self, format: str, split: str) -> list[Path]:
+        """Return the files of an export that contain the images of a split."""
+        suffix = {"folder": "png", "parquet": "parquet", "webdataset": "tar"}[format]
+        folder = "data" if split == "train" and format != "folder" else split
+        return sorted(self.export_folder(format).glob(f"{folder}/*.{suffix}"))
+
+    def read_export(self, format: str, split: str) -> list[Document]:
+        examples = []
+        for path in self.list_export(format, split):
+            if format == "folder":
+                examples.append((path.read_bytes(), path.with_suffix(".txt").read_text()))
+            elif format == "parquet":
+                rows = pq.ParquetFile(path).read().to_pylist()
+                examples += [(row["image"]["bytes"], row["caption"]) for row in rows]
+            else:
+                examples += _read_tar(path)
+        return [
+            Document(media.read_image(image), captions.splitlines()[0])
+            for image, captions in examples
+        ]
+
+
+def _read_tar(path: Path) -> list[tuple[bytes, str]]:
+    with tarfile.open(path) as tar:
+        files = {member.name: tar.extractfile(member).read() for member in tar}
+    stems = [name.removesuffix(".jpg") for name in files if name.endswith(".jpg")]
+    return [(files[f"{stem}.jpg"], files[f"{stem}.txt"].decode()) for stem in stems]
+
+
+def decode_document(document) -> Document:
+    """Return what the text ids and the codes of a packed document contain."""
+    words = ""
+    contents = []
+    for segment in document.segments:
+        if isinstance(segment, Text):
+            words += text.load().decode(segment.ids.tolist()).removesuffix(text.END_OF_TEXT)
+        else:
+            contents.append(int(segment.target_codes[0]))
+    if not contents:
+        return Document(media.read_text(words))
+    *inputs, output = contents
+    expected_inputs = [media.input_of(output)] if document.task == "edit" else []
+    assert inputs == expected_inputs, f"wrong input images: {contents}"
+    return Document(output, words)

@@ -1,0 +1,127 @@
+"""The files and settings that a user edits, as plain values. Does not import nextscale.
+
+The media of a row is a number, its *content*. The contents 2n and 2n + 1 form a *family*: they are
+near-duplicates of each other, and differ from all other contents.
+"""
+
+from dataclasses import dataclass, field, replace
+from typing import NamedTuple
+
+NUM_QUALITIES = 5
+
+
+class Layout(NamedTuple):
+    """How a source stores its rows."""
+
+    media: str
+    kind: str
+    has_key_column: bool = False
+
+
+LAYOUTS = {
+    "image_folder": Layout("image", "folder"),
+    "image_parquet": Layout("image", "parquet"),
+    "image_parquet_keys": Layout("image", "parquet", has_key_column=True),
+    "text_jsonl": Layout("text", "jsonl"),
+    "text_jsonl_keys": Layout("text", "jsonl", has_key_column=True),
+    "text_parquet": Layout("text", "parquet"),
+    "text_parquet_keys": Layout("text", "parquet", has_key_column=True),
+    "edit_parquet": Layout("pair", "pairs"),
+    "edit_parquet_keys": Layout("pair", "pairs", has_key_column=True),
+}
+
+
+class Row(NamedTuple):
+    """A row of a table, or an image of a folder with its caption and metadata."""
+
+    name: str | None  # This is the key column, or the name of the image's file.
+    content: int
+    caption: str
+    topic: str
+
+
+@dataclass(frozen=True)
+class Settings:
+    """The parts of a recipe that histories change."""
+
+    quality_offset: int = 0  # This parameter of the operator changes all scores.
+    min_quality: int = 1
+    finds_near_duplicates: bool = True
+    rejects_duplicates: bool = True
+    balance: str | None = None  # "cap" removes rows, and "target" repeats them.
+    holds_out: bool = False
+
+
+def family_of(content: int) -> int:
+    return content // 2
+
+
+def quality_of(content: int, offset: int) -> int:
+    return (family_of(content) + offset) % NUM_QUALITIES
+
+
+@dataclass
+class Inputs:
+    """A source and its recipe. A *file* is a table, or a subfolder with images."""
+
+    layout: Layout
+    files: dict[str, list[Row]] = field(default_factory=dict)
+    settings: Settings = field(default_factory=Settings)
+    earlier_settings: list[Settings] = field(default_factory=list)
+    num_created: int = 0
+
+    def key_of(self, file: str, row: Row) -> str | int | None:
+        """Return a value that is equal for rows with equal keys."""
+        if self.layout.kind == "folder":
+            return f"{file}/{row.name}"
+        return row.name if self.layout.has_key_column else row.content
+
+    def _create_row(self) -> Row:
+        self.num_created += 1
+        number = self.num_created
+        topic = "common" if number % 3 else "rare"
+        return Row(f"row-{number:03d}", 2 * number, f"A pattern with number {number}.", topic)
+
+    def add_file(self, file: str, num_rows: int) -> None:
+        """Write new rows to a file, which may replace an existing one."""
+        self.files[file] = [self._create_row() for _ in range(num_rows)]
+
+    replace_file = add_file
+
+    def rename_file(self, file: str, new_name: str) -> None:
+        self.files[new_name] = self.files.pop(file)
+
+    def delete_file(self, file: str) -> None:
+        del self.files[file]
+
+    def reorder_rows(self, file: str) -> None:
+        self.files[file].reverse()
+
+    def add_row(self, file: str, index: int, values: dict) -> None:
+        """Insert a row whose fields are new, except for the given ``values``."""
+        self.files[file].insert(index, self._create_row()._replace(**values))
+
+    def repeat_row(self, file: str, index: int, target: str) -> None:
+        self.files[target].insert(0, self.files[file][index])
+
+    def move_row(self, file: str, index: int, target: str) -> None:
+        self.files.setdefault(target, []).append(self.files[file][index])
+        self.delete_row(file, index)
+
+    def edit_row(self, file: str, index: int, column: str) -> None:
+        row = self.files[file][index]
+        other_topic = "rare" if row.topic == "common" else "common"
+        other = self._create_row()._replace(topic=other_topic)
+        self.files[file][index] = row._replace(**{column: getattr(other, column)})
+
+    def delete_row(self, file: str, index: int) -> None:
+        del self.files[file][index]
+        if not self.files[file]:
+            self.delete_file(file)
+
+    def change_setting(self, name: str, value: object) -> None:
+        self.earlier_settings.append(self.settings)
+        self.settings = replace(self.settings, **{name: value})
+
+    def undo_setting(self) -> None:
+        self.settings = self.earlier_settings.pop()
