@@ -278,7 +278,6 @@ def finish(
     run, such as the time of each stage.
     """
     record = replace(record, inputs=lineage(inputs))
-    save_record(storage, record)
     name = f"{int(started_unix_s * 1000):013d}-{record.table.replace('/', '-')}.json"
     account, work = current_account(), work or {}
     run = {
@@ -303,7 +302,9 @@ def finish(
         "versions": _versions(),
         **work,
     }
+    # The run comes first, because readers of a visible table need it, also after a kill.
     storage.write_json(f"runs/{name}", run)
+    save_record(storage, record)
     return record
 
 
