@@ -93,7 +93,7 @@ SAMPLES = make_schema(
     column("key", pa.string(), "", "value of `key_column`, or else path, URL or hash of the media"),
     column("occurrence", pa.int64(), "", "separates rows with an equal key; null for the first"),
     column("table_row", pa.string(), "", "current place in a table: `file#row`, or `file#byte`"),
-    column("content_hash", pa.string(), "", "hash of media in a table, or of parts of a video"),
+    column("content_hash", pa.string(), "", "hash of what indexing has read of the media"),
     column(
         "uri",
         pa.string(),

@@ -19,7 +19,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.schema import SAMPLES, digest, sample_id
+from nextscale.infra.schema import SAMPLES, sample_id
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten, records
 from nextscale.infra.tables.names import Tables
@@ -38,7 +38,7 @@ from nextscale.pipelines.sources.formats.file_types import (
 )
 from nextscale.pipelines.sources.formats.video_rows import clip_key
 from nextscale.pipelines.sources.keys import identify_by_column
-from nextscale.pipelines.sources.media_files import video_versions, zip_problem
+from nextscale.pipelines.sources.media_files import video_hashes, video_versions, zip_problem
 from nextscale.pipelines.sources.occurrences import assign_ids
 from nextscale.pipelines.sources.pairs import pairs
 from nextscale.pipelines.sources.pairs.pair_images import locate_images
@@ -158,10 +158,10 @@ def _hash_videos(source: Source, samples: pa.Table) -> pa.Table:
     # A video has no length if a table only refers to it.
     is_listed = pc.greater(samples["length"], 0).fill_null(False).combine_chunks()
     of_content = video_versions(source.storage, samples.filter(is_listed))
-    hashes = pa.array((digest(str(version)) for version in of_content.to_pylist()), pa.string())
+    hashes = samples["content_hash"].combine_chunks()
     columns = {
         FILE_VERSION: pc.replace_with_mask(versions, is_listed, of_content),
-        "content_hash": pc.replace_with_mask(pa.nulls(len(samples), "string"), is_listed, hashes),
+        "content_hash": pc.replace_with_mask(hashes, is_listed, video_hashes(of_content)),
     }
     for name, values in columns.items():
         samples = samples.set_column(samples.column_names.index(name), name, values)

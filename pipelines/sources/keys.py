@@ -56,6 +56,9 @@ def identify_by_content(source: Source, row: Row, content: bytes | str) -> None:
         key = content
     if not source.key_column:
         set_key(row, key)
+    elif not row.get("content_hash"):
+        # `forget` must recognise the path or URL, also when it appears with another key.
+        row["content_hash"] = digest(source.name, key)
 
 
 def identify_by_column(source: Source, row: Row) -> None:

@@ -13,7 +13,7 @@ from typing import Any
 
 import pyarrow as pa
 
-from nextscale.infra.schema import WORKSPACE
+from nextscale.infra.schema import WORKSPACE, digest
 from nextscale.infra.store.storage import FILE_ERRORS, Storage
 from nextscale.pipelines.engine.row_inputs import text_digests
 from nextscale.pipelines.sources.compressed import ArchiveError
@@ -189,6 +189,25 @@ def video_versions(storage: Storage, rows: pa.Table) -> pa.Array:
         for i, (_, _, length) in enumerate(places)
     )
     return text_digests(texts)
+
+
+def video_hashes(versions: pa.Array) -> pa.Array:
+    """Return the column ``content_hash`` of videos, given their `video_versions`."""
+    return pa.array((digest(str(version)) for version in versions.to_pylist()), pa.string())
+
+
+def hash_named_videos(source: Source, rows: pa.Table) -> list[str | None]:
+    """Return the `video_hashes` of files that a table names, or None for an unreadable file."""
+    hashes: list[str | None] = []
+    for file in locate(source, rows, rows["error"].to_pylist()):
+        if file is None:
+            hashes.append(None)
+            continue
+        storage = Storage(file["root"])
+        whole_file = file | {"length": storage.fs.size(storage.path(file["uri"]))}
+        versions = video_versions(storage, pa.Table.from_pylist([whole_file]))
+        hashes += video_hashes(versions).to_pylist()
+    return hashes
 
 
 def _digest(block: bytes | BaseException) -> str:

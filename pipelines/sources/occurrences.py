@@ -38,7 +38,7 @@ from nextscale.pipelines.sources.source import Row, failure
 _ROWS = """
     SELECT {part} AS part, file_row_number AS row, sample_id, key, hash(key) AS key_hash,
         coalesce(occurrence, 0) AS occurrence,
-        hash(caption, metadata, coalesce(content_hash, files::VARCHAR, uri)) AS details,
+        hash(content_hash) AS media, hash(caption) AS caption, hash(metadata) AS metadata,
         coalesce(rtrim(table_row, '0123456789'), uri) AS file,
         (part, file, len(table_row), table_row, "offset", turn) AS place
     FROM {files}
@@ -50,40 +50,49 @@ _FIND_REPEATED_KEYS = """
     UNION SELECT key_hash FROM unchanged
     WHERE key_hash IN (SELECT key_hash FROM written UNION ALL SELECT key_hash FROM replaced)
 """
-_NUMBER_ROWS = """
+_COLLECT_REPEATS = """
+    CREATE TABLE new_rows AS FROM written SEMI JOIN repeated USING (key_hash);
+    CREATE TABLE old_rows AS FROM replaced SEMI JOIN repeated USING (key_hash);
     CREATE TABLE numbered AS
-    WITH new_repeats AS (
-        FROM written SEMI JOIN repeated USING (key_hash)
-    ), old_repeats AS (
-        FROM replaced SEMI JOIN repeated USING (key_hash)
-    ), same_files AS (  -- Among identical rows, those that stay in their file are paired first.
-        SELECT DISTINCT key, details, file, true AS stays
-        FROM new_repeats SEMI JOIN old_repeats USING (key, details, file)
-    ), new_rows AS (
-        SELECT *, row_number() OVER (PARTITION BY key, details ORDER BY stays, place) AS twin
-        FROM new_repeats LEFT JOIN same_files USING (key, details, file)
-    ), old_rows AS (
-        SELECT *, row_number() OVER (PARTITION BY key, details ORDER BY stays, place) AS twin
-        FROM old_repeats LEFT JOIN same_files USING (key, details, file)
-    ), fixed_rows AS (
-        FROM unchanged SEMI JOIN repeated USING (key_hash)
-    ), unmatched_new AS (
-        SELECT *, row_number() OVER (PARTITION BY key ORDER BY place, details) AS nth
-        FROM new_rows ANTI JOIN old_rows USING (key, details, twin)
-    ), unmatched_old AS (
-        SELECT key, occurrence, row_number() OVER (PARTITION BY key ORDER BY occurrence) AS nth
-        FROM old_rows ANTI JOIN new_rows USING (key, details, twin)
-    ), used AS (
-        SELECT key, max(occurrence) AS highest
-        FROM (FROM old_rows UNION ALL BY NAME FROM fixed_rows) GROUP BY key
+    SELECT part, row, key, occurrence AS stored, occurrence AS number
+    FROM unchanged SEMI JOIN repeated USING (key_hash);
+"""
+# Each pass pairs the remaining new and old rows that agree in these columns, in their order. The
+# last passes find edited rows. They give up if rows were also deleted, because a wrong pair would
+# move a label.
+_MATCHES = (
+    ("key, media, caption, metadata, file", True),
+    ("key, media, caption, metadata", True),
+    ("key, media, caption", True),
+    ("key, metadata", False),
+    ("key", False),
+)
+_MATCH_ROWS = """
+    CREATE OR REPLACE TABLE pairs AS
+    WITH ranked AS (
+        SELECT *, row_number() OVER (equal ORDER BY place) AS nth, count(*) OVER equal AS size
+        FROM (SELECT *, true AS is_new FROM new_rows UNION ALL SELECT *, false FROM old_rows)
+        WINDOW equal AS (PARTITION BY is_new, {columns})
     )
-    SELECT part, row, key, occurrence AS stored, occurrence AS number FROM fixed_rows
-    UNION ALL  -- A row with the same media, caption and metadata as before keeps its number.
-    SELECT n.part, n.row, key, n.occurrence, o.occurrence
-    FROM new_rows AS n JOIN old_rows AS o USING (key, details, twin)
-    UNION ALL  -- An edited row takes a number that became free, and an added row a new one.
-    SELECT part, row, key, n.occurrence, coalesce(o.occurrence, coalesce(highest, -1) + nth)
-    FROM unmatched_new AS n LEFT JOIN unmatched_old AS o USING (key, nth) LEFT JOIN used USING (key)
+    SELECT n.part, n.row, key, n.occurrence AS stored, o.occurrence AS number
+    FROM ranked AS n JOIN ranked AS o USING ({columns}, nth)
+    WHERE n.is_new AND NOT o.is_new AND ({allows_deletions} OR n.size >= o.size);
+
+    INSERT INTO numbered FROM pairs;
+    DELETE FROM new_rows AS n USING pairs WHERE n.part = pairs.part AND n.row = pairs.row;
+    DELETE FROM old_rows AS o USING pairs WHERE o.key = pairs.key AND o.occurrence = pairs.number;
+"""
+_NUMBER_NEW_ROWS = """
+    INSERT INTO numbered
+    WITH used AS (
+        SELECT key, max(number) AS highest
+        FROM (SELECT key, number FROM numbered UNION ALL SELECT key, occurrence FROM old_rows)
+        GROUP BY key
+    )
+    SELECT part, row, key, occurrence,
+        coalesce(highest, -1)
+            + row_number() OVER (PARTITION BY key ORDER BY place, caption, metadata)
+    FROM new_rows LEFT JOIN used USING (key)
 """
 # If the sample with a key was deleted, the next row with this key becomes the sample.
 _PROMOTE_LOWEST = """
@@ -165,7 +174,12 @@ def _changed_numbers(
     [(num_repeated,)] = con.execute(_FIND_REPEATED_KEYS).fetchall()
     if not num_repeated:
         return
-    con.execute(_NUMBER_ROWS)
+    con.execute(_COLLECT_REPEATS)
+    for columns, allows_deletions in _MATCHES:
+        con.execute(_MATCH_ROWS.format(columns=columns, allows_deletions=allows_deletions))
+        if not con.execute("FROM old_rows LIMIT 1").fetchall():
+            break
+    con.execute(_NUMBER_NEW_ROWS)
     if is_unique:
         con.execute(_PROMOTE_LOWEST)
     # The order lets DuckDB skip the rows of all other parts in the loop.

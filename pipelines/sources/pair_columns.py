@@ -66,6 +66,15 @@ class PairColumns:
         names = (name for path in paths if path for name in (path, path.split(".")[0]))
         return tuple(dict.fromkeys(names))
 
+    def is_content(self, column: str) -> bool:
+        """Return whether a column of a record is one of the `names`, in any turn."""
+        return self._names_pattern.fullmatch(column) is not None
+
+    @functools.cached_property
+    def _names_pattern(self) -> re.Pattern[str]:
+        pieces = (re.split(r"\{.*?\}", name) for name in self.names)
+        return re.compile("|".join(r"\d+".join(map(re.escape, texts)) for texts in pieces))
+
     def pairs(self, record: Mapping[str, Any]) -> Iterator[EditTurn]:
         """Yield the turns of a record, and an incomplete pair if it has none."""
         before = None

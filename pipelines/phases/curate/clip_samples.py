@@ -30,6 +30,7 @@ from nextscale.pipelines.engine.row_inputs import (
 from nextscale.pipelines.phases.curate.inputs import SampleInput
 from nextscale.pipelines.sources.formats.video_rows import clip_key, fragment
 from nextscale.pipelines.sources.keys import set_key
+from nextscale.pipelines.sources.media_files import hash_named_videos
 from nextscale.pipelines.sources.occurrences import assign_ids
 from nextscale.pipelines.sources.source import Source
 
@@ -102,6 +103,9 @@ class ClipInput:
 
     def load(self, storage: Storage, rows: pa.Table) -> pa.Table:
         """Return the clips, with INPUT_DIGEST of their video, and its FILE_VERSION."""
+        if self.source.kind not in ("folder", "webdataset"):  # Indexing has not opened the files.
+            hashes = pa.array(hash_named_videos(self.source, rows), pa.string())
+            rows = rows.drop_columns("content_hash").append_column("content_hash", hashes)
         clips = [clip for video in rows.to_pylist() for clip in _clips(self.source, video)]
         schema = pa.schema([field.remove_metadata() for field in SAMPLES])
         schema = schema.append(pa.field(INPUT_DIGEST, pa.uint64())).append(

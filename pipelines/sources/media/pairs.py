@@ -1,7 +1,6 @@
 """Pairs: input images, an instruction and the output image. `sources.pairs` lists them."""
 
 from collections.abc import Mapping, Sequence
-from fnmatch import fnmatchcase
 from typing import Any
 
 import pyarrow as pa
@@ -65,11 +64,7 @@ class Pairs(Medium):
     def find_columns(self, source: Source, uri: str, schema: pa.Schema) -> Columns:
         files = [field.name for field in schema if has_bytes(field.type)]
         others = [name for name in schema.names if name not in files]
-        names = self.columns(source)
-        of_turns = [name.format(turn="*", previous="*") for name in names]
-        images = [
-            name for name in files if name in names or any(fnmatchcase(name, p) for p in of_turns)
-        ]
+        images = [name for name in files if source.pair_columns.is_content(name)]
         return Columns(images, None, others)
 
     def content(self, source: Source, values: Mapping[str, Any]) -> Mapping[str, Any]:

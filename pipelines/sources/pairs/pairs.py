@@ -81,7 +81,7 @@ def _rows(
     others = {
         name: value
         for name, value in record.items()
-        if name not in columns.names and not isinstance(value, PairImage)
+        if not columns.is_content(name) and not isinstance(value, PairImage)
     }
     group = None
     if columns.group:

@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 import duckdb
 
+from nextscale.infra.schema import REPEATED_KEY
 from nextscale.infra.sql.queries import quote
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables
@@ -19,6 +20,11 @@ logger = logging.getLogger(__name__)
 
 IN_LIST = "IN (SELECT unnest(?::VARCHAR[]))"
 """SQL that compares a column with one of the lists of `select_values`."""
+KEY_OWNERS = f"""
+    SELECT source, key FROM samples SEMI JOIN removed USING (sample_id)
+    WHERE error.type IS DISTINCT FROM '{REPEATED_KEY}'
+"""
+"""SQL for the keys of the removed samples. A row that only repeats a key does not own it."""
 
 
 class Content(NamedTuple):
@@ -48,12 +54,10 @@ def add_identical_samples(
 ) -> Content:
     """Add all samples that have the content or the key of a removed one, and return the content."""
     hashes = _hashes_of_removed(con, storage, views)
-    files = [
-        *own_parquet_files(storage, Tables.SAMPLES),
-        *own_parquet_files(storage, Tables.SCORES),
-    ]
-    wanted = {"content_hash": Ids(hashes), "sha256": Ids(hashes)}
-    matches = {row["sample_id"] for row in read_matches(storage, files, wanted, ["sample_id"])}
+    files = own_parquet_files(storage, Tables.SCORES)
+    scored = read_matches(storage, files, {"sha256": Ids(hashes)}, ["sample_id"])
+    indexed = f"SELECT sample_id FROM samples WHERE content_hash {IN_LIST}"
+    matches = select_values(con, indexed, hashes) | {row["sample_id"] for row in scored}
 
     others = matches - select_values(con, "FROM removed")
     if others:
@@ -68,10 +72,8 @@ def add_identical_samples(
         """
         add_samples(con, select_values(con, unchanged, others, hashes))
     # Later runs recognise a sample by its key, before they tell its occurrences apart.
-    con.execute("""
-        INSERT INTO removed SELECT sample_id FROM samples
-        SEMI JOIN (FROM samples SEMI JOIN removed USING (sample_id)) USING (source, key)
-    """)
+    same_key = f"SELECT sample_id FROM samples SEMI JOIN ({KEY_OWNERS}) USING (source, key)"
+    add_samples(con, select_values(con, same_key))
     return Content(hashes, frozenset(others - select_values(con, "FROM removed")))
 
 

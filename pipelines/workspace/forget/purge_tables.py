@@ -42,6 +42,9 @@ def id_columns(removal: Removal, table: str) -> Wanted:
     # Statistics exclude most files of documents by their samples, but not by their own ids.
     if kind not in (Tables.DOCUMENTS, Tables.TOKENS):
         wanted["doc_id"] = Ids(removal.documents)
+    if kind in (Tables.LINKS, Tables.VIDEOS, Tables.SAMPLES):
+        # In files from before equal keys were numbered, a row may have the id of another one.
+        wanted["content_hash"] = Ids(removal.blocked)
     # A group has the id of its representative. The next run finds the other duplicates again.
     return wanted | {"group": samples} if kind == Tables.DUPLICATES else wanted
 

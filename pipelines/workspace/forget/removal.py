@@ -18,6 +18,7 @@ from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.records import load_versions
 from nextscale.pipelines.workspace.forget.copies import (
     IN_LIST,
+    KEY_OWNERS,
     Content,
     add_identical_samples,
     add_samples,
@@ -35,6 +36,17 @@ from nextscale.pipelines.workspace.forget.documents import (
 METADATA = "Other fields of a sample are in `metadata`: use metadata->>'user' = 'anna'"
 # A key such as 17 or "cat" is too common in other files for `--verify` to search for it.
 _COMMON_KEY = re.compile(r"[\w -]{1,15}|[\d.]+")
+# A video is removed with its last clip. Clips have the place of their video in a tar or a table.
+_FIND_EMPTIED_VIDEOS = """
+    CREATE TABLE emptied_videos AS
+    WITH clips AS (
+        SELECT sample_id, to_json((source, uri, "offset", table_row)) AS place FROM current_samples
+        WHERE uri IN (SELECT uri FROM current_samples SEMI JOIN removed USING (sample_id))
+    )
+    FROM videos WHERE to_json((source, uri, "offset", table_row)) IN (
+        SELECT place FROM clips GROUP BY place HAVING bool_and(sample_id IN (FROM removed))
+    )
+"""
 
 
 @dataclass(frozen=True)
@@ -202,7 +214,13 @@ def _describe(
 ) -> Removal:
     """Return everything that identifies the samples in the table ``removed``, and nothing else."""
     blocked_ids = select_values(con, "FROM removed")
-    blocked_ids |= _first_occurrences(con, "samples SEMI JOIN removed USING (sample_id)")
+    blocked_ids |= _first_occurrences(con, f"({KEY_OWNERS})")
+    hashes = content.hashes
+    if "videos" in views:
+        con.execute(_FIND_EMPTIED_VIDEOS)
+        blocked_ids |= select_values(con, "SELECT sample_id FROM emptied_videos")
+        blocked_ids |= _first_occurrences(con, "emptied_videos WHERE error IS NULL")
+        hashes |= select_values(con, "SELECT content_hash FROM emptied_videos")
     add_samples(con, content.former_samples)
     chosen = "SELECT source, uri, key FROM samples SEMI JOIN removed USING (sample_id)"
     con.execute(f"CREATE TABLE chosen AS {chosen}")
@@ -220,14 +238,6 @@ def _describe(
     sources = ", ".join(literal(parse_table(table).name) for table in folders)
     single_files = f"FROM gone WHERE source IN ({sources or 'NULL'})"
     samples = blocked_ids | content.former_samples
-    hashes = content.hashes
-    if "videos" in views:  # A video is removed with its last clip.
-        videos = "videos SEMI JOIN gone USING (source, uri)"
-        video_ids = select_values(con, f"SELECT sample_id FROM {videos}")
-        video_ids |= _first_occurrences(con, videos)
-        samples |= video_ids
-        blocked_ids |= video_ids
-        hashes |= select_values(con, f"SELECT content_hash FROM {videos}")
     keys = select_values(con, f"({only_removed('key')}) UNION SELECT uri {single_files}")
     return Removal(
         samples=samples,

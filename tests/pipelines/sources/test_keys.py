@@ -147,6 +147,20 @@ def test_one_of_several_captions_of_an_image_is_corrected():
     assert ids_by_name(recipe) == ids
 
 
+def test_a_column_of_row_numbers_does_not_move_the_ids_of_captions():
+    recipe = make_recipe("image", {"kind": "parquet"})
+
+    def ids_of(captions):
+        rows = [{"image": png(0), "caption": text, "name": n} for n, text in enumerate(captions)]
+        write_table("a.parquet", rows)
+        return {row["caption"]: row["sample_id"] for row in index_by_name(recipe).values()}
+
+    before = ids_of(["Wrong.", "Good.", "Third."])
+    assert ids_of(["Good.", "Third."]).items() < before.items()
+    write_table("a.parquet", [{"image": png(0), "caption": "Edited.", "name": "new"}])
+    assert ids_by_name(recipe)["new"] not in before.values()  # It could be either row.
+
+
 @pytest.mark.parametrize("other_file", ["a.jsonl", "0.jsonl"])
 def test_a_missing_or_repeated_key_never_replaces_a_sample(other_file):
     recipe = make_recipe("text", {"kind": "jsonl", "key_column": "id"})
@@ -240,6 +254,8 @@ def test_equal_records_with_several_turns_stay_separate_conversations(image):
     recipe = make_recipe("pair", {"kind": "pairs", "columns": columns})
     curate(recipe)
     assert query(recipe, "SELECT len(sample_ids), error FROM documents") == [(2, None)] * 2
+    # The instruction of a forgotten turn must not remain in the metadata of the others.
+    assert query(recipe, "SELECT DISTINCT metadata FROM samples") == [(None,)]
 
 
 def test_an_estimate_uses_the_ids_of_the_run():

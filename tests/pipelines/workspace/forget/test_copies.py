@@ -1,6 +1,7 @@
 """`forget` removes content wherever it appears, and nothing else without a decision."""
 
 import json
+import tarfile
 from pathlib import Path
 
 import pytest
@@ -19,7 +20,7 @@ from nextscale.pipelines.workspace.forget.forget import Request, forget_samples
 from nextscale.pipelines.workspace.forget.proof import find_remains
 from nextscale.pipelines.workspace.forget.removal import select_samples
 from tests.misbehaving_server import misbehaving_server
-from tests.pipelines.small_tables import LAYOUTS, PAIRS, make_recipe, png, write_table
+from tests.pipelines.small_tables import LAYOUTS, PAIRS, make_recipe, png, save_png, write_table
 from tests.scenes import query
 
 ANNA = "(metadata ->> 'user') = 'anna'"
@@ -126,6 +127,30 @@ def test_short_keys_in_two_sources():
     assert outcome(recipe) == (["ben"], 4)
 
 
+@pytest.mark.parametrize("key", [None, "of ben"])
+def test_a_row_with_a_bad_key_is_removed_alone_and_for_good(key):
+    recipe = make_recipe("image", {"kind": "parquet", "key_column": "id"})
+    ben = {"id": "of ben", "image": save_png(0), "caption": "A.", "user": "ben"}
+    anna = {"id": key, "image": save_png(1), "caption": "B.", "user": "anna"}
+    write_table("a.parquet", [ben, anna])
+    curate(recipe)
+    assert forget_samples(recipe, Request(ANNA, verify=True))
+    write_table("a.parquet", [ben, anna | {"id": "corrected"}])
+    assert outcome(recipe) == (["ben"], 1)
+
+
+def test_a_video_in_a_tar_is_removed_with_its_last_clip(demo_clips):
+    with tarfile.open("data/a.tar", "w") as tar:
+        for name in ("china_pan.mp4", "rocket_short.mp4"):
+            Path(name).write_bytes(demo_clips[name].data)
+            tar.add(name)
+    recipe = make_recipe("video", {"kind": "webdataset"}, clips={"shots": {}})
+    index_clips(recipe, materialize, None)
+    assert forget_samples(recipe, Request("key LIKE '%china%'", verify=True))
+    index_clips(recipe, materialize, None)
+    assert query(recipe, "SELECT key FROM videos WHERE error IS NULL") == [("a.tar/rocket_short",)]
+
+
 def test_a_new_url_of_the_image_is_not_stored():
     with misbehaving_server({"/anna": png(0), "/ben": png(1), "/cem": png(0)}) as server:
         rows = [
@@ -142,7 +167,9 @@ def test_a_new_url_of_the_image_is_not_stored():
     assert not any(png(0) in path.read_bytes() for path in Path("workspace/media").iterdir())
 
 
-@pytest.mark.parametrize(("kind", "clips"), [("folder", {"shots": {}}), ("jsonl", {})])
+@pytest.mark.parametrize(
+    ("kind", "clips"), [("folder", {"shots": {}}), ("jsonl", {}), ("jsonl", {"shots": {}})]
+)
 def test_a_renamed_video_stays_out(kind, clips, demo_clips):
     recipe = make_recipe("video", {"kind": kind}, clips=clips)
 

@@ -314,9 +314,9 @@ def test_only_the_files_of_a_sample_are_read_and_written(monkeypatch):
     large = [path for path in others if before[path][0] > 150_000]
     assert large
     for path in others:
-        # Samples are also searched for copies, by their `content_hash`.
-        num_searches = 2 if path.startswith("samples/") else 1
-        assert read[root + path] < num_searches * ((64 << 10) + 300 * 32)
+        # The 300 samples of a part are also searched by their `content_hash`.
+        bytes_per_row = 32 + 64 if path.startswith("samples/") else 32
+        assert read[root + path] < (64 << 10) + 300 * bytes_per_row
 
 
 @pytest.mark.integration
