@@ -249,6 +249,9 @@ class DuplicatesPhase(Table):
             columns = con.sql(f"{scores} LIMIT 0").to_arrow_table().schema
         config.check(columns)
         preferences = (*config.rule_preferences(self.rules), *config.preferences(columns))
+        # If two kinds kept different ones of equal rows, a rule with both would reject them all.
+        earlier_kinds = (parse_table(record.table).group for record in self.parts[0].duplicates)
+        preferences += tuple(f"NOT {kind}_duplicate" for kind in earlier_kinds)
         details = ["hash(caption) AS caption"]
         details += [f"{value_sql(p)}::DOUBLE AS {PREFERENCE}{i}" for i, p in enumerate(preferences)]
         search, max_difference = Search(), None
@@ -279,6 +282,7 @@ class DuplicatesPhase(Table):
             tables += [r for r in self.embeddings if parse_table(r.table).name == place.source.name]
             path = tables[-1].path(place.part)
         files = [table.parts[place.part] for table in tables]
+        files += [earlier_kind.parts[place.index] for earlier_kind in part.duplicates]
         inputs = digest(self.row_spec, *(file.version or file.file for file in files))
         earlier = tuple(earlier_origins(moves_of(place.samples), place.origin))
         scores = scores_sql(storage, (part,))

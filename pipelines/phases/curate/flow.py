@@ -124,16 +124,12 @@ def score_and_decide(
         embeddings = tuple(
             group for records in groups.values() for group in _choose(records, with_embeddings)
         )
-        duplicates = tuple(
-            run(
-                recipe.storage,
-                DuplicatesPhase(
-                    recipe.dataset, kind, parts, recipe.duplicates, embeddings, recipe.decide.rules
-                ),
+        for kind in recipe.duplicates.kinds:
+            table = DuplicatesPhase(
+                recipe.dataset, kind, parts, recipe.duplicates, embeddings, recipe.decide.rules
             )
-            for kind in recipe.duplicates.kinds
-        )
-        parts = tuple(replace(part, duplicates=duplicates) for part in parts)
+            record = run(recipe.storage, table)
+            parts = tuple(replace(part, duplicates=(*part.duplicates, record)) for part in parts)
     decisions = run(recipe.storage, Decision(recipe.dataset, parts, recipe.decide))
     return Curated(samples, groups, parts, decisions)
 

@@ -52,6 +52,19 @@ def test_only_the_forgotten_text_leaves_a_mixture(tmp_path):
     replay(History("text_jsonl", operations), tmp_path)
 
 
+def test_exact_and_near_duplicates_keep_the_same_copy(tmp_path):
+    operations = [
+        ("add_file", "file-1", 4),
+        *(("add_row", "file-1", 4, {"content": similar}) for similar in (3, 5, 7, 9)),
+        ("curate",),
+        *(("add_row", "file-1", 8, {"content": equal}) for equal in (2, 4, 6, 8)),
+        ("curate",),
+        *[("delete_row", "file-1", 4)] * 4,
+        ("curate",),
+    ]
+    replay(History("text_jsonl", operations), tmp_path)
+
+
 def test_a_seed_determines_a_history_with_all_steps():
     history = draw_history(1, num_steps=20)
     runs = ("curate", "pack", "mix", "export", "compact")
