@@ -21,6 +21,7 @@ from nextscale.infra.schema import WORKSPACE
 from nextscale.infra.store.part_files import without_media
 from nextscale.infra.store.storage import TEMPORARY, Storage
 from nextscale.infra.tables import leases
+from nextscale.infra.tables.former_samples import FORMER, save_former_samples
 from nextscale.infra.tables.names import PINS, Tables
 from nextscale.infra.tables.own_files import SUMMARIES, is_own_file
 from nextscale.infra.tables.pins import list_pins
@@ -84,7 +85,7 @@ def unused_files(
         is_record = name.endswith(".json")  # not the temporary file of a killed run
         if is_record and (modified_s >= oldest_s or _is_in_use(storage, table, name)):
             used |= {name, *_files_of(storage.read_json(path))}
-    used.add(PINS)
+    used |= {PINS, FORMER}
     for path in list_pins(storage, table):
         if path not in released:
             used |= _files_of(storage.read_json(path))
@@ -179,8 +180,13 @@ def _used_media(storage: Storage) -> set[str]:
 
 def remove_unused(storage: Storage, table: str, keep_days: float, now_s: float) -> int:
     """Remove the `unused_files` of a table. Returns their size in bytes."""
-    size_bytes = 0
-    for file in unused_files(storage, table, keep_days, now_s):
+    files = list(unused_files(storage, table, keep_days, now_s))
+    remove_files(storage, table, files)
+    return sum(file.size_bytes for file in files)
+
+
+def remove_files(storage: Storage, folder: str, files: Collection[Unused]) -> None:
+    """Remove unused files of a table or another folder, in their order."""
+    save_former_samples(storage, folder, (file.path for file in files))
+    for file in files:
         storage.remove(file.path)
-        size_bytes += file.size_bytes
-    return size_bytes

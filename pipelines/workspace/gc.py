@@ -13,6 +13,7 @@ from nextscale.infra.tables.records import load_record
 from nextscale.infra.tables.versions import (
     KEEP_DAYS,
     load_keep_days,
+    remove_files,
     unused_answers,
     unused_files,
     unused_media,
@@ -73,8 +74,7 @@ def _collect(
         if files:
             yield f"{table:<30} {len(files):>7,} files  {size_bytes / MEGABYTE:>12,.1f} MB"
         if not is_dry_run:
-            for file in files:
-                storage.remove(file.path)
+            remove_files(storage, table, files)
     verb = "can be removed" if is_dry_run else "removed"
     yield f"{total / MEGABYTE:,.1f} MB {verb}, versions of the last {days:g} days are kept"
     kept = (path for path in pins if path not in released and _is_replaced(storage, path))

@@ -11,6 +11,7 @@ from nextscale.infra.schema import digest
 from nextscale.infra.store.part_files import part_file
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
+from nextscale.infra.tables.former_samples import save_former_samples
 from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.own_files import own_parquet_files
 from nextscale.infra.tables.records import Part, TableRecord
@@ -97,6 +98,7 @@ def purge_table(
             storage.remove(path)
     if Tables.DUPLICATES.includes(table):
         purge_state(storage, table, affected)
+    save_former_samples(storage, table, affected, removal.samples)
     unused = dict.fromkeys(file for path in affected for file in (path_of(path), path))
     return unused | {old: f"{table}/{new['file']}" for old, new in new_parts.items()}
 

@@ -141,6 +141,11 @@ class Model:
         assert_equal("lost rows", Counter((s.status, s.reason) for s in lost), expected)
         for sample in lost:
             if sample.reason == "forgotten":
+                assert sample.quality is None, f"scored although forgotten: {sample}"
+                # A file with a new name is only recognised after it has been indexed.
+                is_named_file = self.inputs.layout.kind == "folder" and sample.file
+                if is_named_file and self.key_of(sample) not in self.forgotten_keys:
+                    continue
                 assert not any((sample.file, *sample.row)), f"not anonymous: {sample}"
 
     def check_ids(self, previous: list[Sample]) -> None:

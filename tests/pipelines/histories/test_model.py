@@ -65,6 +65,19 @@ def test_exact_and_near_duplicates_keep_the_same_copy(tmp_path):
     replay(History("text_jsonl", operations), tmp_path)
 
 
+def test_renamed_files_are_forgotten_in_packs_that_have_their_former_ids(tmp_path):
+    operations = [
+        ("add_file", "file-1", 3),
+        ("pack", "outdated=stop"),
+        ("rename_file", "file-1", "file-2"),
+        ("curate",),
+        ("collect_garbage",),
+        ("forget", "file-2", 0, False),
+        ("forget", "file-2", 1, False),
+    ]
+    replay(History("image_folder", operations), tmp_path)
+
+
 def test_a_seed_determines_a_history_with_all_steps():
     history = draw_history(1, num_steps=20)
     runs = ("curate", "pack", "mix", "export", "compact")
