@@ -17,7 +17,7 @@ import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
 from nextscale.infra.errors import StorageError
-from nextscale.infra.schema import CHOICES
+from nextscale.infra.schema import CHOICES, digest
 from nextscale.infra.store.storage import Storage
 from nextscale.operators.metadata_fields import parse_metadata
 from nextscale.operators.video.clip_probe import ClipProbe
@@ -32,6 +32,8 @@ ALL_FIELDS = ("all",)
 DEFAULT_FIELDS = (*LICENCE_KEYS, "licensename", "licenseurl", *CREDIT_KEYS, "url")
 # A user with a password, and the query of a signed URL
 _URL_SECRETS = re.compile(r"(?<=://)[^/?#]*@|\?(?=.*(sig|token|credential|key)\w*=).*", re.I)
+# A key with a URL or an absolute path may contain secrets, or names that `fields` leaves out.
+_PRIVATE_KEY = re.compile(r":/|(^|\s)/")
 _READ_ROWS = 64  # documents in memory at the same time
 
 _SIZE = [("width", pa.int32()), ("height", pa.int32())]
@@ -126,6 +128,8 @@ def read_examples(inputs: Inputs, job: ExportJob) -> Iterator[Example]:
             segments = list(turn)
             values = sample | _content(settings.example, document["task"], segments)
             values["metadata"] = _select_fields(sample["metadata"], settings.fields)
+            if _PRIVATE_KEY.search(sample["key"]):
+                values["key"] = digest(sample["key"])
             row = {name: values.get(name) for name in inputs.schema.names}  # a gate omits scores
             files = [segment["image"] for segment in segments if segment["kind"] == "image"]
             doc_id, task = document["doc_id"], document["task"]

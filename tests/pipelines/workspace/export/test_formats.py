@@ -317,7 +317,7 @@ def test_only_chosen_fields_leave(curate, format_):
         "url": "https://me:Secret Key@www.Example.org/a.jpg?Signature=Secret Key",
     }
     pq.write_table(pa.Table.from_pylist([row]), "data/train.parquet")
-    recipe = curate("a", {"kind": "parquet"})
+    recipe = curate("a", {"kind": "parquet", "key_column": "url"})
 
     def words(**options):
         folder = Path(export_dataset(recipe, format_, yes=True, **options).path)
