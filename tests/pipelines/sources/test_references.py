@@ -121,7 +121,9 @@ def test_any_image_of_a_conversation_matches(tmp_path, photos, own_group):
         }
     )
     curate(recipe)
-    assert query(recipe, "SELECT reference, reference_by, status FROM results ORDER BY key") == [
+    assert query(
+        recipe, "SELECT reference, reference_by, status FROM results ORDER BY table_row"
+    ) == [
         ("test.parquet:1", "file", "rejected"),
         ("test.parquet:2", "hash", "rejected"),
         ("test.parquet:3", "embedding", "rejected"),

@@ -166,7 +166,8 @@ def test_an_update_that_is_killed_after_every_write(tmp_path, kind, monkeypatch)
 
     def write_once(self, relative, data):
         write(self, relative, data)
-        if not re.search("/_(versions|settings)/", relative):  # repeated until the record exists
+        # These files are written again until the table's record exists.
+        if not re.search("/_(versions|settings)/|^runs/", relative):
             written.append(relative)
             raise Killed
 

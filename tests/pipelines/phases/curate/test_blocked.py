@@ -189,7 +189,7 @@ def test_a_list_that_grows_removes_stored_copies(layout, has_urls, server, photo
     recipe = recipe_of(tmp_path, tree, md5=md5_of(photos / CAT))
     assert not shows(thumbnails(recipe), photos / CAT)  # before any run has applied the list
     follow_advice(recipe)
-    assert reasons(recipe) == [None]
+    assert sorted(reasons(recipe), key=str) == [None, "forgotten"]
     assert not files_with(recipe.workspace, photos / CAT)
     assert server.requests == requests
     for table in (f"scores/mine/{recipe.scores[0].name}", "documents/d"):

@@ -92,5 +92,5 @@ def test_the_rule_rejects_what_the_classifier_finds(media, photos, curate_here):
         path.write_text(re.sub(rf"{MODEL}\S*", stand_in, text).replace("[medium, high]", cats))
         recipe = nextscale.load_recipe(path, {"downloads.operator.allow_private": True})
         curate_here(recipe)
-    sql = "SELECT 'unsafe' IN failed_rules, nsfw > 0.5 FROM results ORDER BY key"
+    sql = "SELECT 'unsafe' IN failed_rules, nsfw > 0.5 FROM results ORDER BY table_row, key"
     assert nextscale.connect(recipe).sql(sql).fetchall() == [(True, True), (False, False)]

@@ -304,7 +304,11 @@ def test_only_the_files_of_a_sample_are_read_and_written(monkeypatch):
     after = {path: (size, version) for path, size, version in storage.find()}
     changed = data(path for path in before if after.get(path) != before[path])
     assert changed == data(remains)
-    assert data(whole) == {path for path in changed if part_files.WITHOUT_MEDIA not in path}
+    [new_scores] = data(whole) - before.keys()  # It shows which samples only the old part had.
+    assert new_scores.startswith("scores/")
+    assert data(whole) - {new_scores} == {
+        path for path in changed if part_files.WITHOUT_MEDIA not in path
+    }
     assert len(data(path for path in after if before.get(path) != after[path])) == len(changed)
     shards = [path for path in before if path.endswith(".tar")]
     assert (len(changed & {*shards}), len(shards) > 4) == (1, True)
