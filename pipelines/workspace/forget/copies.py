@@ -54,6 +54,7 @@ def add_identical_samples(
 ) -> Content:
     """Add all samples that have the content or the key of a removed one, and return the content."""
     hashes = _hashes_of_removed(con, storage, views)
+    hashes -= _outputs_of_other_edits(con, views, hashes)
     files = own_parquet_files(storage, Tables.SCORES)
     scored = read_matches(storage, files, {"sha256": Ids(hashes)}, ["sample_id"])
     indexed = f"SELECT sample_id FROM samples WHERE content_hash {IN_LIST}"
@@ -102,6 +103,34 @@ def find_inputs_of_edits(
             f'remove these too, use --where "{condition}"'
         )
     return used
+
+
+def _outputs_of_other_edits(
+    con: duckdb.DuckDBPyConnection, views: set[str], hashes: frozenset[str]
+) -> frozenset[str]:
+    """Return the outputs that removed edits share with edits of other inputs, and log a note.
+
+    Those are different samples, which a request for edits does not include.
+    """
+    not_edits = "FROM samples SEMI JOIN removed USING (sample_id) WHERE files IS NULL LIMIT 1"
+    if con.execute(not_edits).fetchall():
+        return frozenset()
+    query = f"""
+        WITH edits AS (
+            FROM {_scores_with(con, views, "sha256")}
+            JOIN {_scores_with(con, views, "input_hashes")} USING (sample_id)
+            WHERE sha256::VARCHAR {IN_LIST}
+        )
+        SELECT sha256 FROM edits
+        ANTI JOIN (FROM edits SEMI JOIN removed USING (sample_id)) USING (sha256, input_hashes)
+    """
+    shared = select_values(con, query, hashes)
+    if shared:
+        logger.warning(
+            f"note: {len(shared):,} removed images stay as outputs of other edits. To remove these "
+            f"too, use --where \"sha256 = '{min(shared)}'\""
+        )
+    return shared
 
 
 def _hashes_of_removed(
