@@ -14,7 +14,9 @@ from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.operators.image.clarity import Clarity
 from nextscale.pipelines import run as command
 from nextscale.pipelines.commands.cli import main
+from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.phases.curate.expensive_results import protect_results
+from nextscale.pipelines.phases.curate.flow import index_sources
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.run import compare_recipe, outdated_tables
 
@@ -65,6 +67,20 @@ def test_captions_of_a_model(recipe):
     assert not problem(with_captions(max_tokens=99))
     store(recipe(), "captions/photos")  # given captions cost nothing
     assert not problem(with_captions())
+
+
+def test_another_key_column_repeats_all_answers(recipe, tmp_path_factory):
+    table = tmp_path_factory.mktemp("source") / "rows.csv"
+    table.write_text("id,image\n1,a.png\n")
+
+    def with_source(**options):
+        source = {"name": "a", "kind": "csv", "path": str(table)} | options
+        return recipe(sources=[source], captions={"operator": CAPTIONS})
+
+    index_sources(with_source(), materialize, None)
+    store(with_source(), "captions/photos")
+    assert not problem(with_source())
+    assert "5,000 answers" in problem(with_source(key_column="id"))
 
 
 def test_answers_of_a_judge(recipe):
