@@ -61,7 +61,10 @@ def find(storage: Storage, values: Iterable[str | None]) -> set[str]:
 
 def tombstone_keys(storage: Storage, values: Iterable[str | None]) -> dict[str, str]:
     """Return the listed ids or content hashes, each with a key that does not reveal it."""
-    lists = _hashes(storage)
+    return _tombstone_keys(_hashes(storage), values)
+
+
+def _tombstone_keys(lists: dict[str, set[str]], values: Iterable[str | None]) -> dict[str, str]:
     keys = {}
     for value in filter(None, values if lists else ()):
         for salt, listed in lists.items():
@@ -76,8 +79,8 @@ def replace_by_tombstones(storage: Storage, samples: pa.Table) -> pa.Table:
     lists = _hashes(storage)
     if not lists:
         return samples
-    listed_ids = find(storage, samples["sample_id"].to_pylist())
-    listed_hashes = find(storage, samples["content_hash"].to_pylist())
+    listed_ids = list(_tombstone_keys(lists, samples["sample_id"].to_pylist()))
+    listed_hashes = list(_tombstone_keys(lists, samples["content_hash"].to_pylist()))
     masks = (
         pc.is_in(samples["sample_id"], pa.array(listed_ids, pa.string())),
         pc.is_in(samples["content_hash"], pa.array(listed_hashes, pa.string())),

@@ -2,7 +2,8 @@
 
 import io
 import os
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, fields
 from typing import Any, BinaryIO, cast
 
 from nextscale.infra.store.storage import Storage
@@ -19,6 +20,11 @@ class VideoFile:
     offset: int | None = 0
     length: int | None = None  # None: to the end of the file
     stream: int | None = 0  # index among the video streams; 0: the default or largest one
+
+    @classmethod
+    def from_location(cls, location: Mapping[str, Any]) -> "VideoFile":
+        """Return the video that a value of `schema.FILE_TYPE` refers to, without its span."""
+        return cls(**{field.name: location[field.name] for field in fields(cls)})
 
     @property
     def _is_whole(self) -> bool:

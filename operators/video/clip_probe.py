@@ -111,7 +111,7 @@ def open_clip(settings: ClipProbe, place: dict[str, Any]) -> tuple[dict[str, Any
 
     Raises DecodeError.
     """
-    file = _file_at(place)
+    file = VideoFile.from_location(place)
     video = probe(file)
     span = span_in_file(video.duration_s, place["start_s"], place["end_s"])
     place = place | dict(zip(("start_s", "end_s"), span, strict=True))
@@ -159,15 +159,9 @@ def _crop(frame: Frame, bars: Bars) -> Frame:
     return replace(frame, rgb=rgb, partner=partner)
 
 
-def _file_at(place: dict[str, Any]) -> VideoFile:
-    return VideoFile(
-        **{name: place[name] for name in ("root", "uri", "offset", "length", "stream")}
-    )
-
-
 def hash_video(place: dict[str, Any], size_bytes: int | None = None) -> str | None:
     """Return the SHA-256 of a `schema.FILE_TYPE`, or None for a part of a file or a large file."""
-    file = _file_at(place)
+    file = VideoFile.from_location(place)
     is_whole_file = place["start_s"] is None and place["end_s"] is None and not file.stream
     if not is_whole_file or (size_bytes or file.num_bytes()) > MAX_HASHED_BYTES:
         return None

@@ -127,7 +127,9 @@ class Shots:
         """Return a video without frames, and without its span if the file is cut already."""
         if location and location["start_s"] and location["end_s"]:
             with suppress(DecodeError):  # decoding meets it again
-                facts = worker_process().call(probe, _file(location), limit_s=self.limit_s)
+                facts = worker_process().call(
+                    probe, VideoFile.from_location(location), limit_s=self.limit_s
+                )
                 span = span_in_file(facts.duration_s, location["start_s"], location["end_s"])
                 location = location | dict(zip(("start_s", "end_s"), span, strict=True))
         return _Video(location, [])
@@ -139,7 +141,7 @@ class Shots:
         yield from video.portions
         if 0 < len(video.portions) < _PORTIONS_AHEAD:
             return
-        file, process = _file(video.location), worker_process()
+        file, process = VideoFile.from_location(video.location), worker_process()
         last_s = float(video.portions[-1][0][-1]) if video.portions else -math.inf
         while True:
             span = (
@@ -215,8 +217,3 @@ class _Video(NamedTuple):
 
     location: dict[str, Any] | None
     portions: list[tuple[Times, Frames]]
-
-
-def _file(location: dict[str, Any]) -> VideoFile:
-    names = "root", "uri", "offset", "length", "stream"
-    return VideoFile(**{name: location[name] for name in names})

@@ -393,7 +393,7 @@ def _note_ignored(source: Source, place: str, files: list[File], entries: list[E
     """Name the files that are not read, and how to read them if they are most of the data."""
     used = {uri for entry in entries for uri in (entry.uri, *(entry.sidecars or ()))}
     ignored = [file for file in files if file.uri not in used]
-    if source.kind not in ("folder", "webdataset"):  # tables may refer to media
+    if not source.lists_media:  # tables may refer to media
         media = folder.IMAGES | folder.VIDEOS
         ignored = [f for f in ignored if f.uri.rpartition(".")[2].lower() not in media]
     if not ignored:

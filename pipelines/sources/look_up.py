@@ -19,7 +19,9 @@ def look_up(con: duckdb.DuckDBPyConnection, dataset: str, ids: Sequence[str]) ->
     """
     views = {name for (name,) in con.execute("SELECT view_name FROM duckdb_views()").fetchall()}
     text, join = "s.caption", ""
+    parameters: dict[str, object] = {"ids": list(ids)}
     if "captions" in views:
+        parameters["dataset"] = dataset
         text = "coalesce(c.text, s.caption)"
         join = "LEFT JOIN captions AS c ON c.sample_id = s.sample_id AND c.dataset = $dataset"
 
@@ -27,9 +29,6 @@ def look_up(con: duckdb.DuckDBPyConnection, dataset: str, ids: Sequence[str]) ->
     if "scores_blocklist" in views:  # so that no page reads a listed image
         error = "coalesce(s.error, if(b.error.stage = 'blocklist', b.error, NULL))"
         join += " LEFT JOIN scores_blocklist AS b ON b.sample_id = s.sample_id"
-    parameters: dict[str, object] = {"ids": list(ids)}
-    if "captions" in views:
-        parameters["dataset"] = dataset
     if "decisions" in views:  # No page may show forgotten content that has a new name.
         rejected = f"SELECT sample_id FROM decisions WHERE reason = '{FORGOTTEN}'"
         error = f"if(s.sample_id IN ({rejected}), $forgotten, {error})"

@@ -15,6 +15,7 @@ import pyarrow as pa
 
 from nextscale.infra.schema import WORKSPACE, digest
 from nextscale.infra.store.storage import FILE_ERRORS, Storage
+from nextscale.infra.video.file import VideoFile
 from nextscale.pipelines.engine.row_inputs import text_digests
 from nextscale.pipelines.sources.compressed import ArchiveError
 from nextscale.pipelines.sources.paths import real_path
@@ -130,7 +131,7 @@ def locate(source: Source, rows: pa.Table, errors: Errors) -> list[dict[str, Any
         if path is None:
             errors[i] = _bad_uri(uri)
             continue
-        is_named = source.kind not in ("folder", "webdataset")
+        is_named = not source.lists_media
         if is_named and (problem := outside_error(source, uri)):
             errors[i] = problem
             continue
@@ -203,9 +204,8 @@ def hash_named_videos(source: Source, rows: pa.Table) -> list[str | None]:
         if file is None:
             hashes.append(None)
             continue
-        storage = Storage(file["root"])
-        whole_file = file | {"length": storage.fs.size(storage.path(file["uri"]))}
-        versions = video_versions(storage, pa.Table.from_pylist([whole_file]))
+        whole_file = file | {"length": VideoFile.from_location(file).num_bytes()}
+        versions = video_versions(Storage(file["root"]), pa.Table.from_pylist([whole_file]))
         hashes += video_hashes(versions).to_pylist()
     return hashes
 

@@ -176,9 +176,9 @@ def _changed_numbers(
         return
     con.execute(_COLLECT_REPEATS)
     for columns, allows_deletions in _MATCHES:
-        con.execute(_MATCH_ROWS.format(columns=columns, allows_deletions=allows_deletions))
         if not con.execute("FROM old_rows LIMIT 1").fetchall():
             break
+        con.execute(_MATCH_ROWS.format(columns=columns, allows_deletions=allows_deletions))
     con.execute(_NUMBER_NEW_ROWS)
     if is_unique:
         con.execute(_PROMOTE_LOWEST)

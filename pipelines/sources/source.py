@@ -233,9 +233,14 @@ class Source:
         return self.medium.identity(self) | {"key_column": self.key_column}
 
     @property
+    def lists_media(self) -> bool:
+        """Whether the media are found in folders or tars, and not through rows that name them."""
+        return self.kind in ("folder", "webdataset")
+
+    @property
     def may_repeat_keys(self) -> bool:
         """Whether several rows can have one key, which paths in folders and tars cannot."""
-        is_table = not self.is_custom and self.kind not in ("folder", "webdataset")
+        is_table = not (self.is_custom or self.lists_media)
         return is_table or bool(self.key_column)
 
     @property

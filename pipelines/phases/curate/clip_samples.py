@@ -103,7 +103,7 @@ class ClipInput:
 
     def load(self, storage: Storage, rows: pa.Table) -> pa.Table:
         """Return the clips, with INPUT_DIGEST of their video, and its FILE_VERSION."""
-        if self.source.kind not in ("folder", "webdataset"):  # Indexing has not opened the files.
+        if not self.source.lists_media:  # Indexing has not opened the files.
             hashes = pa.array(hash_named_videos(self.source, rows), pa.string())
             rows = rows.drop_columns("content_hash").append_column("content_hash", hashes)
         clips = [clip for video in rows.to_pylist() for clip in _clips(self.source, video)]

@@ -34,9 +34,8 @@ def _find_packs(storage: Storage, folder: str, documents: FirstCopies) -> set[in
     plan = own_parquet_files(storage, f"{folder}/plan")
     wanted = {"doc_id": Ids(frozenset(documents))}
     rows = read_matches(storage, plan, wanted, ["pack", "doc_id", "copy"])
-    return {row["pack"] for row in rows if _is_removed(documents, row["doc_id"], row["copy"])} - {
-        None
-    }
+    removed = (row for row in rows if _is_removed(documents, row["doc_id"], row["copy"]))
+    return {row["pack"] for row in removed} - {None}
 
 
 def _is_removed(documents: FirstCopies, doc_id: str, copy: int) -> bool:

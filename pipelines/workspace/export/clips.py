@@ -44,7 +44,7 @@ def read_clips(
 
 def _read_clip(place: dict[str, Any], probe: ClipProbe) -> tuple[bytes, int, int]:
     process = worker_process()
-    file = VideoFile(*(place[name] for name in ("root", "uri", "offset", "length", "stream")))
+    file = VideoFile.from_location(place)
     duration_s = process.call(decode.probe, file, limit_s=probe.limit_s).duration_s
     start_s, end_s = decode.span_in_file(duration_s, place["start_s"], place["end_s"])
     metadata, _ = process.call(open_clip, probe, place, limit_s=probe.limit_s)

@@ -150,7 +150,7 @@ def _read_samples(inputs: Inputs, job: ExportJob) -> dict[str, Row]:
 
     samples = read(job.samples, "source", "key", "metadata", "group", "turn")
     # A source notices changes of its own files, but not of those that its tables name.
-    hashes = () if job.source.kind in ("folder", "webdataset") else ("sha256", "input_hashes")
+    hashes = () if job.source.lists_media else ("sha256", "input_hashes")
     names = (*inputs.settings.scores, *hashes)
     scores = (read(path, *dict.fromkeys(names)) for path in job.scores if names)
     for values in read(job.decisions, "copies"), *scores:

@@ -33,7 +33,7 @@ from nextscale.pipelines.engine.row_inputs import (
 )
 from nextscale.pipelines.engine.tasks import each
 from nextscale.pipelines.sources.source import listing_path
-from nextscale.pipelines.workspace.forget.removal import Removal
+from nextscale.pipelines.workspace.forget.removal import SAMPLE_TABLES, Removal
 
 
 def id_columns(removal: Removal, table: str) -> Wanted:
@@ -43,7 +43,7 @@ def id_columns(removal: Removal, table: str) -> Wanted:
     # Statistics exclude most files of documents by their samples, but not by their own ids.
     if kind not in (Tables.DOCUMENTS, Tables.TOKENS):
         wanted["doc_id"] = Ids(removal.documents)
-    if kind in (Tables.LINKS, Tables.VIDEOS, Tables.SAMPLES):
+    if kind in SAMPLE_TABLES:
         # In files from before equal keys were numbered, a row may have the id of another one.
         wanted["content_hash"] = Ids(removal.blocked)
     # A group has the id of its representative. The next run finds the other duplicates again.
@@ -108,7 +108,7 @@ def _lists_rows(record: TableRecord) -> bool:
 
     The next run must index these files again, to write a tombstone for each removed sample.
     """
-    if parse_table(record.table).kind not in (Tables.LINKS, Tables.VIDEOS, Tables.SAMPLES):
+    if parse_table(record.table).kind not in SAMPLE_TABLES:
         return False
     has_clips = any(map(Tables.SHOTS.includes, record.inputs))
     return has_clips or record.metadata.get("kind") != "folder"

@@ -33,6 +33,8 @@ from nextscale.pipelines.workspace.forget.documents import (
     note_unknown_samples,
 )
 
+SAMPLE_TABLES = frozenset({Tables.LINKS, Tables.VIDEOS, Tables.SAMPLES})
+"""The kinds of tables that list the samples of a source."""
 METADATA = "Other fields of a sample are in `metadata`: use metadata->>'user' = 'anna'"
 # A key such as 17 or "cat" is too common in other files for `--verify` to search for it.
 _COMMON_KEY = re.compile(r"[\w -]{1,15}|[\d.]+")
@@ -233,7 +235,7 @@ def _describe(
 
     con.execute(f"CREATE TABLE gone AS {only_removed('source, uri')}")
     # Files of other kinds of sources contain several samples, and may get more.
-    indexed = catalog.records(storage, {Tables.SAMPLES, Tables.VIDEOS, Tables.LINKS})
+    indexed = catalog.records(storage, SAMPLE_TABLES)
     folders = [record.table for record in indexed if record.metadata.get("kind") == "folder"]
     sources = ", ".join(literal(parse_table(table).name) for table in folders)
     single_files = f"FROM gone WHERE source IN ({sources or 'NULL'})"
