@@ -144,9 +144,9 @@ def test_web_documents_with_urls(server: Server, tmp_path: Path) -> None:
     web.curate(recipe, materialize)
     with catalog.connect(recipe.storage) as con:
         [(images_of_pages,)] = con.execute(
-            "SELECT list([x.reason for x in images] ORDER BY len(images)) FROM scores_pages"
+            "SELECT list([x.reason for x in images]) FROM scores_pages"
         ).fetchall()
-        assert images_of_pages == [[None, "opted_out"], [None, "repeated"]]
+        assert sorted(images_of_pages) == [[None, "opted_out"], [None, "repeated"]]
         documents = con.execute("SELECT segments FROM documents ORDER BY len(segments)").fetchall()
     kinds = [[segment["kind"] for segment in segments] for (segments,) in documents]
     assert sorted(kinds) == [["image", "text"], ["text", "image"]]
