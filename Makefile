@@ -51,12 +51,12 @@ $(READY): pyproject.toml constraints.txt .venv/.torch
 	@touch .venv/.curate .venv/.demo $@
 
 lint: setup  ## format the code and fix what can be fixed
-	$(BIN)/ruff format $(PACKAGES) tests
-	$(BIN)/ruff check --fix $(PACKAGES) tests
+	$(BIN)/ruff format $(PACKAGES) benchmarks tests
+	$(BIN)/ruff check --fix $(PACKAGES) benchmarks tests
 
 check: setup  ## formatting, lint and types; changes nothing
-	$(BIN)/ruff format --check $(PACKAGES) tests
-	$(BIN)/ruff check $(PACKAGES) tests
+	$(BIN)/ruff format --check $(PACKAGES) benchmarks tests
+	$(BIN)/ruff check $(PACKAGES) benchmarks tests
 	$(BIN)/mypy
 
 test: setup  ## the fast tests, or those of one package: make test PACKAGE=packing
@@ -67,7 +67,7 @@ test-integration: setup  ## the long tests: clusters, learning, published models
 
 test-gpu: setup  ## compare all GPU code with the CPU on your GPU, and print a table for an issue
 	$(BIN)/python -c "import sys, torch; torch.cuda.is_available() or sys.exit('make: PyTorch finds no GPU: make test uses a simulated one')"
-	-$(BIN)/python -m tests.benchmarks.gpu_stages real
+	-$(BIN)/python -m benchmarks.gpu_stages real
 	$(BIN)/python -m pytest -q -p tests.gpu_table tests/test_gpu.py
 
 demo: .venv/.curate  ## curate, tokenize, pack and train on real photographs and clips
@@ -94,26 +94,26 @@ docs: site  ## build the documentation, and run the commands of its tutorial and
 
 bench: setup  ## a selection of the measurements of BENCHMARKS.md
 	$(BIN)/python -c "from nextscale.docs.examples.demo.images import write_demo_source; write_demo_source('workspace/demo-photos')"
-	$(BIN)/python tests/benchmarks/scoring.py workspace/demo-photos 5
-	$(BIN)/python tests/benchmarks/models.py workspace/demo-photos 3
-	$(BIN)/python tests/benchmarks/ray_overhead.py
-	$(BIN)/python tests/benchmarks/object_store.py
-	$(BIN)/python tests/benchmarks/decisions.py 100
-	$(BIN)/python tests/benchmarks/duplicates_growth.py
-	$(BIN)/python tests/benchmarks/what_if.py 10
-	$(BIN)/python tests/benchmarks/extraction.py workspace/demo-photos
-	$(BIN)/python -m tests.benchmarks.packing_strategies
-	$(BIN)/python -m tests.benchmarks.planner --documents 1000000
-	$(BIN)/python -m tests.benchmarks.packs_growth
-	$(BIN)/python -m tests.benchmarks.reader
-	$(BIN)/python -m tests.benchmarks.large_index
-	$(BIN)/python -m tests.benchmarks.real_steps
-	$(BIN)/python -m tests.benchmarks.combinations
-	$(BIN)/python tests/benchmarks/loss_memory.py
-	$(BIN)/python -m tests.benchmarks.training_work
+	$(BIN)/python -m benchmarks.scoring workspace/demo-photos 5
+	$(BIN)/python -m benchmarks.models workspace/demo-photos 3
+	$(BIN)/python -m benchmarks.ray_overhead
+	$(BIN)/python -m benchmarks.object_store
+	$(BIN)/python -m benchmarks.decisions 100
+	$(BIN)/python -m benchmarks.duplicates_growth
+	$(BIN)/python -m benchmarks.what_if 10
+	$(BIN)/python -m benchmarks.extraction workspace/demo-photos
+	$(BIN)/python -m benchmarks.packing_strategies
+	$(BIN)/python -m benchmarks.planner --documents 1000000
+	$(BIN)/python -m benchmarks.packs_growth
+	$(BIN)/python -m benchmarks.reader
+	$(BIN)/python -m benchmarks.large_index
+	$(BIN)/python -m benchmarks.real_steps
+	$(BIN)/python -m benchmarks.combinations
+	$(BIN)/python -m benchmarks.loss_memory
+	$(BIN)/python -m benchmarks.training_work
 
 peers: setup  ## compare the speed with other tools, which are installed first: make peers ROWS=images
-	$(BIN)/python -m tests.benchmarks.peers $(ROWS)
+	$(BIN)/python -m benchmarks.peers $(ROWS)
 
 clean:  ## remove the demo's workspace and all caches, keep .venv
 	rm -rf workspace/demo workspace/demo-first-look workspace/demo-photos workspace/demo-clips workspace/demo-latent workspace/demo-photos-latent workspace/demo-photos-clips workspace/shapes workspace/shapes-images workspace/shuffled workspace/shuffled-images workspace/paper .mypy_cache .ruff_cache .pytest_cache .hypothesis build

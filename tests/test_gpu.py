@@ -14,6 +14,7 @@ import pytest
 import torch
 import transformers
 
+from benchmarks.training_work import MODELS, VOCABULARY, full_pack
 from nextscale.infra.image.pixels import encode_jpeg, images_of, resize_crop
 from nextscale.infra.schema import DOCUMENTS, ERROR_TYPE
 from nextscale.infra.sequence.layout import Image, Text, Vocabulary, layout
@@ -42,7 +43,6 @@ from nextscale.trainer.memory import layer_bytes
 from nextscale.trainer.model import Decoder
 from nextscale.trainer.sampling import Sampling, sample_images, sample_texts
 from nextscale.trainer.train import train
-from tests.benchmarks.training_work import MODELS, VOCABULARY, full_pack
 from tests.gpu_table import report
 from tests.operators.conftest import save_clip, save_tiny_qwen  # noqa: F401
 from tests.simulated_gpu import Transfers, is_on_gpu, simulate_gpu

@@ -19,7 +19,7 @@ from nextscale.operators.models.image_features import (
 from nextscale.operators.vectors import Matrix, products, to_matrix, with_nulls
 
 # Pairs of prompts with and without the property. Their difference leaves out what the image shows.
-# They were chosen on a part of the photographs in tests/benchmarks/starter_labels.csv.
+# They were chosen on a part of the photographs in benchmarks/starter_labels.csv.
 _PROMPTS = {
     "watermark": (
         ("a watermarked image", "a photo"),

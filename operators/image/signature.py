@@ -14,7 +14,7 @@ from nextscale.operators.columns import append_rows
 from nextscale.operators.models.ocr import load_ocr, ocr_identity
 
 # All lengths are pixels of the resized image. They were chosen on a part of the photographs in
-# tests/benchmarks/starter_labels.csv.
+# benchmarks/starter_labels.csv.
 _WIDTH, _UPRIGHT_WIDTH = 624, 496
 _TOP, _BOTTOM = 56, 88  # rows in which text is detected
 _PADDING = 8  # the detector misses text that touches the edge

@@ -1,6 +1,6 @@
 """Default thresholds by encoder. Each model has its own scale, so none fits all of them.
 
-``python -m tests.benchmarks.encoder_thresholds`` measures them, and BENCHMARKS.md has its results.
+``python -m benchmarks.encoder_thresholds`` measures them, and BENCHMARKS.md has its results.
 """
 
 from pathlib import Path

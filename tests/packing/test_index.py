@@ -8,6 +8,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
+from benchmarks.large_index import NUM_PACKS, measure, write_large_folder, write_shards_of
 from nextscale.infra.errors import PackError
 from nextscale.infra.store.storage import Storage
 from nextscale.packing.epochs import packs_at
@@ -15,7 +16,6 @@ from nextscale.packing.index import index_file
 from nextscale.packing.packs import open_packs, read_pack
 from nextscale.packing.reader import PackStream
 from nextscale.packing.shards import shard_name
-from tests.benchmarks.large_index import NUM_PACKS, measure, write_large_folder, write_shards_of
 
 RANKS = {"rank": 1000, "num_ranks": 1024}
 
@@ -62,7 +62,7 @@ def test_opening_them_takes_less_than_300_mb(large):
 
 @pytest.fixture
 def small(tmp_path, monkeypatch):
-    monkeypatch.setattr("tests.benchmarks.large_index.NUM_PACKS", 768)
+    monkeypatch.setattr("benchmarks.large_index.NUM_PACKS", 768)
     monkeypatch.setattr("nextscale.packing.index.MAX_FLAT_PACKS", 0)
     write_large_folder(Storage(str(tmp_path)))
     write_shards_of(Storage(str(tmp_path)), [0, 256, 512])

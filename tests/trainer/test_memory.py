@@ -6,9 +6,7 @@ from dataclasses import replace
 import pytest
 import torch
 
-from nextscale.trainer.memory import layer_bytes
-from nextscale.trainer.model import Decoder
-from tests.benchmarks.training_work import (
+from benchmarks.training_work import (
     MODELS,
     VOCABULARY,
     count_loss,
@@ -17,6 +15,8 @@ from tests.benchmarks.training_work import (
     paper_recipe,
     start_bytes,
 )
+from nextscale.trainer.memory import layer_bytes
+from nextscale.trainer.model import Decoder
 from tests.device_work import MEMORY_BYTES
 
 # torch's compiler looks at it

@@ -6,9 +6,9 @@ import pyarrow as pa
 import pytest
 from PIL import Image
 
+from benchmarks.meaning import altered, jpeg
 from nextscale.infra.schema import ERROR_TYPE
 from nextscale.operators.image.defects import Defects
-from tests.benchmarks.meaning import altered, jpeg
 
 
 def measure(image):

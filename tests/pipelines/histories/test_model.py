@@ -1,4 +1,4 @@
-"""Short histories match the model. tests/benchmarks/histories.py runs many long ones."""
+"""Short histories match the model. benchmarks/histories.py runs many long ones."""
 
 import subprocess
 import sys

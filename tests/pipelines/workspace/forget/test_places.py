@@ -15,6 +15,7 @@ import yaml
 from PIL import Image
 
 import nextscale
+from benchmarks.growth import write_small_tokenizer
 from nextscale.infra.config import build
 from nextscale.infra.schema import digest, sample_id
 from nextscale.infra.store import part_files
@@ -34,7 +35,6 @@ from nextscale.pipelines.workspace.export.export import export_dataset
 from nextscale.pipelines.workspace.forget import proof
 from nextscale.pipelines.workspace.forget.proof import find_remains
 from nextscale.pipelines.workspace.forget.removal import Removal, select_samples
-from tests.benchmarks.growth import write_small_tokenizer
 from tests.pipelines.conftest import stored_mixture
 from tests.scenes import query
 

@@ -1,0 +1,206 @@
+"""How busy a simulated GPU is with three stages, and with one fused stage.
+
+    python -m benchmarks.gpu_stages decode     # real JPEGs of 3 megapixels, on 2 cores
+    python -m benchmarks.gpu_stages nodes      # slow preparation, 12 CPUs on two nodes
+    python -m benchmarks.gpu_stages memory     # a device that is ten times too slow
+    python -m benchmarks.gpu_stages index      # 64 tars on S3 with 50 ms of latency
+    python -m benchmarks.gpu_stages real       # SigLIP 2 and codes on this machine's GPUs
+
+The simulated device only waits. Busy shares count from its first to its last batch.
+"""
+
+import io
+import logging
+import os
+import shutil
+import subprocess
+import sys
+import tarfile
+import tempfile
+import threading
+import time
+from dataclasses import dataclass, replace
+from pathlib import Path
+from unittest.mock import patch
+
+import numpy as np
+import psutil
+import pyarrow as pa
+import ray
+from PIL import Image
+from skimage import data
+
+from nextscale.infra.cluster import session
+from nextscale.infra.image.pixels import decode, images_of, resize_crop
+from nextscale.operators.models.thresholds import SIGLIP2
+from nextscale.pipelines.commands.cli import show_messages
+from nextscale.pipelines.engine import on_ray
+from nextscale.pipelines.engine.table import materialize
+from nextscale.pipelines.phases.curate import flow
+from nextscale.pipelines.recipes.load import build_recipe
+from nextscale.pipelines.run import run
+from nextscale.pipelines.sources.index import index_phase, list_source
+
+
+@dataclass(frozen=True)
+class Device:
+    reads = ("image",)
+    writes = pa.schema([("mean", pa.float32())])
+    needs_device = True
+    version = 1
+
+    log: str
+    device_s: float  # per image
+    prepare_s: float = 0.0
+
+    def __call__(self, batch):
+        return self.infer(batch, self.preprocess(batch))
+
+    def preprocess(self, batch):
+        time.sleep(self.prepare_s * len(batch))
+        return [resize_crop(image, 224, 224)[0] for image in images_of(batch)]
+
+    def infer(self, batch, inputs):
+        started_s = time.time()
+        time.sleep(self.device_s * len(batch))
+        with open(self.log, "a") as file:
+            file.write(f"{started_s} {time.time()}\n")
+        return batch.append_column("mean", pa.array([x[0, 0, 0] for x in inputs], pa.float32()))
+
+
+def write_images(folder: Path, count: int, size: tuple[int, int]) -> bytes:
+    folder.mkdir()
+    image = np.asarray(Image.fromarray(data.astronaut()).resize(size, Image.Resampling.BICUBIC))
+    noise = np.random.default_rng(0).normal(0, 6, image.shape)  # as of a camera
+    Image.fromarray((image + noise).clip(0, 255).astype(np.uint8)).save(
+        folder / "0.jpg", quality=92
+    )
+    for number in range(1, count):
+        os.link(folder / "0.jpg", folder / f"{number}.jpg")
+    return (folder / "0.jpg").read_bytes()
+
+
+def busy_share(folder: Path, name: str, device: Device, unit_rows: int = 256) -> float:
+    device = replace(device, log=str(folder / f"{name}.log"))
+    group = {"name": name, "operators": [device], "pool": {"unit_rows": unit_rows}}
+    source = {"name": "images", "kind": "folder", "path": str(folder / "images")}
+    tree = {"dataset": "a", "workspace": str(folder / "ws"), "sources": [source], "scores": [group]}
+    recipe = build_recipe(tree)
+    [samples] = flow.index_sources(recipe, materialize, None)
+    dataset = on_ray._dataset if name == "fused" else on_ray._staged_dataset
+    with patch.object(on_ray, "_staged_dataset", dataset):
+        started_s = time.time()
+        flow.score(recipe, recipe.sources[0], samples)
+    starts, ends = np.loadtxt(device.log).T
+    share = (ends - starts).sum() / (ends.max() - starts.min())
+    whole = (ends - starts).sum() / (time.time() - started_s)
+    print(f"{name:<8} busy {share:.0%}, and {whole:.0%} with the start and the end of the phase")
+    return float(share)
+
+
+def measure_decoding(folder: Path) -> None:
+    file = write_images(folder / "images", 2048, (2000, 1500))
+    started_s = time.process_time()
+    for _ in range(50):
+        resize_crop(decode(file, 512).rgb, 224, 224)
+    image_s = (time.process_time() - started_s) / 50
+    print(f"one core needs {image_s * 1000:.1f} ms per image")
+    with session(num_cpus=2):
+        for name in ("fused", "stages"):
+            busy_share(folder, name, Device("", 0.7 * image_s), 64)
+
+
+def measure_nodes(folder: Path) -> None:
+    write_images(folder / "images", 3072, (64, 64))
+    with session(num_cpus=4):
+        del os.environ["RAY_OVERRIDE_RESOURCES"]
+        address = ray.get_runtime_context().gcs_address
+        start = [sys.executable, "-m", "ray.scripts.scripts", "start", "--block", "--num-cpus=8"]
+        with subprocess.Popen([*start, "--address", address], stdout=subprocess.DEVNULL) as node:
+            while len(ray.nodes()) < 2:
+                time.sleep(0.1)
+            try:
+                staged = busy_share(folder, "stages", Device("", 0.015, 0.12), 32)
+                for file in sorted((folder / "images").iterdir())[192:]:
+                    file.unlink()
+                fused = busy_share(folder, "fused", Device("", 0.015, 0.12), 32)
+                print(f"{staged / fused:.1f} times as many images per GPU hour")
+            finally:
+                node.terminate()
+
+
+def measure_memory(folder: Path) -> None:
+    write_images(folder / "images", 4096, (224, 224))  # 616 MB of inputs, and the store has 512
+    with session(num_cpus=2):
+        work = threading.Thread(target=busy_share, args=(folder, "stages", Device("", 0.012), 64))
+        work.start()
+        while work.is_alive():
+            work.join(8)
+            children = psutil.Process().children(recursive=True)
+            size = sum(child.memory_full_info().pss for child in children if child.is_running())
+            used = shutil.disk_usage("/dev/shm").used
+            spilled = len([*Path("/tmp/ray/session_latest").glob("ray_spilled_objects*/*")])
+            print(f"processes {size / 1e6:,.0f} MB, store {used / 1e6:.0f} MB, spilled {spilled}")
+
+
+def measure_real(folder: Path) -> None:
+    """The last line of each phase states how busy the GPUs were."""
+    del os.environ["RAY_OVERRIDE_RESOURCES"]
+    write_images(folder / "images", 8192, (2000, 1500))
+    source = {"name": "images", "kind": "folder", "path": str(folder / "images")}
+    tree = {"dataset": "a", "workspace": str(folder / "ws"), "sources": [source], "tokenize": {}}
+    tree |= {"encoder": {"model": SIGLIP2, "batch_rows": 64}, "documents": {"text": ["{key}"]}}
+    show_messages()
+    run(build_recipe(tree))
+
+
+def measure_indexing(_: Path) -> None:
+    import s3fs
+    from moto.moto_server import werkzeug_app as moto
+    from werkzeug.serving import make_server
+
+    app = moto.DomainDispatcherApplication(moto.create_backend_app)
+
+    def answer(environ, start_response):
+        time.sleep(0.05)
+        return app(environ, start_response)
+
+    logging.getLogger("werkzeug").setLevel(logging.ERROR)
+    handler = moto.MotoRequestHandler
+    server = make_server("127.0.0.1", 0, answer, threaded=True, request_handler=handler)
+    threading.Thread(target=server.serve_forever, daemon=True).start()
+    os.environ["AWS_ENDPOINT_URL"] = f"http://127.0.0.1:{server.port}"
+    os.environ["AWS_ACCESS_KEY_ID"] = os.environ["AWS_SECRET_ACCESS_KEY"] = "testing"
+    archive, store = io.BytesIO(), s3fs.S3FileSystem()
+    with tarfile.open(fileobj=archive, mode="w") as tar:
+        for number in range(16):
+            member = tarfile.TarInfo(f"{number}.jpg")
+            member.size = 600_000
+            tar.addfile(member, io.BytesIO(bytes(member.size)))
+    store.mkdir("bucket")
+    store.pipe({f"bucket/tars/{number:02}.tar": archive.getvalue() for number in range(64)})
+    seconds = {}
+    with session(num_cpus=8):
+        for name, workers in ("warm", None), ("one", 1), ("all", None):
+            source = {"name": "tars", "kind": "webdataset", "path": "s3://bucket/tars"}
+            tree = {"dataset": "a", "workspace": f"s3://bucket/{name}", "sources": [source]}
+            recipe = build_recipe(tree)
+            phase = index_phase(recipe.storage, recipe.sources[0], list_source(recipe.sources[0]))
+            started_s = time.time()
+            replace(phase, pool=replace(phase.pool, workers=workers)).materialize(recipe.storage)
+            seconds[name] = time.time() - started_s
+    one, every = seconds["one"], seconds["all"]
+    print(f"one worker {one:.1f} s, all {every:.1f} s: {one / every:.1f} times as fast")
+
+
+if __name__ == "__main__":
+    os.environ["RAY_OVERRIDE_RESOURCES"] = '{"GPU": 1}'
+    cases = {
+        "decode": measure_decoding,
+        "nodes": measure_nodes,
+        "memory": measure_memory,
+        "index": measure_indexing,
+        "real": measure_real,
+    }
+    with tempfile.TemporaryDirectory() as temporary:
+        cases[sys.argv[1]](Path(temporary))

@@ -1,0 +1,121 @@
+"""The CPU time in which other loaders return the documents of a pack of 20,480 tokens.
+
+    pip install webdataset datasets torchdata accelerate megatron-energon mosaicml-streaming
+    python -m benchmarks.loaders [PACKS] [ROUNDS]
+
+Loaders that are not installed are left out. Files are in the page cache, all loaders run in this
+process without workers, and rounds are interleaved. MosaicML's shards are written from ours first.
+"""
+
+import importlib.util
+import statistics
+import subprocess
+import sys
+import tempfile
+import warnings
+from collections.abc import Callable, Iterable
+from pathlib import Path
+from time import process_time
+from types import ModuleType
+from typing import Any
+
+import torch
+from torch.utils.data import DataLoader
+
+from benchmarks.reader import NUM_CODES, write
+from nextscale.infra.store.storage import Storage
+from nextscale.packing.members import MEMBERS, decode_documents
+from nextscale.packing.packs import open_packs
+from nextscale.packing.reader import PackStream
+from nextscale.pipelines.phases.pack.dataset_card import write_card
+from tests.packing.test_webdataset_recipe import read_example
+
+Loader = Callable[[], Iterable[Any]]
+
+
+def find_loaders(folder: str) -> dict[str, Loader]:
+    """Return the loaders, each of which reads all packs and decodes their documents."""
+    packs, shards = open_packs(folder), sorted(map(str, Path(folder).glob("*.tar")))
+    loaders: dict[str, Loader] = {"PackStream": lambda: PackStream(packs)}
+    if importlib.util.find_spec("torchdata"):
+        from torchdata.stateful_dataloader import StatefulDataLoader
+
+        loaders["torchdata"] = lambda: StatefulDataLoader(PackStream(packs), batch_size=None)
+    if importlib.util.find_spec("accelerate"):
+        from accelerate import Accelerator
+
+        plain = DataLoader(packs, batch_size=1, collate_fn=lambda batch: batch[0])
+        prepared = Accelerator(cpu=True).prepare(plain)
+        loaders["accelerate"] = lambda: prepared
+    if importlib.util.find_spec("webdataset"):
+        from webdataset import WebDataset
+
+        loaders["webdataset"] = lambda: map(
+            decode_documents, WebDataset(shards, shardshuffle=False)
+        )
+    if importlib.util.find_spec("datasets"):
+        from datasets import load_dataset
+
+        write_card(Storage(folder), "", ["shard-*.tar"], NUM_CODES)
+        rows = load_dataset(folder, split="train", cache_dir=f"{folder}/cache")
+        streamed = load_dataset(folder, split="train", streaming=True)
+        loaders["Hugging Face datasets"] = lambda: map(decode_documents, rows)
+        loaders["the same, streaming"] = lambda: map(decode_documents, streamed)
+    if importlib.util.find_spec("streaming"):
+        from streaming import MDSWriter, StreamingDataset
+        from webdataset import WebDataset
+
+        with MDSWriter(out=f"{folder}/mds", columns=dict.fromkeys(MEMBERS, "bytes")) as writer:
+            for pack in WebDataset(shards, shardshuffle=False):
+                writer.write({name: pack[name] for name in MEMBERS})
+        mds = StreamingDataset(local=f"{folder}/mds", batch_size=1)
+        loaders["MosaicML streaming"] = lambda: map(decode_documents, mds)
+    if importlib.util.find_spec("megatron") and importlib.util.find_spec("megatron.energon"):
+        load = prepare_energon(folder)
+        loaders["Megatron-Energon"] = load
+        loaders["the same, without GC"] = lambda: load(gc_collect_every_n_steps=0)
+    return loaders
+
+
+def prepare_energon(folder: str) -> Callable[..., Iterable[Any]]:
+    from megatron import energon
+
+    arguments = "--non-interactive --split-ratio 1,0,0 --sample-type CrudeWebdataset".split()
+    program = Path(sys.executable).with_name("energon")
+    subprocess.run([program, "prepare", *arguments, folder], check=True, capture_output=True)
+    example = sys.modules["example"] = ModuleType("example")  # dataclasses look the module up
+    exec(read_example("class PackEncoder"), vars(example))
+    return lambda **options: energon.get_savable_loader(
+        energon.get_train_dataset(
+            folder,
+            batch_size=1,
+            shuffle_buffer_size=None,
+            max_samples_per_sequence=None,
+            worker_config=energon.WorkerConfig(rank=0, world_size=1, num_workers=0),
+            task_encoder=vars(example)["PackEncoder"](),
+            repeat=False,
+        ),
+        **options,
+    )
+
+
+def main(num_packs: int = 256, rounds: int = 5) -> None:
+    warnings.simplefilter("ignore")
+    torch.set_num_threads(1)
+    with tempfile.TemporaryDirectory(dir=".") as folder:
+        write(Storage(folder), num_packs, seed=0)
+        loaders = find_loaders(folder)
+        times: dict[str, list[float]] = {name: [] for name in loaders}
+        for _ in range(rounds):
+            for name, load in loaders.items():
+                start = process_time()
+                # A `Pack` creates its documents when they are accessed.
+                count = sum(getattr(pack, "documents", True) is not None for pack in load())
+                times[name].append((process_time() - start) / num_packs)
+                assert count == num_packs, f"{name} returned {count} packs"
+    for name, seconds in times.items():
+        print(f"{name:<24} {1e3 * statistics.median(seconds):6.2f} ms per pack")
+
+
+if __name__ == "__main__":
+    main(*map(int, sys.argv[1:3]))

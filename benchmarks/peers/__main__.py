@@ -1,0 +1,183 @@
+"""Compare nextscale with other tools, which process the same files, and print one table.
+
+    python -m benchmarks.peers [ROW ...] [--rounds 5] [--scale 1]
+
+Each tool is installed in its own environment, `workspace/peers/NAME`. The tools take turns, so that
+a busy machine slows all of them. Speeds are items per second of CPU time, summed over all processes
+of a tool, without imports and the start of Ray. Memory is the peak of the sum of all processes, in
+which shared pages count once. The physical limit is the part of the work that no tool can avoid.
+"""
+
+import argparse
+import json
+import platform
+import statistics
+import subprocess
+import sys
+import tempfile
+import threading
+from dataclasses import dataclass
+from datetime import date
+from importlib import import_module
+from pathlib import Path
+
+import psutil
+
+HERE = Path(__file__).parent
+ENVIRONMENTS = Path("workspace/peers").absolute()
+PACKAGES = {
+    "data-juicer": "py-data-juicer==1.6.1 imagededup opencv-python-headless aiohttp".split(),
+    "datatrove": ["datatrove[io,processing]==0.10.1", "spacy", "orjson"],
+}
+ROWS = {
+    # row: module, and the functions of the programs with their environment ("": our own)
+    "images": (
+        "images",
+        {"limit": "", "nextscale": "", "nextscale_default": "", "data_juicer": "data-juicer"},
+    ),
+    "text-quality": (
+        "texts",
+        {"limit": "", "nextscale_quality": "", "datatrove_quality": "datatrove"},
+    ),
+    "text-duplicates": (
+        "texts",
+        {"limit": "", "nextscale_duplicates": "", "datatrove_duplicates": "datatrove"},
+    ),
+    "packs": ("packs", {"limit": "", "nextscale": "", "webdataset": ""}),
+}
+LABELS = {"limit": "physical limit", "nextscale_default": "nextscale, default scores"}
+
+
+@dataclass(frozen=True)
+class Run:
+    cpu_s: float
+    memory_mib: float
+    kept: int
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
+    parser.add_argument("rows", nargs="*", metavar="ROW", help=", ".join(ROWS))
+    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--scale", type=float, default=1, help="share of the data")
+    arguments = parser.parse_args()
+    ENVIRONMENTS.mkdir(parents=True, exist_ok=True)
+    if unknown := [row for row in arguments.rows if row not in ROWS]:
+        parser.error(f"unknown row {unknown[0]}: choose from {', '.join(ROWS)}")
+    print(f"{date.today()}, {platform.machine()}, median of {arguments.rounds} runs\n")
+    print("| work | tool | per second and core | ratio to the limit | peak MiB | kept |")
+    print("|---|---|---|---|---|---|")
+    for row in arguments.rows or ROWS:
+        compare(row, arguments.rounds, arguments.scale)
+
+
+def compare(row: str, rounds: int, scale: float) -> None:
+    """Run the programs of a row in turn, and print its lines of the table."""
+    module, programs = ROWS[row]
+    pythons = {function: install(name) for function, name in programs.items()}
+    with tempfile.TemporaryDirectory(dir=ENVIRONMENTS) as temporary:
+        folder = Path(temporary, "data")
+        folder.mkdir()
+        count = import_module(f"benchmarks.peers.{module}").write_data(folder, scale)
+        runs: dict[str, list[Run]] = {function: [] for function in programs}
+        for _ in range(rounds):
+            for function, python in pythons.items():
+                runs[function].append(measure([python, module, function, str(folder)]))
+    limits = [run.cpu_s for run in runs["limit"]]
+    for function, results in runs.items():
+        speed = count / statistics.median(run.cpu_s for run in results)
+        ratio = statistics.median(
+            limit / run.cpu_s for limit, run in zip(limits, results, strict=True)
+        )
+        memory = statistics.median(run.memory_mib for run in results)
+        tool = LABELS.get(function, function.partition("_")[0])
+        name = next((p for p in PACKAGES.get(programs[function], ()) if "==" in p), tool)
+        values = f"{speed:,.0f} | {ratio:.3f} | {memory:,.0f} | {results[0].kept:,}"
+        print(f"| {row} | {name} | {values} |", flush=True)
+
+
+def install(name: str) -> str:
+    """Return the Python of an environment, which is created if it does not exist."""
+    if not name:
+        return sys.executable
+    folder = ENVIRONMENTS / name
+    if not (folder / ".complete").exists():
+        subprocess.run([sys.executable, "-m", "venv", "--clear", folder], check=True)
+        pip = [folder / "bin/pip", "install", "--quiet", "--disable-pip-version-check"]
+        subprocess.run([*pip, *PACKAGES[name]], check=True, stdout=sys.stderr)
+        (folder / ".complete").touch()
+    return str(folder / "bin/python")
+
+
+def measure(command: list[str]) -> Run:
+    """Run a program, and measure all of its processes from the line `start` to its result."""
+    python, *arguments = command
+    process = subprocess.Popen(
+        [python, str(HERE / "program.py"), *arguments],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        text=True,
+    )
+    assert process.stdout is not None
+    assert process.stderr is not None
+    messages: list[str] = []
+    reader = threading.Thread(target=lambda errors: messages.extend(errors), args=[process.stderr])
+    reader.start()
+    for line in process.stdout:
+        if line == "start\n":
+            break
+    started, peak, ended = cpu_s(process.pid), 0.0, threading.Event()
+
+    def watch() -> None:
+        nonlocal peak
+        while not ended.wait(0.5):
+            peak = max(peak, memory_mib(process.pid))
+
+    watcher = threading.Thread(target=watch)
+    watcher.start()
+    result = next((line for line in process.stdout if line.startswith('{"kept"')), "")
+    spent = cpu_s(process.pid) - started
+    peak = max(peak, memory_mib(process.pid))
+    ended.set()
+    watcher.join()
+    process.communicate()
+    reader.join()
+    if not result:
+        raise RuntimeError(f"{' '.join(arguments)} failed:\n{''.join(messages)[-2000:]}")
+    values = json.loads(result)
+    # The system counts in steps of 10 ms, and the program's own clock is exact.
+    return Run(max(spent, values["cpu_s"]), peak, values["kept"])
+
+
+def processes(pid: int) -> list[psutil.Process]:
+    try:
+        root = psutil.Process(pid)
+        return [root, *root.children(recursive=True)]
+    except psutil.NoSuchProcess:
+        return []
+
+
+def cpu_s(pid: int) -> float:
+    """Return the CPU time of a process and its children, including those that have ended."""
+    total = 0.0
+    for process in processes(pid):
+        try:
+            total += sum(process.cpu_times()[:4])
+        except psutil.NoSuchProcess:
+            continue
+    return total
+
+
+def memory_mib(pid: int) -> float:
+    total = 0
+    for process in processes(pid):
+        try:
+            total += process.memory_full_info().pss
+        except (psutil.NoSuchProcess, psutil.AccessDenied):
+            continue
+    return total / 2**20
+
+
+if __name__ == "__main__":
+    main()
