@@ -12,7 +12,7 @@ export PATH := $(PATH):$(CURDIR)/.venv/seaweedfs/bin
 PACKAGE ?=
 # Three processes for two cores, because many tests wait for Ray or a server.
 TEST_OPTIONS ?= -n 3 --dist loadgroup --no-loadscope-reorder --durations 20
-PACKAGES := __main__.py __init__.py __init__.pyi docs infra operators tokenize_offline packing trainer pipelines
+PACKAGES := __main__.py __init__.py __init__.pyi docs examples infra operators tokenize_offline packing trainer pipelines
 
 .PHONY: help setup lint check test test-integration test-gpu demo demo-model demo-compare demo-paper site docs bench peers clean
 
@@ -71,18 +71,18 @@ test-gpu: setup  ## compare all GPU code with the CPU on your GPU, and print a t
 	$(BIN)/python -m pytest -q -p tests.gpu_table tests/test_gpu.py
 
 demo: .venv/.curate  ## curate, tokenize, pack and train on real photographs and clips
-	@$(BIN)/python -m nextscale.docs.examples.demo.first_look
+	@$(BIN)/python -m nextscale.examples.demo.first_look
 	@$(MAKE) --no-print-directory --silent .venv/.demo
-	@$(BIN)/python -m nextscale.docs.examples.demo
+	@$(BIN)/python -m nextscale.examples.demo
 
 demo-model: .venv/.demo  ## train a model that draws coloured shapes and describes them, and evaluate it
-	$(BIN)/python -m nextscale.docs.examples.demo.model
+	$(BIN)/python -m nextscale.examples.demo.model
 
 demo-compare: .venv/.demo  ## train models with and without a rule for captions, and compare them
-	$(BIN)/python -m nextscale.docs.examples.demo.compare
+	$(BIN)/python -m nextscale.examples.demo.compare
 
 demo-paper: setup  ## run all stages of the paper with its built-in recipes, at a small size
-	$(BIN)/python -m nextscale.docs.examples.demo.paper
+	$(BIN)/python -m nextscale.examples.demo.paper
 
 site: setup  ## build the documentation: build/site/index.html
 	$(BIN)/python -m tests.maintenance.reference_docs
@@ -93,7 +93,7 @@ docs: site  ## build the documentation, and run the commands of its tutorial and
 	$(BIN)/python -m tests.maintenance.run_docs build/tutorial
 
 bench: setup  ## a selection of the measurements of BENCHMARKS.md
-	$(BIN)/python -c "from nextscale.docs.examples.demo.images import write_demo_source; write_demo_source('workspace/demo-photos')"
+	$(BIN)/python -c "from nextscale.examples.demo.images import write_demo_source; write_demo_source('workspace/demo-photos')"
 	$(BIN)/python -m benchmarks.scoring workspace/demo-photos 5
 	$(BIN)/python -m benchmarks.models workspace/demo-photos 3
 	$(BIN)/python -m benchmarks.ray_overhead

@@ -16,7 +16,7 @@ import psutil
 import yaml
 
 import nextscale
-from nextscale.docs.examples.demo import shapes
+from nextscale.examples.demo import shapes
 from nextscale.infra.cluster import session
 from nextscale.pipelines.commands.cli import show_messages
 from nextscale.pipelines.experiments.compare.verdicts import judge_difference

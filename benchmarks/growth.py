@@ -18,7 +18,7 @@ from pathlib import Path
 import numpy as np
 from PIL import Image
 
-from nextscale.docs.examples.demo.photographs import read_photographs
+from nextscale.examples.demo.photographs import read_photographs
 from nextscale.infra.cluster import session
 from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.engine.table import materialize

@@ -23,7 +23,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from PIL import Image
 
-from nextscale.docs.examples.demo.photographs import read_photographs
+from nextscale.examples.demo.photographs import read_photographs
 from nextscale.infra.schema import digest, doc_id, sample_id
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.part_files import part_file

@@ -21,7 +21,7 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from benchmarks.learning import settings, trained
-from nextscale.docs.examples.demo import shapes
+from nextscale.examples.demo import shapes
 from nextscale.infra.sequence.layout import Image, Text
 from nextscale.infra.sequence.paper_schedules import PAPER
 from nextscale.packing.cost import Coefficients

@@ -16,9 +16,9 @@ from numpy.typing import NDArray
 from PIL import Image, ImageDraw
 
 import nextscale
-from nextscale.docs.examples.demo import shapes
-from nextscale.docs.examples.demo.images import write_demo_source
-from nextscale.docs.examples.demo.model import export_model, write_sheet
+from nextscale.examples.demo import shapes
+from nextscale.examples.demo.images import write_demo_source
+from nextscale.examples.demo.model import export_model, write_sheet
 from nextscale.infra.image.pixels import decode, resize_crop
 from nextscale.infra.intervals import estimate_mean
 

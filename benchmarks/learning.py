@@ -19,7 +19,7 @@ import numpy as np
 import pyarrow.parquet as pq
 import torch
 
-from nextscale.docs.examples.demo import shapes
+from nextscale.examples.demo import shapes
 from nextscale.infra.sequence.layout import Image, Text
 from nextscale.infra.sequence.paper_schedules import nearest_row
 from nextscale.packing.cost import Coefficients

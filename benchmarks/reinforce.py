@@ -17,7 +17,7 @@ import pyarrow.parquet as pq
 import torch
 from PIL import Image as Png
 
-from nextscale.docs.examples.demo.images import write_demo_source
+from nextscale.examples.demo.images import write_demo_source
 from nextscale.infra.image.pixels import DecodeError, resize_crop
 from nextscale.infra.image.pixels import decode as decode_image
 from nextscale.infra.sequence.layout import Image, Text

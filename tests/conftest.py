@@ -25,8 +25,8 @@ from typing import Any
 import pyarrow as pa
 import pytest
 
-from nextscale.docs.examples.demo.clips import make_clips
-from nextscale.docs.examples.demo.images import DemoFile
+from nextscale.examples.demo.clips import make_clips
+from nextscale.examples.demo.images import DemoFile
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.networks.hub import HubOfflineError, find_checkpoint
 from nextscale.pipelines.commands.cli import show_messages

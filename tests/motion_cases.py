@@ -20,7 +20,7 @@ import numpy as np
 from numpy.typing import NDArray
 from PIL import Image
 
-from nextscale.docs.examples.demo.photographs import read_photographs
+from nextscale.examples.demo.photographs import read_photographs
 
 SHORT_S, ACROSS_S = 0.125, 2.0
 EXPOSURE_S = 1 / 48

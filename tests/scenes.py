@@ -8,7 +8,7 @@ import yaml
 from PIL import Image
 
 import nextscale
-from nextscale.docs.examples.demo import shapes
+from nextscale.examples.demo import shapes
 from nextscale.pipelines.run import curate, pipeline_of
 
 HOSTILE = '<img src=x onerror="document.title=1"> </script> & "quoted"'

@@ -26,7 +26,7 @@ from tests.operators.conftest import model, save_clip
 
 __all__ = ["model", "save_clip"]
 
-EXAMPLES = Path(__file__).parents[1] / "docs/examples"
+EXAMPLES = Path(__file__).parents[1] / "examples"
 
 
 def test_all_names_exist_and_are_imported_late():

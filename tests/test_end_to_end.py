@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from nextscale.docs.examples.demo.__main__ import OFFLINE, print_results
-from nextscale.docs.examples.demo.images import write_demo_source
+from nextscale.examples.demo.__main__ import OFFLINE, print_results
+from nextscale.examples.demo.images import write_demo_source
 from nextscale.infra.sql import catalog
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.run import run

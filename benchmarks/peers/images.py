@@ -15,7 +15,7 @@ def write_data(folder: Path, scale: float) -> int:
     """Write crops of the demo's photographs. Every tenth is a copy of the one before it."""
     from PIL import Image
 
-    from nextscale.docs.examples.demo.photographs import read_photographs
+    from nextscale.examples.demo.photographs import read_photographs
 
     draw, originals = random.Random(0), []
     for photograph in read_photographs():

@@ -17,8 +17,8 @@ from av.error import FFmpegError
 from numpy.typing import NDArray
 from PIL import Image
 
-from nextscale.docs.examples.demo import clips
-from nextscale.docs.examples.demo.clips import (
+from nextscale.examples.demo import clips
+from nextscale.examples.demo.clips import (
     FPS,
     camera,
     encode_clip,
@@ -26,7 +26,7 @@ from nextscale.docs.examples.demo.clips import (
     slides,
     write_demo_clips,
 )
-from nextscale.docs.examples.demo.images import MARKER, DemoFile
+from nextscale.examples.demo.images import MARKER, DemoFile
 from nextscale.infra.errors import ConfigError
 
 UNUSABLE = {"bigbuckbunny_truncated.mp4", "empty.mp4", "download_error.mp4", "sound_only.mp4"}

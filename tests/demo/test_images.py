@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from nextscale.docs.examples.demo import images as demo_source
-from nextscale.docs.examples.demo.images import MARKER, write_demo_source
+from nextscale.examples.demo import images as demo_source
+from nextscale.examples.demo.images import MARKER, write_demo_source
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import DecodeError, decode
 

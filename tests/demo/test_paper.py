@@ -13,8 +13,8 @@ from safetensors.torch import load_file
 from transformers import AutoConfig, AutoModelForCausalLM
 
 import nextscale
-from nextscale.docs.examples.demo import paper
-from nextscale.docs.examples.demo.paper_sources import write_paper_sources
+from nextscale.examples.demo import paper
+from nextscale.examples.demo.paper_sources import write_paper_sources
 from nextscale.infra import config
 from nextscale.pipelines.recipes.built_in import recipe_path
 from tests.chat_server import chat_server, completion

@@ -5,7 +5,7 @@ import io
 import pytest
 from PIL import Image
 
-from nextscale.docs.examples.demo.photographs import (
+from nextscale.examples.demo.photographs import (
     Photograph,
     crop_boxes,
     describe,

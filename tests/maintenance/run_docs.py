@@ -15,7 +15,7 @@ import sys
 import time
 from pathlib import Path
 
-from nextscale.docs.examples.demo.images import MARKER, write_demo_source
+from nextscale.examples.demo.images import MARKER, write_demo_source
 
 DOCS = Path(__file__).parents[2] / "docs"
 BLOCK = re.compile(r"^```(bash|diff)\n(.*?)^```$", re.MULTILINE | re.DOTALL)

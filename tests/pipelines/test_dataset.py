@@ -19,7 +19,7 @@ import nextscale
 from tests.host_state import changes, snapshot
 from tests.scenes import HOSTILE, add_photos, curate_scenes
 
-NOTEBOOK = Path(__file__).parents[2] / "docs/examples/first_dataset.ipynb"
+NOTEBOOK = Path(__file__).parents[2] / "examples/first_dataset.ipynb"
 WIDE = {"rules": [{"name": "narrow", "keep": "width >= 600"}]}
 
 

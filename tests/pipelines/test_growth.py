@@ -11,7 +11,7 @@ import pyarrow.parquet as pq
 import pytest
 from PIL import Image
 
-from nextscale.docs.examples.demo.clips import encode_clip
+from nextscale.examples.demo.clips import encode_clip
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.commands.cli import main

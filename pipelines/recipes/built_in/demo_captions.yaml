@@ -37,4 +37,4 @@ train:
     head: codebook
     init_std: 0.06
 
-evaluate: {function: "nextscale.docs.examples.demo.shapes:check"}
+evaluate: {function: "nextscale.examples.demo.shapes:check"}

@@ -47,6 +47,6 @@ train:
     init_std: 0.06
 
 evaluate:
-  function: "nextscale.docs.examples.demo.shapes:check"
+  function: "nextscale.examples.demo.shapes:check"
   num_images: 100
   num_training_images: 500

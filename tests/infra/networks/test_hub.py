@@ -12,7 +12,7 @@ import pytest
 from huggingface_hub import constants
 from safetensors.numpy import save
 
-from nextscale.docs.examples.demo.__main__ import choose_models
+from nextscale.examples.demo.__main__ import choose_models
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.networks.hub import Checkpoint, HubOfflineError, _download, find_checkpoint
 from nextscale.infra.tables.records import canonical

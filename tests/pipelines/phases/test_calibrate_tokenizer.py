@@ -11,7 +11,7 @@ import yaml
 from PIL import Image
 
 import nextscale
-from nextscale.docs.examples.demo.model import export_model
+from nextscale.examples.demo.model import export_model
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.sequence.paper_schedules import PAPER
 from nextscale.infra.sequence.schedules import Schedules

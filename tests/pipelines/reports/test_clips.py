@@ -9,7 +9,7 @@ import pyarrow as pa
 import pytest
 from PIL import Image
 
-from nextscale.docs.examples.demo.clips import encode_clip
+from nextscale.examples.demo.clips import encode_clip
 from nextscale.infra.image.pixels import DecodeError, Pixels
 from nextscale.infra.schema import FRAMES, digest, uniform
 from nextscale.infra.store.storage import Storage

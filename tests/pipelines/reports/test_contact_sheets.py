@@ -10,7 +10,7 @@ import pyarrow as pa
 import pytest
 from PIL import Image
 
-from nextscale.docs.examples.demo.clips import encode_clip, slides
+from nextscale.examples.demo.clips import encode_clip, slides
 from nextscale.infra.schema import SAMPLES
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage

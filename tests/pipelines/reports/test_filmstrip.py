@@ -13,7 +13,7 @@ import pyarrow as pa
 import pytest
 from PIL import Image
 
-from nextscale.docs.examples.demo.clips import encode_clip, slides
+from nextscale.examples.demo.clips import encode_clip, slides
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import DECISIONS, FRAMES, SAMPLES
 from nextscale.infra.store.storage import Storage

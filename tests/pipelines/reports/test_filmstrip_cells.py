@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from PIL import Image
 
-from nextscale.docs.examples.demo.clips import encode_clip
+from nextscale.examples.demo.clips import encode_clip
 from nextscale.infra.video.process import VideoProcess
 from nextscale.operators.video.flow.motion_statistics import STATISTICS
 from nextscale.pipelines.reports import filmstrip_cells

@@ -22,7 +22,7 @@ from nextscale.tokenize_offline.testing import TokenizerTests
 from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
 from tests.tokenize_offline.tokenizers.seeded import seeded_image
 
-EXAMPLE = runpy.run_path(str(Path(__file__).parents[3] / "docs/examples/own_tokenizer.py"))
+EXAMPLE = runpy.run_path(str(Path(__file__).parents[3] / "examples/own_tokenizer.py"))
 CPU = torch.device("cpu")
 
 

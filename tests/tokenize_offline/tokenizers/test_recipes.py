@@ -9,8 +9,8 @@ import torch
 from PIL import Image
 
 import nextscale
-from nextscale.docs.examples.demo import shapes
-from nextscale.docs.examples.demo.model import export_model
+from nextscale.examples.demo import shapes
+from nextscale.examples.demo.model import export_model
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.sequence.segments import Image as Codes
 from nextscale.pipelines.commands.cli import main

@@ -8,7 +8,7 @@ import pytest
 import yaml
 
 import nextscale
-from nextscale.docs.examples.demo import shapes
+from nextscale.examples.demo import shapes
 from nextscale.infra.schema import COMPARISONS, TRAININGS
 from nextscale.pipelines.commands.cli import main
 from nextscale.pipelines.experiments.compare.variants import load_experiment

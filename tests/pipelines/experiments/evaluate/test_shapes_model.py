@@ -15,8 +15,8 @@ from PIL import Image
 from safetensors.torch import load_file, save_file
 
 import nextscale
-from nextscale.docs.examples.demo import shapes
-from nextscale.docs.examples.demo.model import export_model
+from nextscale.examples.demo import shapes
+from nextscale.examples.demo.model import export_model
 from nextscale.infra.schema import EVALUATIONS, HELD_OUT
 from nextscale.pipelines.commands.cli import main
 from tests.event_files import image_steps

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from nextscale.docs.examples.demo.images import DemoFile
+from nextscale.examples.demo.images import DemoFile
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage

@@ -13,8 +13,8 @@ import pytest
 from PIL import Image
 
 import nextscale
-from nextscale.docs.examples.demo import shapes
-from nextscale.docs.examples.demo.model import export_model
+from nextscale.examples.demo import shapes
+from nextscale.examples.demo.model import export_model
 from nextscale.infra import config
 from nextscale.pipelines.commands.cli import main
 from nextscale.pipelines.phases.summary.rejections import loss_lines

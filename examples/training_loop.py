@@ -1,6 +1,6 @@
 """Read packs in your own training loop. This model predicts codes or bits from their scale alone.
 
-python docs/examples/training_loop.py workspace/photos/packs/photos-256
+python examples/training_loop.py workspace/photos/packs/photos-256
 """
 
 import sys

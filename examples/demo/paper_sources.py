@@ -15,9 +15,9 @@ from typing import Any
 
 from PIL import Image, ImageDraw, ImageEnhance, ImageOps
 
-from nextscale.docs.examples.demo.clips import CARRIER, make_clips
-from nextscale.docs.examples.demo.images import DemoFile, fingerprint, make_samples, write_folder
-from nextscale.docs.examples.demo.photographs import PACKAGES, read_photographs
+from nextscale.examples.demo.clips import CARRIER, make_clips
+from nextscale.examples.demo.images import DemoFile, fingerprint, make_samples, write_folder
+from nextscale.examples.demo.photographs import PACKAGES, read_photographs
 
 VERSION = 1
 # Spans of the clips in seconds. Two spans of one video must be on one side of the split.

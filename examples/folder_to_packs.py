@@ -1,6 +1,6 @@
 """Select the good images of a folder, and write them as packs.
 
-python docs/examples/folder_to_packs.py my/photos workspace/photos
+python examples/folder_to_packs.py my/photos workspace/photos
 """
 
 import sys

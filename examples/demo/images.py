@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from PIL import Image, ImageFilter
 
-from nextscale.docs.examples.demo.photographs import (
+from nextscale.examples.demo.photographs import (
     PACKAGES,
     PHOTOGRAPHS,
     Box,

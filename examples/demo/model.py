@@ -1,6 +1,6 @@
 """``make demo-model``: train a model that draws coloured shapes and describes them.
 
-python -m nextscale.docs.examples.demo.model [key=value ...]
+python -m nextscale.examples.demo.model [key=value ...]
 """
 
 import random
@@ -11,7 +11,7 @@ from pathlib import Path
 
 from PIL import Image, ImageDraw
 
-from nextscale.docs.examples.demo import shapes
+from nextscale.examples.demo import shapes
 from nextscale.infra.errors import NextscaleError
 from nextscale.infra.image.pixels import Pixels
 from nextscale.infra.intervals import estimate_mean

@@ -1,6 +1,6 @@
 """Use operators of nextscale in your own Ray Data pipeline, without a recipe or a workspace.
 
-python docs/examples/ray_data_pipeline.py my/photos scores
+python examples/ray_data_pipeline.py my/photos scores
 """
 
 import sys

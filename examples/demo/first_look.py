@@ -1,12 +1,12 @@
 """The start of ``make demo``: the photographs, and a funnel of the rules that need no model.
 
-python -m nextscale.docs.examples.demo.first_look [key=value ...]
+python -m nextscale.examples.demo.first_look [key=value ...]
 """
 
 import sys
 from collections.abc import Sequence
 
-from nextscale.docs.examples.demo.images import write_demo_source
+from nextscale.examples.demo.images import write_demo_source
 from nextscale.infra.errors import NextscaleError
 from nextscale.pipelines.commands.cli import show_messages
 from nextscale.pipelines.phases.summary.funnel import funnel, funnel_lines

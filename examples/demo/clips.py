@@ -16,8 +16,8 @@ from pathlib import Path
 import numpy as np
 from PIL import Image, ImageDraw
 
-from nextscale.docs.examples.demo.images import DemoFile, fingerprint, write_folder
-from nextscale.docs.examples.demo.photographs import PACKAGES, Photograph, read_photographs
+from nextscale.examples.demo.images import DemoFile, fingerprint, write_folder
+from nextscale.examples.demo.photographs import PACKAGES, Photograph, read_photographs
 from nextscale.infra.errors import ConfigError
 
 VERSION = 1

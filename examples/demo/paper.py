@@ -3,7 +3,7 @@
 The demo copies the recipes with the changes of paper_sizes.yaml, and runs the commands that it
 prints. It shows that the stages fit together. Its model is far too small to draw anything.
 
-python -m nextscale.docs.examples.demo.paper [FOLDER]
+python -m nextscale.examples.demo.paper [FOLDER]
 """
 
 import json
@@ -18,7 +18,7 @@ from typing import Any
 
 import yaml
 
-from nextscale.docs.examples.demo.paper_sources import write_paper_sources
+from nextscale.examples.demo.paper_sources import write_paper_sources
 from nextscale.infra import config
 from nextscale.infra.errors import NextscaleError
 from nextscale.infra.networks.hub import find_checkpoint, quiet_transformers

@@ -1,12 +1,12 @@
 """``make demo-compare``: find out whether a rule helps if half of the captions are wrong.
 
-python -m nextscale.docs.examples.demo.compare [key=value ...]
+python -m nextscale.examples.demo.compare [key=value ...]
 """
 
 import sys
 from collections.abc import Sequence
 
-from nextscale.docs.examples.demo import shapes
+from nextscale.examples.demo import shapes
 from nextscale.pipelines.commands import cli
 from nextscale.pipelines.recipes.load import load_recipe
 

@@ -1,14 +1,14 @@
 """``make demo``: all phases on photographs and clips, then their results.
 
-python -m nextscale.docs.examples.demo [key=value ...]
+python -m nextscale.examples.demo [key=value ...]
 """
 
 import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from nextscale.docs.examples.demo.clips import write_demo_clips
-from nextscale.docs.examples.demo.images import DemoFile, write_demo_source, write_folder
+from nextscale.examples.demo.clips import write_demo_clips
+from nextscale.examples.demo.images import DemoFile, write_demo_source, write_folder
 from nextscale.infra.errors import NextscaleError
 from nextscale.infra.networks.hub import HubOfflineError
 from nextscale.infra.sql import catalog

@@ -1,6 +1,6 @@
 """Score images with an operator of your own, and use its column in a rule.
 
-python docs/examples/own_operator.py my/photos workspace/bright
+python examples/own_operator.py my/photos workspace/bright
 """
 
 import sys
