@@ -85,12 +85,12 @@ demo-paper: setup  ## run all stages of the paper with its built-in recipes, at 
 	$(BIN)/python -m nextscale.examples.demo.paper
 
 site: setup  ## build the documentation: build/site/index.html
-	$(BIN)/python -m tests.maintenance.reference_docs
+	$(BIN)/python -m docs.tools.reference_docs
 	$(BIN)/sphinx-build --quiet --fail-on-warning --conf-dir docs --doctree-dir build/doctrees . build/site
 	@echo "Open build/site/index.html"
 
 docs: site  ## build the documentation, and run the commands of its tutorial and guides (20 minutes)
-	$(BIN)/python -m tests.maintenance.run_docs build/tutorial
+	$(BIN)/python -m docs.tools.run_docs build/tutorial
 
 bench: setup  ## a selection of the measurements of BENCHMARKS.md
 	$(BIN)/python -c "from nextscale.examples.demo.images import write_demo_source; write_demo_source('workspace/demo-photos')"

@@ -36,8 +36,8 @@ from nextscale.tokenize_offline.latent.calibrate import fit_calibration, princip
 from nextscale.tokenize_offline.latent.network import AutoencoderNetwork
 from nextscale.tokenize_offline.protocol import tokenizer_id
 from nextscale.tokenize_offline.tokenizers.latent import Latent
+from nextscale.tokenize_offline.weights.make_calibrations import DEFAULT, encode_folder
 from nextscale.trainer.sampling import Sampling, sample_images
-from tests.maintenance.make_calibrations import DEFAULT, encode_folder
 
 SCENES, SQUARE = shapes.SEEN * 4, PAPER.nearest(1, 1, shapes.SIZE)
 COPIES = 4  # with other noise

@@ -17,6 +17,8 @@ import pytest
 import typer
 import yaml
 
+from docs.tools import reference_docs
+from docs.tools.run_docs import apply_diff
 from nextscale.infra import config
 from nextscale.infra.schema import ERROR_TYPE
 from nextscale.infra.sequence.layout import Text
@@ -33,8 +35,6 @@ from nextscale.pipelines.recipes.schema import OTHER_RECIPES
 from nextscale.pipelines.run import pipeline_of
 from nextscale.pipelines.sources.first_samples import first_media
 from nextscale.pipelines.sources.index import list_source
-from tests.maintenance import reference_docs
-from tests.maintenance.run_docs import apply_diff
 
 ROOT = Path(__file__).parents[1]
 GUIDES = sorted(path.relative_to(ROOT) for path in ROOT.glob("docs/guides/*.md"))
@@ -130,7 +130,7 @@ def test_the_edits_of_the_tutorial_fit_the_starter(tmp_path: Path) -> None:
 def test_the_generated_references_are_current() -> None:
     for name, text in reference_docs.pages().items():
         stored = (reference_docs.FOLDER / name).read_text(encoding="utf-8")
-        assert stored == text, "run `python -m tests.maintenance.reference_docs`"
+        assert stored == text, "run `python -m docs.tools.reference_docs`"
 
 
 @pytest.mark.filterwarnings("ignore:This DataLoader will create")

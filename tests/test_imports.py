@@ -33,7 +33,8 @@ LIGHT = {
 
 
 def modules(package: str) -> list[Path]:
-    return sorted((ROOT / package).rglob("*.py"))
+    """Return the modules of a package, without the scripts that create its bundled weights."""
+    return sorted(path for path in (ROOT / package).rglob("*.py") if path.parent.name != "weights")
 
 
 def module_name(path: Path) -> str:

@@ -98,7 +98,7 @@ class Topics:
     topics: tuple[str, ...] = ()  # default: all of `prompts`, or all that are known
     # The topic is `other` if the best score is lower. Default: see `operators.models.thresholds`.
     floor: float | None = None
-    # Without an encoder: file of tests/maintenance/make_embeddings.py, for topics of your own.
+    # Without an encoder: file of operators/weights/make_embeddings.py, for topics of your own.
     embeddings: FilePath = ""
     # With an encoder: topic -> prompts, such as {sky: [sky, clouds]}; default: the topic's name.
     prompts: dict[str, tuple[str, ...]] = field(default_factory=dict)
@@ -212,7 +212,7 @@ class Topics:
         if self.prompts:
             raise ConfigError(
                 "`prompts` need a text encoder: set `encoder`, or create a file for `embeddings` "
-                "with tests/maintenance/make_embeddings.py"
+                "with operators/weights/make_embeddings.py"
             )
         if not self._embeddings_file.is_file():
             raise ConfigError(f"embeddings {self.embeddings} does not exist: check the path")
@@ -220,7 +220,7 @@ class Topics:
         if unknown := [topic for topic in self.topics if topic not in known]:
             raise ConfigError(
                 f"no embedding for topic {', '.join(unknown)}. Known topics: {', '.join(known)}. "
-                "For others, set `encoder`, or use tests/maintenance/make_embeddings.py"
+                "For others, set `encoder`, or use operators/weights/make_embeddings.py"
             )
 
     def _load_conse(self, device: str) -> Network:

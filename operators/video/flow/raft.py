@@ -2,7 +2,7 @@
 
 ``weights`` is "" for the bundled file (``raft_small`` only), ``torchvision`` to download them, or
 the path of a state dictionary with torchvision's names (.safetensors or .pth).
-tests/maintenance/make_raft.py converts the original weights of princeton-vl.
+operators/weights/make_raft.py converts the original weights of princeton-vl.
 """
 
 import torch

@@ -12,6 +12,7 @@ import torch
 from PIL import Image, ImageOps
 from skimage import data
 
+from docs.tools.tables_doc import QUERIES
 from nextscale.infra.image import pixels
 from nextscale.infra.image.pixels import Pixels
 from nextscale.infra.schema import ERROR_TYPE, TOKENS
@@ -32,7 +33,6 @@ from nextscale.tokenize_offline import checkpoint
 from nextscale.tokenize_offline.codes import decode
 from nextscale.tokenize_offline.extract_codes import ExtractCodes
 from nextscale.tokenize_offline.model.tokenizer import Tokenizer
-from tests.maintenance.tables_doc import QUERIES
 
 [FLIPS] = [query for question, query in QUERIES if "self-correction" in question]
 ORIENTATION = 0x0112  # the EXIF tag

@@ -8,6 +8,12 @@ import duckdb
 import pyarrow as pa
 import pytest
 
+from docs.tools.tables_doc import (
+    OPERATORS,
+    QUERIES,
+    TABLES,
+    document,
+)
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import Part, TableRecord, load_record, save_record
@@ -19,12 +25,6 @@ from nextscale.pipelines.decisions.duplicates.find import Duplicates
 from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.recipes.images import Captions
 from nextscale.pipelines.recipes.recipe import Recipe
-from tests.maintenance.tables_doc import (
-    OPERATORS,
-    QUERIES,
-    TABLES,
-    document,
-)
 
 
 @pytest.fixture

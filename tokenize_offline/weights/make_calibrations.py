@@ -1,6 +1,6 @@
 """Write the bundled calibrations of the tokenizer `latent`.
 
-python -m tests.maintenance.make_calibrations FOLDER_OF_IMAGES
+python -m nextscale.tokenize_offline.weights.make_calibrations FOLDER_OF_IMAGES
 """
 
 import sys

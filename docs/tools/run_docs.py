@@ -1,6 +1,6 @@
 """Follows the tutorial in a new folder, and then runs the commands of the guides in it.
 
-    python -m tests.maintenance.run_docs FOLDER
+    python -m docs.tools.run_docs FOLDER
 
 Blocks marked `bash` are run, and those marked `diff` edit the file in their first line. Blocks
 marked `sh` need a GPU, a server or other data, so that tests/test_docs.py only checks their
