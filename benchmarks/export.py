@@ -12,7 +12,7 @@ from pathlib import Path
 
 import nextscale
 from nextscale.infra.image.portable import copy_portable
-from nextscale.pipelines.workspace.export.export import export_dataset
+from nextscale.pipelines.export.export import export_dataset
 
 REPEATS = 3
 

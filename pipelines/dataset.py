@@ -24,6 +24,7 @@ from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import literal
 from nextscale.infra.user_errors import explain_errors
 from nextscale.pipelines.decisions import snapshot
+from nextscale.pipelines.export.export import Export, export_dataset
 from nextscale.pipelines.phases.summary.funnel import STALE
 from nextscale.pipelines.phases.summary.result import RunResult
 from nextscale.pipelines.recipes.built_in import recipe_path
@@ -36,7 +37,6 @@ from nextscale.pipelines.reports.search.search import Query, search
 from nextscale.pipelines.reports.stats import dataset_stats
 from nextscale.pipelines.reports.what_if import change_rules
 from nextscale.pipelines.run import run
-from nextscale.pipelines.workspace.export.export import Export, export_dataset
 from nextscale.pipelines.workspace.init import create_recipe
 
 if TYPE_CHECKING:

@@ -262,7 +262,7 @@ def export(
     yes: Yes = False,
 ) -> None:
     """Write the kept samples in the formats that other trainers read."""
-    from nextscale.pipelines.workspace.export.export import Export, export_dataset
+    from nextscale.pipelines.export.export import Export, export_dataset
 
     def write(yes: bool) -> Export:
         return export_dataset(

@@ -8,6 +8,7 @@ import pytest
 from PIL import Image
 
 import nextscale
+from nextscale.pipelines.export.export import export_dataset
 from nextscale.pipelines.phases.summary.rejections import loss_lines
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.reports.explain import explain
@@ -15,7 +16,6 @@ from nextscale.pipelines.reports.explore.views import Explorer, GridQuery
 from nextscale.pipelines.reports.report import write_report
 from nextscale.pipelines.reports.search.search import search
 from nextscale.pipelines.reports.stats import stats_lines
-from nextscale.pipelines.workspace.export.export import export_dataset
 
 
 @pytest.mark.integration

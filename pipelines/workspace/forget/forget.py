@@ -23,6 +23,10 @@ from nextscale.infra.tables.records import load_record
 from nextscale.operators.vlm.stored_answers import ANSWERS
 from nextscale.pipelines.engine.id_search import Rows, drop_rows
 from nextscale.pipelines.engine.session import lazy_session
+from nextscale.pipelines.export.shards import (
+    EXPORTS,
+    exports_elsewhere,
+)
 from nextscale.pipelines.pages.html import is_own_page
 from nextscale.pipelines.phases.pack.purge_packs import (
     affected_packs,
@@ -34,10 +38,6 @@ from nextscale.pipelines.phases.summary.subset import stored_subsets
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.reports.search import index
 from nextscale.pipelines.sources.selection import is_in_source
-from nextscale.pipelines.workspace.export.shards import (
-    EXPORTS,
-    exports_elsewhere,
-)
 from nextscale.pipelines.workspace.forget.proof import find_remains
 from nextscale.pipelines.workspace.forget.purge_clusters import purge_clusters
 from nextscale.pipelines.workspace.forget.purge_downloads import (

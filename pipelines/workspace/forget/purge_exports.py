@@ -21,8 +21,8 @@ from nextscale.infra.store.fence import fenced_too
 from nextscale.infra.store.storage import TEMPORARY, Storage
 from nextscale.pipelines.engine.id_search import Ids, drop_rows, find_rows, other_rows
 from nextscale.pipelines.engine.tasks import each
-from nextscale.pipelines.workspace.export.formats import ROWS_PER_GROUP
-from nextscale.pipelines.workspace.export.shards import (
+from nextscale.pipelines.export.formats import ROWS_PER_GROUP
+from nextscale.pipelines.export.shards import (
     EXPORTS,
     LISTS,
     MARKER,

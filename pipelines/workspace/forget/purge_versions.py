@@ -21,10 +21,10 @@ from nextscale.infra.tables.forgotten import PENDING
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.own_files import SUMMARIES, is_own_file
 from nextscale.operators.vlm.stored_answers import ANSWERS
+from nextscale.pipelines.export.formats import WRITERS
+from nextscale.pipelines.export.shards import EXPORTS, is_export_file
 from nextscale.pipelines.pages.html import GENERATOR, START_BYTES
 from nextscale.pipelines.reports.search import index
-from nextscale.pipelines.workspace.export.formats import WRITERS
-from nextscale.pipelines.workspace.export.shards import EXPORTS, is_export_file
 
 NUM_NAMED = 3  # versions in a message
 _FOLDERS = {*Tables, "media", ANSWERS, SUMMARIES, index.FOLDER}

@@ -177,10 +177,10 @@ def test_the_extras_contain_what_operators_declare():
 def test_choices_and_defaults_are_those_of_the_library():
     """The commands repeat them, because the help must not import the library."""
     from nextscale.pipelines.experiments.evaluate.benchmarks import PROMPT_FILES
+    from nextscale.pipelines.export.formats import WRITERS
     from nextscale.pipelines.phases.train.trained_model import Generation, Mode
     from nextscale.pipelines.reports.simulate.scenario import Scenario
     from nextscale.pipelines.run import Step
-    from nextscale.pipelines.workspace.export.formats import WRITERS
 
     assert (build.Step, model.Mode) == (Step, Mode)
     assert (get_args(build.Format), get_args(model.Benchmark)) == ((*WRITERS,), (*PROMPT_FILES,))

@@ -21,11 +21,11 @@ from nextscale.infra.sql import catalog
 from nextscale.infra.tables.records import runs_of
 from nextscale.operators.web import http_images
 from nextscale.pipelines.engine.pool import Retry
+from nextscale.pipelines.export.export import export_dataset
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.reports.contact_sheets import Choice, previews
 from nextscale.pipelines.reports.report import write_report
 from nextscale.pipelines.run import check, run
-from nextscale.pipelines.workspace.export.export import export_dataset
 from nextscale.pipelines.workspace.forget.forget import Request, forget_samples
 from nextscale.pipelines.workspace.retry import retry_failed
 from tests.misbehaving_server import Server, misbehaving_server

@@ -26,12 +26,12 @@ from nextscale.packing import index
 from nextscale.pipelines.commands.cli import main
 from nextscale.pipelines.engine import session
 from nextscale.pipelines.engine.table import materialize
+from nextscale.pipelines.export.export import export_dataset
 from nextscale.pipelines.phases.pack import write_shards
 from nextscale.pipelines.phases.summary import counts
 from nextscale.pipelines.phases.tokenize import token_phases
 from nextscale.pipelines.recipes.mixture import Mixture
 from nextscale.pipelines.run import curate
-from nextscale.pipelines.workspace.export.export import export_dataset
 from nextscale.pipelines.workspace.forget import proof
 from nextscale.pipelines.workspace.forget.proof import find_remains
 from nextscale.pipelines.workspace.forget.removal import Removal, select_samples

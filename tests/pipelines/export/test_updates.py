@@ -15,11 +15,11 @@ import nextscale
 from nextscale.infra.errors import ConfirmationError, StorageError
 from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.commands.cli import main
+from nextscale.pipelines.export import export
+from nextscale.pipelines.export.export import export_dataset
+from nextscale.pipelines.export.formats import WRITERS
+from nextscale.pipelines.export.shards import edited_files
 from nextscale.pipelines.phases.pack import held_out
-from nextscale.pipelines.workspace.export import export
-from nextscale.pipelines.workspace.export.export import export_dataset
-from nextscale.pipelines.workspace.export.formats import WRITERS
-from nextscale.pipelines.workspace.export.shards import edited_files
 from nextscale.pipelines.workspace.forget.purge_exports import affected_exports, purge_exports
 from tests.scenes import query
 

@@ -22,10 +22,10 @@ from nextscale.infra.store.storage import Storage
 from nextscale.operators.metadata_fields import parse_metadata
 from nextscale.operators.video.clip_probe import ClipProbe
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
+from nextscale.pipelines.export.messages import MESSAGES, to_messages
 from nextscale.pipelines.sources.formats.metadata import SEVERAL, WEIGHTS
 from nextscale.pipelines.sources.look_up import CREDIT_KEYS, LICENCE_KEYS
 from nextscale.pipelines.sources.source import Source
-from nextscale.pipelines.workspace.export.messages import MESSAGES, to_messages
 
 ALL_FIELDS = ("all",)
 # Users of a dataset need them to credit its authors. Others may contain names or locations.
@@ -212,7 +212,7 @@ def _require_scored(batch: pa.Table, samples: dict[str, Row]) -> None:
 
 def _clip_documents(inputs: Inputs, job: ExportJob, samples: dict[str, Row]) -> Iterator[Row]:
     """Yield documents that have the video of their clip in place of its frames."""
-    from nextscale.pipelines.workspace.export.clips import read_clips  # needs the extra `video`
+    from nextscale.pipelines.export.clips import read_clips  # needs the extra `video`
 
     assert inputs.probe is not None
     segments = [f"segments.list.element.{name}" for name in ("kind", "text", "sample_id")]

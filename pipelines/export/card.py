@@ -14,13 +14,13 @@ from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import load_record
 from nextscale.operators.operator import encoder_of, name_of
 from nextscale.pipelines.engine.table import load_existing
+from nextscale.pipelines.export.examples import ALL_FIELDS, Inputs, Settings
+from nextscale.pipelines.export.formats import IMAGE, SPLIT_FOLDERS, file_columns
+from nextscale.pipelines.export.shards import LISTS
+from nextscale.pipelines.export.summaries import Counts
 from nextscale.pipelines.phases.summary.funnel import NOT_SAMPLES, funnel
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.sources.look_up import LICENCE_KEYS
-from nextscale.pipelines.workspace.export.examples import ALL_FIELDS, Inputs, Settings
-from nextscale.pipelines.workspace.export.formats import IMAGE, SPLIT_FOLDERS, file_columns
-from nextscale.pipelines.workspace.export.shards import LISTS
-from nextscale.pipelines.workspace.export.summaries import Counts
 
 MAX_ROWS = 50  # of the tables of licences and domains
 _FILES = {"webdataset": "**/*.tar", "parquet": "**/*.parquet", "imagefolder": "**"}

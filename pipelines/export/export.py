@@ -24,6 +24,27 @@ from nextscale.pipelines.engine.progress import Progress
 from nextscale.pipelines.engine.session import lazy_session
 from nextscale.pipelines.engine.table import Table, load_existing, load_stored, materialize
 from nextscale.pipelines.engine.tasks import each
+from nextscale.pipelines.export.card import write_card
+from nextscale.pipelines.export.examples import (
+    ALL_FIELDS,
+    DEFAULT_FIELDS,
+    ExportJob,
+    Inputs,
+    Settings,
+    row_schema,
+)
+from nextscale.pipelines.export.formats import FORMATS, WRITERS
+from nextscale.pipelines.export.shards import (
+    EXPORTS,
+    LISTS,
+    MARKER,
+    edited_files,
+    files_except,
+    incomplete_shards,
+    remember_export,
+    write_shards,
+)
+from nextscale.pipelines.export.summaries import count_rows, write_summaries
 from nextscale.pipelines.phases.pack.blocks import HELD_OUT_VERSIONS
 from nextscale.pipelines.phases.pack.held_out import held_out_table
 from nextscale.pipelines.phases.summary.funnel import lost_later
@@ -34,27 +55,6 @@ from nextscale.pipelines.run import check, curate
 from nextscale.pipelines.sources.index import Listings
 from nextscale.pipelines.sources.selection import is_in_source
 from nextscale.pipelines.sources.source import all_media
-from nextscale.pipelines.workspace.export.card import write_card
-from nextscale.pipelines.workspace.export.examples import (
-    ALL_FIELDS,
-    DEFAULT_FIELDS,
-    ExportJob,
-    Inputs,
-    Settings,
-    row_schema,
-)
-from nextscale.pipelines.workspace.export.formats import FORMATS, WRITERS
-from nextscale.pipelines.workspace.export.shards import (
-    EXPORTS,
-    LISTS,
-    MARKER,
-    edited_files,
-    files_except,
-    incomplete_shards,
-    remember_export,
-    write_shards,
-)
-from nextscale.pipelines.workspace.export.summaries import count_rows, write_summaries
 
 logger = logging.getLogger(__name__)
 

@@ -17,11 +17,11 @@ from nextscale.infra.image import pixels
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.video.process import worker_process
 from nextscale.pipelines.engine.table import materialize
+from nextscale.pipelines.export.clips import read_clips
+from nextscale.pipelines.export.export import export_dataset
 from nextscale.pipelines.phases.curate.clips import index_clips
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.recipes.videos import VideoRecipe
-from nextscale.pipelines.workspace.export.clips import read_clips
-from nextscale.pipelines.workspace.export.export import export_dataset
 from tests.clips import number_of, write_clip
 from tests.scenes import query
 

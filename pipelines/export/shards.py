@@ -17,9 +17,9 @@ import pyarrow.compute as pc
 from nextscale.infra.errors import ConfigError, StorageError
 from nextscale.infra.schema import digest
 from nextscale.infra.store.storage import TEMPORARY, Storage, client_errors
+from nextscale.pipelines.export.examples import ExportJob, Inputs, Settings, read_examples
+from nextscale.pipelines.export.formats import WRITERS, Entry, Shard
 from nextscale.pipelines.sources.formats.folder import IMAGES
-from nextscale.pipelines.workspace.export.examples import ExportJob, Inputs, Settings, read_examples
-from nextscale.pipelines.workspace.export.formats import WRITERS, Entry, Shard
 
 EXPORTS, LISTS = "exports", "_shards"
 MARKER = "_export.json"  # written first and last; other folders are not ours

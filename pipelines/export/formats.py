@@ -20,9 +20,9 @@ import pyarrow.parquet as pq
 from nextscale.infra.schema import digest
 from nextscale.infra.store.storage import Storage
 from nextscale.packing.choices import choice_of
+from nextscale.pipelines.export.examples import Example, Row, Settings
+from nextscale.pipelines.export.messages import as_page, with_marks, without_marks
 from nextscale.pipelines.sources.formats.metadata import SEVERAL, WEIGHTS
-from nextscale.pipelines.workspace.export.examples import Example, Row, Settings
-from nextscale.pipelines.workspace.export.messages import as_page, with_marks, without_marks
 
 ROWS_PER_GROUP = 100  # of Parquet files, as Hugging Face recommends for images
 SPLIT_FOLDERS = {"train": "data", "validation": "validation"}  # of all formats but `folder`

@@ -21,8 +21,8 @@ import nextscale
 from nextscale.infra.errors import ConfigError, ConfirmationError, StorageError
 from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.commands.cli import main
-from nextscale.pipelines.workspace.export.examples import read_examples
-from nextscale.pipelines.workspace.export.export import export_dataset
+from nextscale.pipelines.export.examples import read_examples
+from nextscale.pipelines.export.export import export_dataset
 from tests.scenes import query
 
 pytestmark = pytest.mark.filterwarnings(  # `datasets` does not close all of its files
@@ -362,7 +362,7 @@ def test_an_export_that_has_lost_its_lease_writes_no_sample(images, monkeypatch)
         return read_examples(*arguments)
 
     monkeypatch.setattr("nextscale.infra.store.fence.VALID_S", 0.0)
-    monkeypatch.setattr("nextscale.pipelines.workspace.export.shards.read_examples", remove_leases)
+    monkeypatch.setattr("nextscale.pipelines.export.shards.read_examples", remove_leases)
     with pytest.raises(StorageError, match="has lost its lease"):
         export_dataset(images, "folder", output="out")
     assert {path.name for path in Path("out").rglob("*.*")} == {"_export.json"}
