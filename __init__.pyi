@@ -20,9 +20,6 @@ from .operators.operator import Operator as Operator
 from .packing.packs import open_packs as open_packs
 from .packing.reader import PackStream as PackStream
 from .packing.strategies import Packing as Packing
-from .pipelines.api import connect as connect
-from .pipelines.api import score_images as score_images
-from .pipelines.api import score_texts as score_texts
 from .pipelines.dataset import Dataset as Dataset
 from .pipelines.dataset import init as init
 from .pipelines.dataset import open as open
@@ -35,6 +32,9 @@ from .pipelines.engine.pool import Pool as Pool
 from .pipelines.experiments.compare.compare import compare as compare
 from .pipelines.phases.summary.result import RunResult as RunResult
 from .pipelines.phases.train.trained_model import TrainedModel as TrainedModel
+from .pipelines.ray_data import connect as connect
+from .pipelines.ray_data import score_images as score_images
+from .pipelines.ray_data import score_texts as score_texts
 from .pipelines.recipes.images import Captions as Captions
 from .pipelines.recipes.images import ImageDocuments as ImageDocuments
 from .pipelines.recipes.images import ImageRecipe as ImageRecipe
