@@ -20,9 +20,9 @@ from .operators.operator import Operator as Operator
 from .packing.packs import open_packs as open_packs
 from .packing.reader import PackStream as PackStream
 from .packing.strategies import Packing as Packing
-from .pipelines.dataset import Dataset as Dataset
-from .pipelines.dataset import init as init
-from .pipelines.dataset import open as open
+from .pipelines.api import Dataset as Dataset
+from .pipelines.api import init as init
+from .pipelines.api import open as open
 from .pipelines.decisions.balance import Balance as Balance
 from .pipelines.decisions.decide import Decide as Decide
 from .pipelines.decisions.duplicates.find import Duplicates as Duplicates
