@@ -23,7 +23,7 @@ from nextscale.pipelines.decisions.rules import check_expression
 from nextscale.pipelines.decisions.snapshot import Decided
 from nextscale.pipelines.engine.table import load_existing
 from nextscale.pipelines.pages import html
-from nextscale.pipelines.phases.fitted.marks import load_marks
+from nextscale.pipelines.phases.fitted.labels import load_marks
 from nextscale.pipelines.phases.summary.counts import is_large
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.reports.contact_sheets import PICK_ORDER

@@ -32,7 +32,7 @@ from nextscale.pipelines.sources.formats.json_records import ARRAY, START_BYTES,
 from nextscale.pipelines.sources.formats.metadata import parse_json
 from nextscale.pipelines.sources.formats.parquet import BASE64, image_of
 from nextscale.pipelines.sources.formats.tar_members import DAMAGED
-from nextscale.pipelines.sources.media.images import Images
+from nextscale.pipelines.sources.modalities.images import Images
 from nextscale.pipelines.sources.page_images import read_page_images
 from nextscale.pipelines.sources.selection import select_files
 from nextscale.pipelines.sources.source import File, Source

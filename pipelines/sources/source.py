@@ -28,12 +28,12 @@ from nextscale.pipelines.sources.paths import Place, real_path, split_paths
 
 # The `Medium` of each value of `media`. Its module is imported when it is first used.
 MEDIA = {
-    "image": "nextscale.pipelines.sources.media.images:Images",
-    "video": "nextscale.pipelines.sources.media.videos:Videos",
-    "text": "nextscale.pipelines.sources.media.texts:Texts",
-    "web": "nextscale.pipelines.sources.media.web:WebDocuments",
-    "conversation": "nextscale.pipelines.sources.media.conversations:Conversations",
-    "pair": "nextscale.pipelines.sources.media.pairs:Pairs",
+    "image": "nextscale.pipelines.sources.modalities.images:Images",
+    "video": "nextscale.pipelines.sources.modalities.videos:Videos",
+    "text": "nextscale.pipelines.sources.modalities.texts:Texts",
+    "web": "nextscale.pipelines.sources.modalities.web:WebDocuments",
+    "conversation": "nextscale.pipelines.sources.modalities.conversations:Conversations",
+    "pair": "nextscale.pipelines.sources.modalities.pairs:Pairs",
 }
 DEFAULT_MEDIA = "image"
 # The built-in kinds of sources, and what they contain unless `media` is set.
@@ -300,7 +300,7 @@ class Source:
 class Medium(ABC):
     """Everything that differs between images, videos, texts and the other media.
 
-    Code outside `sources.media` asks this object, and never compares its name. ARCHITECTURE.md
+    Code outside `sources.modalities` asks this object, and never compares its name. ARCHITECTURE.md
     describes how to add a medium.
     """
 

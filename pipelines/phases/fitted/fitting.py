@@ -21,7 +21,7 @@ from nextscale.pipelines.engine.table import Run
 from nextscale.pipelines.phases.fitted.fit_clusters import clusters_table
 from nextscale.pipelines.phases.fitted.fit_filter import filter_table
 from nextscale.pipelines.phases.fitted.fitted_table import file_of
-from nextscale.pipelines.phases.fitted.marks import load_marks
+from nextscale.pipelines.phases.fitted.labels import load_marks
 from nextscale.pipelines.phases.fitted.references import files_version, images_table, texts_table
 from nextscale.pipelines.recipes.images import ImageRecipe, image_operators
 from nextscale.pipelines.recipes.recipe import Recipe, ScoreGroup

@@ -22,7 +22,7 @@ from nextscale.pipelines.decisions.rules import check_expression
 from nextscale.pipelines.decisions.values import value_sql
 from nextscale.pipelines.engine.temporary_folder import temporary_folder
 from nextscale.pipelines.pages.charts import BarChart, bar_chart, histogram
-from nextscale.pipelines.phases.fitted.marks import load_marks, save_marks
+from nextscale.pipelines.phases.fitted.labels import load_marks, save_marks
 from nextscale.pipelines.phases.summary.subset import Subset, open_subset
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.reports import coverage

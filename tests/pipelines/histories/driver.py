@@ -23,7 +23,7 @@ from nextscale.infra.tables.records import load_record
 from nextscale.pipelines.commands import cli
 from nextscale.pipelines.decisions.duplicates import sorted_runs
 from nextscale.pipelines.engine import session
-from nextscale.pipelines.phases.fitted.marks import load_marks, save_marks
+from nextscale.pipelines.phases.fitted.labels import load_marks, save_marks
 from nextscale.pipelines.phases.pack import write_packs, write_shards
 from nextscale.pipelines.sources import index
 from nextscale.tokenize_offline import text

@@ -16,7 +16,7 @@ from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.commands.cli import main
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.phases.curate.flow import index_sources
-from nextscale.pipelines.phases.fitted.marks import load_marks, save_marks
+from nextscale.pipelines.phases.fitted.labels import load_marks, save_marks
 from nextscale.pipelines.run import check, curate
 from nextscale.pipelines.sources import index
 from nextscale.pipelines.sources.formats import jsonl

@@ -127,7 +127,9 @@ def test_parts_of_texts_are_bounded_by_bytes(tmp_path, workspace, monkeypatch, i
     size = (tmp_path / "0.parquet").stat().st_size
     whole = index(workspace / "whole", text_source(str(tmp_path)))
     for most, parts in ((3 * size + 5, 3), (size, 7), (1, 7), (8 * size, 1)):
-        monkeypatch.setattr("nextscale.pipelines.sources.media.texts.Texts.max_parquet_bytes", most)
+        monkeypatch.setattr(
+            "nextscale.pipelines.sources.modalities.texts.Texts.max_parquet_bytes", most
+        )
         source = text_source(str(tmp_path))
         phase = index_phase(Storage(str(workspace)), source, list_source(source))
         assert phase.num_parts == parts

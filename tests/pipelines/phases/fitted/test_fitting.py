@@ -18,7 +18,7 @@ from nextscale.pipelines.decisions.balance import divide
 from nextscale.pipelines.phases.curate import inputs
 from nextscale.pipelines.phases.fitted.fit_clusters import fit_hierarchy
 from nextscale.pipelines.phases.fitted.fit_filter import cross_validate, group_copies
-from nextscale.pipelines.phases.fitted.marks import save_marks
+from nextscale.pipelines.phases.fitted.labels import save_marks
 from nextscale.pipelines.reports.report import write_report
 from tests.pipelines.as_large import check_as_large
 from tests.scenes import EMBEDDINGS, add_photos, add_shapes, curate_scenes, query

@@ -27,7 +27,7 @@ from nextscale.pipelines.sources.formats.parquet_schema import (
     require_columns,
 )
 from nextscale.pipelines.sources.index import BARE_SAMPLES
-from nextscale.pipelines.sources.media.json_rows import JsonRows
+from nextscale.pipelines.sources.modalities.json_rows import JsonRows
 from nextscale.pipelines.sources.read import read_media
 from nextscale.pipelines.sources.source import (
     Columns,

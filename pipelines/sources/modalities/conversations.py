@@ -10,8 +10,8 @@ from nextscale.infra.video.process import VideoProcess
 from nextscale.operators.text.text_probe import TextError
 from nextscale.operators.web import web_page
 from nextscale.pipelines.sources.formats.messages import Message, MessageImage
-from nextscale.pipelines.sources.media.texts import Chats
-from nextscale.pipelines.sources.media.web import Interleaved
+from nextscale.pipelines.sources.modalities.texts import Chats
+from nextscale.pipelines.sources.modalities.web import Interleaved
 from nextscale.pipelines.sources.page_images import read_page_images, wanted_names
 from nextscale.pipelines.sources.source import Glimpse, Row, Source
 

@@ -23,7 +23,7 @@ from nextscale.pipelines.reports.explain import explain
 from nextscale.pipelines.reports.report import write_report
 from nextscale.pipelines.reports.stats import dataset_stats
 from nextscale.pipelines.run import check, pipeline_of
-from nextscale.pipelines.sources.media.texts import Texts
+from nextscale.pipelines.sources.modalities.texts import Texts
 from nextscale.pipelines.sources.read import read_bytes
 from nextscale.pipelines.sources.source import MEDIA, Errors, Medium, Source, all_media
 from nextscale.pipelines.workspace.init import create_recipe
