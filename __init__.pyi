@@ -21,6 +21,7 @@ from .packing.packs import open_packs as open_packs
 from .packing.reader import PackStream as PackStream
 from .packing.strategies import Packing as Packing
 from .pipelines.api import Dataset as Dataset
+from .pipelines.api import connect as connect
 from .pipelines.api import init as init
 from .pipelines.api import open as open
 from .pipelines.decisions.balance import Balance as Balance
@@ -32,7 +33,6 @@ from .pipelines.engine.pool import Pool as Pool
 from .pipelines.experiments.compare.compare import compare as compare
 from .pipelines.phases.summary.result import RunResult as RunResult
 from .pipelines.phases.train.trained_model import TrainedModel as TrainedModel
-from .pipelines.ray_data import connect as connect
 from .pipelines.ray_data import score_images as score_images
 from .pipelines.ray_data import score_texts as score_texts
 from .pipelines.recipes.images import Captions as Captions

@@ -29,6 +29,7 @@ from nextscale.pipelines.phases.summary.funnel import STALE
 from nextscale.pipelines.phases.summary.result import RunResult
 from nextscale.pipelines.recipes.built_in import recipe_path
 from nextscale.pipelines.recipes.load import load_recipe
+from nextscale.pipelines.recipes.locate import open_workspace
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.reports.notebook import Report, Samples, Text
 from nextscale.pipelines.reports.report import write_report
@@ -288,3 +289,17 @@ def _print_messages() -> Iterator[None]:
 
 
 _progress = SharedSettings(_print_messages)
+
+
+def connect(
+    workspace: Recipe | str | os.PathLike[str], memory_limit: str = "2GB", threads: int = 2
+) -> duckdb.DuckDBPyConnection:
+    """Return a DuckDB connection with a view of each kind of table, as for ``nextscale sql``.
+
+    ``workspace`` is a recipe, its file, a folder or an ``s3://`` prefix. The views show the tables
+    as they are now, and the connection cannot read or write other files. Raises ConfigError if the
+    workspace does not exist.
+    """
+    place = workspace.workspace if isinstance(workspace, Recipe) else os.fspath(workspace)
+    with explain_errors():
+        return catalog.connect(open_workspace(place), memory_limit, threads)

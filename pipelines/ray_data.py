@@ -1,47 +1,29 @@
-"""Functions without a `Dataset`: connect to any workspace, and score your own Ray dataset."""
+"""Run nextscale's operators inside your own Ray Data pipeline."""
 
 import json
-import os
 import uuid
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
-import duckdb
 import pyarrow as pa
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import ERROR_TYPE
-from nextscale.infra.sql import catalog
 from nextscale.infra.user_errors import explain_errors
 from nextscale.operators.image.probe import Probe
 from nextscale.operators.operator import Operator, apply, prepare_operators
 from nextscale.operators.text.text_probe import TextProbe
 from nextscale.pipelines.engine.phase_spec import check_reads, check_weights, is_transient
 from nextscale.pipelines.recipes.images import image_operators
-from nextscale.pipelines.recipes.locate import open_workspace
-from nextscale.pipelines.recipes.recipe import Recipe, ScoreGroup
+from nextscale.pipelines.recipes.recipe import ScoreGroup
 
 if TYPE_CHECKING:
     from ray.data import Dataset
 
 Operators = Sequence[Operator | str | Mapping[str, Any]]
 """Objects, names or sections, as in a recipe: ``["clarity", {"use": "topics", "floor": 0.2}]``."""
-
-
-def connect(
-    workspace: Recipe | str | os.PathLike[str], memory_limit: str = "2GB", threads: int = 2
-) -> duckdb.DuckDBPyConnection:
-    """Return a DuckDB connection with a view of each kind of table, as for ``nextscale sql``.
-
-    ``workspace`` is a recipe, its file, a folder or an ``s3://`` prefix. The views show the tables
-    as they are now, and the connection cannot read or write other files. Raises ConfigError if the
-    workspace does not exist.
-    """
-    place = workspace.workspace if isinstance(workspace, Recipe) else os.fspath(workspace)
-    with explain_errors():
-        return catalog.connect(open_workspace(place), memory_limit, threads)
 
 
 def score_images(

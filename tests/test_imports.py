@@ -164,6 +164,7 @@ LEVELS = {
     "recipes": 3,
     "phases": 4,
     "reports": 5,
+    "export": 5,
     "workspace": 6,
     "experiments": 7,
     "commands": 8,
