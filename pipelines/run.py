@@ -234,7 +234,7 @@ def log_losses(recipe: Recipe) -> None:
 
 def pipeline_of(recipe: Recipe) -> Pipeline[Recipe]:
     """Return the pipeline for the recipe's kind of media."""
-    pipeline: Pipeline[Recipe] = pkgutil.resolve_name(recipe.medium.pipeline)
+    pipeline: Pipeline[Recipe] = pkgutil.resolve_name(recipe.modality.pipeline)
     return pipeline
 
 

@@ -93,11 +93,11 @@ def reject_folder(name: str, values: Mapping[str, Any]) -> None:
     elif (path / "catalog.sql").exists():
         raise ConfigError(f"{folder} is a workspace: name the recipe that has written it")
     else:
-        fix = ["init", _guess_media(path), folder, "-o", recipe]
+        fix = ["init", _guess_modality(path), folder, "-o", recipe]
     raise ConfigError(f"{folder} is a folder, not a recipe: run `nextscale {shlex.join(fix)}`")
 
 
-def _guess_media(folder: Path) -> str:
+def _guess_modality(folder: Path) -> str:
     """Return the argument of `init` for a folder. Texts next to other files are captions."""
     files = islice(folder.rglob("*.*"), CHECKED_FILES)
     types = ("text" if f.suffix == ".jsonl" else mimetypes.guess_type(f)[0] or "" for f in files)

@@ -85,7 +85,7 @@ def compare_tokenizers(
     ``ids`` are starts of sample ids; without them, kept images are chosen at random. Raises
     ConfigError before any work if there are no images or a tokenizer is missing.
     """
-    recipe.require_media("--compare", "image")
+    recipe.require_modality("--compare", "image")
     assert recipe.level is not None
     level = recipe.tokenize.operator.level if recipe.tokenize else recipe.level
     tokenizers = {}

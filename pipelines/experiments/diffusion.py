@@ -36,7 +36,7 @@ def train_diffusion(recipe: TrainDecoder) -> None:
     """Train the decoder on the recipe's dataset, or resume. Raises ConfigError."""
     name = recipe.tokenized_dataset
     dataset = load_recipe(name)
-    dataset.require_media(f"tokenized_dataset {name}", "image")
+    dataset.require_modality(f"tokenized_dataset {name}", "image")
     if dataset.tokenize is None:
         raise ConfigError(
             f"tokenized_dataset {name} is not a recipe of images with a `tokenize` section"

@@ -177,7 +177,7 @@ def _texts(con: duckdb.DuckDBPyConnection, recipe: Recipe) -> Rows:
         origin = f"written by the operator of the score `{column}`" if column else _GIVEN
         return con.execute("SELECT ?, count(*) FROM exported", [origin]).fetchall()
     # A model only writes the transitions of a clip, and never its caption.
-    has_given = "text IS NOT NULL" if recipe.medium.example == "clip" else "engine = 'given'"
+    has_given = "text IS NOT NULL" if recipe.modality.example == "clip" else "engine = 'given'"
     [(model, *counts)] = con.execute(f"""
         SELECT max(model),
             count_if(list_has(is_given, true) OR {has_given}),

@@ -1,7 +1,7 @@
 """Read the documents of one part as examples: rows of texts and values, with their files.
 
 For the original images, the operator of the documents runs again without reducing them. Texts,
-crops of bars and blurred boxes are therefore those of the documents, for every medium.
+crops of bars and blurred boxes are therefore those of the documents, for every modality.
 """
 
 import hashlib
@@ -44,7 +44,7 @@ COLUMNS = {
     "clip": [*_CAPTION, ("transitions", pa.list_(pa.string()))],
     "messages": [("messages", MESSAGES)],
 }
-"""The columns of each `Medium.example`, besides those that all have."""
+"""The columns of each `Modality.example`, besides those that all have."""
 
 Row = dict[str, Any]
 
@@ -177,7 +177,7 @@ def _original_documents(inputs: Inputs, job: ExportJob, samples: dict[str, Row])
     rows = phase.input.rows(storage, job.number)
     rows = rows.filter(pc.is_in(rows["doc_id"], pa.array(wanted, pa.string())))
     # The operators of pages compare the hashes themselves.
-    is_checked = job.source.medium.is_image and any("sha256" in row for row in samples.values())
+    is_checked = job.source.modality.is_image and any("sha256" in row for row in samples.values())
     operator: Any = phase.operators[0]
     operator = replace(operator, originals=True)
     for start in range(0, len(rows), _READ_ROWS):

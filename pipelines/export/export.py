@@ -54,7 +54,7 @@ from nextscale.pipelines.recipes.videos import VideoRecipe
 from nextscale.pipelines.run import check, curate
 from nextscale.pipelines.sources.index import Listings
 from nextscale.pipelines.sources.selection import is_in_source
-from nextscale.pipelines.sources.source import all_media
+from nextscale.pipelines.sources.source import all_modalities
 
 logger = logging.getLogger(__name__)
 
@@ -107,8 +107,10 @@ def export_dataset(
     Raises ConfigError, ConfirmationError if the export needs ``yes``, and StorageError if the file
     of a sample cannot be read any more.
     """
-    recipe.require_media("export", *(medium.name for medium in all_media() if medium.example))
-    example, storage = recipe.medium.example, recipe.storage
+    recipe.require_modality(
+        "export", *(modality.name for modality in all_modalities() if modality.example)
+    )
+    example, storage = recipe.modality.example, recipe.storage
     settings = Settings(
         dataset=recipe.dataset,
         example=example,
@@ -192,10 +194,10 @@ def _protect_export(export: Storage, marker: dict[str, Any], edited: Sequence[st
 
 
 def _check_settings(recipe: Recipe, settings: Settings) -> None:
-    """Raise ConfigError if the options do not fit each other or the medium."""
+    """Raise ConfigError if the options do not fit each other or the modality."""
     convert(settings.format, Literal[*WRITERS], "format")
     convert(settings.images, Literal["original", "level"], "images")
-    plural, formats = recipe.medium.plural, FORMATS[settings.example]
+    plural, formats = recipe.modality.plural, FORMATS[settings.example]
     if settings.format not in formats:
         raise ConfigError(
             f"--format {settings.format} is not for {plural}: use {' or '.join(formats)}"

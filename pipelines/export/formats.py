@@ -78,7 +78,7 @@ def _webdataset(shard: Shard, examples: Iterable[Example]) -> Iterator[Entry]:
 
 
 def file_columns(example: str) -> list[pa.Field]:
-    """Return the columns of a Parquet file that contain the images of a `Medium.example`."""
+    """Return the columns of a Parquet file that contain the images of a `Modality.example`."""
     image, images = pa.field("image", IMAGE), pa.list_(IMAGE)
     by_example = {
         "image": [image],
@@ -211,7 +211,7 @@ FORMATS = {
     "clip": ("folder",),
     "messages": ("folder", "parquet"),
 }
-"""The formats for each `Medium.example`. The first is the default."""
+"""The formats for each `Modality.example`. The first is the default."""
 
 
 def _suffix(image: bytes) -> str:

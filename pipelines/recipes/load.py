@@ -8,12 +8,12 @@ from nextscale.infra import config
 from nextscale.infra.errors import ConfigError
 from nextscale.pipelines.recipes.kinds import find_recipe
 from nextscale.pipelines.recipes.recipe import Recipe, with_media
-from nextscale.pipelines.sources.source import DEFAULT_MEDIA, MEDIA, find_medium
+from nextscale.pipelines.sources.source import DEFAULT_MODALITY, MODALITIES, find_modality
 
 
 def recipe_class(media: str) -> type[Recipe]:
-    """Return the class of the recipes of a medium. Raises ConfigError."""
-    class_: type[Recipe] = pkgutil.resolve_name(find_medium(media).recipe)
+    """Return the class of the recipes of a modality. Raises ConfigError."""
+    class_: type[Recipe] = pkgutil.resolve_name(find_modality(media).recipe)
     return class_
 
 
@@ -34,12 +34,14 @@ def load_recipe(name: Recipe | str | os.PathLike[str], overrides: config.Overrid
 
 def build_recipe(tree: dict[str, object]) -> Recipe:
     """Return the recipe of a parsed YAML file. Raises ConfigError."""
-    media = str(tree.get("media", DEFAULT_MEDIA))
+    media = str(tree.get("media", DEFAULT_MODALITY))
     recipe = recipe_class(media)
     sections = {key: value for key, value in tree.items() if key not in ("kind", "media")}
     known = {field.name for field in fields(recipe)}
     for key in sections.keys() - known:
-        others = [name for name in MEDIA if key in {f.name for f in fields(recipe_class(name))}]
+        others = [
+            name for name in MODALITIES if key in {f.name for f in fields(recipe_class(name))}
+        ]
         if others:
             raise ConfigError(
                 f"`{key}` is a section of recipes with `media: {others[0]}`, this one has "

@@ -53,7 +53,7 @@ from nextscale.pipelines.decisions.decide import Decide
 from nextscale.pipelines.decisions.duplicates.find import Duplicates
 from nextscale.pipelines.decisions.rules import Rule, check_expression
 from nextscale.pipelines.engine.pool import Pool
-from nextscale.pipelines.sources.source import Medium, Source, check_name, find_medium
+from nextscale.pipelines.sources.source import Modality, Source, check_name, find_modality
 from nextscale.tokenize_offline.extract_codes import ExtractCodes
 from nextscale.tokenize_offline.protocol import NamedTokenizer, check_attributes
 from nextscale.tokenize_offline.tokenizers.latent import in_workspace
@@ -202,7 +202,7 @@ class Evaluate:
 class Recipe:
     """All phases of one dataset, from its sources to trained steps."""
 
-    media: ClassVar[str]  # the name of its `Medium`
+    media: ClassVar[str]  # the name of its `Modality`
     inner_images: ClassVar[str] = "page_images"  # the column that `InnerEmbeddings` reads
     images_per_document: ClassVar[int] = 1  # a typical number, to size batches of documents
     # Of documents and tokens. With images of 100 kB, a file has about 200 MB.
@@ -286,13 +286,13 @@ class Recipe:
         if self.generate is not None:
             if self.downloads is not None:
                 raise ConfigError("a recipe cannot have both `downloads` and `generate`: use two")
-            is_one_image = self.medium.image_names_in == "uri"
+            is_one_image = self.modality.image_names_in == "uri"
             if not is_one_image or any(source.kind != "parquet" for source in self.sources):
                 raise ConfigError(
                     "`generate` needs sources of kind `parquet` with captions, which become images"
                 )
             changes["image_column"] = ""
-        elif self.downloads is not None and self.medium.image_names_in is None:
+        elif self.downloads is not None and self.modality.image_names_in is None:
             raise ConfigError(f"`downloads` is not available for media `{self.media}`")
         sources = tuple(replace(source, **changes) for source in self.sources)
         object.__setattr__(self, "sources", sources)
@@ -332,7 +332,7 @@ class Recipe:
             operator = replace(self.tokenize.operator, tokenizer=self.tokenizer)
             object.__setattr__(self, "tokenize", replace(self.tokenize, operator=operator))
             levels["tokenize.operator"] = operator.level
-            if operator.chat and not self.medium.is_image:
+            if operator.chat and not self.modality.is_image:
                 raise ConfigError(
                     f"`chat` is for images and pairs, not for media `{self.media}`: remove it. "
                     "Chats and conversations are messages already"
@@ -360,18 +360,18 @@ class Recipe:
         return ""
 
     @property
-    def medium(self) -> Medium:
-        return find_medium(self.media)
+    def modality(self) -> Modality:
+        return find_modality(self.media)
 
     @property
     def media_columns(self) -> tuple[str, ...]:
         """What operators may read besides the columns of `samples`."""
-        return tuple(self.medium.loaded.names)
+        return tuple(self.modality.loaded.names)
 
-    def require_media(self, feature: str, *supported: str) -> None:
+    def require_modality(self, feature: str, *supported: str) -> None:
         """Raise ConfigError unless the recipe has one of the media that a feature supports."""
         if self.media not in supported:
-            plurals = " or ".join(find_medium(name).plural for name in supported)
+            plurals = " or ".join(find_modality(name).plural for name in supported)
             raise ConfigError(f"{feature} needs a recipe of {plurals}, not of media `{self.media}`")
 
     def check_sampling(self) -> None:

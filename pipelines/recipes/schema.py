@@ -13,7 +13,7 @@ from nextscale.pipelines.recipes.load import recipe_class
 from nextscale.pipelines.recipes.mixture import Mixture
 from nextscale.pipelines.recipes.reinforce import ReinforceRecipe
 from nextscale.pipelines.recipes.rewards import RewardOperators
-from nextscale.pipelines.sources.source import DEFAULT_MEDIA, MEDIA
+from nextscale.pipelines.sources.source import DEFAULT_MODALITY, MODALITIES
 from nextscale.tokenize_offline.diffusion.training import TrainDecoder
 from nextscale.tokenize_offline.training.recipe import TrainTokenizer
 from nextscale.trainer.config import TrainConfig
@@ -31,9 +31,9 @@ OTHER_RECIPES: dict[str, type] = {  # by `kinds.KINDS`
 
 def recipe_schema() -> dict[str, Any]:
     """Return one schema for the recipes of datasets, mixtures and training runs."""
-    schema: dict[str, Any] = {"$ref": f"#/$defs/{DEFAULT_MEDIA}"}
+    schema: dict[str, Any] = {"$ref": f"#/$defs/{DEFAULT_MODALITY}"}
     definitions = {}
-    for media in MEDIA:
+    for media in MODALITIES:
         definitions[media] = schema_of(recipe_class(media))
         definitions[media]["properties"]["media"] = {"const": media}
         definitions[media]["properties"]["kind"] = {"const": "dataset"}

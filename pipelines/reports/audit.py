@@ -74,7 +74,7 @@ def audit_dataset(
     ``by`` and ``bad`` are SQL. Without ``bad``, the marks count, and the lines contain the command
     ``explore`` for subsets that lack some.
     """
-    if not recipe.medium.is_image:
+    if not recipe.modality.is_image:
         raise ConfigError(f"the recipe contains media `{recipe.media}`, expected images")
     if num_samples < 1:
         raise ConfigError(f"--samples is {num_samples}: use at least 1")

@@ -102,7 +102,7 @@ def _preview(process: VideoProcess, source: Source, row: dict[str, Any]) -> Prev
     if row["error"] is not None:
         return replace(preview, problem=f"{row['error']['stage']}:{row['error']['type']}")
     try:
-        texts, images = source.medium.glimpse(source, row, THUMBNAIL, process)
+        texts, images = source.modality.glimpse(source, row, THUMBNAIL, process)
     except (DecodeError, TextError) as error:
         return replace(preview, problem=error.type)
     if not images:

@@ -138,7 +138,7 @@ def _sections(
     is_by_cluster = decided.config.balance is not None and decided.config.balance.by == "cluster"
     return {
         "dataset": dataset,
-        "heading": recipe.medium.heading,
+        "heading": recipe.modality.heading,
         "workspace": storage.path(),
         "stale": funnel.STALE if decided.stale else None,
         "steps": dict(steps),

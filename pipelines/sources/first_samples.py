@@ -84,7 +84,7 @@ def check_samples(
             f"source `{source.name}`: none of the first {len(checked):,} samples can be read: "
             f"{error['message'][:300]}{'' if error['type'] in _EXPLAINED else f': {fix}'}"
         )
-    if note := source.medium.describe_unused(source, checked[:NOTED_SAMPLES]):
+    if note := source.modality.describe_unused(source, checked[:NOTED_SAMPLES]):
         warn_once(f"  source `{source.name}`: {note}")
     if shows_faces and has_faces(checked):
         fix = f"to blur them, set `documents.blur_boxes: {FACES}`"
@@ -99,7 +99,7 @@ def check_samples(
     advice = "yield their `caption`" if source.is_custom else advice
     raise ConfigError(
         f"source `{source.name}`: the first {len(first):,} samples have no caption: "
-        f"{advice}, or {source.medium.without_captions}"
+        f"{advice}, or {source.modality.without_captions}"
     )
 
 
@@ -129,7 +129,7 @@ def _check_root(storage: Storage, source: Source, entries: list[Entry], old: Tab
 def _find_errors(source: Source, samples: list[dict[str, Any]]) -> Iterator[dict[str, str] | None]:
     """Yield the error of each sample. Files are not read if they were listed or have a URL."""
     is_listed = source.kind in ("folder", "webdataset", "pairs")
-    has_media = bool(source.medium.columns(source))
+    has_media = bool(source.modality.columns(source))
     is_read = has_media and not is_listed and not any(is_url(s["uri"]) for s in samples)
     for start in range(0, len(samples), READ_SAMPLES):
         rows = pa.Table.from_pylist(samples[start : start + READ_SAMPLES], BARE_SAMPLES)

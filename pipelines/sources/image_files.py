@@ -1,4 +1,4 @@
-"""Collect all images of a sample, of any medium, for `Blocklist`."""
+"""Collect all images of a sample, of any modality, for `Blocklist`."""
 
 import sys
 from typing import Any
@@ -17,12 +17,12 @@ def read_image_files(source: Source, rows: pa.Table) -> pa.Table:
     A failed row only has the images that were downloaded for it, because these are stored.
     """
     rows = read_media(source, rows)
-    if source.medium.image_names_in == "bytes":
+    if source.modality.image_names_in == "bytes":
         wanted = [wanted_names(page.as_py(), sys.maxsize) for page in rows["bytes"]]
         pages = read_page_images(source, rows, wanted).to_pylist()
         files = [[image["data"] for image in page] for page in pages]
     else:
-        loaded = rows.select(source.medium.loaded.names).to_pylist()
+        loaded = rows.select(source.modality.loaded.names).to_pylist()
         files = [[file for value in row.values() for file in _as_list(value)] for row in loaded]
     urls: list[list[str]] = [[] for _ in files]
     if "downloads" in rows.column_names:

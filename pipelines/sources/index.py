@@ -138,13 +138,13 @@ class IndexInput:
                 self.identify(storage, [row for row, _ in some])
             tables.append(_table(some, rows))
         table = pa.concat_tables(tables)
-        if self.source.medium.is_streamed:
+        if self.source.modality.is_streamed:
             table = _hash_videos(self.source, table)
         return forgotten.replace_by_tombstones(storage, table)
 
     def identify(self, storage: Storage, rows: list[Row]) -> None:
         """Complete the keys and the locations of samples, which may read media in tables."""
-        self.source.medium.identify(self.source, rows)
+        self.source.modality.identify(self.source, rows)
         if self.source.kind == "pairs":
             locate_images(storage, self.source, self.archives, rows)
 
@@ -320,7 +320,7 @@ def _assign_parts(
         part = part_of.get((entry.uri, entry.start))
         (new if part is None else parts[part]).append(entry)
     is_small = parts and record.parts[-1].num_rows < MIN_PART_ROWS
-    if new and is_small and not source.medium.is_streamed:
+    if new and is_small and not source.modality.is_streamed:
         new = parts.pop() + new
     # In the order that the next run finds, which would otherwise see a change.
     return parts + [sorted(part) for part in parts_of(source, new)]
@@ -383,7 +383,7 @@ def list_source(source: Source) -> list[Entry]:
         content = source.media if source.kind == "folder" else source.kind
         raise ConfigError(
             f"{place} does not contain any {content} files ({len(files)} other files"
-            f"{describe_files(files)}): {find_fix(source.medium, files)}"
+            f"{describe_files(files)}): {find_fix(source.modality, files)}"
         )
     _note_ignored(source, place, files, entries)
     return sorted(entries)
@@ -401,7 +401,7 @@ def _note_ignored(source: Source, place: str, files: list[File], entries: list[E
     note = f"  {place}: {len(ignored):,} files are ignored{describe_files(ignored)}"
     share = sum(file.size_bytes for file in ignored) / max(sum(f.size_bytes for f in files), 1)
     if share > 0.5:
-        fix = find_fix(source.medium, ignored)
+        fix = find_fix(source.modality, ignored)
         note += f". They are {share:.0%} of the bytes. To read them in another source, {fix}"
     warn_once(note)
 
@@ -409,7 +409,7 @@ def _note_ignored(source: Source, place: str, files: list[File], entries: list[E
 def parts_of(source: Source, entries: list[Entry]) -> list[list[Entry]]:
     """Group the files into parts of limited number and size."""
     min_bytes = MIN_PART_BYTES.get(source.kind, 0) if source.part_files is None else 0
-    max_bytes = source.medium.max_parquet_bytes if source.kind == "parquet" else math.inf
+    max_bytes = source.modality.max_parquet_bytes if source.kind == "parquet" else math.inf
     parts: list[list[Entry]] = []
     size = 0
     for entry in entries:

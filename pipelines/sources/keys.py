@@ -66,7 +66,7 @@ def identify_by_column(source: Source, row: Row) -> None:
     fields = json.loads(row.get("metadata") or "{}")
     key = parse_key(fields.get(source.key_column))
     if key is not None:
-        set_key(row, source.medium.sample_key(source, key, row))
+        set_key(row, source.modality.sample_key(source, key, row))
     elif not row.get("error"):
         row["error"] = failure("index", NO_KEY, _explain_missing_key(source, row, fields))
 

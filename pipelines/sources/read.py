@@ -13,14 +13,14 @@ from nextscale.pipelines.sources.source import Errors, Source
 
 
 def read_media(source: Source, rows: pa.Table) -> pa.Table:
-    """Append the columns `Medium.loaded` to rows of `samples`, or set their errors.
+    """Append the columns `Modality.loaded` to rows of `samples`, or set their errors.
 
     A missing or forbidden file is bad data. Other faults of the store are raised, because running
     the phase again is the remedy.
     """
     errors = rows["error"].to_pylist()
-    medium = source.medium
-    for field, values in zip(medium.loaded, medium.read(source, rows, errors), strict=True):
+    modality = source.modality
+    for field, values in zip(modality.loaded, modality.read(source, rows, errors), strict=True):
         rows = rows.append_column(field, pa.array(values, field.type))
     column = rows.column_names.index("error")
     return rows.set_column(column, "error", pa.array(errors, ERROR_TYPE))
@@ -28,9 +28,9 @@ def read_media(source: Source, rows: pa.Table) -> pa.Table:
 
 def reject_forgotten(storage: Storage, source: Source, rows: pa.Table) -> pa.Table:
     """Return the result of `read_media`, with an error instead of any forgotten content."""
-    names = [*source.medium.loaded.names, "error"]
+    names = [*source.modality.loaded.names, "error"]
     loaded = rows.select(names).to_pylist()
-    hashes = [None if row["error"] else source.medium.sha256(row) for row in loaded]
+    hashes = [None if row["error"] else source.modality.sha256(row) for row in loaded]
     listed = forgotten.find(storage, hashes)
     if not listed:
         return rows
@@ -43,7 +43,7 @@ def reject_forgotten(storage: Storage, source: Source, rows: pa.Table) -> pa.Tab
 
 
 def read_bytes(source: Source, rows: pa.Table, errors: Errors) -> list[bytes | None]:
-    """Return the file of each row, or its `Medium.content` if it is in a table."""
+    """Return the file of each row, or its `Modality.content` if it is in a table."""
     if source.is_custom:
         return custom.read_samples(source, rows, errors)
     storage = source.storage

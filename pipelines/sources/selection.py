@@ -79,7 +79,7 @@ def _is_data(source: Source, uri: str) -> bool:
     if source.kind == "pairs":
         return source.pair_columns.is_table(uri)
     if source.kind == "folder":
-        return table_suffix(uri) in ("", *source.medium.suffixes)
+        return table_suffix(uri) in ("", *source.modality.suffixes)
     return table_suffix(uri) in TABLES[source.kind]
 
 

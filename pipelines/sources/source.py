@@ -1,4 +1,4 @@
-"""The settings of a source, what is known about its files, and how its medium is read."""
+"""The settings of a source, what is known about its files, and how its modality is read."""
 
 import hashlib
 import math
@@ -26,8 +26,8 @@ from nextscale.pipelines.sources.compressed import MAX_EXPANSION, SourceStorage
 from nextscale.pipelines.sources.pair_columns import PRESETS, PairColumns
 from nextscale.pipelines.sources.paths import Place, real_path, split_paths
 
-# The `Medium` of each value of `media`. Its module is imported when it is first used.
-MEDIA = {
+# The `Modality` of each value of `media`. Its module is imported when it is first used.
+MODALITIES = {
     "image": "nextscale.pipelines.sources.modalities.images:Images",
     "video": "nextscale.pipelines.sources.modalities.videos:Videos",
     "text": "nextscale.pipelines.sources.modalities.texts:Texts",
@@ -35,7 +35,7 @@ MEDIA = {
     "conversation": "nextscale.pipelines.sources.modalities.conversations:Conversations",
     "pair": "nextscale.pipelines.sources.modalities.pairs:Pairs",
 }
-DEFAULT_MEDIA = "image"
+DEFAULT_MODALITY = "image"
 # The built-in kinds of sources, and what they contain unless `media` is set.
 KINDS = {
     "folder": "image",
@@ -153,7 +153,7 @@ class Source:
         if self.part_rows < 1 or (self.part_files is not None and self.part_files < 1):
             raise ConfigError("part_rows and part_files must be at least 1")
         if self.media is None:
-            object.__setattr__(self, "media", KINDS.get(self.kind, DEFAULT_MEDIA))
+            object.__setattr__(self, "media", KINDS.get(self.kind, DEFAULT_MODALITY))
         if self.key_column and (self.is_custom or self.kind == "folder"):
             raise ConfigError(
                 f"source `{self.name}`: `key_column` is for tables and tars, and the samples of "
@@ -163,13 +163,15 @@ class Source:
             self._check_kind()
             # Workers may have another current folder.
             self._set_paths(lambda path: Storage(path).root)
-        elif self.medium.custom_type is not None:
+        elif self.modality.custom_type is not None:
             self._set_paths(as_written)  # the class may build the ids of its samples from it
         else:
-            provided = " or ".join(medium.plural for medium in all_media() if medium.custom_type)
+            provided = " or ".join(
+                modality.plural for modality in all_modalities() if modality.custom_type
+            )
             raise ConfigError(
                 f"source `{self.name}`: a class provides {provided}, not media "
-                f"`{self.media}`: use one of the kinds {', '.join(self.medium.kinds)}"
+                f"`{self.media}`: use one of the kinds {', '.join(self.modality.kinds)}"
             )
 
     def _set_paths(self, convert: Callable[[Any], str]) -> None:
@@ -182,7 +184,7 @@ class Source:
             raise ConfigError(
                 f"kind is {self.kind!r}: choose one of {', '.join(KINDS)}, or `module:Class`"
             )
-        if self.kind not in (kinds := self.medium.kinds):
+        if self.kind not in (kinds := self.modality.kinds):
             raise ConfigError(
                 f"kind `{self.kind}` cannot contain media `{self.media}`: use {' or '.join(kinds)}"
             )
@@ -198,8 +200,8 @@ class Source:
             )
 
     @cached_property
-    def medium(self) -> "Medium":
-        return find_medium(str(self.media))
+    def modality(self) -> "Modality":
+        return find_modality(str(self.media))
 
     @property
     def pair_columns(self) -> PairColumns:
@@ -230,7 +232,7 @@ class Source:
         """The settings that determine the samples."""
         if self.is_custom:
             return {name: getattr(self, name) for name in ("name", "kind", "media", "options")}
-        return self.medium.identity(self) | {"key_column": self.key_column}
+        return self.modality.identity(self) | {"key_column": self.key_column}
 
     @property
     def lists_media(self) -> bool:
@@ -280,12 +282,12 @@ class Source:
     @property
     def names_images(self) -> bool:
         """Whether samples have several images, which may be in archives next to the tables."""
-        return self.medium.image_names_in in ("files", "bytes")
+        return self.modality.image_names_in in ("files", "bytes")
 
     @property
     def reads_zips(self) -> bool:
         """Whether the members of ZIP archives are files of the source."""
-        return self.kind not in ("webdataset", "pairs") and not self.medium.is_streamed
+        return self.kind not in ("webdataset", "pairs") and not self.modality.is_streamed
 
     @property
     def text_columns(self) -> tuple[str, ...]:
@@ -297,11 +299,11 @@ class Source:
         return self.part_rows if self.kind == "folder" else self.part_files or 16
 
 
-class Medium(ABC):
+class Modality(ABC):
     """Everything that differs between images, videos, texts and the other media.
 
     Code outside `sources.modalities` asks this object, and never compares its name. ARCHITECTURE.md
-    describes how to add a medium.
+    describes how to add a modality.
     """
 
     name: str  # the value of `media` in recipes and in `samples`
@@ -394,7 +396,7 @@ class Medium(ABC):
         """Return a note about the fields of these samples that do not reach the documents."""
         return ""
 
-    # A medium needs the remaining methods only for the kinds of tables that can contain it.
+    # A modality needs the remaining methods only for the kinds of tables that can contain it.
 
     def find_columns(self, source: Source, uri: str, schema: pa.Schema) -> Columns:
         """Return the columns of a Parquet or CSV file. Raises WrongSchemaError."""
@@ -415,16 +417,16 @@ class Medium(ABC):
         raise NotImplementedError
 
 
-def find_medium(name: str) -> Medium:
-    """Return the medium of a value of `media`. Raises ConfigError."""
-    if name not in MEDIA:
-        raise ConfigError(f"`media` is {name!r}: choose one of {', '.join(MEDIA)}")
-    medium: Medium = pkgutil.resolve_name(MEDIA[name])()
-    return medium
+def find_modality(name: str) -> Modality:
+    """Return the modality of a value of `media`. Raises ConfigError."""
+    if name not in MODALITIES:
+        raise ConfigError(f"`media` is {name!r}: choose one of {', '.join(MODALITIES)}")
+    modality: Modality = pkgutil.resolve_name(MODALITIES[name])()
+    return modality
 
 
-def all_media() -> list[Medium]:
-    return [find_medium(name) for name in MEDIA]
+def all_modalities() -> list[Modality]:
+    return [find_modality(name) for name in MODALITIES]
 
 
 def sample_row(source: Source, key: str, uri: str, **values: Any) -> Row:

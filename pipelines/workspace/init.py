@@ -20,7 +20,7 @@ from nextscale.pipelines.run import check
 from nextscale.pipelines.sources.archives import split_archives
 from nextscale.pipelines.sources.index import files_table, index_files, list_source
 from nextscale.pipelines.sources.pair_columns import PRESETS, PairColumns
-from nextscale.pipelines.sources.source import Source, all_media, find_medium
+from nextscale.pipelines.sources.source import Source, all_modalities, find_modality
 from nextscale.pipelines.workspace.caption_count import CaptionCount, count_captions
 from nextscale.pipelines.workspace.key_column import suggest_key_column
 from nextscale.pipelines.workspace.layouts import detect_layout
@@ -83,7 +83,7 @@ def create_recipe(
 
     Raises ConfigError if the file exists, or ``path`` does not contain such data.
     """
-    by_plural = {medium.plural: medium for medium in all_media()}
+    by_plural = {modality.plural: modality for modality in all_modalities()}
     if media not in by_plural:
         for near in get_close_matches(media, by_plural, n=1):
             command = shlex.join(["nextscale", "init", near, str(path)])
@@ -92,17 +92,17 @@ def create_recipe(
     output, notes = Path(output or f"{media}.yaml"), []
     if output.exists():
         raise ConfigError(f"{output} exists: choose another name with --output")
-    medium = by_plural[media]
-    if captions and (offline or CAPTIONS not in medium.starter.read_text(encoding="utf-8")):
+    modality = by_plural[media]
+    if captions and (offline or CAPTIONS not in modality.starter.read_text(encoding="utf-8")):
         raise ConfigError("--captions is for `init images` without --offline: remove an option")
-    if "pairs" in medium.kinds:
+    if "pairs" in modality.kinds:
         kind, columns = detect_format(path), dict[str, str]()
     else:
-        found, kind, columns = detect_layout(path, medium.name)
-        medium = find_medium(found)
-    if medium.plural != media:
-        notes.append(f"{path} has tables of texts with images: using `init {medium.plural}`")
-    text = medium.starter.read_text(encoding="utf-8")
+        found, kind, columns = detect_layout(path, modality.name)
+        modality = find_modality(found)
+    if modality.plural != media:
+        notes.append(f"{path} has tables of texts with images: using `init {modality.plural}`")
+    text = modality.starter.read_text(encoding="utf-8")
     lines = "".join(f"\n    {option}: {column}" for option, column in columns.items())
     text = re.sub(r"path: PATH.*", lambda line: line[0] + lines, text)
     # Recipes with one name would replace each other's tables.
@@ -120,7 +120,7 @@ def create_recipe(
     if CAPTIONS in text or TRANSITIONS in text:
         count = CaptionCount()
         with suppress(ConfigError):  # `check` reports it
-            source = {"name": "mine", "kind": kind, "path": path, "media": medium.name}
+            source = {"name": "mine", "kind": kind, "path": path, "media": modality.name}
             count = count_captions(build(Source, source | columns))
         if CAPTIONS in text:
             text, outcome = adapt_images(text, count, captions, offline)
@@ -132,19 +132,19 @@ def create_recipe(
         else:
             outcome = (
                 "the documents of the others contain only frames. For a model to write texts "
-                f"between the frames, {medium.with_captioner}"
+                f"between the frames, {modality.with_captioner}"
             )
         if count.num_samples:
             is_relevant = count.num_missing or captions
-            notes.append(count.describe(medium.plural) + (f": {outcome}" if is_relevant else ""))
+            notes.append(count.describe(modality.plural) + (f": {outcome}" if is_relevant else ""))
         if names := ", ".join(count.other_fields):
             notes.append(f"other texts: {names}. To use one as caption, set `caption_column` to it")
     text = use_bundled_models(text) if offline else pin_models(text)
-    is_table = medium.image_names_in and kind in ("parquet", "jsonl", "csv")
-    if needs_downloads := is_table and has_urls(path, kind, medium.name):
+    is_table = modality.image_names_in and kind in ("parquet", "jsonl", "csv")
+    if needs_downloads := is_table and has_urls(path, kind, modality.name):
         section = "downloads: {}                      # downloads the images, which are URLs"
         text = text.replace("\nscores:", f"\n{section}\n\nscores:", 1)
-    if needs_downloads or medium.is_crawled:
+    if needs_downloads or modality.is_crawled:
         text, note = enable_safety(text, offline)
         notes.append(note)
     output.parent.mkdir(parents=True, exist_ok=True)

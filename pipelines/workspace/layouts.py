@@ -22,7 +22,13 @@ from nextscale.pipelines.sources.formats.file_types import (
 from nextscale.pipelines.sources.index import BARE_SAMPLES, FORMATS, files_table, index_files
 from nextscale.pipelines.sources.read import read_media
 from nextscale.pipelines.sources.selection import select_files
-from nextscale.pipelines.sources.source import Entry, Medium, Source, all_media, find_medium
+from nextscale.pipelines.sources.source import (
+    Entry,
+    Modality,
+    Source,
+    all_modalities,
+    find_modality,
+)
 
 CHECKED_ROWS = 32
 
@@ -41,12 +47,12 @@ def detect_layout(path: str, media: str) -> Layout:
     A table that describes the files is preferred to the files alone. Its media may differ from
     ``media``: conversations about images, for example.
     """
-    medium = find_medium(media)
-    for layout in _describing_tables(medium):
+    modality = find_modality(media)
+    for layout in _describing_tables(modality):
         if _describes_files(_source(path, layout)):
             return layout
     sizes: dict[str, float] = {}
-    for kind in medium.kinds:
+    for kind in modality.kinds:
         try:
             entries = _entries(_source(path, Layout(media, kind, {})))
             sizes[kind] = sum(e.size_bytes + 1 for e in entries if not e.start)
@@ -59,16 +65,18 @@ def detect_layout(path: str, media: str) -> Layout:
         files = select_files(_source(path, Layout(media, best, {}))).files
         raise ConfigError(
             f"{path} does not contain any {media} files of the kinds {', '.join(sizes)} "
-            f"({len(files)} other files{describe_files(files)}): {find_fix(medium, files)}"
+            f"({len(files)} other files{describe_files(files)}): {find_fix(modality, files)}"
         )
     return Layout(media, best, {})
 
 
-def _describing_tables(medium: Medium) -> Iterator[Layout]:
-    """Yield the layouts of tables that would be ignored or misread as ``medium``."""
-    interleaved = sorted(other.name for other in all_media() if other.image_names_in == "bytes")
+def _describing_tables(modality: Modality) -> Iterator[Layout]:
+    """Yield the layouts of tables that would be ignored or misread as ``modality``."""
+    interleaved = sorted(
+        other.name for other in all_modalities() if other.image_names_in == "bytes"
+    )
     for media in dict.fromkeys([medium.name, *interleaved]):
-        yield from (Layout(media, kind, columns) for kind, columns in find_medium(media).layouts)
+        yield from (Layout(media, kind, columns) for kind, columns in find_modality(media).layouts)
 
 
 def _source(path: str, layout: Layout) -> Source:
@@ -91,7 +99,7 @@ def _describes_files(source: Source) -> bool:
     """Return whether one of the first rows of a table has images, a caption or a span."""
     with suppress(ValueError):
         entries = _entries(source)
-        if "folder" in source.medium.kinds:  # a folder's reader uses these tables itself
+        if "folder" in source.modality.kinds:  # a folder's reader uses these tables itself
             entries = [e for e in entries if posixpath.basename(e.uri) not in folder_metadata.NAMES]
         samples = itertools.islice(index_files(source, files_table(entries[:1])), CHECKED_ROWS)
         rows = read_media(source, pa.Table.from_pylist(list(samples), BARE_SAMPLES)).to_pylist()

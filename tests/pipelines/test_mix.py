@@ -1,4 +1,4 @@
-"""Every medium from its files to packs, alone and in mixtures.
+"""Every modality from its files to packs, alone and in mixtures.
 
 The reference is what the tests have written to the sources. Packed images are decoded, and
 recognised by their colours.
@@ -143,20 +143,20 @@ def write_texts(numbers):
 
 
 def write_recipe(dataset, **sections):
-    medium, source = SOURCES[dataset]
+    modality, source = SOURCES[dataset]
     tree = {
-        "media": medium,
+        "media": modality,
         "dataset": dataset,
         "workspace": "workspace",
         "sources": [{"name": dataset, "path": dataset} | source],
         "tokenize": {},
         "pack": PACKING,
     }
-    if medium != "text":
+    if modality != "text":
         tree |= {"documents": {"level": 64}, "tokenize": {"operator": {"level": 64}}}
-    if medium in ("image", "pair", "video"):
+    if modality in ("image", "pair", "video"):
         tree["scores"] = [{"name": "files", "operators": ["clarity"]}]
-    if medium == "video":
+    if modality == "video":
         tree["frames"] = {"every_s": 1, "max_frames": 2, "flow": {"method": "dis"}}
     Path(f"{dataset}.yaml").write_text(yaml.safe_dump(tree | sections))
     return f"{dataset}.yaml"
@@ -230,7 +230,7 @@ def encoded(monkeypatch):
 
 
 @pytest.mark.integration
-def test_packs_contain_the_current_documents_of_every_medium():
+def test_packs_contain_the_current_documents_of_every_modality():
     expected = {
         "photos": write_photos(range(4)),
         "edits": write_edits([(10, 11), (12, 13, 14), (15, 16)]),

@@ -1,4 +1,4 @@
-"""A medium is one object: a new one needs only its registration, and nothing tests its name."""
+"""A modality is one object: a new one needs only its registration, and nothing tests its name."""
 
 import ast
 import json
@@ -25,7 +25,7 @@ from nextscale.pipelines.reports.stats import dataset_stats
 from nextscale.pipelines.run import check, pipeline_of
 from nextscale.pipelines.sources.modalities.texts import Texts
 from nextscale.pipelines.sources.read import read_bytes
-from nextscale.pipelines.sources.source import MEDIA, Errors, Medium, Source, all_media
+from nextscale.pipelines.sources.source import MODALITIES, Errors, Modality, Source, all_modalities
 from nextscale.pipelines.workspace.init import create_recipe
 from tests.test_imports import ROOT, modules, tree
 
@@ -67,10 +67,10 @@ class ProgramRecipe(TextRecipe):
 
 
 @pytest.mark.integration
-def test_a_new_medium_only_needs_its_registration(
+def test_a_new_modality_only_needs_its_registration(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, curate_here: Callable[[Recipe], TableRecord]
 ) -> None:
-    monkeypatch.setitem(MEDIA, "program", f"{__name__}:Programs")
+    monkeypatch.setitem(MODALITIES, "program", f"{__name__}:Programs")
     monkeypatch.chdir(tmp_path)
     Path("starter.yaml").write_text(STARTER)
     kept = {"add.py": "def add(a, b):\n    return a + b", "main.c": "int main() { return 0; }"}
@@ -99,27 +99,27 @@ def test_a_new_medium_only_needs_its_registration(
     with pytest.raises(ConfigError, match="cannot contain media `program`: use folder or webd"):
         Source(name="s", kind="csv", path="code", media="program")
     with pytest.raises(ConfigError, match="export needs a recipe of images, not of media `prog"):
-        recipe.require_media("export", "image")
+        recipe.require_modality("export", "image")
 
 
-@pytest.mark.parametrize("medium", all_media(), ids=MEDIA)
-def test_the_parts_of_a_medium_belong_together(medium: Medium) -> None:
-    class_ = recipe_class(medium.name)
+@pytest.mark.parametrize("modality", all_modalities(), ids=MODALITIES)
+def test_the_parts_of_a_modality_belong_together(modality: Modality) -> None:
+    class_ = recipe_class(modality.name)
     assert MEDIA[medium.name].endswith(f":{type(medium).__name__}")
-    assert class_.media == medium.name
+    assert class_.media == modality.name
     assert callable(pipeline_of(object.__new__(class_)).curate)
-    stated = re.findall(r"(?m)^media: (\w+)", medium.starter.read_text(encoding="utf-8"))
+    stated = re.findall(r"(?m)^media: (\w+)", modality.starter.read_text(encoding="utf-8"))
     assert (stated or ["image"]) == [medium.name]
 
 
-NAMES = {word for medium in all_media() for word in (medium.name, medium.plural)}
-CLASSES = {type(medium).__name__ for medium in all_media()}
-CLASSES |= {medium.recipe.partition(":")[2] for medium in all_media()}
-NAMES_A_MEDIUM = re.compile(r"media\b|medium\.(name|plural)|starter")
+NAMES = {word for modality in all_modalities() for word in (modality.name, modality.plural)}
+CLASSES = {type(modality).__name__ for modality in all_modalities()}
+CLASSES |= {modality.recipe.partition(":")[2] for modality in all_modalities()}
+NAMES_A_MODALITY = re.compile(r"media\b|modality\.(name|plural)|starter")
 
 
 def conditions_on_media(module: ast.AST) -> list[int]:
-    """Return the lines that compare with a medium's name, test its class, or look values up by it.
+    """Return the lines that compare with a modality's name, test its class, or look values up by it.
 
     An assertion is not a condition: it tells the type checker what was checked before.
     """
@@ -130,13 +130,18 @@ def conditions_on_media(module: ast.AST) -> list[int]:
             case ast.Compare() | ast.Match():
                 values = {n.value for n in ast.walk(node) if isinstance(n, ast.Constant)}
                 subject = node.subject if isinstance(node, ast.Match) else node
-                if values & NAMES and NAMES_A_MEDIUM.search(ast.unparse(subject)):
+                if values & NAMES and NAMES_A_MODALITY.search(ast.unparse(subject)):
                     lines.append(node.lineno)
             case ast.Call(ast.Name("isinstance" | "issubclass"), [_, classes]):
                 if CLASSES & {*re.findall(r"\w+", ast.unparse(classes))} and node not in asserted:
                     lines.append(node.lineno)
             case ast.Dict(keys):
-                if len({key.value for key in keys if isinstance(key, ast.Constant)} & {*MEDIA}) > 2:
+                if (
+                    len(
+                        {key.value for key in keys if isinstance(key, ast.Constant)} & {*MODALITIES}
+                    )
+                    > 2
+                ):
                     lines.append(node.lineno)
     return lines
 
@@ -146,7 +151,7 @@ def conditions_on_media(module: ast.AST) -> list[int]:
     [
         'source.media == "video"',
         'row["media"] not in ("web", "conversation")',
-        'recipe.medium.name != "image"',
+        'recipe.modality.name != "image"',
         "isinstance(recipe, VideoRecipe)",
         '{"image": 1, "video": 2, "text": 3}',
     ],
@@ -155,12 +160,12 @@ def test_conditions_on_media_are_found(code: str) -> None:
     assert conditions_on_media(ast.parse(code)) == [1]
 
 
-def test_no_code_tests_the_name_of_a_medium() -> None:
+def test_no_code_tests_the_name_of_a_modality() -> None:
     found = [
         str(path.relative_to(ROOT))
         for path in (*modules("pipelines"), *modules("infra"))
-        if path != ROOT / "pipelines/commands/extras.py"  # runs before a medium can be imported
+        if path != ROOT / "pipelines/commands/extras.py"  # runs before a modality can be imported
         for _ in conditions_on_media(tree(path))
     ]
     registry = "pipelines/sources/source.py"
-    assert found == [registry], "ask `source.medium` or `recipe.medium` instead"
+    assert found == [registry], "ask `source.modality` or `recipe.modality` instead"

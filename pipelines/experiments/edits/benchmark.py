@@ -34,7 +34,7 @@ def create_benchmark(
 
     ``by`` is the SQL of the task, and ``rule`` rejects the pairs to use. Raises ConfigError.
     """
-    recipe.require_media("edits benchmark", "pair")
+    recipe.require_modality("edits benchmark", "pair")
     if num_samples < 1:
         raise ConfigError(f"--samples is {num_samples}: use at least 1")
     if folder.exists():

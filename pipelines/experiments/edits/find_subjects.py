@@ -60,8 +60,8 @@ def find_subjects(
     ``similarity`` is the range of cosines. A candidate has at most ``inputs`` input images, and
     ``outputs`` images of each place become output images.
     """
-    recipe.require_media("edits find-subjects", "image", "video", "web")
-    if (by is None) == recipe.medium.is_image:
+    recipe.require_modality("edits find-subjects", "image", "video", "web")
+    if (by is None) == recipe.modality.is_image:
         raise ConfigError(
             "--by states which images belong together: use it for `media: image` only"
         )

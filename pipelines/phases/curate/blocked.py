@@ -69,7 +69,7 @@ def blocklist_phase(blocklist: Blocklist, source: Source, samples: TableRecord) 
 def check_blocklist(recipe: Recipe) -> None:
     """Raise ConfigError if the recipe cannot apply its lists, or has them in a score group."""
     if recipe.blocklist:
-        recipe.require_media("`blocklist`", "image", "pair", "web", "conversation")
+        recipe.require_modality("`blocklist`", "image", "pair", "web", "conversation")
         if not recipe.blocklist.paths:
             raise ConfigError(f"`blocklist` has no list: set one of {', '.join(KINDS)} to a file")
     for group in recipe.scores:

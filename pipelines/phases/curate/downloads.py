@@ -38,7 +38,7 @@ class LinkInput(SampleInput):
         return read_samples(storage, self.samples, part).sort_by("sample_id")
 
     def load(self, storage: Storage, rows: pa.Table) -> pa.Table:
-        if self.source.medium.image_names_in == "bytes":
+        if self.source.modality.image_names_in == "bytes":
             return read_media(self.source, rows)
         return rows.append_column("bytes", pa.nulls(len(rows), pa.large_binary()))
 
@@ -73,7 +73,7 @@ def check_downloads(recipe: Recipe, listings: Listings) -> None:
         return
     for source in recipe.sources:
         is_table = source.kind in ("parquet", "jsonl", "csv", "pairs")
-        if not is_table or source.medium.image_names_in is None:
+        if not is_table or source.modality.image_names_in is None:
             continue
         if url := find_url(source, listings[source.name]):
             raise ConfigError(
@@ -86,5 +86,5 @@ def find_url(source: Source, entries: list[Entry]) -> str | None:
     """Return a URL of an image in the first rows of a source, or None."""
     entries, _ = split_archives(source, entries)
     rows = first_samples(source, entries, CHECKED_ROWS)
-    names = source.medium.image_names(source, rows)
+    names = source.modality.image_names(source, rows)
     return next((name for name in names if name and is_url(name)), None)

@@ -53,7 +53,7 @@ ALL_IMAGES_POOL = Pool(batch_rows=8, unit_rows=64)
 
 @dataclass(frozen=True)
 class Pipeline(Generic[R]):
-    """How the samples of a medium become documents. `Medium.pipeline` names it."""
+    """How the samples of a modality become documents. `Modality.pipeline` names it."""
 
     # Raises ConfigError if a gate, rule or template names an unknown column. Reads no files.
     check_rules: Callable[[R], object]

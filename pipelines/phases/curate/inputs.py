@@ -48,7 +48,7 @@ class SampleInput:
 
     @property
     def columns(self) -> tuple[str, ...]:
-        return (*SAMPLES.names, FILE_VERSION, *self.source.medium.loaded.names)
+        return (*SAMPLES.names, FILE_VERSION, *self.source.modality.loaded.names)
 
     @property
     def is_remote(self) -> bool:
@@ -198,7 +198,7 @@ class KeptInput:
             ("doc_id", self.document is not None),
         ]
         names = (name for name, is_added in added if is_added)
-        media = self.parts[0].source.medium.loaded.names if self.parts else ["bytes"]
+        media = self.parts[0].source.modality.loaded.names if self.parts else ["bytes"]
         return (*SAMPLES.names, FILE_VERSION, *names, *(media * self.media), *self.scores.names)
 
     @cached_property

@@ -100,9 +100,9 @@ def check_fitted(recipe: Recipe, group: ScoreGroup, columns: pa.Schema) -> None:
     place = f"scores.{group.name}"
     for operator in (operator for operator in group.operators if isinstance(operator, FITTED)):
         if isinstance(operator, ReferenceImages):
-            recipe.require_media(f"{place}: reference_images", "image", "conversation", "web")
+            recipe.require_modality(f"{place}: reference_images", "image", "conversation", "web")
             _threshold(recipe, operator)
-            if not recipe.medium.is_image:  # `PageReferences` reads the images itself
+            if not recipe.modality.is_image:  # `PageReferences` reads the images itself
                 continue
         else:
             require_packages("faiss", "sklearn")

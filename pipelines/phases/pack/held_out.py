@@ -28,7 +28,7 @@ from nextscale.pipelines.engine.whole_table import DriverTable, write_rows
 from nextscale.pipelines.phases.pack.blocks import HELD_OUT_VERSIONS
 from nextscale.pipelines.phases.pack.write_packs import PackTable
 from nextscale.pipelines.recipes.recipe import Recipe
-from nextscale.pipelines.sources.source import find_medium
+from nextscale.pipelines.sources.source import find_modality
 
 logger = logging.getLogger(__name__)
 
@@ -136,11 +136,11 @@ def _select_origins(
             )
             continue
         [(media,)] = con.sql(f"SELECT media FROM {scan(storage, samples)} LIMIT 1").fetchall()
-        medium = find_medium(media)
+        modality = find_modality(media)
         chosen = f"{value_sql(split.by)}::VARCHAR" if split.by else "NULL"
         yield f"""
-            SELECT sample_id, coalesce({chosen}, {medium.origin_sql}, sample_id) AS origin,
-                list_append({medium.files_sql}::VARCHAR[], sha256) AS files
+            SELECT sample_id, coalesce({chosen}, {modality.origin_sql}, sample_id) AS origin,
+                list_append({modality.files_sql}::VARCHAR[], sha256) AS files
             FROM {scan(storage, samples)} AS s LEFT JOIN {scan(storage, hashes)} USING (sample_id)
             WHERE s.error IS NULL
         """

@@ -74,7 +74,7 @@ def _loss_lines(recipe: Recipe, subset: Subset) -> list[str]:
     lines = [f"{dataset}: {in_words}" if num_documents else f"no sample of {dataset} was kept"]
     lines += _image_losses(recipe, subset) if "page_images" in recipe.media_columns else []
     lines += _archive_losses(recipe)
-    if num_documents and recipe.medium.with_captioner:
+    if num_documents and recipe.modality.with_captioner:
         lines += _missing_texts(recipe, subset)
     lines += _crop_lines(recipe)
     num_selected = dict(steps)["selected"]
@@ -135,7 +135,7 @@ def _missing_texts(recipe: Recipe, subset: Subset) -> Iterator[str]:
         yield (
             f"{subset.format(subset.estimate(count))} of {count_kept(recipe):,} documents of "
             f"{recipe.dataset} have no given or generated text{_estimated(subset)}: for a model to "
-            f"write it, {recipe.medium.with_captioner}"
+            f"write it, {recipe.modality.with_captioner}"
         )
 
 
@@ -223,6 +223,6 @@ def _fix(recipe: Recipe, status: str, reason: str, key: str) -> str:
         return (
             f"{'raise `top` of' if rule.top else 'change'} the rule `{rule.keep or name}`; {look}"
         )
-    if reason in ("caption:no_caption", "documents:no_text") and recipe.medium.without_captions:
-        return f"{_FIXES['no_caption']}, or {recipe.medium.without_captions}"
+    if reason in ("caption:no_caption", "documents:no_text") and recipe.modality.without_captions:
+        return f"{_FIXES['no_caption']}, or {recipe.modality.without_captions}"
     return _FIXES.get(type_ or name, look)

@@ -285,7 +285,7 @@ class Explorer:
         rows = read_samples(
             self._widest, recipe.sources, recipe.dataset, [sample_id], recipe.blocklist
         )
-        has_images = recipe.medium.is_image
+        has_images = recipe.modality.is_image
         return {
             "lines": lines,
             "images": [uri for row in rows if has_images for uri in large_images(row)],

@@ -134,7 +134,7 @@ def _uri(rgb: Pixels, side: int) -> str:
 def _tables(recipe: Recipe, noise_variant: int) -> tuple[TableRecord, TableRecord]:
     """Return tokens and documents. Raises ConfigError unless they are the recipe's, with images."""
     if recipe.level is None:
-        plural = recipe.medium.plural
+        plural = recipe.modality.plural
         raise ConfigError(f"dataset {recipe.dataset} contains {plural}: it has no codes to inspect")
     if recipe.tokenize is None:
         raise ConfigError("the recipe has no `tokenize` section: add it")

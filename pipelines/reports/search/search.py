@@ -54,7 +54,7 @@ class Searcher:
             if isinstance(operator, kind)
         ]
         if not writers:
-            name = "image_embedding" if recipe.medium.is_image else "inner_embeddings"
+            name = "image_embedding" if recipe.modality.is_image else "inner_embeddings"
             raise ConfigError(
                 f"search needs embeddings: add `{name}` to `scores`, and run `nextscale curate`"
             )

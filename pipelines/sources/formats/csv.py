@@ -80,7 +80,7 @@ def _index_piece(
     try:
         header = next(rows, [])
         columns = _find_columns(source, uri, header)
-        texts = {*source.medium.columns(source), *columns.media, caption_column(source, header)}
+        texts = {*source.modality.columns(source), *columns.media, caption_column(source, header)}
         texts.add(source.key_column)  # As numbers, 1.10 and 1.1 would be one key.
         for number, cells in enumerate(rows):
             if (end := file.tell()) > stop:
@@ -144,7 +144,7 @@ def _find_columns(source: Source, uri: str, header: list[str]) -> Columns:
     if repeated:
         raise WrongSchemaError(f"{uri} has two columns `{min(repeated)[:40]}`: rename one")
     schema = pa.schema([(name, pa.string()) for name in header])
-    return source.medium.find_columns(source, uri, schema)
+    return source.modality.find_columns(source, uri, schema)
 
 
 def parse_cell(cell: str) -> str | int | float | None:

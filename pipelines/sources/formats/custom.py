@@ -127,10 +127,10 @@ def read_samples(
 
 
 def _encode(source: Source, sample: Any) -> bytes:
-    expected = source.medium.custom_type
+    expected = source.modality.custom_type
     if isinstance(sample, expected or ()):
         content: Any = sample
-        return bytes(content if expected is bytes else source.medium.content(source, content))
+        return bytes(content if expected is bytes else source.modality.content(source, content))
     wanted = "bytes" if expected is bytes else "a dictionary"
     raise TypeError(f"it returned {type(sample).__name__}: return {wanted}")
 

@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterable
 
 from nextscale.pipelines.sources.compressed import compression_of, is_packed
-from nextscale.pipelines.sources.source import Entry, File, Medium, Source
+from nextscale.pipelines.sources.source import Entry, File, Modality, Source
 
 # Names with a dot (but not ``./a.jpg``), and what macOS, Synology, Windows, Spark and Delta add.
 _HIDDEN = re.compile(
@@ -85,14 +85,14 @@ def describe_files(files: Iterable[File]) -> str:
     return ": " * bool(texts) + ", ".join(texts + more)
 
 
-def find_fix(medium: Medium, files: Iterable[File]) -> str:
-    """Return how a source of a medium can read the largest of these files."""
+def find_fix(modality: Modality, files: Iterable[File]) -> str:
+    """Return how a source of a modality can read the largest of these files."""
     for file in sorted(files, key=lambda file: -file.size_bytes):
         suffix = table_suffix(file.uri)
         for kind, suffixes in TABLES.items():
-            if suffix in suffixes and kind in medium.kinds:
+            if suffix in suffixes and kind in modality.kinds:
                 return f"set `kind: {kind}`"
-        if suffix == "zip" and "folder" in medium.kinds and not medium.is_streamed:
+        if suffix == "zip" and "folder" in modality.kinds and not modality.is_streamed:
             return "set `kind: folder`"
         if suffix == "tar":
             return "unpack the tars"

@@ -32,14 +32,14 @@ VIDEOS = frozenset(
 )
 _MASKS = ("-masklabel", "-condlabel")  # the masks of ``a.png`` in OneTrainer
 
-# The first bytes of files whose names have no extension, for `Medium.signature`.
+# The first bytes of files whose names have no extension, for `Modality.signature`.
 _START_BYTES = 189  # a packet of MPEG-TS, and the first byte of the next one
 _MAX_CHECKED = 1_000  # files without an extension; further ones are like these
 
 
 def list_entries(source: Source, files: list[File]) -> list[Entry]:
     """Return the images or videos with their sidecars."""
-    suffixes = source.medium.suffixes | ({"zip"} if source.reads_zips else set())  # refused ones
+    suffixes = source.modality.suffixes | ({"zip"} if source.reads_zips else set())  # refused ones
     media: list[File] = []
     unnamed: list[File] = []
     sidecars: dict[str, list[File]] = {}
@@ -75,7 +75,7 @@ def list_entries(source: Source, files: list[File]) -> list[Entry]:
 
 def _media_of(source: Source, unnamed: Sequence[File]) -> list[File]:
     """Return those files without an extension that contain media."""
-    start = source.medium.signature
+    start = source.modality.signature
     if start is None:
         return []
     checked = unnamed[:_MAX_CHECKED]
@@ -108,7 +108,7 @@ def index(source: Source, storage: Storage, entries: pa.Table) -> Iterator[dict[
         values = {"offset": 0, "length": entry["size_bytes"]} | combine(notes)
         if split_name(uri)[1] == "zip":
             values["error"] = zip_problem(source, uri)
-        elif not source.medium.is_streamed and entry["size_bytes"] > MAX_FILE_BYTES:
+        elif not source.modality.is_streamed and entry["size_bytes"] > MAX_FILE_BYTES:
             message = f"{uri} has {entry['size_bytes']:,} bytes"
             values["error"] = failure("index", "too_large", message)
         yield sample_row(source, clip_key(uri, source.video_stream), uri, **values)

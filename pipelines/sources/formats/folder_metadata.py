@@ -51,7 +51,7 @@ def note_of(source: Source, storage: Storage, table: str, uri: str) -> Note:
     if own is None:
         return Note(problem=rows.get("", [b""])[0].decode() or None)
     notes = [read_sidecar(source, f"{table} ({uri}).json", row) for row in own]
-    if len(notes) == 1 or not source.medium.is_image:
+    if len(notes) == 1 or not source.modality.is_image:
         return notes[-1]
     several = given_choices(source, ((note.caption, note.metadata) for note in notes))
     return notes[-1]._replace(several=tuple(several))
@@ -62,7 +62,7 @@ def _read_rows(
     source: Source, storage: Storage, table: str, version: str
 ) -> dict[str, list[bytes]]:
     """Return the rows of each file as JSON, and under "" why some rows have no file."""
-    option = source.medium.file_option
+    option = source.modality.file_option
     names = ("file_name", f"{source.media}_file_name", getattr(source, option))
     rows: dict[str, list[bytes]] = {}
     number = 0

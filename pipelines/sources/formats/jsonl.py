@@ -95,7 +95,7 @@ def index(source: Source, storage: Storage, entries: pa.Table) -> Iterator[dict[
                     problem = failure("index", "too_long", message)
                     yield table_sample(source, uri, offset, offset=offset, error=problem)
                 elif line.removeprefix(_MARK).strip():
-                    yield from source.medium.index_line(source, uri, offset, line)
+                    yield from source.modality.index_line(source, uri, offset, line)
         except BrokenArrayError as error:
             problem = failure("index", "bad_json", f"{uri}: {error}: the rest is not read")
             yield sample_row(source, f"{uri}#broken", uri, offset=start, error=problem)
@@ -194,6 +194,6 @@ def read_rows(
             errors[i] = explain_missing(uri, content)
             continue
         try:
-            data[i] = source.medium.content(source, parse_object(content))
+            data[i] = source.modality.content(source, parse_object(content))
         except TextError as error:
             errors[i] = failure("load", error.type, str(error))

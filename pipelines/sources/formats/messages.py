@@ -35,7 +35,7 @@ UNSUPPORTED = (
     "tools",
     "functions",
     "objects",
-    *(f"{medium}{end}" for medium in ("video", "audio") for end in ("", "s", "_path", "_url")),
+    *(f"{modality}{end}" for modality in ("video", "audio") for end in ("", "s", "_path", "_url")),
 )
 CHOICES = ("choices", "options")  # without them, the answer "B" has no meaning
 CONTEXT = (
@@ -47,7 +47,7 @@ CONTEXT = (
 _ROLES = {"human": "user", "gpt": "assistant", "model": "assistant", "developer": "system"}
 _WEIGHTS = ("weight", "loss", "loss_scale", "loss_weight", "train", "training")
 _UNSUPPORTED_IN_MESSAGES = (*UNSUPPORTED, "tool_calls", "function_call", "refusal", "train_detail")
-_EFFORTS = ("", "on", "off", "none", "low", "medium", "high")  # settings, and not reasoning
+_EFFORTS = ("", "on", "off", "none", "low", "modality", "high")  # settings, and not reasoning
 _KNOWN = {"role", "from", "content", "value", "channel", "masked", *IMAGES, *REASONING, *_WEIGHTS}
 
 _MODEL_MARK = (

@@ -164,12 +164,12 @@ def read_sidecar(source: Source, name: str, content: bytes | BaseException) -> N
             if lines and all(map(_YOLO_BOX.fullmatch, lines)):
                 return Note(metadata=to_json({"annotations": lines}))
             caption = check_text(text.strip()) or None
-            mode = source.caption_lines if source.medium.is_image else "together"
+            mode = source.caption_lines if source.modality.is_image else "together"
             return Note(caption, several=split_lines(caption or "", mode))
         values = parse_json(text) if text.strip() else {}
         if isinstance(values, list) and values and isinstance(values[0], str):
             texts = [check_text(_text_of(item).strip()) or None for item in values]
-            is_several = source.medium.is_image and len(texts) > 1
+            is_several = source.modality.is_image and len(texts) > 1
             return Note(texts[0], several=tuple(filter(None, texts)) if is_several else ())
         if isinstance(values, str):
             return Note(check_text(values.strip()) or None)

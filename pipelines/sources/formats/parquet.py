@@ -70,7 +70,7 @@ def list_entries(source: Source, files: list[File]) -> list[Entry]:
     if not tables:
         return []
     try:
-        has_uris = source.medium.find_columns(
+        has_uris = source.modality.find_columns(
             source, *_first_schema(source, sorted(tables))
         ).has_uris
     except WrongSchemaError as error:
@@ -93,7 +93,7 @@ def _advise_folders(source: Source, tables: list[Entry]) -> str | None:
     wrong = []
     for name in sorted(firsts) if len(firsts) <= _MAX_DAMAGED else ():
         try:
-            source.medium.find_columns(source, *_first_schema(source, [firsts[name]]))
+            source.modality.find_columns(source, *_first_schema(source, [firsts[name]]))
         except ValueError:
             wrong.append(name)
     if not 0 < len(wrong) < len(firsts):
@@ -136,13 +136,13 @@ def index(source: Source, storage: Storage, entries: pa.Table) -> Iterator[dict[
 
 
 def _index_arrow(source: Source, uri: str, file: BinaryIO) -> Iterator[dict[str, Any]]:
-    columns = source.medium.find_columns(source, uri, open_arrow(file).schema)
+    columns = source.modality.find_columns(source, uri, open_arrow(file).schema)
     for number, values in enumerate(arrow_rows(file, _indexed(source, columns))):
         yield from index_row(source, columns, uri, number, values)
 
 
 def _indexed(source: Source, columns: Columns) -> list[str]:
-    names_files = columns.has_uris or source.medium.is_streamed
+    names_files = columns.has_uris or source.modality.is_streamed
     return columns.metadata + (columns.media if names_files else [])
 
 
@@ -150,7 +150,7 @@ def _index_file(
     source: Source, entry: Mapping[str, Any], file: "pq.ParquetFile"
 ) -> Iterator[dict[str, Any]]:
     uri, size, start = entry["uri"], max(entry["size_bytes"], 1), entry["start"]
-    columns = source.medium.find_columns(source, uri, file.schema_arrow)
+    columns = source.modality.find_columns(source, uri, file.schema_arrow)
     read = _indexed(source, columns)
     first, stop = 0, file.metadata.num_rows
     if columns.has_uris:  # the piece's share of the rows
@@ -166,12 +166,12 @@ def index_row(
     if values is None:
         yield failed_row(source, uri, number, "bad_utf8", f"row {number} is not UTF-8")
     else:
-        yield from source.medium.index_row(source, columns, uri, number, values)
+        yield from source.modality.index_row(source, columns, uri, number, values)
 
 
 def identify_rows(source: Source, rows: Sequence[Row]) -> None:
     """Identify rows of `samples` by the media in their cells, which are read for this."""
-    if source.kind != "parquet" or not source.medium.columns(source):
+    if source.kind != "parquet" or not source.modality.columns(source):
         return
     with_cells = [row for row in rows if row.get("table_row") and row.get("offset") is not None]
     for row, content in iterate_contents(source, with_cells):
@@ -179,7 +179,7 @@ def identify_rows(source: Source, rows: Sequence[Row]) -> None:
 
 
 def iterate_contents(source: Source, rows: Sequence[Row]) -> Iterator[tuple[Row, Any]]:
-    """Yield rows of `samples` with their `Medium.content`.
+    """Yield rows of `samples` with their `Modality.content`.
 
     Unreadable rows are skipped, because they fail when the first scores are computed.
     """
@@ -265,7 +265,7 @@ def _read_group(
             break
         try:
             values = {name: rows[name][position].as_py() for name in rows.column_names}
-            data[i] = source.medium.content(source, values)
+            data[i] = source.modality.content(source, values)
         except UnicodeDecodeError:
             errors[i] = failure("load", "bad_utf8", f"{label} is not UTF-8")
         except TextError as error:
@@ -308,11 +308,11 @@ def _group_rows(storage: Storage, uri: str, version: str) -> list[int]:
 def _reader(source: Source, storage: Storage, uri: str, version: str, group: int) -> GroupReader:
     if _is_arrow(uri):
         stream = storage.open(uri, _BUFFER_BYTES)
-        columns = source.medium.find_columns(source, uri, open_arrow(stream).schema).media
+        columns = source.modality.find_columns(source, uri, open_arrow(stream).schema).media
         return GroupReader(partial(arrow_batches, stream, columns))
     # By default, pyarrow reads all columns of a row group completely, and ignores `buffer_size`.
     file = pq.ParquetFile(storage.open(uri), buffer_size=_BUFFER_BYTES, pre_buffer=False)
-    columns = source.medium.find_columns(source, uri, file.schema_arrow).media
+    columns = source.modality.find_columns(source, uri, file.schema_arrow).media
     return GroupReader(partial(iterate_batches, file, group, columns))
 
 

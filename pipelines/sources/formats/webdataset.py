@@ -45,7 +45,7 @@ class _Field:
 def list_entries(source: Source, files: list[File]) -> list[Entry]:
     """Return the tars. Raises ValueError for compressed tars of videos."""
     tars = find_tables(source, files, "tar")
-    for tar in tars if source.medium.is_streamed else ():
+    for tar in tars if source.modality.is_streamed else ():
         if compression_of(tar.uri):
             raise ValueError(f"{tar.uri} is compressed, and decoders must seek: unpack it to .tar")
     return tars
@@ -73,10 +73,10 @@ def _index_tar(
                 if is_hidden(path):
                     continue
                 key, name, suffix = split_member(path)
-                name = "" if name in source.medium.suffixes else name  # 0001.jpg.txt
+                name = "" if name in source.modality.suffixes else name  # 0001.jpg.txt
                 # Archives that were concatenated may use the same names.
                 fields = samples.setdefault(f"{start}/{key}" if start else key, {})
-                if suffix in source.medium.suffixes:
+                if suffix in source.modality.suffixes:
                     fields.setdefault(name, _Field()).media.append(member)
                 elif suffix in SIDECARS:
                     note = _read_note(source, tar, member)
@@ -126,7 +126,7 @@ def _rows(
         for name in names:
             values = combine(fields[name].notes.values())
             if shared:
-                fix = f"set `{source.medium.file_option}` to one of {', '.join(names)}"
+                fix = f"set `{source.modality.file_option}` to one of {', '.join(names)}"
                 message = f"{key} has several {source.media}s: {fix}"
                 values["error"] = failure("index", "several_files", message)
             members = fields[name].media
@@ -134,11 +134,11 @@ def _rows(
 
 
 def _column(source: Source) -> str:
-    return str(getattr(source, source.medium.file_option))
+    return str(getattr(source, source.modality.file_option))
 
 
 def _is_default(source: Source) -> bool:
-    return _column(source) == getattr(Source, source.medium.file_option)
+    return _column(source) == getattr(Source, source.modality.file_option)
 
 
 def _select(source: Source, names: list[str]) -> str | None:
@@ -184,9 +184,9 @@ def _media_row(
         problem = "missing", "is a link to a file outside the tar: use `tar --dereference`"
     elif member.offset_data + member.size > size_bytes and not member.issparse():
         problem = "truncated", "extends past the end of the tar"
-    elif not source.medium.is_streamed and member.size > MAX_FILE_BYTES:
+    elif not source.modality.is_streamed and member.size > MAX_FILE_BYTES:
         problem = "too_large", f"has {member.size:,} bytes"
-    elif member.issparse() and not source.medium.is_streamed:
+    elif member.issparse() and not source.modality.is_streamed:
         place = {"offset": member.offset, "length": None}  # `read_sparse` reads it
     elif member.issparse():
         problem = "sparse", "is sparse: create the tar without `--sparse`"

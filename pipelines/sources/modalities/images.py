@@ -37,7 +37,7 @@ from nextscale.pipelines.sources.source import (
     Columns,
     Errors,
     Glimpse,
-    Medium,
+    Modality,
     Row,
     Source,
     failure,
@@ -48,7 +48,7 @@ IMAGE_COLUMNS = ("image", "img", "jpg", "image_url", "url")
 _WITH_SIDECARS = ("folder", "webdataset")
 
 
-class Images(Medium):
+class Images(Modality):
     name, plural, heading = "image", "images", "Images"
     recipe = "nextscale.pipelines.recipes.images:ImageRecipe"
     pipeline = "nextscale.pipelines.phases.curate.images:PIPELINE"

@@ -18,21 +18,21 @@ from nextscale.pipelines.sources.read import read_bytes
 from nextscale.pipelines.sources.source import (
     Columns,
     Errors,
-    Medium,
+    Modality,
     Row,
     Source,
     failure,
 )
 
 
-class JsonRows(Medium):
-    """A medium whose ``bytes`` are the same JSON object from Parquet and from JSON Lines."""
+class JsonRows(Modality):
+    """A modality whose ``bytes`` are the same JSON object from Parquet and from JSON Lines."""
 
     kinds: tuple[str, ...] = ("parquet", "jsonl")
 
     @abstractmethod
     def parse_row(self, source: Source, values: Mapping[str, Any]) -> dict[str, Any]:
-        """Return a row as the medium's operators expect it. Raises TextError without content."""
+        """Return a row as the modality's operators expect it. Raises TextError without content."""
 
     def content_columns(self, source: Source, names: Collection[str]) -> list[str]:
         """Return those of the columns that contain the sample. All others are metadata."""

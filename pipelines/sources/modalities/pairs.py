@@ -10,13 +10,13 @@ from nextscale.infra.video.process import VideoProcess
 from nextscale.pipelines.sources.formats.parquet_schema import has_bytes
 from nextscale.pipelines.sources.pairs.pair_images import read_pairs
 from nextscale.pipelines.sources.pairs.pair_keys import identify_pairs
-from nextscale.pipelines.sources.source import Columns, Errors, Glimpse, Medium, Row, Source
+from nextscale.pipelines.sources.source import Columns, Errors, Glimpse, Modality, Row, Source
 
 _FIRST_TURN = 'OVER (PARTITION BY coalesce("group", sample_id) ORDER BY turn)'
 MAX_INPUTS = 3  # that a page shows
 
 
-class Pairs(Medium):
+class Pairs(Modality):
     """``bytes`` is the output image, and ``mask_bytes`` the region to edit, if a source has it."""
 
     name, plural, heading = "pair", "pairs", "Pairs"

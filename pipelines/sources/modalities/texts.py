@@ -38,7 +38,7 @@ from nextscale.pipelines.sources.source import (
 
 
 class Chats(JsonRows):
-    """A medium whose rows may be chats (see `formats.messages`). Operators check the roles."""
+    """A modality whose rows may be chats (see `formats.messages`). Operators check the roles."""
 
     settings = ("input_column",)
     text_options: tuple[str, ...] = ("messages_column",)  # that name a column with a whole sample
@@ -48,7 +48,7 @@ class Chats(JsonRows):
 
     @abstractmethod
     def parse_messages(self, messages: Sequence[Message]) -> dict[str, Any]:
-        """Return the messages as the medium's operators expect them. Raises TextError."""
+        """Return the messages as the modality's operators expect them. Raises TextError."""
 
     def parse_other(self, source: Source, values: Mapping[str, Any]) -> dict[str, Any]:
         """Return a row that is not a chat. Raises TextError."""

@@ -26,7 +26,7 @@ from nextscale.pipelines.sources.source import (
     Columns,
     Errors,
     Glimpse,
-    Medium,
+    Modality,
     Row,
     Source,
 )
@@ -37,7 +37,7 @@ _CLIPS = {"video_column": "videoID", "start_column": "timestamp", "end_column": 
 _FILE = """concat_ws('/', parse_filename(uri), "offset", file_bytes)"""
 
 
-class Videos(Medium):
+class Videos(Modality):
     """Videos are too large for tables. They are read as ``file``, the place of their bytes."""
 
     name, plural, heading = "video", "videos", "Clips"

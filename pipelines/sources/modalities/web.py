@@ -28,7 +28,7 @@ _TIME = re.compile(r"\d+(\.\d+)?")
 
 
 class Interleaved(JsonRows):
-    """A medium whose samples are lists of texts and names of images."""
+    """A modality whose samples are lists of texts and names of images."""
 
     layouts = (("parquet", {}), ("jsonl", {}))
     image_names_in = "bytes"

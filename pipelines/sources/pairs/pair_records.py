@@ -60,7 +60,7 @@ def read_records(source: Source, storage: Storage, entry: Mapping[str, Any]) -> 
 def _parquet_records(source: Source, storage: Storage, uri: str) -> Records:
     with storage.open(uri) as file:
         table = pq.ParquetFile(file)
-        columns = source.medium.find_columns(source, uri, table.schema_arrow)
+        columns = source.modality.find_columns(source, uri, table.schema_arrow)
         others = [name for name in table.schema_arrow.names if name not in columns.metadata]
         for row, values in enumerate(iterate_rows(table, columns.metadata)):
             images = {name: PairImage(uri, row, None, name) for name in others}

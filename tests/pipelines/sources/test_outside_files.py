@@ -1,4 +1,4 @@
-"""Tables and pages cannot name files outside their source, in any medium or format."""
+"""Tables and pages cannot name files outside their source, in any modality or format."""
 
 import json
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Any built-in operators of a medium can share a score group."""
+"""Any built-in operators of a modality can share a score group."""
 
 import itertools
 import json

@@ -12,7 +12,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.networks.hub import Checkpoint
 from nextscale.operators.web import http_images
 from nextscale.pipelines.run import pipeline_of
-from nextscale.pipelines.sources.source import all_media
+from nextscale.pipelines.sources.source import all_modalities
 from nextscale.pipelines.workspace import init
 from tests.conftest import published
 from tests.misbehaving_server import misbehaving_server
@@ -36,12 +36,12 @@ def write_table(media, urls):
     pq.write_table(pa.table(images if media == "images" else pages), "rows.parquet")
 
 
-@pytest.mark.parametrize("medium", all_media(), ids=lambda medium: medium.plural)
-def test_the_comments_of_each_starter_with_images_are_a_valid_rule(medium):
-    if medium.plural == "texts":
+@pytest.mark.parametrize("modality", all_modalities(), ids=lambda modality: modality.plural)
+def test_the_comments_of_each_starter_with_images_are_a_valid_rule(modality):
+    if modality.plural == "texts":
         return
-    text = medium.starter.read_text().replace("format: KIND", "format: magicbrush")
-    Path("off.yaml").write_text(text := text.replace("KIND", medium.kinds[0]))
+    text = modality.starter.read_text().replace("format: KIND", "format: magicbrush")
+    Path("off.yaml").write_text(text := text.replace("KIND", modality.kinds[0]))
     text = re.sub("# blocklist: ", "blocklist: ", init.enable_safety(text, is_offline=False)[0])
     Path("on.yaml").write_text(text)
     off, on = nextscale.load_recipe("off.yaml"), nextscale.load_recipe("on.yaml")

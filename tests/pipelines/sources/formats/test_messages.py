@@ -25,11 +25,11 @@ def chat(question="Q?", answer="A.", **fields):
 
 
 def turns(row):
-    return [tuple(turn) for turn in parse(TEXTS.medium.content(TEXTS, row))]
+    return [tuple(turn) for turn in parse(TEXTS.modality.content(TEXTS, row))]
 
 
 def parts(row):
-    page = web_page.parse(CONVERSATIONS.medium.content(CONVERSATIONS, row))
+    page = web_page.parse(CONVERSATIONS.modality.content(CONVERSATIONS, row))
     return [(part.role[0], part.text or [part.image]) for part in page]
 
 

@@ -90,7 +90,7 @@ VIDEO = {
     "transitions": {"operator": {"engine": "none"}},
 }
 NEAR_TEXT = {"duplicates": {"near_text": {}}, "documents": {}}
-MEDIA = {  # how to add a file, the source, scores, and other sections
+MODALITIES = {  # how to add a file, the source, scores, and other sections
     "image": (add_image, {"kind": "folder"}, "perceptual_hash", {"duplicates": {}}),
     "video": (add_video, {"kind": "folder"}, "clarity", VIDEO),
     "text": (add_text, {"kind": "jsonl"}, "minhash", NEAR_TEXT),
@@ -100,10 +100,10 @@ MEDIA = {  # how to add a file, the source, scores, and other sections
 }
 
 
-def write_recipe(medium, **changes):
+def write_recipe(modality, **changes):
     _, source, operator, sections = MEDIA[medium]
     tree = {
-        "media": medium,
+        "media": modality,
         "dataset": "d",
         "workspace": "workspace",
         "sources": [{"name": "s", "path": "data", "part_files": 2, "part_rows": 2} | source],
@@ -112,11 +112,11 @@ def write_recipe(medium, **changes):
         "tokenize": {},
         "pack": {"packing": {"tokens_per_pack": 8192}},
     }
-    if medium != "text":
+    if modality != "text":
         write_small_tokenizer(Path("small.safetensors"))
         tree["tokenizer"] = {"use": "nextscale", "weights": "small.safetensors"}
     tree |= sections | changes
-    if medium == "text":
+    if modality == "text":
         del tree["documents"]
     Path("d.yaml").write_text(yaml.safe_dump(tree))
     return nextscale.load_recipe("d.yaml")
@@ -135,8 +135,8 @@ def forget_and_search(storage, where, kinds):
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("medium", MEDIA)
-def test_each_medium_with_all_kinds_of_files(medium, request, capsys, monkeypatch):
+@pytest.mark.parametrize("modality", MODALITIES)
+def test_each_modality_with_all_kinds_of_files(modality, request, capsys, monkeypatch):
     monkeypatch.setattr(counts, "MAX_EXACT_ROWS", 0)  # so that runs store a subset
     recipe, add = write_recipe(medium), MEDIA[medium][0]
     storage = recipe.storage
@@ -145,7 +145,7 @@ def test_each_medium_with_all_kinds_of_files(medium, request, capsys, monkeypatc
         update()
     kinds = {"samples", "scores", "decisions", "documents", "tokens", "packs"}
     kinds |= {"responses", "summaries"}
-    if medium != "text":
+    if modality != "text":
         export_dataset(recipe)
         kinds.add("exports")
     components = [{"name": "d", "tokens": recipe.tokens_name, "share": 1}]
