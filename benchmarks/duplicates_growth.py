@@ -130,15 +130,17 @@ def search(folder: str, kind: str, parts: list[list[Part]]) -> tuple[float, str]
     tasks = [(0.0, 0, 0.0)]
     with ProcessPoolExecutor(1, SPAWN, count_requests) as worker:
 
-        def each(work: Callable[..., Any], arguments: Iterable[tuple[Any, ...]]) -> Iterator[Any]:
+        def parallel_map(
+            work: Callable[..., Any], arguments: Iterable[tuple[Any, ...]]
+        ) -> Iterator[Any]:
             for values in arguments:
                 result, *costs = worker.submit(run_task, work, values).result()
                 tasks.append(tuple(costs))
                 yield result
 
         for name, module in list(sys.modules.items()):
-            if ".decisions.duplicates." in name and hasattr(module, "each"):
-                vars(module)["each"] = each
+            if ".decisions.duplicates." in name and hasattr(module, "parallel_map"):
+                vars(module)["parallel_map"] = parallel_map
         with tempfile.TemporaryDirectory() as small:  # so that imports are not measured
             few_rows = write_part(Storage(small), [kind], 0, 100, 0)
             create_phase(kind, [few_rows]).materialize(Storage(small))

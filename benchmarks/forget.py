@@ -26,17 +26,19 @@ def measure(recipe: str, *options: str) -> None:
 
     tasks_s = [0.0]
 
-    def each(work: Callable[..., Any], arguments: Iterable[tuple[Any, ...]]) -> Iterator[Any]:
+    def parallel_map(
+        work: Callable[..., Any], arguments: Iterable[tuple[Any, ...]]
+    ) -> Iterator[Any]:
         for values in arguments:
             started_s = time.process_time()
             result = work(*values)
             tasks_s[0] += time.process_time() - started_s
             yield result
 
-    original = tasks.each
+    original = tasks.parallel_map
     for module in [m for name, m in sys.modules.items() if name.startswith("nextscale.")]:
-        if vars(module).get("each") is original:
-            vars(module)["each"] = each
+        if vars(module).get("parallel_map") is original:
+            vars(module)["parallel_map"] = parallel_map
     before, started_s = _megabytes(), time.process_time()
     with redirect_stdout(sys.stderr):
         assert main(["forget", recipe, *options]) == 0

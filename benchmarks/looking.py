@@ -37,7 +37,9 @@ from nextscale.pipelines.reports.stats import dataset_stats
 def measure(name: str) -> Iterator[None]:
     tasks_s = 0.0
 
-    def each(work: Callable[..., Any], arguments: Iterable[tuple[Any, ...]]) -> Iterator[Any]:
+    def parallel_map(
+        work: Callable[..., Any], arguments: Iterable[tuple[Any, ...]]
+    ) -> Iterator[Any]:
         nonlocal tasks_s
         for values in arguments:
             started_s = time.process_time()
@@ -47,7 +49,7 @@ def measure(name: str) -> Iterator[None]:
 
     with ExitStack() as block:
         for module in (decide, counts, subset):
-            block.enter_context(patch.object(module, "each", each))
+            block.enter_context(patch.object(module, "parallel_map", parallel_map))
         block.enter_context(patch.object(decide, "MIN_PARTS_FOR_TASKS", 0))
         started_s = time.process_time()
         yield

@@ -164,21 +164,23 @@ def replace_shards(
     folder: str,
     packs: Collection[int],
     replace: Callable[[pa.Table], pa.Table],
-    each: Callable[..., Iterator[pa.Table]] = starmap,
+    parallel_map: Callable[..., Iterator[pa.Table]] = starmap,
 ) -> list[str]:
     """Replace the rows of each shard with any of ``packs``, and return the shards' new names.
 
     ``replace`` receives the rows of `PACK_INDEX` for one shard. Only their files are written again,
-    and the first level. Calling this again completes an interrupted call. ``each`` calls a
+    and the first level. Calling this again completes an interrupted call. ``parallel_map`` calls a
     function for each shard like `itertools.starmap`, but may do so in other processes.
     """
 
-    def replace_in(file: str, each: Callable[..., Iterator[pa.Table]] = starmap) -> pa.Table:
+    def replace_in(
+        file: str, parallel_map: Callable[..., Iterator[pa.Table]] = starmap
+    ) -> pa.Table:
         index = parse_index_file(storage.read(f"{folder}/{file}")).rows
         is_affected = pc.is_in(index["pack"], pa.array(sorted(packs), pa.int64()))
         shards = pc.unique(index["shard"].filter(is_affected))
         old = ((index.filter(pc.equal(index["shard"], shard)),) for shard in shards)
-        new = pa.concat_tables(rows.cast(index.schema) for rows in each(replace, old))
+        new = pa.concat_tables(rows.cast(index.schema) for rows in parallel_map(replace, old))
         others = index.filter(pc.invert(pc.is_in(index["shard"], shards)))
         storage.write_part(f"{folder}/{file}", pa.concat_tables([others, new]), PACK_INDEX, "pack")
         return list_shards(new)
@@ -186,7 +188,9 @@ def replace_shards(
     if storage.exists(f"{folder}/{INDEX}"):
         return list(replace_in(INDEX, each)["shard"].to_pylist())
     listed = parse_shard_list(storage.read(f"{folder}/{SHARD_LIST_FILE}"))
-    new = pa.concat_tables(each(replace_in, sorted({(listed.find(pack)[0],) for pack in packs})))
+    new = pa.concat_tables(
+        parallel_map(replace_in, sorted({(listed.find(pack)[0],) for pack in packs}))
+    )
     identities = listed.rows["identity"].take(pc.index_in(new["pack"], listed.rows["pack"]))
     new = new.set_column(SHARD_LIST.names.index("identity"), "identity", identities)
     others = listed.rows.filter(pc.invert(pc.is_in(listed.rows["pack"], new["pack"])))

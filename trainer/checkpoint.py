@@ -92,7 +92,7 @@ def log_samples(
             logger.warning(f"warning: step {step} has no samples ({reason}). Training continues")
         gc.collect()  # the next step may need the memory of the sampled model
         torch.cuda.empty_cache()
-    ranks.wait_for_all()
+    ranks.barrier()
 
 
 def save_engine(
@@ -178,7 +178,7 @@ def _build_together(
     model: Decoder, config: LoopConfig, ranks: Ranks, universal: bool = False
 ) -> Any:
     """Return the engine. DeepSpeed's own process group would time out after ten minutes."""
-    ranks.wait_for_all()  # some may still download weights
+    ranks.barrier()  # some may still download weights
     engine = build_engine(model, config, ranks.device, universal)
     if ranks.size > 1:
         torch.distributed.set_timeout(TIMEOUT, engine.data_parallel_group)

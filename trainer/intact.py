@@ -81,7 +81,7 @@ def find_text_ids(packs: Packs, ranks: Ranks, first: int = 0) -> list[int]:
     with _report_damage(packs, ranks):
         for number in range(first + ranks.rank, packs.num_packs, ranks.size):
             occurs[_read_text_ids(packs, read_pack(packs, number)).astype(np.int64)] = 1
-    ids = ranks.total(occurs).nonzero().flatten().tolist()
+    ids = ranks.all_reduce_sum(occurs).nonzero().flatten().tolist()
     return ids if ids or first else [0]  # a vocabulary is never empty
 
 

@@ -125,14 +125,14 @@ class StepTotals:
             else self.sums.new_full([1], value)
             for value in (self.num_tokens, len(new_labels), *numbers)
         ]
-        totals = ranks.total(torch.cat([*scalars, self.sums[:, :width].flatten()])).cpu()
+        totals = ranks.all_reduce_sum(torch.cat([*scalars, self.sums[:, :width].flatten()])).cpu()
         num_tokens, num_new_labels, *others = totals[: len(scalars)].tolist()
         of_new_labels, self.sums = self.sums[:, width:], totals[len(scalars) :].view(-1, width)
         self.num_tokens = int(num_tokens)
         self.by_label = dict(zip(self.shared_labels, self.sums[:, _BINS:].T.numpy(), strict=True))
         if num_new_labels:
             own = dict(zip(new_labels, of_new_labels.T.tolist(), strict=True))
-            for of_rank in ranks.gather_objects(own):
+            for of_rank in ranks.all_gather_objects(own):
                 for label, sums in of_rank.items():
                     self.by_label[label] = self.by_label.get(label, 0) + np.array(sums)
             self.shared_labels[:] = self.by_label

@@ -188,7 +188,7 @@ def reinforce(
         exported = locate(config.output, f"model-{state['step']:08d}")
         if ranks.is_first and not Storage(str(exported)).exists(CONFIG):
             export(locate(config.output, "checkpoints", checkpoint_name(state["step"])), exported)
-        ranks.wait_for_all()
+        ranks.barrier()
     return exported
 
 
@@ -277,12 +277,12 @@ def _take_step(run: _Run, has_signal: Callable[[], bool]) -> tuple[ReinforceLog,
     numbers = range(first, first + config.micro_batches)
     groups = [_sample_group(run, model, number, config.group_size) for number in numbers]
     del model
-    ranks.wait_for_all()
+    ranks.barrier()
     ranks.watch(None)  # a server may be busy for any time
     sampled = time.perf_counter()
     rewards = run.get_rewards(groups)
     rewarded = time.perf_counter()
-    ranks.wait_for_all()
+    ranks.barrier()
     ranks.watch("a step")
     totals = [
         sum(w * rated[name] for name, w in run.weights.items() if name in rated)
@@ -300,7 +300,7 @@ def _take_step(run: _Run, has_signal: Callable[[], bool]) -> tuple[ReinforceLog,
     }
     num_lost = sum(not np.isfinite(total).all() for total in totals)
     own = [(num_lost, has_signal()), *map(_sum_and_count, values.values())]
-    summed = ranks.total(torch.tensor(own, dtype=torch.float64, device=ranks.device))
+    summed = ranks.all_reduce_sum(torch.tensor(own, dtype=torch.float64, device=ranks.device))
     (num_lost, num_signals), *sums = summed.tolist()
     means = {
         name: total / count if count else None
@@ -325,7 +325,7 @@ def _update(
     """Train on the groups with complete rewards; return the gradient norm and the last losses."""
     config, ranks, engine = run.config, run.ranks, run.engine
     is_complete = [bool(reward.isfinite().all()) for reward in rewards]
-    num_complete = int(ranks.total(torch.tensor(sum(is_complete), device=ranks.device)))
+    num_complete = int(ranks.all_reduce_sum(torch.tensor(sum(is_complete), device=ranks.device)))
     if not num_complete:
         return 0.0, []
     # DeepSpeed averages over all groups of the step, which this factor reverts.

@@ -209,7 +209,7 @@ def _step(run: Run, batch: Sequence[PackTensors], rate: float) -> tuple[StepTota
     batch = [pack.to(ranks.device) for pack in batch]
     # Every position has the same influence, so divide by the weight of the whole step. DeepSpeed
     # averages over ranks and micro-batches, which this factor reverts.
-    weight = ranks.total(torch.stack([pack.weights.sum() for pack in batch]).sum())
+    weight = ranks.all_reduce_sum(torch.stack([pack.weights.sum() for pack in batch]).sum())
     factor = ranks.size * len(batch) / weight.clamp_min(1.0)
     totals = StepTotals(ranks.device, run.labels)
     for pack in batch:
@@ -456,6 +456,6 @@ def _fit_into_memory(run: Run, print_line: PrintLine | None) -> None:
         ) from None
     if config.recompute == "auto":
         # The same on all ranks, because ZeRO-3 gathers the weights of a recomputed layer again.
-        model.num_recomputed = ranks.largest(needed)
+        model.num_recomputed = ranks.all_reduce_max(needed)
         if model.num_recomputed and ranks.is_first and print_line:
             print_line(f"recompute: {model.num_recomputed} of {len(model.layers)} layers")

@@ -115,9 +115,9 @@ def save_checkpoint(
         for unfinished in folder.glob(".step-*.writing"):
             shutil.rmtree(unfinished)
         temporary.mkdir(parents=True)
-    ranks.wait_for_all()
+    ranks.barrier()
     write_files(temporary)
-    ranks.wait_for_all()
+    ranks.barrier()
     if ranks.is_first:
         (temporary / STATE).write_text(json.dumps(state) + "\n", encoding="utf-8")
         for path in temporary.rglob("*"):
@@ -127,7 +127,7 @@ def save_checkpoint(
         temporary.rename(final)
         for old in list_checkpoints(folder)[:-keep]:
             shutil.rmtree(old)
-    ranks.wait_for_all()
+    ranks.barrier()
 
 
 def checkpoint_name(step: int) -> str:

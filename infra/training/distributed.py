@@ -43,34 +43,34 @@ class Ranks(NamedTuple):
         if self.watchdog is not None:
             self.watchdog.watch(work)
 
-    def wait_for_all(self) -> None:
+    def barrier(self) -> None:
         """Return when all ranks have called this method."""
         if self.size > 1:
             distributed.barrier()
 
-    def total(self, values: Tensor) -> Tensor:
+    def all_reduce_sum(self, values: Tensor) -> Tensor:
         """Return the sum of ``values`` over the ranks, always as a new tensor."""
         values = values.clone()
         if self.size > 1:
             distributed.all_reduce(values)
         return values
 
-    def mean(self, values: Tensor) -> Tensor:
+    def all_reduce_mean(self, values: Tensor) -> Tensor:
         """Return the mean of ``values`` over the ranks."""
-        return self.total(values) / self.size
+        return self.all_reduce_sum(values) / self.size
 
-    def gather(self, values: Tensor) -> Tensor:
+    def all_gather(self, values: Tensor) -> Tensor:
         """Concatenate the ``values`` [B, ...] of all ranks, where B may differ between ranks."""
-        return torch.cat([part.to(self.device) for part in self.gather_objects(values.cpu())])
+        return torch.cat([part.to(self.device) for part in self.all_gather_objects(values.cpu())])
 
-    def gather_objects(self, value: Any) -> list[Any]:
+    def all_gather_objects(self, value: Any) -> list[Any]:
         """Return the ``value`` of every rank, in the order of the ranks; it must be picklable."""
         values = [value] * self.size
         if self.size > 1:
             distributed.all_gather_object(values, value)
         return values
 
-    def largest(self, value: int) -> int:
+    def all_reduce_max(self, value: int) -> int:
         """Return the largest ``value`` of all ranks."""
         if self.size == 1:
             return value
@@ -91,7 +91,7 @@ class Ranks(NamedTuple):
             gradient /= self.size
 
     @torch.no_grad()
-    def copy_from_first(self, module: nn.Module) -> None:
+    def broadcast_module(self, module: nn.Module) -> None:
         """Overwrite parameters and buffers with those of the first rank, bit for bit."""
         if self.size > 1:
             for values in module.state_dict().values():
@@ -111,7 +111,7 @@ class Ranks(NamedTuple):
             yield
         except kind as error:
             message = str(error)
-        for reported in self.gather_objects(message):
+        for reported in self.all_gather_objects(message):
             if reported is not None:
                 raise kind(reported)
 

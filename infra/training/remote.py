@@ -148,14 +148,14 @@ def machine_folder(ranks: Ranks, fill: Callable[[Path, list[int]], None]) -> Ite
 
     One of them calls ``fill`` with the folder and their numbers. All ranks raise its errors.
     """
-    machines = ranks.gather_objects((socket.gethostname(), tempfile.gettempdir()))
+    machines = ranks.all_gather_objects((socket.gethostname(), tempfile.gettempdir()))
     neighbours = [rank for rank, other in enumerate(machines) if other == machines[ranks.rank]]
     with tempfile.TemporaryDirectory(prefix="nextscale-") as own:
         with _raise_together(ranks):
             if ranks.rank == neighbours[0]:
                 fill(Path(own), neighbours)
-        yield Path(ranks.gather_objects(own)[neighbours[0]])
-        ranks.wait_for_all()
+        yield Path(ranks.all_gather_objects(own)[neighbours[0]])
+        ranks.barrier()
 
 
 @contextmanager

@@ -45,7 +45,7 @@ from nextscale.pipelines.decisions.values import VERSION, value_sql
 from nextscale.pipelines.engine.pool import Retry, RunCosts
 from nextscale.pipelines.engine.progress import Progress
 from nextscale.pipelines.engine.table import Table
-from nextscale.pipelines.engine.tasks import each
+from nextscale.pipelines.engine.tasks import parallel_map
 from nextscale.pipelines.engine.whole_table import WholeTable
 
 logger = logging.getLogger(__name__)
@@ -222,7 +222,7 @@ def _each_part(
     if num_parts < MIN_PARTS_FOR_TASKS:
         return (work(con, storage, *values) for values in arguments)
     copies = {name: con.table(name).to_arrow_table() for name in tables}
-    return each(_run_task, ((storage, copies, work, values) for values in arguments))
+    return parallel_map(_run_task, ((storage, copies, work, values) for values in arguments))
 
 
 def _run_task(

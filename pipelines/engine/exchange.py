@@ -20,7 +20,7 @@ from numpy.typing import NDArray
 
 from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.engine.grouped_rows import read_group, write_groups
-from nextscale.pipelines.engine.tasks import each
+from nextscale.pipelines.engine.tasks import parallel_map
 
 MAX_SECTIONS = 1024  # of a run, which gives reads of 250 kB for runs of 256 MB
 NUM_READERS = 16  # parallel reads of a worker, because they are short and stores respond slowly
@@ -72,7 +72,7 @@ def gather_groups(
                     tasks.append((storage, source, merged[-1], span, width))
             runs = tuple(merged)
             smaller += [Section(runs, place) for place in range(width)]
-        for _ in each(_split_section, tasks):
+        for _ in parallel_map(_split_section, tasks):
             pass
         sections = smaller[: -(-num_groups // span)]
     return sections

@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 
 from nextscale.infra.store.part_files import without_media
 from nextscale.infra.store.storage import Storage
-from nextscale.pipelines.engine.tasks import each
+from nextscale.pipelines.engine.tasks import parallel_map
 
 FILES_PER_TASK = 256  # a file takes about a millisecond, or a few requests
 _FEW_IDS = 16  # up to which comparing a text with each of them is faster than hashing it
@@ -74,7 +74,7 @@ def find_rows(storage: Storage, paths: Sequence[str], wanted: Wanted) -> dict[st
     files = sorted(listed - copies.keys())
     starts = range(0, len(files), FILES_PER_TASK)
     tasks = ((storage, files[start : start + FILES_PER_TASK], wanted) for start in starts)
-    found = {path: rows for results in each(_find_in, tasks) for path, rows in results}
+    found = {path: rows for results in parallel_map(_find_in, tasks) for path, rows in results}
     return {path: found[file] for path in paths if (file := copies.get(path, path)) in found}
 
 
@@ -83,12 +83,12 @@ def read_matches(
 ) -> list[dict[str, Any]]:
     """Return small columns of the rows with one of the ids."""
     tasks = ((storage, *file, columns) for file in find_rows(storage, paths, wanted).items())
-    return [row for table in each(Storage.read_rows, tasks) for row in table.to_pylist()]
+    return [row for table in parallel_map(Storage.read_rows, tasks) for row in table.to_pylist()]
 
 
 def drop_rows(storage: Storage, paths: Iterable[str], wanted: Wanted) -> None:
     """Write these files again without the rows that have one of the ids, under the same names."""
-    list(each(_drop_from, ((storage, path, wanted) for path in paths)))
+    list(parallel_map(_drop_from, ((storage, path, wanted) for path in paths)))
 
 
 def read_without(storage: Storage, path: str, rows: Rows) -> pa.Table:

@@ -12,7 +12,7 @@ from nextscale.pipelines.engine.session import is_ray_faster, local_cpus, start_
 T = TypeVar("T")
 
 
-def each(work: Callable[..., T], arguments: Iterable[tuple[Any, ...]]) -> Iterator[T]:
+def parallel_map(work: Callable[..., T], arguments: Iterable[tuple[Any, ...]]) -> Iterator[T]:
     """Yield ``work(*values)`` for all arguments, in order. Each task uses one CPU.
 
     A bounded number of tasks is in progress. ``work`` may run again at any time.

@@ -23,7 +23,7 @@ from nextscale.pipelines.engine.id_search import Ids, find_rows
 from nextscale.pipelines.engine.progress import Progress
 from nextscale.pipelines.engine.session import lazy_session
 from nextscale.pipelines.engine.table import Table, load_existing, load_stored, materialize
-from nextscale.pipelines.engine.tasks import each
+from nextscale.pipelines.engine.tasks import parallel_map
 from nextscale.pipelines.export.card import write_card
 from nextscale.pipelines.export.examples import (
     ALL_FIELDS,
@@ -155,7 +155,7 @@ def export_dataset(
             tasks = [missing[start::MAX_TASKS] for start in range(min(MAX_TASKS, len(missing)))]
             with lazy_session(ray_address, num_cpus, (), recipe.modules, recipe.cluster.wait_s):
                 progress = Progress(folder, len(missing), "shards")
-                for count in each(write_shards, ((inputs, export, some) for some in tasks)):
+                for count in parallel_map(write_shards, ((inputs, export, some) for some in tasks)):
                     progress.add(count)
                 progress.close()
         counts = count_rows(export, settings, list_names)

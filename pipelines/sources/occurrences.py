@@ -30,7 +30,7 @@ from nextscale.pipelines.engine.row_inputs import (
     read_row_inputs,
     write_row_inputs,
 )
-from nextscale.pipelines.engine.tasks import each
+from nextscale.pipelines.engine.tasks import parallel_map
 from nextscale.pipelines.sources.source import Row, failure
 
 # The queries read three views: the parts that this update has `written`, those of the previous
@@ -121,7 +121,7 @@ def assign_ids(
             (storage, record.table, record.parts[part], numbers, key_column)
             for part, numbers in _changed_numbers(con, is_unique=bool(key_column))
         )
-        renumbered = {part.origin: part for part in each(_renumber_part, tasks)}
+        renumbered = {part.origin: part for part in parallel_map(_renumber_part, tasks)}
         parts = tuple(renumbered.get(part.origin, part) for part in record.parts)
         record = replace(record, parts=parts)
         if previous is None:

@@ -88,7 +88,7 @@ class AdversarialTraining:
         self.passes, self.bfloat16 = learning.gradient_accumulation, learning.bfloat16
         self.first_step = {"joint": 0, "decoders": learning.joint_steps}
         self.discriminator = Discriminator(settings).to(ranks.device)
-        ranks.copy_from_first(self.discriminator)
+        ranks.broadcast_module(self.discriminator)
         self.optimizer = torch.optim.AdamW(
             self.discriminator.parameters(),
             lr=settings.learning_rate,

@@ -97,10 +97,10 @@ def evaluate(
         thumbnails = [_thumbnail_db(pixels, rgb, side * (level // 256)) for side in (16, 32)]
         rows.append([ssim(rgb, drawn), *thumbnails, cosine, *errors])
     table = torch.tensor(rows, dtype=torch.float64, device=device).reshape(-1, 4 + num_decoded)
-    per_image = ranks.gather(table).cpu().numpy()
+    per_image = ranks.all_gather(table).cpu().numpy()
     if not len(per_image):
         raise ValueError("no images to evaluate the tokenizer on")
-    counts = ranks.total(counts.to(device)).cpu()
+    counts = ranks.all_reduce_sum(counts.to(device)).cpu()
     similarity, small, medium, cosine = per_image[:, :4].mean(axis=0).tolist()
     squared = per_image[:, 4:]
     distance = None

@@ -120,7 +120,7 @@ class StepMeans:
     def over_ranks(self, ranks: Ranks) -> dict[str, float]:
         """Return the mean of every name over its values and the ranks."""
         means = torch.stack([torch.stack(values).mean() for values in self._values.values()])
-        return dict(zip(self._values, ranks.mean(means).tolist(), strict=True))
+        return dict(zip(self._values, ranks.all_reduce_mean(means).tolist(), strict=True))
 
 
 class Loop:
@@ -187,13 +187,13 @@ class Loop:
         recipe, steps = self.recipe, self.task.steps[stage]
         if start:  # the run may have been killed between the checkpoint and this call
             self.task.on_step(stage, start)
-        self.ranks.wait_for_all()  # some may prepare the stage for longer
+        self.ranks.barrier()  # some may prepare the stage for longer
         means, batches = StepMeans(), self._batches(stage, start, steps)
         with closing(batches), watch_sigterm() as has_signal:
             for step in range(start, steps):
                 self.ranks.watch(f"a step of {stage}")
                 self._step(stage, step, batches, means)
-                taken, stop = step + 1, self.ranks.largest(int(has_signal())) > 0
+                taken, stop = step + 1, self.ranks.all_reduce_max(int(has_signal())) > 0
                 save = stop or taken == steps or recipe.is_save_step(stage, taken)
                 report = save or taken % recipe.log_every == 0
                 if report:

@@ -102,18 +102,18 @@ class StageLosses:
         restarted = codebook_fit.restart_unused_codes(
             quantizer, self.used, self.latents(batch), generator
         )
-        self.ranks.copy_from_first(quantizer)
+        self.ranks.broadcast_module(quantizer)
         self.used.zero_()
         log(f"  restarted {restarted} of {num_codes} codes")
 
     def sync_used_codes(self) -> None:
         """Combine the used codes of all ranks."""
-        self.used = self.ranks.total(self.used.int()) > 0
+        self.used = self.ranks.all_reduce_sum(self.used.int()) > 0
 
     @torch.no_grad()
     def latents(self, batch: Batch) -> codebook_fit.Latents:
         """Return the features of the images of all ranks."""
-        return self.ranks.gather(self.tokenizer.encode(batch.pixels).float()), batch.grids
+        return self.ranks.all_gather(self.tokenizer.encode(batch.pixels).float()), batch.grids
 
     def double_decoder(self) -> None:
         """Double the blocks of the pixel decoder for the last stage."""
@@ -199,7 +199,7 @@ class StageLosses:
     def _energy_loss(self, branch: Tensor) -> Tensor:
         """Return (mean square - 1)^2 over the features of all ranks."""
         mean = branch.square().mean()
-        difference = self.ranks.mean(mean.detach()) - 1
+        difference = self.ranks.all_reduce_mean(mean.detach()) - 1
         # The second term is 0, but has the gradient with respect to this rank's features.
         return difference.square() + 2 * difference * (mean - mean.detach())
 
@@ -237,7 +237,7 @@ def prepare(
         _fit(stages, images, log, num_threads)
     else:
         stages.double_decoder()
-    stages.ranks.copy_from_first(stages.tokenizer)
+    stages.ranks.broadcast_module(stages.tokenizer)
 
 
 @torch.no_grad()
@@ -251,7 +251,7 @@ def measure_teacher(stages: StageLosses, images: ImageDataset, num_threads: int)
             features = stages.teacher(batch.pixels).double()
             sums += torch.stack([features.sum((0, 2, 3)), features.square().sum((0, 2, 3))])
             count += features[:, 0].numel() * ranks.size
-    mean, square = ranks.total(sums) / count
+    mean, square = ranks.all_reduce_sum(sums) / count
     variance = (square - mean.square()) * count / max(1, count - 1)
     tokenizer.teacher_mean.copy_(mean)
     tokenizer.teacher_deviation.copy_(variance.clamp_min(0).sqrt().clamp_min(1e-3))

@@ -81,7 +81,7 @@ class TokenizerTask:
 
     def log_values(self, stage: str) -> dict[str, Any]:
         """Return the shares and perplexities by scale; null without codes of a scale."""
-        counts = self.ranks.total(self.stages.counts)
+        counts = self.ranks.all_reduce_sum(self.stages.counts)
         self.stages.counts.zero_()
         return {} if stage == "branches" else codebook_usage(counts)
 

@@ -88,7 +88,7 @@ def train_tokenizer(
             checkpoint.save(tokenizer, recipe.output)
             tokenizer = checkpoint.load(recipe.output, ranks.device)
         # Measure the stored tokenizer, whose weights have 16 bits.
-        ranks.copy_from_first(tokenizer)
+        ranks.broadcast_module(tokenizer)
         qualities = measure(tokenizer, recipe.levels, by_scale=True)
     if not ranks.is_first:
         return []
@@ -193,7 +193,7 @@ def _evaluate_step(
     if recipe.is_evaluation_step(stage, step) and held_out:
         ranks.watch(None)
         measured = _measured_levels(log.path, stage, step) if ranks.is_first else set()
-        measured = ranks.gather_objects(measured)[0]  # only the first rank writes the log
+        measured = ranks.all_gather_objects(measured)[0]  # only the first rank writes the log
         for level in recipe.levels:
             for quality in measure(tokenizer, [level]) if level not in measured else ():
                 values = dataclasses.asdict(quality)

@@ -41,7 +41,7 @@ from nextscale.pipelines.decisions.rules import Rule, check_rule
 from nextscale.pipelines.decisions.values import value_sql
 from nextscale.pipelines.engine.pool import Retry, RunCosts
 from nextscale.pipelines.engine.table import Table, stored
-from nextscale.pipelines.engine.tasks import each
+from nextscale.pipelines.engine.tasks import parallel_map
 from nextscale.pipelines.engine.whole_table import WholeTable
 
 Kind = Literal["exact", "near_text", "perceptual", "semantic"]
@@ -238,7 +238,11 @@ class DuplicatesPhase(Table):
         if not storage.exists(path):
             parts = [(record, n) for record in self.embeddings for n in range(len(record.parts))]
             files = [r.path(n) for r, n in parts if r.parts[n].num_rows > r.parts[n].num_failed]
-            list(each(embeddings.write_centroids, [(storage, files, self._num_clusters, path)]))
+            list(
+                parallel_map(
+                    embeddings.write_centroids, [(storage, files, self._num_clusters, path)]
+                )
+            )
         return path
 
     def _create_job(self, storage: Storage, name: str, state: State) -> Job:

@@ -16,7 +16,7 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord, load_record
 from nextscale.pipelines.decisions.duplicates.buckets import PART_SHIFT, Mask
 from nextscale.pipelines.decisions.duplicates.sorted_runs import Run, encode_run
-from nextscale.pipelines.engine.tasks import each
+from nextscale.pipelines.engine.tasks import parallel_map
 
 FOLDER = "_state"
 MAX_LARGEST = 20  # groups that the table's metadata lists
@@ -113,7 +113,7 @@ def purge_state(storage: Storage, table: str, affected: Container[str]) -> None:
     _remove_other_files(storage, table, {record.metadata["state"], *state.files})
     is_current = state.to_mask(parts.values())
     files = (path for run in state.runs if not is_current[run.parts].all() for path in run.files)
-    list(each(_purge_file, ((storage, path, is_current) for path in files)))
+    list(parallel_map(_purge_file, ((storage, path, is_current) for path in files)))
     # So that the next call does not read these files again.
     runs = [run._replace(parts=[n for n in run.parts if is_current[n]]) for run in state.runs]
     storage.write_json(record.metadata["state"], asdict(replace(state, runs=runs)))

@@ -31,7 +31,7 @@ from nextscale.pipelines.decisions.duplicates.sorted_runs import (
 from nextscale.pipelines.decisions.duplicates.state import PartState, State
 from nextscale.pipelines.decisions.duplicates.steps import Job, PartInput
 from nextscale.pipelines.engine.progress import Progress
-from nextscale.pipelines.engine.tasks import each
+from nextscale.pipelines.engine.tasks import parallel_map
 from nextscale.pipelines.engine.whole_table import WholeTable
 
 logger = logging.getLogger(__name__)
@@ -178,7 +178,7 @@ def run_step(
     progress = Progress(job.units.partition("/_units")[0], len(tasks), "tasks", note=f" to {step}")
     results = []
     named = ((work, job, f"{step}-{number:05d}", *values) for number, values in enumerate(tasks))
-    for result in each(_run_once, named):
+    for result in parallel_map(_run_once, named):
         results.append(json.loads(result))
         progress.add(1)
     if progress.printed_s - progress.started_s >= progress.interval_s:

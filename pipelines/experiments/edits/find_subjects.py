@@ -31,7 +31,7 @@ from nextscale.pipelines.decisions import snapshot
 from nextscale.pipelines.decisions.rules import check_expression
 from nextscale.pipelines.decisions.snapshot import Decided
 from nextscale.pipelines.engine.session import lazy_session
-from nextscale.pipelines.engine.tasks import each
+from nextscale.pipelines.engine.tasks import parallel_map
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.reports.contact_sheets import PICK_ORDER, read_samples
 
@@ -130,7 +130,7 @@ def list_document_images(
     """Create the same table for the images of all documents, with the ids PART/ROW/SEGMENT."""
     con.execute("CREATE TEMP TABLE images (sample_id VARCHAR, place VARCHAR, embedding FLOAT[])")
     parts = ((storage, documents.path(part), part) for part in range(len(documents.parts)))
-    for rows in each(_embed_images, parts):
+    for rows in parallel_map(_embed_images, parts):
         con.register("embedded", rows)
         con.execute("INSERT INTO images FROM embedded")
 

@@ -23,7 +23,7 @@ from nextscale.packing.slices import COLUMNS, COUNTS, Slicing, slice_documents
 from nextscale.packing.strategies import Packing
 from nextscale.pipelines.engine.exchange import Section, gather_groups, group_by_size, write_run
 from nextscale.pipelines.engine.progress import Progress
-from nextscale.pipelines.engine.tasks import each
+from nextscale.pipelines.engine.tasks import parallel_map
 from nextscale.pipelines.phases.pack.blocks import Block
 from nextscale.pipelines.phases.pack.noise_variants import find_mismatch
 
@@ -78,14 +78,16 @@ class Manifest:
             existing = {f"{folder}/runs/{name}" for name in storage.names(f"{folder}/runs")}
             missing = [pair for pair in batches.items() if pair[0] not in existing]
             progress = Progress("manifest", len(missing), "files")
-            for mismatch in each(_write_slices, ((self, epoch, *m, num_ranges) for m in missing)):
+            for mismatch in parallel_map(
+                _write_slices, ((self, epoch, *m, num_ranges) for m in missing)
+            ):
                 if mismatch:
                     raise ConfigError(mismatch)
                 progress.add(1)
             progress.close()
             ranges = gather_groups(storage, f"{folder}/runs", list(batches), num_ranges)
             tasks = ((storage, rows, f"{folder}/{n:06d}") for n, rows in enumerate(ranges))
-            pieces = list(each(_sort_range, tasks))
+            pieces = list(parallel_map(_sort_range, tasks))
             whole = Epoch(
                 sum(piece.num_rows for piece in pieces),
                 sum(piece.num_tokens for piece in pieces),

@@ -25,7 +25,7 @@ from nextscale.infra.sql.queries import scan_files
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.engine.row_inputs import row_versions
-from nextscale.pipelines.engine.tasks import each
+from nextscale.pipelines.engine.tasks import parallel_map
 from nextscale.pipelines.phases.pack.blocks import Block, split_blocks
 from nextscale.pipelines.phases.pack.selection import read_copies
 from nextscale.pipelines.phases.pack.spec import PackComponent
@@ -57,7 +57,7 @@ def write_versions(
         target = f"{number:02d}-{name}"
         if name in with_copies and target not in existing:
             tasks.append((storage, block, f"{selected}/{name}", f"{folder}/{VERSIONS}/{target}"))
-    for _ in each(_write_block, tasks):
+    for _ in parallel_map(_write_block, tasks):
         pass
 
 
@@ -129,7 +129,7 @@ def _compare(
         columns = "doc_id VARCHAR, copy BIGINT, version UBIGINT"
         con.execute(f"CREATE TEMP TABLE only_packed ({columns})")
         con.execute(f"CREATE TEMP TABLE only_tokens ({columns}, row BIGINT, block BIGINT)")
-        results = each(_compare_block, (task for _, _, task in unknown))
+        results = parallel_map(_compare_block, (task for _, _, task in unknown))
         for (number, key, _), (only_tokens, only_packed) in zip(unknown, results, strict=True):
             if len(only_tokens) or len(only_packed):
                 con.from_arrow(only_tokens).select(f"*, {number}").insert_into("only_tokens")

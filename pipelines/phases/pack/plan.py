@@ -25,7 +25,7 @@ from nextscale.packing.blend import blend, quotas
 from nextscale.packing.plan import PLAN, plan_windows
 from nextscale.packing.summary import PlanSummary
 from nextscale.pipelines.engine.progress import Progress
-from nextscale.pipelines.engine.tasks import each
+from nextscale.pipelines.engine.tasks import parallel_map
 from nextscale.pipelines.phases.pack import selection
 from nextscale.pipelines.phases.pack.blocks import split_blocks
 from nextscale.pipelines.phases.pack.manifest import Epoch, Limits, Manifest, take_tokens
@@ -114,7 +114,7 @@ def _write_plan(storage: Storage, phase: PackPhase) -> dict[str, Any]:
     packed = plan_windows(blend(streams, shares), packing, budget)
     rejected = (_read_rejected(storage, file) for e in chain(*epochs) for file in e.rejected)
     parts = writer.split_parts(chain(packed, rejected))
-    for count in each(_write_part, ((storage, *part) for part in parts)):
+    for count in parallel_map(_write_part, ((storage, *part) for part in parts)):
         progress.add(count)
     progress.close()
     return _metadata(phase, writer, first_epochs, shares)

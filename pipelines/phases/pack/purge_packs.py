@@ -17,7 +17,7 @@ from nextscale.packing.packs import METADATA
 from nextscale.packing.shards import shard_name, split_members, split_shard_name, write_shard
 from nextscale.pipelines.engine.id_search import Ids, find_rows, read_matches
 from nextscale.pipelines.engine.table import build_described, load_run
-from nextscale.pipelines.engine.tasks import each
+from nextscale.pipelines.engine.tasks import parallel_map
 from nextscale.pipelines.phases.pack.packed_versions import VERSIONS
 
 FirstCopies = Mapping[str, int]
@@ -144,7 +144,7 @@ def _edit_listing(storage: Storage, folder: str, documents: FirstCopies, edit: _
     """Apply an edit to the files of a plan, or of versions, that list the copies."""
     wanted = {"doc_id": Ids(frozenset(documents))}
     paths = find_rows(storage, own_parquet_files(storage, folder), wanted)
-    for _ in each(_edit_file, ((storage, path, documents, edit) for path in paths)):
+    for _ in parallel_map(_edit_file, ((storage, path, documents, edit) for path in paths)):
         pass
 
 

@@ -21,7 +21,7 @@ from nextscale.infra.store.storage import Storage
 from nextscale.packing.cost import Coefficients, cost
 from nextscale.packing.slices import COUNTS
 from nextscale.packing.strategies import Packing, pack_budget
-from nextscale.pipelines.engine.tasks import each
+from nextscale.pipelines.engine.tasks import parallel_map
 from nextscale.pipelines.phases.pack.blocks import (
     Block,
     is_in_split,
@@ -61,7 +61,7 @@ def select_documents(
     contain the copies before first_copy, which are not counted. A block without copies has no file.
     """
     tasks = ((storage, folder, *candidate, packing, coefficients) for candidate in candidates)
-    return list(each(_select, tasks))
+    return list(parallel_map(_select, tasks))
 
 
 def _select(
@@ -139,7 +139,9 @@ def count_copies(
     Its columns are part, token_row and copies, without the factor of the component.
     """
     con.execute(f"CREATE TABLE copies_{number} (part INTEGER, token_row INTEGER, copies BIGINT)")
-    for rows in each(_locate_copies, ((storage, block) for block in split_blocks(component))):
+    for rows in parallel_map(
+        _locate_copies, ((storage, block) for block in split_blocks(component))
+    ):
         con.from_arrow(rows).insert_into(f"copies_{number}")
 
 

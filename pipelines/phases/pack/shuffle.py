@@ -26,7 +26,7 @@ from nextscale.infra.tables.records import TableRecord
 from nextscale.packing.choices import CHOICE_COLUMN, choose_texts
 from nextscale.packing.members import code_dtype
 from nextscale.pipelines.engine.exchange import Section, gather_groups, group_by_size, write_run
-from nextscale.pipelines.engine.tasks import each
+from nextscale.pipelines.engine.tasks import parallel_map
 
 Ints = NDArray[np.int64]
 
@@ -65,7 +65,9 @@ def shuffle_documents(
     first_parts = np.split(np.cumsum(num_parts) - num_parts, ends[:-1])
     blocks = [plan[i : i + FILES_PER_ROUTE] for i in range(0, len(plan), FILES_PER_ROUTE)]
     part_bytes = np.zeros(len(paths), np.int64)
-    for sizes in each(_count_bytes, ((storage, files, first_parts, num_codes) for files in blocks)):
+    for sizes in parallel_map(
+        _count_bytes, ((storage, files, first_parts, num_codes) for files in blocks)
+    ):
         part_bytes[: len(sizes)] += sizes
     batches = batch_parts(part_bytes)
 
@@ -73,7 +75,9 @@ def shuffle_documents(
     existing = {f"{folder}/routes/{name}" for name in storage.names(f"{folder}/routes")}
     starts = np.array([batch.start for batch in batches])
     missing = (pair for pair in zip(routes, blocks, strict=True) if pair[0] not in existing)
-    for _ in each(_write_route, ((storage, *pair, first_parts, starts) for pair in missing)):
+    for _ in parallel_map(
+        _write_route, ((storage, *pair, first_parts, starts) for pair in missing)
+    ):
         pass
     routed = gather_groups(storage, f"{folder}/split-routes", routes, len(batches))
 
@@ -84,7 +88,7 @@ def shuffle_documents(
         (storage, folder, n, {i: paths[i] for i in batches[n]}, routed[n], group_packs, num_codes)
         for n in unfinished
     )
-    num_runs |= dict(zip(unfinished, each(_write_runs, tasks), strict=True))
+    num_runs |= dict(zip(unfinished, parallel_map(_write_runs, tasks), strict=True))
     runs = [_run_path(folder, n, run) for n in range(len(batches)) for run in range(num_runs[n])]
     groups = gather_groups(storage, f"{folder}/split-runs", runs, len(group_packs))
     if groups[0].runs != tuple(runs):  # a further pass has copied them

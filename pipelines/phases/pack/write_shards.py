@@ -19,7 +19,7 @@ from nextscale.packing.members import Document, documents_from_tokens
 from nextscale.packing.shards import PACKS_PER_SHARD, shard_name, write_shard
 from nextscale.pipelines.engine.exchange import Section, count_requests
 from nextscale.pipelines.engine.progress import Progress
-from nextscale.pipelines.engine.tasks import each
+from nextscale.pipelines.engine.tasks import parallel_map
 from nextscale.pipelines.phases.pack import shuffle
 from nextscale.pipelines.phases.pack.plan import PLAN_PART_ROWS
 from nextscale.pipelines.phases.pack.shuffle import shuffle_documents, token_bytes
@@ -71,7 +71,7 @@ def write_shards(storage: Storage, job: ShardJob) -> None:
         settings = replace(job, plan=(), tables=())  # tasks do not need them, and they may be large
         missing = (group for group in groups if group.index.rpartition("/")[2] not in existing)
         tasks = ((storage, settings, group, PACKS_PER_SHARD) for group in missing)
-        for num_packs in each(_write_group, tasks):
+        for num_packs in parallel_map(_write_group, tasks):
             progress.add(num_packs)
         progress.close()
         rows = pa.concat_tables(storage.read_table(group.index) for group in groups)

@@ -15,7 +15,7 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.own_files import SUMMARIES
 from nextscale.infra.tables.records import Part, TableRecord, load_record
-from nextscale.pipelines.engine.tasks import each
+from nextscale.pipelines.engine.tasks import parallel_map
 
 MAX_EXACT_ROWS = 100_000
 """Datasets with more samples are large: commands read their stored counts and a subset."""
@@ -159,7 +159,7 @@ def count_parts(
         stored = storage.read_json(path)
     versions = {origin: version_of(tables) for origin, tables in parts.items()}
     missing = {version: parts[o] for o, version in versions.items() if version not in stored}
-    counted = each(_count_in_task, ((storage, tables) for tables in missing.values()))
+    counted = parallel_map(_count_in_task, ((storage, tables) for tables in missing.values()))
     stored |= dict(zip(missing, counted, strict=True))
     if saves and missing:
         storage.write_json(path, {version: stored[version] for version in versions.values()})

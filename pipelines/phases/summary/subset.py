@@ -32,7 +32,7 @@ from nextscale.infra.tables.records import Part, TableRecord, load_record, run_o
 from nextscale.pipelines.decisions import snapshot
 from nextscale.pipelines.decisions.snapshot import Decided
 from nextscale.pipelines.engine.table import load_existing
-from nextscale.pipelines.engine.tasks import each
+from nextscale.pipelines.engine.tasks import parallel_map
 from nextscale.pipelines.engine.temporary_folder import temporary_folder
 from nextscale.pipelines.phases.summary.counts import (
     REASON,
@@ -171,7 +171,7 @@ def _write_subset(
     examples, parts = _choose_examples(storage, tables, counted), split_by_origin(by_sample)
     tasks = ((storage, own, below, examples[o] | examples[""]) for o, own in parts.items())
     rows: dict[str, dict[str, list[pa.Table]]] = defaultdict(lambda: defaultdict(list))
-    for origin, found in zip(parts, each(_read_origin, tasks), strict=True):
+    for origin, found in zip(parts, parallel_map(_read_origin, tasks), strict=True):
         for table, some in found:
             pieces = rows[table][origin.partition("/")[0]]
             if len(some) or not pieces:  # an empty one has the columns
@@ -227,7 +227,7 @@ def _choose_examples(
                 for origin, [own] in split_by_origin([record]).items()
             ]
     lowest: dict[str, list[tuple[str, str]]] = defaultdict(list)
-    results = each(_lowest_ids, ((storage, query) for _, query in queries))
+    results = parallel_map(_lowest_ids, ((storage, query) for _, query in queries))
     for (origin, _), labels in zip(queries, results, strict=True):
         for label, ids in labels:
             lowest[label] = sorted([*lowest[label], *((i, origin) for i in ids)])[:NUM_EXAMPLES]

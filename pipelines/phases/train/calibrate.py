@@ -141,7 +141,7 @@ def calibrate(packs: Packs, config: TrainConfig, num_pieces: int, repeats: int) 
             longest = max(tensors, key=lambda pack: pack.num_tokens)
             with _report_lack_of_memory(longest):
                 needed = layers_to_recompute(engine, longest.to(device), has_moments=False)
-            model.num_recomputed = ranks.largest(needed)
+            model.num_recomputed = ranks.all_reduce_max(needed)
         set_learning_rate(engine, 0.0)  # the same weights in every step
         passes_s, update_s = _measure(engine, tensors, repeats, device)
         engine.destroy()

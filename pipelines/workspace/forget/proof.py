@@ -21,7 +21,7 @@ from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.own_files import parquet_files
 from nextscale.pipelines.engine.id_search import FILES_PER_TASK, Ids
 from nextscale.pipelines.engine.progress import Progress
-from nextscale.pipelines.engine.tasks import each
+from nextscale.pipelines.engine.tasks import parallel_map
 from nextscale.pipelines.workspace.forget.removal import Removal
 
 PIECE_BYTES = 16 << 20
@@ -78,7 +78,7 @@ def find_remains(
     found = _search_files(storage, sizes, search)
     if found and search.keys:  # only now, because this reads all keys of the workspace
         files = (path for kind in _NAMED for path in parquet_files(storage, kind, "key"))
-        names = each(_other_names, ((storage, path, removal) for path in files))
+        names = parallel_map(_other_names, ((storage, path, removal) for path in files))
         if other_names := frozenset[str]().union(*names):
             search = replace(search, other_names=other_names)
             found = _search_files(storage, {path: sizes[path] for path in found}, search)
@@ -94,7 +94,7 @@ def _is_skipped(storage: Storage, path: str) -> bool:
 def _search_files(storage: Storage, sizes: dict[str, int], search: _Search) -> list[str]:
     tasks, found = list(_divide(sizes)), []
     progress = Progress("search of all files", len(tasks), "tasks")
-    for paths in each(_find_in, ((storage, files, search) for files in tasks)):
+    for paths in parallel_map(_find_in, ((storage, files, search) for files in tasks)):
         found += paths
         progress.add(1)
     progress.close()

@@ -8,7 +8,7 @@ from nextscale.infra.sql.queries import scan_files
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.own_files import is_own_file, parquet_files
-from nextscale.pipelines.engine.tasks import each
+from nextscale.pipelines.engine.tasks import parallel_map
 from nextscale.pipelines.workspace.forget.removal import Removal
 
 Ranges = list[list[int]]
@@ -38,7 +38,7 @@ def affected_downloads(storage: Storage, removal: Removal) -> dict[str, Ranges]:
                 path = uri.removeprefix(WORKSPACE)
                 if sizes.pop(path, 0) > sum(length for _, length in images):
                     with_gaps[path] = images
-    results = each(_has_other_bytes, ((storage, *file) for file in with_gaps.items()))
+    results = parallel_map(_has_other_bytes, ((storage, *file) for file in with_gaps.items()))
     changed = (
         file for file, has_bytes in zip(with_gaps.items(), results, strict=True) if has_bytes
     )
@@ -47,7 +47,7 @@ def affected_downloads(storage: Storage, removal: Removal) -> dict[str, Ranges]:
 
 def purge_downloads(storage: Storage, affected: Mapping[str, Ranges]) -> None:
     """Erase the images of `affected_downloads`."""
-    list(each(_erase, ((storage, *file) for file in affected.items())))
+    list(parallel_map(_erase, ((storage, *file) for file in affected.items())))
 
 
 def _has_other_bytes(storage: Storage, path: str, images: Ranges) -> bool:

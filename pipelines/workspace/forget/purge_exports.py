@@ -20,7 +20,7 @@ from nextscale.infra.errors import StorageError
 from nextscale.infra.store.fence import fenced_too
 from nextscale.infra.store.storage import TEMPORARY, Storage
 from nextscale.pipelines.engine.id_search import Ids, drop_rows, find_rows, other_rows
-from nextscale.pipelines.engine.tasks import each
+from nextscale.pipelines.engine.tasks import parallel_map
 from nextscale.pipelines.export.formats import ROWS_PER_GROUP
 from nextscale.pipelines.export.shards import (
     EXPORTS,
@@ -112,7 +112,7 @@ def _purge_export(purge: ExportPurge, sample_ids: frozenset[str]) -> None:
     # Edits are recognised by being newer than the lists, which are about to be written again.
     edited = [path for path in edited_files(export) if not _contains_id(path, sample_ids)]
     export.write_json(MARKER, marker | {"edited": edited})
-    results = each(_filter_file, ((export, path, sample_ids) for path in purge.filtered))
+    results = parallel_map(_filter_file, ((export, path, sample_ids) for path in purge.filtered))
     new_paths = dict(zip(purge.filtered, results, strict=True))
     for path in purge.deleted:
         export.remove(path)

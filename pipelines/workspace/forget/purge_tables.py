@@ -31,7 +31,7 @@ from nextscale.pipelines.engine.row_inputs import (
     read_row_inputs,
     write_row_inputs,
 )
-from nextscale.pipelines.engine.tasks import each
+from nextscale.pipelines.engine.tasks import parallel_map
 from nextscale.pipelines.sources.source import listing_path
 from nextscale.pipelines.workspace.forget.removal import SAMPLE_TABLES, Removal
 
@@ -75,7 +75,7 @@ def purge_table(
         for part in record.parts
         if (file := f"{table}/{part.file}") in affected
     }
-    new_parts = dict(zip(tasks, each(_write_without, tasks.values()), strict=True))
+    new_parts = dict(zip(tasks, parallel_map(_write_without, tasks.values()), strict=True))
     for path, record in current.items():
         parts = [replace(p, **new_parts.get(f"{table}/{p.file}", {})) for p in record.parts]
         metadata = _write_listings(storage, record, affected)

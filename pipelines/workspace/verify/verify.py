@@ -29,7 +29,7 @@ from nextscale.packing.strategies import Packing
 from nextscale.pipelines.engine.progress import Progress
 from nextscale.pipelines.engine.session import lazy_session
 from nextscale.pipelines.engine.table import build_described, load_existing, load_run
-from nextscale.pipelines.engine.tasks import each
+from nextscale.pipelines.engine.tasks import parallel_map
 from nextscale.pipelines.phases.pack.noise_variants import find_differences
 from nextscale.pipelines.phases.pack.selection import count_copies, scan_documents
 from nextscale.pipelines.phases.pack.spec import PackComponent, PackPhase
@@ -206,7 +206,7 @@ def find_errors(storage: Storage, phase: PackPhase, checked: Counter[str]) -> It
     num_codes = packs.metadata.num_codes
     groups = _group_by_file(phase, sample)
     arguments = ((storage, packs.storage, num_codes, file, rows) for file, rows in groups)
-    for errors in each(compare_documents, arguments):
+    for errors in parallel_map(compare_documents, arguments):
         yield from errors
 
 
@@ -227,7 +227,7 @@ def check_shards(packs: Packs, checked: Counter[str]) -> Iterator[str]:
     progress = Progress("verify", num_shards, "shards")
     shards = itertools.chain.from_iterable(map(split_by_shard, packs.read_index()))
     arguments = ((packs.storage, index[0]["shard"], index) for index in shards)
-    for errors in each(check_shard, arguments):
+    for errors in parallel_map(check_shard, arguments):
         yield from errors
         progress.add(1)
     progress.close()

@@ -21,16 +21,16 @@ from nextscale.infra.training import distributed
 with distributed.join_ranks("cpu") as us:
     assert us.size == distributed.num_processes() == 2 and us.is_first == (us.rank == 0)
     mine = torch.tensor([1.0, 2.0]) * (us.rank + 1)
-    assert us.total(mine).tolist() == [3, 6]
-    assert us.mean(mine).tolist() == [1.5, 3]
+    assert us.all_reduce_sum(mine).tolist() == [3, 6]
+    assert us.all_reduce_mean(mine).tolist() == [1.5, 3]
     assert mine.tolist() == [us.rank + 1, 2 * us.rank + 2]
-    assert us.gather(mine[None]).tolist() == [[1, 2], [2, 4]]
-    assert us.gather_objects({us.rank}) == [{0}, {1}] and us.largest(us.rank) == 1
+    assert us.all_gather(mine[None]).tolist() == [[1, 2], [2, 4]]
+    assert us.all_gather_objects({us.rank}) == [{0}, {1}] and us.all_reduce_max(us.rank) == 1
     rows = torch.arange(6.0).reshape(3, 2)
     for cut in (0, 1, 3):
         ours = rows[:cut] if us.is_first else rows[cut:]
-        assert torch.equal(us.gather(ours), rows)
-    assert us.gather(rows[:0]).shape == (0, 2)
+        assert torch.equal(us.all_gather(ours), rows)
+    assert us.all_gather(rows[:0]).shape == (0, 2)
     with us.raise_on_all_ranks():
         pass
     for bad in (0, 1):
@@ -46,7 +46,7 @@ with distributed.join_ranks("cpu") as us:
     net = torch.nn.Sequential(torch.nn.Conv2d(3, 5, 3), torch.nn.BatchNorm2d(5))
     net = net.to(memory_format=torch.channels_last)
     frozen = net[1].bias.requires_grad_(False)
-    us.copy_from_first(net)
+    us.broadcast_module(net)
     torch.manual_seed(0)
     first = torch.nn.Conv2d(3, 5, 3)
     assert torch.equal(net[0].weight, first.weight)
@@ -68,11 +68,11 @@ def test_a_single_process_does_not_communicate() -> None:
     with join_ranks("cpu") as alone:
         assert alone == Ranks(0, 1, torch.device("cpu"))
     values = torch.ones(2, 3)
-    total = alone.total(values)
+    total = alone.all_reduce_sum(values)
     total.zero_()
     assert values.sum() == 6
-    assert torch.equal(alone.gather(values), values)
-    assert alone.gather_objects("a") == ["a"]
+    assert torch.equal(alone.all_gather(values), values)
+    assert alone.all_gather_objects("a") == ["a"]
 
 
 def test_devices() -> None:

@@ -29,7 +29,7 @@ from nextscale.pipelines.engine.execution import run_phase
 from nextscale.pipelines.engine.pool import Pool
 from nextscale.pipelines.engine.progress import UnitProgress
 from nextscale.pipelines.engine.session import is_ray_faster, lazy_session
-from nextscale.pipelines.engine.tasks import each
+from nextscale.pipelines.engine.tasks import parallel_map
 from tests.pipelines.conftest import this_process
 from tests.pipelines.engine.test_resume import Hash, computed, content, make_phase
 
@@ -89,7 +89,7 @@ def test_long_work_moves_to_ray_and_has_the_same_bytes(tmp_path, monkeypatch):
     )
     assert record["device_class"].endswith(" cpu")
     with this_process(), lazy_session(num_cpus=2):
-        processes = list(each(lambda: os.getpid(), [(), (), ()]))
+        processes = list(parallel_map(lambda: os.getpid(), [(), (), ()]))
     assert [process == os.getpid() for process in processes] == [True, False, False]
 
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from nextscale.pipelines.engine.tasks import each
+from nextscale.pipelines.engine.tasks import parallel_map
 
 
 def touch(folder: str, name: str) -> None:
@@ -16,20 +16,20 @@ def touch(folder: str, name: str) -> None:
 
 def test_each_in_this_process(tmp_path: Path) -> None:
     check_each(tmp_path)
-    assert list(each(os.getpid, [(), ()])) == [os.getpid()] * 2
+    assert list(parallel_map(os.getpid, [(), ()])) == [os.getpid()] * 2
 
 
 @pytest.mark.usefixtures("ray_session")
 def test_each_on_ray(tmp_path: Path) -> None:
     check_each(tmp_path)
-    assert os.getpid() not in each(lambda: os.getpid(), [(), ()])
+    assert os.getpid() not in parallel_map(lambda: os.getpid(), [(), ()])
 
 
 def check_each(tmp_path: Path) -> None:
     names = [str(number) for number in range(12)]
-    done = each(touch, [(str(tmp_path), name) for name in names])
+    done = parallel_map(touch, [(str(tmp_path), name) for name in names])
     assert list(done) == [None] * 12
     assert sorted(path.name for path in tmp_path.iterdir()) == sorted(names)
-    assert list(each(touch, [])) == []
+    assert list(parallel_map(touch, [])) == []
     with pytest.raises(ValueError, match="a bug"):
-        list(each(touch, [(str(tmp_path), "bad")]))
+        list(parallel_map(touch, [(str(tmp_path), "bad")]))

@@ -23,7 +23,7 @@ with join_ranks("cpu") as us:
     for shown in (photos, photos[:1]):
         share = shown[us.rank :: 2]
         ours = evaluate(tokenizer, share, 256, features=colours, by_scale=True, ranks=us)
-        of_ranks = us.gather_objects(asdict(ours))
+        of_ranks = us.all_gather_objects(asdict(ours))
         if not us.is_first:
             continue
         alone = asdict(evaluate(tokenizer, shown, 256, features=colours, by_scale=True))
