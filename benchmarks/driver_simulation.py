@@ -39,7 +39,7 @@ from nextscale.pipelines.engine.pool import Pool
 from nextscale.pipelines.engine.reuse import Job, PreviousRows, Split
 from nextscale.pipelines.engine.sizing import SizedPool
 from nextscale.pipelines.sources.index import index_phase
-from nextscale.pipelines.sources.source import Entry, Source
+from nextscale.pipelines.sources.source import Source, SourceEntry
 
 PART_ROWS = 100_000  # as in a folder
 WORKERS = 2
@@ -145,7 +145,9 @@ def peak_mib() -> float:
 def index_files(storage: Storage, num_files: int) -> int:
     """Write the parts of a folder's files, as before its samples are indexed."""
     entries = [
-        Entry(f"{n // 1000:06d}/{n:012d}.jpg", (f"{n // 1000:06d}/{n:012d}.txt",), n, f"{n}.5")
+        SourceEntry(
+            f"{n // 1000:06d}/{n:012d}.jpg", (f"{n // 1000:06d}/{n:012d}.txt",), n, f"{n}.5"
+        )
         for n in range(num_files)
     ]
     phase = index_phase(storage, Source(name="files", kind="folder", path="/files"), entries)

@@ -32,7 +32,7 @@ from nextscale.infra.tables import records
 from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
-from nextscale.pipelines.engine.table import Run, Table, load_existing, materialize
+from nextscale.pipelines.engine.table import Table, TableAction, load_existing, materialize
 from nextscale.pipelines.phases.tokenize import token_phases
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
@@ -72,7 +72,7 @@ def build(
     folder: Path,
     additions: Sequence[int],
     overrides: Sequence[str] = (),
-    run: Run = materialize,
+    run: TableAction = materialize,
     with_codes: bool = False,
     part_rows: int = PART_ROWS,
 ) -> Recipe:
@@ -113,11 +113,11 @@ def _run_template(folder: Path) -> Storage:
 
 @dataclass(frozen=True)
 class Replicate:
-    """A `Run` that writes the tables of operators from the rows of the template."""
+    """A `TableAction` that writes the tables of operators from the rows of the template."""
 
     template: Storage
     sizes: tuple[int, ...]  # rows of each part of the samples
-    run: Run
+    run: TableAction
     with_codes: bool
 
     def __call__(self, storage: Storage, table: Table) -> TableRecord:

@@ -45,7 +45,7 @@ SHARD_LIST = make_schema(
 )
 
 
-class Entry(NamedTuple):
+class PackLocation(NamedTuple):
     """Where a pack is stored."""
 
     shard: str
@@ -61,17 +61,17 @@ class IndexFile:
     rows: pa.Table
     first: int
 
-    def entry(self, pack: int) -> Entry:
+    def entry(self, pack: int) -> PackLocation:
         ends, shards, offsets, lengths, checksum_ends, checksums = self._buffers
         row = pack - self.first
         shard = str(shards[ends[row] : ends[row + 1]], "utf-8")
         checksum = str(checksums[checksum_ends[row] : checksum_ends[row + 1]], "utf-8")
-        return Entry(shard, offsets[row], lengths[row], checksum)
+        return PackLocation(shard, offsets[row], lengths[row], checksum)
 
     @cached_property
     def _buffers(self) -> list[memoryview]:
-        """The columns of `Entry` as typed buffers, because Arrow's scalars take longer to read."""
-        columns = [self.rows[name].combine_chunks() for name in Entry._fields]
+        """The columns of `PackLocation` as typed buffers, because Arrow's scalars take longer to read."""
+        columns = [self.rows[name].combine_chunks() for name in PackLocation._fields]
         layouts: tuple[Any, ...] = ("iB", "q", "q", "iB")  # the codes of `struct` for each buffer
         return [
             memoryview(buffer).cast(kind)[0 if kind == "B" else values.offset :]

@@ -29,8 +29,8 @@ from nextscale.infra.store.storage import Storage, client_errors
 from nextscale.infra.tables.names import PINS, SHARD_LIST_FILE
 from nextscale.packing.index import (
     INDEX,
-    Entry,
     IndexFile,
+    PackLocation,
     ShardList,
     count_packs,
     list_shards,
@@ -291,7 +291,7 @@ def fetch_pack(packs: Packs, i: int) -> bytes:
                 raise PackError(f"shard {entry.shard}, pack {i}: {problem}") from None
 
 
-def _find_entry(packs: Packs, i: int, missing: str = "") -> Entry:
+def _find_entry(packs: Packs, i: int, missing: str = "") -> PackLocation:
     folder, file = packs._find(i, missing)
     entry = file.entry(i)
     return entry._replace(shard=f"{folder}{entry.shard}") if folder else entry

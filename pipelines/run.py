@@ -26,7 +26,7 @@ from nextscale.pipelines.engine.phase_spec import check_weights
 from nextscale.pipelines.engine.pool import SPENT
 from nextscale.pipelines.engine.session import WAIT_S, count_workers, lazy_session
 from nextscale.pipelines.engine.status import Comparison, compare_tables
-from nextscale.pipelines.engine.table import Run, Table, materialize
+from nextscale.pipelines.engine.table import Table, TableAction, materialize
 from nextscale.pipelines.phases.calibrate_tokenizer import calibrate_tokenizer, check_calibration
 from nextscale.pipelines.phases.curate.blocked import require_no_copies
 from nextscale.pipelines.phases.curate.endpoints import (
@@ -165,7 +165,7 @@ def _update_tables(
     return tables
 
 
-def update_held_out(recipe: Recipe, documents: TableRecord, run: Run) -> None:
+def update_held_out(recipe: Recipe, documents: TableRecord, run: TableAction) -> None:
     """Select the held-out samples. Call this whenever the documents have changed."""
     if not recipe.hold_out:
         # Mixtures would still apply it.
@@ -174,7 +174,7 @@ def update_held_out(recipe: Recipe, documents: TableRecord, run: Run) -> None:
         run(recipe.storage, held_out_table(recipe))
 
 
-def update_packs(recipe: Recipe, tokens: Sequence[TableRecord], run: Run) -> None:
+def update_packs(recipe: Recipe, tokens: Sequence[TableRecord], run: TableAction) -> None:
     """Update the training packs, and those of the held-out samples."""
     packs = pack_table(recipe, *tokens)
     run(recipe.storage, packs)
@@ -250,7 +250,9 @@ def check(recipe: Recipe, with_tokens: bool = True) -> RunPlan:
     return RunPlan(listings, outdated)
 
 
-def curate(recipe: Recipe, run: Run = materialize, listings: Listings | None = None) -> TableRecord:
+def curate(
+    recipe: Recipe, run: TableAction = materialize, listings: Listings | None = None
+) -> TableRecord:
     """Update all tables up to the documents, and return the record of the documents."""
     return pipeline_of(recipe).curate(recipe, run, listings)
 
@@ -260,7 +262,7 @@ def compare_recipe(
 ) -> list[Comparison]:
     """Compare the tables up to the documents or tokens with their stored versions, in order."""
 
-    def pipeline(compare: Run) -> None:
+    def pipeline(compare: TableAction) -> None:
         documents = curate(recipe, compare, listings)
         if with_tokens and recipe.tokenize is not None:
             for phase in token_phases(recipe, documents):

@@ -78,7 +78,7 @@ class MLP(nn.Module):
         return self.down_proj(F.silu(self.gate_proj(x)) * self.up_proj(x))
 
 
-class Block(nn.Module):
+class DecoderLayer(nn.Module):
     def __init__(self, config: ModelConfig) -> None:
         super().__init__()
         self.input_layernorm = nn.RMSNorm(config.hidden_size, config.rms_norm_eps)
@@ -202,7 +202,7 @@ class Decoder(nn.Module):
             self.embed_tokens = nn.Embedding(self.rows.first_code, width)
             self.vision = VisionInputs(config, vocabulary, code_dim, latents)
             self.length_gain = nn.Parameter(torch.empty(1))
-            self.layers = nn.ModuleList(Block(config) for _ in range(config.num_layers))
+            self.layers = nn.ModuleList(DecoderLayer(config) for _ in range(config.num_layers))
             self.norm = nn.RMSNorm(width, config.rms_norm_eps)
             self.lm_head = Head(width, num_rows, bias=False)
             self.code_head = None if is_shared else nn.Linear(width, outputs, bias=False)
@@ -255,7 +255,7 @@ class Decoder(nn.Module):
     def compile_layers(self) -> None:
         """Compile the layers without attention, which is always compiled on a GPU."""
         for layer in self.layers:
-            assert isinstance(layer, Block)
+            assert isinstance(layer, DecoderLayer)
             layer.compile_parts()
         self.is_compiled = True
 

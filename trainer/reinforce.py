@@ -121,7 +121,7 @@ class ReinforceLog:
 
 
 @dataclass(eq=False)
-class _Run:
+class _ReinforceRun:
     config: ReinforceConfig
     ranks: Ranks
     engine: Any  # DeepSpeed's, around the decoder
@@ -161,7 +161,7 @@ def reinforce(
     with process_group() as ranks, open_output(config.output, config, ranks) as log:
         config = for_device(config, ranks.device)
         engine, reference, later, state = _prepare(config, schedule, ranks)
-        run = _Run(
+        run = _ReinforceRun(
             *(config, ranks, engine, reference, later),
             *(prompts, schedule, weights, get_rewards, state),
         )
@@ -192,7 +192,7 @@ def reinforce(
     return exported
 
 
-def _log_samples(run: _Run, log: TrainingLog, to_samples: ToSamples) -> None:
+def _log_samples(run: _ReinforceRun, log: TrainingLog, to_samples: ToSamples) -> None:
     """Log images of the first prompts, always with the same seeds. All ranks must call this."""
     model = _whole_model(run)
 
@@ -204,7 +204,7 @@ def _log_samples(run: _Run, log: TrainingLog, to_samples: ToSamples) -> None:
     log_samples(log, run.state["step"], run.ranks, draw)
 
 
-def _check_progress(run: _Run, entry: ReinforceLog) -> None:
+def _check_progress(run: _ReinforceRun, entry: ReinforceLog) -> None:
     """Raise ConfigError if the rewards keep failing, or if the model would stay unchanged."""
     state, num_groups = run.state, run.ranks.size * run.config.micro_batches
     state["lost_steps"] = state["lost_steps"] + 1 if entry.lost_groups == num_groups else 0
@@ -267,7 +267,7 @@ def _prepare(
     return engine, reference, later.get(config.trained_scales, reference), state
 
 
-def _take_step(run: _Run, has_signal: Callable[[], bool]) -> tuple[ReinforceLog, bool]:
+def _take_step(run: _ReinforceRun, has_signal: Callable[[], bool]) -> tuple[ReinforceLog, bool]:
     """Return the log of a step, and whether any rank has received a signal."""
     config, ranks, state = run.config, run.ranks, run.state
     ranks.watch("sampling")
@@ -320,7 +320,7 @@ def _take_step(run: _Run, has_signal: Callable[[], bool]) -> tuple[ReinforceLog,
 
 
 def _update(
-    run: _Run, groups: Sequence[ImageGroup], rewards: Sequence[Tensor]
+    run: _ReinforceRun, groups: Sequence[ImageGroup], rewards: Sequence[Tensor]
 ) -> tuple[float, list[CodeLoss]]:
     """Train on the groups with complete rewards; return the gradient norm and the last losses."""
     config, ranks, engine = run.config, run.ranks, run.engine
@@ -363,7 +363,7 @@ def _update(
 
 
 @torch.no_grad()
-def _whole_model(run: _Run) -> Decoder:
+def _whole_model(run: _ReinforceRun) -> Decoder:
     """Return the decoder with all weights, of which ZeRO-3 has only a part on each rank."""
     model: Decoder = run.engine.module
     if run.config.zero_stage < 3:
@@ -377,7 +377,7 @@ def _whole_model(run: _Run) -> Decoder:
     return whole
 
 
-def _sample_group(run: _Run, model: Decoder, number: int, size: int) -> ImageGroup:
+def _sample_group(run: _ReinforceRun, model: Decoder, number: int, size: int) -> ImageGroup:
     """Return the group with this number since the start of the run, always with the same seeds."""
     config, prompt = run.config, number % len(run.prompts)
     # A hash, because PyTorch's generator reads only the lowest 32 bits of a seed.
@@ -391,7 +391,7 @@ def _sample_group(run: _Run, model: Decoder, number: int, size: int) -> ImageGro
     return ImageGroup(prompt, codes, segments, schedule)
 
 
-def _trained_codes(run: _Run, group: ImageGroup) -> PackTensors:
+def _trained_codes(run: _ReinforceRun, group: ImageGroup) -> PackTensors:
     """Return the images up to the last scale of the loss, in which only the codes have targets."""
     config, model = run.config, run.engine.module
     # Other aspect ratios may have fewer scales than the run's schedule.

@@ -58,7 +58,7 @@ PrintLine = Callable[[str], None]
 
 
 @dataclass(eq=False)
-class Run:
+class TrainingRun:
     """A training run between two steps."""
 
     config: TrainConfig
@@ -130,13 +130,13 @@ def train(
     )
 
 
-def _last_checkpoint(run: Run) -> Location:
+def _last_checkpoint(run: TrainingRun) -> Location:
     """Return the checkpoint of the run's current step."""
     return locate(run.config.output, "checkpoints", checkpoint_name(run.state["step"]))
 
 
 def _run_steps(
-    run: Run, log: TrainingLog, on_step: OnStep | None, on_checkpoint: OnCheckpoint | None
+    run: TrainingRun, log: TrainingLog, on_step: OnStep | None, on_checkpoint: OnCheckpoint | None
 ) -> StepLog | None:
     """Take the remaining steps, with logs and checkpoints, and return the last log entry."""
     config, state, entry = run.config, run.state, None
@@ -194,7 +194,7 @@ def _run_steps(
     return entry
 
 
-def _require_packs(run: Run, error: str) -> None:
+def _require_packs(run: TrainingRun, error: str) -> None:
     """Raise PackError on all ranks if any of them has an ``error``. All ranks must call this."""
     with run.ranks.raise_on_all_ranks(PackError):
         if error:
@@ -202,7 +202,9 @@ def _require_packs(run: Run, error: str) -> None:
             raise PackError(f"{error}{saved}: restore the packs, and run the same command again")
 
 
-def _step(run: Run, batch: Sequence[PackTensors], rate: float) -> tuple[StepTotals, Tensor | float]:
+def _step(
+    run: TrainingRun, batch: Sequence[PackTensors], rate: float
+) -> tuple[StepTotals, Tensor | float]:
     """Take an optimizer step on the packs of this rank; return its totals and the gradient norm."""
     engine, ranks = run.engine, run.ranks
     set_learning_rate(engine, rate)
@@ -221,7 +223,7 @@ def _step(run: Run, batch: Sequence[PackTensors], rate: float) -> tuple[StepTota
 
 
 @torch.no_grad()
-def _validate(run: Run) -> dict[str, Any] | None:
+def _validate(run: TrainingRun) -> dict[str, Any] | None:
     """Return the losses of all validation packs, or warn if one is unreadable.
 
     It does not raise, because the checkpoint of this step is not written yet.
@@ -248,7 +250,7 @@ def _validate(run: Run) -> dict[str, Any] | None:
     return None if num_errors else totals.losses()
 
 
-def _count_flops(run: Run, batch: Sequence[PackTensors]) -> float:
+def _count_flops(run: TrainingRun, batch: Sequence[PackTensors]) -> float:
     """Return the model FLOPs of packs on the host, or 0 if the run does not report MFU."""
     if run.config.peak_tflops is None or run.config.trainable != "all":
         return 0.0  # frozen layers skip a part of the work
@@ -268,7 +270,7 @@ def prepare_run(
     codebook: Codebook | None,
     ranks: Ranks,
     print_line: PrintLine | None = None,
-) -> Run:
+) -> TrainingRun:
     """Return a run that starts, or resumes from the newest checkpoint. All ranks must call this.
 
     Raises ConfigError if packs, model and checkpoint do not match or do not fit into memory, and
@@ -312,7 +314,7 @@ def prepare_run(
     prepare_model(model, weights, config, ranks.device)
     engine = start_engine(model, config, ranks, newest, state)
     to_tensors = partial(_to_tensors, metadata.vocabulary, config)
-    run = Run(config, packs, validation_packs, ranks, engine, to_tensors, steps, state)
+    run = TrainingRun(config, packs, validation_packs, ranks, engine, to_tensors, steps, state)
     if state["step"] < steps:
         _fit_into_memory(run, print_line)
     return run
@@ -438,7 +440,7 @@ def _notes(
         )
 
 
-def _fit_into_memory(run: Run, print_line: PrintLine | None) -> None:
+def _fit_into_memory(run: TrainingRun, print_line: PrintLine | None) -> None:
     """Try the longest pack, and recompute only as many layers as it requires.
 
     All ranks must call this. Raises ConfigError if the pack does not fit into memory.

@@ -49,7 +49,7 @@ LABELS = {"limit": "physical limit", "nextscale_default": "nextscale, default sc
 
 
 @dataclass(frozen=True)
-class Run:
+class Measurement:
     cpu_s: float
     memory_mib: float
     kept: int
@@ -79,7 +79,7 @@ def compare(row: str, rounds: int, scale: float) -> None:
         folder = Path(temporary, "data")
         folder.mkdir()
         count = import_module(f"benchmarks.peers.{module}").write_data(folder, scale)
-        runs: dict[str, list[Run]] = {function: [] for function in programs}
+        runs: dict[str, list[Measurement]] = {function: [] for function in programs}
         for _ in range(rounds):
             for function, python in pythons.items():
                 runs[function].append(measure([python, module, function, str(folder)]))
@@ -109,7 +109,7 @@ def install(name: str) -> str:
     return str(folder / "bin/python")
 
 
-def measure(command: list[str]) -> Run:
+def measure(command: list[str]) -> Measurement:
     """Run a program, and measure all of its processes from the line `start` to its result."""
     python, *arguments = command
     process = subprocess.Popen(
@@ -147,7 +147,7 @@ def measure(command: list[str]) -> Run:
         raise RuntimeError(f"{' '.join(arguments)} failed:\n{''.join(messages)[-2000:]}")
     values = json.loads(result)
     # The system counts in steps of 10 ms, and the program's own clock is exact.
-    return Run(max(spent, values["cpu_s"]), peak, values["kept"])
+    return Measurement(max(spent, values["cpu_s"]), peak, values["kept"])
 
 
 def processes(pid: int) -> list[psutil.Process]:

@@ -27,7 +27,7 @@ if TYPE_CHECKING:  # reading a log does not need PyTorch
 logger = logging.getLogger(__name__)
 
 LOG = "log.jsonl"
-Entry = Mapping[str, Any]
+LogEntry = Mapping[str, Any]
 Curves = Mapping[str, Any]
 """Numbers by name in groups, as in {"loss": {"text": 2.5}}. A list has a number for each scale.
 
@@ -65,7 +65,7 @@ class TrainingLog:
             with self._tolerate_failure(name):
                 tracker.close(has_failed=error_type is not None)
 
-    def start(self, step: int, step_of: Callable[[Entry], int] = itemgetter("step")) -> None:
+    def start(self, step: int, step_of: Callable[[LogEntry], int] = itemgetter("step")) -> None:
         """Remove all that follows the ``step`` of the checkpoint, which is 0 in a new run.
 
         All ranks must call this before they write. ``step_of`` returns the steps of the whole run
@@ -84,7 +84,7 @@ class TrainingLog:
             settings = config.as_dict(self._settings)
             self._trackers["Weights & Biases"] = WeightsAndBiases(output, step, project, settings)
 
-    def write(self, entry: Entry, curves: Curves) -> None:
+    def write(self, entry: LogEntry, curves: Curves) -> None:
         """Append ``entry`` to the file, and send ``curves`` to the trackers."""
         if self._ranks.is_first:
             append_entry(self.path, entry)

@@ -10,7 +10,7 @@ from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
 from nextscale.pipelines.engine.reuse import make_job
-from nextscale.pipelines.engine.table import Run, Table, is_up_to_date, stored
+from nextscale.pipelines.engine.table import Table, TableAction, is_up_to_date, stored
 
 
 class State(NamedTuple):
@@ -40,7 +40,7 @@ class Comparison:
         return bool(self.waits_for) or not is_up_to_date(self.table, self.record)
 
 
-def compare_tables(pipeline: Callable[[Run], object]) -> list[Comparison]:
+def compare_tables(pipeline: Callable[[TableAction], object]) -> list[Comparison]:
     """Compare all tables that ``pipeline`` passes to its argument with their stored versions."""
     comparisons: list[Comparison] = []
     outdated: set[str] = set()

@@ -84,7 +84,7 @@ def _reuse_stored(storage: Storage, table: Table, retry: Retry | None) -> TableR
     return record
 
 
-Run = Callable[[Storage, Table], TableRecord]
+TableAction = Callable[[Storage, Table], TableRecord]
 """What a pipeline does with each of its tables: `materialize` it, or only look at its state."""
 
 
@@ -98,7 +98,7 @@ def stored(storage: Storage, table: Table | PhaseSpec) -> TableRecord | None:
 
 
 def load_stored(storage: Storage, table: Table) -> TableRecord:
-    """Return the record of a table that is known to be up to date. This is a `Run`."""
+    """Return the record of a table that is known to be up to date. This is a `TableAction`."""
     record = stored(storage, table)
     assert record is not None, table.table
     return record

@@ -1,6 +1,6 @@
 """Write the examples of a shard in the formats that other trainers read.
 
-A writer gets an iterator, and yields an `Entry` for each row that it has written.
+A writer gets an iterator, and yields an `ExportedRow` for each row that it has written.
 """
 
 import io
@@ -30,7 +30,7 @@ IMAGE = pa.struct([("bytes", pa.binary()), ("path", pa.string())])  # as `datase
 _SUFFIXES = {b"\xff\xd8": "jpg", b"\x89P": "png", b"RI": "webp"}  # by the first bytes
 
 
-class Entry(NamedTuple):
+class ExportedRow(NamedTuple):
     """A row of the export, as the list of its shard contains it."""
 
     split: str
@@ -58,7 +58,7 @@ class Shard:
 Copy = tuple[Example, int]  # and its number
 
 
-def _webdataset(shard: Shard, examples: Iterable[Example]) -> Iterator[Entry]:
+def _webdataset(shard: Shard, examples: Iterable[Example]) -> Iterator[ExportedRow]:
     """All images are called .jpg, because readers need equal names and recognise the content."""
     # An empty tar keeps the numbers consecutive, for patterns such as {000000..000009}.tar.
     always = () if shard.settings.by_size else (f"data/{shard.number:06d}",)
@@ -74,7 +74,7 @@ def _webdataset(shard: Shard, examples: Iterable[Example]) -> Iterator[Entry]:
                     member = tarfile.TarInfo(f"{example.row['sample_id']}-{number}.{suffix}")
                     member.size = len(content)
                     tar.addfile(member, io.BytesIO(content))
-                yield Entry(example.split, stem, example.row["sample_id"], [f"{stem}.tar"])
+                yield ExportedRow(example.split, stem, example.row["sample_id"], [f"{stem}.tar"])
 
 
 def file_columns(example: str) -> list[pa.Field]:
@@ -88,7 +88,7 @@ def file_columns(example: str) -> list[pa.Field]:
     return by_example[example]
 
 
-def _parquet(shard: Shard, examples: Iterable[Example]) -> Iterator[Entry]:
+def _parquet(shard: Shard, examples: Iterable[Example]) -> Iterator[ExportedRow]:
     columns, image = file_columns(shard.settings.example), {"_type": "Image"}
     features = {field.name: image if field.type == IMAGE else [image] for field in columns}
     metadata = {"huggingface": json.dumps({"info": {"features": features}})}
@@ -106,10 +106,12 @@ def _parquet(shard: Shard, examples: Iterable[Example]) -> Iterator[Entry]:
             while group := [example for example, _ in itertools.islice(copies, ROWS_PER_GROUP)]:
                 out.write_table(pa.Table.from_pylist([*map(to_row, group)], schema))
                 for example in group:
-                    yield Entry(example.split, stem, example.row["sample_id"], [f"{stem}.parquet"])
+                    yield ExportedRow(
+                        example.split, stem, example.row["sample_id"], [f"{stem}.parquet"]
+                    )
 
 
-def _imagefolder(shard: Shard, examples: Iterable[Example]) -> Iterator[Entry]:
+def _imagefolder(shard: Shard, examples: Iterable[Example]) -> Iterator[ExportedRow]:
     for stem, copies in _shuffle(shard, _write_images(shard, examples)):
         some = [example for example, _ in copies]
         rows = [example.row for example in some]
@@ -124,10 +126,10 @@ def _imagefolder(shard: Shard, examples: Iterable[Example]) -> Iterator[Entry]:
             shard.export.write(path, lines.encode())
         for example in some:
             files = [path, f"{stem}/{example.row['file_name']}"]
-            yield Entry(example.split, stem, example.row["sample_id"], files)
+            yield ExportedRow(example.split, stem, example.row["sample_id"], files)
 
 
-def _infinity(shard: Shard, examples: Iterable[Example]) -> Iterator[Entry]:
+def _infinity(shard: Shard, examples: Iterable[Example]) -> Iterator[ExportedRow]:
     for stem, copies in _shuffle(shard, _write_images(shard, examples)):
         for example, copy in copies:
             row = dict(example.row)
@@ -139,10 +141,12 @@ def _infinity(shard: Shard, examples: Iterable[Example]) -> Iterator[Entry]:
                 "long_caption": _caption_of(example, copy),
                 "long_caption_type": "nextscale",
             }
-            yield Entry(example.split, stem, row["sample_id"], [path], json.dumps(values | row))
+            yield ExportedRow(
+                example.split, stem, row["sample_id"], [path], json.dumps(values | row)
+            )
 
 
-def _folder(shard: Shard, examples: Iterable[Example]) -> Iterator[Entry]:
+def _folder(shard: Shard, examples: Iterable[Example]) -> Iterator[ExportedRow]:
     """Each copy has its own files, because these trainers use every file equally often."""
     has_messages = shard.settings.example == "messages"
     for example in examples:
@@ -154,7 +158,9 @@ def _folder(shard: Shard, examples: Iterable[Example]) -> Iterator[Entry]:
         else:
             names = (f"{name}_{copy}" if copy else name for copy in range(example.copies))
             written = [_write_captioned(shard, example, *each) for each in enumerate(names)]
-        yield from (Entry(split, split, id_, files, json.dumps(line)) for line, files in written)
+        yield from (
+            ExportedRow(split, split, id_, files, json.dumps(line)) for line, files in written
+        )
 
 
 def _write_captioned(shard: Shard, example: Example, copy: int, name: str) -> tuple[Row, list[str]]:
@@ -198,7 +204,7 @@ def _write_messages(shard: Shard, example: Example, name: str) -> Row:
     return line if example.task == "conversation" else line | as_page(messages, paths)
 
 
-WRITERS: dict[str, Callable[[Shard, Iterable[Example]], Iterator[Entry]]] = {
+WRITERS: dict[str, Callable[[Shard, Iterable[Example]], Iterator[ExportedRow]]] = {
     "webdataset": _webdataset,
     "parquet": _parquet,
     "imagefolder": _imagefolder,

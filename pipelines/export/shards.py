@@ -2,7 +2,7 @@
 
     data/000003.tar                   or data/304x208/000003.tar, or a folder of images
     train/000003_<id>.jpg             in the format `folder`, where all shards share the folders
-    _shards/000003-<hash>.parquet     an `Entry` for each row; written last
+    _shards/000003-<hash>.parquet     an `ExportedRow` for each row; written last
 
 The hash covers everything that the shard is made from, so only changed shards are written again.
 """
@@ -18,7 +18,7 @@ from nextscale.infra.errors import ConfigError, StorageError
 from nextscale.infra.schema import digest
 from nextscale.infra.store.storage import TEMPORARY, Storage, client_errors
 from nextscale.pipelines.export.examples import ExportJob, Inputs, Settings, read_examples
-from nextscale.pipelines.export.formats import WRITERS, Entry, Shard
+from nextscale.pipelines.export.formats import WRITERS, ExportedRow, Shard
 from nextscale.pipelines.sources.formats.folder import IMAGES
 
 EXPORTS, LISTS = "exports", "_shards"
@@ -37,7 +37,10 @@ _SUMMARY = re.compile(
     r"|dataset_info\.json|README\.md"
 )
 _ENTRIES = pa.schema(
-    [(name, pa.list_(pa.string()) if name == "files" else pa.string()) for name in Entry._fields]
+    [
+        (name, pa.list_(pa.string()) if name == "files" else pa.string())
+        for name in ExportedRow._fields
+    ]
 )
 
 

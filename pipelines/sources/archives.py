@@ -29,14 +29,16 @@ from nextscale.pipelines.sources.formats.file_types import split_name, table_suf
 from nextscale.pipelines.sources.formats.folder import IMAGES
 from nextscale.pipelines.sources.formats.tar_members import DAMAGED, header_file, iterate_members
 from nextscale.pipelines.sources.media_files import PIECE, explain_missing
-from nextscale.pipelines.sources.source import Entry, File, Source, failure, sample_row
+from nextscale.pipelines.sources.source import File, Source, SourceEntry, failure, sample_row
 
 
 def is_archive(uri: str) -> bool:
     return table_suffix(uri) in ("tar", "zip") or bool(PIECE.fullmatch(uri))
 
 
-def split_archives(source: Source, entries: Sequence[Entry]) -> tuple[list[Entry], list[Entry]]:
+def split_archives(
+    source: Source, entries: Sequence[SourceEntry]
+) -> tuple[list[SourceEntry], list[SourceEntry]]:
     """Return the files with samples, and the archives with images to which they refer."""
     tables = [entry for entry in entries if not contains_images(source, entry.uri)]
     return tables, [entry for entry in entries if contains_images(source, entry.uri)]
@@ -49,7 +51,7 @@ def contains_images(source: Source, uri: str) -> bool:
     return source.names_images and is_archive(uri)
 
 
-def list_archives(files: Sequence[File]) -> list[Entry]:
+def list_archives(files: Sequence[File]) -> list[SourceEntry]:
     """Return the archives, with the later pieces of each tar as its sidecars."""
     pieces: dict[str, list[File]] = {}
     for file in sorted(files):
@@ -57,7 +59,7 @@ def list_archives(files: Sequence[File]) -> list[Entry]:
         if is_archive(file.uri):
             pieces.setdefault(match["archive"] if match else file.uri, []).append(file)
     return [
-        Entry(
+        SourceEntry(
             first.uri,
             tuple(file.uri for file in others),
             sum(file.size_bytes for file in (first, *others)),

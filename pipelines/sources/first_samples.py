@@ -23,7 +23,7 @@ from nextscale.pipelines.sources.index import (
 )
 from nextscale.pipelines.sources.read import read_media
 from nextscale.pipelines.sources.selection import warn_once
-from nextscale.pipelines.sources.source import Entry, Source
+from nextscale.pipelines.sources.source import Source, SourceEntry
 
 CHECKED_SAMPLES = 1_000
 READ_SAMPLES = 8  # that are read at once, until one is readable
@@ -38,7 +38,7 @@ _EXPLAINED = (
 )  # by their messages
 
 
-def first_media(source: Source, entries: Iterable[Entry]) -> bytes | None:
+def first_media(source: Source, entries: Iterable[SourceEntry]) -> bytes | None:
     """Return the bytes of the first readable sample, or None."""
     for entry in entries:
         for sample in index_files(source, files_table([entry])):
@@ -49,7 +49,7 @@ def first_media(source: Source, entries: Iterable[Entry]) -> bytes | None:
     return None
 
 
-def samples_to_check(source: Source, entries: list[Entry]) -> Iterator[dict[str, Any]]:
+def samples_to_check(source: Source, entries: list[SourceEntry]) -> Iterator[dict[str, Any]]:
     """Yield the first `CHECKED_SAMPLES` samples."""
     entries, _ = split_archives(source, entries)
     samples = index_files(source, files_table(entries[:CHECKED_SAMPLES]))
@@ -59,7 +59,7 @@ def samples_to_check(source: Source, entries: list[Entry]) -> Iterator[dict[str,
 def check_samples(
     storage: Storage,
     source: Source,
-    entries: list[Entry],
+    entries: list[SourceEntry],
     needs_captions: bool,
     shows_faces: bool = False,
 ) -> None:
@@ -108,7 +108,9 @@ def has_faces(samples: Iterable[dict[str, Any]]) -> bool:
     return any(FACES in json.loads(sample.get("metadata") or "{}") for sample in samples)
 
 
-def _check_root(storage: Storage, source: Source, entries: list[Entry], old: TableRecord) -> None:
+def _check_root(
+    storage: Storage, source: Source, entries: list[SourceEntry], old: TableRecord
+) -> None:
     """Raise ConfigError if files that have not moved would get other ids."""
     before, root = old.metadata.get("path", ""), source.storage.root
     if before == root or not (f"{before}/".startswith(f"{root}/") or root.startswith(f"{before}/")):
@@ -136,7 +138,7 @@ def _find_errors(source: Source, samples: list[dict[str, Any]]) -> Iterator[dict
         yield from (read_media(source, rows) if is_read else rows)["error"].to_pylist()
 
 
-def first_samples(source: Source, entries: Iterable[Entry], count: int) -> pa.Table:
+def first_samples(source: Source, entries: Iterable[SourceEntry], count: int) -> pa.Table:
     """Return rows of `samples` from the first file of a source."""
     files = files_table(itertools.islice(entries, 1))
     return pa.Table.from_pylist(

@@ -43,7 +43,14 @@ from nextscale.pipelines.sources.occurrences import assign_ids
 from nextscale.pipelines.sources.pairs import pairs
 from nextscale.pipelines.sources.pairs.pair_images import locate_images
 from nextscale.pipelines.sources.selection import select_files, warn_once
-from nextscale.pipelines.sources.source import Entry, File, Row, Source, listing_paths, sample_row
+from nextscale.pipelines.sources.source import (
+    File,
+    Row,
+    Source,
+    SourceEntry,
+    listing_paths,
+    sample_row,
+)
 
 logger = logging.getLogger(__name__)
 # Files with less data share a part, because each part has a fixed cost.
@@ -58,7 +65,7 @@ MIN_REMOTE_UNITS = 256
 class Format(Protocol):
     """What the module of each built-in kind of source defines."""
 
-    def list_entries(self, source: Source, files: list[File], /) -> list[Entry]:
+    def list_entries(self, source: Source, files: list[File], /) -> list[SourceEntry]:
         """Return the files that contain media. Raises ValueError if they cannot be read."""
 
     def index(
@@ -75,7 +82,7 @@ FORMATS: Mapping[str, Format] = {
     "csv": csv,
     "pairs": pairs,
 }
-Listings = Mapping[str, list[Entry]]  # the files of each source, by its name
+Listings = Mapping[str, list[SourceEntry]]  # the files of each source, by its name
 LISTING = pa.schema(
     [
         ("entry", pa.string()),  # uri and start, which are unique together
@@ -168,22 +175,24 @@ def _hash_videos(source: Source, samples: pa.Table) -> pa.Table:
     return samples
 
 
-def _hide_forgotten_files(storage: Storage, source: Source, entries: list[Entry]) -> list[Entry]:
+def _hide_forgotten_files(
+    storage: Storage, source: Source, entries: list[SourceEntry]
+) -> list[SourceEntry]:
     """Return the files of a folder, with tombstones instead of the names of forgotten ones."""
     ids = [sample_id(source.name, clip_key(entry.uri, source.video_stream)) for entry in entries]
     keys = forgotten.tombstone_keys(storage, ids)
     return sorted(
-        Entry(keys[id_], sidecars=(), size_bytes=0, version="") if id_ in keys else entry
+        SourceEntry(keys[id_], sidecars=(), size_bytes=0, version="") if id_ in keys else entry
         for id_, entry in zip(ids, entries, strict=True)
     )
 
 
-def files_table(entries: Iterable[Entry]) -> pa.Table:
+def files_table(entries: Iterable[SourceEntry]) -> pa.Table:
     """Return files as `IndexInput.load` expects them."""
     return _with_versions(_listing(entries))
 
 
-def _listing(entries: Iterable[Entry]) -> pa.Table:
+def _listing(entries: Iterable[SourceEntry]) -> pa.Table:
     rows = [entry._asdict() | {"entry": f"{entry.uri}#{entry.start:015d}"} for entry in entries]
     return pa.Table.from_pylist(rows, LISTING)
 
@@ -254,7 +263,7 @@ def _table(samples: list[tuple[dict[str, Any], int]], files: pa.Table) -> pa.Tab
 def index_phase(
     storage: Storage,
     source: Source,
-    entries: list[Entry],
+    entries: list[SourceEntry],
     table: str | None = None,
     archives: TableRecord | None = None,
 ) -> Phase:
@@ -306,16 +315,16 @@ def index_phase(
 
 
 def _assign_parts(
-    storage: Storage, source: Source, entries: list[Entry], record: TableRecord
-) -> list[list[Entry]]:
+    storage: Storage, source: Source, entries: list[SourceEntry], record: TableRecord
+) -> list[list[SourceEntry]]:
     """Return the files of each part. Files that the table contains stay in their parts."""
     part_of: dict[tuple[str, int], int] = {}
     for number, path in enumerate(record.metadata["files"]):
         files = storage.read_table(path, ["uri", "start"])
         keys = zip(files["uri"].to_pylist(), files["start"].to_pylist(), strict=True)
         part_of |= dict.fromkeys(keys, number)
-    parts: list[list[Entry]] = [[] for _ in record.parts]
-    new: list[Entry] = []
+    parts: list[list[SourceEntry]] = [[] for _ in record.parts]
+    new: list[SourceEntry] = []
     for entry in entries:
         part = part_of.get((entry.uri, entry.start))
         (new if part is None else parts[part]).append(entry)
@@ -329,7 +338,7 @@ def _assign_parts(
 def _write_listings(
     source: Source,
     listings: list[str],
-    parts: list[list[Entry]],
+    parts: list[list[SourceEntry]],
     storage: Storage,
     phase: PhaseSpec,
     retry: Retry | None,
@@ -359,7 +368,7 @@ def list_sources(sources: Iterable[Source]) -> Listings:
     return {source.name: list_source(source) for source in sources}
 
 
-def list_source(source: Source) -> list[Entry]:
+def list_source(source: Source) -> list[SourceEntry]:
     """Return the files of a source that contain media, sorted by uri. Raises ConfigError."""
     if source.is_custom:
         entries = custom.list_entries(source)
@@ -389,7 +398,9 @@ def list_source(source: Source) -> list[Entry]:
     return sorted(entries)
 
 
-def _note_ignored(source: Source, place: str, files: list[File], entries: list[Entry]) -> None:
+def _note_ignored(
+    source: Source, place: str, files: list[File], entries: list[SourceEntry]
+) -> None:
     """Name the files that are not read, and how to read them if they are most of the data."""
     used = {uri for entry in entries for uri in (entry.uri, *(entry.sidecars or ()))}
     ignored = [file for file in files if file.uri not in used]
@@ -406,11 +417,11 @@ def _note_ignored(source: Source, place: str, files: list[File], entries: list[E
     warn_once(note)
 
 
-def parts_of(source: Source, entries: list[Entry]) -> list[list[Entry]]:
+def parts_of(source: Source, entries: list[SourceEntry]) -> list[list[SourceEntry]]:
     """Group the files into parts of limited number and size."""
     min_bytes = MIN_PART_BYTES.get(source.kind, 0) if source.part_files is None else 0
     max_bytes = source.modality.max_parquet_bytes if source.kind == "parquet" else math.inf
-    parts: list[list[Entry]] = []
+    parts: list[list[SourceEntry]] = []
     size = 0
     for entry in entries:
         is_full = bool(parts) and len(parts[-1]) >= source.files_per_part and size >= min_bytes
@@ -430,7 +441,7 @@ def parts_of(source: Source, entries: list[Entry]) -> list[list[Entry]]:
     return parts
 
 
-def files_per_unit(entries: list[Entry]) -> int:
+def files_per_unit(entries: list[SourceEntry]) -> int:
     """Return how many tars or tables are indexed together: one, or several small ones."""
     mean_bytes = sum(entry.size_bytes for entry in entries) // max(len(entries), 1)
     return min(64, max(1, MAX_UNIT_BYTES // mean_bytes)) if mean_bytes else 1  # 0: not known

@@ -51,7 +51,7 @@ Errors = list[dict[str, str] | None]  # of each row
 _SNAPSHOT = re.compile(r"(.*/datasets--[^/]+)/snapshots/")
 
 
-class Entry(NamedTuple):
+class SourceEntry(NamedTuple):
     """A file that contains media, or a piece of a file of lines."""
 
     uri: str
@@ -441,7 +441,7 @@ def sample_row(source: Source, key: str, uri: str, **values: Any) -> Row:
     }
 
 
-def listing_paths(table: str, parts: list[list[Entry]]) -> list[str]:
+def listing_paths(table: str, parts: list[list[SourceEntry]]) -> list[str]:
     """Return the paths of the lists of files of each part of a table."""
     files = (((entry.uri, entry.version) for entry in part) for part in parts)
     return [listing_path(table, number, some) for number, some in enumerate(files)]

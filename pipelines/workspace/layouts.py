@@ -23,9 +23,9 @@ from nextscale.pipelines.sources.index import BARE_SAMPLES, FORMATS, files_table
 from nextscale.pipelines.sources.read import read_media
 from nextscale.pipelines.sources.selection import select_files
 from nextscale.pipelines.sources.source import (
-    Entry,
     Modality,
     Source,
+    SourceEntry,
     all_modalities,
     find_modality,
 )
@@ -84,7 +84,7 @@ def _source(path: str, layout: Layout) -> Source:
     return build(Source, settings | layout.columns)
 
 
-def _entries(source: Source) -> list[Entry]:
+def _entries(source: Source) -> list[SourceEntry]:
     """Return the files with samples. Raises ConfigError, and ValueError for wrong columns."""
     files = select_files(source).files
     return split_archives(source, FORMATS[source.kind].list_entries(source, files))[0]

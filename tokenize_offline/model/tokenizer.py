@@ -37,11 +37,11 @@ class Tokenizer(nn.Module):
         self.pixel_encoder = nn.Sequential(
             nn.PixelUnshuffle(4),
             nn.Conv2d(48, fine, 3, padding=1),
-            *(Block(fine) for _ in range(one)),
+            *(ResidualBlock(fine) for _ in range(one)),
             _down(fine, middle),
-            *(Block(middle) for _ in range(two)),
+            *(ResidualBlock(middle) for _ in range(two)),
             _down(middle, coarse),
-            *(Block(coarse) for _ in range(three)),
+            *(ResidualBlock(coarse) for _ in range(three)),
             nn.SiLU(),
             nn.Conv2d(coarse, settings.pixel_dim, 1),
         )
@@ -53,11 +53,11 @@ class Tokenizer(nn.Module):
         three, two, one = settings.decoder_blocks
         self.pixel_decoder = nn.Sequential(
             nn.Conv2d(dim, coarse, 3, padding=1),
-            *(Block(coarse) for _ in range(three)),
+            *(ResidualBlock(coarse) for _ in range(three)),
             _up(coarse, middle),
-            *(Block(middle) for _ in range(two)),
+            *(ResidualBlock(middle) for _ in range(two)),
             _up(middle, fine),
-            *(Block(fine) for _ in range(one)),
+            *(ResidualBlock(fine) for _ in range(one)),
             nn.SiLU(),
             nn.Conv2d(fine, 48, 3, padding=1),
             nn.PixelShuffle(4),
@@ -129,7 +129,7 @@ def double_decoder(tokenizer: Tokenizer) -> Tokenizer:
 
 def _runs(layers: nn.Sequential) -> list[list[nn.Module]]:
     """Split the layers into runs of blocks and runs of other layers."""
-    return [list(run) for _, run in groupby(layers, lambda layer: isinstance(layer, Block))]
+    return [list(run) for _, run in groupby(layers, lambda layer: isinstance(layer, ResidualBlock))]
 
 
 def _semantic_encoder(settings: TokenizerSettings) -> nn.Sequential:
@@ -146,9 +146,9 @@ def _semantic_encoder(settings: TokenizerSettings) -> nn.Sequential:
     return nn.Sequential(
         nn.PixelUnshuffle(8),
         nn.Conv2d(192, wide, 1),
-        Block(wide),
+        ResidualBlock(wide),
         _down(wide, deep),
-        Block(deep),
+        ResidualBlock(deep),
         nn.SiLU(),
         nn.Conv2d(deep, settings.semantic_dim, 1),
     )
@@ -176,7 +176,7 @@ def _semantic_decoder(settings: TokenizerSettings) -> nn.Sequential:
     return nn.Sequential(first, nn.SiLU(), last)
 
 
-class Block(nn.Module):
+class ResidualBlock(nn.Module):
     """x + conv(act(conv(act(x)))). The second convolution starts at zero: an identity."""
 
     def __init__(self, channels: int) -> None:

@@ -27,7 +27,7 @@ from nextscale.infra.training.checkpoint import (
     watch_sigterm,
 )
 from nextscale.infra.training.distributed import Ranks
-from nextscale.infra.training.log import Entry, TrainingLog
+from nextscale.infra.training.log import LogEntry, TrainingLog
 from nextscale.infra.training.trackers import Sample
 from nextscale.tokenize_offline.training.batches import prefetch
 from nextscale.tokenize_offline.training.stages import Log
@@ -168,7 +168,7 @@ class Loop:
         steps = self.task.steps
         return sum(list(steps.values())[: list(steps).index(stage)]) + step
 
-    def _step_of(self, entry: Entry) -> int:
+    def _step_of(self, entry: LogEntry) -> int:
         return self._run_step(entry["stage"], int(entry["step"]))
 
     def _begin(self, stage: str, networks: Mapping[str, Any] | None) -> torch.optim.Optimizer:

@@ -21,7 +21,7 @@ MAX_ROW_GROUPS = 256  # of a file, because each reader parses the metadata of al
 MIN_ROW_GROUP_BYTES = 1 << 20
 
 
-class Run(NamedTuple):
+class SortedRun(NamedTuple):
     """Rows that are sorted by slot, in files that divide the slots equally."""
 
     files: list[str]
@@ -57,7 +57,7 @@ class SlotRange(NamedTuple):
         return rows.take(np.arange(first, last))  # a slice would keep all rows in memory
 
 
-def select_slots(runs: Sequence[Run], start: int, stop: int) -> SlotRange:
+def select_slots(runs: Sequence[SortedRun], start: int, stop: int) -> SlotRange:
     """Return a range of slots of the runs."""
     files = []
     for run in runs:
@@ -66,7 +66,7 @@ def select_slots(runs: Sequence[Run], start: int, stop: int) -> SlotRange:
     return SlotRange(files, start, stop)
 
 
-def divide_slots(runs: Sequence[Run], max_bytes: int) -> list[SlotRange]:
+def divide_slots(runs: Sequence[SortedRun], max_bytes: int) -> list[SlotRange]:
     """Return equal ranges of all slots, with at most ``max_bytes`` on average."""
     count = min(SLOTS, -(-sum(run.size_bytes for run in runs) // max_bytes))
     starts = [-(-number * SLOTS // count) for number in range(count)]

@@ -15,7 +15,7 @@ import pyarrow as pa
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord, load_record
 from nextscale.pipelines.decisions.duplicates.buckets import PART_SHIFT, Mask
-from nextscale.pipelines.decisions.duplicates.sorted_runs import Run, encode_run
+from nextscale.pipelines.decisions.duplicates.sorted_runs import SortedRun, encode_run
 from nextscale.pipelines.engine.tasks import parallel_map
 
 FOLDER = "_state"
@@ -42,7 +42,7 @@ class State:
     settings: str  # digest of all that the index depends on, apart from the rows
     num_numbers: int = 0  # that parts have had
     parts: dict[str, PartState] = field(default_factory=dict)  # by origin
-    runs: list[Run] = field(default_factory=list)  # of entries
+    runs: list[SortedRun] = field(default_factory=list)  # of entries
     components: str = ""  # a file with `row` and `component`, which is its lowest row
     centroids: str = ""  # a file, for semantic duplicates
     crowded: list[list[int]] = field(default_factory=list)  # [component, keys that may lack pairs]
@@ -83,7 +83,7 @@ def load_state(storage: Storage, record: TableRecord | None) -> State | None:
         return None
     values = storage.read_json(record.metadata["state"])
     parts = {origin: PartState(**part) for origin, part in values["parts"].items()}
-    state = State(**values | {"parts": parts, "runs": [Run(*run) for run in values["runs"]]})
+    state = State(**values | {"parts": parts, "runs": [SortedRun(*run) for run in values["runs"]]})
     return state if existing.issuperset(state.files) else None
 
 

@@ -30,7 +30,7 @@ from nextscale.pipelines.decisions.duplicates.buckets import (
 )
 from nextscale.pipelines.decisions.duplicates.embeddings import add_embeddings
 from nextscale.pipelines.decisions.duplicates.groups import form_groups
-from nextscale.pipelines.decisions.duplicates.sorted_runs import Run, SlotRange, encode_run
+from nextscale.pipelines.decisions.duplicates.sorted_runs import SlotRange, SortedRun, encode_run
 from nextscale.pipelines.decisions.duplicates.state import MAX_LARGEST, select_parts
 from nextscale.pipelines.engine.whole_table import WholeTable
 
@@ -63,14 +63,14 @@ class Job:
         if not self.storage.exists(path):
             self.storage.write(path, data)
 
-    def write_run(self, path: str, tables: Sequence[pa.Table]) -> Run | None:
+    def write_run(self, path: str, tables: Sequence[pa.Table]) -> SortedRun | None:
         """Write the rows of the tables as a run, if there are any."""
         if not sum(map(len, tables)):
             return None
         rows = pa.concat_tables(tables)
         self.write(path, encode_run(rows))
         parts = np.flatnonzero(np.bincount(rows["row"].to_numpy() >> PART_SHIFT))
-        return Run([path], rows.nbytes, parts.tolist())
+        return SortedRun([path], rows.nbytes, parts.tolist())
 
 
 class PartInput(NamedTuple):
@@ -196,7 +196,9 @@ def _read_components(job: Job, path: str) -> Integers:
     return np.stack([column.to_numpy() for column in job.storage.read_table(path).columns])
 
 
-def fetch_details(job: Job, name: str, parts: Sequence[PartInput], slots: SlotRange) -> Run | None:
+def fetch_details(
+    job: Job, name: str, parts: Sequence[PartInput], slots: SlotRange
+) -> SortedRun | None:
     """Send the rows of changed components to the slots of these, with all that decides groups."""
     changed, tables = slots.read(job.storage), []
     with job.connect() as con:

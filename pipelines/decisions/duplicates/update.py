@@ -23,8 +23,8 @@ from nextscale.pipelines.decisions.duplicates import sorted_runs, steps
 from nextscale.pipelines.decisions.duplicates.buckets import Mask
 from nextscale.pipelines.decisions.duplicates.sorted_runs import (
     SLOTS,
-    Run,
     SlotRange,
+    SortedRun,
     divide_slots,
     select_slots,
 )
@@ -134,7 +134,9 @@ def _index_and_link(
     return state, run_step(job, "link", steps.link_slots, ranges), num_new
 
 
-def _merge(job: Job, step: str, runs: list[Run], is_current: Mask, folder: str) -> list[Run]:
+def _merge(
+    job: Job, step: str, runs: list[SortedRun], is_current: Mask, folder: str
+) -> list[SortedRun]:
     """Merge the smallest runs until at most `MAX_RUNS` are left, without rows of removed parts."""
     count = sorted_runs.MAX_RUNS
     while len(runs) > count:
@@ -147,7 +149,7 @@ def _merge(job: Job, step: str, runs: list[Run], is_current: Mask, folder: str) 
         for batch, of_batch in zip(batches, ranges, strict=True):
             paths, sizes = zip(*(next(files) for _ in of_batch), strict=True)
             parts = {number for run in batch for number in run.parts if is_current[number]}
-            runs.append(Run(list(paths), sum(sizes), sorted(parts)))
+            runs.append(SortedRun(list(paths), sum(sizes), sorted(parts)))
     return runs
 
 
@@ -163,12 +165,12 @@ def _batches(job: Job, parts: Sequence[PartInput]) -> list[list[PartInput]]:
     return batches
 
 
-def _slots(runs: Sequence[Run], parts: Sequence[PartInput]) -> SlotRange:
+def _slots(runs: Sequence[SortedRun], parts: Sequence[PartInput]) -> SlotRange:
     return select_slots(runs, parts[0].slot, parts[-1].slot + 1)
 
 
-def _to_runs(results: Sequence[Any]) -> list[Run]:
-    return [Run(*values) for values in results if values is not None]
+def _to_runs(results: Sequence[Any]) -> list[SortedRun]:
+    return [SortedRun(*values) for values in results if values is not None]
 
 
 def run_step(

@@ -11,7 +11,7 @@ from nextscale.operators.operator import Operator
 from nextscale.operators.video.clip_probe import ClipProbe
 from nextscale.operators.video.frame_selection import FrameSelection
 from nextscale.pipelines.engine.phase import Phase
-from nextscale.pipelines.engine.table import Run, materialize
+from nextscale.pipelines.engine.table import TableAction, materialize
 from nextscale.pipelines.phases.curate import flow, transitions
 from nextscale.pipelines.phases.curate.clip_samples import clip_phase, shot_phase
 from nextscale.pipelines.phases.curate.inputs import KeptInput
@@ -21,7 +21,7 @@ from nextscale.pipelines.sources.parts import DatasetPart, dataset_parts
 
 
 def curate(
-    recipe: VideoRecipe, run: Run = materialize, listings: Listings | None = None
+    recipe: VideoRecipe, run: TableAction = materialize, listings: Listings | None = None
 ) -> TableRecord:
     """Update all tables up to the documents, and return the record of the documents."""
     storage = recipe.storage
@@ -35,7 +35,7 @@ def curate(
 
 
 def index_clips(
-    recipe: VideoRecipe, run: Run, listings: Listings | None
+    recipe: VideoRecipe, run: TableAction, listings: Listings | None
 ) -> tuple[TableRecord, ...]:
     """Create one sample per clip. The recipe may cut the videos into shots first."""
     shots, storage = recipe.clips.shots, recipe.storage

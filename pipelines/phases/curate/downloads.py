@@ -24,7 +24,7 @@ from nextscale.pipelines.sources.archives import split_archives
 from nextscale.pipelines.sources.first_samples import first_samples
 from nextscale.pipelines.sources.index import Listings
 from nextscale.pipelines.sources.read import read_media
-from nextscale.pipelines.sources.source import Entry, Source
+from nextscale.pipelines.sources.source import Source, SourceEntry
 
 CHECKED_ROWS = 20  # of each source
 
@@ -82,7 +82,7 @@ def check_downloads(recipe: Recipe, listings: Listings) -> None:
             )
 
 
-def find_url(source: Source, entries: list[Entry]) -> str | None:
+def find_url(source: Source, entries: list[SourceEntry]) -> str | None:
     """Return a URL of an image in the first rows of a source, or None."""
     entries, _ = split_archives(source, entries)
     rows = first_samples(source, entries, CHECKED_ROWS)

@@ -31,7 +31,7 @@ from nextscale.pipelines.decisions.values import VERSION
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import check_reads, check_weights
 from nextscale.pipelines.engine.pool import Pool
-from nextscale.pipelines.engine.table import Run, materialize
+from nextscale.pipelines.engine.table import TableAction, materialize
 from nextscale.pipelines.phases.curate.blocked import blocklist_phase, check_blocklist
 from nextscale.pipelines.phases.curate.downloads import check_downloads, download_phase
 from nextscale.pipelines.phases.curate.inputs import SampleInput, ScoreColumns, StoredInput
@@ -59,8 +59,8 @@ class Pipeline(Generic[R]):
     check_rules: Callable[[R], object]
     # Raises ConfigError for unusable weights, workspaces and sources. Returns the sources' files.
     check_inputs: Callable[[R], Listings]
-    # Passes each table up to the documents to its `Run`, and returns the record of the documents.
-    curate: Callable[[R, Run, Listings | None], TableRecord]
+    # Passes each table up to the documents to its `TableAction`, and returns the record of the documents.
+    curate: Callable[[R, TableAction, Listings | None], TableRecord]
 
 
 class Curated(NamedTuple):
@@ -77,7 +77,9 @@ class Curated(NamedTuple):
         return tuple(group for groups in self.groups.values() for group in groups)
 
 
-def index_sources(recipe: Recipe, run: Run, listings: Listings | None) -> tuple[TableRecord, ...]:
+def index_sources(
+    recipe: Recipe, run: TableAction, listings: Listings | None
+) -> tuple[TableRecord, ...]:
     """Create the samples of each source: one per file, or per row of a table."""
     listings = listings or list_sources(recipe.sources)
     samples = []
@@ -99,7 +101,7 @@ def index_sources(recipe: Recipe, run: Run, listings: Listings | None) -> tuple[
 def score_and_decide(
     recipe: Recipe,
     samples: tuple[TableRecord, ...],
-    run: Run,
+    run: TableAction,
     score_input: Callable[..., SampleInput] = SampleInput,
 ) -> Curated:
     """Score all samples, find duplicates, and apply the rules.
@@ -146,7 +148,7 @@ def score_sources(
     recipe: Recipe,
     sources: Sequence[Source],
     samples: Sequence[TableRecord],
-    run: Run = materialize,
+    run: TableAction = materialize,
     score_input: Callable[..., SampleInput] = SampleInput,
     blocked: Mapping[str, TableRecord] | None = None,
 ) -> dict[str, tuple[TableRecord, ...]]:
@@ -191,14 +193,14 @@ def score_sources(
 
 
 def score(
-    recipe: Recipe, source: Source, samples: TableRecord, run: Run = materialize
+    recipe: Recipe, source: Source, samples: TableRecord, run: TableAction = materialize
 ) -> tuple[TableRecord, ...]:
     """Return `score_sources` of one source."""
     return score_sources(recipe, [source], [samples], run)[source.name]
 
 
 def decide_captions(
-    recipe: Recipe, curated: Curated, captions: TableRecord, run: Run
+    recipe: Recipe, curated: Curated, captions: TableRecord, run: TableAction
 ) -> TableRecord | None:
     """Apply the recipe's rules for captions, if it has any, to the captioned samples."""
     if not recipe.caption_rules:

@@ -20,7 +20,7 @@ from nextscale.pipelines.decisions.columns import SAMPLE_COLUMNS
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import PhaseSpec, is_transient
 from nextscale.pipelines.engine.pool import Retry
-from nextscale.pipelines.engine.table import Run, materialize
+from nextscale.pipelines.engine.table import TableAction, materialize
 from nextscale.pipelines.phases.curate import flow
 from nextscale.pipelines.phases.curate.choices import (
     GivenChoicesInput,
@@ -32,11 +32,11 @@ from nextscale.pipelines.sources.first_samples import samples_to_check
 from nextscale.pipelines.sources.index import Listings
 from nextscale.pipelines.sources.parts import dataset_parts
 from nextscale.pipelines.sources.selection import warn_once
-from nextscale.pipelines.sources.source import Entry, Source
+from nextscale.pipelines.sources.source import Source, SourceEntry
 
 
 def curate(
-    recipe: ImageRecipe, run: Run = materialize, listings: Listings | None = None
+    recipe: ImageRecipe, run: TableAction = materialize, listings: Listings | None = None
 ) -> TableRecord:
     """Update all tables up to the documents, and return the record of the documents."""
     samples = flow.index_sources(recipe, run, listings)
@@ -68,7 +68,7 @@ def check_inputs(recipe: ImageRecipe) -> Listings:
     return listings
 
 
-def _field_names(source: Source, entries: list[Entry]) -> set[str]:
+def _field_names(source: Source, entries: list[SourceEntry]) -> set[str]:
     """Return the fields in the metadata of the first samples."""
     samples = samples_to_check(source, entries)
     return {name for sample in samples for name in json.loads(sample.get("metadata") or "{}")}

@@ -20,7 +20,7 @@ from nextscale.operators.pairs.pair_document import PAIR_TURN, PairDocument
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import InputPart
 from nextscale.pipelines.engine.row_inputs import FILE_VERSION, text_digests
-from nextscale.pipelines.engine.table import Run, materialize
+from nextscale.pipelines.engine.table import TableAction, materialize
 from nextscale.pipelines.phases.curate import flow
 from nextscale.pipelines.phases.curate.inputs import KeptInput
 from nextscale.pipelines.recipes.pairs import PairRecipe
@@ -31,7 +31,7 @@ from nextscale.pipelines.sources.source import failure
 
 
 def curate(
-    recipe: PairRecipe, run: Run = materialize, listings: Listings | None = None
+    recipe: PairRecipe, run: TableAction = materialize, listings: Listings | None = None
 ) -> TableRecord:
     """Update all tables up to the documents, and return the record of the documents."""
     samples = flow.index_sources(recipe, run, listings)

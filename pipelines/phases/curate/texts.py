@@ -9,7 +9,7 @@ from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.text.text_document import TextDocument
 from nextscale.pipelines.engine.phase import Phase
-from nextscale.pipelines.engine.table import Run, materialize
+from nextscale.pipelines.engine.table import TableAction, materialize
 from nextscale.pipelines.phases.curate import flow
 from nextscale.pipelines.phases.curate.inputs import KeptInput
 from nextscale.pipelines.recipes.texts import TextRecipe
@@ -20,7 +20,7 @@ from nextscale.tokenize_offline import text
 
 
 def curate(
-    recipe: TextRecipe, run: Run = materialize, listings: Listings | None = None
+    recipe: TextRecipe, run: TableAction = materialize, listings: Listings | None = None
 ) -> TableRecord:
     """Update all tables up to the documents, and return the record of the documents."""
     samples = flow.index_sources(recipe, run, listings)

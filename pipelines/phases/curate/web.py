@@ -16,7 +16,7 @@ from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.web.web_page import PAGE_IMAGE_TYPE
 from nextscale.pipelines.engine.phase import Phase
-from nextscale.pipelines.engine.table import Run, materialize
+from nextscale.pipelines.engine.table import TableAction, materialize
 from nextscale.pipelines.phases.curate import flow
 from nextscale.pipelines.phases.curate.inputs import KeptInput, SampleInput, ScoreColumns
 from nextscale.pipelines.recipes.web import WebRecipe
@@ -26,7 +26,7 @@ from nextscale.pipelines.sources.parts import dataset_parts
 
 
 def curate(
-    recipe: WebRecipe, run: Run = materialize, listings: Listings | None = None
+    recipe: WebRecipe, run: TableAction = materialize, listings: Listings | None = None
 ) -> TableRecord:
     """Update all tables up to the documents, and return the record of the documents."""
     samples = flow.index_sources(recipe, run, listings)

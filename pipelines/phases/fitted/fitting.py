@@ -17,7 +17,7 @@ from nextscale.operators.web.page_references import PageReferences
 from nextscale.operators.web.reference_texts import ReferenceTexts
 from nextscale.pipelines.decisions.columns import ScoredPart
 from nextscale.pipelines.decisions.rules import check_expression
-from nextscale.pipelines.engine.table import Run
+from nextscale.pipelines.engine.table import TableAction
 from nextscale.pipelines.phases.fitted.fit_clusters import clusters_table
 from nextscale.pipelines.phases.fitted.fit_filter import filter_table
 from nextscale.pipelines.phases.fitted.fitted_table import file_of
@@ -35,7 +35,7 @@ def fit_operator(
     operator: Operator,
     samples: Sequence[TableRecord],
     earlier: Mapping[str, tuple[TableRecord, ...]],
-    run: Run,
+    run: TableAction,
 ) -> Operator:
     """Update the table of a fitted operator, and return the operator with it. Others stay the same.
 
@@ -66,7 +66,7 @@ def fit_operator(
 
 
 def _with_images(
-    recipe: Recipe, operator: ReferenceImages, scorers: Sequence[Operator], run: Run
+    recipe: Recipe, operator: ReferenceImages, scorers: Sequence[Operator], run: TableAction
 ) -> ReferenceImages:
     record = run(recipe.storage, images_table(recipe.dataset, operator, scorers))
     references = file_of(recipe.storage, record)

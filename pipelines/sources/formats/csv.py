@@ -26,7 +26,7 @@ from nextscale.pipelines.sources.formats.parquet_schema import (
 )
 from nextscale.pipelines.sources.formats.video_rows import failed_row
 from nextscale.pipelines.sources.media_files import MISSING, explain_missing
-from nextscale.pipelines.sources.source import Columns, Entry, File, Source
+from nextscale.pipelines.sources.source import Columns, File, Source, SourceEntry
 
 MAX_CELL_CHARS = 16 << 20  # rows of Panda-70M have the captions of a whole video
 AHEAD_BYTES = 4 << 20  # of a table in an object store
@@ -35,7 +35,7 @@ PIECE_BYTES = 128 << 20  # what a worker indexes at a time
 _NUMBER = re.compile(r"-?(?:0|[1-9]\d{0,15})(\.\d+)?(?:[eE][-+]?\d{1,2})?")
 
 
-def list_entries(source: Source, files: list[File]) -> list[Entry]:
+def list_entries(source: Source, files: list[File]) -> list[SourceEntry]:
     """Return the tables. Raises ValueError for a wrong header."""
     tables = find_tables(source, files, "csv", "tsv")
     if tables:

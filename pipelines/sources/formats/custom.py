@@ -15,7 +15,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.plugins import Plugin, code_version, wrap_error
 from nextscale.operators.text.text_probe import TextError
 from nextscale.pipelines.sources.formats.metadata import check_text, to_json
-from nextscale.pipelines.sources.source import Entry, Source, failure, sample_row
+from nextscale.pipelines.sources.source import Source, SourceEntry, failure, sample_row
 
 
 class CustomSource(Protocol):
@@ -48,9 +48,9 @@ def reader(source: Source) -> CustomSource:
     return object_
 
 
-def list_entries(source: Source) -> list[Entry]:
+def list_entries(source: Source) -> list[SourceEntry]:
     """Return the files of the source."""
-    files: dict[str, Entry] = {}
+    files: dict[str, SourceEntry] = {}
     reader.cache_clear()  # Its module may have been edited or reloaded since the last run.
     custom = reader(source)
     # New code may read other samples from the same files.
@@ -62,7 +62,7 @@ def list_entries(source: Source) -> list[Entry]:
             name, version = file
             if name in files:
                 raise ValueError(f"it yielded the file {name!r} twice: yield each file once")
-            files[name] = Entry(name, (), 0, f"{version} {code}")
+            files[name] = SourceEntry(name, (), 0, f"{version} {code}")
     return list(files.values())
 
 

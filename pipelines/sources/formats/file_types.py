@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterable
 
 from nextscale.pipelines.sources.compressed import compression_of, is_packed
-from nextscale.pipelines.sources.source import Entry, File, Modality, Source
+from nextscale.pipelines.sources.source import File, Modality, Source, SourceEntry
 
 # Names with a dot (but not ``./a.jpg``), and what macOS, Synology, Windows, Spark and Delta add.
 _HIDDEN = re.compile(
@@ -49,13 +49,15 @@ def table_suffix(uri: str) -> str:
     return "tar" if suffix == "tgz" else split_name(stem)[1] if compression_of(uri) else suffix
 
 
-def find_tables(source: Source, files: list[File], *suffixes: str) -> list[Entry]:
+def find_tables(source: Source, files: list[File], *suffixes: str) -> list[SourceEntry]:
     """Return the files with these extensions, also compressed ones.
 
     Raises ValueError if the name of the first one does not state its compression.
     """
     tables = [
-        Entry(uri, (), size, f"{size}|{version}", is_large=is_packed(uri) and size > LARGE_BYTES)
+        SourceEntry(
+            uri, (), size, f"{size}|{version}", is_large=is_packed(uri) and size > LARGE_BYTES
+        )
         for uri, size, version in files
         if table_suffix(uri) in suffixes
     ]

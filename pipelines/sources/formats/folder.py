@@ -20,7 +20,7 @@ from nextscale.pipelines.sources.formats.metadata import (
 )
 from nextscale.pipelines.sources.formats.video_rows import clip_key
 from nextscale.pipelines.sources.media_files import MAX_FILE_BYTES, zip_problem
-from nextscale.pipelines.sources.source import Entry, File, Source, failure, sample_row
+from nextscale.pipelines.sources.source import File, Source, SourceEntry, failure, sample_row
 
 IMAGES = frozenset(
     "jpg jpeg jpe jfif mpo png apng webp gif bmp dib tif tiff avif heic heif hif jp2 j2k".split()
@@ -37,7 +37,7 @@ _START_BYTES = 189  # a packet of MPEG-TS, and the first byte of the next one
 _MAX_CHECKED = 1_000  # files without an extension; further ones are like these
 
 
-def list_entries(source: Source, files: list[File]) -> list[Entry]:
+def list_entries(source: Source, files: list[File]) -> list[SourceEntry]:
     """Return the images or videos with their sidecars."""
     suffixes = source.modality.suffixes | ({"zip"} if source.reads_zips else set())  # refused ones
     media: list[File] = []
@@ -69,7 +69,7 @@ def list_entries(source: Source, files: list[File]) -> list[Entry]:
         version = "|".join(each.version for each in beside)
         version = f"{file.size_bytes}|{file.version}|{version}"
         uris = tuple(each.uri for each in beside)
-        entries.append(Entry(file.uri, uris, file.size_bytes, version))
+        entries.append(SourceEntry(file.uri, uris, file.size_bytes, version))
     return entries
 
 

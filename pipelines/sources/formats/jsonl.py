@@ -29,7 +29,7 @@ from nextscale.pipelines.sources.formats.json_records import (
 from nextscale.pipelines.sources.formats.metadata import parse_json
 from nextscale.pipelines.sources.keys import table_sample
 from nextscale.pipelines.sources.media_files import MISSING, explain_missing
-from nextscale.pipelines.sources.source import Entry, File, Source, failure, sample_row
+from nextscale.pipelines.sources.source import File, Source, SourceEntry, failure, sample_row
 
 PIECE_BYTES = 8 << 20  # what a worker indexes at a time
 MAX_LINE_BYTES = 8 << 20  # several books; a file with longer lines is damaged
@@ -39,7 +39,7 @@ _MARK = b"\xef\xbb\xbf"
 _LONG_OBJECT = re.compile(rb"(\xef\xbb\xbf)?\s*\{\s*\n")  # such as the description of a dataset
 
 
-def list_entries(source: Source, files: list[File]) -> list[Entry]:
+def list_entries(source: Source, files: list[File]) -> list[SourceEntry]:
     """Return the pieces of all files. Raises ValueError if they are neither lines nor arrays."""
     tables = find_tables(source, files, "jsonl", "ndjson")
     for table, start in zip(tables, _read_starts(source, tables[:1]), strict=False):
@@ -61,7 +61,7 @@ def list_entries(source: Source, files: list[File]) -> list[Entry]:
     return lines + pieces
 
 
-def _read_starts(source: Source, tables: list[Entry]) -> list[bytes]:
+def _read_starts(source: Source, tables: list[SourceEntry]) -> list[bytes]:
     paths = [source.storage.path(table.uri) for table in tables]
     starts = source.storage.read_ranges(paths, [0] * len(paths), [START_BYTES] * len(paths))
     return [start if isinstance(start, bytes) else b"" for start in starts]
@@ -77,7 +77,7 @@ def _not_lines(uri: str, start: bytes) -> ValueError:
     return ValueError(f"{uri} is one JSON object: if NAME is its list of rows, use `{command}`")
 
 
-def _pieces(table: Entry, is_sequential: bool) -> Iterator[Entry]:
+def _pieces(table: SourceEntry, is_sequential: bool) -> Iterator[SourceEntry]:
     step = piece_bytes(table.size_bytes, LARGE_PIECE_BYTES) if is_sequential else PIECE_BYTES
     is_large = is_sequential and table.size_bytes > LARGE_BYTES
     for start in range(0, max(table.size_bytes, 1), step):

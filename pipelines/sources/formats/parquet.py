@@ -35,11 +35,11 @@ from nextscale.pipelines.sources.keys import identify_by_content
 from nextscale.pipelines.sources.media_files import MISSING, explain_missing, read_files
 from nextscale.pipelines.sources.source import (
     Columns,
-    Entry,
     Errors,
     File,
     Row,
     Source,
+    SourceEntry,
     failure,
     sample_row,
 )
@@ -60,7 +60,7 @@ _CONTENT_ROWS = 64  # `iterate_contents` holds the media of this many rows in me
 _MAX_DAMAGED = 100  # files, before a source is rejected
 
 
-def list_entries(source: Source, files: list[File]) -> list[Entry]:
+def list_entries(source: Source, files: list[File]) -> list[SourceEntry]:
     """Return the Parquet and Arrow files. Raises ValueError for a wrong schema."""
     tables = find_tables(source, files, *TABLES["parquet"])
     tables = [table for table in tables if not _CACHE.search(table.uri)]
@@ -87,7 +87,7 @@ def _is_arrow(uri: str) -> bool:
     return table_suffix(uri) == "arrow"
 
 
-def _advise_folders(source: Source, tables: list[Entry]) -> str | None:
+def _advise_folders(source: Source, tables: list[SourceEntry]) -> str | None:
     """Return which subfolders to exclude, if only some of them have the right columns."""
     firsts = {table.uri.partition("/")[0]: table for table in sorted(tables, reverse=True)}
     wrong = []
@@ -105,7 +105,7 @@ def _advise_folders(source: Source, tables: list[Entry]) -> str | None:
     )
 
 
-def _first_schema(source: Source, tables: list[Entry]) -> tuple[str, pa.Schema]:
+def _first_schema(source: Source, tables: list[SourceEntry]) -> tuple[str, pa.Schema]:
     """Return the first file that is not damaged, and its schema. Raises ValueError without one."""
     problem = None
     for table in tables[:_MAX_DAMAGED]:

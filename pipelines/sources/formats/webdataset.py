@@ -31,7 +31,7 @@ from nextscale.pipelines.sources.formats.metadata import (
 from nextscale.pipelines.sources.formats.tar_members import DAMAGED, header_file, iterate_members
 from nextscale.pipelines.sources.formats.video_rows import clip_key
 from nextscale.pipelines.sources.media_files import MAX_FILE_BYTES, MISSING, explain_missing
-from nextscale.pipelines.sources.source import Entry, File, Source, failure, sample_row
+from nextscale.pipelines.sources.source import File, Source, SourceEntry, failure, sample_row
 
 
 @dataclass(frozen=True)
@@ -42,7 +42,7 @@ class _Field:
     notes: dict[str, Note] = field(default_factory=dict)  # by path: `tar --update` appends files
 
 
-def list_entries(source: Source, files: list[File]) -> list[Entry]:
+def list_entries(source: Source, files: list[File]) -> list[SourceEntry]:
     """Return the tars. Raises ValueError for compressed tars of videos."""
     tars = find_tables(source, files, "tar")
     for tar in tars if source.modality.is_streamed else ():

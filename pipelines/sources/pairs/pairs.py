@@ -21,13 +21,13 @@ from nextscale.pipelines.sources.formats.tar_members import DAMAGED
 from nextscale.pipelines.sources.keys import set_key, table_sample
 from nextscale.pipelines.sources.pair_columns import EditTurn
 from nextscale.pipelines.sources.pairs.pair_records import PairImage, Record, read_records
-from nextscale.pipelines.sources.source import Entry, File, Source, failure, sample_row
+from nextscale.pipelines.sources.source import File, Source, SourceEntry, failure, sample_row
 
 ROOTS = "data.txt"
 """Lists the tables of UniWorld-V1 and GPT-Image-Edit: ``images,table.json,true`` in each line."""
 
 
-def list_entries(source: Source, files: list[File]) -> list[Entry]:
+def list_entries(source: Source, files: list[File]) -> list[SourceEntry]:
     """Return the tables. Raises ValueError for missing columns."""
     columns, roots = source.pair_columns, _read_roots(source.storage, files)
     entries = []
@@ -37,7 +37,7 @@ def list_entries(source: Source, files: list[File]) -> list[Entry]:
         step = jsonl.PIECE_BYTES if uri.endswith(".jsonl") else max(size, 1)
         version = f"{size}|{version}|{roots.get(uri, '')}"
         entries += [
-            Entry(uri, (ROOTS,) if roots else (), size, version, start)
+            SourceEntry(uri, (ROOTS,) if roots else (), size, version, start)
             for start in range(0, max(size, 1), step)
         ]
     return entries

@@ -20,7 +20,7 @@ from nextscale.infra.tables import forgotten
 from nextscale.pipelines.sources.archives import split_archives
 from nextscale.pipelines.sources.index import IndexInput, files_table, list_source
 from nextscale.pipelines.sources.occurrences import number_in_order
-from nextscale.pipelines.sources.source import Entry, Source
+from nextscale.pipelines.sources.source import Source, SourceEntry
 
 Floats = NDArray[np.float64]
 REPLICATES = 400
@@ -122,7 +122,7 @@ def _index(source: Source, num_rows: int, seed: int, workspace: Storage) -> _Ind
     return _Indexed(tables, sizes[: len(tables)], sizes.sum(), total)
 
 
-def _load(source: Source, entries: Sequence[Entry], workspace: Storage) -> pa.Table:
+def _load(source: Source, entries: Sequence[SourceEntry], workspace: Storage) -> pa.Table:
     files = IndexInput(source, reads_cells=False).load(workspace, files_table(entries))
     return files.select(SAMPLES.names)
 

@@ -23,7 +23,7 @@ from nextscale.pipelines.sources.index import (
 )
 from nextscale.pipelines.sources.parts import dataset_parts
 from nextscale.pipelines.sources.read import load_order, read_media
-from nextscale.pipelines.sources.source import Entry, Source
+from nextscale.pipelines.sources.source import Source, SourceEntry
 
 
 def listed(source, samples):
@@ -201,7 +201,7 @@ def test_only_options_of_the_media_change_the_samples(tmp_path):
     (tmp_path / "a.jpg").write_bytes(b"")
     (tmp_path / "a.mp4").write_bytes(b"")
 
-    files = [Entry("a", None, 1, "")]
+    files = [SourceEntry("a", None, 1, "")]
 
     def made(**options):
         return index_phase(

@@ -9,7 +9,7 @@ from nextscale.infra import config
 from nextscale.infra.errors import ConfigError
 from nextscale.tokenize_offline.model.siglip2 import Siglip2Settings
 from nextscale.tokenize_offline.model.tokenizer import (
-    Block,
+    ResidualBlock,
     Tokenizer,
     TokenizerSettings,
     double_decoder,
@@ -66,7 +66,7 @@ def test_meaning_looks_at_the_semantic_branch_only(settings: TokenizerSettings) 
 
 
 def test_a_new_block_changes_nothing() -> None:
-    block = Block(8)
+    block = ResidualBlock(8)
     x = torch.randn(1, 8, 5, 5)
     assert torch.equal(block(x), x)
 
@@ -84,7 +84,9 @@ def test_doubling_the_decoder_keeps_every_image_and_all_that_was_learnt(
     assert torch.equal(larger.quantizer.pixel, tokenizer.quantizer.pixel)
     pixels = torch.randn(1, 3, 48, 64)
     assert torch.equal(larger.encode(pixels), tokenizer.encode(pixels))
-    blocks = [sum(isinstance(m, Block) for m in t.pixel_decoder) for t in (tokenizer, larger)]
+    blocks = [
+        sum(isinstance(m, ResidualBlock) for m in t.pixel_decoder) for t in (tokenizer, larger)
+    ]
     assert blocks == [4, 8]
 
 

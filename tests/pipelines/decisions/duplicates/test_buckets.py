@@ -15,7 +15,7 @@ from nextscale.pipelines.decisions.duplicates.buckets import (
 )
 from nextscale.pipelines.decisions.duplicates.sorted_runs import (
     SLOTS,
-    Run,
+    SortedRun,
     divide_slots,
     encode_run,
 )
@@ -68,9 +68,9 @@ def test_ranges_of_slots_return_each_row_once(tmp_path, monkeypatch, num_ranges)
     rows = pa.table({"slot": np.arange(SLOTS, dtype=np.uint16)[::-1]})
     for num_files in (1, 3):
         paths = [f"{num_files}-{number}.parquet" for number in range(num_files)]
-        for path, slots in zip(paths, divide_slots([Run([], num_files, [])], 1), strict=True):
+        for path, slots in zip(paths, divide_slots([SortedRun([], num_files, [])], 1), strict=True):
             storage.write(path, encode_run(rows[SLOTS - slots.stop : SLOTS - slots.start]))
-        runs.append(Run(paths, num_ranges, []))
+        runs.append(SortedRun(paths, num_ranges, []))
     ranges = divide_slots(runs, 2)
     assert (len(ranges), ranges[0].start, ranges[-1].stop) == (num_ranges, 0, SLOTS)
     for slots in ranges:

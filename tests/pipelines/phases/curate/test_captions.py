@@ -34,7 +34,7 @@ from nextscale.pipelines.run import check
 from nextscale.pipelines.workspace.forget.forget import forget
 from nextscale.pipelines.workspace.forget.removal import select_samples
 
-Run = Callable[[Storage, Phase], TableRecord]
+TableAction = Callable[[Storage, Phase], TableRecord]
 SCRIPT = "<script>document.title='owned'</script>\"'><img src=x onerror=alert(1)>"
 HOSTILE = [
     SCRIPT,
@@ -66,7 +66,7 @@ class TextSimilarity:
         return batch.append_column(self.writes.field(0), pa.array(scores, pa.float32()))
 
 
-def caption_all(recipe: ImageRecipe, run: Run, **captions: Any) -> TableRecord:
+def caption_all(recipe: ImageRecipe, run: TableAction, **captions: Any) -> TableRecord:
     """Create all tables up to the documents, and return the record of the captions."""
     rules = Decide(rules=(Rule(name="small", keep="least(width, height) >= 128"),))
     curate(dataclasses.replace(recipe, decide=rules, captions=Captions(**captions)), run=run)

@@ -26,7 +26,7 @@ from nextscale.pipelines.sources.index import index_phase, list_source
 from nextscale.pipelines.sources.source import Source
 
 FPS = 10
-Run = Callable[[Storage, Phase], TableRecord]
+TableAction = Callable[[Storage, Phase], TableRecord]
 
 
 def write_video(path: Path, lengths_s: tuple[int, ...], num_streams: int = 1) -> None:
@@ -66,7 +66,7 @@ def videos(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
-def make_samples(storage: Storage, source: Source, shots: Shots, run: Run) -> pa.Table:
+def make_samples(storage: Storage, source: Source, shots: Shots, run: TableAction) -> pa.Table:
     """Return all samples of a source after its three phases."""
     videos = run(
         storage, index_phase(storage, source, list_source(source), f"videos/{source.name}")
@@ -162,7 +162,7 @@ def test_a_missing_file_that_arrives_later(videos: Path, tmp_path: Path) -> None
     source = Source(name="s", kind="jsonl", path=str(root), media="video")
     storage = Storage(str(tmp_path / "ws"))
 
-    def keys(run: Run) -> set[tuple[str, bool]]:
+    def keys(run: TableAction) -> set[tuple[str, bool]]:
         rows = make_samples(storage, source, Shots(), run).to_pylist()
         return {(row["key"], row["error"] is None) for row in rows}
 

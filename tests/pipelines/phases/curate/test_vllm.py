@@ -39,7 +39,7 @@ from nextscale.pipelines.phases.curate.vllm import (
 from nextscale.pipelines.phases.curate.vllm_engine import ray_llm, vllm_processor
 from nextscale.pipelines.recipes.images import Captions, ImageRecipe, Vllm
 
-Run = Callable[[Storage, Phase], TableRecord]
+TableAction = Callable[[Storage, Phase], TableRecord]
 STYLES = (
     Style(name="short", prompt="Say it in one line.", max_tokens=20),
     Style(name="long", prompt="Say all of it.", max_tokens=90),
@@ -47,7 +47,7 @@ STYLES = (
 VLLM = Vllm(batch_rows=4, batches=1)
 
 
-def make_phase(recipe: ImageRecipe, run: Run, caption: Caption) -> Phase:
+def make_phase(recipe: ImageRecipe, run: TableAction, caption: Caption) -> Phase:
     """Create all tables that the captions need, and return the phase of the captions."""
     rules = Decide(rules=(Rule(name="small", keep="least(width, height) >= 300"),))
     recipe = replace(recipe, decide=rules, captions=Captions(operator=caption, vllm=VLLM))

@@ -12,7 +12,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.sources.formats import parquet as parquet_source
 from nextscale.pipelines.sources.index import index_phase, list_source
-from nextscale.pipelines.sources.source import Entry, Source
+from nextscale.pipelines.sources.source import Source, SourceEntry
 
 
 def parquet(table, **options):
@@ -175,7 +175,7 @@ def test_a_file_whose_reading_ends_the_process(tmp_path):
     """The worker passes it again with an error, and its table must contain this error."""
     (tmp_path / "a.parquet").write_bytes(b"PAR1")
     source, storage = Source(name="s", kind="parquet", path=str(tmp_path)), Storage(str(tmp_path))
-    phase = index_phase(storage, source, [Entry("a.parquet", (), 4, "1")])
+    phase = index_phase(storage, source, [SourceEntry("a.parquet", (), 4, "1")])
     phase.prepare(storage, phase, None)
     error = {"stage": "worker", "type": "crashed", "message": "m"}
     rows = phase.input.rows(storage, 0).append_column("error", pa.array([error]))

@@ -12,7 +12,7 @@ from nextscale.pipelines.sources.index import (
     list_source,
     parts_of,
 )
-from nextscale.pipelines.sources.source import Entry, Source
+from nextscale.pipelines.sources.source import Source, SourceEntry
 
 
 def tar_of(*members, **options):
@@ -32,7 +32,7 @@ def metadata_of(caption):
 def test_small_tars_share_a_part():
     def part_sizes(size_bytes, **options):
         source = Source(name="s", kind="webdataset", path="tars", **options)
-        entries = [Entry(f"{n:05d}.tar", None, size_bytes, "") for n in range(374)]
+        entries = [SourceEntry(f"{n:05d}.tar", None, size_bytes, "") for n in range(374)]
         parts = parts_of(source, entries)
         assert [entry for part in parts for entry in part] == entries
         return [len(part) for part in parts]
