@@ -64,7 +64,9 @@ class Plugin:
         """Return the modules of the package and its folders, by the names of their files."""
         [folder] = importlib.import_module(self.package).__path__
         paths = (
-            path.relative_to(folder).with_suffix("") for path in Path(folder).rglob("[a-z]*.py")
+            path.relative_to(folder).with_suffix("")
+            for path in Path(folder).rglob("[a-z]*.py")
+            if path.with_name("__init__.py").exists()  # The scripts in weights/ are not modules.
         )
         return {path.name: ".".join((self.package, *path.parts)) for path in paths}
 

@@ -47,7 +47,7 @@ def _print_schema(is_set: bool) -> None:
 def init(
     media: Annotated[str, argument("such as images, videos, texts, web, conversations or pairs")],
     path: Annotated[str, argument("a folder, a file or a pattern; local, or a URL such as s3://…")],
-    output: Annotated[str | None, output("the recipe to write (default: MODALITIES.yaml)")] = None,
+    output: Annotated[str | None, output("the recipe to write (default: MEDIA.yaml)")] = None,
     offline: Annotated[
         bool, option("use the small bundled models, which need no download", "--offline")
     ] = False,

@@ -75,7 +75,7 @@ def _describing_tables(modality: Modality) -> Iterator[Layout]:
     interleaved = sorted(
         other.name for other in all_modalities() if other.image_names_in == "bytes"
     )
-    for media in dict.fromkeys([medium.name, *interleaved]):
+    for media in dict.fromkeys([modality.name, *interleaved]):
         yield from (Layout(media, kind, columns) for kind, columns in find_modality(media).layouts)
 
 

@@ -105,11 +105,11 @@ def test_a_new_modality_only_needs_its_registration(
 @pytest.mark.parametrize("modality", all_modalities(), ids=MODALITIES)
 def test_the_parts_of_a_modality_belong_together(modality: Modality) -> None:
     class_ = recipe_class(modality.name)
-    assert MEDIA[medium.name].endswith(f":{type(medium).__name__}")
+    assert MODALITIES[modality.name].endswith(f":{type(modality).__name__}")
     assert class_.media == modality.name
     assert callable(pipeline_of(object.__new__(class_)).curate)
     stated = re.findall(r"(?m)^media: (\w+)", modality.starter.read_text(encoding="utf-8"))
-    assert (stated or ["image"]) == [medium.name]
+    assert (stated or ["image"]) == [modality.name]
 
 
 NAMES = {word for modality in all_modalities() for word in (modality.name, modality.plural)}

@@ -110,7 +110,9 @@ class AdversarialTraining:
         """
         self.discriminator.requires_grad_(False)
         adversarial = generator_loss(self._logits(drawn))
-        balance = adaptive_weight(reconstruction, adversarial, last_layer, self.ranks.mean)
+        balance = adaptive_weight(
+            reconstruction, adversarial, last_layer, self.ranks.all_reduce_mean
+        )
         self.discriminator.requires_grad_(True)
         loss = discriminator_loss(self._logits(pixels), self._logits(drawn.detach()))
         torch.autograd.backward(loss / self.passes)

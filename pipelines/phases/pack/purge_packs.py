@@ -121,7 +121,7 @@ def _write_shards_again(
         storage.write(f"{folder}/{name}", buffer.getvalue())
         return rows
 
-    for shard in replace_shards(storage, folder, packs, write_again, each):
+    for shard in replace_shards(storage, folder, packs, write_again, parallel_map):
         number, version = split_shard_name(shard)
         for earlier in range(version):
             storage.remove(f"{folder}/{shard_name(number, earlier)}")

@@ -101,7 +101,7 @@ MODALITIES = {  # how to add a file, the source, scores, and other sections
 
 
 def write_recipe(modality, **changes):
-    _, source, operator, sections = MEDIA[medium]
+    _, source, operator, sections = MODALITIES[modality]
     tree = {
         "media": modality,
         "dataset": "d",
@@ -138,7 +138,7 @@ def forget_and_search(storage, where, kinds):
 @pytest.mark.parametrize("modality", MODALITIES)
 def test_each_modality_with_all_kinds_of_files(modality, request, capsys, monkeypatch):
     monkeypatch.setattr(counts, "MAX_EXACT_ROWS", 0)  # so that runs store a subset
-    recipe, add = write_recipe(medium), MEDIA[medium][0]
+    recipe, add = write_recipe(modality), MODALITIES[modality][0]
     storage = recipe.storage
     for name in "ab":  # the second file replaces the part of the first
         add(name, request)

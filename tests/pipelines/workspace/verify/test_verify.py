@@ -302,7 +302,9 @@ def test_packs_on_s3_are_verified(
     packed_once: Path, s3: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Workers of a running session do not know the store of this test.
-    monkeypatch.setattr("nextscale.pipelines.workspace.verify.verify.each", itertools.starmap)
+    monkeypatch.setattr(
+        "nextscale.pipelines.workspace.verify.verify.parallel_map", itertools.starmap
+    )
     local, remote = Storage(str(packed_once)), Storage(f"{s3}/workspace")
     for path, *_ in local.find():
         remote.write(path, local.read(path))
