@@ -117,10 +117,10 @@ class AlteredImages:
 
     variants: dict[str, Hashes]  # perceptual
     files: dict[str, list[str]]  # SHA-256
-    miniatures: dict[str, list[bytes]]
+    tiny_thumbnails: dict[str, list[bytes]]
 
     def confirmed(self, variant: str) -> NDArray[np.bool_]:
-        pairs = zip(self.miniatures[ORIGINAL], self.miniatures[variant], strict=True)
+        pairs = zip(self.tiny_thumbnails[ORIGINAL], self.tiny_thumbnails[variant], strict=True)
         differences = np.array([local_differences(b, [a])[0] for a, b in pairs])
         return (self.distances(variant) <= 4) & (differences <= Perceptual().max_difference)
 
@@ -144,7 +144,7 @@ class AlteredImages:
 
 def hash_variants(images: list[Pixels]) -> AlteredImages:
     """Alter the images and hash them with the operators of the pipeline."""
-    hashes, files, miniatures = {}, {}, {}
+    hashes, files, tiny_thumbnails = {}, {}, {}
     for name, make in VARIANTS.items():
         encoded = []
         for image in images:
@@ -159,8 +159,8 @@ def hash_variants(images: list[Pixels]) -> AlteredImages:
         )
         batch = PerceptualHash()(Probe()(batch))
         hashes[name], files[name] = batch["phash"].to_numpy(), batch["sha256"].to_pylist()
-        miniatures[name] = batch["miniature"].to_pylist()
-    return AlteredImages(hashes, files, miniatures)
+        tiny_thumbnails[name] = batch["tiny_thumbnail"].to_pylist()
+    return AlteredImages(hashes, files, tiny_thumbnails)
 
 
 def read_images(folder: str, short_side: int) -> list[Pixels]:

@@ -68,7 +68,7 @@ def write_part(
         "minhash": pa.nulls(count, pa.binary()),
     }
     if "perceptual" in kinds:
-        scores["miniature"] = [words.tobytes() for words in draw_words(images, 144)]
+        scores["tiny_thumbnail"] = [words.tobytes() for words in draw_words(images, 144)]
     if "near_text" in kinds:
         values = draw_words(images, 28).view(np.uint16)
         values[is_copy, :8] = rng.integers(0, 1 << 16, (is_copy.sum(), 8))

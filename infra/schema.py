@@ -261,7 +261,7 @@ CLUSTERS = make_schema(
     column("centre", pa.list_(pa.float32()), "", "unit vector; null above the finest level"),
 )
 
-MARKS = make_schema(
+LABELS = make_schema(
     column("mark_id", pa.string(), "", "hash of the name and the sample; unique"),
     column("sample_id", pa.string(), "", "the sample"),
     column("name", pa.string(), "", "what was asked, such as watermark"),

@@ -16,7 +16,7 @@ COLUMNS = frozenset(
     "copies failed_stage failed_type failed_message num_kept doc_id num_tokens".split()
 )
 """The columns besides the scores. A score with one of these names becomes ``score_<name>``."""
-NOT_SCORES = ("embedding", "embeddings", "miniature", "minhash")
+NOT_SCORES = ("embedding", "embeddings", "tiny_thumbnail", "minhash")
 """Large columns of score groups, which only serve to compare samples."""
 _FIRST_ERROR = "arg_min(error, {}) FILTER (error IS NOT NULL) AS error".format
 

@@ -12,7 +12,7 @@ class Tables(StrEnum):
     VIDEOS = auto()
     SHOTS = auto()
     SAMPLES = auto()
-    MARKS = auto()  # <dataset>, like all kinds without a comment
+    LABELS = auto()  # <dataset>, like all kinds without a comment
     CLUSTERS = auto()
     FILTERS = auto()  # <dataset>/<filter>
     REFERENCE_IMAGES = auto()

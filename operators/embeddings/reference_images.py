@@ -18,7 +18,7 @@ from nextscale.operators.image.perceptual_hash import (
 )
 from nextscale.operators.vectors import FittedFile, best_matches, to_matrix
 
-_COLUMNS = {"file": ("sha256",), "hash": ("phash", "miniature"), "embedding": ("embedding",)}
+_COLUMNS = {"file": ("sha256",), "hash": ("phash", "tiny_thumbnail"), "embedding": ("embedding",)}
 
 
 @dataclass(frozen=True)
@@ -89,8 +89,8 @@ def _similar_hashes(batch: pa.Table, references: pa.Table) -> dict[int, int]:
             continue
         near = np.flatnonzero(np.bitwise_count(hashes ^ np.uint64(value)) <= DEFAULT_RADIUS)
         if len(near):
-            miniatures = references["miniature"].take(near).to_pylist()
-            differences = local_differences(batch["miniature"][row].as_py(), miniatures)
+            tiny_thumbnails = references["tiny_thumbnail"].take(near).to_pylist()
+            differences = local_differences(batch["tiny_thumbnail"][row].as_py(), tiny_thumbnails)
             if differences.min() <= DEFAULT_MAX_DIFFERENCE:
                 matches[row] = int(near[differences.argmin()])
     return matches

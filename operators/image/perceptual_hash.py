@@ -4,7 +4,7 @@ The DCT hash of C. Zauner, "Implementation and Benchmarking of Perceptual Image 
 (2010), as in the pHash library: 32 x 32 grey, two-dimensional DCT-II, the 8 x 8 lowest frequencies
 without the constant row and column, each compared with their median.
 
-Memes, dialogs and colours of a product often have equal hashes. A miniature of the image tells them
+Memes, dialogs and colours of a product often have equal hashes. A tiny thumbnail of the image tells them
 apart. Its limits were chosen on 60 photographs and their copies, and on such templates.
 """
 
@@ -28,7 +28,7 @@ _EDGE_SHARE = 0.05  # of the range of a cell's neighbours, by which it may diffe
 _FREQUENCIES = np.arange(1, 9)
 _BASIS = np.cos(np.pi / _SIDE * np.outer(_FREQUENCIES, np.arange(_SIDE) + 0.5))
 
-# By default, copies differ in at most these bits of the hash, and by this much in the miniature.
+# By default, copies differ in at most these bits of the hash, and by this much in the tiny thumbnail.
 DEFAULT_RADIUS, DEFAULT_MAX_DIFFERENCE = 4, 14.0
 
 
@@ -43,21 +43,23 @@ class PerceptualHash:
     reads: ClassVar[tuple[str, ...]] = ("image", "error")
     writes: ClassVar[pa.Schema] = make_schema(
         column("phash", pa.uint64(), "bits", "DCT hash; near-duplicates differ in few bits"),
-        column("miniature", pa.binary(), "", "32 x 32 luma and 8 x 8 chroma; confirms duplicates"),
+        column(
+            "tiny_thumbnail", pa.binary(), "", "32 x 32 luma and 8 x 8 chroma; confirms duplicates"
+        ),
     )
     version: ClassVar[int] = 4
     enough_pixels: ClassVar[int] = 8 * _SIDE  # of the short side, see `ImageRecipe.media_operators`
 
     def __call__(self, batch: pa.Table) -> pa.Table:
         hashes = [None if p is None else perceptual_hash(p) for p in thumbnails_of(batch)]
-        miniatures = [None if p is None else miniature(p) for p in images_of(batch)]
+        tiny_thumbnails = [None if p is None else tiny_thumbnail(p) for p in images_of(batch)]
         batch = batch.append_column(self.writes.field("phash"), pa.array(hashes, pa.uint64()))
         return batch.append_column(
-            self.writes.field("miniature"), pa.array(miniatures, pa.binary())
+            self.writes.field("tiny_thumbnail"), pa.array(tiny_thumbnails, pa.binary())
         )
 
 
-def miniature(rgb: Pixels) -> bytes:
+def tiny_thumbnail(rgb: Pixels) -> bytes:
     """Return the luma [32, 32] and then the chroma [8, 8, 2] of an image [h, w, 3], as uint8."""
     # Sampling instead of exact means is twice as fast, but loses 5% of the resized copies.
     small = cv2.resize(rgb, (_SIDE, _SIDE), interpolation=cv2.INTER_AREA)
@@ -67,7 +69,7 @@ def miniature(rgb: Pixels) -> bytes:
 
 
 def local_differences(one: bytes, others: Sequence[bytes]) -> NDArray[np.float32]:
-    """Return the largest difference of a cell between a miniature and each other one, in levels.
+    """Return the largest difference of a cell between a tiny thumbnail and each other one, in levels.
 
     Brightness and moderate changes of contrast do not count. Re-encoded and resized copies have
     less than 10, and another line of text or colour gives more than 20.

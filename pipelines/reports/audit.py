@@ -23,7 +23,7 @@ from nextscale.pipelines.decisions.rules import check_expression
 from nextscale.pipelines.decisions.snapshot import Decided
 from nextscale.pipelines.engine.table import load_existing
 from nextscale.pipelines.pages import html
-from nextscale.pipelines.phases.fitted.labels import load_marks
+from nextscale.pipelines.phases.fitted.labels import load_labels
 from nextscale.pipelines.phases.summary.counts import is_large
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.reports.contact_sheets import PICK_ORDER
@@ -78,7 +78,7 @@ def audit_dataset(
         raise ConfigError(f"the recipe contains media `{recipe.media}`, expected images")
     if num_samples < 1:
         raise ConfigError(f"--samples is {num_samples}: use at least 1")
-    marks = load_marks(recipe.storage, recipe.dataset, MARK)
+    marks = load_labels(recipe.storage, recipe.dataset, MARK)
     decided = snapshot.decided(recipe.storage, recipe.dataset, recipe.sources)
     with catalog.connect(recipe.storage) as con:
         subsets = draw(con, decided, by, bad, num_samples, marks, only_kept)

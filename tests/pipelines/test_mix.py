@@ -187,7 +187,7 @@ def network():
 
 
 @cache
-def miniatures():
+def tiny_thumbnails():
     return np.stack([np.asarray(picture(n).resize((6, 6)), float) for n in range(NUM_PICTURES)])
 
 
@@ -196,7 +196,7 @@ def describe(segment):
         return text.load().decode(segment.ids.tolist()), segment.loss
     assert segment.has_loss == (segment.role == "target")
     [rgb] = codes.decode(network(), segment.input_codes[None], segment.schedule)
-    distances = np.abs(miniatures() - np.asarray(Image.fromarray(rgb).resize((6, 6))))
+    distances = np.abs(tiny_thumbnails() - np.asarray(Image.fromarray(rgb).resize((6, 6))))
     return segment.role, int(distances.mean(axis=(1, 2, 3)).argmin())
 
 

@@ -265,9 +265,9 @@ class DuplicatesPhase(Table):
             search = EmbeddingSearch(config.semantic, storage, state.centroids)
         elif self.kind == "perceptual" and config.perceptual:
             search = HashSearch(config.perceptual.radius)
-            if "miniature" in columns.names and config.perceptual.max_difference is not None:
+            if "tiny_thumbnail" in columns.names and config.perceptual.max_difference is not None:
                 max_difference = config.perceptual.max_difference
-                details.append("miniature")
+                details.append("tiny_thumbnail")
         return Job(
             storage,
             search,

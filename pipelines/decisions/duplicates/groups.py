@@ -27,7 +27,7 @@ def form_groups(
     """Return ``row`` and the columns of DUPLICATES, and the crowded keys of each component.
 
     ``rows`` are whole components, with ``row``, ``component``, ``sample_id``, ``key``, a hash of
-    the ``caption``, preferences, ``was_kept``, and with ``max_difference`` also ``miniature``. The
+    the ``caption``, preferences, ``was_kept``, and with ``max_difference`` also ``tiny_thumbnail``. The
     highest preference comes first and null last, then a row that was kept, then the lowest id.
     """
     names = [*(name for name in rows.column_names if name.startswith(PREFERENCE)), "was_kept"]
@@ -40,7 +40,7 @@ def form_groups(
     choose = choose_representatives if max_difference is None else follow_chains
     groups = first_rows[choose(pairs, len(first_rows))[key_numbers]]
     if max_difference is not None:
-        confirm(groups, rows["miniature"].combine_chunks(), max_difference)
+        confirm(groups, rows["tiny_thumbnail"].combine_chunks(), max_difference)
     captions = rows["caption"].to_numpy()
     order = np.lexsort((captions, groups))
     distinct = order[np.cumsum(count_equal(groups[order], captions[order])) - 1]
@@ -78,17 +78,20 @@ def follow_chains(pairs: Integers, count: int) -> Integers:
     return best
 
 
-def confirm(groups: Integers, miniatures: pa.Array, max_difference: float) -> None:
-    """Divide the ``groups`` of the rows in place, by the miniatures of their images.
+def confirm(groups: Integers, tiny_thumbnails: pa.Array, max_difference: float) -> None:
+    """Divide the ``groups`` of the rows in place, by the tiny thumbnails of their images.
 
     A row is compared with the latest `MAX_COMPARED` representatives, so that costs stay linear.
     """
     order = np.argsort(groups, kind="stable")
-    current, kept = None, dict[bytes, int]()  # the representatives of a group, by their miniature
+    current, kept = (
+        None,
+        dict[bytes, int](),
+    )  # the representatives of a group, by their tiny thumbnail
     for row, group in zip(order.tolist(), groups[order].tolist(), strict=True):
         if group != current:
             current, kept = group, {}
-        if image := miniatures[row].as_py():
+        if image := tiny_thumbnails[row].as_py():
             groups[row] = _representative(kept, row, image, max_difference)
 
 

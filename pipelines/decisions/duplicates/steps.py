@@ -48,7 +48,7 @@ class Job:
     key: str  # SQL over scores, like the next two
     is_member: str  # whether a row is compared
     details: str  # the columns of `form_groups` that come from the scores
-    max_difference: float | None  # of miniatures; with None, they are not compared
+    max_difference: float | None  # of tiny thumbnails; with None, they are not compared
     memory_bytes: int
 
     @property

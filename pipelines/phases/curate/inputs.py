@@ -29,7 +29,7 @@ from nextscale.pipelines.sources.read import load_order, read_media, reject_forg
 from nextscale.pipelines.sources.source import Source
 from nextscale.tokenize_offline.extract_codes import KNOWN_IMAGES
 
-_LARGE = (EMBEDDING, "embeddings", "miniature")  # scores that gates do not need
+_LARGE = (EMBEDDING, "embeddings", "tiny_thumbnail")  # scores that gates do not need
 
 
 @dataclass(frozen=True)

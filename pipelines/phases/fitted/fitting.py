@@ -21,7 +21,7 @@ from nextscale.pipelines.engine.table import TableAction
 from nextscale.pipelines.phases.fitted.fit_clusters import clusters_table
 from nextscale.pipelines.phases.fitted.fit_filter import filter_table
 from nextscale.pipelines.phases.fitted.fitted_table import file_of
-from nextscale.pipelines.phases.fitted.labels import load_marks
+from nextscale.pipelines.phases.fitted.labels import load_labels
 from nextscale.pipelines.phases.fitted.references import files_version, images_table, texts_table
 from nextscale.pipelines.recipes.images import ImageRecipe, image_operators
 from nextscale.pipelines.recipes.recipe import Recipe, ScoreGroup
@@ -59,7 +59,7 @@ def fit_operator(
         return replace(operator, centres=file_of(storage, record))
     places = dataset_parts(recipe.sources, tuple(samples))
     parts = tuple(ScoredPart(place, earlier[place.source.name]) for place in places)
-    marks = load_marks(storage, dataset, operator.name)
+    marks = load_labels(storage, dataset, operator.name)
     cosine = THRESHOLDS.get(recipe.model_of("embedding"), THRESHOLDS[SIGLIP2]).duplicate or 1
     record = run(storage, filter_table(dataset, operator, embeddings, parts, marks, cosine))
     return replace(operator, weights=tuple(record.metadata.get("weights", ())))

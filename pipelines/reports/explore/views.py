@@ -22,7 +22,7 @@ from nextscale.pipelines.decisions.rules import check_expression
 from nextscale.pipelines.decisions.values import value_sql
 from nextscale.pipelines.engine.temporary_folder import temporary_folder
 from nextscale.pipelines.pages.charts import BarChart, bar_chart, histogram
-from nextscale.pipelines.phases.fitted.labels import load_marks, save_marks
+from nextscale.pipelines.phases.fitted.labels import load_labels, save_labels
 from nextscale.pipelines.phases.summary.subset import Subset, open_subset
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.reports import coverage
@@ -148,7 +148,7 @@ class Explorer:
             self._all = self._load(exact=True)
         self._rows = self._all if self._all and selection.exact else self._first
         con, recipe, subset = self._con, self.recipe, self._rows.subset
-        marks = load_marks(recipe.storage, recipe.dataset, selection.mark)
+        marks = load_labels(recipe.storage, recipe.dataset, selection.mark)
         con.register("marked", pa.table({"sample_id": pa.array(marks.keys(), pa.string())}))
         rows = f"FROM explored WHERE {condition_sql(selection.where, self.columns, 'where')}"
         if selection.unmarked:
@@ -302,7 +302,7 @@ class Explorer:
             known = {id_ for (id_,) in self._widest.execute(query, [list(values)]).fetchall()}
             if unknown := values.keys() - (known - forgotten.find(storage, known)):
                 raise ConfigError(f"the dataset has no sample {min(unknown)}: start the page again")
-            save_marks(storage, self.recipe.dataset, name, values)
+            save_labels(storage, self.recipe.dataset, name, values)
 
 
 def _check_name(name: str) -> None:

@@ -15,7 +15,7 @@ OF_RESULTS = ("status", "reason", "copies")
 
 def samples_sql(con: duckdb.DuckDBPyConnection, decided: Decided) -> str:
     """Return a query for the columns of rules and `OF_RESULTS`. ``con`` has the catalog's views."""
-    hidden = {*NOT_FOR_RULES, *OF_RESULTS, "miniature", "minhash"}
+    hidden = {*NOT_FOR_RULES, *OF_RESULTS, "tiny_thumbnail", "minhash"}
     names = [quote(name) for name in decided.columns(con).names if name not in hidden]
     own = f"FROM results WHERE dataset = {literal(decided.dataset)}"
     results = f"SELECT sample_id, {', '.join(OF_RESULTS)} {own}"

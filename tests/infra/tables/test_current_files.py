@@ -17,7 +17,7 @@ from nextscale.infra.tables.records import Part, TableRecord, hide_table, save_r
 from nextscale.infra.tables.versions import remove_unused
 
 
-def write_version(storage: Storage, value: int, table: str = "marks/d") -> TableRecord:
+def write_version(storage: Storage, value: int, table: str = "labels/d") -> TableRecord:
     """Write two parts with a row each. Only the second depends on ``value``."""
     parts = []
     for number, cell in enumerate((0, value)):
@@ -29,7 +29,7 @@ def write_version(storage: Storage, value: int, table: str = "marks/d") -> Table
     return record
 
 
-def shown(storage: Storage, table: str = "marks/d") -> list[int]:
+def shown(storage: Storage, table: str = "labels/d") -> list[int]:
     files = (f"{table}/{name}" for name in storage.names(table) if name.endswith(".parquet"))
     return [value for file in files for value in storage.read_table(file)["value"].to_pylist()]
 
@@ -50,10 +50,10 @@ def test_only_the_current_version_is_shown(
     write_catalog(storage)
     assert shown(storage) == [0, 2]
     assert storage.exists(first.path(1))
-    remove_unused(storage, "marks/d", 7, time.time() + 1e6)
+    remove_unused(storage, "labels/d", 7, time.time() + 1e6)
     assert not storage.exists(first.path(1))
     assert shown(storage) == [0, 2]
-    hide_table(storage, "marks/d")
+    hide_table(storage, "labels/d")
     write_catalog(storage)
     assert shown(storage) == []
 
@@ -63,6 +63,6 @@ def test_duckdb_and_pandas_read_a_moved_workspace(tmp_path: Path) -> None:
     for value in 1, 2:
         write_version(storage, value)
         write_catalog(storage)
-    table = f"{shutil.move(storage.root, tmp_path / 'moved')}/marks/d"
+    table = f"{shutil.move(storage.root, tmp_path / 'moved')}/labels/d"
     assert duckdb.sql(f"SELECT value FROM '{table}/*.parquet'").fetchall() == [(0,), (2,)]
     assert pd.read_parquet(table)["value"].tolist() == [0, 2]

@@ -218,7 +218,7 @@ def test_unsupported_operators_are_rejected() -> None:
         FrameScores(similarity)
     with pytest.raises(ValueError, match="Topics writes topic, topic_score: `given`"):
         FrameScores(Topics(), given="topic")
-    with pytest.raises(ValueError, match="PerceptualHash writes phash, miniature: `given`"):
+    with pytest.raises(ValueError, match="PerceptualHash writes phash, tiny_thumbnail: `given`"):
         FrameScores(PerceptualHash(), given="hash")
     with pytest.raises(ValueError, match="`given` is empty"):
         FrameScores(Clarity(), given="")

@@ -23,7 +23,7 @@ from nextscale.infra.tables.records import load_record
 from nextscale.pipelines.commands import cli
 from nextscale.pipelines.decisions.duplicates import sorted_runs
 from nextscale.pipelines.engine import session
-from nextscale.pipelines.phases.fitted.labels import load_marks, save_marks
+from nextscale.pipelines.phases.fitted.labels import load_labels, save_labels
 from nextscale.pipelines.phases.pack import write_packs, write_shards
 from nextscale.pipelines.sources import index
 from nextscale.tokenize_offline import text
@@ -202,7 +202,7 @@ class Driver:
         self._write_recipe(MIXTURE, _PACKING | recipe)
 
     def save_label(self, sample_id: str, value: bool) -> None:
-        save_marks(self.storage, DATASET, "good", {sample_id: value})
+        save_labels(self.storage, DATASET, "good", {sample_id: value})
 
     def read_results(self) -> list[Sample]:
         duplicates = {"exact": "duplicates_exact", "near": f"duplicates_{self.near_kind}"}
@@ -218,7 +218,7 @@ class Driver:
             }
         metadata = {row["sample_id"]: row["metadata"] for row in views["samples"]}
         roles = {row["sample_id"]: row["role"] for row in views.get("held_out", ())}
-        labels = load_marks(self.storage, DATASET, "good")
+        labels = load_labels(self.storage, DATASET, "good")
         groups = {row["sample_id"]: {} for row in views["results"]}
         for kind in duplicates:
             for row in views[kind]:

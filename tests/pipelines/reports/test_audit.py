@@ -69,7 +69,7 @@ def test_marks_lead_to_a_rule_that_drops_the_subset(
     state = decided(curated.storage, curated.dataset, curated.sources)
     with catalog.connect(curated.storage) as con:
         assert cli.main(command) == 0
-        curated.storage.remove("marks")  # other tests share the workspace
+        curated.storage.remove("labels")  # other tests share the workspace
         printed = capsys.readouterr().out
         assert "100.0%" in printed
         [rule] = yaml.safe_load(printed[printed.index("  - name") :])

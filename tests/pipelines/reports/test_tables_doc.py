@@ -105,7 +105,7 @@ def test_views_have_the_columns_that_the_document_names(con: duckdb.DuckDBPyConn
             continue  # they need models, and are tested with `evaluate` and `compare`
         if name == "component_decisions":
             continue  # it needs a mixture, and is tested in tests/pipelines/test_mix.py
-        if name.startswith(("clusters", "marks", "filters")):
+        if name.startswith(("clusters", "labels", "filters")):
             continue  # they need embeddings, and are tested in tests/pipelines/phases/fitted
         view = name.replace("<kind>", "exact")
         assert (

@@ -16,7 +16,7 @@ from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.commands.cli import main
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.phases.curate.flow import index_sources
-from nextscale.pipelines.phases.fitted.labels import load_marks, save_marks
+from nextscale.pipelines.phases.fitted.labels import load_labels, save_labels
 from nextscale.pipelines.run import check, curate
 from nextscale.pipelines.sources import index
 from nextscale.pipelines.sources.formats import jsonl
@@ -68,7 +68,7 @@ def test_rows_that_move_keep_their_ids_labels_and_results(layout):
     write_table(f"a.{suffix}", rows)
     assert count_computed(recipe)["scores"] == 5
     ids = ids_by_name(recipe)
-    save_marks(recipe.storage, "d", "bad", {ids[3]: True})
+    save_labels(recipe.storage, "d", "bad", {ids[3]: True})
 
     # The later tables miss the first move, and must follow both.
     Path(f"data/a.{suffix}").rename(f"data/b.{suffix}")
@@ -78,7 +78,7 @@ def test_rows_that_move_keep_their_ids_labels_and_results(layout):
     assert count_computed(recipe) == {}
     del ids[0]
     assert ids_by_name(recipe) == ids
-    assert load_marks(recipe.storage, "d", "bad") == {ids[3]: True}
+    assert load_labels(recipe.storage, "d", "bad") == {ids[3]: True}
 
 
 def test_keys_do_not_depend_on_the_format_or_the_release():

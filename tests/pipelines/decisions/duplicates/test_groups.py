@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from nextscale.operators.image.perceptual_hash import miniature
+from nextscale.operators.image.perceptual_hash import tiny_thumbnail
 from nextscale.pipelines.decisions.duplicates import groups as groups_module
 from nextscale.pipelines.decisions.duplicates.buckets import Search
 from nextscale.pipelines.decisions.duplicates.groups import form_groups
@@ -40,14 +40,14 @@ class ListedPairs(Search):
         return np.array(pairs, np.int64).reshape(-1, 2).T
 
 
-def grouped(rows: list[Row], near, miniatures=None) -> dict[str, dict]:
+def grouped(rows: list[Row], near, tiny_thumbnails=None) -> dict[str, dict]:
     """Return the result of each row. Its caption is its key."""
     ids, keys, preferences = zip(*rows, strict=True)
     columns = {"sample_id": ids, "key": keys, "caption": keys}
     columns |= {"preference_0": pa.array(preferences, pa.float64())}
     columns |= dict.fromkeys(("row", "component", "was_kept"), np.zeros(len(rows), np.int64))
-    columns |= {"miniature": miniatures} if miniatures else {}
-    table, _ = form_groups(pa.table(columns), ListedPairs(near), 14 if miniatures else None)
+    columns |= {"tiny_thumbnail": tiny_thumbnails} if tiny_thumbnails else {}
+    table, _ = form_groups(pa.table(columns), ListedPairs(near), 14 if tiny_thumbnails else None)
     return {row["sample_id"]: row for row in table.to_pylist()}
 
 
@@ -98,7 +98,7 @@ def test_long_chains_and_large_groups_are_linear():
 
 def test_a_copy_finds_its_original_although_its_hash_is_also_near_another_image():
     rng = np.random.default_rng(0)
-    first, second = (miniature(rng.integers(0, 256, (32, 32, 3), np.uint8)) for _ in range(2))
+    first, second = (tiny_thumbnail(rng.integers(0, 256, (32, 32, 3), np.uint8)) for _ in range(2))
     images = [("a", 1, 3), ("b", 2, 2), ("b2", 3, 1)]
     rows = grouped(images, [(1, 3), (2, 3)], [first, second, second])
     assert {id_: row["group"] for id_, row in rows.items()} == {"a": "a", "b": "b", "b2": "b"}

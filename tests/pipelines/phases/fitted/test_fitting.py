@@ -18,7 +18,7 @@ from nextscale.pipelines.decisions.balance import divide
 from nextscale.pipelines.phases.curate import inputs
 from nextscale.pipelines.phases.fitted.fit_clusters import fit_hierarchy
 from nextscale.pipelines.phases.fitted.fit_filter import cross_validate, group_copies
-from nextscale.pipelines.phases.fitted.labels import save_marks
+from nextscale.pipelines.phases.fitted.labels import save_labels
 from nextscale.pipelines.reports.report import write_report
 from tests.pipelines.as_large import check_as_large
 from tests.scenes import EMBEDDINGS, add_photos, add_shapes, curate_scenes, query
@@ -144,13 +144,13 @@ def test_a_learned_score_from_sql_and_marks_forgets_a_sample(caplog):
     assert "not measured, because too few different images" in caplog.text  # all are similar
 
     [(id_, label)] = query(recipe, "SELECT sample_id, label FROM filters_pointed LIMIT 1")
-    save_marks(recipe.storage, "scenes", "pointed", {id_: not label})
+    save_labels(recipe.storage, "scenes", "pointed", {id_: not label})
     curate_scenes(group(learned | {"labels": labels}))
     of_sample = f"SELECT label FROM filters_pointed WHERE sample_id = '{id_}'"
     assert query(recipe, of_sample) == [(not label,)]
 
     assert main(["forget", "scenes.yaml", "--where", f"sample_id = '{id_}'", "--verify"]) == 0
-    assert query(recipe, of_sample) == query(recipe, "FROM marks") == []
+    assert query(recipe, of_sample) == query(recipe, "FROM labels") == []
     before = query(recipe, "SELECT pointed FROM scores ORDER BY key")
     assert main(["curate", "scenes.yaml"]) == 0
     assert query(recipe, "SELECT pointed FROM scores ORDER BY key") != before
