@@ -44,7 +44,7 @@ DECIDE = Decide(
         Rule(name="ugly", keep="aesthetic > 3"),
         Rule(name="best", top=0.5, by="aesthetic"),
     ),
-    balance=Balance(target={"human": 0.2, "landscape": 0.3}, max_copies=2),
+    balance=Balance(target={"human": 0.2, "landscape": 0.3}, max_repeats=2),
 )
 # i: the row's number; u1 .. u4: uniform in [0, 1). Everything else of a table is null.
 VALUES = {
@@ -104,9 +104,9 @@ def decide_parts(storage: Storage, parts: int) -> str:
     record = decide(storage, Decision(f"first-{parts}", scored, DECIDE))
     with catalog.connect(storage, views=False) as con:
         [counts] = con.execute(
-            "SELECT count(*) FILTER (status = 'kept'), sum(copies) FROM " + scan(storage, record)
+            "SELECT count(*) FILTER (status = 'kept'), sum(repeats) FROM " + scan(storage, record)
         ).fetchall()
-    return "{:,} kept, {:,} copies".format(*counts)
+    return "{:,} kept, {:,} repeats".format(*counts)
 
 
 def sort_bare(storage: Storage, parts: int) -> str:

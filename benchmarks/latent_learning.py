@@ -98,8 +98,8 @@ def learn_photographs(folder: Path, overrides: list[str]) -> None:
         originals.append(resize_crop(rgb, shapes.SIZE, shapes.SIZE)[0])
         Image.fromarray(originals[-1]).save(path := folder / f"images/{Path(name).stem}.png")
         path.with_suffix(".txt").write_text(caption)
-    copies = "pack.copies=40", "tokenize.noise_variants=40", "train.steps=800"
-    model = train(folder, ["documents.inversion=0", *copies, *overrides])
+    repeats = "pack.repeats=40", "tokenize.noise_variants=40", "train.steps=800"
+    model = train(folder, ["documents.inversion=0", *repeats, *overrides])
     rows = [np.concatenate(row, axis=1) for row in (originals, model.draw([*PHOTOGRAPHS.values()]))]
     Image.fromarray(np.concatenate(rows)).save(folder / "samples.png")
 

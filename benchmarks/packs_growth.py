@@ -80,7 +80,7 @@ def grow(storage: Storage, records: Records, num_rows: int, with_codes: bool) ->
         rows = duckdb.sql(f"""
             SELECT '{origin}/' || range AS key, md5(key) AS sample_id, [sample_id] AS sample_ids,
                 md5(sample_id) AS doc_id, sha256(key) AS sha256, 'image' AS media,
-                'kept' AS status, 1 AS copies
+                'kept' AS status, 1 AS repeats
             FROM range({min(SOURCE_ROWS, num_rows - start)})
         """).to_arrow_table()
         columns = {name: rows[name] for name in rows.column_names}

@@ -44,7 +44,7 @@ def what_if(storage: Storage, parts: int) -> str:
     with catalog.connect(storage, views=False) as con:
         config = change_rules(made.config, ["aesthetic > 4"])
         found = count_outcome(con, made, config)
-    return f"{found.kept.total():,} kept, {found.copies.total():,} copies"
+    return f"{found.kept.total():,} kept, {found.repeats.total():,} repeats"
 
 
 def main(parts: int = 10, folder: str = "") -> None:

@@ -125,7 +125,7 @@ DECISIONS = make_schema(
     column("reason", pa.string(), "", "first failing rule, `<rule>:missing`, or failed stage"),
     column("failed_rules", pa.list_(pa.string()), "", "all failing rules, in order"),
     column("topic", pa.string(), "", "topic, or what balancing uses instead"),
-    column("copies", pa.int32(), "count", "how often the sample is used; 0 unless kept"),
+    column("repeats", pa.int32(), "count", "how often the sample is used; 0 unless kept"),
 )
 
 HELD_OUT = make_schema(

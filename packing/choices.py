@@ -1,7 +1,7 @@
-"""Let the copies of a document use its captions in turn.
+"""Let the repeats of a document use its captions in turn.
 
-A text segment of the tokens may have ``choices``: text ids with weights. The choice of a copy only
-depends on the document's id and the copy's number, so the plan does not need to store it.
+A text segment of the tokens may have ``choices``: text ids with weights. The choice of a repeat only
+depends on the document's id and the repeat's number, so the plan does not need to store it.
 """
 
 from functools import lru_cache
@@ -26,8 +26,8 @@ def has_choices(tokens: pa.Table) -> bool:
     return bool(pc.struct_field(segments, CHOICES).null_count < len(segments))
 
 
-def choose_texts(tokens: pa.Table, copies: ArrayLike) -> pa.Table:
-    """Return rows of tokens with the ``text_ids`` of these copies, one number for each row.
+def choose_texts(tokens: pa.Table, repeats: ArrayLike) -> pa.Table:
+    """Return rows of tokens with the ``text_ids`` of these repeats, one number for each row.
 
     Their counts of tokens are not updated.
     """
@@ -41,7 +41,7 @@ def choose_texts(tokens: pa.Table, copies: ArrayLike) -> pa.Table:
     weights, doc_ids = options.field("weight").to_pylist(), tokens["doc_id"].to_pylist()
     counts = pc.fill_null(pc.list_value_length(choices), 0).to_numpy()
     ends, rows = np.cumsum(counts), pc.list_parent_indices(segments).to_numpy()
-    index, numbers = np.arange(len(flat)), np.asarray(copies)
+    index, numbers = np.arange(len(flat)), np.asarray(repeats)
     for i in np.flatnonzero(counts).tolist():
         start, row = ends[i] - counts[i], rows[i]
         choice = choice_of(doc_ids[row], numbers[row], tuple(weights[start : ends[i]]))
@@ -53,13 +53,13 @@ def choose_texts(tokens: pa.Table, copies: ArrayLike) -> pa.Table:
     return tokens.set_column(tokens.column_names.index("segments"), "segments", chosen)
 
 
-def choice_of(doc_id: str, copy: int, weights: tuple[float, ...]) -> int:
-    """Return the index of the text that a copy uses.
+def choice_of(doc_id: str, repeat: int, weights: tuple[float, ...]) -> int:
+    """Return the index of the text that a repeat uses.
 
-    Each document starts at a random turn, so even a single copy follows the weights.
+    Each document starts at a random turn, so even a single repeat follows the weights.
     """
     first = int(uniform(f"{doc_id}/choice", 0) * _NUM_TURNS)
-    return int(_turns(weights)[(first + copy) % _NUM_TURNS])
+    return int(_turns(weights)[(first + repeat) % _NUM_TURNS])
 
 
 @lru_cache(maxsize=1024)

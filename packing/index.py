@@ -186,7 +186,7 @@ def replace_shards(
         return list_shards(new)
 
     if storage.exists(f"{folder}/{INDEX}"):
-        return list(replace_in(INDEX, each)["shard"].to_pylist())
+        return list(replace_in(INDEX, parallel_map)["shard"].to_pylist())
     listed = parse_shard_list(storage.read(f"{folder}/{SHARD_LIST_FILE}"))
     new = pa.concat_tables(
         parallel_map(replace_in, sorted({(listed.find(pack)[0],) for pack in packs}))

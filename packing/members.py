@@ -75,7 +75,7 @@ class _TextRecord(msgspec.Struct, gc=False):
 class DocumentRecord(msgspec.Struct, gc=False):
     """A document in ``layout.json``."""
 
-    copy: _Count
+    repeat: _Count
     doc_id: str
     first_segment: _Count
     segments: list[_SegmentRecord]
@@ -93,10 +93,10 @@ _decode_layout = msgspec.json.Decoder(_Layout).decode
 
 @dataclass(frozen=True, eq=False)
 class Document:
-    """A copy of a document with its codes, or a slice of one (`packing.slices`)."""
+    """A repeat of a document with its codes, or a slice of one (`packing.slices`)."""
 
     doc_id: str
-    copy: int  # from 0
+    repeat: int  # from 0
     task: str
     source: str
     segments: tuple[Segment, ...]
@@ -119,10 +119,10 @@ class Document:
         return replace(self, segments=segments, first_segment=first, dropped=texts)
 
 
-def documents_from_tokens(tokens: pa.Table, copies: Sequence[int] | None = None) -> list[Document]:
+def documents_from_tokens(tokens: pa.Table, repeats: Sequence[int] | None = None) -> list[Document]:
     """Return the documents of a tokens table, one per row.
 
-    ``copies`` are the copy numbers of the rows, by default 0. Raises ValueError for a row without
+    ``repeats`` are the repeat numbers of the rows, by default 0. Raises ValueError for a row without
     segments.
     """
     segments = tokens["segments"].combine_chunks()
@@ -152,8 +152,8 @@ def documents_from_tokens(tokens: pa.Table, copies: Sequence[int] | None = None)
         if has_failed[row]:
             raise ValueError(f"document {doc_id} has no tokens: exclude failed documents")
         parts = tuple(segment(i) for i in range(offsets[row], offsets[row + 1]))
-        copy = int(copies[row]) if copies is not None else 0
-        documents.append(Document(doc_id, copy, tasks[row], sources[row], parts))
+        repeat = int(repeats[row]) if repeats is not None else 0
+        documents.append(Document(doc_id, repeat, tasks[row], sources[row], parts))
     return documents
 
 
@@ -204,7 +204,7 @@ def decode_documents(members: Mapping[str, Any]) -> tuple[Document, ...]:
 def create_documents(records: Sequence[Any], segments: PackSegments) -> tuple[Document, ...]:
     """Return the documents of a pack from the result of `decode_members`."""
     return tuple(
-        Document(r.doc_id, r.copy, r.task, r.source, parts, r.first_segment, _dropped_texts(r))
+        Document(r.doc_id, r.repeat, r.task, r.source, parts, r.first_segment, _dropped_texts(r))
         for r, parts in zip(records, segments[:], strict=True)
     )
 

@@ -1,7 +1,7 @@
 """The seeded order of documents: a hash of their ids, independent of the order of the input.
 
-Copies and pieces of a document are ordered independently. The caller sorts by key and, among equal
-keys, by id, copy and piece.
+Repeats and pieces of a document are ordered independently. The caller sorts by key and, among equal
+keys, by id, repeat and piece.
 """
 
 from collections import abc
@@ -9,7 +9,7 @@ from collections import abc
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-_COPY_FACTOR = np.uint64(0x9E3779B97F4A7C15)
+_REPEAT_FACTOR = np.uint64(0x9E3779B97F4A7C15)
 _PIECE_FACTOR = np.uint64(0xD1B54A32D192ED03)  # odd, and not a small multiple of the other factor
 _BATCH_SIZE = 1 << 16  # ids per batch, because fixed-width strings take about 128 bytes each
 
@@ -17,16 +17,16 @@ UInt64 = NDArray[np.uint64]
 
 
 def order_keys(
-    doc_ids: abc.Sequence[str], copies: ArrayLike, pieces: ArrayLike, seed: int
+    doc_ids: abc.Sequence[str], repeats: ArrayLike, pieces: ArrayLike, seed: int
 ) -> UInt64:
     """Return a 64-bit sort key for each row, which depends only on the row and the seed.
 
-    ``copies`` and ``pieces`` are the numbers of the copy and the piece, from 0. Ids may be an Arrow
+    ``repeats`` and ``pieces`` are the numbers of the repeat and the piece, from 0. Ids may be an Arrow
     array. The probability that two of 10^9 rows have the same key is 3%.
     """
     hashes = _hash_ids(doc_ids, seed)
-    copy, piece = (np.atleast_1d(np.asarray(numbers, np.uint64)) for numbers in (copies, pieces))
-    return mix_bits(hashes + copy * _COPY_FACTOR + piece * _PIECE_FACTOR)
+    repeat, piece = (np.atleast_1d(np.asarray(numbers, np.uint64)) for numbers in (repeats, pieces))
+    return mix_bits(hashes + repeat * _REPEAT_FACTOR + piece * _PIECE_FACTOR)
 
 
 def _hash_ids(doc_ids: abc.Sequence[str], seed: int) -> UInt64:
@@ -48,7 +48,7 @@ def _hash_batch(ids: NDArray[np.str_], seed: int) -> UInt64:
     state = np.full(len(ids), seed, np.int64).view(np.uint64)
     for word in words.T:
         # Skip the zero padding, so that the hash does not depend on the longest id.
-        state = np.where(word == 0, state, mix_bits((state ^ word) + _COPY_FACTOR))
+        state = np.where(word == 0, state, mix_bits((state ^ word) + _REPEAT_FACTOR))
     return state
 
 

@@ -20,7 +20,7 @@ _COLUMNS = [
         "key", pa.uint64(), "", "sort key (`nextscale.packing.order`); ties are sorted by doc_id"
     ),
     column("doc_id", pa.string(), "", "the document"),
-    column("copy", pa.int32(), "", "copy of the document, from 0, counted over all epochs"),
+    column("repeat", pa.int32(), "", "repeat of the document, from 0, counted over all epochs"),
     column("piece", pa.int32(), "", "piece of a document that is cut at its images, from 0"),
     column("part", pa.int32(), "", "part of the component's tokens table"),
     column("token_row", pa.int32(), "", "row in this part"),

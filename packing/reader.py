@@ -114,7 +114,7 @@ class PackStream(IterableDataset[Pack]):
         self._start = self._position = _Position(epoch, packs_consumed, epoch_size)
         self._num_passes = 0
         # [last complete pass and next epoch as one number, whether loader workers read the packs].
-        # Workers have copies of the stream, but share this memory.
+        # Workers have repeats of the stream, but share this memory.
         self._progress: Any = np.array([epoch, 0])
         if torch is not None:
             self._progress = torch.from_numpy(self._progress)

@@ -1,4 +1,4 @@
-"""Select the segments of each document that are packed: one or more slices per copy.
+"""Select the segments of each document that are packed: one or more slices per repeat.
 
 A slice is a contiguous range of segments. Most documents are one slice with all their segments. A
 text-to-image document that loses its prompt (for classifier-free guidance) is the slice from its
@@ -36,7 +36,7 @@ COLUMNS = ["doc_id", "task", *COUNTS, *SEGMENT_COLUMNS, CHOICE_COLUMN]
 
 SLICES = make_schema(
     ("row", pa.int64()),
-    ("copy", pa.int32()),
+    ("repeat", pa.int32()),
     ("piece", pa.int32()),
     ("first_segment", pa.int32()),
     ("num_segments", pa.int32()),
@@ -50,7 +50,7 @@ SLICES = make_schema(
 class Slicing:
     """Which documents are packed in part."""
 
-    drop_captions: float = 0.1  # share of copies that lose their prompt or their instructions
+    drop_captions: float = 0.1  # share of repeats that lose their prompt or their instructions
     split_at_images: bool = False  # cut videos and web pages that do not fit into a pack
     seed: int = 0  # for drop_captions
 
@@ -61,34 +61,34 @@ class Slicing:
 
 def slice_documents(
     tokens: pa.Table,
-    copies: ArrayLike,
+    repeats: ArrayLike,
     slicing: Slicing,
     token_cap: int,
     budget: float,
     coefficients: Coefficients,
     *,
-    first_copy: ArrayLike = 0,
+    first_repeat: ArrayLike = 0,
 ) -> pa.Table:
-    """Return the slices of a tokens table with the schema `SLICES`, by row, copy and piece.
+    """Return the slices of a tokens table with the schema `SLICES`, by row, repeat and piece.
 
-    ``tokens`` needs the columns that Parquet returns for `COLUMNS`. ``copies`` is the number of
-    copies of each row; it must be 0 for failed rows. Copies are numbered from ``first_copy``. A
+    ``tokens`` needs the columns that Parquet returns for `COLUMNS`. ``repeats`` is the number of
+    repeats of each row; it must be 0 for failed rows. Repeats are numbered from ``first_repeat``. A
     document above ``token_cap`` or ``budget`` that is not cut is one slice with a ``reason``.
 
     Only rows that lose a prompt or do not fit into a pack have their segments inspected. Raises
     ValueError for a row without segments, and if inspected segments do not match the row's counts.
     """
-    num_copies = np.broadcast_to(np.asarray(copies, np.int64), len(tokens))
-    row = np.repeat(np.arange(len(tokens)), num_copies)
-    copy = np.arange(len(row)) - np.repeat(np.cumsum(num_copies) - num_copies, num_copies)
-    copy += np.broadcast_to(np.asarray(first_copy, np.int64), len(tokens))[row]
+    num_repeats = np.broadcast_to(np.asarray(repeats, np.int64), len(tokens))
+    row = np.repeat(np.arange(len(tokens)), num_repeats)
+    repeat = np.arange(len(row)) - np.repeat(np.cumsum(num_repeats) - num_repeats, num_repeats)
+    repeat += np.broadcast_to(np.asarray(first_repeat, np.int64), len(tokens))[row]
     segments = tokens["segments"].combine_chunks()
-    if (num_copies[segments.is_null().to_numpy(zero_copy_only=False)] > 0).any():
+    if (num_repeats[segments.is_null().to_numpy(zero_copy_only=False)] > 0).any():
         raise ValueError("a row of tokens has no segments: exclude failed documents")
-    if has_choices(tokens):  # the copies of a document have different lengths
-        chosen = _with_counts(choose_texts(tokens.take(pa.array(row)), copy))
+    if has_choices(tokens):  # the repeats of a document have different lengths
+        chosen = _with_counts(choose_texts(tokens.take(pa.array(row)), repeat))
         limits = token_cap, budget, coefficients
-        slices = slice_documents(chosen, 1, slicing, *limits, first_copy=copy)
+        slices = slice_documents(chosen, 1, slicing, *limits, first_repeat=repeat)
         return slices.set_column(0, "row", pa.array(row[slices["row"].to_numpy()]))
     row_counts = np.stack(
         [pc.fill_null(tokens[name], 0).to_numpy().astype(np.int64) for name in COUNTS], axis=1
@@ -99,10 +99,10 @@ def slice_documents(
 
     rejections = _rejections(counts, token_cap, budget, coefficients)
     # A document that only fits without its prompt would never be trained with it.
-    loses_caption = _sample_caption_drops(tokens, row, copy, slicing) & (rejections == 0)
+    loses_caption = _sample_caption_drops(tokens, row, repeat, slicing) & (rejections == 0)
     is_inspected = loses_caption | (rejections > 0)
     loses_text = loses_caption & _is_task(tokens, EDITS)[row]
-    # Copies with and without instructions have different measures.
+    # Repeats with and without instructions have different measures.
     inspected, place = np.unique((2 * row + loses_text)[is_inspected], return_inverse=True)
     inspected_rows = inspected // 2
     measures, starts = measure_rows(segments.take(pa.array(inspected_rows)))
@@ -120,7 +120,7 @@ def slice_documents(
     counts[shortened] = measures.count(image, (offset + stop)[shortened])
 
     num_pieces = np.ones(len(row), np.int64)
-    bounds_by_range: dict[tuple[int, int], Int64 | None] = {}  # copies share their cuts
+    bounds_by_range: dict[tuple[int, int], Int64 | None] = {}  # repeats share their cuts
     cuts: dict[int, Int64] = {}
     is_interleaved = _is_task(tokens, ("interleaved",))[row]
     for i in np.flatnonzero(rejections).tolist() if slicing.split_at_images else ():
@@ -143,7 +143,15 @@ def slice_documents(
         pieces = slice(first_piece[i], first_piece[i] + num_pieces[i])
         counts[pieces] = measures.count(bounds[:-1], bounds[1:])
         first[pieces], stop[pieces] = bounds[:-1] - offset[i], bounds[1:] - offset[i]
-    columns = (row[source], copy[source], piece, first, stop - first, loses_text[source], *counts.T)
+    columns = (
+        row[source],
+        repeat[source],
+        piece,
+        first,
+        stop - first,
+        loses_text[source],
+        *counts.T,
+    )
     reasons = pa.array([None, *REASONS[1:], CANNOT_BE_CUT]).take(pa.array(rejections[source]))
     return pa.table([*map(pa.array, columns), reasons], names=SLICES.names).cast(SLICES)
 
@@ -157,11 +165,11 @@ def _with_counts(tokens: pa.Table) -> pa.Table:
 
 
 def _sample_caption_drops(
-    tokens: pa.Table, row: Int64, copy: Int64, slicing: Slicing
+    tokens: pa.Table, row: Int64, repeat: Int64, slicing: Slicing
 ) -> NDArray[np.bool_]:
-    """Return for each copy whether it loses its prompt or its instructions.
+    """Return for each repeat whether it loses its prompt or its instructions.
 
-    Copies are sampled independently, so that a document with many copies occurs both ways.
+    Repeats are sampled independently, so that a document with many repeats occurs both ways.
     """
     is_dropped = np.zeros(len(row), bool)
     if slicing.drop_captions:
@@ -170,7 +178,7 @@ def _sample_caption_drops(
         is_dropped[prompted] = [
             uniform(f"{doc_id}/{number}" if number else doc_id, slicing.seed)
             < slicing.drop_captions
-            for doc_id, number in zip(doc_ids, copy[prompted].tolist(), strict=True)
+            for doc_id, number in zip(doc_ids, repeat[prompted].tolist(), strict=True)
         ]
     return is_dropped
 

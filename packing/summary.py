@@ -25,7 +25,7 @@ class PlanSummary:
         self.num_packs = 0
         self.num_padded_tokens = 0  # tokens of all packs, with padding
         self.tokens: Int64 = np.zeros(len(shares), np.int64)  # packed tokens of each component
-        self.num_documents = self.tokens.copy()  # packed copies and pieces of each component
+        self.num_documents = self.tokens.copy()  # packed repeats and pieces of each component
         self.rejected: dict[str, int] = {}  # number of documents by reason
         self._max_cost = self._sum_cost = 0.0
         self._lower_bound = LowerBound(packing, budget)

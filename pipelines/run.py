@@ -317,7 +317,7 @@ def pack_table(recipe: Recipe, tokens: TableRecord, *noise_variants: TableRecord
     held = load_record(recipe.storage, Tables.HELD_OUT.of(recipe.dataset))
     held_out = (held,) if held is not None and recipe.hold_out else ()
     component = PackComponent(
-        name, tokens, noise_variants, decisions, pack.copies, held_out=held_out
+        name, tokens, noise_variants, decisions, pack.repeats, held_out=held_out
     )
     return PackTable(
         name,

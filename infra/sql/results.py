@@ -13,7 +13,7 @@ KINDS = "samples scores decisions frames captions caption_decisions documents to
 """The kinds of tables that the view reads."""
 COLUMNS = frozenset(
     "dataset sample_id source key status reason location table_row caption failed_rules topic "
-    "copies failed_stage failed_type failed_message num_kept doc_id num_tokens".split()
+    "repeats failed_stage failed_type failed_message num_kept doc_id num_tokens".split()
 )
 """The columns besides the scores. A score with one of these names becomes ``score_<name>``."""
 NOT_SCORES = ("embedding", "embeddings", "tiny_thumbnail", "minhash")
@@ -131,7 +131,7 @@ def _dataset_sql(
     )
     errors, joins, columns = ["s.error"], {}, []
     has_document = "documents.doc_id IS NOT NULL" if documents else "false"
-    status, reason, copies, rules = "d.status", "d.reason", "d.copies", "d.failed_rules"
+    status, reason, repeats, rules = "d.status", "d.reason", "d.repeats", "d.failed_rules"
     if frames:
         levels = " UNION ALL ".join(
             f"SELECT {literal(record.table)} AS level, sample_id, num_kept, error "
@@ -157,7 +157,7 @@ def _dataset_sql(
         status = if_selected("coalesce(cd.status, d.status)", "d.status")
         reason = if_selected("cd.reason", "d.reason")
         rules = if_selected("list_concat(d.failed_rules, cd.failed_rules)", "d.failed_rules")
-        copies = "d.copies * coalesce(cd.copies, 1)"
+        repeats = "d.repeats * coalesce(cd.repeats, 1)"
     if documents:
         rows = _by_sample(scan_without_media(storage, documents, absolute))
         values = f"min(doc_id) AS doc_id, {_FIRST_ERROR('doc_id')}"
@@ -183,7 +183,7 @@ def _dataset_sql(
         f"    WHEN {failure} IS NOT NULL THEN 'failed' ELSE {status} END AS status,\n"
         f"  coalesce({reason}, {failure}.stage || ':' || {failure}.type) AS reason, s.location,\n"
         f"  s.table_row, {caption} AS caption,\n"
-        f"  {rules} AS failed_rules, d.topic, {copies} AS copies,\n"
+        f"  {rules} AS failed_rules, d.topic, {repeats} AS repeats,\n"
         f"  {failure}.stage AS failed_stage, {failure}.type AS failed_type,\n"
         f"  {', '.join([f'{failure}.message AS failed_message', *columns])},\n"
         "  s.* EXCLUDE (sample_id, source, key, location, table_row, caption, error)\n"

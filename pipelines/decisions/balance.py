@@ -1,6 +1,6 @@
 """Balancing: how often each topic occurs among the rows that pass all rules (paper, 5.2 and 5.4).
 
-    rows (topic, sample_id)  ->  table quota: one row per topic  ->  copies of every row
+    rows (topic, sample_id)  ->  table quota: one row per topic  ->  repeats of every row
 
 The quota is computed from counts and ranks over all rows. Afterwards, each part is balanced
 independently, and the result does not depend on the parts.
@@ -28,7 +28,7 @@ class Balance:
     There are three methods. ``keep_rates``, ``temperature`` and ``cap`` remove rows, in this order.
     ``share`` keeps this share of the rows, and takes the others from the largest topics.
     ``target`` sets the distribution: the result is as large as possible if no row is used more than
-    ``max_copies`` times. Rows are selected by u, their uniform number (see `infra.schema.uniform`).
+    ``max_repeats`` times. Rows are selected by u, their uniform number (see `infra.schema.uniform`).
     Raises ConfigError for invalid values.
     """
 
@@ -39,7 +39,7 @@ class Balance:
     # Topic -> share of the result. Other topics divide the rest in proportion to their counts. If a
     # topic does not have rows, the other shares grow in proportion.
     target: dict[str, float] = field(default_factory=dict)
-    max_copies: int = 1  # with `target`: how often a row may be used
+    max_repeats: int = 1  # with `target`: how often a row may be used
     total: int | None = None  # with `target`: maximum size of the result
     seed: int = 0
     # Share of the rows to keep, with equal caps. Topics such as `3.12` are paths in a tree, in
@@ -51,7 +51,7 @@ class Balance:
             for topic, share in getattr(self, name).items():
                 if not 0 <= share <= 1:
                     raise ConfigError(f"{name}: {topic} is {share}, use a share between 0 and 1")
-        check_range(self, ("temperature", "cap", "max_copies", "total"), 1)
+        check_range(self, ("temperature", "cap", "max_repeats", "total"), 1)
         check_range(self, ("share",), 0, 1)
         if self.share is not None:
             for name in ("keep_rates", "temperature", "cap", "target"):
@@ -59,8 +59,8 @@ class Balance:
                     raise ConfigError(f"share and {name} exclude each other: remove one")
         if self.target:
             self._check_target()
-        elif self.max_copies > 1 or self.total is not None:
-            name = "total" if self.total is not None else "max_copies"
+        elif self.max_repeats > 1 or self.total is not None:
+            name = "total" if self.total is not None else "max_repeats"
             raise ConfigError(f"{name} is {getattr(self, name)} without a `target`: add one")
 
     def _check_target(self) -> None:
@@ -82,11 +82,11 @@ class Balance:
 
 
 class Quota(NamedTuple):
-    """How many copies the rows of a topic get."""
+    """How many repeats the rows of a topic get."""
 
-    copies: int  # of every row
-    rate: float  # rows with u < rate get one more copy
-    num_more: int | None = None  # maximum number of rows with one more copy, by (u, sample_id)
+    repeats: int  # of every row
+    rate: float  # rows with u < rate get one more repeat
+    num_more: int | None = None  # maximum number of rows with one more repeat, by (u, sample_id)
 
 
 def check_topics(balance: Balance | None, known: Collection[str]) -> None:
@@ -105,11 +105,11 @@ def quotas(balance: Balance, counts: Mapping[str, int]) -> dict[str, Quota]:
     """Return the quota of every topic, given the number of its rows (at least 1)."""
     if balance.target or balance.share is not None:
         if balance.share is None:
-            copies = target_copies(balance, counts)
+            repeats = target_repeats(balance, counts)
         else:
-            copies = divide(math.ceil(_exact(balance.share) * sum(counts.values())), counts)
+            repeats = divide(math.ceil(_exact(balance.share) * sum(counts.values())), counts)
         return {
-            topic: Quota(copies[topic] // n, float(copies[topic] % n > 0), copies[topic] % n)
+            topic: Quota(repeats[topic] // n, float(repeats[topic] % n > 0), repeats[topic] % n)
             for topic, n in counts.items()
         }
     rates = {topic: balance.keep_rates.get(topic, 1.0) for topic in counts}
@@ -141,8 +141,8 @@ def divide(total: int, counts: Mapping[str, int], depth: int = 1) -> dict[str, i
     return rows
 
 
-def target_copies(balance: Balance, counts: Mapping[str, int]) -> dict[str, int]:
-    """Return the total copies of each topic: the target's shares, rounded by largest remainder."""
+def target_repeats(balance: Balance, counts: Mapping[str, int]) -> dict[str, int]:
+    """Return the total repeats of each topic: the target's shares, rounded by largest remainder."""
     rest = 1 - sum(map(_exact, balance.target.values()))
     others = sum(n for topic, n in counts.items() if topic not in balance.target)
     shares = {
@@ -153,13 +153,13 @@ def target_copies(balance: Balance, counts: Mapping[str, int]) -> dict[str, int]
     if not sum_of_shares:
         return dict.fromkeys(counts, 0)
     shares = {topic: share / sum_of_shares for topic, share in shares.items()}
-    limits = [balance.max_copies * counts[topic] / s for topic, s in shares.items() if s]
+    limits = [balance.max_repeats * counts[topic] / s for topic, s in shares.items() if s]
     total = int(min(limits)) if balance.total is None else min(int(min(limits)), balance.total)
-    copies = {topic: int(share * total) for topic, share in shares.items()}
-    by_remainder = sorted(shares, key=lambda topic: (copies[topic] - shares[topic] * total, topic))
-    for topic in by_remainder[: total - sum(copies.values())]:
-        copies[topic] += 1
-    return copies
+    repeats = {topic: int(share * total) for topic, share in shares.items()}
+    by_remainder = sorted(shares, key=lambda topic: (repeats[topic] - shares[topic] * total, topic))
+    for topic in by_remainder[: total - sum(repeats.values())]:
+        repeats[topic] += 1
+    return repeats
 
 
 def prepare_quota(con: duckdb.DuckDBPyConnection, rows: str, balance: Balance) -> None:
@@ -168,16 +168,16 @@ def prepare_quota(con: duckdb.DuckDBPyConnection, rows: str, balance: Balance) -
     counts = con.execute(f"SELECT topic, count(*) FROM ({rows}) GROUP BY topic").fetchall()
     con.execute(
         "CREATE OR REPLACE TEMP TABLE wanted "
-        "(topic VARCHAR, copies INTEGER, rate DOUBLE, num_more BIGINT)"
+        "(topic VARCHAR, repeats INTEGER, rate DOUBLE, num_more BIGINT)"
     )
     if values := [
         (topic, *quota) for topic, quota in sorted(quotas(balance, dict(counts)).items())
     ]:
         con.executemany("INSERT INTO wanted VALUES (?, ?, ?, ?)", values)
-    # (last_u, last_id) is the last row with one more copy. It is NULL if the topic has fewer rows.
+    # (last_u, last_id) is the last row with one more repeat. It is NULL if the topic has fewer rows.
     con.execute(
         "CREATE OR REPLACE TEMP TABLE quota AS "
-        "SELECT w.topic, w.copies, w.rate, r.u AS last_u, r.sample_id AS last_id "
+        "SELECT w.topic, w.repeats, w.rate, r.u AS last_u, r.sample_id AS last_id "
         "FROM wanted AS w LEFT JOIN ("
         f"SELECT topic, {balance.u} AS u, sample_id FROM ({rows}) "
         "JOIN wanted USING (topic) WHERE num_more > 0 "
@@ -186,11 +186,11 @@ def prepare_quota(con: duckdb.DuckDBPyConnection, rows: str, balance: Balance) -
     )
 
 
-def copies_sql(balance: Balance) -> str:
-    """Return the SQL expression of a row's copies, given its columns and its topic's ``quota``."""
+def repeats_sql(balance: Balance) -> str:
+    """Return the SQL expression of a row's repeats, given its columns and its topic's ``quota``."""
     upto_last = f"{balance.u} < last_u OR ({balance.u} = last_u AND sample_id <= last_id)"
     more = f"({balance.u} < rate AND (last_u IS NULL OR {upto_last}))::INTEGER"
-    return f"coalesce(copies + {more}, 1)"
+    return f"coalesce(repeats + {more}, 1)"
 
 
 def absent_topics(con: duckdb.DuckDBPyConnection, balance: Balance) -> list[str]:

@@ -33,7 +33,7 @@ from nextscale.infra.tables.records import (
     load_record,
     row_spec,
 )
-from nextscale.pipelines.decisions.balance import Balance, absent_topics, copies_sql, prepare_quota
+from nextscale.pipelines.decisions.balance import Balance, absent_topics, prepare_quota, repeats_sql
 from nextscale.pipelines.decisions.columns import (
     ScoredPart,
     duplicates_in,
@@ -179,7 +179,7 @@ def _update_parts(
     """Compute the parts whose inputs or cut-offs have changed, and return all parts in order."""
     parts, config = decision.parts, decision.config
     rules = digest(decision.row_spec, json.dumps([cuts["quantiles"], cuts["quota"]]))
-    # New copies change the sizes of groups in nearly all parts, but rules rarely read them.
+    # New repeats change the sizes of groups in nearly all parts, but rules rarely read them.
     columns = (
         ([(r.path(p.place.index), duplicates_in(r, config.expressions)) for r in p.duplicates],)
         for p in parts
@@ -221,8 +221,8 @@ def _each_part(
     """Yield ``work(con, storage, *values)``. Tasks get a copy of these small ``tables``."""
     if num_parts < MIN_PARTS_FOR_TASKS:
         return (work(con, storage, *values) for values in arguments)
-    copies = {name: con.table(name).to_arrow_table() for name in tables}
-    return parallel_map(_run_task, ((storage, copies, work, values) for values in arguments))
+    repeats = {name: con.table(name).to_arrow_table() for name in tables}
+    return parallel_map(_run_task, ((storage, repeats, work, values) for values in arguments))
 
 
 def _run_task(
@@ -372,7 +372,7 @@ def decisions_sql(
         judged = f"SELECT * FROM ({judged}) LEFT JOIN quota USING (topic)"
         # Only passed rows need their u, which costs an MD5 each.
         passed = "error IS NULL AND len(failed_rules) = 0"
-        share = f"CASE WHEN {passed} THEN {copies_sql(config.balance)} END"
+        share = f"CASE WHEN {passed} THEN {repeats_sql(config.balance)} END"
     return f"""
         SELECT sample_id,
           CASE WHEN error.type = '{FORGOTTEN}' THEN 'rejected' WHEN error IS NOT NULL THEN 'failed'
@@ -382,6 +382,6 @@ def decisions_sql(
                WHEN len(failed_rules) > 0 THEN failed_rules[1]
                WHEN share = 0 THEN 'balance:' || topic END AS reason,
           CASE WHEN error IS NOT NULL THEN []::VARCHAR[] ELSE failed_rules END AS failed_rules,
-          topic, if(status = 'kept', share, 0)::INTEGER AS copies
+          topic, if(status = 'kept', share, 0)::INTEGER AS repeats
         FROM (SELECT *, {share} AS share FROM ({judged}))
     """

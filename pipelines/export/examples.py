@@ -102,7 +102,7 @@ class Example(NamedTuple):
     row: Row
     files: list[bytes]  # in the order of the document: the inputs of an edit come first
     split: str  # train or validation
-    copies: int
+    repeats: int
 
 
 def row_schema(settings: Settings, scores: Iterable[pa.Field]) -> pa.Schema:
@@ -133,11 +133,11 @@ def read_examples(inputs: Inputs, job: ExportJob) -> Iterator[Example]:
             row = {name: values.get(name) for name in inputs.schema.names}  # a gate omits scores
             files = [segment["image"] for segment in segments if segment["kind"] == "image"]
             doc_id, task = document["doc_id"], document["task"]
-            yield Example(doc_id, task, row, files, sample["split"], sample["copies"])
+            yield Example(doc_id, task, row, files, sample["split"], sample["repeats"])
 
 
 def _read_samples(inputs: Inputs, job: ExportJob) -> dict[str, Row]:
-    """Return the values, the split and the copies of the samples to export, by their ids."""
+    """Return the values, the split and the repeats of the samples to export, by their ids."""
     storage = inputs.storage
     documents = storage.read_table(job.documents, ["sample_ids", "error"])
     ids = pc.list_flatten(documents.filter(documents["error"].is_null())["sample_ids"])
@@ -153,12 +153,13 @@ def _read_samples(inputs: Inputs, job: ExportJob) -> dict[str, Row]:
     hashes = () if job.source.lists_media else ("sha256", "input_hashes")
     names = (*inputs.settings.scores, *hashes)
     scores = (read(path, *dict.fromkeys(names)) for path in job.scores if names)
-    for values in read(job.decisions, "copies"), *scores:
+    for values in read(job.decisions, "repeats"), *scores:
         for id_, row in values.items():
             samples[id_] |= row
     roles = {id_: row["role"] for p in inputs.held_out for id_, row in read(p, "role").items()}
     return {
-        id_: sample | ({"split": "validation", "copies": 1} if id_ in roles else {"split": "train"})
+        id_: sample
+        | ({"split": "validation", "repeats": 1} if id_ in roles else {"split": "train"})
         for id_, sample in samples.items()
         if id_ not in inputs.not_kept and roles.get(id_) != "related"
     }

@@ -62,12 +62,12 @@ def _webdataset(shard: Shard, examples: Iterable[Example]) -> Iterator[ExportedR
     """All images are called .jpg, because readers need equal names and recognise the content."""
     # An empty tar keeps the numbers consecutive, for patterns such as {000000..000009}.tar.
     always = () if shard.settings.by_size else (f"data/{shard.number:06d}",)
-    for stem, copies in _shuffle(shard, examples, always):
+    for stem, repeats in _shuffle(shard, examples, always):
         with shard.export.writing(f"{stem}.tar") as file, tarfile.open(None, "w|", file) as tar:
-            for number, (example, copy) in enumerate(copies):
+            for number, (example, repeat) in enumerate(repeats):
                 members = {
                     "jpg": example.files[0],
-                    "txt": _caption_of(example, copy).encode(),
+                    "txt": _caption_of(example, repeat).encode(),
                     "json": json.dumps(example.row).encode(),
                 }
                 for suffix, content in members.items():
@@ -101,9 +101,9 @@ def _parquet(shard: Shard, examples: Iterable[Example]) -> Iterator[ExportedRow]
             return example.row | {"messages": messages, "images": cells}
         return example.row | {"image": cells[-1], "inputs": cells[:-1]}
 
-    for stem, copies in _shuffle(shard, examples):
+    for stem, repeats in _shuffle(shard, examples):
         with shard.export.writing(f"{stem}.parquet") as file, pq.ParquetWriter(file, schema) as out:
-            while group := [example for example, _ in itertools.islice(copies, ROWS_PER_GROUP)]:
+            while group := [example for example, _ in itertools.islice(repeats, ROWS_PER_GROUP)]:
                 out.write_table(pa.Table.from_pylist([*map(to_row, group)], schema))
                 for example in group:
                     yield ExportedRow(
@@ -112,8 +112,8 @@ def _parquet(shard: Shard, examples: Iterable[Example]) -> Iterator[ExportedRow]
 
 
 def _imagefolder(shard: Shard, examples: Iterable[Example]) -> Iterator[ExportedRow]:
-    for stem, copies in _shuffle(shard, _write_images(shard, examples)):
-        some = [example for example, _ in copies]
+    for stem, repeats in _shuffle(shard, _write_images(shard, examples)):
+        some = [example for example, _ in repeats]
         rows = [example.row for example in some]
         # `datasets` 5.2 takes the types of an image folder from one file, and not from the card.
         if shard.has_gaps:
@@ -130,15 +130,15 @@ def _imagefolder(shard: Shard, examples: Iterable[Example]) -> Iterator[Exported
 
 
 def _infinity(shard: Shard, examples: Iterable[Example]) -> Iterator[ExportedRow]:
-    for stem, copies in _shuffle(shard, _write_images(shard, examples)):
-        for example, copy in copies:
+    for stem, repeats in _shuffle(shard, _write_images(shard, examples)):
+        for example, repeat in repeats:
             row = dict(example.row)
             path = f"{stem}/{row.pop('file_name')}"
             values = {
                 "image_path": shard.export.path(path),
                 "h_div_w": row["height"] / row["width"],
                 "text": "",  # the short caption, without which its loader fails
-                "long_caption": _caption_of(example, copy),
+                "long_caption": _caption_of(example, repeat),
                 "long_caption_type": "nextscale",
             }
             yield ExportedRow(
@@ -147,30 +147,35 @@ def _infinity(shard: Shard, examples: Iterable[Example]) -> Iterator[ExportedRow
 
 
 def _folder(shard: Shard, examples: Iterable[Example]) -> Iterator[ExportedRow]:
-    """Each copy has its own files, because these trainers use every file equally often."""
+    """Each repeat has its own files, because these trainers use every file equally often."""
     has_messages = shard.settings.example == "messages"
     for example in examples:
         split, id_ = example.split, example.row["sample_id"]
         name = f"{shard.number:06d}_{id_}"
         if has_messages:
             line = _write_messages(shard, example, name)
-            written = [(line, line["images"])] * example.copies
+            written = [(line, line["images"])] * example.repeats
         else:
-            names = (f"{name}_{copy}" if copy else name for copy in range(example.copies))
+            names = (f"{name}_{repeat}" if repeat else name for repeat in range(example.repeats))
             written = [_write_captioned(shard, example, *each) for each in enumerate(names)]
         yield from (
             ExportedRow(split, split, id_, files, json.dumps(line)) for line, files in written
         )
 
 
-def _write_captioned(shard: Shard, example: Example, copy: int, name: str) -> tuple[Row, list[str]]:
+def _write_captioned(
+    shard: Shard, example: Example, repeat: int, name: str
+) -> tuple[Row, list[str]]:
     """Write an image, edit or clip with sidecars. Returns its line for musubi-tuner and paths."""
     export, row, stem = shard.export, example.row, f"{example.split}/{name}"
     *inputs, output = example.files
     is_clip = shard.settings.example == "clip"
     path = f"{stem}.{'mp4' if is_clip else _suffix(output)}"
     export.write_quickly(path, output)
-    line = {"video_path" if is_clip else "image_path": path, "caption": _caption_of(example, copy)}
+    line = {
+        "video_path" if is_clip else "image_path": path,
+        "caption": _caption_of(example, repeat),
+    }
     controls = []
     for number, data in enumerate(inputs):
         controls.append(f"{example.split}_control_{number + 1}/{name}.{_suffix(data)}")
@@ -224,12 +229,12 @@ def _suffix(image: bytes) -> str:
     return _SUFFIXES[image[:2]]
 
 
-def _caption_of(example: Example, copy: int) -> Any:
-    """Return the caption that this copy also has in the packs."""
+def _caption_of(example: Example, repeat: int) -> Any:
+    """Return the caption that this repeat also has in the packs."""
     weights = example.row.get(WEIGHTS, ())
     if len(weights) < 2:
         return example.row["caption"]
-    return example.row[SEVERAL][choice_of(example.doc_id, copy, tuple(weights))]
+    return example.row[SEVERAL][choice_of(example.doc_id, repeat, tuple(weights))]
 
 
 def _write_images(shard: Shard, examples: Iterable[Example]) -> Iterator[Example]:
@@ -244,19 +249,19 @@ def _write_images(shard: Shard, examples: Iterable[Example]) -> Iterator[Example
 def _shuffle(
     shard: Shard, examples: Iterable[Example], always: Iterable[str] = ()
 ) -> Iterator[tuple[str, Iterator[Copy]]]:
-    """Yield each stem, also those in ``always``, with the copies of its examples in random order.
+    """Yield each stem, also those in ``always``, with the repeats of its examples in random order.
 
     Sources are only fast in their own order, so the examples wait in a temporary file.
     """
     places: dict[str, list[tuple[str, int, int]]] = defaultdict(list, {s: [] for s in always})
     with tempfile.TemporaryFile() as file:
         for example in examples:
-            for copy in range(example.copies):
-                order = digest(example.row["sample_id"], str(copy), str(shard.settings.seed))
-                places[shard.stem(example)].append((order, file.tell(), copy))
+            for repeat in range(example.repeats):
+                order = digest(example.row["sample_id"], str(repeat), str(shard.settings.seed))
+                places[shard.stem(example)].append((order, file.tell(), repeat))
             pickle.dump(example, file)
         for stem, some in places.items():
-            yield stem, ((_load(file, offset), copy) for _, offset, copy in sorted(some))
+            yield stem, ((_load(file, offset), repeat) for _, offset, repeat in sorted(some))
 
 
 def _load(file: BinaryIO, offset: int) -> Example:

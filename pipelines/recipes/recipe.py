@@ -142,18 +142,18 @@ class PackOptions:
 class Pack(PackOptions):
     """The packs of one dataset."""
 
-    copies: int = 1  # how often each document is packed, multiplied by what balancing decides
+    repeats: int = 1  # how often each document is packed, multiplied by what balancing decides
     # New documents are appended as new packs, so that a trainer can continue. `rebuild` mixes all
     # documents again.
     mode: Literal["append", "rebuild"] = "append"
     # What to do if appended packs contain documents that were since rejected, deleted or changed,
-    # or too many copies: `stop` the run, `remove` them from their packs, `rebuild` all packs, or
+    # or too many repeats: `stop` the run, `remove` them from their packs, `rebuild` all packs, or
     # `keep` them.
     outdated: Literal["stop", "remove", "rebuild", "keep"] = "stop"
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        check_range(self, ("copies",), 1)
+        check_range(self, ("repeats",), 1)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -419,10 +419,10 @@ class Recipe:
                 f"tokenize.noise_variants is {noise_variants}, but {unused} adds no noise, so that "
                 "all would be equal: set noise_variants to 1"
             )
-        if self.pack and self.pack.copies == 1 and self.decide.balance is None:
+        if self.pack and self.pack.repeats == 1 and self.decide.balance is None:
             raise ConfigError(
                 f"tokenize.noise_variants is {noise_variants}, but every document is packed once: "
-                f"set pack.copies to {noise_variants}, or noise_variants to 1"
+                f"set pack.repeats to {noise_variants}, or noise_variants to 1"
             )
 
     def _check_level(self) -> None:

@@ -129,9 +129,9 @@ def _packs(
     plan = scan_files(storage, record.metadata["plan"])
     return _fetch(
         con,
-        "SELECT p.doc_id, p.copy, p.pack, p.position, i.shard "
+        "SELECT p.doc_id, p.repeat, p.pack, p.position, i.shard "
         f"FROM {plan} AS p JOIN {scan(storage, record)} AS i USING (pack) "
-        "WHERE p.doc_id IN (SELECT unnest(?::VARCHAR[])) ORDER BY p.doc_id, p.copy, p.pack",
+        "WHERE p.doc_id IN (SELECT unnest(?::VARCHAR[])) ORDER BY p.doc_id, p.repeat, p.pack",
         [sorted(documents)],
     )
 

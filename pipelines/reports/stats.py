@@ -86,6 +86,6 @@ def stats_lines(recipe: Recipe, exact: bool = False) -> Iterator[str]:
     if topic_counts:
         yield ""
         yield from text_table(
-            ("topic", "passed the rules", "selected", "kept", "copies"),
+            ("topic", "passed the rules", "selected", "kept", "repeats"),
             [(topic, *map(estimate, counts)) for topic, *counts in topic_counts],
         )

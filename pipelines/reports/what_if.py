@@ -41,13 +41,13 @@ class RuleCounts:
     ends: Counter[tuple[str, str | None]] = field(default_factory=Counter)  # by status and reason
     passed: Counter[str | None] = field(default_factory=Counter)  # by topic: pass all rules
     selected: Counter[str | None] = field(default_factory=Counter)  # by topic: after balancing
-    copies: Counter[str | None] = field(default_factory=Counter)  # by topic: how often used
+    repeats: Counter[str | None] = field(default_factory=Counter)  # by topic: how often used
 
     def steps(self, rules: Sequence[Rule]) -> list[tuple[str, int]]:
         """Return (step, count) as `stats.funnel` does, up to the selected samples."""
         steps = funnel.steps_of([rule.name for rule in rules], self.ends)
-        total = self.copies.total()
-        return steps if total == self.selected.total() else [*steps, ("with copies", total)]
+        total = self.repeats.total()
+        return steps if total == self.selected.total() else [*steps, ("with repeats", total)]
 
 
 def change_rules(config: Decide, changes: Sequence[str]) -> Decide:
@@ -91,16 +91,16 @@ def count_outcome(con: duckdb.DuckDBPyConnection, decided: Decided, config: Deci
     outcome = RuleCounts()
     for part in decided.parts:
         rows = con.execute(
-            f"SELECT status, {REASON} AS why, topic, count(*), sum(copies)::BIGINT "
+            f"SELECT status, {REASON} AS why, topic, count(*), sum(repeats)::BIGINT "
             f"FROM ({decisions_sql(decided.storage, (part,), config, failures)}) GROUP BY ALL"
         ).fetchall()
-        for status, reason, topic_name, count, copies in rows:
+        for status, reason, topic_name, count, repeats in rows:
             outcome.ends[status, reason] += count
             if status == "kept" or reason == "balance:":
                 outcome.passed[topic_name] += count
             if status == "kept":
                 outcome.selected[topic_name] += count
-                outcome.copies[topic_name] += copies
+                outcome.repeats[topic_name] += repeats
     return outcome
 
 
@@ -117,16 +117,16 @@ def estimate_outcome(
     )
     ends = Counter({end: subset.estimate(count) for end, count in counted.ends.items()})
     passed = Counter({topic: subset.estimate(count) for topic, count in counted.passed.items()})
-    selected, copies = passed.copy(), passed.copy()
+    selected, repeats = passed.copy(), passed.copy()
     by_topic = {topic: count for topic, count in passed.items() if topic is not None}
     for topic, quota in quotas(balance, by_topic).items() if balance else ():
         count = passed[topic]
         num_more = min(round(count * quota.rate), quota.num_more or count)
-        selected[topic] = count if quota.copies else num_more
-        copies[topic] = count * quota.copies + num_more
+        selected[topic] = count if quota.repeats else num_more
+        repeats[topic] = count * quota.repeats + num_more
     ends["kept", None] = selected.total()
     ends["rejected", "balance:"] = passed.total() - selected.total()
-    return RuleCounts(ends, passed, selected, copies)
+    return RuleCounts(ends, passed, selected, repeats)
 
 
 def what_if_lines(recipe: Recipe, changes: Sequence[str], exact: bool = False) -> Iterator[str]:

@@ -54,7 +54,7 @@ def fill(storage: Storage) -> None:
             "status": status,
             "reason": reason,
             "failed_rules": [reason] if status == "rejected" else None,
-            "copies": int(status == "kept"),
+            "repeats": int(status == "kept"),
         }
         for n, status, reason in (
             (0, "kept", None),

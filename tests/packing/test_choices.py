@@ -1,4 +1,4 @@
-"""The captions of copies against counting, and their slices against documents with one text."""
+"""The captions of repeats against counting, and their slices against documents with one text."""
 
 import io
 from collections import Counter
@@ -20,16 +20,16 @@ LENGTHS = 2, 9, 5
 
 
 @pytest.mark.parametrize("weights", [(1, 1), (1, 1, 1), (3, 1), (2, 5, 1), (1,) * 7])
-def test_any_round_of_copies_has_the_weights(weights):
+def test_any_round_of_repeats_has_the_weights(weights):
     shares = tuple(weight / sum(weights) for weight in weights)
     for doc_id in map(str, range(50)):
         for first in (0, 5):
-            copies = range(first, first + sum(weights))
-            used = Counter(choice_of(doc_id, copy, shares) for copy in copies)
+            repeats = range(first, first + sum(weights))
+            used = Counter(choice_of(doc_id, repeat, shares) for repeat in repeats)
             assert used == dict(enumerate(weights))
 
 
-def test_single_copies_follow_the_weights():
+def test_single_repeats_follow_the_weights():
     weights = 0.613, 0.337, 0.05
     used = np.bincount([choice_of(str(i), 0, weights) for i in range(20_000)]) / 20_000
     assert used == pytest.approx(weights, abs=0.011)  # 3 standard deviations
@@ -49,18 +49,18 @@ def tokens():
 
 def test_slices_have_the_counts_of_their_captions_also_without_prompts(tokens):
     slicing = Slicing(drop_captions=0.4)
-    slices = slice_documents(light(tokens), [2, 0, 12], slicing, 100, 1e9, COST, first_copy=3)
-    chosen = choose_texts(tokens.take(slices["row"]), slices["copy"].to_numpy())
+    slices = slice_documents(light(tokens), [2, 0, 12], slicing, 100, 1e9, COST, first_repeat=3)
+    chosen = choose_texts(tokens.take(slices["row"]), slices["repeat"].to_numpy())
     documents = documents_from_tokens(chosen)
     assert Counter(d.segments[0].length for d in documents) == {4: 2, 2: 4, 9: 4, 5: 4}
-    assert slices["copy"].to_pylist() == [3, 4, *range(3, 15)]
+    assert slices["repeat"].to_pylist() == [3, 4, *range(3, 15)]
     assert set(slices["first_segment"].to_pylist()) == {0, 1}
     for row, document in zip(slices.to_pylist(), documents, strict=True):
         packed = document.slice(row["first_segment"], row["num_segments"])
         assert tuple(row[name] for name in COUNTS) == count(packed.segments)
 
 
-def test_only_the_copies_with_a_too_long_caption_are_rejected(tokens):
+def test_only_the_repeats_with_a_too_long_caption_are_rejected(tokens):
     cap = tokens["num_tokens"][2].as_py() - 1
     slices = slice_documents(light(tokens), [0, 0, 3], NONE, cap, 1e9, COST)
     assert Counter(slices["reason"].to_pylist()) == {None: 2, "over_token_cap": 1}

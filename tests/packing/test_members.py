@@ -46,7 +46,7 @@ def plain(documents: list[Document] | tuple[Document, ...]) -> list[object]:
         return (segment.schedule, *codes, segment.role, segment.loss)
 
     return [
-        (d.doc_id, d.copy, d.first_segment, d.task, d.source, [values(s) for s in d.segments])
+        (d.doc_id, d.repeat, d.first_segment, d.task, d.source, [values(s) for s in d.segments])
         for d in documents
     ]
 
@@ -279,7 +279,7 @@ def test_a_layout_that_lies_is_refused(segment: int, name: str, value: object, m
         decode_documents(members | {LAYOUT: json.dumps(tree).encode()})
 
 
-@pytest.mark.parametrize("name", ["copy", "first_segment"])
+@pytest.mark.parametrize("name", ["repeat", "first_segment"])
 @pytest.mark.parametrize("value", [-1, 2**31, True, 1.0, "0", None])
 def test_a_place_that_cannot_be_is_refused(name: str, value: object) -> None:
     members = encode_documents(

@@ -1,4 +1,4 @@
-"""The seeded order: of ids, copies, pieces and seed alone, and fair."""
+"""The seeded order: of ids, repeats, pieces and seed alone, and fair."""
 
 import random
 
@@ -28,10 +28,12 @@ def test_a_key_is_of_its_row_alone(
     given_: list[tuple[str, int, int]], seed: int, draw: random.Random
 ) -> None:
     def keys(of: list[tuple[str, int, int]]) -> dict[tuple[str, int, int], int]:
-        names, copies, pieces = ([row[i] for row in of] for i in range(3))
-        found = order_keys(names, copies, pieces, seed)
+        names, repeats, pieces = ([row[i] for row in of] for i in range(3))
+        found = order_keys(names, repeats, pieces, seed)
         assert found.dtype == np.uint64
-        assert np.array_equal(order_keys(pa.array(names, pa.string()), copies, pieces, seed), found)
+        assert np.array_equal(
+            order_keys(pa.array(names, pa.string()), repeats, pieces, seed), found
+        )
         return dict(zip(of, found.tolist(), strict=True))
 
     whole = keys(given_)
@@ -56,12 +58,12 @@ def test_keys_stay_what_they_are() -> None:
     assert found.tolist() == [11365220231941867557, 7077944468533136616, 3706132556164941060]
 
 
-def test_copies_and_pieces_are_ordered_each_on_its_own() -> None:
-    copies, pieces = (grid.ravel() for grid in np.meshgrid(np.arange(200), np.arange(200)))
-    keys = order_keys(["x"] * len(copies), copies, pieces, 0)
+def test_repeats_and_pieces_are_ordered_each_on_its_own() -> None:
+    repeats, pieces = (grid.ravel() for grid in np.meshgrid(np.arange(200), np.arange(200)))
+    keys = order_keys(["x"] * len(repeats), repeats, pieces, 0)
     assert len(np.unique(keys)) == len(keys)
     place = np.argsort(np.argsort(keys))
-    for numbers in (copies, pieces):
+    for numbers in (repeats, pieces):
         assert abs(np.corrcoef(place, numbers)[0, 1]) < 4 / np.sqrt(len(keys))
 
 

@@ -228,14 +228,14 @@ def test_a_table_is_sliced_as_its_documents(
 ) -> None:
     slicing = Slicing(drop_captions=share, split_at_images=split, seed=3)
     tokens = table([(task, document) for task, document, _ in rows])
-    copies = [n for _, _, n in rows]
-    found = slice_documents(light(tokens), copies, slicing, *limit, COST, first_copy=first)
+    repeats = [n for _, _, n in rows]
+    found = slice_documents(light(tokens), repeats, slicing, *limit, COST, first_repeat=first)
     assert found.schema == SLICES
     due = []
     for i, (task, document, times) in enumerate(rows):
-        for copy in range(first, first + times):
+        for repeat in range(first, first + times):
             whole = Slice(0, len(document), count(document))
-            id_ = f"{i:032x}" + (f"/{copy}" if copy else "")
+            id_ = f"{i:032x}" + (f"/{repeat}" if repeat else "")
             loses_caption = task != "interleaved" and uniform(id_, 3) < share
             loses_caption &= fits(document, *limit)
             loses_text = task == "edit" and loses_caption
@@ -264,7 +264,7 @@ def test_a_table_is_sliced_as_its_documents(
             )
             for piece, (s, why) in enumerate(here):
                 place = (s.first_segment, s.num_segments)
-                due.append((i, copy, piece, *place, loses_text, *s.counts, why))
+                due.append((i, repeat, piece, *place, loses_text, *s.counts, why))
     assert [tuple(row.values()) for row in found.to_pylist()] == due
 
 
@@ -277,11 +277,11 @@ def test_codes_and_ids_of_a_slice_are_those_of_the_row(rows: list[list[Segment]]
     slicing = Slicing(drop_captions=0.5, split_at_images=True)
     found = slice_documents(light(tokens), 2, slicing, 60, np.inf, COST)
     taken = tokens.take(found["row"])
-    whole = documents_from_tokens(taken, found["copy"].to_pylist())
+    whole = documents_from_tokens(taken, found["repeat"].to_pylist())
     for document, row in zip(whole, found.to_pylist(), strict=True):
         without_text = row["without_text"]
         document = document.slice(row["first_segment"], row["num_segments"], without_text)
-        assert (document.copy, document.first_segment) == (row["copy"], row["first_segment"])
+        assert (document.repeat, document.first_segment) == (row["repeat"], row["first_segment"])
         due = rows[row["row"]][row["first_segment"] :][: row["num_segments"]]
         for actual, expected in zip(document.segments, due, strict=True):
             is_empty = without_text and isinstance(expected, Text) and not expected.loss
@@ -289,15 +289,15 @@ def test_codes_and_ids_of_a_slice_are_those_of_the_row(rows: list[list[Segment]]
         assert count(document.segments) == tuple(row[name] for name in COUNTS)
 
 
-def test_copies_are_drawn_each_on_its_own() -> None:
+def test_repeats_are_drawn_each_on_its_own() -> None:
     document: list[Segment] = [words(4), make_image(20, 2, "target", True), words(1, True)]
     tokens = light(table([("t2i", document)] * 200))
     found = slice_documents(tokens, 10, Slicing(seed=7), 10**6, np.inf, COST)
     lost = Counter(row["row"] for row in found.to_pylist() if row["first_segment"])
     assert 130 < lost.total() < 270  # 200 of 2,000 with a standard deviation of 13
     assert max(lost.values()) < 10
-    later = slice_documents(tokens, 4, Slicing(seed=7), 10**6, np.inf, COST, first_copy=6)
-    assert later.to_pylist() == [row for row in found.to_pylist() if row["copy"] >= 6]
+    later = slice_documents(tokens, 4, Slicing(seed=7), 10**6, np.inf, COST, first_repeat=6)
+    assert later.to_pylist() == [row for row in found.to_pylist() if row["repeat"] >= 6]
     other = slice_documents(tokens, 10, Slicing(seed=8), 10**6, np.inf, COST)
     assert not other.equals(found)
 

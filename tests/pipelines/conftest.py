@@ -243,7 +243,7 @@ def _write_tokens(recipe: Recipe) -> None:
     fine[0]["error"] = {"stage": "tokenize", "type": "text_too_long", "message": EVIL}
     tokens = _write(storage, "tokens/mixed-256", rows, TOKENS, "doc_id", (documents,), {})
     planned = [
-        {"row": i, "doc_id": row["doc_id"], "copy": 0, "pack": i % 2, "position": i // 2}
+        {"row": i, "doc_id": row["doc_id"], "repeat": 0, "pack": i % 2, "position": i // 2}
         for i, row in enumerate(fine[1:])
     ]
     files = []

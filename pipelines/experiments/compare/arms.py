@@ -16,7 +16,7 @@ from nextscale.pipelines.experiments.compare.union import VariantDocuments
 from nextscale.pipelines.phases.pack.held_out import validation_packs
 from nextscale.pipelines.phases.pack.mixture import load_component
 from nextscale.pipelines.phases.pack.noise_variants import check_metadata
-from nextscale.pipelines.phases.pack.selection import count_copies, scan_documents
+from nextscale.pipelines.phases.pack.selection import count_repeats, scan_documents
 from nextscale.pipelines.phases.pack.spec import PackComponent, Subset
 from nextscale.pipelines.phases.pack.write_packs import PackTable
 from nextscale.pipelines.recipes.experiment import Experiment
@@ -65,11 +65,11 @@ def select_table(
     con: duckdb.DuckDBPyConnection, storage: Storage, selection: VariantDocuments, number: int
 ) -> str:
     """Create the table ``selected_<number>`` (doc_id, first sample_id), and return its name."""
-    count_copies(con, storage, selection.component, number)
+    count_repeats(con, storage, selection.component, number)
     documents = scan_documents(storage, selection.component, "doc_id, sample_ids[1] AS sample_id")
     con.execute(f"""
         CREATE TABLE selected_{number} AS SELECT doc_id, sample_id FROM ({documents})
-        ANTI JOIN (FROM copies_{number} WHERE copies = 0) USING (part, token_row)
+        ANTI JOIN (FROM repeats_{number} WHERE repeats = 0) USING (part, token_row)
     """)
     return f"selected_{number}"
 

@@ -81,7 +81,7 @@ class UnionDecision(DriverTable):
             return con.sql(f"""
                 SELECT sample_id, if(is_kept, 'kept', status) AS status,
                     if(is_kept, NULL, reason) AS reason, []::VARCHAR[] AS failed_rules, topic,
-                    is_kept::INTEGER AS copies
+                    is_kept::INTEGER AS repeats
                 FROM (
                     SELECT sample_id, min(status) AS status, min(reason) AS reason,
                         min(topic) AS topic,

@@ -25,7 +25,7 @@ _SHARED = (
     *("blocklist", "scores", "duplicates", "hold_out", "hold_out_by", "evaluate"),
 )
 _SECTIONS = ("train", "tokenize", "pack", "documents", "captions")
-_SET_BY_TOKENS = ("train.steps", "train.epochs", "pack.copies")
+_SET_BY_TOKENS = ("train.steps", "train.epochs", "pack.repeats")
 
 
 @dataclass(frozen=True)
@@ -116,7 +116,7 @@ def _build_variant(
     for key, default in ("hold_out", HOLD_OUT), ("duplicates", {}), ("tokenize", {}), ("pack", {}):
         tree[key] = tree.get(key) or default
     # Documents are repeated until `tokens` is reached, and use the noise variants in turn.
-    tree["pack"] = tree["pack"] | {"copies": tree["tokenize"].get("noise_variants", 1)}
+    tree["pack"] = tree["pack"] | {"repeats": tree["tokenize"].get("noise_variants", 1)}
     recipe = build_recipe(tree)
     train_config(recipe)
     shares = config.convert(changes.get("mix", {}), dict[str, float], "mix")

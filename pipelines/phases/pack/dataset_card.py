@@ -31,7 +31,7 @@ _SEGMENT = {
 }
 _DOCUMENT = {
     "doc_id": "string",
-    "copy": "int64",
+    "repeat": "int64",
     "task": "string",
     "source": "string",
     "first_segment": "int64",

@@ -203,7 +203,7 @@ def held_out_table(recipe: Recipe) -> HeldOutTable:
 def validation_packs(name: str, training: PackTable) -> PackTable:
     """Return the packs with each held-out document once, always with its prompt."""
     components = tuple(
-        replace(c, noise_variants=(), decisions=(), copies=1, max_epochs=1, is_validation=True)
+        replace(c, noise_variants=(), decisions=(), repeats=1, max_epochs=1, is_validation=True)
         for c in training.components
     )
     return replace(

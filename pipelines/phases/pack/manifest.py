@@ -27,9 +27,9 @@ from nextscale.pipelines.engine.tasks import parallel_map
 from nextscale.pipelines.phases.pack.blocks import Block
 from nextscale.pipelines.phases.pack.noise_variants import find_mismatch
 
-FILE_ROWS = 1 << 18  # copies of documents per task, which take about 30 MB in memory
+FILE_ROWS = 1 << 18  # repeats of documents per task, which take about 30 MB in memory
 _SCHEMA = pa.schema([field.remove_metadata() for field in MANIFEST])
-_ORDER = [(name, "ascending") for name in ("key", "doc_id", "copy", "piece")]
+_ORDER = [(name, "ascending") for name in ("key", "doc_id", "repeat", "piece")]
 
 
 @dataclass(frozen=True)
@@ -48,7 +48,7 @@ class Epoch:
 
     num_rows: int  # without the rejected rows
     num_tokens: int  # of these rows
-    files: list[str]  # with these rows, by key, doc_id, copy and piece
+    files: list[str]  # with these rows, by key, doc_id, repeat and piece
     rejected: list[str]  # files with the rows that do not fit into a pack, in the same order
 
 
@@ -63,17 +63,17 @@ class Manifest:
     limits: Limits
 
     def write_epoch(self, epoch: int, blocks: Sequence[tuple[Block, int]]) -> Epoch:
-        """Write an epoch unless it exists, given the blocks with copies and their number.
+        """Write an epoch unless it exists, given the blocks with repeats and their number.
 
         Raises ConfigError if noise variants have different documents.
         """
         storage, folder = self.storage, f"{self.folder}/epoch-{epoch:02d}"
         if not storage.exists(f"{folder}/epoch.json"):
-            num_copies = [count for _, count in blocks]
-            num_ranges = -(-sum(num_copies) // FILE_ROWS)
+            num_repeats = [count for _, count in blocks]
+            num_ranges = -(-sum(num_repeats) // FILE_ROWS)
             batches = {
                 f"{folder}/runs/{number:06d}": [blocks[i][0] for i in batch]
-                for number, batch in enumerate(group_by_size(num_copies, FILE_ROWS))
+                for number, batch in enumerate(group_by_size(num_repeats, FILE_ROWS))
             }
             existing = {f"{folder}/runs/{name}" for name in storage.names(f"{folder}/runs")}
             missing = [pair for pair in batches.items() if pair[0] not in existing]
@@ -100,14 +100,14 @@ class Manifest:
 
 
 def take_tokens(stream: Iterator[pa.Table], num_tokens: int) -> Iterator[pa.Table]:
-    """Yield the first rows of a stream, up to the copy that reaches ``num_tokens``."""
+    """Yield the first rows of a stream, up to the repeat that reaches ``num_tokens``."""
     remaining = num_tokens
     for table in stream:
         total = np.cumsum(table["num_tokens"].to_numpy())
         stop = min(int(np.searchsorted(total, remaining)) + 1, len(table)) if remaining > 0 else 0
-        # Continue to the end of the copy: its pieces are adjacent, and the first one is piece 0.
-        next_copies = np.flatnonzero(table["piece"].to_numpy()[stop:] == 0)
-        stop = stop + int(next_copies[0]) if len(next_copies) else len(table)
+        # Continue to the end of the repeat: its pieces are adjacent, and the first one is piece 0.
+        next_repeats = np.flatnonzero(table["piece"].to_numpy()[stop:] == 0)
+        stop = stop + int(next_repeats[0]) if len(next_repeats) else len(table)
         if stop:
             yield table.slice(0, stop)
             remaining -= int(total[stop - 1])
@@ -122,24 +122,24 @@ def _write_slices(
     storage, tables = manifest.storage, []
     for block in blocks:
         selected = storage.read_table(
-            f"{manifest.selected}/{block.name}.parquet", ["row", "first_copy", "copies"]
+            f"{manifest.selected}/{block.name}.parquet", ["row", "first_repeat", "repeats"]
         )
         selected_rows = selected["row"].to_numpy()
-        copies = np.zeros(block.part_starts[-1], np.int64)
-        copies[selected_rows] = selected["copies"].to_numpy()
-        # Copies are numbered across epochs and runs, because the number selects caption and noise.
-        first_copy = epoch * copies
-        first_copy[selected_rows] += selected["first_copy"].to_numpy()
+        repeats = np.zeros(block.part_starts[-1], np.int64)
+        repeats[selected_rows] = selected["repeats"].to_numpy()
+        # Repeats are numbered across epochs and runs, because the number selects caption and noise.
+        first_repeat = epoch * repeats
+        first_repeat[selected_rows] += selected["first_repeat"].to_numpy()
         tokens, *noise_variants = block.component.tables
         for part, (start, stop) in enumerate(pairwise(block.part_starts)):
             for variant in noise_variants:
                 if mismatch := find_mismatch(storage, tokens, variant, part, block.first_part):
                     return mismatch  # not raised, because Ray would add its traceback
-            if copies[start:stop].any():
+            if repeats[start:stop].any():
                 rows = storage.read_table(tokens.path(part), COLUMNS)
                 number = block.first_part + part
                 slices = _slice_part(
-                    manifest, epoch, number, rows, copies[start:stop], first_copy[start:stop]
+                    manifest, epoch, number, rows, repeats[start:stop], first_repeat[start:stop]
                 )
                 tables.append(slices)
     rows = pa.concat_tables(tables).combine_chunks()
@@ -173,19 +173,19 @@ def _slice_part(
     epoch: int,
     part: int,
     tokens: pa.Table,
-    copies: NDArray[np.int64],
-    first_copy: NDArray[np.int64],
+    repeats: NDArray[np.int64],
+    first_repeat: NDArray[np.int64],
 ) -> pa.Table:
     """Return the rows of the manifest for one part of the tokens, given its `COLUMNS`."""
     limits = manifest.limits
     slices = slice_documents(
         tokens,
-        copies,
+        repeats,
         limits.slicing,
         limits.packing.token_cap,
         limits.budget,
         limits.coefficients,
-        first_copy=first_copy,
+        first_repeat=first_repeat,
     )
     num_rows = len(slices)
     doc_ids = tokens["doc_id"].combine_chunks().take(slices["row"].combine_chunks())
@@ -193,7 +193,7 @@ def _slice_part(
     columns: dict[str, Any] = {name: slices[name] for name in slices.column_names} | {
         "component": np.full(num_rows, manifest.component),
         "epoch": np.full(num_rows, epoch),
-        "key": order_keys(doc_ids, slices["copy"].to_numpy(), 0, limits.packing.seed),
+        "key": order_keys(doc_ids, slices["repeat"].to_numpy(), 0, limits.packing.seed),
         "doc_id": doc_ids,
         "part": np.full(num_rows, part),
         "token_row": slices["row"],

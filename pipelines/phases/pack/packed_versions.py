@@ -1,10 +1,10 @@
-"""The version and the samples of each packed copy of a document.
+"""The version and the samples of each packed repeat of a document.
 
 The versions show when appended packs become outdated. A stricter rule removes documents from the
-dataset, and balancing changes their number of copies. A document may also change and keep its id,
+dataset, and balancing changes their number of repeats. A document may also change and keep its id,
 such as a web page without one of its images. `forget` finds packed documents by their samples.
 
-The packed copies of a document always have the numbers from 0 on, without gaps.
+The packed repeats of a document always have the numbers from 0 on, without gaps.
 
 A task compares each block of the tokens with its packed documents, and only returns the
 differences. A block without any is *complete*, and is not read again until it changes.
@@ -27,7 +27,7 @@ from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.engine.row_inputs import row_versions
 from nextscale.pipelines.engine.tasks import parallel_map
 from nextscale.pipelines.phases.pack.blocks import Block, split_blocks
-from nextscale.pipelines.phases.pack.selection import read_copies
+from nextscale.pipelines.phases.pack.selection import read_repeats
 from nextscale.pipelines.phases.pack.spec import PackComponent
 
 VERSIONS = "versions"
@@ -36,8 +36,8 @@ VERSIONS = "versions"
 The files have the columns of `SCHEMA` and sample_ids, and are sorted by doc_id. For a mixture, they
 list one epoch, including the documents beyond a component's share.
 """
-SCHEMA = pa.schema([("doc_id", pa.string()), ("copy", pa.int64()), ("version", pa.uint64())])
-"""The columns that are compared. The version is null while a copy is being removed."""
+SCHEMA = pa.schema([("doc_id", pa.string()), ("repeat", pa.int64()), ("version", pa.uint64())])
+"""The columns that are compared. The version is null while a repeat is being removed."""
 COMPLETE = "_complete.json"
 """The file in a table of packs with the digests of complete blocks. It only saves time."""
 
@@ -50,12 +50,12 @@ def write_versions(
     ``selected`` is the folder of `selection.select_documents`.
     """
     existing = set(storage.names(f"{folder}/{VERSIONS}"))
-    with_copies = set(storage.names(selected))
+    with_repeats = set(storage.names(selected))
     tasks = []
     for block in split_blocks(component):
         name = f"{block.name}.parquet"
         target = f"{number:02d}-{name}"
-        if name in with_copies and target not in existing:
+        if name in with_repeats and target not in existing:
             tasks.append((storage, block, f"{selected}/{name}", f"{folder}/{VERSIONS}/{target}"))
     for _ in parallel_map(_write_block, tasks):
         pass
@@ -68,15 +68,15 @@ def block_name_of(path: str) -> str:
 
 
 def find_outdated(storage: Storage, packs: TableRecord, component: PackComponent) -> dict[str, int]:
-    """Return the number of the first outdated copy of packed documents, by their doc_id.
+    """Return the number of the first outdated repeat of packed documents, by their doc_id.
 
-    A copy is outdated if the tokens lack its document or contain another version, if the decisions
-    ask for fewer copies, or if a new duplicate of one of its samples is held out.
+    A repeat is outdated if the tokens lack its document or contain another version, if the decisions
+    ask for fewer repeats, or if a new duplicate of one of its samples is held out.
     """
     with _compare(storage, packs, component) as con:
         rows = con.sql("""
-            SELECT doc_id, min(copy)
-            FROM only_packed ANTI JOIN only_tokens USING (doc_id, copy, version)
+            SELECT doc_id, min(repeat)
+            FROM only_packed ANTI JOIN only_tokens USING (doc_id, repeat, version)
             GROUP BY doc_id
         """)
         return dict(rows.fetchall())
@@ -85,17 +85,19 @@ def find_outdated(storage: Storage, packs: TableRecord, component: PackComponent
 def find_new(
     storage: Storage, packs: TableRecord, component: PackComponent
 ) -> Iterator[tuple[Block, pa.Table]]:
-    """Yield the `selection.Candidates` with the copies that the packs lack in any version."""
+    """Yield the `selection.Candidates` with the repeats that the packs lack in any version."""
     blocks = split_blocks(component)
     with _compare(storage, packs, component) as con:
         con.execute("""
             CREATE TEMP TABLE added AS
-            SELECT block, row, min(copy) AS first_copy
-            FROM only_tokens ANTI JOIN only_packed USING (doc_id, copy)
+            SELECT block, row, min(repeat) AS first_repeat
+            FROM only_tokens ANTI JOIN only_packed USING (doc_id, repeat)
             GROUP BY block, row ORDER BY block
         """)
         for (number,) in con.sql("SELECT DISTINCT block FROM added ORDER BY block").fetchall():
-            rows = con.sql(f"SELECT row, first_copy FROM added WHERE block = {number} ORDER BY row")
+            rows = con.sql(
+                f"SELECT row, first_repeat FROM added WHERE block = {number} ORDER BY row"
+            )
             yield blocks[number], rows.to_arrow_table()
 
 
@@ -126,7 +128,7 @@ def _compare(
         else:
             unknown.append((number, key, (storage, block, list(files))))
     with catalog.connect(storage, views=False) as con:
-        columns = "doc_id VARCHAR, copy BIGINT, version UBIGINT"
+        columns = "doc_id VARCHAR, repeat BIGINT, version UBIGINT"
         con.execute(f"CREATE TEMP TABLE only_packed ({columns})")
         con.execute(f"CREATE TEMP TABLE only_tokens ({columns}, row BIGINT, block BIGINT)")
         results = parallel_map(_compare_block, (task for _, _, task in unknown))
@@ -159,12 +161,12 @@ def _list_files(storage: Storage, packs: TableRecord) -> dict[str, dict[str, int
 def _compare_block(
     storage: Storage, block: Block, files: Sequence[str]
 ) -> tuple[pa.Table, pa.Table]:
-    """Return the copies that the files lack, with their rows, and the files' other copies."""
-    decided = read_copies(storage, block, ["doc_id"])
-    index, copy = _number_copies(decided["copies"].to_numpy() * block.component.copies)
+    """Return the repeats that the files lack, with their rows, and the files' other repeats."""
+    decided = read_repeats(storage, block, ["doc_id"])
+    index, repeat = _number_repeats(decided["repeats"].to_numpy() * block.component.repeats)
     decided = decided.take(index)
     versions = _read_versions(storage, block).take(decided["row"])
-    documents = pa.table([decided["doc_id"], copy, versions], schema=SCHEMA)
+    documents = pa.table([decided["doc_id"], repeat, versions], schema=SCHEMA)
     documents = documents.append_column("row", decided["row"])
     stored = (storage.read_table(path, SCHEMA.names) for path in files)
     packed = pa.concat_tables([SCHEMA.empty_table(), *stored])
@@ -177,17 +179,17 @@ def _compare_block(
 
 def _write_block(storage: Storage, block: Block, selected: str, path: str) -> None:
     rows = storage.read_table(selected)
-    index, copy = _number_copies(rows["copies"].to_numpy())
+    index, repeat = _number_repeats(rows["repeats"].to_numpy())
     rows = rows.take(index)
-    copy += rows["first_copy"].to_numpy()
+    repeat += rows["first_repeat"].to_numpy()
     versions = _read_versions(storage, block).take(rows["row"])
-    table = pa.table([rows["doc_id"], copy, versions], schema=SCHEMA)
+    table = pa.table([rows["doc_id"], repeat, versions], schema=SCHEMA)
     table = table.append_column("sample_ids", rows["sample_ids"])
     storage.write_rows(path, table.sort_by("doc_id").combine_chunks())
 
 
-def _number_copies(counts: NDArray[np.int64]) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
-    """Return the document and the number of each copy: [0, 0, 1] and [0, 1, 0] for [2, 1]."""
+def _number_repeats(counts: NDArray[np.int64]) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
+    """Return the document and the number of each repeat: [0, 0, 1] and [0, 1, 0] for [2, 1]."""
     index = np.repeat(np.arange(len(counts)), counts)
     starts = np.cumsum(counts) - counts
     return index, np.arange(len(index)) - starts[index]

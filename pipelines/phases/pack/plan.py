@@ -66,12 +66,14 @@ def _write_plan(storage: Storage, phase: PackPhase) -> dict[str, Any]:
         blocks = selection.select_documents(
             storage, selected_folder(phase, number), candidates, packing, phase.coefficients
         )
-        selected.append([(block, total.num_copies) for block, total in blocks if total.num_copies])
+        selected.append(
+            [(block, total.num_repeats) for block, total in blocks if total.num_repeats]
+        )
         if earlier is not None and not selected[-1]:
             return {"plan": [], "num_packs": 0}
         totals.append(selection.add_up(component, [total for _, total in blocks]))
     if earlier is None:  # Otherwise, the earlier packs have passed this check.
-        _check_copies(phase, totals)
+        _check_repeats(phase, totals)
     budget = selection.mixture_budget(components, totals, packing, phase.coefficients)
     if earlier is not None and earlier.metadata["budget"] is not None:
         # New packs cost as much as the others, unless a document does not fit into them.
@@ -131,15 +133,15 @@ def _write_part(storage: Storage, path: str, rows: pa.Table) -> int:
     return len(rows)
 
 
-def _check_copies(phase: PackPhase, totals: Sequence[selection.Totals]) -> None:
+def _check_repeats(phase: PackPhase, totals: Sequence[selection.Totals]) -> None:
     """Raise ConfigError if a noise variant would never be used."""
     for component, total in zip(phase.components, totals, strict=True):
-        max_copies = total.max_copies * component.max_epochs
-        if max_copies < len(component.tables):
+        max_repeats = total.max_repeats * component.max_epochs
+        if max_repeats < len(component.tables):
             raise ConfigError(
                 f"{component.tokens.table}: noise_variants is {len(component.tables)}, but no "
-                f"document is packed more than {max_copies} times: lower noise_variants, or raise "
-                "`copies` or `max_epochs`"
+                f"document is packed more than {max_repeats} times: lower noise_variants, or raise "
+                "`repeats` or `max_epochs`"
             )
 
 
@@ -199,7 +201,7 @@ class _PlanWriter:
     num_rows: int = 0
     first_pack: int = 0  # number of the earlier packs
     num_dropped_captions: int = 0
-    num_cut: int = 0  # copies of documents that are cut into several pieces
+    num_cut: int = 0  # repeats of documents that are cut into several pieces
 
     def split_parts(self, tables: Iterable[pa.Table]) -> Iterator[tuple[str, pa.Table]]:
         """Yield the path and the rows of each part, given all tables of the plan in their order."""

@@ -20,8 +20,8 @@ from nextscale.pipelines.engine.table import build_described, load_run
 from nextscale.pipelines.engine.tasks import parallel_map
 from nextscale.pipelines.phases.pack.packed_versions import VERSIONS
 
-FirstCopies = Mapping[str, int]
-"""The number of the first copy to remove, by doc_id. All later copies are removed, too."""
+FirstRepeats = Mapping[str, int]
+"""The number of the first repeat to remove, by doc_id. All later repeats are removed, too."""
 _Edit = Callable[[pa.Table, pa.Array], pa.Table]  # It receives rows and a mask of those to remove.
 
 
@@ -30,16 +30,16 @@ def affected_packs(storage: Storage, folder: str, documents: frozenset[str]) -> 
     return _find_packs(storage, folder, dict.fromkeys(documents, 0))
 
 
-def _find_packs(storage: Storage, folder: str, documents: FirstCopies) -> set[int]:
+def _find_packs(storage: Storage, folder: str, documents: FirstRepeats) -> set[int]:
     plan = own_parquet_files(storage, f"{folder}/plan")
     wanted = {"doc_id": Ids(frozenset(documents))}
-    rows = read_matches(storage, plan, wanted, ["pack", "doc_id", "copy"])
-    removed = (row for row in rows if _is_removed(documents, row["doc_id"], row["copy"]))
+    rows = read_matches(storage, plan, wanted, ["pack", "doc_id", "repeat"])
+    removed = (row for row in rows if _is_removed(documents, row["doc_id"], row["repeat"]))
     return {row["pack"] for row in removed} - {None}
 
 
-def _is_removed(documents: FirstCopies, doc_id: str, copy: int) -> bool:
-    return doc_id in documents and copy >= documents[doc_id]
+def _is_removed(documents: FirstRepeats, doc_id: str, repeat: int) -> bool:
+    return doc_id in documents and repeat >= documents[doc_id]
 
 
 def unfinished_files(storage: Storage, table: str) -> Iterator[str]:
@@ -63,24 +63,24 @@ def _records_by_folder(storage: Storage, table: str) -> dict[str, TableRecord]:
 def purge_packs(
     storage: Storage, table: str, folders: Iterable[str], documents: frozenset[str]
 ) -> None:
-    """Remove all copies of the documents from these folders of a table."""
-    _remove_copies(storage, table, folders, dict.fromkeys(documents, 0))
+    """Remove all repeats of the documents from these folders of a table."""
+    _remove_repeats(storage, table, folders, dict.fromkeys(documents, 0))
 
 
-def remove_outdated(storage: Storage, packs: TableRecord, documents: FirstCopies) -> None:
-    """Remove the copies that `packed_versions.find_outdated` has found."""
-    # The last copies go first, so that an interruption leaves no gaps in their numbers.
+def remove_outdated(storage: Storage, packs: TableRecord, documents: FirstRepeats) -> None:
+    """Remove the repeats that `packed_versions.find_outdated` has found."""
+    # The last repeats go first, so that an interruption leaves no gaps in their numbers.
     folders = [f"{packs.table}/{part.file.partition('/')[0]}" for part in reversed(packs.parts)]
-    # After an interruption, the copies must stay outdated even if the user undoes the change.
+    # After an interruption, the repeats must stay outdated even if the user undoes the change.
     for folder in folders:
         _edit_listing(storage, f"{folder}/{VERSIONS}", documents, _clear_versions)
-    _remove_copies(storage, packs.table, folders, documents)
+    _remove_repeats(storage, packs.table, folders, documents)
 
 
-def _remove_copies(
-    storage: Storage, table: str, folders: Iterable[str], documents: FirstCopies
+def _remove_repeats(
+    storage: Storage, table: str, folders: Iterable[str], documents: FirstRepeats
 ) -> None:
-    """Write the shards in these folders of a table again without the copies.
+    """Write the shards in these folders of a table again without the repeats.
 
     The index is replaced before the old shards are deleted. A reader that has opened the packs
     before finds its shard missing and reads the index again (`packing.packs.fetch_pack`).
@@ -94,7 +94,7 @@ def _remove_copies(
             coefficients = build_described(Coefficients, run["config"]["coefficients"])
             _write_shards_again(storage, folder, packs, documents, coefficients)
         for listing in ("plan", VERSIONS):  # last, because they list the documents
-            _edit_listing(storage, f"{folder}/{listing}", documents, _drop_copies)
+            _edit_listing(storage, f"{folder}/{listing}", documents, _drop_repeats)
     if record := load_record(storage, table):
         metadata = record.metadata | {"purged": True}  # `verify` accepts that the tokens changed
         storage.write_json(f"{table}/_table.json", asdict(replace(record, metadata=metadata)))
@@ -104,7 +104,7 @@ def _write_shards_again(
     storage: Storage,
     folder: str,
     packs: set[int],
-    documents: FirstCopies,
+    documents: FirstRepeats,
     coefficients: Coefficients,
 ) -> None:
     num_codes = storage.read_json(f"{folder}/{METADATA}")["num_codes"]
@@ -128,7 +128,7 @@ def _write_shards_again(
 
 
 def _read_without(
-    storage: Storage, shard: str, index: pa.Table, documents: FirstCopies
+    storage: Storage, shard: str, index: pa.Table, documents: FirstRepeats
 ) -> Iterator[tuple[int, Sequence[Document]]]:
     """Yield the packs of a shard without these documents."""
     for row in index.to_pylist():
@@ -136,27 +136,27 @@ def _read_without(
         decoded = decode_documents(split_members(data, row["pack"]))
         yield (
             row["pack"],
-            [doc for doc in decoded if not _is_removed(documents, doc.doc_id, doc.copy)],
+            [doc for doc in decoded if not _is_removed(documents, doc.doc_id, doc.repeat)],
         )
 
 
-def _edit_listing(storage: Storage, folder: str, documents: FirstCopies, edit: _Edit) -> None:
-    """Apply an edit to the files of a plan, or of versions, that list the copies."""
+def _edit_listing(storage: Storage, folder: str, documents: FirstRepeats, edit: _Edit) -> None:
+    """Apply an edit to the files of a plan, or of versions, that list the repeats."""
     wanted = {"doc_id": Ids(frozenset(documents))}
     paths = find_rows(storage, own_parquet_files(storage, folder), wanted)
     for _ in parallel_map(_edit_file, ((storage, path, documents, edit) for path in paths)):
         pass
 
 
-def _edit_file(storage: Storage, path: str, documents: FirstCopies, edit: _Edit) -> None:
+def _edit_file(storage: Storage, path: str, documents: FirstRepeats, edit: _Edit) -> None:
     rows = storage.read_table(path)
-    copies = zip(rows["doc_id"].to_pylist(), rows["copy"].to_pylist(), strict=True)
-    is_removed = [_is_removed(documents, doc_id, copy) for doc_id, copy in copies]
+    repeats = zip(rows["doc_id"].to_pylist(), rows["repeat"].to_pylist(), strict=True)
+    is_removed = [_is_removed(documents, doc_id, repeat) for doc_id, repeat in repeats]
     if any(is_removed):
         storage.write_rows(path, edit(rows, pa.array(is_removed)).combine_chunks())
 
 
-def _drop_copies(rows: pa.Table, is_removed: pa.Array) -> pa.Table:
+def _drop_repeats(rows: pa.Table, is_removed: pa.Array) -> pa.Table:
     return rows.filter(pc.invert(is_removed))
 
 

@@ -16,7 +16,7 @@ def count_removals(
 ) -> dict[str, int]:
     """Return the number of a component's documents by their first step of removal, and `PACKED`.
 
-    ``number`` is the index of the component in ``packs``. A document with several copies or pieces
+    ``number`` is the index of the component in ``packs``. A document with several repeats or pieces
     counts once, and is packed if one of them is. The steps are in their order, without empty ones.
     """
     tokens = scan(storage, component.tokens)
@@ -30,8 +30,8 @@ def count_removals(
     steps = [
         ("error IS NOT NULL", "error.type"),
         (f"NOT ({component.row_filter})", "'tasks'"),
-        *((has_sample(record, "copies = 0"), "'rules'") for record in component.decisions),
-        *((has_sample(record, "copies = 0"), "'where'") for record in component.where),
+        *((has_sample(record, "repeats = 0"), "'rules'") for record in component.decisions),
+        *((has_sample(record, "repeats = 0"), "'where'") for record in component.where),
         *((has_sample(r, "role = 'related'"), "'related to held out'") for r in component.held_out),
         *((has_sample(record, "true"), "'held out'") for record in component.held_out),
         ("NOT is_packed", "reason"),

@@ -36,7 +36,7 @@ MAX_BATCH_PARTS = 256  # so that tasks stay short if few documents of each part 
 DOCUMENT_BYTES = 256  # of a document in a run, without its codes and ids
 BATCH_ROWS = 256  # rows of tokens that are read at a time: 3 MB at level 256, 30 MB at level 1024
 
-_PLACE = ["pack", "position", "copy", "first_segment", "without_text"]  # columns of the plan
+_PLACE = ["pack", "position", "repeat", "first_segment", "without_text"]  # columns of the plan
 _DOCUMENT = ["doc_id", "task", "source"]
 _CODES = ("input_codes", "target_codes")
 _SEGMENT = ("kind", "role", "loss", "text_ids", "schedule", *_CODES)
@@ -113,15 +113,15 @@ def _read_plan(
     """Return the packed rows of some files of the plan, and the part that contains their tokens.
 
     The parts of all tables are numbered consecutively. ``first_parts`` contains the number of the
-    first part of each component's tables. ``columns`` must include pack and copy.
+    first part of each component's tables. ``columns`` must include pack and repeat.
     """
     rows = pa.concat_tables([storage.read_table(f, ["component", "part", *columns]) for f in files])
     rows = rows.filter(pc.field("pack").is_valid())
-    component, copy = rows["component"].to_numpy(), rows["copy"].to_numpy()
+    component, repeat = rows["component"].to_numpy(), rows["repeat"].to_numpy()
     part = rows["part"].to_numpy().astype(np.int64)
     for number, first_part in enumerate(first_parts):
         is_component = component == number
-        part[is_component] += first_part[copy[is_component] % len(first_part)]
+        part[is_component] += first_part[repeat[is_component] % len(first_part)]
     return rows.select(columns), part
 
 
@@ -129,7 +129,7 @@ def _count_bytes(
     storage: Storage, files: abc.Sequence[str], first_parts: abc.Sequence[Ints], num_codes: int
 ) -> Ints:
     """Return about how many bytes these files of the plan select from each part."""
-    rows, part = _read_plan(storage, files, ["pack", "copy", "num_tokens"], first_parts)
+    rows, part = _read_plan(storage, files, ["pack", "repeat", "num_tokens"], first_parts)
     sizes = rows["num_tokens"].to_numpy() * token_bytes(num_codes) + DOCUMENT_BYTES
     return np.bincount(part, sizes).astype(np.int64)
 
@@ -196,7 +196,9 @@ def _read_slices(
             if np.searchsorted(token_rows, first) < np.searchsorted(token_rows, stop):
                 for batch in parquet.iter_batches(BATCH_ROWS, row_groups=[group], columns=_COLUMNS):
                     start, end = np.searchsorted(token_rows, (first, first + len(batch))).tolist()
-                    for i in range(start, end, BATCH_ROWS):  # more rows than the batch, with copies
+                    for i in range(
+                        start, end, BATCH_ROWS
+                    ):  # more rows than the batch, with repeats
                         selected = rows.slice(i, min(BATCH_ROWS, end - i))
                         yield _select_segments(batch, first, selected, num_codes)
                     first += len(batch)
@@ -228,7 +230,7 @@ def _select_segments(batch: pa.RecordBatch, first: int, rows: pa.Table, num_code
     values = segments.values.take(pa.array(index))
     table = pa.Table.from_batches([batch.select(_DOCUMENT).take(pa.array(row - first))])
     lists = pa.ListArray.from_arrays(pa.array(new_offsets, pa.int32()), values)
-    table = choose_texts(table.append_column("segments", lists), rows["copy"].to_numpy())
+    table = choose_texts(table.append_column("segments", lists), rows["repeat"].to_numpy())
     packed = table["segments"].cast(pa.list_(pa.struct(list(types.items()))))
     table = table.set_column(len(_DOCUMENT), "segments", packed)
     for name in _PLACE:

@@ -35,8 +35,8 @@ class PackComponent:
     name: str
     tokens: TableRecord
     noise_variants: tuple[TableRecord, ...] = ()  # see `pipelines.phases.pack.noise_variants`
-    decisions: tuple[TableRecord, ...] = ()  # they determine the copies of each sample
-    copies: int = 1  # multiplies the copies of every document
+    decisions: tuple[TableRecord, ...] = ()  # they determine the repeats of each sample
+    repeats: int = 1  # multiplies the repeats of every document
     tasks: tuple[str, ...] = ()  # tasks to include; empty: all
     share: float = 1.0  # of all tokens, relative to the shares of the other components
     max_epochs: int = 1  # maximum number of passes over the documents to reach the share
@@ -54,7 +54,7 @@ class PackComponent:
 
     @property
     def all_decisions(self) -> tuple[TableRecord, ...]:
-        """The tables with the copies of samples."""
+        """The tables with the repeats of samples."""
         return (*self.decisions, *self.where)
 
     @property
@@ -71,7 +71,7 @@ class PackComponent:
             "name": self.name,
             "tables": [record.table for record in self.tables],
             "decisions": [record.table for record in self.decisions],
-            "copies": self.copies,
+            "repeats": self.repeats,
             "tasks": self.tasks,
             "share": self.share,
             "max_epochs": self.max_epochs,

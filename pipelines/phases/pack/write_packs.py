@@ -102,7 +102,7 @@ class PackTable(PackPhase, Table):
             return replace(fresh, earlier=old), 0
         problem = (
             f"{len(documents):,} packed documents were since rejected, deleted or changed, or "
-            "have too many copies"
+            "have too many repeats"
         )
         if self.outdated == "stop":
             raise ConfigError(

@@ -86,7 +86,7 @@ def estimate_requests(
 ) -> int:
     """Return about how many requests to an object store `write_shards` needs.
 
-    ``num_documents`` counts all packed copies, which are spread evenly over ``num_parts`` parts of
+    ``num_documents`` counts all packed repeats, which are spread evenly over ``num_parts`` parts of
     tokens. Packs are assumed to be full.
     """
     num_bytes = num_packs * token_cap * token_bytes(num_codes)
@@ -151,7 +151,7 @@ def _collect_packs(
         raise ValueError(problem)
     for number, (first, end) in enumerate(itertools.pairwise(bounds), start):
         documents = rows.take(pa.array(order[first:end]))  # a slice would keep the whole group
-        members = documents_from_tokens(documents, documents["copy"].to_pylist())
+        members = documents_from_tokens(documents, documents["repeat"].to_pylist())
         planned = (documents[name].to_pylist() for name in ("first_segment", "without_text"))
         yield number, list(map(_drop_prompt, members, *planned))
 

@@ -53,7 +53,7 @@ class TopicCount(NamedTuple):
     passed: int  # pass all rules
     selected: int  # after balancing
     kept: int  # are in the dataset
-    copies: int  # how often those are used
+    repeats: int  # how often those are used
 
 
 def funnel(
@@ -173,7 +173,7 @@ def topics(con: duckdb.DuckDBPyConnection, decided: Decided) -> list[TopicCount]
     [record] = _tables(decided.storage, "decisions", decided.dataset)
     counts = con.execute(
         "SELECT topic, count(*) AS passed, count(*) FILTER (status = 'kept'), "
-        "count(*) FILTER (is_kept), sum(if(is_kept, copies, 0))::BIGINT "
+        "count(*) FILTER (is_kept), sum(if(is_kept, repeats, 0))::BIGINT "
         f"FROM (SELECT *, {is_kept(decided.storage, decided.dataset)} AS is_kept "
         f"FROM {scan(decided.storage, record)}) "
         "WHERE topic IS NOT NULL AND (status = 'kept' OR starts_with(reason, 'balance:')) "

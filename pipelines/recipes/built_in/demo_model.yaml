@@ -18,7 +18,7 @@ pack:
   packing: {tokens_per_pack: 1750, token_slack: 1.1}          # 8 images
   cost_model: trained
   checkpointing: false
-  copies: 4                        # in other packs, and with other captions dropped
+  repeats: 4                        # in other packs, and with other captions dropped
 
 train:
   steps: 3000

@@ -44,7 +44,7 @@ decide:
   balance:                     # public datasets mostly add, remove and replace objects
     by: edit_category
     target: {Local: 0.5, Global: 0.2, Style: 0.1, Text: 0.1, View: 0.1}
-    max_copies: 2
+    max_repeats: 2
 
 hold_out: 0.0001               # of the input images, with all of their edits
 

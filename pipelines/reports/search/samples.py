@@ -10,7 +10,7 @@ from nextscale.pipelines.decisions.rules import check_expression
 from nextscale.pipelines.decisions.snapshot import Decided
 from nextscale.pipelines.decisions.values import value_sql
 
-OF_RESULTS = ("status", "reason", "copies")
+OF_RESULTS = ("status", "reason", "repeats")
 
 
 def samples_sql(con: duckdb.DuckDBPyConnection, decided: Decided) -> str:

@@ -187,7 +187,7 @@ def search(
     Args:
         recipe: of a curated dataset, with `image_embedding` or `inner_embeddings`.
         query: a text, the `Path` of an image, or an image [height, width, 3] of bytes.
-        where: an SQL condition over the columns of rules, ``status``, ``reason`` and ``copies``.
+        where: an SQL condition over the columns of rules, ``status``, ``reason`` and ``repeats``.
         limit: the maximum number of samples.
         exact: compare all embeddings, also if the dataset is large enough for an index.
 

@@ -84,7 +84,7 @@ class Images(Modality):
             several = json.loads(sample.get("metadata") or "{}").get(SEVERAL)
             if several and isinstance(several, list) and isinstance(several[0], str):
                 return (
-                    f"images such as {sample['key']} have several captions, which their copies use "
+                    f"images such as {sample['key']} have several captions, which their repeats use "
                     "in turn: if the lines of a text file are one caption, set `caption_lines: "
                     "together`"
                 )

@@ -31,7 +31,7 @@ from nextscale.pipelines.engine.session import lazy_session
 from nextscale.pipelines.engine.table import build_described, load_existing, load_run
 from nextscale.pipelines.engine.tasks import parallel_map
 from nextscale.pipelines.phases.pack.noise_variants import find_differences
-from nextscale.pipelines.phases.pack.selection import count_copies, scan_documents
+from nextscale.pipelines.phases.pack.selection import count_repeats, scan_documents
 from nextscale.pipelines.phases.pack.spec import PackComponent, PackPhase
 
 MAX_ERRORS_SHOWN = 20
@@ -67,43 +67,43 @@ COMPARE_WITH_INDEX = """
     ORDER BY pack
 """
 
-# A quota may leave out documents, so that only surplus copies are errors there.
+# A quota may leave out documents, so that only surplus repeats are errors there.
 COMPARE_WITH_TOKENS = """
     WITH planned AS (
-        SELECT component, part, token_row, doc_id, count(*) FILTER (piece = 0) AS copies
+        SELECT component, part, token_row, doc_id, count(*) FILTER (piece = 0) AS repeats
         FROM plan
         WHERE pack IS NOT NULL OR reason IS NOT NULL
         GROUP BY ALL
     )
     SELECT if(
-        documents.copies IS NULL,
+        documents.repeats IS NULL,
         format('document {}: in the plan, but missing or failed in the tokens', doc_id),
         format(
-            'document {}: the plan has {} copies, expected {}',
-            doc_id, coalesce(planned.copies, 0), documents.copies
+            'document {}: the plan has {} repeats, expected {}',
+            doc_id, coalesce(planned.repeats, 0), documents.repeats
         )
     )
     FROM planned
     FULL JOIN documents USING (component, part, token_row, doc_id)
-    WHERE documents.copies IS NULL
-        OR planned.copies > documents.copies
-        OR (NOT $has_quota AND coalesce(planned.copies, 0) < documents.copies)
+    WHERE documents.repeats IS NULL
+        OR planned.repeats > documents.repeats
+        OR (NOT $has_quota AND coalesce(planned.repeats, 0) < documents.repeats)
     ORDER BY doc_id
 """
 
 FIND_UNPACKED = """
-    WITH planned AS (SELECT doc_id, count(*) FILTER (piece = 0) AS copies FROM plan GROUP BY doc_id)
+    WITH planned AS (SELECT doc_id, count(*) FILTER (piece = 0) AS repeats FROM plan GROUP BY doc_id)
     SELECT if(
-        planned.copies IS NULL,
+        planned.repeats IS NULL,
         format('document {}: it is not in any pack', doc_id),
         format(
-            'document {}: the plan has {} copies, expected {}',
-            doc_id, planned.copies, documents.copies
+            'document {}: the plan has {} repeats, expected {}',
+            doc_id, planned.repeats, documents.repeats
         )
     )
     FROM documents
     LEFT JOIN planned USING (doc_id)
-    WHERE coalesce(planned.copies, 0) < documents.copies AND NOT $has_quota
+    WHERE coalesce(planned.repeats, 0) < documents.repeats AND NOT $has_quota
     ORDER BY doc_id
 """
 
@@ -259,8 +259,8 @@ def compare_documents(
     errors = []
     try:
         token_rows = storage.read_rows(tokens, [row["token_row"] for row in rows])
-        copies = [row["copy"] for row in rows]
-        documents = documents_from_tokens(choose_texts(token_rows, copies), copies)
+        repeats = [row["repeat"] for row in rows]
+        documents = documents_from_tokens(choose_texts(token_rows, repeats), repeats)
         for row, document in zip(rows, documents, strict=True):
             data = folder.read(row["shard"], row["offset"], row["length"])
             packed = decode_documents(split_members(data, row["pack"]))[row["position"]]
@@ -287,7 +287,7 @@ def _group_by_file(
 
     def tokens_file(row: dict[str, Any]) -> str:
         tables = phase.components[row["component"]].tables
-        return tables[row["copy"] % len(tables)].path(row["part"])
+        return tables[row["repeat"] % len(tables)].path(row["part"])
 
     for file, group in itertools.groupby(sorted(rows, key=tokens_file), key=tokens_file):
         yield file, list(group)
@@ -306,8 +306,8 @@ def create_views(con: duckdb.DuckDBPyConnection, storage: Storage, phase: PackPh
     con.execute(f"CREATE VIEW documents AS {' UNION ALL '.join(selects)}")
     planned = [component["versions"] for component in record.metadata["components"]]
     current = [[table.version for table in component.tables] for component in phase.components]
-    has_lost_copies = record.metadata.get("purged") and record.metadata.get("num_purges")
-    has_other_decisions = bool(has_lost_copies or record.metadata.get("num_outdated"))
+    has_lost_repeats = record.metadata.get("purged") and record.metadata.get("num_purges")
+    has_other_decisions = bool(has_lost_repeats or record.metadata.get("num_outdated"))
     return len(record.parts) > 1 or planned != current or has_other_decisions
 
 
@@ -316,7 +316,7 @@ def compare_plan(
 ) -> Iterator[str]:
     """Yield an error for each difference between the plan and the index, or the tokens.
 
-    If packs were written from several versions of the tokens, only missing copies are errors.
+    If packs were written from several versions of the tokens, only missing repeats are errors.
     """
     has_quota = len(phase.components) > 1 or phase.num_tokens is not None
     compare_with_tokens = FIND_UNPACKED if is_appended else COMPARE_WITH_TOKENS
@@ -335,7 +335,7 @@ def sample_plan(con: duckdb.DuckDBPyConnection, size: int, seed: int) -> list[di
         SELECT plan.*, packs.shard, packs."offset", packs.length
         FROM plan
         JOIN packs ON packs.pack = plan.pack
-        ORDER BY {uniform_sql("doc_id", seed)}, copy, piece
+        ORDER BY {uniform_sql("doc_id", seed)}, repeat, piece
         LIMIT {size}
     """)
     return rows.to_arrow_table().to_pylist()
@@ -344,12 +344,12 @@ def sample_plan(con: duckdb.DuckDBPyConnection, size: int, seed: int) -> list[di
 def _documents(
     con: duckdb.DuckDBPyConnection, storage: Storage, number: int, component: PackComponent
 ) -> str:
-    """Return SQL for the documents of a component, with the number of copies over all epochs."""
-    count_copies(con, storage, component, number)
+    """Return SQL for the documents of a component, with the number of repeats over all epochs."""
+    count_repeats(con, storage, component, number)
     return f"""
         SELECT
             {number} AS component, part, token_row, doc_id,
-            coalesce(copies, 1) * {component.copies * component.max_epochs} AS copies
+            coalesce(repeats, 1) * {component.repeats * component.max_epochs} AS repeats
         FROM ({scan_documents(storage, component, "doc_id")})
-        LEFT JOIN copies_{number} USING (part, token_row)
+        LEFT JOIN repeats_{number} USING (part, token_row)
     """

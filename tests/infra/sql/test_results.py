@@ -88,7 +88,7 @@ def test_only_scores_that_the_decision_used_fail_a_sample(tmp_path: Path) -> Non
     put(storage, "scores/a/late", SCORES, [late], "sample_id")
     other = [{"sample_id": "s4", "width": 4, "error": BAD}]
     put(storage, "scores/it's b/late", SCORES, [other], "sample_id")
-    kept = [{"sample_id": f"s{n}", "status": "kept", "copies": 1} for n in range(6)]
+    kept = [{"sample_id": f"s{n}", "status": "kept", "repeats": 1} for n in range(6)]
     for name, inputs in (("bare", INPUTS), ("of a", [*INPUTS, "scores/a/late"])):
         put(storage, f"decisions/{name}", DECISIONS, [kept], "sample_id", inputs)
     found = rows(
@@ -111,23 +111,23 @@ def test_caption_decisions_apply_to_kept_samples_only(tmp_path: Path) -> None:
             "status": "rejected",
             "reason": "short",
             "failed_rules": ["short"],
-            "copies": 0,
+            "repeats": 0,
         },
         # From an earlier run, when the rules kept this sample.
-        {"sample_id": "s2", "status": "kept", "copies": 1},
-        {"sample_id": "s4", "status": "kept", "copies": 1},
+        {"sample_id": "s2", "status": "kept", "repeats": 1},
+        {"sample_id": "s4", "status": "kept", "repeats": 1},
         {
             "sample_id": "s5",
             "status": "rejected",
             "reason": "short",
             "failed_rules": ["short"],
-            "copies": 0,
+            "repeats": 0,
         },
     ]
     put(storage, "caption_decisions/d", DECISIONS, [decisions], "sample_id")
     found = rows(
         catalog.connect(storage),
-        "SELECT sample_id, status, reason, failed_rules, copies FROM results "
+        "SELECT sample_id, status, reason, failed_rules, repeats FROM results "
         "WHERE sample_id NOT IN ('s1', 's3') ORDER BY 1",
     )
     assert found == [
@@ -144,7 +144,7 @@ def test_each_dataset_has_its_own_scores_and_captions(storage: Storage) -> None:
     gated = pa.schema([("sample_id", "string"), ("Status", "int32"), ("rare", "int32"), ERROR])
     scores = [{"sample_id": "s0", "Status": 7, "rare": 8}]
     put(storage, "scores/a/gated", gated, [scores], "sample_id")
-    kept = [{"sample_id": f"s{n}", "status": "kept", "copies": 1} for n in (0, 2, 4)]
+    kept = [{"sample_id": f"s{n}", "status": "kept", "repeats": 1} for n in (0, 2, 4)]
     put(storage, "decisions/other", DECISIONS, [kept], "sample_id", [*INPUTS, "scores/a/gated"])
     put(storage, "captions/other", CAPTIONS, [[{"sample_id": "s2", "text": "new"}]], "sample_id")
     sql = "SELECT dataset, key, width, score_status, rare, caption FROM results "

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from nextscale.infra.errors import ConfigError
-from nextscale.pipelines.decisions.balance import Balance, check_topics, quotas, target_copies
+from nextscale.pipelines.decisions.balance import Balance, check_topics, quotas, target_repeats
 
 TOPICS = ("human", "landscape", "food", "o'hare")
 
@@ -24,12 +24,12 @@ TOPICS = ("human", "landscape", "food", "o'hare")
         ({"cap": 0}, "cap is 0"),
         ({"target": {"a": -0.1}}, "target: a is -0.1"),
         ({"target": {"a": 0.8, "b": 0.3}}, "target: the sum of the shares is 1.1"),
-        ({"target": {"a": 0.8}, "max_copies": 0}, "max_copies is 0"),
+        ({"target": {"a": 0.8}, "max_repeats": 0}, "max_repeats is 0"),
         ({"target": {"a": 0.8}, "total": 0}, "total is 0"),
         ({"target": {"a": 0.8}, "cap": 5}, "target and cap exclude each other"),
         ({"target": {"a": 0.8}, "temperature": 2.0}, "target and temperature exclude each other"),
         ({"target": {"a": 0.8}, "keep_rates": {"b": 0.5}}, "target and keep_rates exclude"),
-        ({"max_copies": 2}, "max_copies is 2 without a `target`"),
+        ({"max_repeats": 2}, "max_repeats is 2 without a `target`"),
         ({"total": 10, "cap": 2}, "total is 10 without a `target`"),
     ],
 )
@@ -47,18 +47,18 @@ def test_shares_are_summed_as_written() -> None:
 @given(
     counts=st.dictionaries(st.sampled_from(TOPICS), st.integers(1, 1000), min_size=1),
     target=st.dictionaries(st.sampled_from(TOPICS), st.integers(0, 25), min_size=1),
-    max_copies=st.integers(1, 5),
+    max_repeats=st.integers(1, 5),
     total=st.none() | st.integers(1, 2000),
 )
 def test_a_target_is_met_to_less_than_one_row(
-    counts: dict[str, int], target: dict[str, int], max_copies: int, total: int | None
+    counts: dict[str, int], target: dict[str, int], max_repeats: int, total: int | None
 ) -> None:
     shares = {topic: share / 100 for topic, share in target.items()}
-    balance = Balance(target=shares, max_copies=max_copies, total=total)
-    copies = target_copies(balance, counts)
-    assert copies.keys() == counts.keys()
-    assert all(0 <= copies[t] <= max_copies * n for t, n in counts.items())
-    made = sum(copies.values())
+    balance = Balance(target=shares, max_repeats=max_repeats, total=total)
+    repeats = target_repeats(balance, counts)
+    assert repeats.keys() == counts.keys()
+    assert all(0 <= repeats[t] <= max_repeats * n for t, n in counts.items())
+    made = sum(repeats.values())
     assert total is None or made <= total
     wanted = {t: Fraction(target[t], 100) for t in counts if t in target}
     others = Counter({t: n for t, n in counts.items() if t not in target})
@@ -68,12 +68,12 @@ def test_a_target_is_met_to_less_than_one_row(
     if not whole:
         assert not made
         return
-    assert all(abs(copies[t] - wanted[t] / whole * made) < 1 for t in counts)
+    assert all(abs(repeats[t] - wanted[t] / whole * made) < 1 for t in counts)
     # One more could not be had: a topic is used up, or the wanted size is reached.
-    used_up = any(wanted[t] / whole * (made + 1) > max_copies * n for t, n in counts.items())
+    used_up = any(wanted[t] / whole * (made + 1) > max_repeats * n for t, n in counts.items())
     assert used_up or made == total
     for topic, quota in quotas(balance, counts).items():
-        assert quota.copies * counts[topic] + (quota.num_more or 0) == copies[topic]
+        assert quota.repeats * counts[topic] + (quota.num_more or 0) == repeats[topic]
         assert quota.num_more is not None
         assert (quota.num_more > 0) == (quota.rate > 0)
 
@@ -82,13 +82,18 @@ def test_a_target_in_numbers() -> None:
     counts = {"human": 600, "landscape": 100, "food": 200, "o'hare": 100}
     half = Balance(target={"landscape": 0.5})
     # The named topic is the scarce one; the others share the other half as 6 : 2 : 1.
-    assert target_copies(half, counts) == {"human": 67, "landscape": 100, "food": 22, "o'hare": 11}
-    twice = Balance(target={"landscape": 0.5}, max_copies=2)
-    assert target_copies(twice, counts)["landscape"] == 200
+    assert target_repeats(half, counts) == {"human": 67, "landscape": 100, "food": 22, "o'hare": 11}
+    twice = Balance(target={"landscape": 0.5}, max_repeats=2)
+    assert target_repeats(twice, counts)["landscape"] == 200
     alone = Balance(target={"landscape": 0.75, "human": 0.25})
-    assert target_copies(alone, counts) == {"human": 33, "landscape": 100, "food": 0, "o'hare": 0}
+    assert target_repeats(alone, counts) == {"human": 33, "landscape": 100, "food": 0, "o'hare": 0}
     absent = Balance(target={"cars": 0.5, "landscape": 0.25, "human": 0.25})
-    assert target_copies(absent, counts) == {"human": 100, "landscape": 100, "food": 0, "o'hare": 0}
+    assert target_repeats(absent, counts) == {
+        "human": 100,
+        "landscape": 100,
+        "food": 0,
+        "o'hare": 0,
+    }
 
 
 def test_topics_that_cannot_be_are_told_before_any_work() -> None:

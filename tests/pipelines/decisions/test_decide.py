@@ -147,16 +147,16 @@ def expected(rows: list[Row], config: Decide) -> list[Row]:
             elif not passes:
                 failures[id_].append(rule.name)
     kept = [row for row in fine if not failures[row["sample_id"]]]
-    copies = dict.fromkeys((row["sample_id"] for row in kept), 1)
+    repeats = dict.fromkeys((row["sample_id"] for row in kept), 1)
     if config.balance:
-        copies |= balanced(kept, config.balance)
+        repeats |= balanced(kept, config.balance)
     decisions = []
     for row in rows:
         id_, failed = row["sample_id"], row not in fine
         reason = failures[id_][0] if failures[id_] else None
         if failed:
             reason = f"{row['failed']}:bad"
-        elif not failures[id_] and not copies[id_]:
+        elif not failures[id_] and not repeats[id_]:
             reason = f"balance:{row['topic']}"
         status = "failed" if failed else "rejected" if reason else "kept"
         decisions.append(
@@ -166,7 +166,7 @@ def expected(rows: list[Row], config: Decide) -> list[Row]:
                 "reason": reason,
                 "failed_rules": [] if failed else failures[id_],
                 "topic": row["topic"],
-                "copies": copies[id_] if status == "kept" else 0,
+                "repeats": repeats[id_] if status == "kept" else 0,
             }
         )
     return sorted(decisions, key=lambda row: row["sample_id"])
@@ -208,7 +208,7 @@ def targeted(by_topic: dict[str, list[str]], balance: Balance) -> dict[str, int]
     total = 0
     while whole and (balance.total is None or total < balance.total):
         grown = {topic: share / whole * (total + 1) for topic, share in weight.items()}
-        if any(grown[t] > balance.max_copies * len(by_topic[t]) for t in by_topic):
+        if any(grown[t] > balance.max_repeats * len(by_topic[t]) for t in by_topic):
             break
         total += 1
     exact = {
@@ -217,11 +217,11 @@ def targeted(by_topic: dict[str, list[str]], balance: Balance) -> dict[str, int]
     wanted = {topic: math.floor(number) for topic, number in exact.items()}
     for topic in sorted(exact, key=lambda topic: (-(exact[topic] % 1), topic)):
         wanted[topic] += sum(wanted.values()) < total
-    copies: dict[str, int] = {}
+    repeats: dict[str, int] = {}
     for topic, ids in by_topic.items():
         again_and_again = itertools.islice(itertools.cycle(ids), wanted[topic])
-        copies |= dict.fromkeys(ids, 0) | Counter(again_and_again)
-    return copies
+        repeats |= dict.fromkeys(ids, 0) | Counter(again_and_again)
+    return repeats
 
 
 RULES = st.lists(
@@ -251,7 +251,7 @@ THINNED = st.builds(
 TARGETED = st.builds(
     Balance,
     target=st.dictionaries(TOPICS, st.sampled_from([0.0, 0.1, 0.25]), min_size=1),
-    max_copies=st.integers(1, 4),
+    max_repeats=st.integers(1, 4),
     total=st.none() | st.integers(1, 50),
     seed=SEEDS,
 )
@@ -287,7 +287,7 @@ def test_against_plain_python(
     "balance",
     [
         Balance(keep_rates={"cats": 0.8}, temperature=2.0, cap=5),
-        Balance(target={"cats": 0.2, "dogs": 0.5}, max_copies=3),
+        Balance(target={"cats": 0.2, "dogs": 0.5}, max_repeats=3),
     ],
 )
 def test_parts_do_not_matter(tmp_path: Path, balance: Balance) -> None:

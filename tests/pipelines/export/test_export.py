@@ -24,7 +24,7 @@ RECIPE = {
     "duplicates": {"perceptual": None},
     "decide": {
         "rules": [{"name": "named", "keep": "NOT contains(caption, 'number 1')"}],
-        "balance": {"by": "format", "target": {"JPEG": 0.5, "PNG": 0.5}, "max_copies": 3},
+        "balance": {"by": "format", "target": {"JPEG": 0.5, "PNG": 0.5}, "max_repeats": 3},
     },
     "documents": {"level": 64, "inversion": 0.5, "prompts": ["What is this?"]},
 }
@@ -46,7 +46,7 @@ def curate(tmp_path, monkeypatch, photos, curate_here):
                 Path(f"images/{n:02}.json").write_text(json.dumps(values))
         recipe = nextscale.load_recipe("photos.yaml")
         update_held_out(recipe, curate_here(recipe), materialize)
-        query = "SELECT caption, copies FROM decisions JOIN samples USING (sample_id)"
+        query = "SELECT caption, repeats FROM decisions JOIN samples USING (sample_id)"
         return +Counter(dict(nextscale.connect(recipe).sql(query).fetchall()))
 
     return add

@@ -136,16 +136,16 @@ def test_images_are_read_again(images, curate, format_, source):
     assert documents(again) == documents(images)
 
 
-def test_copies_use_the_captions_in_turn(curate):
+def test_repeats_use_the_captions_in_turn(curate):
     for number in range(5):
         save(f"{number}.jpg")
         Path(f"data/{number}.txt").write_text("Another image.")
     Path(f"data/{save('rare.png')}").with_suffix(".json").write_text(
         json.dumps({"caption": CAPTIONS["weighted"]})
     )
-    balance = {"by": "format", "target": {"JPEG": 0.2, "PNG": 0.8}, "max_copies": 4}
+    balance = {"by": "format", "target": {"JPEG": 0.2, "PNG": 0.8}, "max_repeats": 4}
     recipe = curate("a", {"kind": "folder"}, decide={"balance": balance})
-    assert query(recipe, "SELECT copies FROM results WHERE key = 'rare.png'") == [(4,)]
+    assert query(recipe, "SELECT repeats FROM results WHERE key = 'rare.png'") == [(4,)]
     with tarfile.open(f"{export_dataset(recipe).path}/data/000000.tar") as tar:
         texts = Counter(tar.extractfile(m).read() for m in tar if m.name.endswith(".txt"))
     assert (texts[b"A short one."], texts[b"A longer one."]) == (3, 1)

@@ -29,7 +29,7 @@ from nextscale.pipelines.sources import index
 from nextscale.tokenize_offline import text
 from tests.pipelines.histories import media
 from tests.pipelines.histories.inputs import Inputs, Row
-from tests.pipelines.histories.model import CAP, MAX_COPIES, Document, Sample
+from tests.pipelines.histories.model import CAP, MAX_REPEATS, Document, Sample
 
 DATASET = "main"
 FINISHED = "finished"  # This dataset of texts never changes, and is the rest of the mixture.
@@ -43,7 +43,7 @@ _TOPIC = "metadata->>'subject'"
 _BALANCES = {
     None: None,
     "cap": {"by": _TOPIC, "cap": CAP},
-    "target": {"by": _TOPIC, "target": {"common": 0.5, "rare": 0.5}, "max_copies": MAX_COPIES},
+    "target": {"by": _TOPIC, "target": {"common": 0.5, "rare": 0.5}, "max_repeats": MAX_REPEATS},
 }
 _PACKING = {"packing": {"tokens_per_pack": 128}, "drop_captions": 0}
 _TOKENS = {
@@ -238,7 +238,7 @@ class Driver:
                 quality=result["quality"],
                 status=result["status"],
                 reason=result["failed_type" if result["status"] == "failed" else "reason"],
-                copies=result["copies"],
+                repeats=result["repeats"],
                 groups=groups[id_],
                 role=roles.get(id_),
                 label=labels.get(id_),

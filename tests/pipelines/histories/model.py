@@ -12,7 +12,7 @@ from typing import NamedTuple
 from tests.pipelines.histories.inputs import Inputs, Row, family_of, quality_of
 
 CAP = 3  # Rows per topic with the balance "cap".
-MAX_COPIES = 3  # Repeats of a row with the balance "target".
+MAX_REPEATS = 3  # Repeats of a row with the balance "target".
 SPLITS = ("train", "validation")
 
 
@@ -25,7 +25,7 @@ class Sample(NamedTuple):
     quality: int | None
     status: str
     reason: str | None
-    copies: int
+    repeats: int
     groups: dict[str, tuple[str, int]]  # The representative and the size, for "exact" and "near".
     role: str | None  # This is "validation" or "related" if the sample is held out.
     label: bool | None
@@ -196,10 +196,10 @@ class Model:
                 expected = ("rejected", "duplicate", 0)
             else:
                 passed.append(sample)
-                expected = ("kept", None, sample.copies)
-                if not sample.copies:
+                expected = ("kept", None, sample.repeats)
+                if not sample.repeats:
                     expected = ("rejected", f"balance:{sample.row.topic}", 0)
-            actual = (sample.status, sample.reason, sample.copies)
+            actual = (sample.status, sample.reason, sample.repeats)
             assert_equal(f"decision for {sample.row}", actual, expected)
         self.check_balance(passed)
 
@@ -210,13 +210,13 @@ class Model:
             totals = {
                 None: len(samples),
                 "cap": min(CAP, len(samples)),
-                "target": MAX_COPIES * min(map(len, topics.values())),
+                "target": MAX_REPEATS * min(map(len, topics.values())),
             }
-            copies = [sample.copies for sample in samples]
-            assert_equal(f"copies of {topic}", sum(copies), totals[self.settings.balance])
-            assert max(copies) - min(copies) <= 1, f"uneven copies: {copies}"
+            repeats = [sample.repeats for sample in samples]
+            assert_equal(f"repeats of {topic}", sum(repeats), totals[self.settings.balance])
+            assert max(repeats) - min(repeats) <= 1, f"uneven repeats: {repeats}"
             for first, second in permutations(samples, 2):
-                if first.copies > second.copies:
+                if first.repeats > second.repeats:
                     assert (second.id, first.id) not in self.preferred_pairs, "new random choice"
                     self.preferred_pairs.add((first.id, second.id))
 
@@ -229,7 +229,7 @@ class Model:
         """An origin stays in its split, and relatives of validation samples are in neither."""
         validation = []
         for sample in self.samples:
-            if self.settings.holds_out and sample.copies:
+            if self.settings.holds_out and sample.repeats:
                 origin = self.origin_of(sample)
                 if self.is_held_out.setdefault(origin, sample.role == "validation"):
                     validation.append(sample)
@@ -256,7 +256,7 @@ class Model:
         documents = Counter()
         for sample in self.samples:
             if split == "train" and sample.role is None:
-                documents[self.document_of(sample)] += sample.copies
+                documents[self.document_of(sample)] += sample.repeats
             elif split == sample.role:
                 documents[self.document_of(sample)] += 1
         return +documents
@@ -277,7 +277,7 @@ class Model:
         if self.shares_captions:
             for kept, other in permutations(self.samples, 2):
                 is_repeat = (kept.file, kept.row.content) == (other.file, other.row.content)
-                if is_repeat and kept.copies and other.reason == "duplicate":
+                if is_repeat and kept.repeats and other.reason == "duplicate":
                     owners[self.document_of(other)] = self.document_of(kept)
                     self.versions[kept.id].add(self.document_of(other))
         actual = Counter(owners.get(document, document) for document in documents)

@@ -92,7 +92,7 @@ def recipe(folder: Path, tmp_path: Path) -> VideoRecipe:
         for name in names
     ]
     put(recipe.storage, "samples/some", samples, SAMPLES)
-    decisions = [{"sample_id": name, "status": "kept", "copies": 1} for name in CLIPS]
+    decisions = [{"sample_id": name, "status": "kept", "repeats": 1} for name in CLIPS]
     early = {"sample_id": "early.mp4", "status": "rejected", "reason": "too_long"}
     put(recipe.storage, "decisions/d", [*decisions, early], DECISIONS)
     frames = [

@@ -85,7 +85,7 @@ def test_mistakes(change: str, message: str) -> None:
 
 CAP = Balance(by="format", cap=4)
 RATES = Balance(by="format", keep_rates={"PNG": 0.5}, temperature=2.0)
-TARGET = Balance(by="format", target={"JPEG": 0.8, "PNG": 0.1}, max_copies=3)
+TARGET = Balance(by="format", target={"JPEG": 0.8, "PNG": 0.1}, max_repeats=3)
 
 
 @pytest.mark.parametrize(
@@ -111,15 +111,15 @@ def test_counts_equal_those_of_new_decisions(
     record = decide(storage, Decision(dataset, now.parts, config))
     steps = funnel(storage, dataset)
     steps = steps[: [name for name, _ in steps].index("selected") + 1]
-    assert [step for step in outcome.steps(config.rules) if step[0] != "with copies"] == steps
+    assert [step for step in outcome.steps(config.rules) if step[0] != "with repeats"] == steps
     with catalog.connect(storage, views=False) as con:
         if config.balance is not None:
             counts = topics(con, decided(storage, dataset, curated.sources))
             assert {t.topic: t.passed for t in counts} == outcome.passed
             assert {t.topic: t.selected for t in counts if t.selected} == outcome.selected
         table_scan = scan(storage, record)
-        [(copies,)] = con.execute(f"SELECT sum(copies) FROM {table_scan}").fetchall()
-    assert copies == outcome.copies.total()
+        [(repeats,)] = con.execute(f"SELECT sum(repeats) FROM {table_scan}").fetchall()
+    assert repeats == outcome.repeats.total()
 
 
 def test_printed_tables(curated: Recipe) -> None:
@@ -135,12 +135,12 @@ def test_printed_tables(curated: Recipe) -> None:
     assert [name for name in names if name in order] == order
 
 
-def test_copies_are_shown_if_balancing_repeats_samples(curated: Recipe) -> None:
-    balance = Balance(by="format", target={"WEBP": 0.5, "JPEG": 0.5}, max_copies=4)
+def test_repeats_are_shown_if_balancing_repeats_samples(curated: Recipe) -> None:
+    balance = Balance(by="format", target={"WEBP": 0.5, "JPEG": 0.5}, max_repeats=4)
     now = decided(curated.storage, curated.dataset, curated.sources)
     config = replace(curated.decide, balance=balance)
     decide(curated.storage, Decision(curated.dataset, now.parts, config))
-    assert "\nwith copies " in "\n".join(what_if_lines(curated, ["clarity > 0.2"]))
+    assert "\nwith repeats " in "\n".join(what_if_lines(curated, ["clarity > 0.2"]))
 
 
 def test_outdated_decisions(curated: Recipe, outdate_scores: Callable[[Recipe], None]) -> None:

@@ -66,7 +66,7 @@ def test_one_image_of_each_group_is_kept(curated):
 @pytest.fixture(scope="module")
 def benchmark():
     """The benchmark, so that this test checks the numbers that it prints."""
-    path = Path(__file__).parents[3] / "benchmarks/duplicates.py"
+    path = Path(__file__).parents[4] / "benchmarks/duplicates.py"
     spec = importlib.util.spec_from_file_location("duplicates_benchmark", path)
     module = importlib.util.module_from_spec(spec)
     sys.modules[spec.name] = module

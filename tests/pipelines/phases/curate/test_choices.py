@@ -57,7 +57,7 @@ def write_recipe(source=(), rules=(), **sections):
         "documents": {"level": 64},
         "tokenizer": {"use": "nextscale"},
         "tokenize": {"operator": {"level": 64}},
-        "pack": {"packing": {"tokens_per_pack": 256}, "copies": 6},
+        "pack": {"packing": {"tokens_per_pack": 256}, "repeats": 6},
     }
     Path("cats.yaml").write_text(json.dumps(recipe | sections))
 
@@ -76,7 +76,7 @@ def curate():
 
 
 def packed_texts(name):
-    """Return the texts of each document's copies, including dropped prompts."""
+    """Return the texts of each document's repeats, including dropped prompts."""
     packs, texts = nextscale.open_packs(f"workspace/packs/{name}"), {}
     for document in (d for i in range(len(packs)) for d in packs[i].documents):
         segments = (s for s in (*document.dropped, *document.segments) if s.kind == "text")
@@ -144,13 +144,13 @@ def test_repeated_rows_share_a_document_and_are_forgotten_together():
     assert curate() == {"train.parquet#4": {captions[4]: 1}}
 
 
-def test_copies_epochs_and_appended_packs_use_all_captions_with_one_encoding(monkeypatch):
+def test_repeats_epochs_and_appended_packs_use_all_captions_with_one_encoding(monkeypatch):
     encoded, extract = [], codes.extract
     monkeypatch.setattr(codes, "extract", lambda *a: encoded.extend(a[2]) or extract(*a))
     save("a.txt", CAPTIONS)
     pack = {
         "packing": {"tokens_per_pack": 256},
-        "copies": 6,
+        "repeats": 6,
         "drop_captions": 0.3,
         "mode": "append",
     }

@@ -1,4 +1,4 @@
-"""From kept samples to tokens: captioning documents, text in images, inversion and copies."""
+"""From kept samples to tokens: captioning documents, text in images, inversion and repeats."""
 
 import shutil
 from pathlib import Path
@@ -171,8 +171,8 @@ def test_other_shares_only_compute_changed_documents(curated: Recipe, ocr: Table
     storage = curated.storage
     parts = decided(storage, "mixed", curated.sources).parts
 
-    def judged(copies: int) -> TableRecord:
-        balance = Balance(by="format", target={"PNG": 0.4}, max_copies=copies)
+    def judged(repeats: int) -> TableRecord:
+        balance = Balance(by="format", target={"PNG": 0.4}, max_repeats=repeats)
         return decide(storage, Decision("mixed", parts, Decide(balance=balance)))
 
     def to_compute(phase: Phase, previous: TableRecord) -> set[str]:
@@ -193,7 +193,7 @@ def test_other_shares_only_compute_changed_documents(curated: Recipe, ocr: Table
     assert to_compute(inverted, documents) == {doc_id("mixed", "i2t", [i]) for i in changed}
     more = judged(3)
     rows = rows_of(storage, more)
-    assert max(row["copies"] for row in rows.values()) == 3
+    assert max(row["repeats"] for row in rows.values()) == 3
     added = {id_ for id_, row in rows.items() if row["status"] == "kept"} - kept
     phase = document_phase(curated, more, ocr, 0.1)
     task = {id_: "i2t" if uniform(id_, SEED) < 0.1 else "t2i" for id_ in added}

@@ -182,7 +182,7 @@ def test_two_sources_and_balancing(tmp_path: Path, photos: Path, broken: Path, c
     con = catalog.connect(recipe.storage)
     counts = con.execute("SELECT count(*), count(DISTINCT sample_id) FROM results").fetchall()
     assert counts == [(8 + 13, 8 + 13)]
-    kept = con.execute("SELECT topic, count(*) FROM decisions WHERE copies > 0 GROUP BY topic")
+    kept = con.execute("SELECT topic, count(*) FROM decisions WHERE repeats > 0 GROUP BY topic")
     assert dict(kept.fetchall()) == {"JPEG": 3, "PNG": 3}
 
 

@@ -13,7 +13,7 @@ from nextscale.pipelines.run import run
 from nextscale.pipelines.workspace.status import status
 from nextscale.pipelines.workspace.verify.verify import find_errors, load_phase
 
-BALANCED = {"balance": {"by": "source", "target": {"common": 0.5, "rare": 0.5}, "max_copies": 4}}
+BALANCED = {"balance": {"by": "source", "target": {"common": 0.5, "rare": 0.5}, "max_repeats": 4}}
 
 
 @pytest.fixture

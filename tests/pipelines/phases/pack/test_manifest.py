@@ -42,12 +42,14 @@ def tokens(storage, token_table, lengths):
 
 @pytest.fixture
 def write_epoch(storage, tokens):
-    """Writes 90 texts with 2 copies each; texts above 50 tokens do not fit into a pack."""
-    blocks = [(block, None) for block in split_blocks(PackComponent("texts", tokens, copies=2))]
+    """Writes 90 texts with 2 repeats each; texts above 50 tokens do not fit into a pack."""
+    blocks = [(block, None) for block in split_blocks(PackComponent("texts", tokens, repeats=2))]
     limits = Limits(Slicing(drop_captions=0.0), PACKING, Coefficients(1.0, 0.01, 0.5), math.inf)
     totals = select_documents(storage, "selected", blocks, PACKING, limits.coefficients)
     manifest = Manifest(storage, "manifest", "selected", 0, limits)
-    return lambda epoch: manifest.write_epoch(epoch, [(block, t.num_copies) for block, t in totals])
+    return lambda epoch: manifest.write_epoch(
+        epoch, [(block, t.num_repeats) for block, t in totals]
+    )
 
 
 @pytest.mark.parametrize("file_rows", [20, 1 << 18])
@@ -62,11 +64,11 @@ def test_rows_are_sorted_and_complete(
     fitting = sorted(name for name, n in lengths.items() if n <= PACKING.token_cap)
     expected = []
     for epoch in range(3):
-        pairs = [(name, copy) for name in fitting for copy in (2 * epoch, 2 * epoch + 1)]
-        names, copies = (list(values) for values in zip(*pairs, strict=True))
-        keys = order_keys(names, copies, [0] * len(pairs), PACKING.seed).tolist()
-        expected += [(epoch, *row) for row in sorted(zip(keys, names, copies, strict=True))]
-    names = ("epoch", "key", "doc_id", "copy")
+        pairs = [(name, repeat) for name in fitting for repeat in (2 * epoch, 2 * epoch + 1)]
+        names, repeats = (list(values) for values in zip(*pairs, strict=True))
+        keys = order_keys(names, repeats, [0] * len(pairs), PACKING.seed).tolist()
+        expected += [(epoch, *row) for row in sorted(zip(keys, names, repeats, strict=True))]
+    names = ("epoch", "key", "doc_id", "repeat")
     assert list(zip(*(rows[name].to_pylist() for name in names), strict=True)) == expected
     doc_ids = [storage.read_table(tokens.path(part))["doc_id"] for part in range(9)]
     for row in rows.to_pylist():

@@ -134,12 +134,12 @@ def test_a_component_is_repeated_to_reach_its_share(workspace):
     assert 1 < video["epochs"] <= 3
     rows = rows_of(workspace, record)
     rows = rows.filter(pa.array(rows["component"].to_numpy() == 1))
-    epoch, copy = rows["epoch"].to_numpy(), rows["copy"].to_numpy()
-    assert np.array_equal(epoch, copy)  # every document is packed once an epoch
+    epoch, repeat = rows["epoch"].to_numpy(), rows["repeat"].to_numpy()
+    assert np.array_equal(epoch, repeat)  # every document is packed once an epoch
     times = np.bincount(epoch)
     assert set(times[:-1].tolist()) == {60}
     assert 0 < times[-1] <= 60
-    assert len(set(zip(rows["doc_id"].to_pylist(), copy.tolist(), strict=True))) == len(rows)
+    assert len(set(zip(rows["doc_id"].to_pylist(), repeat.tolist(), strict=True))) == len(rows)
     # One after another, but for what a window mixes; each in an order of its own.
     first = [np.flatnonzero(epoch == e).mean() for e in range(len(times))]
     assert first == sorted(first)
@@ -343,8 +343,8 @@ def test_documents_that_fit_only_without_their_prompt_are_rejected_in_every_epoc
     )
     record = packs.materialize(storage)
     rows = pa.concat_tables([storage.read_table(path) for path in record.metadata["plan"]])
-    planned = rows.group_by("doc_id").aggregate([("copy", "count_distinct")])
-    assert set(planned["copy_count_distinct"].to_pylist()) == {3}
+    planned = rows.group_by("doc_id").aggregate([("repeat", "count_distinct")])
+    assert set(planned["repeat_count_distinct"].to_pylist()) == {3}
     over = pc.sum(pc.equal(rows["reason"], "over_token_cap")).as_py()
     assert record.metadata["rejected"] == {"over_token_cap": over}
     assert over == 3 * 40

@@ -56,12 +56,12 @@ def pack(storage, token_table, monkeypatch):
         versions[f"tokens/texts/{part.file}"] = pa.array(map(ord, letters), pa.uint64())
         return replace(record, table="tokens/texts", row_spec="", parts=(part,))
 
-    def run(*blocks, held_out="", copies=(), **settings):
+    def run(*blocks, held_out="", repeats=(), **settings):
         tokens, decisions, held = [], [], {}
         for number, letters in enumerate(blocks):
             origin, ids = f"texts/{number:05d}", letters.lower()
             tokens += [write_tokens(f"{origin}/{n + 1}of2", letters[n::2]) for n in range(2)]
-            rows = [{"sample_id": x, "copies": dict(copies).get(x, 1)} for x in ids]
+            rows = [{"sample_id": x, "repeats": dict(repeats).get(x, 1)} for x in ids]
             decisions.append(write("decisions/texts", origin, rows, DECISIONS))
             held[origin] = "".join(x for x in held_out if x in ids)
         rows = [{"sample_id": x, "role": "related"} for x in held_out]
@@ -101,7 +101,7 @@ def test_only_new_and_changed_blocks_are_read(storage, pack, read_blocks):
     pack("abc", "def", "gh", held_out="b")
     remove_unused(storage, TABLE, 0, 2e9)
     read_blocks.clear()
-    assert pack("abc", "def", "ghi", "jk", held_out="bk", copies={"j": 2}) == "acdefghijj"
+    assert pack("abc", "def", "ghi", "jk", held_out="bk", repeats={"j": 2}) == "acdefghijj"
     assert read_blocks == {"texts.00002", "texts.00003"}
 
 
@@ -128,8 +128,8 @@ def test_a_kept_version_is_not_packed_again(pack):
     assert pack("aBc", "dEf", outdated="keep") == "abcdef"
 
 
-def test_a_document_is_added_when_it_gets_a_copy(pack):
-    assert pack("abc", "de", copies={"a": 0}) == "bcde"
+def test_a_document_is_added_when_it_gets_a_repeat(pack):
+    assert pack("abc", "de", repeats={"a": 0}) == "bcde"
     assert pack("abc", "de") == "abcde"
 
 
@@ -139,44 +139,44 @@ def test_a_block_is_not_complete_after_a_purge(storage, pack):
     assert pack("abc", "de", "f") == "abcdef"
 
 
-def copy_numbers(storage, doc_id):
+def repeat_numbers(storage, doc_id):
     packs = open_packs(storage.path(TABLE))
     documents = (d for number in range(len(packs)) for d in packs[number].documents)
-    return sorted(d.copy for d in documents if d.doc_id == doc_id)
+    return sorted(d.repeat for d in documents if d.doc_id == doc_id)
 
 
-def test_missing_copies_are_appended_with_the_next_numbers(storage, pack):
-    """The number of a copy selects its caption and its noise variant."""
-    pack("ab", copies={"a": 2})
-    assert pack("ab", copies={"a": 4}) == "aaaab"
-    assert copy_numbers(storage, "a") == [0, 1, 2, 3]
+def test_missing_repeats_are_appended_with_the_next_numbers(storage, pack):
+    """The number of a repeat selects its caption and its noise variant."""
+    pack("ab", repeats={"a": 2})
+    assert pack("ab", repeats={"a": 4}) == "aaaab"
+    assert repeat_numbers(storage, "a") == [0, 1, 2, 3]
 
 
 @pytest.mark.parametrize(
     ("choice", "expected"), [("remove", "abb"), ("rebuild", "abb"), ("keep", "aaabbc")]
 )
-def test_surplus_copies_are_outdated(pack, choice, expected):
-    pack("abc", copies={"a": 3})
+def test_surplus_repeats_are_outdated(pack, choice, expected):
+    pack("abc", repeats={"a": 3})
     with pytest.raises(ConfigError, match=r": 2 packed documents .*pack\.outdated"):
-        pack("abc", copies={"b": 2, "c": 0})
-    assert pack("abc", copies={"b": 2, "c": 0}, outdated=choice) == expected
+        pack("abc", repeats={"b": 2, "c": 0})
+    assert pack("abc", repeats={"b": 2, "c": 0}, outdated=choice) == expected
 
 
-def test_kept_copies_of_two_versions_are_replaced(storage, pack):
+def test_kept_repeats_of_two_versions_are_replaced(storage, pack):
     pack("ab")
-    assert pack("Ab", copies={"a": 2}, outdated="keep") == "Aab"
-    assert pack("Ab", copies={"a": 2}, outdated="remove") == "AAb"
-    assert copy_numbers(storage, "a") == [0, 1]
+    assert pack("Ab", repeats={"a": 2}, outdated="keep") == "Aab"
+    assert pack("Ab", repeats={"a": 2}, outdated="remove") == "AAb"
+    assert repeat_numbers(storage, "a") == [0, 1]
 
 
-def test_documents_that_move_to_another_block_keep_their_copies(pack):
-    pack("abc", "de", held_out="b", copies={"a": 2})
-    assert pack("cd", "abe", held_out="b", copies={"a": 3}) == "aaacde"
+def test_documents_that_move_to_another_block_keep_their_repeats(pack):
+    pack("abc", "de", held_out="b", repeats={"a": 2})
+    assert pack("cd", "abe", held_out="b", repeats={"a": 3}) == "aaacde"
     assert pack("abcde", held_out="b", outdated="remove") == "acde"
 
 
 def test_a_change_is_undone_after_an_interrupted_removal(pack, monkeypatch):
-    pack("ab", copies={"a": 2})
+    pack("ab", repeats={"a": 2})
     write = Storage.write
 
     def stop_after_the_shards(self, path, data):
@@ -188,7 +188,7 @@ def test_a_change_is_undone_after_an_interrupted_removal(pack, monkeypatch):
         patch.setattr(Storage, "write", stop_after_the_shards)
         with pytest.raises(KeyboardInterrupt):
             pack("ab", outdated="remove")
-    assert pack("ab", copies={"a": 2}, outdated="remove") == "aab"
+    assert pack("ab", repeats={"a": 2}, outdated="remove") == "aab"
 
 
 @pytest.mark.integration

@@ -1,4 +1,4 @@
-"""Copies, totals and the budget, compared with a computation over the rows in Python."""
+"""Repeats, totals and the budget, compared with a computation over the rows in Python."""
 
 import hashlib
 import math
@@ -18,7 +18,7 @@ from nextscale.packing.strategies import Packing, default_budget
 from nextscale.pipelines.phases.pack.blocks import split_blocks
 from nextscale.pipelines.phases.pack.selection import (
     add_up,
-    count_copies,
+    count_repeats,
     mixture_budget,
     select_documents,
 )
@@ -62,8 +62,8 @@ def _totals(storage, component, packing):
 
 
 @pytest.mark.parametrize("num_stages", [0, 1, 2])
-def test_copies_and_totals_are_those_of_the_rows(tmp_path, num_stages):
-    """A document has the minimum of its samples' copies, a sample the product of its stages.
+def test_repeats_and_totals_are_those_of_the_rows(tmp_path, num_stages):
+    """A document has the minimum of its samples' repeats, a sample the product of its stages.
 
     A sample without any decision was deleted.
     """
@@ -74,26 +74,26 @@ def test_copies_and_totals_are_those_of_the_rows(tmp_path, num_stages):
     stages, records = [], []
     for name, share in (("decisions", 0.8), ("caption_decisions", 0.4))[:num_stages]:
         stage = {id_: int(rng.integers(4)) for id_ in samples if rng.random() < share}
-        decided = [{"sample_id": id_, "copies": n} for id_, n in stage.items()]
+        decided = [{"sample_id": id_, "repeats": n} for id_, n in stage.items()]
         records.append(write(storage, f"{name}/photos", decided, DECISIONS, "sample_id"))
         stages.append(stage)
 
-    def copies_of(id_):
+    def repeats_of(id_):
         is_deleted = stages and not any(id_ in stage for stage in stages)
         return 0 if is_deleted else math.prod(stage.get(id_, 1) for stage in stages)
 
     packing = Packing(tokens_per_pack=300, token_slack=1.1)
     for tasks in ((), ("t2i",)):
-        component = PackComponent("p", tokens, (), tuple(records), copies=3, tasks=tasks)
-        due = [3 * min(map(copies_of, row["sample_ids"]), default=1) for row in rows]
+        component = PackComponent("p", tokens, (), tuple(records), repeats=3, tasks=tasks)
+        due = [3 * min(map(repeats_of, row["sample_ids"]), default=1) for row in rows]
         fine = [row["error"] is None and row["task"] in (tasks or (row["task"],)) for row in rows]
         with catalog.connect(storage, views=False) as con:
-            count_copies(con, storage, component, 0)
-            other = con.sql("SELECT 17 * part + token_row, 3 * copies FROM copies_0").fetchall()
+            count_repeats(con, storage, component, 0)
+            other = con.sql("SELECT 17 * part + token_row, 3 * repeats FROM repeats_0").fetchall()
         assert other == [(row, n) for row, n in enumerate(due) if fine[row] and n != 3]
         totals = _totals(storage, component, packing)
         chosen = [(row, n) for row, n, is_fine in zip(rows, due, fine, strict=True) if is_fine]
-        assert totals.max_copies == max(n for _, n in chosen)
+        assert totals.max_repeats == max(n for _, n in chosen)
         for name in COUNTS:
             assert getattr(totals, name) == sum(row[name] * n for row, n in chosen)
         repeated = [row for row, n in chosen for _ in range(n)]

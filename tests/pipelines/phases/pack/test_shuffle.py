@@ -50,9 +50,9 @@ def make(storage: Storage, used: range = range(ROWS)) -> tuple[TableRecord, list
         storage.write_part(f"t/{file}", pa.Table.from_pylist(rows, schema=schema), TOKENS, "doc_id")
         parts.append(Part(file, ROWS))
         for row in used:
-            for copy in range(row % 3):
+            for repeat in range(row % 3):
                 first = int(rng.integers(SEGMENTS))
-                where = {"component": 0, "part": part, "token_row": row, "copy": copy}
+                where = {"component": 0, "part": part, "token_row": row, "repeat": repeat}
                 length = int(rng.integers(1, SEGMENTS - first + 1))
                 place = {"first_segment": first, "num_segments": length, "num_tokens": 5 * length}
                 planned.append(where | place | {"without_text": row % 5 == 1})
@@ -78,8 +78,8 @@ def test_each_document_reaches_its_group_once(tmp_path: Path, num_codes: int) ->
         for (pack, position), row in zip(places, rows.to_pylist(), strict=True):
             assert pack // 4 == group
             wanted = planned[3 * pack + position]
-            assert (row["copy"], row["first_segment"]) == (
-                wanted["copy"],
+            assert (row["repeat"], row["first_segment"]) == (
+                wanted["repeat"],
                 wanted["first_segment"],
             )
             assert row["without_text"] == wanted["without_text"]

@@ -34,7 +34,7 @@ PHASE = PackPhase("p", (COMPONENT,), Packing(), Coefficients(1.0, 1.0, 1.0))
         *(
             {"components": (dataclasses.replace(COMPONENT, **one),)}
             for one in (
-                {"copies": 2},
+                {"repeats": 2},
                 {"tasks": ("t2i",)},
                 {"max_epochs": 2},
                 {"share": 2.0},

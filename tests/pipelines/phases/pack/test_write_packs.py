@@ -1,4 +1,4 @@
-"""Tokens that are packed and read again: every copy of every document, with its codes."""
+"""Tokens that are packed and read again: every repeat of every document, with its codes."""
 
 import dataclasses
 import math
@@ -73,10 +73,10 @@ def pack_table(
     tokens: TableRecord,
     noise_variants: tuple[TableRecord, ...] = (),
     decisions: tuple[TableRecord, ...] = (),
-    copies: int = 1,
+    repeats: int = 1,
     **packing: object,
 ) -> PackTable:
-    component = PackComponent("photos-256", tokens, noise_variants, decisions, copies)
+    component = PackComponent("photos-256", tokens, noise_variants, decisions, repeats)
     settings = Packing(**({"tokens_per_pack": 200} | packing))  # type: ignore[arg-type]
     coefficients = flop_coefficients(qwen2_5("7b", 64))
     slicing = Slicing(drop_captions=0.0)
@@ -93,7 +93,7 @@ def read_all(storage: Storage, table: PackTable) -> list[Document]:
 
 
 @pytest.mark.parametrize("num_variants", [1, 3])
-def test_each_copy_has_the_codes_of_its_noise_variant(
+def test_each_repeat_has_the_codes_of_its_noise_variant(
     storage: Storage,
     tokens: TableRecord,
     token_table: Callable[..., TableRecord],
@@ -104,28 +104,28 @@ def test_each_copy_has_the_codes_of_its_noise_variant(
         documents = make_documents(noise=number)
         variants.append(token_table(storage, f"photos-256-r{number}", documents))
         fail_document(storage, variants[-1], 7)
-    rows = [{"sample_id": f"d{i:02d}", "status": "kept", "copies": i % 3} for i in range(60)]
+    rows = [{"sample_id": f"d{i:02d}", "status": "kept", "repeats": i % 3} for i in range(60)]
     schema = pa.schema([field.remove_metadata() for field in DECISIONS])
     file = "v/part-00000.parquet"
     table = pa.Table.from_pylist(rows, schema)
     storage.write_part(f"decisions/photos/{file}", table, DECISIONS, "sample_id")
     decisions = TableRecord("decisions/photos", "d", "d", "sample_id", (Part(file, len(rows)),))
 
-    packs = pack_table(tokens, tuple(variants), (decisions,), copies=2)
+    packs = pack_table(tokens, tuple(variants), (decisions,), repeats=2)
     packs.materialize(storage)
     documents = read_all(storage, packs)
     expected = make_documents()
     for document in documents:
         text, image = document.segments
         expected_text, expected_image = expected[document.doc_id][1]
-        noise = document.copy % num_variants
+        noise = document.repeat % num_variants
         assert np.array_equal(text.ids, expected_text.ids)
         assert np.array_equal(image.target_codes, expected_image.target_codes)
         assert np.array_equal(image.input_codes, (expected_image.input_codes + noise) % 64)
     # The last ten samples have no decision, as after their files were deleted.
-    num_copies = {f"d{i:02d}": 2 * (i % 3) for i in range(60) if i != 7}
-    assert sorted((d.doc_id, d.copy) for d in documents) == [
-        (doc_id, copy) for doc_id, copies in num_copies.items() for copy in range(copies)
+    num_repeats = {f"d{i:02d}": 2 * (i % 3) for i in range(60) if i != 7}
+    assert sorted((d.doc_id, d.repeat) for d in documents) == [
+        (doc_id, repeat) for doc_id, repeats in num_repeats.items() for repeat in range(repeats)
     ]
 
 
@@ -149,22 +149,22 @@ def test_the_plan_equals_a_plan_in_memory(
 ) -> None:
     monkeypatch.setattr("nextscale.pipelines.phases.pack.plan.PLAN_PART_ROWS", 20)
     monkeypatch.setattr("nextscale.pipelines.phases.pack.manifest.FILE_ROWS", 30)
-    packs = pack_table(tokens, copies=2, window=16, token_slack=1.1)
+    packs = pack_table(tokens, repeats=2, window=16, token_slack=1.1)
     metadata = packs.materialize(storage).metadata
     assert len(metadata["plan"]) > 2
     rows = pa.concat_tables([storage.read_table(path) for path in metadata["plan"]])
 
     segments = {doc_id: s for doc_id, (_, s) in make_documents().items() if doc_id != "d07"}
-    doc_ids, copies = np.repeat(sorted(segments), 2), np.tile([0, 1], len(segments))
-    order = np.argsort(order_keys(doc_ids, copies, 0, packs.packing.seed))
-    doc_ids, copies = doc_ids[order], copies[order]
+    doc_ids, repeats = np.repeat(sorted(segments), 2), np.tile([0, 1], len(segments))
+    order = np.argsort(order_keys(doc_ids, repeats, 0, packs.packing.seed))
+    doc_ids, repeats = doc_ids[order], repeats[order]
     counts = np.array([count(segments[doc_id]) for doc_id in doc_ids])
     costs = cost(*counts.T, packs.coefficients)
     budget = default_budget(counts[:, 0], costs, packs.packing)
     assert math.isclose(metadata["budget"], budget, rel_tol=1e-12)
-    documents = manifest(counts[:, 0], costs, doc_id=doc_ids, copy=copies)
+    documents = manifest(counts[:, 0], costs, doc_id=doc_ids, repeat=repeats)
     plan = make_plan(documents, packs.packing, metadata["budget"])
-    for name in ("row", "doc_id", "copy", "pack", "position", "reason"):
+    for name in ("row", "doc_id", "repeat", "pack", "position", "reason"):
         assert rows[name].to_pylist() == plan[name].to_pylist()
 
 
@@ -207,7 +207,7 @@ def test_impossible_packs_are_reported_before_any_work(
         (pack_table(empty), "tokens/photos-256 has no documents to pack"),
         (pack_table(tokens, (variant,)), "noise_variants is 2, but .* more than 1 times"),
         (
-            pack_table(tokens, (variant,), copies=2),
+            pack_table(tokens, (variant,), repeats=2),
             "have different documents or failures in part 0",
         ),
     ):

@@ -87,9 +87,14 @@ def make_job(storage: Storage) -> tuple[ShardJob, dict[str, bytes]]:
     for component, (first, *_) in enumerate(content):
         for part, table in enumerate(first):
             for row, segments in enumerate(table["segments"].to_pylist()):
-                for copy in range(int(rng.integers(0, 4)) if segments else 0):
+                for repeat in range(int(rng.integers(0, 4)) if segments else 0):
                     start = int(rng.integers(len(segments)))
-                    where = {"component": component, "part": part, "token_row": row, "copy": copy}
+                    where = {
+                        "component": component,
+                        "part": part,
+                        "token_row": row,
+                        "repeat": repeat,
+                    }
                     length = int(rng.integers(1, len(segments) - start + 1))
                     sliced = where | {"first_segment": start, "num_segments": length}
                     id_ = table["doc_id"][row].as_py()
@@ -124,10 +129,10 @@ def expected_files(
 
     def read(of: dict[str, int]) -> Document:
         noise_variants = content[of["component"]]
-        table = noise_variants[of["copy"] % len(noise_variants)][of["part"]].slice(
+        table = noise_variants[of["repeat"] % len(noise_variants)][of["part"]].slice(
             of["token_row"], 1
         )
-        [document] = documents_from_tokens(table.take([0]), [of["copy"]])
+        [document] = documents_from_tokens(table.take([0]), [of["repeat"]])
         start = of["first_segment"]
         kept = document.segments[start : start + of["num_segments"]]
         before = document.segments[:start] if document.task == "t2i" else ()

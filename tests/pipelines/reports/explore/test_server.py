@@ -102,7 +102,7 @@ def test_keys_write_marks(page, recipe):
         page.keyboard.press(key)
     expect(page.locator("#status")).to_have_text("Saved.")
     expected = dict.fromkeys(ids[1:2] + ids[3:], False) | {ids[0]: True}
-    assert dict(query(recipe, "SELECT sample_id, value FROM marks WHERE name = 'bad'")) == expected
+    assert dict(query(recipe, "SELECT sample_id, value FROM labels WHERE name = 'bad'")) == expected
     page.reload()
     assert page.locator("figure[data-mark=true]").get_attribute("data-id") == ids[0]
     page.check("[name=unmarked]")
@@ -149,7 +149,7 @@ def test_requests_need_the_token_and_a_local_name(address):
         "true) UNION ALL FROM explored WHERE (true",
         "key IN (SELECT content FROM read_text('scenes.yaml'))",
         "getenv('HOME') = key",
-        "(SELECT count(*) FROM marks) > 0",
+        "(SELECT count(*) FROM labels) > 0",
     ],
 )
 def test_sql_can_only_use_the_columns(address, field, sql):

@@ -166,7 +166,7 @@ def test_each_modality_with_all_kinds_of_files(modality, request, capsys, monkey
 
 @pytest.mark.integration
 def test_noise_variants():
-    balance = {"by": "key[1]", "target": {"a": 0.5, "b": 0.5}, "max_copies": 2}
+    balance = {"by": "key[1]", "target": {"a": 0.5, "b": 0.5}, "max_repeats": 2}
     recipe = write_recipe("image", tokenize={"noise_variants": 2}, decide={"balance": balance})
     for name in "ab":
         add_image(name, None)

@@ -52,8 +52,8 @@ def documents(task: str, noise: int = 0) -> dict[str, tuple[str, list[Segment]]]
 
 
 def write_decisions(storage: Storage) -> TableRecord:
-    """Samples with 0, 1 and 2 copies."""
-    rows = [{"sample_id": f"t2i-{n:02d}", "copies": n % 3} for n in range(80)]
+    """Samples with 0, 1 and 2 repeats."""
+    rows = [{"sample_id": f"t2i-{n:02d}", "repeats": n % 3} for n in range(80)]
     table = pa.Table.from_pylist(rows, pa.schema([f.remove_metadata() for f in DECISIONS]))
     storage.write_part("decisions/photos/v/part-00000.parquet", table, DECISIONS, "sample_id")
     part = Part("v/part-00000.parquet", len(rows))
@@ -67,7 +67,7 @@ def pack(storage: Storage, token_table: Callable[..., TableRecord], mixed: bool)
     photos = token_table(storage, "photos-256", documents("t2i"))
     noise_variant = token_table(storage, "photos-256-r1", documents("t2i", noise=1))
     component = PackComponent(
-        "photos", photos, (noise_variant,), (write_decisions(storage),), copies=2
+        "photos", photos, (noise_variant,), (write_decisions(storage),), repeats=2
     )
     components = [component]
     if mixed:
@@ -189,10 +189,10 @@ def pack_documents_twice(storage: Storage) -> None:
 
     def repeat(rows: Rows) -> Rows:
         number = 1 + max(row["pack"] for row in rows if row["pack"] is not None)
-        copies = [row | {"pack": number} for row in rows if row["pack"] == 0]
+        repeats = [row | {"pack": number} for row in rows if row["pack"] == 0]
         if "row" in rows[0]:
-            copies = [row | {"row": len(rows) + i} for i, row in enumerate(copies)]
-        return rows + copies
+            repeats = [row | {"row": len(rows) + i} for i, row in enumerate(repeats)]
+        return rows + repeats
 
     edit_plan(storage, repeat)
     edit_index(storage, repeat)
@@ -252,8 +252,8 @@ DAMAGES = {
     remove_a_document_from_the_plan: "pack 0: the plan has .*, the index has .*",
     change_a_count_of_the_index: "pack 3: the plan has .*, the index has .*'loss': 1,",
     swap_packs_in_the_index: "pack 0: the plan has .*, the index has .*",
-    remove_the_last_pack: r"document t2i-\d\d: the plan has \d copies, expected \d",
-    pack_documents_twice: r"document t2i-\d\d: the plan has \d copies, expected \d",
+    remove_the_last_pack: r"document t2i-\d\d: the plan has \d repeats, expected \d",
+    pack_documents_twice: r"document t2i-\d\d: the plan has \d repeats, expected \d",
     plan_a_document_of_another_table: "document elsewhere: in the plan, but missing or failed in",
     fail_a_document: "document t2i-01: in the plan, but missing or failed in the tokens",
     swap_positions_in_a_pack: r"document .*: .*layout.json differs from row \d+ of tokens/photos",
