@@ -32,7 +32,7 @@ from nextscale.pipelines.sources.parts import dataset_parts
 from nextscale.pipelines.sources.source import Source
 
 PART_ROWS = 100_000
-COPY_SHARE = 0.1
+COPY_FRACTION = 0.1
 DIMENSIONS, TOPICS = 256, 1_000
 TABLES = ("samples/some", "scores/some/heuristics", "scores/some/embeddings")
 CONFIG = Duplicates(near_text=NearText(), semantic=Semantic(threshold=0.95))
@@ -55,7 +55,7 @@ def write_part(
 ) -> list[Part]:
     """Write a part of each table. Its copies are those of rows from ``first_original``."""
     rng, images = np.random.default_rng(first), np.arange(first, first + count)
-    is_copy = rng.random(count) < COPY_SHARE
+    is_copy = rng.random(count) < COPY_FRACTION
     images[is_copy] = rng.integers(first_original, first + count, is_copy.sum())
     ids = [sample_id("some", str(row)) for row in range(first, first + count)]
     common = {"sample_id": ids, "error": pa.nulls(count, ERROR_TYPE)}

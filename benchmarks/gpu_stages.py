@@ -80,7 +80,7 @@ def write_images(folder: Path, count: int, size: tuple[int, int]) -> bytes:
     return (folder / "0.jpg").read_bytes()
 
 
-def busy_share(folder: Path, name: str, device: Device, unit_rows: int = 256) -> float:
+def busy_fraction(folder: Path, name: str, device: Device, unit_rows: int = 256) -> float:
     device = replace(device, log=str(folder / f"{name}.log"))
     group = {"name": name, "operators": [device], "pool": {"unit_rows": unit_rows}}
     source = {"name": "images", "kind": "folder", "path": str(folder / "images")}
@@ -107,7 +107,7 @@ def measure_decoding(folder: Path) -> None:
     print(f"one core needs {image_s * 1000:.1f} ms per image")
     with session(num_cpus=2):
         for name in ("fused", "stages"):
-            busy_share(folder, name, Device("", 0.7 * image_s), 64)
+            busy_fraction(folder, name, Device("", 0.7 * image_s), 64)
 
 
 def measure_nodes(folder: Path) -> None:
@@ -120,10 +120,10 @@ def measure_nodes(folder: Path) -> None:
             while len(ray.nodes()) < 2:
                 time.sleep(0.1)
             try:
-                staged = busy_share(folder, "stages", Device("", 0.015, 0.12), 32)
+                staged = busy_fraction(folder, "stages", Device("", 0.015, 0.12), 32)
                 for file in sorted((folder / "images").iterdir())[192:]:
                     file.unlink()
-                fused = busy_share(folder, "fused", Device("", 0.015, 0.12), 32)
+                fused = busy_fraction(folder, "fused", Device("", 0.015, 0.12), 32)
                 print(f"{staged / fused:.1f} times as many images per GPU hour")
             finally:
                 node.terminate()
@@ -132,7 +132,9 @@ def measure_nodes(folder: Path) -> None:
 def measure_memory(folder: Path) -> None:
     write_images(folder / "images", 4096, (224, 224))  # 616 MB of inputs, and the store has 512
     with session(num_cpus=2):
-        work = threading.Thread(target=busy_share, args=(folder, "stages", Device("", 0.012), 64))
+        work = threading.Thread(
+            target=busy_fraction, args=(folder, "stages", Device("", 0.012), 64)
+        )
         work.start()
         while work.is_alive():
             work.join(8)

@@ -40,7 +40,7 @@ from nextscale.pipelines.run import curate
 
 PART_ROWS = 100_000
 NUM_PHOTOGRAPHS = 8
-COPY_SHARE, FAILED_SHARE = 0.03, 0.001
+COPY_FRACTION, FAILED_FRACTION = 0.03, 0.001
 TOPICS = ("human", "landscape", "food", "animal", "plant", "vehicle", "other")
 RECIPE = """\
 dataset: large
@@ -201,7 +201,7 @@ def _draw_scores(rows: pa.Table, part: int, draw: np.random.Generator) -> pa.Tab
     """Return random scores. Some samples are copies within or across parts, and some fail."""
     count = len(rows)
     images = np.arange(count) + (part + 1 << 32)
-    is_copy = draw.random(count) < COPY_SHARE
+    is_copy = draw.random(count) < COPY_FRACTION
     images[is_copy] = draw.integers(0, 2 * PART_ROWS, is_copy.sum())
     hashes = [digest(str(image)) for image in images.tolist()]
     error = {"stage": "decode", "type": "corrupt", "message": "synthetic"}
@@ -215,7 +215,7 @@ def _draw_scores(rows: pa.Table, part: int, draw: np.random.Generator) -> pa.Tab
         "aesthetic": draw.normal(4.6 + 0.05 * (part % 10), 0.6, count),
         "caption_similarity": draw.normal(0.2, 0.05, count),
         "topic": np.array(TOPICS)[np.minimum(draw.geometric(0.4, count), len(TOPICS)) - 1],
-        "error": [error if u < FAILED_SHARE else None for u in draw.random(count)],
+        "error": [error if u < FAILED_FRACTION else None for u in draw.random(count)],
     }
     return _set(rows, **{name: v for name, v in values.items() if name in rows.column_names})
 

@@ -98,9 +98,9 @@ def verdict(row):
     """Return the rule that a pair fails, as `init pairs` writes them, or None."""
     if row["shift"] >= 1.5 or abs(row["zoom"] - 1) >= 0.005:
         return "moved"
-    if row["changed_share"] < 0.002:
+    if row["changed_fraction"] < 0.002:
         return "unchanged"
-    return "unlike" if row["changed_share"] > 0.5 else None
+    return "unlike" if row["changed_fraction"] > 0.5 else None
 
 
 def main(folders):

@@ -25,7 +25,7 @@ from PIL import Image, ImageOps
 
 import nextscale
 from nextscale.infra.image.pixels import decode
-from nextscale.infra.intervals import share_interval
+from nextscale.infra.intervals import fraction_interval
 from nextscale.infra.schema import ERROR_TYPE
 from tests.operators.image.altered_images import add_frame, crop, make_collage, tile_watermark
 
@@ -44,7 +44,7 @@ def reasons_of(folder: Path) -> dict[str, str | None]:
 
 def print_share(name: str, reasons: list[str | None]) -> None:
     counts = Counter(filter(None, reasons))
-    rejected, (low, high) = counts.total(), share_interval(counts.total(), len(reasons))
+    rejected, (low, high) = counts.total(), fraction_interval(counts.total(), len(reasons))
     by_rule = ", ".join(f"{rule} {count}" for rule, count in counts.most_common())
     share = f"{rejected / len(reasons):.1%} ({low:.1%} to {high:.1%})"
     print(f"| {name} | {rejected} of {len(reasons)} | {share} | {by_rule} |")

@@ -28,13 +28,13 @@ def estimate_mean(values: ArrayLike) -> Estimate | None:
     if len(numbers) < 2:
         return Estimate(float(numbers[0]), None, None, 1) if len(numbers) else None
     if np.isin(numbers, (0, 1)).all():
-        low, high = share_interval(int(numbers.sum()), len(numbers))
+        low, high = fraction_interval(int(numbers.sum()), len(numbers))
         return Estimate(float(numbers.mean()), low, high, len(numbers))
     standard_error = float(numbers.std(ddof=1) / len(numbers) ** 0.5)
     return _student(float(numbers.mean()), standard_error, len(numbers))
 
 
-def share_interval(count: int, total: int) -> tuple[float, float]:
+def fraction_interval(count: int, total: int) -> tuple[float, float]:
     """Return the 95% interval of a share (E. B. Wilson, "Probable inference", 1927)."""
     if total == 0:
         return 0.0, 1.0

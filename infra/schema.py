@@ -181,10 +181,10 @@ DUPLICATES = make_schema(
 
 # Documented in `operators.video.flow.motion_classes`.
 _MOTION = """
-short_s short_speed short_direction_variance short_camera_speed short_camera_share
-short_object_speed short_object_share short_unlike short_contrast short_detail_share
-across_s across_shift across_direction_variance across_camera_shift across_camera_share
-across_object_shift across_object_share across_changed_share across_unlike across_contrast
+short_s short_speed short_direction_variance short_camera_speed short_camera_fraction
+short_object_speed short_object_fraction short_unlike short_contrast short_detail_fraction
+across_s across_shift across_direction_variance across_camera_shift across_camera_fraction
+across_object_shift across_object_fraction across_changed_fraction across_unlike across_contrast
 across_colours across_points
 """
 

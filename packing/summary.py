@@ -11,7 +11,7 @@ from nextscale.packing.lower_bound import LowerBound
 from nextscale.packing.strategies import Float64, Int64, Packing, padded_tokens
 
 MAX_RUNS = 4_096  # runs of packs whose mixture is stored; more are merged in pairs
-DEVIATION_SHARE = 0.01  # share of all packs over which the deviation of the mixture is measured
+DEVIATION_FRACTION = 0.01  # share of all packs over which the deviation of the mixture is measured
 MIN_DEVIATION_PACKS = 100  # minimum number of packs for this
 
 
@@ -92,13 +92,13 @@ class PlanSummary:
     def deviation(self) -> Float64:
         """Maximum distance of each component's share from its quota, over any consecutive packs.
 
-        The number of consecutive packs is `DEVIATION_SHARE` of all packs, but at least
+        The number of consecutive packs is `DEVIATION_FRACTION` of all packs, but at least
         `MIN_DEVIATION_PACKS`, or all packs if there are fewer.
         """
         if not self.num_packs:
             return np.zeros(len(self.shares))
         num_runs = -(-self.num_packs // self._packs_per_run)
-        num_packs = max(math.ceil(DEVIATION_SHARE * self.num_packs), MIN_DEVIATION_PACKS)
+        num_packs = max(math.ceil(DEVIATION_FRACTION * self.num_packs), MIN_DEVIATION_PACKS)
         length = -(-min(num_packs, self.num_packs) // self._packs_per_run)
         zero = np.zeros((1, len(self.shares)), np.int64)
         sums = np.concatenate([zero, np.cumsum(self._run_tokens[:num_runs], axis=0)])

@@ -8,7 +8,7 @@ from nextscale.trainer.batch import PackTensors
 from nextscale.trainer.model import Decoder
 from nextscale.trainer.partitions import whole_shape
 
-_USABLE_SHARE = 0.9  # of the memory; the rest is lost to fragmentation
+_USABLE_FRACTION = 0.9  # of the memory; the rest is lost to fragmentation
 _BUCKET_BYTES = 4 * 10**9  # ZeRO's buffer for 5e8 gradients, and its copy in fp32
 
 
@@ -28,7 +28,7 @@ def layers_to_recompute(engine: Any, pack: PackTensors, has_moments: bool) -> in
     needed = torch.cuda.max_memory_allocated(device) + _optimizer_bytes(engine, has_moments)
     if needed > available:
         raise torch.OutOfMemoryError
-    spare = max(0, int(_USABLE_SHARE * available) - needed - _BUCKET_BYTES)
+    spare = max(0, int(_USABLE_FRACTION * available) - needed - _BUCKET_BYTES)
     of_layer = layer_bytes(model, pack.num_tokens)
     return max(0, int(model.num_recomputed) - spare // of_layer)
 

@@ -114,7 +114,7 @@ class ReinforceLog:
         return {
             "reward": {"weighted_sum": self.reward, "lost_groups": self.lost_groups},
             "reward_by_name": self.rewards,
-            "policy": {"kl_divergence": self.divergence, "clipped_share": self.clipped},
+            "policy": {"kl_divergence": self.divergence, "clipped_fraction": self.clipped},
             "optimizer": {"learning_rate": self.learning_rate, "gradient_norm": self.gradient_norm},
             "throughput": {"duration_s": self.duration_s, "rewards_s": self.rewards_s},
         }

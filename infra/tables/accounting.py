@@ -37,7 +37,7 @@ def count_padding(num_rows: int, batch_rows: int) -> None:
     USED["padded_rows"] += padding
 
 
-def padded_share(used: Mapping[str, float]) -> float:
+def padded_fraction(used: Mapping[str, float]) -> float:
     """Return the share of padding in what networks have computed. Old runs have no counts."""
     return used.get("padded_rows", 0) / (used.get("network_rows") or 1)
 

@@ -36,8 +36,8 @@ _LUMA = np.array([0.299, 0.587, 0.114])  # Rec. 601
 class BorderScores(NamedTuple):
     """Scores of one image, as in `Borders.writes`."""
 
-    border_share: float
-    background_share: float
+    border_fraction: float
+    background_fraction: float
     background_luma: float
 
 
@@ -52,9 +52,9 @@ class _Rect(NamedTuple):
 
 @dataclass(frozen=True)
 class Borders:
-    """Write ``border_share``, ``background_share`` and ``background_luma``.
+    """Write ``border_fraction``, ``background_fraction`` and ``background_luma``.
 
-    ``border_share`` is the share of the area covered by letterbox, pillarbox and frames of any
+    ``border_fraction`` is the share of the area covered by letterbox, pillarbox and frames of any
     colour, including nested ones. A border consists of rows or columns of one colour (97% of the
     pixels within 8 levels) that end in a step along 70% of the content's side; for two opposite
     bars, one such step is enough. The grey part of an image whose download was interrupted counts
@@ -63,18 +63,18 @@ class Borders:
     more. Bars below 2% of a side may be missed, and a rectangle on a plain background counts as a
     framed image.
 
-    ``background_share`` is the share of pixels within 8 levels of the most frequent colour along
+    ``background_fraction`` is the share of pixels within 8 levels of the most frequent colour along
     the sides, in patches of at least 3 x 3 pixels. Natural images have 0 to 0.3, or up to 0.6 with
     a plain wall or snow, and product images and pages more. ``background_luma`` is the luma of that
-    colour: ``background_share > 0.5 AND background_luma > 245`` is a plain white background.
+    colour: ``background_fraction > 0.5 AND background_luma > 245`` is a plain white background.
 
     Borders are measured at a short side of 168 to 335 pixels, and backgrounds on thumbnails.
     """
 
     reads: ClassVar[tuple[str, ...]] = ("image", "error")
     writes: ClassVar[pa.Schema] = make_schema(
-        column("border_share", pa.float32(), "0..1", "share of letterbox, pillarbox or frame"),
-        column("background_share", pa.float32(), "0..1", "share of the plain background"),
+        column("border_fraction", pa.float32(), "0..1", "share of letterbox, pillarbox or frame"),
+        column("background_fraction", pa.float32(), "0..1", "share of the plain background"),
         column("background_luma", pa.float32(), "0..255", "luma of the background colour"),
     )
     version: ClassVar[int] = 5

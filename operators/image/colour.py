@@ -27,13 +27,13 @@ class ColourScores(NamedTuple):
 
     colourfulness: float
     entropy: float
-    grey_share: float
+    grey_fraction: float
     line_art: float
 
 
 @dataclass(frozen=True)
 class Colour:
-    """Write ``colourfulness``, ``entropy``, ``grey_share`` and ``line_art``.
+    """Write ``colourfulness``, ``entropy``, ``grey_fraction`` and ``line_art``.
 
     ``colourfulness`` is M = σ + 0.3 μ of the opponent colours R - G and (R + G) / 2 - B (D. Hasler
     and S. Süsstrunk, "Measuring colourfulness in natural images", SPIE 5007, 2003). Their study
@@ -43,7 +43,7 @@ class Colour:
     ``entropy`` is the entropy of the luma histogram (256 levels) in bits. Natural images have 5.4
     to 7.9, a starry sky 4.2, a page of text or a diagram 0.2 to 3.6, and an empty image 0.
 
-    ``grey_share`` is the share of pixels without chroma: 1 for grey images in any format, and
+    ``grey_fraction`` is the share of pixels without chroma: 1 for grey images in any format, and
     at most about 0.9 for colour images. Toned images (sepia, cyanotype) are not grey, because
     a model would learn their tint.
 
@@ -57,7 +57,7 @@ class Colour:
     writes: ClassVar[pa.Schema] = make_schema(
         column("colourfulness", pa.float32(), "0..298", "M of Hasler and Süsstrunk; 0 is grey"),
         column("entropy", pa.float32(), "bits", "of the luma histogram, 0..8; 0 is empty"),
-        column("grey_share", pa.float32(), "0..1", "share of pixels without chroma; 1 is grey"),
+        column("grey_fraction", pa.float32(), "0..1", "share of pixels without chroma; 1 is grey"),
         column("line_art", pa.float32(), "0..1", "flat areas and sharp edges: a drawing"),
     )
     version: ClassVar[int] = 3
@@ -79,7 +79,7 @@ def colour_scores(rgb: Pixels) -> ColourScores:
     return ColourScores(
         colourfulness=_colourfulness(small, channels),
         entropy=_entropy(grey),
-        grey_share=int(np.count_nonzero(chroma <= _GREY)) / grey.size,
+        grey_fraction=int(np.count_nonzero(chroma <= _GREY)) / grey.size,
         line_art=_line_art(contrast),
     )
 

@@ -176,7 +176,7 @@ def _move(shape: _Shape, scale: int, placement: Placement) -> list[str]:
         )
     ]
     clipped = [min(max(share, 0), 1) for share in shares]
-    if _visible_share(shares, clipped) < MIN_VISIBLE:
+    if _visible_fraction(shares, clipped) < MIN_VISIBLE:
         raise DecodeError("coordinates_cropped", f"{shape} is cropped from {width}x{height}")
     decimals = max(len(number[0].partition(".")[2]) for number in shape.numbers)
     decimals = max(decimals, 2) if scale == 1 else decimals
@@ -190,7 +190,7 @@ def _move(shape: _Shape, scale: int, placement: Placement) -> list[str]:
     return numbers
 
 
-def _visible_share(shares: Sequence[float], clipped: Sequence[float]) -> float:
+def _visible_fraction(shares: Sequence[float], clipped: Sequence[float]) -> float:
     """Return how much of a box or point remains in the crop."""
     return math.prod(
         (after[-1] - after[0]) / length if (length := before[-1] - before[0]) else before == after

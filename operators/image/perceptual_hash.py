@@ -24,7 +24,7 @@ from nextscale.infra.schema import column, make_schema
 
 _SIDE = 32
 _MAX_GAIN = 1.4  # of the contrast
-_EDGE_SHARE = 0.05  # of the range of a cell's neighbours, by which it may differ in addition
+_EDGE_FRACTION = 0.05  # of the range of a cell's neighbours, by which it may differ in addition
 _FREQUENCIES = np.arange(1, 9)
 _BASIS = np.cos(np.pi / _SIDE * np.outer(_FREQUENCIES, np.arange(_SIDE) + 0.5))
 
@@ -81,7 +81,7 @@ def local_differences(one: bytes, others: Sequence[bytes]) -> NDArray[np.float32
     luma -= luma.mean(axis=1, keepdims=True)
     contrast = luma.std(axis=1, keepdims=True) + 1e-3
     gain = np.clip(contrast[0] / contrast[1:], 1 / _MAX_GAIN, _MAX_GAIN)
-    in_luma = np.abs(luma[0] - gain * luma[1:]) - _EDGE_SHARE * edges.ravel()
+    in_luma = np.abs(luma[0] - gain * luma[1:]) - _EDGE_FRACTION * edges.ravel()
     return np.maximum(in_luma.max(axis=1), np.abs(chroma[0] - chroma[1:]).max(axis=1))
 
 

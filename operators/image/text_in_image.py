@@ -15,7 +15,7 @@ from nextscale.operators.columns import append_rows
 from nextscale.operators.models.ocr import load_ocr, ocr_identity
 
 _MIN_SIDE = 8  # pixels; letters are not legible in smaller images
-_MIN_OBJECT_SHARE = 0.1  # of the image area; see `is_object`
+_MIN_OBJECT_FRACTION = 0.1  # of the image area; see `is_object`
 _MAX_OBJECT_RATIO = 2.0  # long side / short side
 
 
@@ -35,14 +35,14 @@ class TextInImage:
     Chinese, Japanese and Latin script. Text in other scripts is detected, but misread or dropped.
     At a short side of 512 pixels, the text of a printed page is just legible.
 
-    A box is a line of text or a part of it. ``text_share`` is 0.02 to 0.1 for an image with one
+    A box is a line of text or a part of it. ``text_fraction`` is 0.02 to 0.1 for an image with one
     caption line, and at least 0.3 for a page. ``ocr_text`` contains the lines from top to bottom,
     across columns. Large, nearly square boxes are ignored, because they are usually objects.
     """
 
     reads: ClassVar[tuple[str, ...]] = ("image", "error")
     writes: ClassVar[pa.Schema] = make_schema(
-        column("text_share", pa.float32(), "0..1", "area covered by text boxes"),
+        column("text_fraction", pa.float32(), "0..1", "area covered by text boxes"),
         column("num_text_boxes", pa.int32(), "boxes", "lines of text, or parts of lines"),
         column("ocr_text", pa.string(), "", "recognized text, line by line; null if none"),
         column("ocr_score", pa.float32(), "0..1", "mean confidence of the text; null if none"),
@@ -126,7 +126,7 @@ def is_object(box: NDArray[np.float64], height: int, width: int) -> bool:
     """
     _, sides, _ = cv2.minAreaRect(box.astype(np.float32))
     short, long = sorted(sides)
-    return short * long > _MIN_OBJECT_SHARE * height * width and long < _MAX_OBJECT_RATIO * short
+    return short * long > _MIN_OBJECT_FRACTION * height * width and long < _MAX_OBJECT_RATIO * short
 
 
 def covered(boxes: NDArray[np.float64], height: int, width: int) -> float:

@@ -29,15 +29,15 @@ CHANGE = pa.struct([(name, pa.float32()) for name in ("left", "top", "right", "b
 
 _WRITES = make_schema(
     column("aspect_change", pa.float32(), "", "ratio of both aspect ratios, at least 1"),
-    column("matched_share", pa.float32(), "0..1", "points that move with the whole image"),
+    column("matched_fraction", pa.float32(), "0..1", "points that move with the whole image"),
     column("shift", pa.float32(), "pixels", "movement of the whole image, of the output's"),
     column("zoom", pa.float32(), "", "size of the content compared with the input; 1: equal"),
     column("colour_cast", pa.float32(), "0..255", "typical difference of the colours"),
-    column("changed_share", pa.float32(), "0..1", "pixels that differ after the alignment"),
+    column("changed_fraction", pa.float32(), "0..1", "pixels that differ after the alignment"),
     column("num_changes", pa.int32(), "count", "separate regions that differ"),
     column("changes", pa.list_(CHANGE), "0..1", "box and area of the largest regions"),
-    column("mask_share", pa.float32(), "0..1", "area that the dataset's mask allows to edit"),
-    column("outside_share", pa.float32(), "0..1", "share of the changes outside this mask"),
+    column("mask_fraction", pa.float32(), "0..1", "area that the dataset's mask allows to edit"),
+    column("outside_fraction", pa.float32(), "0..1", "share of the changes outside this mask"),
 )
 
 
@@ -75,7 +75,7 @@ class PairChanges:
         """
         aspects = [image.shape[0] / image.shape[1] for image in (before, after)]
         size, small = _fit(after, _TRACKED_SIDE), _fit(after, _COMPARED_SIDE)
-        matrix, matched_share = _track(*(_to_grey(image, size) for image in (before, after)))
+        matrix, matched_fraction = _track(*(_to_grey(image, size) for image in (before, after)))
         zoom = float(np.hypot(*matrix[:, 0]))
         centre = np.array(size) / 2
         moved = matrix[:, :2] @ centre + matrix[:, 2] - centre
@@ -107,11 +107,11 @@ class PairChanges:
         scale = np.array([*small, *small, changed.size])
         return {
             "aspect_change": max(aspects) / min(aspects),
-            "matched_share": matched_share,
+            "matched_fraction": matched_fraction,
             "shift": float(np.hypot(*moved)) * width / size[0],
             "zoom": zoom,
             "colour_cast": float(np.abs(cast).max()),
-            "changed_share": float(regions[:, 4].sum()) / changed.size,
+            "changed_fraction": float(regions[:, 4].sum()) / changed.size,
             "num_changes": len(regions),
             "changes": [dict(zip(CHANGE.names, row, strict=True)) for row in largest / scale],
             **({} if editable is None else _compare_with_mask(is_region[labels], editable)),
@@ -141,7 +141,7 @@ def _compare_with_mask(
     near: Any = cv2.dilate(editable.astype(np.uint8), np.ones((7, 7), np.uint8))
     outside = (near == 0)[changed]
     share = float(outside.mean()) if len(outside) else None
-    return {"mask_share": float(editable.mean()), "outside_share": share}
+    return {"mask_fraction": float(editable.mean()), "outside_fraction": share}
 
 
 def _fit(image: Pixels, side: int) -> tuple[int, int]:

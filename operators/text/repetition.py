@@ -33,7 +33,7 @@ def without_notation(text: str) -> str:
     return _NOTATION.sub("", text)
 
 
-def line_shares(lines: Sequence[str]) -> tuple[float, float]:
+def line_fractions(lines: Sequence[str]) -> tuple[float, float]:
     """Return the shares of repeated lines [0.30] and of the characters in them [0.20]."""
     distinct = set(lines)
     characters = sum(map(len, lines))
@@ -42,13 +42,15 @@ def line_shares(lines: Sequence[str]) -> tuple[float, float]:
     return 1 - len(distinct) / len(lines), 1 - sum(map(len, distinct)) / characters
 
 
-def ngram_shares(words: Sequence[str]) -> dict[str, float]:
+def ngram_fractions(words: Sequence[str]) -> dict[str, float]:
     """Return the shares of characters in repeated n-grams of words.
 
-    ``top_<n>gram_share`` is for the most frequent 2-, 3- and 4-gram [0.20, 0.18, 0.16], and
-    ``repeated_<n>gram_share`` for all 5- and 10-grams that occur twice [0.15, 0.10].
+    ``top_<n>gram_fraction`` is for the most frequent 2-, 3- and 4-gram [0.20, 0.18, 0.16], and
+    ``repeated_<n>gram_fraction`` for all 5- and 10-grams that occur twice [0.15, 0.10].
     """
-    names = [f"top_{n}gram_share" for n in TOP] + [f"repeated_{n}gram_share" for n in REPEATED]
+    names = [f"top_{n}gram_fraction" for n in TOP] + [
+        f"repeated_{n}gram_fraction" for n in REPEATED
+    ]
     shares = dict.fromkeys(names, 0.0)
     word_ids: dict[str, int] = {}
     ngrams = {1: np.array([word_ids.setdefault(word, len(word_ids)) for word in words], np.int64)}
@@ -63,9 +65,9 @@ def ngram_shares(words: Sequence[str]) -> dict[str, float]:
             break  # longer n-grams cannot repeat either
         if n in TOP:
             is_top = ngrams[n] == _most_frequent(ngrams[n], lengths, n)
-            shares[f"top_{n}gram_share"] = _covered_share(is_top, lengths, n)
+            shares[f"top_{n}gram_fraction"] = _covered_fraction(is_top, lengths, n)
         else:
-            shares[f"repeated_{n}gram_share"] = _covered_share(repeated, lengths, n)
+            shares[f"repeated_{n}gram_fraction"] = _covered_fraction(repeated, lengths, n)
     return shares
 
 
@@ -83,7 +85,7 @@ def _most_frequent(ngrams: Int64, lengths: Int64, n: int) -> int:
     return int(np.argmax(np.where(counts == counts.max(), characters, -1)))
 
 
-def _covered_share(starts: NDArray[np.bool_], lengths: Int64, n: int) -> float:
+def _covered_fraction(starts: NDArray[np.bool_], lengths: Int64, n: int) -> float:
     """Return the share of characters in the n-grams that begin at ``starts``."""
     steps = np.zeros(len(lengths) + 1, np.int64)
     steps[: len(starts)] += starts

@@ -21,7 +21,7 @@ import pyarrow as pa
 from nextscale.infra.image.pixels import DecodeError
 from nextscale.infra.schema import column, make_schema
 from nextscale.operators.columns import append_rows, compute_rows
-from nextscale.operators.text.repetition import line_shares, ngram_shares, without_notation
+from nextscale.operators.text.repetition import line_fractions, ngram_fractions, without_notation
 
 ROLES = ("system", "user", "assistant")
 STOP_WORDS = frozenset("the be to of and that have with".split())
@@ -66,20 +66,26 @@ class TextProbe:
         column("num_lines", pa.int64(), "lines", "lines that are not blank"),
         column("num_turns", pa.int32(), "messages", "messages of a chat; 0 for a plain text"),
         column("mean_word_chars", pa.float32(), "characters", "mean word; Gopher: 3 to 10"),
-        column("alnum_share", pa.float32(), "0..1", "letters and digits among characters"),
-        column("letter_word_share", pa.float32(), "0..1", "words with letters; Gopher: >= 0.8"),
-        column("symbol_share", pa.float32(), ">= 0", "`#` or `...` per word; Gopher: <= 0.1"),
+        column("alnum_fraction", pa.float32(), "0..1", "letters and digits among characters"),
+        column("letter_word_fraction", pa.float32(), "0..1", "words with letters; Gopher: >= 0.8"),
+        column("symbol_fraction", pa.float32(), ">= 0", "`#` or `...` per word; Gopher: <= 0.1"),
         column("stop_words", pa.int8(), "0..8", "distinct English stop words; Gopher: >= 2"),
-        column("ended_line_share", pa.float32(), "0..1", "lines that end a sentence (C4)"),
-        column("bullet_line_share", pa.float32(), "0..1", "lines with bullets; Gopher: <= 0.9"),
-        column("ellipsis_line_share", pa.float32(), "0..1", "lines with `...`; Gopher: <= 0.3"),
-        column("repeated_line_share", pa.float32(), "0..1", "repeated lines; Gopher: <= 0.3"),
-        column("repeated_line_char_share", pa.float32(), "0..1", "in equal lines; Gopher: <= 0.2"),
-        column("top_2gram_share", pa.float32(), "0..1", "in the top 2-gram; Gopher: <= 0.20"),
-        column("top_3gram_share", pa.float32(), "0..1", "in the top 3-gram; Gopher: <= 0.18"),
-        column("top_4gram_share", pa.float32(), "0..1", "in the top 4-gram; Gopher: <= 0.16"),
-        column("repeated_5gram_share", pa.float32(), "0..1", "in equal 5-grams; Gopher: <= 0.15"),
-        column("repeated_10gram_share", pa.float32(), "0..1", "in equal 10-grams; Gopher: <= 0.1"),
+        column("ended_line_fraction", pa.float32(), "0..1", "lines that end a sentence (C4)"),
+        column("bullet_line_fraction", pa.float32(), "0..1", "lines with bullets; Gopher: <= 0.9"),
+        column("ellipsis_line_fraction", pa.float32(), "0..1", "lines with `...`; Gopher: <= 0.3"),
+        column("repeated_line_fraction", pa.float32(), "0..1", "repeated lines; Gopher: <= 0.3"),
+        column(
+            "repeated_line_char_fraction", pa.float32(), "0..1", "in equal lines; Gopher: <= 0.2"
+        ),
+        column("top_2gram_fraction", pa.float32(), "0..1", "in the top 2-gram; Gopher: <= 0.20"),
+        column("top_3gram_fraction", pa.float32(), "0..1", "in the top 3-gram; Gopher: <= 0.18"),
+        column("top_4gram_fraction", pa.float32(), "0..1", "in the top 4-gram; Gopher: <= 0.16"),
+        column(
+            "repeated_5gram_fraction", pa.float32(), "0..1", "in equal 5-grams; Gopher: <= 0.15"
+        ),
+        column(
+            "repeated_10gram_fraction", pa.float32(), "0..1", "in equal 10-grams; Gopher: <= 0.1"
+        ),
     )
     version: ClassVar[int] = 2
 
@@ -110,13 +116,13 @@ def measure(turns: list[Turn]) -> dict[str, Any]:
         "num_lines": len(lines),
         "num_turns": len(turns) if is_chat else 0,
         "mean_word_chars": sum(map(len, words)) / len(words),
-        "alnum_share": len(_NOT_ALPHANUMERIC.sub("", text)) / len(text),
-        "letter_word_share": sum(map(bool, map(_LETTER.search, words))) / len(words),
-        "symbol_share": max(text.count("#"), ellipses) / len(words),
+        "alnum_fraction": len(_NOT_ALPHANUMERIC.sub("", text)) / len(text),
+        "letter_word_fraction": sum(map(bool, map(_LETTER.search, words))) / len(words),
+        "symbol_fraction": max(text.count("#"), ellipses) / len(words),
         "stop_words": len(STOP_WORDS & {word.lower() for word in words}),
-        "ended_line_share": sum(line.endswith(_SENTENCE_ENDS) for line in lines) / len(lines),
-        "bullet_line_share": sum(line.startswith(_BULLETS) for line in lines) / len(lines),
-        "ellipsis_line_share": sum(line.endswith(_ELLIPSES) for line in lines) / len(lines),
+        "ended_line_fraction": sum(line.endswith(_SENTENCE_ENDS) for line in lines) / len(lines),
+        "bullet_line_fraction": sum(line.startswith(_BULLETS) for line in lines) / len(lines),
+        "ellipsis_line_fraction": sum(line.endswith(_ELLIPSES) for line in lines) / len(lines),
         **_repetition(text, lines, words),
     }
 
@@ -125,12 +131,12 @@ def _repetition(text: str, lines: list[str], words: list[str]) -> dict[str, floa
     """Return the shares of a whole text that are repetitions of its prose."""
     prose = without_notation(text)
     prose_lines, prose_words = [*filter(None, map(str.strip, prose.splitlines()))], prose.split()
-    repeated_lines, repeated_line_chars = line_shares(prose_lines)
-    shares = {"repeated_line_char_share": repeated_line_chars, **ngram_shares(prose_words)}
-    prose_share = sum(map(len, prose_words)) / sum(map(len, words))
+    repeated_lines, repeated_line_chars = line_fractions(prose_lines)
+    shares = {"repeated_line_char_fraction": repeated_line_chars, **ngram_fractions(prose_words)}
+    prose_fraction = sum(map(len, prose_words)) / sum(map(len, words))
     return {
-        "repeated_line_share": repeated_lines * len(prose_lines) / len(lines),
-        **{name: share * prose_share for name, share in shares.items()},
+        "repeated_line_fraction": repeated_lines * len(prose_lines) / len(lines),
+        **{name: share * prose_fraction for name, share in shares.items()},
     }
 
 

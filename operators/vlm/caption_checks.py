@@ -34,7 +34,7 @@ MAX_CHARACTERS = 4_000
 MIN_WORDS_FOR_REPEATS = 12
 ECHO_WORDS = 8
 MIN_PARAPHRASE_WORDS = 3
-MIN_PARAPHRASE_SHARE = 0.85
+MIN_PARAPHRASE_FRACTION = 0.85
 _STOP_WORDS = frozenset(
     "the and are was for with that this these there what which from has have its into".split()
 )
@@ -146,7 +146,7 @@ def _word_runs(text: str) -> frozenset[str]:
 def _is_paraphrase(text: str, prompt: str) -> bool:
     words = _stems(text)
     num_shared = len(words & _stems(prompt))
-    return num_shared >= max(MIN_PARAPHRASE_WORDS, MIN_PARAPHRASE_SHARE * len(words))
+    return num_shared >= max(MIN_PARAPHRASE_WORDS, MIN_PARAPHRASE_FRACTION * len(words))
 
 
 @lru_cache(maxsize=32)

@@ -3,13 +3,13 @@
 import math
 from collections.abc import Mapping
 
-from nextscale.infra.tables.accounting import padded_share
+from nextscale.infra.tables.accounting import padded_fraction
 
 BUSY = 0.9  # share of the time from which GPUs count as the limit
 MAX_PADDING = 0.25  # share of the GPUs' rows from which other batch sizes are advised
 
 
-def busy_shares(seconds: Mapping[str, float], pool: Mapping[str, float]) -> str:
+def busy_fractions(seconds: Mapping[str, float], pool: Mapping[str, float]) -> str:
     """Return the share of time that the workers have spent in each stage; "" before any work.
 
     ``pool`` contains the `SizedPool.resources`.
@@ -23,7 +23,7 @@ def busy_shares(seconds: Mapping[str, float], pool: Mapping[str, float]) -> str:
     # The first units are prepared before the clocks of the GPUs start.
     prepare = min(1.0, (seconds["load_s"] + seconds["operators_s"]) / cpu_s)
     gpu, write = seconds["device_s"] / gpu_s, seconds["write_s"] / cpu_s
-    wasted = gpu * padded_share(seconds)
+    wasted = gpu * padded_fraction(seconds)
     padding = f" (and {wasted:.0%} on padding)" if wasted >= 0.005 else ""
     return f"busy: prepare {prepare:.0%}, GPU {gpu - wasted:.0%}{padding}, write {write:.0%}"
 
@@ -33,7 +33,7 @@ def advise(seconds: Mapping[str, float], pool: Mapping[str, float]) -> str:
     if not seconds.get("device_s"):
         return ""
     busy = seconds["device_s"] / (seconds["device_s"] + seconds["waited_s"])
-    if busy >= BUSY and (padding := padded_share(seconds)) > MAX_PADDING:
+    if busy >= BUSY and (padding := padded_fraction(seconds)) > MAX_PADDING:
         advice = "raise `gpu_batch_rows` of the pool, or lower `batch_rows` of the operator"
         return f"{padding:.0%} of the GPUs' work was padding: {advice}"
     if busy >= BUSY:

@@ -26,7 +26,7 @@ from nextscale.infra.tables.accounting import Prices, current_account, take_used
 from nextscale.infra.tables.moves import moves_of, with_moves
 from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.pipelines.engine import workers
-from nextscale.pipelines.engine.bottleneck import advise, busy_shares
+from nextscale.pipelines.engine.bottleneck import advise, busy_fractions
 from nextscale.pipelines.engine.budget import Allowance
 from nextscale.pipelines.engine.in_process import (
     crash_marker,
@@ -194,7 +194,7 @@ def _compute_parts(
                     is_reported = True
                 progress.total += summary["num_rows"] - units[summary["number"]]["num_rows"]
                 if sized.cpu_workers:
-                    progress.note = f"  {busy_shares(costs.amounts, sized.resources)}"
+                    progress.note = f"  {busy_fractions(costs.amounts, sized.resources)}"
                 progress.advance(summary["number"], summary["num_rows"])
                 num_failed += summary["num_failed"]
                 limit.add(summary)

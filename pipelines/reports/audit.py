@@ -13,7 +13,7 @@ from itertools import groupby
 import duckdb
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.intervals import share_interval
+from nextscale.infra.intervals import fraction_interval
 from nextscale.infra.schema import FORGOTTEN
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import literal
@@ -28,7 +28,7 @@ from nextscale.pipelines.phases.summary.counts import is_large
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.reports.contact_sheets import PICK_ORDER
 
-MAX_BAD_SHARE = 0.05
+MAX_BAD_FRACTION = 0.05
 MARK = "bad"
 
 
@@ -58,7 +58,7 @@ class AuditedSubset:
 
     @property
     def interval(self) -> tuple[float, float]:
-        return share_interval(self.num_bad, self.num_judged)
+        return fraction_interval(self.num_bad, self.num_judged)
 
 
 def audit_dataset(
@@ -148,14 +148,14 @@ def describe_audit(subsets: Sequence[AuditedSubset], by: str) -> Iterable[str]:
     for subset in subsets:
         low, high = subset.interval
         share = subset.num_bad / max(subset.num_judged, 1)
-        if share > MAX_BAD_SHARE:
+        if share > MAX_BAD_FRACTION:
             dropped.append(literal(subset.name))
-        is_certain = not low <= MAX_BAD_SHARE <= high
+        is_certain = not low <= MAX_BAD_FRACTION <= high
         yield (
             f"{html.clean(subset.name, 40):<{width}}  {subset.num_bad:>4} of {subset.num_judged} "
             f"bad, {share:.1%} ({low:.1%} to {high:.1%})" + ("" if is_certain else ", uncertain")
         )
     if dropped:
         condition = f"{_subset_sql(by)} NOT IN ({', '.join(dropped)})"
-        yield f"More than {MAX_BAD_SHARE:.0%} are bad. To drop these subsets, add to decide.rules:"
+        yield f"More than {MAX_BAD_FRACTION:.0%} are bad. To drop these subsets, add to decide.rules:"
         yield f"  - name: bad_subset\n    keep: >-\n      {condition}"

@@ -18,7 +18,7 @@ from nextscale.pipelines.reports.diff import parse_time
 
 SUFFIXES = {".csv": "csv", ".json": "json", ".jsonl": "json", ".md": "markdown"}
 SUFFIXES |= {".parquet": "parquet"}
-MEMORY_SHARE = 0.5
+MEMORY_FRACTION = 0.5
 NUMBERS = frozenset(
     "boolean tinyint smallint integer bigint hugeint utinyint usmallint uinteger ubigint "
     "float double decimal".split()
@@ -42,7 +42,7 @@ def run_query(
     format_ = format_ or SUFFIXES.get(Path(output or "").suffix, "table")
     if output and format_ == "table":
         raise ConfigError(f"--output {output}: set --format, or use a name such as rows.csv")
-    memory = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") * MEMORY_SHARE
+    memory = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") * MEMORY_FRACTION
     limit, threads = f"{int(memory) >> 20}MiB", os.cpu_count() or 1
     at_s = None if as_of is None else parse_time(as_of, time.time(), "--as-of")
     con = catalog.connect(storage, limit, threads, query=query, at_s=at_s)

@@ -10,7 +10,7 @@ from nextscale.infra.tables import forgotten
 from nextscale.infra.tables.leases import BEAT_S, RUN, Lease, list_leases
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import load_record
-from nextscale.pipelines.engine.bottleneck import advise, busy_shares
+from nextscale.pipelines.engine.bottleneck import advise, busy_fractions
 from nextscale.pipelines.engine.progress import clock
 from nextscale.pipelines.engine.status import Comparison, State, state_of
 from nextscale.pipelines.engine.table import stored
@@ -54,7 +54,7 @@ def run_lines(storage: Storage, dataset: str) -> Iterator[str]:
             numbers = (started, clock(run["duration_s"]), rows, *_format_costs(run))
             yield RUN_LINE(*numbers, run["table"], by)
             if notes := [
-                *filter(None, (f(run, run.get("pool", {})) for f in (busy_shares, advise)))
+                *filter(None, (f(run, run.get("pool", {})) for f in (busy_fractions, advise)))
             ]:
                 yield RUN_LINE(*[""] * 6, ". ".join(notes), "").rstrip()
     yield RUN_LINE("total", "", "", *_format_costs(total), "", "").rstrip()

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 from scipy import stats
 
-from nextscale.infra.intervals import estimate_mean, estimate_mmd, share_interval
+from nextscale.infra.intervals import estimate_mean, estimate_mmd, fraction_interval
 
 
 def unit_vectors(rng, count, shift=0.0):
@@ -38,5 +38,5 @@ def test_the_mmd_of_small_sets_is_unbiased_and_its_interval_has_its_coverage():
 def test_intervals_of_shares() -> None:
     for count, total in ((0, 10), (3, 10), (5, 100), (100, 100)):
         expected = stats.binomtest(count, total).proportion_ci(method="wilson")
-        assert share_interval(count, total) == pytest.approx(tuple(expected), abs=1e-6)
-    assert share_interval(0, 0) == (0, 1)
+        assert fraction_interval(count, total) == pytest.approx(tuple(expected), abs=1e-6)
+    assert fraction_interval(0, 0) == (0, 1)

@@ -24,7 +24,7 @@ _STEP = 16  # pixels between the sampled flow vectors
 _DRAWS = 256
 _REFINEMENTS = 8
 _FLOOR = 0.25  # pixels; flow is not more precise than this
-_SHARE = 0.05  # of its length: precision of long flow vectors
+_FRACTION = 0.05  # of its length: precision of long flow vectors
 _CELL = 2  # pixels; frames are warped pixel by pixel, but compared in cells of 2 x 2 pixels
 _MIN_AREA = 1 / 800  # of the frame: a region of 5 x 5 cells
 _EDGE = 3  # cells
@@ -70,7 +70,7 @@ def fit_camera(flow: FlowField, mask: NDArray[np.bool_] | None = None) -> Camera
     if mask is not None and (is_used := mask[rows, columns].ravel()).any():
         points, sampled = points[is_used], sampled[is_used]
     length = float(np.median(np.hypot(sampled[:, 0], sampled[:, 1])))
-    tolerance = _FLOOR + _SHARE * length
+    tolerance = _FLOOR + _FRACTION * length
 
     initial = _sample_similarity(points, sampled, tolerance)
     similar, cost = _refine(_similarity(points), sampled, initial, tolerance)
@@ -108,7 +108,7 @@ def find_moving(first: Pixels, second: Pixels, flow: FlowField, camera: Camera) 
     by_view, inside = camera.flow[::_CELL, ::_CELL], inside[::_CELL, ::_CELL]
     length = lengths(residual)
     # The error of flow grows with its length, and some frames have a high error everywhere.
-    expected = np.maximum(1.5 * (_FLOOR + _SHARE * lengths(by_view)), 3 * np.median(length))
+    expected = np.maximum(1.5 * (_FLOOR + _FRACTION * lengths(by_view)), 3 * np.median(length))
     own = (length > expected) & (wrong - left > 3 * noise) & inside
     clear = (wrong - left) * length / expected
     objects = _without_errors(_regions(own, 3, _MIN_AREA), flow, by_view, clear)

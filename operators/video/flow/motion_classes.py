@@ -22,11 +22,11 @@ from nextscale.operators.video.flow.motion_statistics import (
 
 CLASSES = ("static", "camera", "object", "cut")
 
-_DETAIL_SHARE = 0.01  # of the frame; less detail does not show camera motion
+_DETAIL_FRACTION = 0.01  # of the frame; less detail does not show camera motion
 # Frames that are seconds apart are comparable only if the camera moved less than this shift, and if
 # at least this share of the texture moved with it.
 _STEADY_SHIFT = SIDE / 16
-_STEADY_SHARE = 0.7
+_STEADY_FRACTION = 0.7
 _RESTING_SHIFT = SIDE / 8  # of the camera between two candidates, at its current speed
 _OUT_OF_SIGHT = 0.75 * SIDE
 _SMALL_OBJECTS = 0.01  # of the frame
@@ -118,18 +118,18 @@ class MotionRule:
         now, since = _over(values["short_s"]), _over(values["across_s"])
         # Flow is meaningless across a cut, and noise on a frame of one colour.
         is_cut = (values["short_unlike"] or 0.0) > self.other_scene
-        is_blank = (values["short_detail_share"] or 0.0) < _DETAIL_SHARE
-        share, speed = values["short_object_share"], values["short_object_speed"]
+        is_blank = (values["short_detail_fraction"] or 0.0) < _DETAIL_FRACTION
+        share, speed = values["short_object_fraction"], values["short_object_speed"]
         if share and not is_cut:
             return "object", f"{share:.1%} of the frame moves on its own, {speed:.0f} px/s {now}"
         speed = 0.0 if is_cut or is_blank else values["short_camera_speed"] or 0.0
-        shift, agree = values["across_camera_shift"] or 0.0, values["across_camera_share"] or 0.0
+        shift, agree = values["across_camera_shift"] or 0.0, values["across_camera_fraction"] or 0.0
         is_static = speed < self.least_speed and shift < self.least_shift
         has_moved = (values["across_object_shift"] or 0.0) >= self.least_shift
-        is_steady = shift < _STEADY_SHIFT and agree > _STEADY_SHARE
-        changed = values["across_changed_share"]
+        is_steady = shift < _STEADY_SHIFT and agree > _STEADY_FRACTION
+        changed = values["across_changed_fraction"]
         # The flow explains the change by less than `least_shift`, as for a person who stands still.
-        is_swaying = not has_moved and (values["across_object_share"] or 0.0) > (changed or 0.0)
+        is_swaying = not has_moved and (values["across_object_fraction"] or 0.0) > (changed or 0.0)
         if changed and not is_swaying and (is_steady or (is_static and has_moved)):
             return "object", f"{changed:.1%} of the frame has changed {since} without camera motion"
         if speed >= self.least_speed:
@@ -173,7 +173,7 @@ def may_be_noise(verdict: MotionVerdict) -> bool:
     """
     objects, speed, shift = (
         verdict.statistics.get(name) or 0.0
-        for name in ("short_object_share", "short_camera_speed", "across_camera_shift")
+        for name in ("short_object_fraction", "short_camera_speed", "across_camera_shift")
     )
     is_moving = speed >= MotionRule.least_speed or shift >= MotionRule.least_shift
     return verdict.class_ == "object" and 0 < objects < _SMALL_OBJECTS and is_moving

@@ -24,20 +24,20 @@ STATISTICS: tuple[tuple[str, str, str], ...] = (
     ("short_speed", "px/s", "mean length of the flow"),
     ("short_direction_variance", "0..1", "circular variance of its directions, by length"),
     ("short_camera_speed", "px/s", "mean length of the flow that the camera causes"),
-    ("short_camera_share", "0..1", "share of the texture that moves with the camera"),
+    ("short_camera_fraction", "0..1", "share of the texture that moves with the camera"),
     ("short_object_speed", "px/s", "mean speed of moving objects, relative to the camera"),
-    ("short_object_share", "0..1", "share of the frame covered by moving objects"),
+    ("short_object_fraction", "0..1", "share of the frame covered by moving objects"),
     ("short_unlike", "0..1", "share of the detail that the partner does not show"),
     ("short_contrast", "ratio", "contrast of the matching detail, relative to this frame"),
-    ("short_detail_share", "0..1", "share of this frame that has detail"),
+    ("short_detail_fraction", "0..1", "share of this frame that has detail"),
     ("across_s", "s", "time from the previous candidate to this one, for all `across_` statistics"),
     ("across_shift", "px", "mean length of the flow"),
     ("across_direction_variance", "0..1", "circular variance of its directions, by length"),
     ("across_camera_shift", "px", "mean length of the flow that the camera causes"),
-    ("across_camera_share", "0..1", "share of the texture that moves with the camera"),
+    ("across_camera_fraction", "0..1", "share of the texture that moves with the camera"),
     ("across_object_shift", "px", "mean shift of moving objects, relative to the camera"),
-    ("across_object_share", "0..1", "share of the frame covered by moving objects"),
-    ("across_changed_share", "0..1", "share of the frame that camera motion does not explain"),
+    ("across_object_fraction", "0..1", "share of the frame covered by moving objects"),
+    ("across_changed_fraction", "0..1", "share of the frame that camera motion does not explain"),
     ("across_unlike", "0..1", "share of the previous detail that is no longer visible"),
     ("across_contrast", "ratio", "contrast of the matching detail, relative to before"),
     ("across_colours", "0..1", "total variation between the colour histograms"),
@@ -83,13 +83,13 @@ def measure(short: Pair | None, across: Pair | None) -> Statistics:
             f"{name}_{away}": total / distances.size * scale,
             f"{name}_direction_variance": 1 - toward / total if total else 0.0,
             f"{name}_camera_{away}": float(lengths(camera.flow).mean()) * scale,
-            f"{name}_camera_share": float(follows.mean()) if follows.size else camera.inliers,
+            f"{name}_camera_fraction": float(follows.mean()) if follows.size else camera.inliers,
             f"{name}_object_{away}": objects.length * scale,
-            f"{name}_object_share": objects.share,
+            f"{name}_object_fraction": objects.share,
             f"{name}_unlike": alike.unlike,
         }
         if name == "short":
-            statistics |= {"short_contrast": alike.contrast, "short_detail_share": alike.detail}
+            statistics |= {"short_contrast": alike.contrast, "short_detail_fraction": alike.detail}
         else:
             if alike.unlike > FOLLOWED:
                 points, along = match_points(pair.first, pair.second)
@@ -98,7 +98,7 @@ def measure(short: Pair | None, across: Pair | None) -> Statistics:
                     by_points = compare_frames(pair.first, pair.second, along)
                     alike = min(alike, by_points, key=lambda change: change.unlike)
             statistics |= {
-                "across_changed_share": objects.changed,
+                "across_changed_fraction": objects.changed,
                 "across_unlike": alike.unlike,
                 "across_contrast": alike.contrast,
                 "across_colours": alike.colours,

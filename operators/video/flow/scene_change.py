@@ -53,15 +53,15 @@ def compare_frames(first: Pixels, second: Pixels, *flows: FlowField) -> Change:
         np.copyto(other, around, where=better)
         visible |= inside
     matched = visible & (best >= _ALIKE)
-    lost_shares = []
+    lost_fractions = []
     for variance in (spread, other):
         detail = np.where(visible & (variance > _DETAIL), np.sqrt(np.maximum(variance, 0)), 0)
         if (detail > 0).mean() >= _MIN_DETAIL:
-            lost_shares.append(1 - float(detail[matched].sum() / detail.sum()))
+            lost_fractions.append(1 - float(detail[matched].sum() / detail.sum()))
     both = matched & (np.maximum(spread, other) > _DETAIL)
     ratio = np.sqrt(np.maximum(other[both], 0.5) / np.maximum(spread[both], 0.5))
     return Change(
-        unlike=max(0.0, min(lost_shares, default=0.0)),
+        unlike=max(0.0, min(lost_fractions, default=0.0)),
         contrast=float(np.median(ratio)) if both.mean() >= _MIN_DETAIL else None,
         colours=float(np.abs(_histogram(first) - _histogram(second)).sum() / 2),
         detail=float((spread > _DETAIL).mean()),

@@ -34,7 +34,7 @@ from nextscale.pipelines.decisions.duplicates.sorted_runs import SlotRange, Sort
 from nextscale.pipelines.decisions.duplicates.state import MAX_LARGEST, select_parts
 from nextscale.pipelines.engine.whole_table import WholeTable
 
-TASK_SHARE = 16  # a task's memory, relative to the rows that it reads
+TASK_FRACTION = 16  # a task's memory, relative to the rows that it reads
 
 
 @dataclass(frozen=True)
@@ -53,7 +53,7 @@ class Job:
 
     @property
     def task_bytes(self) -> int:
-        return self.memory_bytes // TASK_SHARE
+        return self.memory_bytes // TASK_FRACTION
 
     def connect(self) -> duckdb.DuckDBPyConnection:
         return catalog.connect(self.storage, f"{self.memory_bytes >> 21}MiB", 1, views=False)

@@ -20,7 +20,7 @@ from nextscale.pipelines.recipes.recipe import Recipe
 MAX_MESSAGE = 300  # characters
 MAX_CROP_PARTS = 8  # of the documents; each run reads them, also if it has computed nothing
 _LOSS = re.compile(r"(failed|rejected) (?:later |tokens/\S+ )?(.+)", re.DOTALL)
-_PHOTOGRAPHIC = re.compile(r"\b(aesthetic|border_share|clarity)\b")
+_PHOTOGRAPHIC = re.compile(r"\b(aesthetic|border_fraction|clarity)\b")
 _DOWNLOAD = "these files are damaged or not what their names say: download them again"
 _FIXES = dict.fromkeys(("corrupt", "truncated", "unknown_format"), _DOWNLOAD) | {
     "bad_json": "correct this line of the file",

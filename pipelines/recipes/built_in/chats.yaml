@@ -12,7 +12,7 @@ duplicates: {near_text: {threshold: 0.8}}                 # and equal texts
 
 decide:
   rules:                       # applied in order; the first that fails is the reason
-    - {name: repetition, keep: "repeated_line_share < 0.3"}
+    - {name: repetition, keep: "repeated_line_fraction < 0.3"}
     - {name: copy, keep: "NOT (exact_duplicate OR near_text_duplicate)"}
 
 hold_out: 0.0001

@@ -28,8 +28,8 @@ decide:
     - {name: too_small, keep: "least(width, height) >= 256"}
     - {name: extreme_shape, keep: "aspect BETWEEN 0.25 AND 4"}
     - {name: blurred, keep: "clarity > 0.3"}
-    - {name: framed, keep: "border_share < 0.1"}
-    - {name: plain_white, keep: "if(background_luma > 220, background_share, 0) < 0.6"}
+    - {name: framed, keep: "border_fraction < 0.1"}
+    - {name: plain_white, keep: "if(background_luma > 220, background_fraction, 0) < 0.6"}
     - {name: copy, keep: "NOT (exact_duplicate OR perceptual_duplicate)"}
     - {name: aesthetic, keep: "aesthetic > 4.3"}            # the paper's threshold (5.2)
     - {name: clearest, top: 0.95, by: clarity}

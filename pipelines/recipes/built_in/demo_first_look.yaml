@@ -11,5 +11,5 @@ decide:
   rules:
     - {name: too_small, keep: "least(width, height) >= 256"}
     - {name: blurred, keep: "clarity > 0.3"}
-    - {name: framed, keep: "border_share < 0.1"}
+    - {name: framed, keep: "border_fraction < 0.1"}
     - {name: copy, keep: "NOT (exact_duplicate OR perceptual_duplicate)"}

@@ -24,7 +24,7 @@ scores:
     operators: [perceptual_hash, pair_changes, edit_types]
     pool: {unit_rows: 128, batch_rows: 16}
   - name: judge                # a VLM rates each pair that passes the cheap rules below
-    gate: aspect_change < 1.02 AND shift < 1.5 AND changed_share >= 0.002
+    gate: aspect_change < 1.02 AND shift < 1.5 AND changed_fraction >= 0.002
     operators:
       - use: judge
         prompt: judge_edit.txt
@@ -38,7 +38,7 @@ decide:
     - {name: small, keep: "least(width, height, input_width, input_height) >= 512"}
     - {name: other_ratio, keep: "aspect_change < 1.02"}
     - {name: moved, keep: "shift < 1.5 AND abs(zoom - 1) < 0.005 OR edit_category = 'View'"}
-    - {name: unchanged, keep: "changed_share >= 0.002"}
+    - {name: unchanged, keep: "changed_fraction >= 0.002"}
     - {name: bad_edit, keep: "least(edit_followed, edit_preserved) >= 4"}
     # `nextscale workspace audit` finds subsets with more than 5% bad pairs, and prints a rule that drops them.
   balance:                     # public datasets mostly add, remove and replace objects

@@ -13,7 +13,7 @@ duplicates: {near_text: {threshold: 0.8}}                 # and equal texts
 decide:
   rules:                       # the limits of Gopher (arXiv 2112.11446)
     - {name: words, keep: "num_words BETWEEN 50 AND 100000"}
-    - {name: repetition, keep: "repeated_line_share < 0.3 AND top_2gram_share < 0.2"}
+    - {name: repetition, keep: "repeated_line_fraction < 0.3 AND top_2gram_fraction < 0.2"}
     - {name: copy, keep: "NOT (exact_duplicate OR near_text_duplicate)"}
 
 hold_out: 0.0001

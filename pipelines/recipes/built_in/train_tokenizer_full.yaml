@@ -13,7 +13,7 @@ held_out_share: 0.001
 max_evaluation_images: 500 # the Fréchet distance needs more images than features (2,048)
 oversample: # faces, for which we use the topic, and text (paper, section 3.1)
   - { table: workspace/nextflow/scores/photos/models, where: topic = 'human', factor: 2 }
-  - { table: workspace/nextflow/scores/photos/ocr, where: text_share > 0.05, factor: 2 }
+  - { table: workspace/nextflow/scores/photos/ocr, where: text_fraction > 0.05, factor: 2 }
 read_ahead: 8 # threads per process that decode images
 cache_mib: 3072 # per process: a row group (30 MB) for each of its 64 images in a step
 log_every: 100

@@ -39,7 +39,7 @@ decide:
     - {name: words, keep: "num_words BETWEEN 20 AND 20000"}
     - {name: words_per_image, keep: "num_words >= 10 * num_images_kept"}  # galleries have few words
     - {name: english, keep: "language = 'en' AND language_score > 0.3"}
-    - {name: repetition, keep: "repeated_line_share < 0.3 AND top_2gram_share < 0.2"}  # Gopher
+    - {name: repetition, keep: "repeated_line_fraction < 0.3 AND top_2gram_fraction < 0.2"}  # Gopher
     - {name: copy, keep: "NOT (exact_duplicate OR near_text_duplicate)"}
 
 hold_out: 0.0001

@@ -50,7 +50,7 @@ decide:
     - {name: watermark, keep: "watermark < 0.75"}      # for SigLIP 2, as the next
     - {name: collage, keep: "collage < 0.3"}
     - {name: signature, keep: "signature < 0.7"}       # also addresses and date stamps
-    - {name: frame, keep: "border_share < 0.02"}
+    - {name: frame, keep: "border_fraction < 0.02"}
     - {name: copy, keep: "NOT (exact_duplicate OR perceptual_duplicate)"}
     - {name: similar, keep: "NOT semantic_duplicate"}  # cropped or mirrored, or a very similar shot
     # - {name: placeholder, keep: "perceptual_group_captions < 20"}     # such as "image removed"

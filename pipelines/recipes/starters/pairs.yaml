@@ -29,8 +29,8 @@ decide:
     - {name: small, keep: "least(width, height, input_width, input_height) >= 256"}
     - {name: other_ratio, keep: "aspect_change < 1.02"}
     - {name: moved, keep: "shift < 1.5 AND abs(zoom - 1) < 0.005"}     # the whole image
-    - {name: unchanged, keep: "changed_share >= 0.002"}
-    - {name: unlike, keep: "changed_share <= 0.5 OR edit_category IN ('Style', 'Global', 'View')"}
+    - {name: unchanged, keep: "changed_fraction >= 0.002"}
+    - {name: unlike, keep: "changed_fraction <= 0.5 OR edit_category IN ('Style', 'Global', 'View')"}
   # balance: {by: edit_category, target: {Local: 0.5, Global: 0.2, Style: 0.1}, max_repeats: 2}
 
 documents: {level: 256, task: edit}          # subject: images of a subject in another scene

@@ -16,7 +16,7 @@ decide:
   rules:                           # applied in order
     - {name: english, keep: "language = 'en' AND language_score > 0.5"}
     - {name: words, keep: "num_words BETWEEN 50 AND 100000"}   # limits of Gopher, as the next
-    - {name: repetition, keep: "repeated_line_share < 0.3 AND top_2gram_share < 0.2"}
+    - {name: repetition, keep: "repeated_line_fraction < 0.3 AND top_2gram_fraction < 0.2"}
     - {name: copy, keep: "NOT (exact_duplicate OR near_text_duplicate)"}
 
 documents: {loss_on: all}          # responses: no loss on questions

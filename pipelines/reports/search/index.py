@@ -37,7 +37,7 @@ _SEED = 0
 _POINTS_PER_LIST = 40  # on which the lists are fitted
 _MIN_POINTS = 10  # of a list, so that its centre does not resemble a single image
 _MAX_GROWTH = 8  # after which they are fitted again
-_PROBED_SHARE = 1 / 8  # of the lists; a text is far from all images, and so needs many
+_PROBED_FRACTION = 1 / 8  # of the lists; a text is far from all images, and so needs many
 
 
 @dataclass(frozen=True, eq=False)
@@ -55,7 +55,7 @@ class Index:
 
         share = 1.0 if allowed is None else max(len(allowed), 1) / max(self.vectors.ntotal, 1)
         # The fewer vectors are allowed, the farther away are the best of them.
-        probes = min(self.vectors.nlist, math.ceil(self.vectors.nlist * _PROBED_SHARE / share))
+        probes = min(self.vectors.nlist, math.ceil(self.vectors.nlist * _PROBED_FRACTION / share))
         selector = None if allowed is None else faiss.IDSelectorBatch(allowed)
         options: Any = faiss.SearchParametersIVF(nprobe=probes, sel=selector)  # type: ignore[call-arg]
         [cosines], [ids] = self.vectors.search(query[None], count, params=options)

@@ -25,7 +25,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import REJECTIONS, SAMPLES
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten, leases
-from nextscale.infra.tables.accounting import Prices, padded_share
+from nextscale.infra.tables.accounting import Prices, padded_fraction
 from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.records import Part, TableRecord, save_record
 from nextscale.operators.vlm.stored_answers import copy_answers
@@ -316,7 +316,7 @@ def _add_times(
     if device_s.any():  # the median, because the first units include the loading of the model
         per_row = float(np.median(device_s / np.maximum(rows, 1)))
         # The small batches of a sample have much more padding than those of a run.
-        per_row *= 1 - float(np.median([padded_share(unit["used"]) for unit in units]))
+        per_row *= 1 - float(np.median([padded_fraction(unit["used"]) for unit in units]))
         gpu_s = estimate.rows * per_row * (pool.num_gpus or 0)
     for caption, vllm in vllm_engines(recipe, phase.operators):
         concurrency = min(vllm.batch_rows * vllm.batches, max(1, rows.sum() / vllm.engines))

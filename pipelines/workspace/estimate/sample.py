@@ -80,7 +80,7 @@ def sample_sources(
     )
 
 
-def bootstrap_counts(num_groups: int, sampled_share: float = 0.0) -> Floats:
+def bootstrap_counts(num_groups: int, sampled_fraction: float = 0.0) -> Floats:
     """Return how often each group counts: (1 + REPLICATES, groups). Row 0 is the sample itself.
 
     The rescaling bootstrap (J. Rao, C. Wu, JASA 1988, 83:231) draws n - 1 of n groups. The
@@ -90,7 +90,7 @@ def bootstrap_counts(num_groups: int, sampled_share: float = 0.0) -> Floats:
     if num_groups > 1:
         equal = np.full(num_groups, 1 / num_groups)
         drawn = np.random.default_rng(0).multinomial(num_groups - 1, equal, REPLICATES)
-        scale = np.sqrt(max(0.0, 1 - sampled_share))
+        scale = np.sqrt(max(0.0, 1 - sampled_fraction))
         counts[1:] += scale * (drawn * num_groups / (num_groups - 1) - 1)
     return counts
 

@@ -71,7 +71,9 @@ def test_bars_are_measured(
         made, share = padded(images[name], sides, colour)
         if name == "astronaut.png" and colour == (0, 0, 0) and min(sides) == 0:
             continue  # its lower left is black: see the next test
-        assert border_scores(as_jpeg(made, quality)).border_share == pytest.approx(share, abs=0.015)
+        assert border_scores(as_jpeg(made, quality)).border_fraction == pytest.approx(
+            share, abs=0.015
+        )
 
 
 def test_a_dark_scene_melts_into_one_of_two_bars(images: dict[str, Pixels]) -> None:
@@ -79,14 +81,14 @@ def test_a_dark_scene_melts_into_one_of_two_bars(images: dict[str, Pixels]) -> N
     slope = np.arange(dark.shape[1]) // 4 + 20  # a black hill, up to 180 rows high
     dark[np.arange(dark.shape[0])[::-1, None] < slope] = 0
     made, share = padded(dark, (0.12, 0.12, 0, 0), (0, 0, 0))
-    assert border_scores(as_jpeg(made, 75)).border_share == pytest.approx(share, abs=0.015)
+    assert border_scores(as_jpeg(made, 75)).border_fraction == pytest.approx(share, abs=0.015)
 
 
 def test_one_frame_within_another(images: dict[str, Pixels]) -> None:
     inner, _ = padded(images["coffee.png"], (0.06,) * 4, (255, 255, 255))
     made, _ = padded(inner, (0.15, 0.15, 0, 0), (0, 0, 0))
     share = 1 - images["coffee.png"].size / made.size
-    assert border_scores(as_jpeg(made, 75)).border_share == pytest.approx(share, abs=0.02)
+    assert border_scores(as_jpeg(made, 75)).border_fraction == pytest.approx(share, abs=0.02)
 
 
 @pytest.mark.integration
@@ -101,14 +103,14 @@ def test_missing_part_of_an_interrupted_download(images: dict[str, Pixels]) -> N
             grey = float((np.ptp(stored, axis=1) <= 4).all(axis=-1).mean())
             for turns in range(4):
                 again = as_jpeg(np.ascontiguousarray(np.rot90(stored, turns)), 85)
-                assert border_scores(again).border_share == pytest.approx(grey, abs=0.06), name
-    assert border_scores(cut_out(images["coffee.png"], 128, 0.8)[0]).border_share == 0
+                assert border_scores(again).border_fraction == pytest.approx(grey, abs=0.06), name
+    assert border_scores(cut_out(images["coffee.png"], 128, 0.8)[0]).border_fraction == 0
     floor = images["coffee.png"].copy()  # grey, with the noise of a camera
     noise = np.random.default_rng(0).normal(128, 3, (120, floor.shape[1], 1))
     wave = 12 * np.sin(np.arange(floor.shape[1]) / 25) + 15
     is_floor = (np.arange(120)[:, None] > wave)[..., None]
     floor[-120:] = np.where(is_floor, noise, floor[-120:]).astype(np.uint8)
-    assert border_scores(as_jpeg(floor, 90)).border_share == 0
+    assert border_scores(as_jpeg(floor, 90)).border_fraction == 0
 
 
 @pytest.mark.integration
@@ -116,7 +118,7 @@ def test_images_have_no_bars(assets: Path) -> None:
     paths = sorted((assets / "images").iterdir())
     assert len(paths) >= 50
     for path in paths:
-        assert border_scores(decode(path.read_bytes(), 512).rgb).border_share == 0, path.name
+        assert border_scores(decode(path.read_bytes(), 512).rgb).border_fraction == 0, path.name
 
 
 @pytest.mark.integration
@@ -124,7 +126,7 @@ def test_images_have_little_plain_ground(assets: Path) -> None:
     plain = {}
     for path in sorted((assets / "images").iterdir()):
         plain[path.name] = border_scores(decode(path.read_bytes(), 512).rgb)
-    high = {name for name, score in plain.items() if score.background_share > 0.4}
+    high = {name for name, score in plain.items() if score.background_fraction > 0.4}
     assert high == {
         "tesseract_phototest.tif",  # a page
         "skimage_hubble_deep_field.jpg",  # black space
@@ -132,12 +134,12 @@ def test_images_have_little_plain_ground(assets: Path) -> None:
         "mdn_painted.jpg",  # a hand before a yellow wall
     }
     page, space = plain["tesseract_phototest.tif"], plain["skimage_hubble_deep_field.jpg"]
-    assert page.background_share > 0.7
+    assert page.background_fraction > 0.7
     assert page.background_luma == 255
     assert space.background_luma < 20
     # Clear skies above a landscape.
     for name in ("lomiri_aitzgorri.jpg", "sklearn_china.jpg", "skimage_rocket.jpg"):
-        assert plain[name].background_share < 0.15, name
+        assert plain[name].background_fraction < 0.15, name
 
 
 @pytest.mark.parametrize("quality", [95, 75, 50])
@@ -147,9 +149,9 @@ def test_the_ground_of_cut_outs(images: dict[str, Pixels], colour: int, quality:
         radius = 0.2 + 0.05 * number
         made, share = cut_out(rgb, colour, radius)
         score = border_scores(as_jpeg(made, quality))
-        assert score.background_share == pytest.approx(share, abs=0.03), name
+        assert score.background_fraction == pytest.approx(share, abs=0.03), name
         assert score.background_luma == pytest.approx(colour, abs=2), name
-        assert score.border_share == 0, name  # an object on a background is not a frame
+        assert score.border_fraction == 0, name  # an object on a background is not a frame
 
 
 def test_natural_stripes_are_no_bars() -> None:
@@ -157,14 +159,14 @@ def test_natural_stripes_are_no_bars() -> None:
     noise = rng.normal(0, 2, (400, 600, 1))
     fading = np.linspace(250, 120, 400)[:, None, None]  # a cloudless sky
     sky = np.clip(np.broadcast_to(fading + noise, (400, 600, 3)), 0, 255).astype(np.uint8)
-    assert border_scores(sky).border_share == 0
-    assert border_scores(sky).background_share < 0.3
+    assert border_scores(sky).border_fraction == 0
+    assert border_scores(sky).background_fraction < 0.3
     night = np.zeros((400, 600, 3), np.uint8)
     for left in range(0, 600, 60):  # a skyline, no straight end
         night[rng.integers(150, 350) :, left : left + 60] = rng.integers(60, 255, 3)
-    assert border_scores(night).border_share == 0
+    assert border_scores(night).border_fraction == 0
     snow = np.clip(rng.normal(235, 9, (400, 600, 1)), 0, 255).astype(np.uint8).repeat(3, 2)
-    assert border_scores(snow).border_share == 0
+    assert border_scores(snow).border_fraction == 0
 
 
 def test_images_of_one_colour() -> None:
@@ -183,11 +185,11 @@ def test_any_pixels_score_within_range_and_upside_down(
 ) -> None:
     rgb = np.random.default_rng(seed).integers(0, levels, (*shape, 3), dtype=np.uint8)
     score = border_scores(rgb)
-    assert 0 <= score.border_share <= 1
-    assert 0 <= score.background_share <= 1
+    assert 0 <= score.border_fraction <= 1
+    assert 0 <= score.background_fraction <= 1
     assert 0 <= score.background_luma <= 255
     turned = border_scores(np.ascontiguousarray(rgb[::-1, ::-1]))
-    assert turned.border_share == pytest.approx(score.border_share, abs=1e-9)
+    assert turned.border_fraction == pytest.approx(score.border_fraction, abs=1e-9)
     assert turned.background_luma == pytest.approx(score.background_luma)
 
 
@@ -206,7 +208,9 @@ def test_clean_bars_are_exact(top: int, bottom: int, left: int, right: int, grey
         noise, top, bottom, left, right, cv2.BORDER_CONSTANT, value=(grey, grey, grey)
     )
     share = 1 - 160 * 200 / (made.shape[0] * made.shape[1])
-    assert border_scores(np.asarray(made, np.uint8)).border_share == pytest.approx(share, abs=0.02)
+    assert border_scores(np.asarray(made, np.uint8)).border_fraction == pytest.approx(
+        share, abs=0.02
+    )
 
 
 def test_columns(images: dict[str, Pixels]) -> None:

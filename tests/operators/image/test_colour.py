@@ -56,7 +56,7 @@ def test_the_formulas(rgb: Pixels) -> None:
     assert score.entropy == pytest.approx(-(shares * np.log2(shares)).sum(), abs=1e-9)
     assert 0 <= score.entropy <= 8
     chroma = rgb.max(-1).astype(int) - rgb.min(-1)
-    assert score.grey_share == (chroma <= 8).mean()
+    assert score.grey_fraction == (chroma <= 8).mean()
     assert 0 <= score.line_art <= 1
 
 
@@ -75,16 +75,16 @@ def test_images_lose_colour(images: dict[str, Pixels]) -> None:
         score = colour_scores(rgb)
         assert 30 < score.colourfulness < 120, name
         assert 6 < score.entropy < 7.9, name
-        assert score.grey_share < 0.3, name
+        assert score.grey_fraction < 0.3, name
         luma = cv2.cvtColor(rgb, cv2.COLOR_RGB2GRAY)
         grey = np.repeat(np.asarray(luma)[..., None], 3, 2)
         pale = (rgb // 2 + grey // 2).astype(np.uint8)
         assert 0 < colour_scores(pale).colourfulness < 0.6 * score.colourfulness, name
         assert colour_scores(grey)[0] == 0, name
-        assert colour_scores(decode(encode_jpeg(grey, 60)).rgb).grey_share == 1, name
+        assert colour_scores(decode(encode_jpeg(grey, 60)).rgb).grey_fraction == 1, name
         # A tint is a colour: sepia as in every photo editor.
         sepia = np.clip(grey * [1.07, 0.95, 0.74], 0, 255).astype(np.uint8)
-        assert colour_scores(sepia).grey_share < 0.3, name
+        assert colour_scores(sepia).grey_fraction < 0.3, name
         assert 5 < colour_scores(sepia).colourfulness < 45, name
 
 
@@ -118,7 +118,7 @@ def test_all_images_of_a_folder_score_as_images(assets: Path) -> None:
     }
     drawn = {name for name, score in scores.items() if score.line_art > 0.2}
     assert drawn == {"tesseract_phototest.tif"}
-    grey = {name for name, score in scores.items() if score.grey_share > 0.95}
+    grey = {name for name, score in scores.items() if score.grey_fraction > 0.95}
     assert grey == {
         "coco_10125.jpg",
         "coco_19924.jpg",

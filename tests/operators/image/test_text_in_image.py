@@ -64,7 +64,7 @@ def test_a_page_is_read(reader: TextInImage, assets: Path) -> None:
         "lazy fox. The quick brown dog jumped",
     ]
     assert row["num_text_boxes"] == len(text.splitlines()) == 8
-    assert 0.3 < float(str(row["text_share"])) < 0.6
+    assert 0.3 < float(str(row["text_fraction"])) < 0.6
     assert float(str(row["ocr_score"])) > 0.95
 
 
@@ -78,7 +78,7 @@ def test_photographed_pages_are_text_and_images_are_not(reader: TextInImage, pho
     assert found[0]["num_text_boxes"] == 7
     assert str(found[0]["ocr_text"]).startswith("Region-based segmentation\n")
     for name, row in zip(names, found[1:], strict=True):
-        expected = {"text_share": 0, "num_text_boxes": 0, "ocr_text": None, "ocr_score": None}
+        expected = {"text_fraction": 0, "num_text_boxes": 0, "ocr_text": None, "ocr_score": None}
         assert row == expected, name
 
 
@@ -91,7 +91,7 @@ def test_a_watermark_line_is_read_back(
     (row,), (found,) = rows(reader, [marked]), rows(detector, [marked])
     assert "Harbour Stock 2031" in str(row["ocr_text"])
     assert row["num_text_boxes"] == 1
-    assert 0.02 < float(str(row["text_share"])) < 0.1
+    assert 0.02 < float(str(row["text_fraction"])) < 0.1
     assert found == row | {"ocr_text": None, "ocr_score": None}
 
 
@@ -132,7 +132,7 @@ def test_failed_rows_do_not_load_the_models(photos: Path, monkeypatch: pytest.Mo
 def test_slivers_are_read_without_fuss(reader: TextInImage, shape: tuple[int, int]) -> None:
     noise = np.random.default_rng(0).integers(0, 256, (*shape, 3), dtype=np.uint8)
     (row,) = rows(reader, [noise])
-    assert 0 <= float(str(row["text_share"])) <= 1
+    assert 0 <= float(str(row["text_fraction"])) <= 1
 
 
 def box(left: float, top: float, width: float, height: float) -> np.ndarray:

@@ -43,19 +43,19 @@ def test_movements_and_changes_are_separated(china):
         china[:, 100:], None,
     )  # fmt: skip
     for row in (same, jpeg):
-        assert (row["changed_share"], row["num_changes"]) == (0, 0)
+        assert (row["changed_fraction"], row["num_changes"]) == (0, 0)
         assert (row["shift"], row["zoom"]) == pytest.approx((0, 1), abs=0.1)
     share = 15_000 / china[..., 0].size
     for row in (changed, moved, larger):
         assert row["num_changes"] == 2
-        assert row["changed_share"] == pytest.approx(share, rel=0.2)
+        assert row["changed_fraction"] == pytest.approx(share, rel=0.2)
         box = {name: round(value, 2) for name, value in row["changes"][0].items()}
         assert box == pytest.approx(
             {"left": 0.16, "top": 0.23, "right": 0.32, "bottom": 0.47, "share": 0.04}, abs=0.02
         )
     assert [row["shift"] for row in (changed, moved)] == pytest.approx([0, 6], abs=0.2)
     assert larger["zoom"] == pytest.approx(1.02, abs=0.001)
-    assert (tinted["colour_cast"], tinted["changed_share"]) == (pytest.approx(20, abs=2), 0)
+    assert (tinted["colour_cast"], tinted["changed_fraction"]) == (pytest.approx(20, abs=2), 0)
     assert cut["aspect_change"] == pytest.approx(width / (width - 100))
     assert set(failed.values()) == {None}
 
@@ -70,12 +70,12 @@ def test_changes_outside_the_mask_of_a_dataset(china):
     transparent[90:210, 90:210, 3] = 0
     for mask in (white, (white == 255).all(axis=2) * np.uint8(255), transparent):
         row, same = compare(china, edited, china, mask=cv2.imencode(".png", mask)[1].tobytes())
-        assert row["mask_share"] == pytest.approx(120 * 120 / china[..., 0].size, rel=0.05)
-        assert row["outside_share"] == pytest.approx(1 / 3, abs=0.03)
-        assert same["outside_share"] is None
+        assert row["mask_fraction"] == pytest.approx(120 * 120 / china[..., 0].size, rel=0.05)
+        assert row["outside_fraction"] == pytest.approx(1 / 3, abs=0.03)
+        assert same["outside_fraction"] is None
     [row] = compare(china, edited, mask=b"no image")
-    assert row["changed_share"] > 0
-    assert row["mask_share"] is None
+    assert row["changed_fraction"] > 0
+    assert row["mask_fraction"] is None
 
 
 def test_images_without_detail(china):
@@ -84,4 +84,4 @@ def test_images_without_detail(china):
     for before, after in ((plain, plain), (china, plain), (plain[:1, :1], plain[:1, :1])):
         [row] = compare(before, after)
         assert (row["shift"], row["zoom"]) == (0, 1)
-        assert row["matched_share"] < 0.1
+        assert row["matched_fraction"] < 0.1

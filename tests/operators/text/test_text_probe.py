@@ -46,13 +46,18 @@ def test_prose_passes_the_limits_of_gopher_and_c4() -> None:
     assert row["num_words"] == len(PROSE.split())
     assert row["num_lines"] == 3
     assert 3 <= row["mean_word_chars"] <= 10
-    assert row["letter_word_share"] == 1.0
+    assert row["letter_word_fraction"] == 1.0
     assert row["stop_words"] == 5  # the, that, and, with, to
-    assert row["ended_line_share"] == pytest.approx(2 / 3)
-    for name in ("symbol_share", "bullet_line_share", "ellipsis_line_share", "top_4gram_share"):
+    assert row["ended_line_fraction"] == pytest.approx(2 / 3)
+    for name in (
+        "symbol_fraction",
+        "bullet_line_fraction",
+        "ellipsis_line_fraction",
+        "top_4gram_fraction",
+    ):
         assert row[name] == 0.0
     letters = sum(map(str.isalnum, PROSE))
-    assert row["alnum_share"] == pytest.approx(letters / len(PROSE))
+    assert row["alnum_fraction"] == pytest.approx(letters / len(PROSE))
 
 
 def test_junk_shows_in_its_measure() -> None:
@@ -63,13 +68,13 @@ def test_junk_shows_in_its_measure() -> None:
         {"text": "read more...\nand more…\nfull stop."},
         {"text": "Subscribe to our letter.\n" * 4 + "A line of its own."},
     )
-    assert keywords["top_3gram_share"] == keywords["repeated_10gram_share"] == 1.0
-    assert symbols["symbol_share"] == pytest.approx(3 / 10)
-    assert symbols["letter_word_share"] == pytest.approx(0.1)
-    assert listing["bullet_line_share"] == pytest.approx(0.9)
-    assert cut["ellipsis_line_share"] == pytest.approx(2 / 3)
-    assert again["repeated_line_share"] == pytest.approx(3 / 5)
-    assert again["repeated_line_char_share"] > again["repeated_line_share"]
+    assert keywords["top_3gram_fraction"] == keywords["repeated_10gram_fraction"] == 1.0
+    assert symbols["symbol_fraction"] == pytest.approx(3 / 10)
+    assert symbols["letter_word_fraction"] == pytest.approx(0.1)
+    assert listing["bullet_line_fraction"] == pytest.approx(0.9)
+    assert cut["ellipsis_line_fraction"] == pytest.approx(2 / 3)
+    assert again["repeated_line_fraction"] == pytest.approx(3 / 5)
+    assert again["repeated_line_char_fraction"] > again["repeated_line_fraction"]
 
 
 def test_a_chat_is_measured_as_its_contents() -> None:
@@ -174,6 +179,6 @@ def test_formulas_and_code_are_no_repetition() -> None:
     functions = [f"int f{n}(int x{n})\n{{\n    return x{n};\n}}" for n in range(9)]
     fenced = ["Run these lines.\n```", *["x = step(x)"] * 9, "```"]
     for row in probe(*({"text": "\n".join(t)} for t in (steps, brackets, functions, fenced))):
-        assert row["repeated_line_share"] == row["repeated_5gram_share"] == 0
+        assert row["repeated_line_fraction"] == row["repeated_5gram_fraction"] == 0
     [spam] = probe({"text": "Buy it for $5 or $6 now!\n" * 9})
-    assert spam["repeated_line_share"] > 0.8
+    assert spam["repeated_line_fraction"] > 0.8

@@ -22,7 +22,7 @@ from nextscale.operators.operator import FunctionOperator, with_encoders
 from nextscale.operators.video.clip_probe import ClipProbe
 from nextscale.operators.vlm.caption import Caption
 from nextscale.operators.web.web_images import WebImages
-from nextscale.pipelines.engine.bottleneck import advise, busy_shares
+from nextscale.pipelines.engine.bottleneck import advise, busy_fractions
 from nextscale.pipelines.engine.on_ray import _units_per_batch
 from nextscale.pipelines.engine.pool import Pool
 from nextscale.pipelines.engine.sizing import SizedPool, size_pool
@@ -197,14 +197,14 @@ def test_the_advice_counts_the_missing_cores():
     # An image needs 80 ms of a core and 5 ms of a GPU, so that each of the 2 GPUs needs 16 cores.
     pool = {"workers": 2, "cpu_workers": 8, "num_cpus": 1}
     seconds = {"load_s": 8, "operators_s": 64, "write_s": 8, "device_s": 5, "waited_s": 15}
-    assert busy_shares(seconds, pool) == "busy: prepare 90%, GPU 25%, write 10%"
+    assert busy_fractions(seconds, pool) == "busy: prepare 90%, GPU 25%, write 10%"
     assert advise(seconds, pool) == "GPUs waited 75% of the time: add about 24 CPU cores"
     assert "only more GPUs" in advise(seconds | {"waited_s": 0}, pool)
     padded = seconds | {"waited_s": 0, "network_rows": 160, "padded_rows": 96}
-    assert "GPU 40% (and 60% on padding)" in busy_shares(padded, pool)
+    assert "GPU 40% (and 60% on padding)" in busy_fractions(padded, pool)
     assert advise(padded, pool).startswith("60% of the GPUs' work was padding: raise `gpu_batch")
     fused = seconds | {"device_s": 0}
-    assert (busy_shares(fused, pool), advise(fused, pool)) == (
+    assert (busy_fractions(fused, pool), advise(fused, pool)) == (
         "load 10%, operators 80%, write 10%",
         "",
     )

@@ -289,7 +289,7 @@ def test_datasets_loads_splits_with_nulls_and_empty_shards(curate, tmp_path, for
         documents={"level": 64, "allow_no_text": True},
         hold_out=hold_out,
     )
-    splits = load(export_dataset(recipe, format_, scores=["border_share"]).path, tmp_path)
+    splits = load(export_dataset(recipe, format_, scores=["border_fraction"]).path, tmp_path)
     kept = {key for (key,) in query(recipe, "SELECT key FROM results WHERE status = 'kept'")}
     roles = (
         query(recipe, "SELECT key, role FROM held_out JOIN samples USING (sample_id)")
@@ -303,7 +303,7 @@ def test_datasets_loads_splits_with_nulls_and_empty_shards(curate, tmp_path, for
     for split, keys in expected.items():
         rows = [row.get("json", row) for row in splits[split]]
         assert sorted(row["key"] for row in rows) == sorted(keys)
-        assert all(row["border_share"] == (0 if row["key"] > "20" else None) for row in rows)
+        assert all(row["border_fraction"] == (0 if row["key"] > "20" else None) for row in rows)
 
 
 @pytest.mark.parametrize("format_", ["webdataset", "parquet", "imagefolder", "infinity", "folder"])

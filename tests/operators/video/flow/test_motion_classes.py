@@ -17,7 +17,7 @@ from nextscale.operators.video.flow.optical_flow import Flow
 from tests.motion_cases import ACROSS_S, SHORT_S, TRUTH, Case, cases, make
 
 NOTHING: dict[str, float | None] = dict.fromkeys(name for name, *_ in STATISTICS)
-AT_REST = NOTHING | {"short_s": 0.125, "across_s": 2.0, "short_detail_share": 0.5}
+AT_REST = NOTHING | {"short_s": 0.125, "across_s": 2.0, "short_detail_fraction": 0.5}
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -122,7 +122,7 @@ def test_exposure_is_no_fade_but_a_fade_goes_on() -> None:
 
 
 def test_a_static_camera_shows_what_has_moved_even_if_its_flow_is_imprecise() -> None:
-    moved = AT_REST | {"across_changed_share": 0.02, "across_camera_share": 0.5}
+    moved = AT_REST | {"across_changed_fraction": 0.02, "across_camera_fraction": 0.5}
     assert MotionRule().decide(moved | {"across_object_shift": 10.0}).class_ == "object"
     assert MotionRule().decide(moved | {"across_object_shift": 1.0}).class_ == "static"
     panned = moved | {"across_object_shift": 10.0, "short_camera_speed": 20.0}

@@ -51,8 +51,8 @@ def test_speeds_are_per_second_and_shifts_are_not(photo: Pixels) -> None:
     assert found["short_camera_speed"] == pytest.approx(4 / 0.16 * scale, rel=0.01)
     assert found["across_shift"] == pytest.approx(9 * scale)
     assert found["across_camera_shift"] == pytest.approx(9 * scale, rel=0.01)
-    assert found["short_camera_share"] == 1
-    assert found["short_object_share"] == found["short_object_speed"] == 0
+    assert found["short_camera_fraction"] == 1
+    assert found["short_object_fraction"] == found["short_object_speed"] == 0
     assert found["across_unlike"] == pytest.approx(0, abs=0.1)
     assert found["across_points"] is None
 

@@ -105,14 +105,14 @@ def test_a_run_waits_for_a_server_that_is_restarted(monkeypatch: pytest.MonkeyPa
 def test_the_server_runs_operators() -> None:
     operators = build(RewardOperators, {"operators": ["clarity", "colour"]})
     with running(create_server(operators, "127.0.0.1", 0)) as url:
-        source = RewardSource(base_url=url, weights={"clarity": 1.0, "grey_share": 1.0})
+        source = RewardSource(base_url=url, weights={"clarity": 1.0, "grey_fraction": 1.0})
         check_rewards([source])
         noise = np.random.default_rng(0).integers(0, 255, (64, 64, 3), np.uint8)
         [values] = rate_images(
             source, [RatedGroup([IMAGES[0].repeat(2, 0).repeat(2, 1), noise], "noise")]
         )
         assert values["clarity"][0] < values["clarity"][1]
-        assert values["grey_share"][0] > values["grey_share"][1]
+        assert values["grey_fraction"][0] > values["grey_fraction"][1]
     with pytest.raises(ConfigError, match="TextRendering reads ocr_text: add the operator"):
         build(RewardOperators, {"operators": ["text_rendering"]})
 
@@ -126,7 +126,7 @@ def test_the_server_compares_edits_with_their_input(photos: Path) -> None:
     edited[:128, :128] = (0, 0, 255)
     operators = build(RewardOperators, {"operators": ["clarity", "pair_changes"]})
     with running(create_server(operators, "127.0.0.1", 0)) as url:
-        source = RewardSource(base_url=url, weights={"changed_share": -1.0})
+        source = RewardSource(base_url=url, weights={"changed_fraction": -1.0})
         with pytest.raises(ConfigError, match="set applies_to: with_inputs"):
             check_rewards([source], {False, True})
         source = replace(source, applies_to="with_inputs")
@@ -136,7 +136,7 @@ def test_the_server_compares_edits_with_their_input(photos: Path) -> None:
         groups = [RatedGroup([cat], "A cat."), RatedGroup([cat, edited], "Paint it.", [cat, cup])]
         of_image, of_edit = rate_images(source, groups)
     assert of_image == {}
-    assert of_edit["changed_share"] == pytest.approx([0, 0.25], abs=0.02)
+    assert of_edit["changed_fraction"] == pytest.approx([0, 0.25], abs=0.02)
 
 
 def test_mistakes_are_reported_before_the_server_starts(

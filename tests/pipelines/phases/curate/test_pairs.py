@@ -65,7 +65,7 @@ def make_recipe(root, workspace, **changes):
         "dataset": "edits",
         "workspace": str(workspace),
         "sources": [{"name": "imgedit", "kind": "pairs", "format": "imgedit", "path": str(root)}],
-        "decide": {"rules": [{"name": "unchanged", "keep": "changed_share > 0.001"}]},
+        "decide": {"rules": [{"name": "unchanged", "keep": "changed_fraction > 0.001"}]},
         "tokenize": {},
         "pack": {"packing": {"tokens_per_pack": 8192}},
     }

@@ -131,7 +131,7 @@ def test_padding_is_cropped_and_enlarged_images_are_small(curate, photo):
     assert reasons == {"padded.jpg": None, "enlarged.jpg": "small"}
     [image] = images_of(segments)
     assert image.shape == (208, 304, 3)
-    assert border_scores(image).border_share == 0
+    assert border_scores(image).border_fraction == 0
     query = "SELECT crop, height FROM scores WHERE crop IS NOT NULL"
     assert nextscale.connect(recipe).sql(query).fetchall() == [("900x598+0+151", 598)]
 
@@ -211,7 +211,7 @@ def test_koala_with_whole_videos_and_with_cut_clips(curate, photo, is_cut, shots
     recipe, _, documents = curate("videos", changes)
     frames = [images_of(segments) for segments in documents]
     assert sorted([*map(time_s, clip)] for clip in frames) == [[2, 4], [12, 14]]
-    assert all(border_scores(rgb).border_share == 0 for clip in frames for rgb in clip)
+    assert all(border_scores(rgb).border_fraction == 0 for clip in frames for rgb in clip)
     durations = nextscale.connect(recipe).sql("SELECT duration_s FROM scores ORDER BY 1").fetchall()
     assert np.ravel(durations) == pytest.approx([4, 6])
 

@@ -55,7 +55,7 @@ def test_results_are_those_of_sql(capsys):
 @pytest.mark.integration
 def test_the_index_grows_and_forgets(monkeypatch):
     monkeypatch.setattr(search, "MIN_INDEXED_ROWS", 10)
-    monkeypatch.setattr(index, "_PROBED_SHARE", 0.5)
+    monkeypatch.setattr(index, "_PROBED_FRACTION", 0.5)
     add_shapes(range(50))
     recipe, image = curate_scenes(), Path("images/007.png")
     for where in ("", "caption LIKE '%blue%'", "key = '033.png'"):
