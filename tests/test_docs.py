@@ -165,7 +165,7 @@ def test_example_operators_write_their_columns(photos: Path) -> None:
     batch = pa.table({"bytes": data, "caption": ["A rocket"], "error": pa.nulls(1, ERROR_TYPE)})
     for operator in recipe.score_operators(recipe.scores[0]):
         batch = apply(operator, batch)
-    assert 0 < batch["bright_share"][0].as_py() < 1
+    assert 0 < batch["bright_fraction"][0].as_py() < 1
     assert batch["caption_chars"].to_pylist() == [8]
 
 
