@@ -1,6 +1,6 @@
 """Best fit in two dimensions: valid, tight, bounded."""
 
-import time
+import sys
 
 import numpy as np
 import pytest
@@ -55,9 +55,29 @@ def test_the_other_size_decides_when_it_is_short() -> None:
     assert bins[1] == bins[2] != bins[0]
 
 
+def count_executed_lines(first: np.ndarray, second: np.ndarray) -> int:
+    """Return how many lines of Python `best_fit` executes, as a repeatable measure of its work."""
+    num_lines = 0
+
+    def trace(frame, event, argument):
+        nonlocal num_lines
+        num_lines += event == "line"
+        return trace
+
+    previous_trace = sys.gettrace()
+    sys.settrace(trace)
+    try:
+        best_fit(first, second, CAPACITY)
+    finally:
+        sys.settrace(previous_trace)
+    return num_lines
+
+
 @pytest.mark.parametrize("kind", ["equal", "lonely", "tiny", "opposed"])
-def test_no_input_makes_it_quadratic(kind: str) -> None:
-    def run(n: int) -> float:
+def test_no_input_makes_it_quadratic(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("nextscale.packing.best_fit.MIN_COMPILED", sys.maxsize)
+
+    def work(n: int) -> int:
         rng = np.random.default_rng(0)
         first = {
             "equal": np.full(n, 50, np.int64),
@@ -66,12 +86,9 @@ def test_no_input_makes_it_quadratic(kind: str) -> None:
             "opposed": rng.integers(1, 900, n),
         }[kind]
         second = 901 - first if kind == "opposed" else first
-        start = time.process_time()
-        best_fit(first, second, CAPACITY)
-        return time.process_time() - start
+        return count_executed_lines(first, second)
 
-    short, long = (min(run(n) for _ in range(3)) for n in (8_000, 32_000))
-    assert long < 8 * max(short, 0.01)  # linear is 4, quadratic 16
+    assert 2 < work(4_000) / work(1_000) < 6  # Linear work gives 4, and quadratic work 16.
 
 
 def test_compiled_code_gives_the_same_bins(monkeypatch: pytest.MonkeyPatch) -> None:
