@@ -22,9 +22,14 @@ for epoch in range(5):
         sequence = nextscale.layout(pack.segments, vocabulary)  # inputs, targets and attention
         is_code = sequence.target_scale > 0
         scales = torch.tensor(sequence.target_scale[is_code]).long()
-        predicted = (image for image in sequence.images if image.loss)
-        parts = [sequence.target_codes[i.first_code :][: i.schedule.num_codes] for i in predicted]
-        codes = torch.from_numpy(np.concatenate([np.zeros(0, np.int64), *parts]))
+
+        # The model only reads some images, such as the input of an edit, and does not predict them.
+        is_predicted = np.zeros(len(sequence.target_codes), bool)
+        for image in sequence.images:
+            end = image.first_code + image.schedule.num_codes
+            is_predicted[image.first_code : end] = image.loss
+        codes = torch.from_numpy(sequence.target_codes[is_predicted].astype(np.int64))
+
         if vocabulary.bitwise:
             bits = (codes[:, None] >> torch.arange(vocabulary.code_rows)) & 1
             loss = F.binary_cross_entropy_with_logits(model(scales), bits.float())
