@@ -47,7 +47,9 @@ $(BIN)/pip:
 $(READY): pyproject.toml constraints.txt .venv/.torch
 	@echo "Installing all extras and the tools for tests and documentation into .venv"
 	@set -o pipefail; $(INSTALL) --editable '.[all,dev,docs]' | $(PROGRESS)
-	@mkdir -p .venv/source && ln -sfn ../.. .venv/source/nextscale  # for mypy
+	@# Type checkers and editors do not run pip's import hook. They need a folder named nextscale.
+	@mkdir -p .venv/source && ln -sfn ../.. .venv/source/nextscale
+	@echo "$(CURDIR)/.venv/source" > "$$($(BIN)/python -c 'import site; print(site.getsitepackages()[0])')/nextscale-source.pth"
 	@touch .venv/.curate .venv/.demo $@
 
 lint: setup  ## format the code and fix what can be fixed

@@ -11,16 +11,23 @@ Each public name is imported when it is first used, so that reading packs does n
 queries do not need Ray. Imports do not change the settings of your program.
 """
 
+import os
+
 import lazy_loader
 
 __version__ = "0.1.0"
 
-_import_name, __dir__, _names = lazy_loader.attach_stub(__name__, __file__)  # from __init__.pyi
-__all__ = [name for name in _names if name != "open"]  # `import *` must not hide the built-in
+# After `make setup`, Python finds the package through a link in .venv that editors need.
+# Tracebacks, messages and Ray's upload of the code should use the real folder.
+__path__ = [os.path.realpath(os.path.dirname(__file__))]
+
+# The public names are listed in __init__.pyi. `import *` must not hide the built-in `open`.
+_import_name, __dir__, _names = lazy_loader.attach_stub(__name__, __file__)
+__all__ = [name for name in _names if name != "open"]
 
 
 def __getattr__(name: str) -> object:
     from nextscale.infra.user_errors import explain_errors
 
-    with explain_errors():  # names the extra of a missing package
+    with explain_errors():  # If a package is missing, the error names the extra to install.
         return _import_name(name)
