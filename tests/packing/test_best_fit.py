@@ -73,19 +73,21 @@ def count_executed_lines(first: np.ndarray, second: np.ndarray) -> int:
     return num_lines
 
 
-@pytest.mark.parametrize("kind", ["equal", "lonely", "tiny", "opposed"])
+@pytest.mark.parametrize("kind", ["equal", "lonely", "tiny", "opposed", "one_sided"])
 def test_no_input_makes_it_quadratic(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("nextscale.packing.best_fit.MIN_COMPILED", sys.maxsize)
 
     def work(n: int) -> int:
         rng = np.random.default_rng(0)
-        first = {
-            "equal": np.full(n, 50, np.int64),
-            "lonely": np.full(n, 600, np.int64),
-            "tiny": rng.integers(1, 3, n),
-            "opposed": rng.integers(1, 900, n),
+        tiny = rng.integers(1, 3, n)
+        varied = rng.integers(1, 900, n)
+        first, second = {
+            "equal": (np.full(n, 50), np.full(n, 50)),
+            "lonely": (np.full(n, 600), np.full(n, 600)),
+            "tiny": (tiny, tiny),
+            "opposed": (varied, 901 - varied),
+            "one_sided": (np.full(n, 600), tiny),  # Every bin is a candidate, but none fits.
         }[kind]
-        second = 901 - first if kind == "opposed" else first
         return count_executed_lines(first, second)
 
     assert 2 < work(4_000) / work(1_000) < 6  # Linear work gives 4, and quadratic work 16.
