@@ -101,10 +101,16 @@ def _made(photographs: dict[str, Photograph]) -> Iterator[DemoFile]:
     def open_(stem: str) -> Image.Image:
         return Image.open(io.BytesIO(photographs[stem].read())).convert("RGB")
 
-    china, coffee, astronaut = open_("china"), open_("coffee"), open_("astronaut")
-    flower, rocket, hubble = open_("flower"), open_("rocket"), open_("hubble_deep_field")
-    dahlia, coin = cut_out(flower, (163, 84, 441, 362)), cut_out(coffee, (170, 70, 430, 330))
-    grass, gravel = open_("grass"), open_("gravel")
+    china = open_("china")
+    coffee = open_("coffee")
+    astronaut = open_("astronaut")
+    flower = open_("flower")
+    rocket = open_("rocket")
+    hubble = open_("hubble_deep_field")
+    dahlia = cut_out(flower, (163, 84, 441, 362))
+    coin = cut_out(coffee, (170, 70, 430, 330))
+    grass = open_("grass")
+    gravel = open_("gravel")
 
     yield clip(
         "coffee_still", "coffee", photographs["coffee"].caption, "nothing moves",
@@ -237,12 +243,15 @@ def encode_clip(painter: Painter, duration_s: float) -> bytes:
         first = painter(0.0)
         options = {"preset": "veryfast", "qp": str(QP), "threads": "1"}
         stream = container.add_stream("libx264", rate=FPS, options=options)
-        stream.width, stream.height, stream.pix_fmt = first.width, first.height, "yuv420p"
+        stream.width = first.width
+        stream.height = first.height
+        stream.pix_fmt = "yuv420p"
         stream.codec_context.thread_count = 1
         for number in range(round(duration_s * FPS)):
             image = np.asarray(painter(number / FPS))
             frame = av.VideoFrame.from_ndarray(image, format="rgb24")
-            frame.pts, frame.time_base = number, Fraction(1, FPS)
+            frame.pts = number
+            frame.time_base = Fraction(1, FPS)
             container.mux(stream.encode(frame))
         container.mux(stream.encode(None))
     return buffer.getvalue()
@@ -258,7 +267,8 @@ def encode_tone(duration_s: float, rate: int = 16_000) -> bytes:
         wave = np.sin(2 * np.pi * 440 / rate * np.arange(round(duration_s * rate)))
         samples = (0.3 * wave).astype(np.float32)[None]
         frame = av.AudioFrame.from_ndarray(samples, format="fltp", layout="mono")
-        frame.sample_rate, frame.pts = rate, 0
+        frame.sample_rate = rate
+        frame.pts = 0
         container.mux(stream.encode(frame))
         container.mux(stream.encode(None))
     return buffer.getvalue()

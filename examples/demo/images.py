@@ -70,7 +70,7 @@ def write_folder(folder: Path, stamp: str, files: Iterable[DemoFile]) -> None:
         if written_as == stamp and found == names:
             return
     partial = folder.with_name(f"{folder.name}.partial")
-    if partial.exists():  # of an interrupted run
+    if partial.exists():  # An interrupted run has left it.
         shutil.rmtree(partial)
     partial.mkdir(parents=True)
     for name, data, facts in files:

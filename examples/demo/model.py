@@ -27,8 +27,8 @@ from nextscale.pipelines.run import run
 from nextscale.trainer.export import export, is_exported
 
 RECIPE = "demo_model"
-IMAGES_PER_SCENE = 40  # in the dataset
-SAMPLES_PER_SCENE = 4  # in the measurement
+IMAGES_PER_SCENE = 40  # The training set has this many images of each scene.
+SAMPLES_PER_SCENE = 4  # The trained model draws each scene this often.
 
 
 def main(overrides: Sequence[str]) -> int:
@@ -40,8 +40,9 @@ def main(overrides: Sequence[str]) -> int:
         # Two processes are faster than two threads, because the matrices are small.
         launcher = [sys.executable, "-m", "torch.distributed.run", "--standalone"]
         command = ["--nproc-per-node=2", "-m", "nextscale", "train", RECIPE]
-        if status := subprocess.run([*launcher, *command, *overrides], check=False).returncode:
-            return status
+        training = subprocess.run([*launcher, *command, *overrides], check=False)
+        if training.returncode != 0:
+            return training.returncode
         folder = export_model(recipe)
         model = TrainedModel(folder, recipe.tokenizer)
         print("\n".join(result_lines(evaluate(model, recipe, "shapes", Generation(), yes=True))))
@@ -70,7 +71,8 @@ def export_model(recipe: Recipe) -> Path:
 
 def measure_scenes(model: TrainedModel, sheet: str) -> None:
     """Print how often images and captions of all scenes are right, and write a contact sheet."""
-    scenes, rng = shapes.SCENES * SAMPLES_PER_SCENE, random.Random(-(10**9))
+    scenes = shapes.SCENES * SAMPLES_PER_SCENE
+    rng = random.Random(-(10**9))
     images = model.draw([scene.caption for scene in scenes])
     captions = model.generate([shapes.draw(scene, rng) for scene in scenes], mode="text")
     is_right = {
@@ -78,23 +80,26 @@ def measure_scenes(model: TrainedModel, sheet: str) -> None:
         "captions": [c == [scene.caption] for c, scene in zip(captions, scenes, strict=True)],
     }
     print("\ncolour, shape and position are all right (95% interval)")
-    for kind, marks in is_right.items():
+    for kind, outcomes in is_right.items():
         for name, is_seen in ("seen", True), ("unseen", False):
-            pairs = zip(marks, scenes, strict=True)
-            share = estimate_mean([mark for mark, s in pairs if (s in shapes.SEEN) == is_seen])
-            assert share is not None
-            interval = f"{share.low:.0%} to {share.high:.0%}"
-            print(f"  {kind:<8} of {name:<6} combinations  {share.value:>4.0%}  ({interval})")
+            pairs = zip(outcomes, scenes, strict=True)
+            selected = [outcome for outcome, scene in pairs if (scene in shapes.SEEN) == is_seen]
+            accuracy = estimate_mean(selected)
+            assert accuracy is not None
+            interval = f"{accuracy.low:.0%} to {accuracy.high:.0%}"
+            print(f"  {kind:<8} of {name:<6} combinations  {accuracy.value:>4.0%}  ({interval})")
     write_sheet(sheet, images)
 
 
 def write_sheet(path: str, images: Sequence[Pixels]) -> None:
     """Write the first image of each scene with its prompt, which is red if the image is wrong."""
     columns = len(shapes.SHAPES) * len(shapes.POSITIONS)
-    width, height = shapes.SIZE + 4, shapes.SIZE + 20
+    width = shapes.SIZE + 4
+    height = shapes.SIZE + 20
     sheet = Image.new("RGB", (columns * width, len(shapes.COLOURS) * height), "white")
     for number, (scene, image) in enumerate(zip(shapes.SCENES, images, strict=False)):
-        x, y = number % columns * width, number // columns * height
+        x = number % columns * width
+        y = number // columns * height
         sheet.paste(Image.fromarray(image).resize((shapes.SIZE, shapes.SIZE)), (x, y + 16))
         label = " ".join(scene) + ("" if scene in shapes.SEEN else " *")
         colour = "black" if shapes.recognise(image) == scene else "red"

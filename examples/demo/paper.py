@@ -35,10 +35,12 @@ from nextscale.pipelines.recipes.rewards import RewardOperators
 
 STAGES = ("alignment", "pretrain_256", "pretrain_512", "pretrain_1024", "ct", "sft")
 SIZES = Path(__file__).with_name("paper_sizes.yaml")
-LANGUAGE_MODEL, NUM_LAYERS = "HuggingFaceTB/SmolLM2-135M", 2
+LANGUAGE_MODEL = "HuggingFaceTB/SmolLM2-135M"
+NUM_LAYERS = 2
 EVERY = 4  # the dataset of photographs has one of this number of crops
-MAX_EPOCHS = 50  # of every component, because the datasets are small
-PROMPT, INSTRUCTION = "An orange flower.", "Make the image darker."
+MAX_EPOCHS = 50  # The datasets are small, so every component must be repeated.
+PROMPT = "An orange flower."
+INSTRUCTION = "Make the image darker."
 
 Changes = Mapping[str, Mapping[str, Any]]
 """The overrides of each recipe, by its name."""
@@ -92,7 +94,8 @@ def prepare_data() -> None:
     with lazy_session():
         run_command("curate", "photos.yaml")
         run_command("train", "train_tokenizer_full.yaml")
-        if not Path(found := "workspace/found-subjects").exists():
+        found = "workspace/found-subjects"
+        if not Path(found).exists():
             options = "--by", "metadata->>'original'", "--inputs", "1", "--outputs", "1"
             run_command("edits", "find-subjects", "photos.yaml", *options, "--output", found)
         for stage in STAGES:
@@ -102,7 +105,8 @@ def prepare_data() -> None:
 def train_models() -> None:
     """Train each stage from the export of the previous one, reinforce the last, and sample it."""
     for stage in STAGES:
-        run_command("train", path := f"train_{stage}.yaml")
+        path = f"train_{stage}.yaml"
+        run_command("train", path)
         if not Path(f"model/{stage}/config.json").exists():
             checkpoints = Path(config.read(path)["output"]) / "checkpoints"
             run_command("model", "export", str(list_checkpoints(checkpoints)[-1]), f"model/{stage}")
@@ -133,7 +137,8 @@ def serve_rewards() -> Iterator[str]:
 def run_command(*arguments: str) -> None:
     """Print and run a command of nextscale. Raises NextscaleError if it fails."""
     print(f"\n$ nextscale {shlex.join(arguments)}", flush=True)
-    if status := cli.main(list(arguments)):
+    status = cli.main(list(arguments))
+    if status != 0:
         raise NextscaleError(f"`nextscale {arguments[0]}` has ended with the status {status}")
 
 

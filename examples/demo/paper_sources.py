@@ -126,7 +126,8 @@ def _apply(edit: Callable[[Image.Image], Image.Image], image: DemoFile, name: st
 
 def _edits(images: Sequence[DemoFile]) -> Iterator[DemoFile]:
     """Yield the images, and two edits of each."""
-    rows, edits = [], itertools.cycle(_EDITS.items())
+    rows = []
+    edits = itertools.cycle(_EDITS.items())
     for image in images:
         yield image._replace(facts=None)
         for number, (instruction, edit) in enumerate(itertools.islice(edits, 2)):

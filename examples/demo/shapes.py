@@ -60,7 +60,10 @@ def _coverage(shape: str, x: float, y: float, radius: float) -> NDArray[np.float
     """Return the share of each pixel that a shape covers, [SIZE, SIZE]."""
     factor = 4  # for smooth edges
     mask = Image.new("L", (factor * SIZE, factor * SIZE))
-    x, y, r, pen = factor * x, factor * y, factor * radius, ImageDraw.Draw(mask)
+    x = factor * x
+    y = factor * y
+    r = factor * radius
+    pen = ImageDraw.Draw(mask)
     if shape == "circle":
         pen.circle((x, y), r, fill=255)
     elif shape == "square":
@@ -79,7 +82,8 @@ def write_shapes(
     """
     Path(folder).mkdir(parents=True, exist_ok=True)
     for number, scene in enumerate([*scenes] * images_per_scene):
-        caption, rng = Path(folder) / f"{number:05}.txt", random.Random(number)
+        caption = Path(folder) / f"{number:05}.txt"
+        rng = random.Random(number)
         if not caption.exists():
             Image.fromarray(draw(scene, rng)).save(caption.with_suffix(".png"))
             described = rng.choice(scenes) if rng.random() < shuffled else scene
