@@ -1,7 +1,11 @@
-"""Histograms and line charts as numbers for the SVG macros of templates/charts.html.
+"""Compute the geometry of histograms and line charts, which templates/charts.html draws as SVG.
 
-Coordinates are those of the view box: x from 0 to `WIDTH`, y from 0 (top) to `HEIGHT`. DuckDB
-counts the bins of a histogram, so that no values are loaded.
+All positions are in view box units: x runs from 0 to `WIDTH`, and y from 0 (top) to `HEIGHT`.
+DuckDB counts the histogram bins, so the values are never loaded into Python. The pages set the
+colours with CSS, which lets the charts follow the browser's dark mode.
+
+Matplotlib is too slow here: ``nextscale explore`` redraws up to 12 histograms on every click, which
+took 1.6 CPU seconds with Matplotlib, against 0.03 with this module.
 """
 
 import itertools
@@ -12,9 +16,14 @@ from typing import NamedTuple
 import duckdb
 import pyarrow as pa
 
-WIDTH, HEIGHT = 960.0, 150.0
-MAX_POINTS = 600  # of a line
-NUM_BINS = 48
+WIDTH = 960.0
+HEIGHT = 150.0
+MAX_POINTS = 600  # Longer lines are subsampled to about this many points.
+NUM_BINS = 48  # A histogram of few values has fewer bins.
+_MIN_BINS = 8
+_MIN_LOG_RATIO = 20  # An axis is logarithmic if its ends differ by at least this factor.
+_MIN_LOG_TICKS = 3
+_MAX_LOG_TICKS = 9
 
 
 class Axis(NamedTuple):
@@ -26,35 +35,35 @@ class Axis(NamedTuple):
     logarithmic: bool = False
 
     def place(self, value: float) -> float:
-        """Return the position of a value."""
+        """Return the position of a value along the axis, rounded to two decimals."""
         if self.logarithmic:
             start = math.log(self.low)
-            share = (math.log(value) - start) / (math.log(self.high) - start)
+            fraction = (math.log(value) - start) / (math.log(self.high) - start)
         else:
-            share = (value - self.low) / (self.high - self.low)
-        return round(share * self.length, 2)
+            fraction = (value - self.low) / (self.high - self.low)
+        return round(fraction * self.length, 2)
 
     def ticks(self, count: int = 6) -> list[tuple[float, str]]:
-        """Return positions and labels of about ``count`` round values."""
-        values = _decades(self.low, self.high) if self.logarithmic else []
-        if len(values) < 3:
-            values = _round_steps(self.low, self.high, count)
+        """Return (position, label) for about ``count`` ticks at round values."""
+        values = _logarithmic_ticks(self.low, self.high) if self.logarithmic else []
+        if len(values) < _MIN_LOG_TICKS:
+            values = _linear_ticks(self.low, self.high, count)
         return [(self.place(value), number(value)) for value in values]
 
 
 class Histogram(NamedTuple):
     """Counts of values in bins, split by whether the row passes a rule."""
 
-    edges: tuple[float, ...]  # one more than bins
+    edges: tuple[float, ...]  # There is one more edge than there are bins.
     logarithmic: bool
     passed: tuple[int, ...]
     failed: tuple[int, ...]
-    missing: int  # values that are NULL or not finite
-    num_beyond: int  # values beyond the edges, which the first and the last bin include
+    missing: int  # Number of values that are NULL or not finite.
+    num_beyond: int  # Number of values outside the edges. The outer bins include them.
 
 
 class Bar(NamedTuple):
-    """A bin: rows that passed at the bottom, rows that failed above them."""
+    """The stacked bar of one bin, with the passing rows below the failing rows."""
 
     x: float
     width: float
@@ -78,8 +87,8 @@ class Line(NamedTuple):
     """A line of a chart."""
 
     name: str
-    points: str  # of an SVG polyline
-    first: str
+    points: str  # The `points` attribute of an SVG polyline.
+    first: str  # The legend shows the first and the last y value.
     last: str
 
 
@@ -98,7 +107,15 @@ def histogram_chart(
     cuts: Sequence[float] = (),
     failure: str = "NULL",
 ) -> BarChart | None:
-    """Return the chart of an SQL expression with lines at ``cuts``. See `histogram`."""
+    """Return a drawable histogram of an SQL expression, or None if it has no numeric values.
+
+    Args:
+        con: The connection that runs the queries.
+        rows: An SQL query for the rows to count.
+        expression: The SQL expression to plot.
+        cuts: Thresholds, which are drawn as vertical lines.
+        failure: An SQL expression that is NULL for rows that pass. Others get another colour.
+    """
     counted = histogram(con, rows, expression, cuts, failure)
     return None if counted is None else bar_chart(counted, cuts)
 
@@ -110,118 +127,182 @@ def histogram(
     cuts: Sequence[float] = (),
     failure: str = "NULL",
 ) -> Histogram | None:
-    """Count the values of ``expression`` over the rows of the query ``rows``.
+    """Count the values of an SQL expression in bins, separately for passing and failing rows.
 
-    ``failure`` is an SQL expression that is NULL for rows that pass (`rules.failure_sql`). The axis
-    includes all ``cuts``. Returns None if the expression is not a number or has no values.
+    Args:
+        con: The connection that runs the queries.
+        rows: An SQL query for the rows to count.
+        expression: The SQL expression whose values are binned.
+        cuts: Thresholds that the axis should include.
+        failure: An SQL expression that is NULL for rows that pass (see `rules.failure_sql`).
+
+    Returns:
+        The counts, or None if the expression is not numeric or has no finite values.
     """
+    # The line break ends any SQL comment in the expression.
     schema = con.sql(f"SELECT ({expression}\n) AS v FROM ({rows}) LIMIT 0").to_arrow_table().schema
     is_integer = pa.types.is_integer(schema.field("v").type)
     if not (is_integer or pa.types.is_floating(schema.field("v").type)):
         return None
+
     values = f"SELECT ({expression}\n)::DOUBLE AS v, ({failure}) IS NOT NULL AS out FROM ({rows})"
-    [(low, high, common, num_finite, total)] = con.execute(
+    [(low, high, central_range, num_finite, total)] = con.execute(
         "SELECT min(v) FILTER (isfinite(v)), max(v) FILTER (isfinite(v)), "
         "approx_quantile(v, [0.005, 0.995]) FILTER (isfinite(v)), "
         f"count(*) FILTER (isfinite(v)), count(*) FROM ({values})"
     ).fetchall()
     if not num_finite:
         return None
+
     if is_integer and high - low < NUM_BINS:
         axis = Axis(low - 0.5, high + 0.5, 1.0)
-        bins = int(high - low) + 1
+        num_bins = int(high - low) + 1
     else:
-        axis = value_axis(low, high, common, cuts)
-        bins = min(NUM_BINS, max(8, math.ceil(2 * math.sqrt(num_finite))))
-    first, last = axis.low, axis.high
-    position = f"(greatest({first!r}, least({last!r}, v)) - {first!r}) / {last - first!r}"
-    if axis.logarithmic:
-        log_span = math.log(last) - math.log(first)
-        position = (
-            f"(ln(greatest({first!r}, least({last!r}, v))) - {math.log(first)!r}) / {log_span!r}"
-        )
+        axis = value_axis(low, high, central_range, cuts)
+        num_bins = min(NUM_BINS, max(_MIN_BINS, math.ceil(2 * math.sqrt(num_finite))))
+
+    position = _position_sql(axis)
     counts = con.execute(
-        f"SELECT least({bins - 1}, floor({position} * {bins}))::INTEGER AS bin, "
+        f"SELECT least({num_bins - 1}, floor({position} * {num_bins}))::INTEGER AS bin, "
         "count(*) FILTER (NOT out), count(*) FILTER (out), "
-        f"count(*) FILTER (v < {first!r} OR v > {last!r}) "
+        f"count(*) FILTER (v < {axis.low!r} OR v > {axis.high!r}) "
         f"FROM ({values}) WHERE isfinite(v) GROUP BY bin"
     ).fetchall()
-    passed, failed = [0] * bins, [0] * bins
-    for bin_, num_passed, num_failed, _ in counts:
-        passed[bin_], failed[bin_] = num_passed, num_failed
-    inner = [step / bins for step in range(1, bins)]
-    if axis.logarithmic:
-        edges = [first ** (1 - share) * last**share for share in inner]
-    else:
-        edges = [first + (last - first) * share for share in inner]
+
+    passed = [0] * num_bins
+    failed = [0] * num_bins
+    num_beyond = 0
+    for bin_index, num_passed, num_failed, num_clamped in counts:
+        passed[bin_index] = num_passed
+        failed[bin_index] = num_failed
+        num_beyond += num_clamped
+
     return Histogram(
-        edges=(first, *edges, last),
+        edges=_bin_edges(axis, num_bins),
         logarithmic=axis.logarithmic,
         passed=tuple(passed),
         failed=tuple(failed),
         missing=total - num_finite,
-        num_beyond=sum(beyond for *_, beyond in counts),
+        num_beyond=num_beyond,
     )
 
 
-def value_axis(low: float, high: float, common: Sequence[float], cuts: Sequence[float]) -> Axis:
-    """Return an axis from 0 to 1 for values from ``low`` to ``high``, including all ``cuts``.
+def _position_sql(axis: Axis) -> str:
+    """Return SQL that maps the column ``v`` to its position on the axis, clamped to [0, 1]."""
+    clamped = f"greatest({axis.low!r}, least({axis.high!r}, v))"
+    if axis.logarithmic:
+        log_span = math.log(axis.high) - math.log(axis.low)
+        return f"(ln({clamped}) - {math.log(axis.low)!r}) / {log_span!r}"
+    return f"({clamped} - {axis.low!r}) / {axis.high - axis.low!r}"
 
-    It ends at the ``common`` range (the middle 99%) where outliers would occupy most of it, and is
-    logarithmic for positive values that span a factor of 20 or more.
+
+def _bin_edges(axis: Axis, num_bins: int) -> tuple[float, ...]:
+    """Return the ``num_bins + 1`` edges of bins that look equally wide on the axis."""
+    fractions = [step / num_bins for step in range(1, num_bins)]
+    if axis.logarithmic:
+        inner_edges = [axis.low ** (1 - fraction) * axis.high**fraction for fraction in fractions]
+    else:
+        inner_edges = [axis.low + (axis.high - axis.low) * fraction for fraction in fractions]
+    return (axis.low, *inner_edges, axis.high)
+
+
+def value_axis(
+    low: float, high: float, central_range: Sequence[float], cuts: Sequence[float]
+) -> Axis:
+    """Choose the range of a histogram's x axis, and whether it is logarithmic.
+
+    Args:
+        low: The smallest value.
+        high: The largest value.
+        central_range: The bounds of the middle 99% of the values. The axis ends at such a bound
+            if the outliers beyond it would take up more room than the central range.
+        cuts: Thresholds that the axis must include.
+
+    Returns:
+        An axis of length 1. It is logarithmic if it is positive and spans a factor of 20 or more.
     """
-    span = common[1] - common[0]
-    start = common[0] if common[0] - low > span else low
-    stop = common[1] if high - common[1] > span else high
-    start, stop = min(start, *cuts, stop), max(stop, *cuts, start)
-    if stop - start <= max(1e-9 * max(abs(start), abs(stop)), 1e-200):  # a single value
+    central_low, central_high = central_range
+    span = central_high - central_low
+    first_shown = central_low if central_low - low > span else low
+    last_shown = central_high if high - central_high > span else high
+    start = min(first_shown, *cuts, last_shown)
+    stop = max(last_shown, *cuts, first_shown)
+
+    is_single_value = stop - start <= max(1e-9 * max(abs(start), abs(stop)), 1e-200)
+    if is_single_value:
         margin = abs(start) / 10 or 0.5
         return Axis(start - margin, stop + margin, 1.0)
-    return Axis(start, stop, 1.0, logarithmic=start > 0 and stop / start >= 20)
+    return Axis(start, stop, 1.0, logarithmic=start > 0 and stop / start >= _MIN_LOG_RATIO)
 
 
 def bar_chart(counted: Histogram, cuts: Sequence[float] = ()) -> BarChart:
-    """Return a histogram with vertical lines at ``cuts``."""
+    """Lay out a bar for each non-empty bin, and a vertical line at each threshold in ``cuts``."""
     axis = Axis(counted.edges[0], counted.edges[-1], WIDTH, counted.logarithmic)
-    highest = max(1, *(p + f for p, f in zip(counted.passed, counted.failed, strict=True)))
+    totals = [
+        passed + failed for passed, failed in zip(counted.passed, counted.failed, strict=True)
+    ]
+    highest = max(1, *totals)
+
     bars = []
     bins = zip(itertools.pairwise(counted.edges), counted.passed, counted.failed, strict=True)
     for (left, right), passed, failed in bins:
-        if not passed + failed:
+        if passed + failed == 0:
             continue
         x = axis.place(left)
-        low, top = (round(HEIGHT * n / highest, 2) for n in (passed, passed + failed))
+        passed_height = round(HEIGHT * passed / highest, 2)
+        total_height = round(HEIGHT * (passed + failed) / highest, 2)
         counts = f"{passed:,} pass, {failed:,} fail" if any(counted.failed) else f"{passed:,}"
-        title = f"{number(left)} to {number(right)}: {counts}"
-        width = max(axis.place(right) - x - 1, 0.5)
-        bars.append(Bar(x, width, HEIGHT - low, low, HEIGHT - top, top - low, title))
+        bar = Bar(
+            x=x,
+            width=max(axis.place(right) - x - 1, 0.5),  # Leave a gap between the bars.
+            passed_y=HEIGHT - passed_height,
+            passed_height=passed_height,
+            failed_y=HEIGHT - total_height,
+            failed_height=total_height - passed_height,
+            title=f"{number(left)} to {number(right)}: {counts}",
+        )
+        bars.append(bar)
+
     notes = [f"highest bar: {highest:,}"]
     if counted.missing:
         notes.append(f"{counted.missing:,} without a value")
     if counted.num_beyond:
         notes.append(f"{counted.num_beyond:,} beyond the axis, counted in its outer bars")
-    marks = tuple((axis.place(cut), number(cut)) for cut in cuts)
-    return BarChart(tuple(bars), marks, tuple(axis.ticks()), "; ".join(notes))
+
+    cut_lines = tuple((axis.place(cut), number(cut)) for cut in cuts)
+    return BarChart(tuple(bars), cut_lines, tuple(axis.ticks()), "; ".join(notes))
 
 
 def line_chart(series: Iterable[tuple[str, Sequence[tuple[float, float]]]]) -> LineChart | None:
-    """Return a chart of named lines of (x, y), or None if no line has two points."""
-    named = [(name, points) for name, points in series if len({x for x, _ in points}) > 1]
-    if not named:
+    """Lay out lines on common axes. Each series is a name and its (x, y) points.
+
+    A series needs two different x values to be drawn. Returns None if no series has them.
+    """
+    drawable = []
+    xs: list[float] = []
+    ys: list[float] = []
+    for name, points in series:
+        if len({x for x, _ in points}) > 1:
+            drawable.append((name, points))
+            xs += [x for x, _ in points]
+            ys += [y for _, y in points]
+    if not drawable:
         return None
-    xs = [x for _, points in named for x, _ in points]
-    ys = [y for _, points in named for _, y in points]
+
     x_axis = Axis(min(xs), max(xs), WIDTH)
     margin = (max(ys) - min(ys)) / 20 or 0.5
     y_axis = Axis(min(ys) - margin, max(ys) + margin, HEIGHT)
+
     lines = []
-    for name, points in named:
-        step = math.ceil(len(points) / MAX_POINTS)
-        drawn = " ".join(
-            f"{x_axis.place(x)},{round(HEIGHT - y_axis.place(y), 2)}"
-            for x, y in [*points[:-1:step], points[-1]]
+    for name, points in drawable:
+        stride = math.ceil(len(points) / MAX_POINTS)
+        subsampled = list(points[:-1:stride])
+        subsampled.append(points[-1])
+        polyline = " ".join(
+            f"{x_axis.place(x)},{round(HEIGHT - y_axis.place(y), 2)}" for x, y in subsampled
         )
-        lines.append(Line(name, drawn, number(points[0][1]), number(points[-1][1])))
+        lines.append(Line(name, polyline, first=number(points[0][1]), last=number(points[-1][1])))
+
     y_ticks = tuple((round(HEIGHT - y, 2), label) for y, label in y_axis.ticks(4))
     return LineChart(tuple(lines), tuple(x_axis.ticks()), y_ticks)
 
@@ -232,22 +313,31 @@ def number(value: float | None) -> str:
         return "-"
     if not math.isfinite(value):
         return str(value)
-    whole = abs(value) >= 1000 or value == int(value)
-    return f"{value:,.0f}" if whole and abs(value) < 1e9 else f"{value:.4g}"
+    omits_decimals = abs(value) >= 1000 or value == int(value)
+    return f"{value:,.0f}" if omits_decimals and abs(value) < 1e9 else f"{value:.4g}"
 
 
-def _round_steps(low: float, high: float, count: int) -> list[float]:
-    """Return multiples of 1, 2 or 5 times a power of ten between low and high."""
-    rough = (high - low) / count
-    power = 10.0 ** math.floor(math.log10(rough))
-    step = next(s * power for s in (1, 2, 5, 10) if s * power >= 0.7 * rough)
-    first, last = math.ceil(low / step - 1e-9), math.floor(high / step + 1e-9)
-    digits = max(0, 2 - math.floor(math.log10(step)))  # 3 * 0.1 is 0.30000000000000004
-    return [round(i * step, digits) for i in range(first, last + 1)]
+def _linear_ticks(low: float, high: float, count: int) -> list[float]:
+    """Return about ``count`` tick values in a range, spaced by 1, 2 or 5 times a power of ten."""
+    ideal_step = (high - low) / count
+    power = 10.0 ** math.floor(math.log10(ideal_step))
+    step = next(factor * power for factor in (1, 2, 5, 10) if factor * power >= 0.7 * ideal_step)
+
+    # The tolerance and the rounding hide float errors, as in 3 * 0.1 = 0.30000000000000004.
+    first = math.ceil(low / step - 1e-9)
+    last = math.floor(high / step + 1e-9)
+    digits = max(0, 2 - math.floor(math.log10(step)))
+    return [round(multiple * step, digits) for multiple in range(first, last + 1)]
 
 
-def _decades(low: float, high: float) -> list[float]:
-    """Return 1, 2 and 5 times the powers of ten in a range, or only the powers if it is large."""
-    powers = range(math.floor(math.log10(low)), math.ceil(math.log10(high)) + 1)
-    values = [s * 10.0**p for p in powers for s in (1, 2, 5) if low <= s * 10.0**p <= high]
-    return values if len(values) <= 9 else [10.0**p for p in powers if low <= 10.0**p <= high]
+def _logarithmic_ticks(low: float, high: float) -> list[float]:
+    """Return tick values such as 1, 2, 5, 10, 20, or only the powers of ten for a wide range."""
+    exponents = range(math.floor(math.log10(low)), math.ceil(math.log10(high)) + 1)
+    powers = [10.0**exponent for exponent in exponents]
+    values = []
+    for power in powers:
+        values += [factor * power for factor in (1, 2, 5) if low <= factor * power <= high]
+
+    if len(values) <= _MAX_LOG_TICKS:
+        return values
+    return [power for power in powers if low <= power <= high]

@@ -16,19 +16,27 @@ from nextscale.infra.store.storage import Storage
 POLICY = "default-src 'none'; img-src data:; style-src 'unsafe-inline'"
 """The Content-Security-Policy for the ``<meta>`` element of every template."""
 
-GENERATOR = b'<meta name="generator" content="nextscale">'  # at the start of page.html
-START_BYTES = 256  # of a page, which contain it
-_JOINERS = "\u200c\u200d"  # not printable, but part of words and emoji
+# Our pages are recognised by this tag, which page.html has within its first `START_BYTES` bytes.
+GENERATOR = b'<meta name="generator" content="nextscale">'
+START_BYTES = 256
+_JOINERS = "\u200c\u200d"  # Zero-width joiners are not printable, but words and emoji need them.
 
 
 def render(
-    folder: Path, name: str, script: str | None = None, connects: bool = False, **values: Any
+    folder: Path, name: str, script: str | None = None, *, connects: bool = False, **values: Any
 ) -> str:
-    """Render the template ``name`` in ``folder``. A missing value is an error.
+    """Render a Jinja2 template to HTML, with all values escaped.
 
-    Templates can use the filters ``text(limit)`` (see `clean`), ``count`` (1,234,567) and ``share``
-    (12.3%). ``script`` is a file in ``folder``, which the template includes as
-    ``<script>{{ script }}</script>``. With ``connects``, it may call its server.
+    Templates can use the filters ``text(limit)`` (see `clean`), ``count`` (1,234,567) and
+    ``percent`` (12.3%).
+
+    Args:
+        folder: The folder with the templates.
+        name: The template's file name.
+        script: A JavaScript file in ``folder``, which the template includes as
+            ``<script>{{ script }}</script>``. No other script is allowed to run.
+        connects: Whether the script may send requests to the page's own server.
+        **values: The template's variables. A missing variable is an error.
     """
     import jinja2
     from markupsafe import Markup
@@ -43,9 +51,12 @@ def render(
     environment.filters |= {
         "text": clean,
         "count": "{:,}".format,
-        "share": "{:.1%}".format,
+        "percent": "{:.1%}".format,
     }
-    policy = POLICY + ("; connect-src 'self'" if connects else "")
+
+    policy = POLICY
+    if connects:
+        policy += "; connect-src 'self'"
     if script is not None:
         code = (folder / script).read_text(encoding="utf-8")
         digest = base64.b64encode(hashlib.sha256(code.encode()).digest()).decode("ascii")
@@ -65,8 +76,9 @@ def check_page(path: str) -> None:
         return
     if os.path.isdir(path) or path.endswith(os.sep):
         raise ConfigError(f"`{path}` is a folder: add the name of a file")
+
     folder = os.path.dirname(os.path.abspath(path))
-    while not os.path.lexists(folder):  # `write_page` creates missing folders
+    while not os.path.lexists(folder):  # `write_page` creates missing folders.
         folder = os.path.dirname(folder)
     if not os.path.isdir(folder):
         raise ConfigError(f"cannot write `{path}`: `{folder}` is not a folder")
@@ -101,9 +113,10 @@ def clean(value: object, limit: int = 200) -> str:
     direction, become U+FFFD.
     """
     text = str(value)
-    words = " ".join(text[: 4 * limit].split())
-    shown = "".join(c if c.isprintable() or c in _JOINERS else "\ufffd" for c in words)
-    is_complete = len(shown) <= limit and len(text) <= 4 * limit
+    max_scanned = 4 * limit  # Huge texts are cut first, with room for white space to collapse.
+    line = " ".join(text[:max_scanned].split())
+    shown = "".join(char if char.isprintable() or char in _JOINERS else "\ufffd" for char in line)
+    is_complete = len(shown) <= limit and len(text) <= max_scanned
     return shown if is_complete else shown[: limit - 1].rstrip() + "…"
 
 

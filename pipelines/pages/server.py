@@ -1,4 +1,4 @@
-"""The HTTP server of Flask applications."""
+"""Create the HTTP server for a Flask application."""
 
 import logging
 import socket
@@ -10,12 +10,19 @@ from nextscale.infra.errors import ConfigError
 
 
 def listen(app: flask.Flask, host: str, port: int) -> BaseWSGIServer:
-    """Return a server with threads that is not running yet. Raises ConfigError."""
-    logging.getLogger("werkzeug").setLevel(logging.ERROR)  # it would print each request
-    try:  # werkzeug itself would end the process
+    """Bind a port, and return a threaded server for ``app`` that is not serving yet.
+
+    Raises:
+        ConfigError: If the port is invalid or unavailable.
+    """
+    logging.getLogger("werkzeug").setLevel(logging.ERROR)  # Otherwise it logs every request.
+
+    # We bind the socket ourselves, because werkzeug exits the process if binding fails.
+    try:
         listener = socket.create_server((host, port))
     except (OSError, OverflowError) as error:
         reason = getattr(error, "strerror", error)
         raise ConfigError(f"cannot listen on {host}:{port}: {reason}: set another --port") from None
-    with listener:  # the server has a copy of it
+
+    with listener:  # The server duplicates the file descriptor, so ours can be closed.
         return make_server(host, port, app, threaded=True, fd=listener.fileno())

@@ -41,7 +41,7 @@ def test_a_missing_value_is_an_error(tmp_path: Path) -> None:
 
 
 def test_numbers_and_the_policy(tmp_path: Path) -> None:
-    made = page(tmp_path, "{{ 1234567 | count }} {{ 0.1234 | share }} {{ policy | safe }}")
+    made = page(tmp_path, "{{ 1234567 | count }} {{ 0.1234 | percent }} {{ policy | safe }}")
     assert made == f"1,234,567 12.3% {POLICY}"
     assert "script" not in POLICY
     assert "default-src 'none'" in POLICY
