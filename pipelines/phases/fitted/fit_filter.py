@@ -1,4 +1,9 @@
-"""Fit the linear head of a `learned` score to labels, and measure it by cross-validation."""
+"""Fit the linear head of a `learned` score to labels, and measure it by cross-validation.
+
+The head is a logistic regression on the stored embeddings. Its labels come from a person, from an
+SQL condition, or from both. Near-duplicates stay in the same fold, because they would otherwise
+inflate the measured precision and recall.
+"""
 
 import logging
 from collections.abc import Mapping, Sequence
@@ -24,8 +29,8 @@ from nextscale.pipelines.phases.fitted.stored import vectors_of
 
 logger = logging.getLogger(__name__)
 
-NUM_FOLDS = 5  # also the minimum number of labels of each class
-_C = 100.0  # inverse strength of the penalty, for unit vectors
+NUM_FOLDS = 5  # This is also the minimum number of labels per class.
+_INVERSE_REGULARIZATION = 100.0  # Scikit-learn's `C`, chosen for unit vectors.
 
 
 def filter_table(
@@ -33,68 +38,93 @@ def filter_table(
     operator: Learned,
     embeddings: Sequence[TableRecord],
     parts: tuple[ScoredPart, ...],
-    marks: Mapping[str, bool],
+    manual_labels: Mapping[str, bool],
     copy_cosine: float,
 ) -> FittedTable:
-    """Return ``filters/<dataset>/<name>``: the labelled samples, and the head as metadata.
+    """Define ``filters/<dataset>/<name>``: the labelled samples, with the head as metadata.
 
-    Images whose cosine is at least ``copy_cosine`` are in the same fold.
+    Args:
+        dataset: The dataset's name.
+        operator: The `learned` score to fit.
+        embeddings: The score table with the embeddings, for each source.
+        parts: The dataset's parts with the scores that the SQL in ``operator.labels`` may read.
+        manual_labels: A person's labels by sample id. They override the labels from SQL.
+        copy_cosine: Images with at least this cosine similarity go into the same fold.
     """
-    spec = {"learned": replace(operator, weights=()), "marks": digest(repr(sorted(marks.items())))}
-    read = [table for part in parts for table in part.tables] if operator.labels else []
-    inputs = {table.table: table for table in (*embeddings, *read)}
+    labels_hash = digest(repr(sorted(manual_labels.items())))
+    spec = {"learned": replace(operator, weights=()), "marks": labels_hash}
+
+    inputs = {record.table: record for record in embeddings}
+    if operator.labels:
+        for part in parts:
+            inputs |= {record.table: record for record in part.tables}
+
     table = Tables.FILTERS.of(dataset, operator.name)
-    fit = partial(_fit, table, operator, embeddings, parts, marks, copy_cosine)
+    fit = partial(_fit_filter, table, operator, embeddings, parts, manual_labels, copy_cosine)
     return FittedTable(table, spec, tuple(inputs.values()), fit)
 
 
-def _fit(
+def _fit_filter(
     table: str,
     operator: Learned,
     embeddings: Sequence[TableRecord],
     parts: tuple[ScoredPart, ...],
-    marks: Mapping[str, bool],
+    manual_labels: Mapping[str, bool],
     copy_cosine: float,
     storage: Storage,
 ) -> tuple[pa.Table, dict[str, Any]]:
-    known = {**_read_labels(storage, operator, parts), **marks}
-    ids, vectors = vectors_of(storage, embeddings, list(known))
-    labels = np.array([known[id_] for id_ in ids], bool)
+    """Fit a logistic regression to the labelled embeddings, and log its precision and recall.
+
+    Returns the labelled samples with their cross-validated scores, and the weights as metadata.
+    Both are empty if a class has too few labels. See `filter_table` for the arguments.
+    """
+    label_by_id = {**_read_sql_labels(storage, operator, parts), **manual_labels}
+    ids, vectors = vectors_of(storage, embeddings, list(label_by_id))
+    labels = np.array([label_by_id[id_] for id_ in ids], bool)
     groups = group_copies(vectors, copy_cosine)
-    counts = f"{labels.sum():,} yes and {(~labels).sum():,} no"
-    how = f"`nextscale explore RECIPE --mark {operator.name}"
-    if min(labels.sum(), (~labels).sum()) < NUM_FOLDS:
+
+    num_yes = labels.sum()
+    num_no = (~labels).sum()
+    counts = f"{num_yes:,} yes and {num_no:,} no"
+    command = f"nextscale explore RECIPE --mark {operator.name}"
+    if min(num_yes, num_no) < NUM_FOLDS:
         logger.warning(
             f"  note: `{operator.name}` is null, because its labels are {counts}. It needs "
-            f"{NUM_FOLDS} of each: mark them with {how}`"
+            f"{NUM_FOLDS} of each: label them with `{command}`"
         )
         return FILTERS.empty_table(), {"weights": []}
-    scores, metadata = (
-        cross_validate(vectors, labels, groups),
-        {"weights": fit_head(vectors, labels)},
-    )
-    result = "not measured, because too few different images are among"
-    if scores is not None:
-        right, found = int((labels & (scores >= 0.5)).sum()), int((scores >= 0.5).sum())
-        result = (
-            f"precision {right / max(found, 1):.2f}, recall {right / labels.sum():.2f} at 0.5, by "
-            "cross-validation of"
+
+    scores = cross_validate(vectors, labels, groups)
+    weights = fit_head(vectors, labels)
+
+    if scores is None:
+        quality = f"not measured, because too few different images are among {counts}"
+    else:
+        predicted_yes = scores >= 0.5
+        true_positives = int((labels & predicted_yes).sum())
+        precision = true_positives / max(int(predicted_yes.sum()), 1)
+        recall = true_positives / num_yes
+        quality = (
+            f"precision {precision:.2f}, recall {recall:.2f} at 0.5, by "
+            f"cross-validation of {counts}"
         )
     logger.info(
-        f"  {table:<28} {result} {counts}\n  to improve it, label the most uncertain images with "
-        f"{how} --order 'abs({operator.name} - 0.5)' --unmarked`"
+        f"  {table:<28} {quality}\n  to improve it, label the most uncertain images with "
+        f"`{command} --order 'abs({operator.name} - 0.5)' --unmarked`"
     )
-    columns = [ids, labels, groups, [None] * len(ids) if scores is None else scores]
-    return pa.table(columns, schema=FILTERS), metadata
+
+    score_column = [None] * len(ids) if scores is None else scores
+    return pa.table([ids, labels, groups, score_column], schema=FILTERS), {"weights": weights}
 
 
-def _read_labels(
+def _read_sql_labels(
     storage: Storage, operator: Learned, parts: tuple[ScoredPart, ...]
 ) -> dict[str, bool]:
-    """Return the values of the operator's SQL condition, for a random sample of each class."""
+    """Label up to ``max_labels`` random samples per class with the operator's SQL condition."""
     labels: dict[str, bool] = {}
     if not (operator.labels and parts):
         return labels
+
     with catalog.connect(storage, views=False) as con:
         for value in (False, True):
             rows = con.execute(
@@ -107,34 +137,46 @@ def _read_labels(
 
 
 def group_copies(vectors: Matrix, cosine: float) -> NDArray[np.int32]:
-    """Return a number [n] for each unit vector, which it shares with all its copies."""
+    """Return a group id [n] for each unit vector [n, d], so that near-duplicates share an id.
+
+    Two vectors are in one group if a chain of pairs with at least this ``cosine`` links them.
+    """
     from scipy.sparse import csr_array
     from scipy.sparse.csgraph import connected_components
 
-    groups: NDArray[np.int32] = connected_components(csr_array(vectors @ vectors.T >= cosine))[1]
+    is_similar = csr_array(vectors @ vectors.T >= cosine)
+    groups: NDArray[np.int32]
+    _, groups = connected_components(is_similar)
     return groups
 
 
 def _classifier() -> Any:
+    """Return the unfitted logistic regression that is the head of a learned score."""
     from sklearn.linear_model import LogisticRegression
 
     # Both classes have the same weight, because people label defects more often than they occur.
-    return LogisticRegression(C=_C, class_weight="balanced", max_iter=1000)
+    return LogisticRegression(C=_INVERSE_REGULARIZATION, class_weight="balanced", max_iter=1000)
 
 
 def fit_head(vectors: Matrix, labels: Mask) -> list[float]:
-    """Return the weights and the bias of a logistic regression."""
+    """Fit a logistic regression to vectors [n, d], and return its d weights and then its bias."""
     model = _classifier().fit(vectors, labels)
-    # Rounded, so that the last bits of another processor do not make all scores outdated.
+    # Without rounding, tiny differences between processors would make all scores outdated.
     return [round(float(value), 4) for value in (*model.coef_[0], *model.intercept_)]
 
 
 def cross_validate(vectors: Matrix, labels: Mask, groups: NDArray[np.int32]) -> Matrix | None:
-    """Return each sample's score from a head that has not seen its group; None for few groups."""
+    """Return each sample's probability [n] of "yes", from a head that has not seen its group.
+
+    Returns None if a class has fewer groups than there are folds.
+    """
     from sklearn.model_selection import StratifiedGroupKFold, cross_val_predict
 
-    if min(len({*groups[labels]}), len({*groups[~labels]})) < NUM_FOLDS:
+    num_yes_groups = len(set(groups[labels]))
+    num_no_groups = len(set(groups[~labels]))
+    if min(num_yes_groups, num_no_groups) < NUM_FOLDS:
         return None
+
     folds = StratifiedGroupKFold(NUM_FOLDS)
     scores = cross_val_predict(
         _classifier(), vectors, labels, groups=groups, cv=folds, method="predict_proba"

@@ -18,23 +18,30 @@ from nextscale.pipelines.engine.whole_table import DriverTable, write_rows
 
 @dataclass(frozen=True)
 class FittedTable(DriverTable):
-    """The first column of its rows is unique."""
+    """A table with what an operator needs before it can run, such as cluster centres."""
 
-    fit: Callable[[Storage], tuple[pa.Table, dict[str, Any]]]  # returns rows and metadata
-    follows_inputs: bool = True  # whether it is fitted again if the rows of the inputs change
+    # Returns the rows, whose first column must be unique, and the table's metadata.
+    fit: Callable[[Storage], tuple[pa.Table, dict[str, Any]]]
+    follows_inputs: bool = True  # Whether the table is refitted when its input rows change.
 
     @cached_property
     def fingerprint(self) -> str:
+        """The hash whose change causes a refit. It covers the inputs only with `follows_inputs`."""
         return records.fingerprint(self.row_spec, self.inputs if self.follows_inputs else ())
 
     def write(self, storage: Storage) -> TableRecord:
+        """Run the fit, write its rows, and return the table's record."""
         rows, metadata = self.fit(storage)
-        # The time is part of the name, because a file of an earlier fit may have this fingerprint.
-        record = write_rows(storage, self.table, digest(self.fingerprint, str(time.time())), rows)
-        fingerprint = self.fingerprint if len(rows) or self.follows_inputs else ""  # not final yet
+        # The file name includes the time, because an earlier fit may have the same fingerprint.
+        file_hash = digest(self.fingerprint, str(time.time()))
+        record = write_rows(storage, self.table, file_hash, rows)
+
+        # An empty fit must not stay forever. Without a fingerprint, the next run tries again.
+        is_final = len(rows) > 0 or self.follows_inputs
+        fingerprint = self.fingerprint if is_final else ""
         return replace(record, fingerprint=fingerprint, metadata=metadata)
 
 
 def file_of(storage: Storage, record: TableRecord) -> FittedFile:
-    """Return the file of a fitted table, for its operator."""
+    """Return the location and version of a fitted table's only file, for an operator to load."""
     return FittedFile(storage.root, record.path(0), record.parts[0].version)

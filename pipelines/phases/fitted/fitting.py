@@ -1,4 +1,9 @@
-"""Give operators what they need from the whole dataset, before their score group runs."""
+"""Fit operators before their score group runs.
+
+An operator sees one batch at a time, but some need more: cluster centres, the weights of a learned
+filter, or the references for decontamination. The driver stores this state in a small table, and
+passes it to the operator as a parameter.
+"""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -37,51 +42,73 @@ def fit_operator(
     earlier: Mapping[str, tuple[TableRecord, ...]],
     run: TableAction,
 ) -> Operator:
-    """Update the table of a fitted operator, and return the operator with it. Others stay the same.
+    """Bring an operator's fitted state up to date, and return a copy of the operator that uses it.
 
-    ``earlier`` contains the tables of the earlier score groups, by source.
+    An operator that needs no fitting is returned unchanged.
+
+    Args:
+        recipe: The dataset's recipe.
+        operator: An operator of the score group that is about to run.
+        samples: The sample table of each source.
+        earlier: The tables of the earlier score groups, by source name.
+        run: The action to apply to the fitted table, normally `materialize`.
     """
-    storage, dataset = recipe.storage, recipe.dataset
+    storage = recipe.storage
+    dataset = recipe.dataset
     if isinstance(operator, ReferenceTexts):
         record = run(storage, texts_table(dataset, operator))
         return replace(operator, references=file_of(storage, record))
     if isinstance(operator, ReferenceImages):
-        return _with_images(recipe, operator, _scorers(recipe, operator), run)
+        return _attach_reference_images(recipe, operator, _reference_scorers(recipe, operator), run)
     if isinstance(operator, PageReferences):
-        inner = _with_images(recipe, operator.operator, operator.scorers, run)
+        inner = _attach_reference_images(recipe, operator.operator, operator.scorers, run)
         return replace(operator, operator=inner)
     if not isinstance(operator, Clusters | Learned):
         return operator
-    number = next(n for n, group in enumerate(recipe.scores) if "embedding" in group.columns.names)
-    embeddings = [groups[number] for groups in earlier.values()]
+
+    embedding_group = next(
+        index for index, group in enumerate(recipe.scores) if "embedding" in group.columns.names
+    )
+    embeddings = [groups[embedding_group] for groups in earlier.values()]
     if isinstance(operator, Clusters):
         record = run(storage, clusters_table(dataset, operator, embeddings, samples))
         return replace(operator, centres=file_of(storage, record))
-    places = dataset_parts(recipe.sources, tuple(samples))
-    parts = tuple(ScoredPart(place, earlier[place.source.name]) for place in places)
-    marks = load_labels(storage, dataset, operator.name)
-    cosine = THRESHOLDS.get(recipe.model_of("embedding"), THRESHOLDS[SIGLIP2]).duplicate or 1
-    record = run(storage, filter_table(dataset, operator, embeddings, parts, marks, cosine))
+
+    source_parts = dataset_parts(recipe.sources, tuple(samples))
+    parts = tuple(ScoredPart(part, earlier[part.source.name]) for part in source_parts)
+    labels = load_labels(storage, dataset, operator.name)
+    thresholds = THRESHOLDS.get(recipe.model_of("embedding"), THRESHOLDS[SIGLIP2])
+    copy_cosine = thresholds.duplicate or 1
+    record = run(storage, filter_table(dataset, operator, embeddings, parts, labels, copy_cosine))
     return replace(operator, weights=tuple(record.metadata.get("weights", ())))
 
 
-def _with_images(
+def _attach_reference_images(
     recipe: Recipe, operator: ReferenceImages, scorers: Sequence[Operator], run: TableAction
 ) -> ReferenceImages:
+    """Hash or embed the reference images with ``scorers``, and attach them to the operator."""
     record = run(recipe.storage, images_table(recipe.dataset, operator, scorers))
     references = file_of(recipe.storage, record)
-    return replace(operator, references=references, threshold=_threshold(recipe, operator))
+    return replace(operator, references=references, threshold=_match_threshold(recipe, operator))
 
 
-def _scorers(recipe: Recipe, operator: ReferenceImages) -> tuple[Operator, ...]:
-    """Return the recipe's operators that compute the compared columns from a file."""
+def _reference_scorers(recipe: Recipe, operator: ReferenceImages) -> tuple[Operator, ...]:
+    """Return the operators that hash or embed reference images exactly like the dataset's."""
     assert isinstance(recipe, ImageRecipe)
-    operators = [each for group in recipe.scores for each in group.operators]
-    writers = [each for each in operators if {*each.writes.names} & {*operator.reads}]
+    compared_columns = set(operator.reads)
+    writers = []
+    for group in recipe.scores:
+        for candidate in group.operators:
+            if compared_columns.intersection(candidate.writes.names):
+                writers.append(candidate)
     return image_operators(recipe.probe, writers) if writers else (recipe.probe,)
 
 
-def _threshold(recipe: Recipe, operator: ReferenceImages) -> float | None:
+def _match_threshold(recipe: Recipe, operator: ReferenceImages) -> float | None:
+    """Return the cosine similarity at which an image counts as a copy of a reference image.
+
+    If embeddings are compared, it defaults to the embedding model's deduplication threshold.
+    """
     if operator.threshold is not None or "embedding" not in operator.by:
         return operator.threshold
     model = recipe.model_of("embedding")
@@ -89,28 +116,38 @@ def _threshold(recipe: Recipe, operator: ReferenceImages) -> float | None:
 
 
 def check_references(operators: Sequence[Operator]) -> None:
-    """Raise ConfigError if the path of a benchmark has no usable files."""
+    """Raise ConfigError if a path with references for decontamination has no usable files."""
     for operator in operators:
         if isinstance(operator, ReferenceImages | ReferenceTexts):
             files_version(operator)
 
 
 def check_fitted(recipe: Recipe, group: ScoreGroup, columns: pa.Schema) -> None:
-    """Raise ConfigError if a fitted operator cannot run. ``columns`` are those before its group."""
+    """Raise ConfigError if a score group has a fitted operator that cannot run there.
+
+    ``columns`` are the columns that exist before the group runs.
+    """
     place = f"scores.{group.name}"
-    for operator in (operator for operator in group.operators if isinstance(operator, FITTED)):
+    for operator in group.operators:
+        if not isinstance(operator, FITTED):
+            continue
+
         if isinstance(operator, ReferenceImages):
             recipe.require_modality(f"{place}: reference_images", "image", "conversation", "web")
-            _threshold(recipe, operator)
-            if not recipe.modality.is_image:  # `PageReferences` reads the images itself
+            _match_threshold(recipe, operator)  # Raises ConfigError if a needed default is unknown.
+            if not recipe.modality.is_image:  # `PageReferences` reads the images itself.
                 continue
         else:
             require_packages("faiss", "sklearn")
-        if not recipe.reads_stored(group) or {*operator.reads} & {*group.columns.names}:
+
+        reads_from_same_group = set(operator.reads) & set(group.columns.names)
+        if not recipe.reads_stored(group) or reads_from_same_group:
+            inputs = [name for name in operator.reads if name != "error"]
             raise ConfigError(
-                f"{place}: {name_of(operator)} reads the stored {', '.join(operator.reads[:-1])}: "
+                f"{place}: {name_of(operator)} reads the stored {', '.join(inputs)}: "
                 "move it to a later group, without operators that read media"
             )
+
         if isinstance(operator, Learned) and operator.labels:
             kind = check_expression(operator.labels, columns, f"{place}: `labels`")
             if kind != "BOOLEAN":

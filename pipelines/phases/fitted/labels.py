@@ -1,4 +1,4 @@
-"""The table ``labels/<dataset>``: what a person has said about samples."""
+"""Read and write ``labels/<dataset>``: a person's yes/no answers from ``nextscale explore``."""
 
 from collections.abc import Mapping
 
@@ -15,26 +15,36 @@ from nextscale.pipelines.engine.whole_table import write_rows
 
 
 def load_labels(storage: Storage, dataset: str, name: str) -> dict[str, bool]:
-    """Return the labels of this name, by sample."""
-    rows = _read(storage, dataset).filter(pc.field("name") == name)
+    """Return the answers for the label ``name``, such as "bad", by sample id."""
+    rows = _read_label_table(storage, dataset).filter(pc.field("name") == name)
     return dict(zip(rows["sample_id"].to_pylist(), rows["value"].to_pylist(), strict=True))
 
 
 def save_labels(
     storage: Storage, dataset: str, name: str, values: Mapping[str, bool | None]
 ) -> None:
-    """Add or replace labels by sample. None removes one. Others may mark at the same time."""
+    """Add, replace or remove labels. The table is locked, so several people can label at once.
+
+    Args:
+        storage: The workspace.
+        dataset: The dataset's name.
+        name: The label's name, such as "bad".
+        values: The answers by sample id. None removes the sample's label.
+    """
     table = Tables.LABELS.of(dataset)
     with leases.hold(storage, table, "", lambda _: None, latest_line):
-        rows = {row["mark_id"]: row for row in _read(storage, dataset).to_pylist()}
+        rows = {row["mark_id"]: row for row in _read_label_table(storage, dataset).to_pylist()}
         for id_, value in values.items():
             key = digest(name, id_)
             rows[key] = {"mark_id": key, "sample_id": id_, "name": name, "value": value}
+
         kept = [row for _, row in sorted(rows.items()) if row["value"] is not None]
-        version, labels = digest(repr(kept)), pa.Table.from_pylist(kept, LABELS)
+        version = digest(repr(kept))
+        labels = pa.Table.from_pylist(kept, LABELS)
         save_record(storage, write_rows(storage, table, version, labels))
 
 
-def _read(storage: Storage, dataset: str) -> pa.Table:
+def _read_label_table(storage: Storage, dataset: str) -> pa.Table:
+    """Return all labels of a dataset, or an empty table if nothing has been labelled."""
     record = load_record(storage, Tables.LABELS.of(dataset))
     return LABELS.empty_table() if record is None else storage.read_table(record.path(0))

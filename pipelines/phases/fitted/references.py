@@ -1,4 +1,8 @@
-"""Store the texts of benchmarks, and the hashes and embeddings of their images, on the driver."""
+"""Prepare the references for decontamination, on the driver.
+
+References are texts or images, usually from benchmarks, that must stay out of the training data.
+Texts are stored as normalised words, and images as hashes and embeddings.
+"""
 
 import itertools
 import posixpath
@@ -33,33 +37,47 @@ _BATCH_ROWS = 32
 
 
 def files_version(operator: ReferenceImages | ReferenceTexts) -> str:
-    """Return a hash of the names, sizes and dates of the files. Raises ConfigError without any."""
+    """Hash the names, sizes and dates of the reference files, to detect when they change.
+
+    Raises:
+        ConfigError: If one of the operator's paths has no usable files.
+    """
     suffixes = IMAGE_FILES if isinstance(operator, ReferenceImages) else TEXT_FILES
-    files = [(as_written(path), list_references(path, suffixes)[1]) for path in operator.paths]
+    files = []
+    for path in operator.paths:
+        listing = list_references(path, suffixes)[1]
+        files.append((as_written(path), listing))
     return digest(repr(files))
 
 
 def _full_name(paths: Sequence[str], path: str, name: str) -> str:
-    """Return the name of a reference. With several paths, it starts with its folder."""
+    """Prefix a reference's ``name`` with its ``path`` if there are several ``paths``."""
     if len(paths) == 1:
         return name
-    folder, last = posixpath.split(str(as_written(path)).rstrip("/"))
-    is_file = name == last or name.startswith((f"{last}:", f"{last}/"))
-    return posixpath.join(folder, "" if is_file else last, name)
+
+    parent, basename = posixpath.split(str(as_written(path)).rstrip("/"))
+    # If the path is a single file, the name already starts with the file's name.
+    if name == basename or name.startswith((f"{basename}:", f"{basename}/")):
+        return posixpath.join(parent, name)
+    return posixpath.join(parent, basename, name)
 
 
 def texts_table(dataset: str, operator: ReferenceTexts) -> FittedTable:
-    """Return ``reference_texts/<dataset>-<column>``: the texts of each row."""
+    """Define ``reference_texts/<dataset>-<column>``, which has the texts for decontamination."""
     spec = {"files": files_version(operator), "fields": operator.fields, "min": operator.min_words}
     return FittedTable(_texts_name(dataset, operator), spec, (), partial(_collect_texts, operator))
 
 
 def _texts_name(dataset: str, operator: ReferenceTexts) -> str:
+    """Return the name of the table that stores the operator's reference texts."""
     return Tables.REFERENCE_TEXTS.of(f"{dataset}-{operator.column}")
 
 
 def with_stored_texts(storage: Storage, dataset: str, operator: Operator) -> Operator:
-    """Return `ReferenceTexts` as the last run has used it, and other operators as they are."""
+    """Attach the stored references to a `ReferenceTexts` operator, without recomputing them.
+
+    The result is the operator that the last run used. Other operators are returned unchanged.
+    """
     if not isinstance(operator, ReferenceTexts):
         return operator
     record = load_record(storage, _texts_name(dataset, operator))
@@ -67,14 +85,21 @@ def with_stored_texts(storage: Storage, dataset: str, operator: Operator) -> Ope
 
 
 def _collect_texts(operator: ReferenceTexts, _: Storage) -> tuple[pa.Table, dict[str, Any]]:
+    """Read and normalise the reference texts. Return one row per reference, and empty metadata.
+
+    Texts with fewer than ``min_words`` words are dropped. Raises ConfigError if this leaves
+    nothing from one of the paths.
+    """
     rows: list[dict[str, Any]] = []
     for number, path in enumerate(operator.paths):
         num_before = len(rows)
-        for name, texts in read_texts(path, operator.fields):
-            words = (words for words in map(split_words, texts) if len(words) >= operator.min_words)
-            if texts := [" ".join(text) for text in words]:
+        for name, raw_texts in read_texts(path, operator.fields):
+            word_lists = (split_words(text) for text in raw_texts)
+            texts = [" ".join(words) for words in word_lists if len(words) >= operator.min_words]
+            if texts:
                 name = _full_name(operator.paths, path, name)
                 rows.append({"id": f"{len(rows):09}", "path": number, "name": name, "texts": texts})
+
         if len(rows) == num_before:
             raise ConfigError(
                 f"{path}: no reference has {operator.min_words} words: check `paths` and `fields`, "
@@ -86,13 +111,22 @@ def _collect_texts(operator: ReferenceTexts, _: Storage) -> tuple[pa.Table, dict
 def images_table(
     dataset: str, operator: ReferenceImages, operators: Sequence[Operator]
 ) -> FittedTable:
-    """Return ``reference_images/<dataset>``. ``operators`` also score the dataset."""
+    """Define ``reference_images/<dataset>``, which has hashes and embeddings for decontamination.
+
+    Args:
+        dataset: The dataset's name.
+        operator: The operator that lists the reference images.
+        operators: The operators that hash or embed the dataset. They also run on the references.
+    """
     table = Tables.REFERENCE_IMAGES.of(dataset)
     spec = {"files": files_version(operator), "operators": tuple(operators)}
-    return FittedTable(table, spec, (), partial(_score, table, operator, operators))
+    return FittedTable(
+        table, spec, (), partial(_score_reference_images, table, operator, operators)
+    )
 
 
 def _named_images(paths: Sequence[str]) -> Iterator[tuple[str, bytes]]:
+    """Yield (name, file content) for each reference image. Raise ConfigError if a path has none."""
     for path in dict.fromkeys(paths):
         name = None
         for name, data in read_images(path):
@@ -101,23 +135,36 @@ def _named_images(paths: Sequence[str]) -> Iterator[tuple[str, bytes]]:
             raise ConfigError(f"references: no images found in the tables of {path}: check `paths`")
 
 
-def _score(
+def _score_reference_images(
     table: str, operator: ReferenceImages, operators: Sequence[Operator], _: Storage
 ) -> tuple[pa.Table, dict[str, Any]]:
-    # Reading is much faster than encoding, and a damaged file is reported at once.
-    progress = Progress(table, sum(1 for _ in _named_images(operator.paths)), "images")
-    images, tables = _named_images(operator.paths), []
-    while some := dict(itertools.islice(images, _BATCH_ROWS)):
-        files = pa.array(some.values(), pa.large_binary())
-        errors = pa.nulls(len(some), ERROR_TYPE)
-        batch = pa.table({"name": [*some], "bytes": files, "error": errors})
-        for step in operators:
-            batch = apply(step, batch)
-        # An image that is left out would stay in the dataset unnoticed.
-        for row in batch.select(["name", "error"]).filter(pc.field("error").is_valid()).to_pylist():
-            message = row["error"]["message"]
-            raise ConfigError(f"reference {row['name']}: {message}: replace or remove it")
-        tables.append(batch.select(["name", *operator.reads[:-1]]))
-        progress.add(len(some))
+    """Hash or embed the reference images. Return one row per image, and empty metadata."""
+    # An extra pass for counting is cheap next to encoding, and it finds unreadable files early.
+    num_images = sum(1 for _ in _named_images(operator.paths))
+    progress = Progress(table, num_images, "images")
+    compared_columns = [name for name in operator.reads if name != "error"]
+
+    images = _named_images(operator.paths)
+    tables = []
+    while True:
+        file_by_name = dict(itertools.islice(images, _BATCH_ROWS))
+        if not file_by_name:
+            break
+
+        files = pa.array(file_by_name.values(), pa.large_binary())
+        errors = pa.nulls(len(files), ERROR_TYPE)
+        batch = pa.table({"name": list(file_by_name), "bytes": files, "error": errors})
+        for scorer in operators:
+            batch = apply(scorer, batch)
+
+        # If a failed reference were skipped, its copies would stay in the dataset unnoticed.
+        failed = batch.select(["name", "error"]).filter(pc.field("error").is_valid()).to_pylist()
+        if failed:
+            message = failed[0]["error"]["message"]
+            raise ConfigError(f"reference {failed[0]['name']}: {message}: replace or remove it")
+
+        tables.append(batch.select(["name", *compared_columns]))
+        progress.add(len(files))
+
     progress.close()
     return pa.concat_tables(tables), {}

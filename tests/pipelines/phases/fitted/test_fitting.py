@@ -129,7 +129,7 @@ def test_the_report_warns_about_what_the_rules_remove():
 
 
 @pytest.mark.integration
-def test_a_learned_score_from_sql_and_marks_forgets_a_sample(caplog):
+def test_a_learned_score_from_sql_and_labels_forgets_a_sample(caplog):
     caplog.set_level(logging.INFO, "nextscale")
     add_shapes(range(120))
     labels = "CASE WHEN key < '080' THEN contains(caption, 'triangle') END"

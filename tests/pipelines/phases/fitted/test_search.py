@@ -146,7 +146,7 @@ def test_no_centre_of_the_index_is_a_single_image(monkeypatch):
     sample[:3] = outlier
     monkeypatch.setattr(index, "choose_ids", lambda *_: [])
     monkeypatch.setattr(index, "vectors_of", lambda *_: ([], sample))
-    vectors = index._create(None, [SimpleNamespace(num_rows=100**2)], "embedding")
+    vectors = index._create_index(None, [SimpleNamespace(num_rows=100**2)], "embedding")
     assert (vectors.quantizer.reconstruct_n() @ outlier).max() < 0.9
     vectors.add(sample)
     assert set(index.Index(vectors, {"file": 0}).search(outlier, 1)[0][2:]) < {0, 1, 2}
