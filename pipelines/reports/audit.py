@@ -1,8 +1,8 @@
-"""The share of bad samples in each subset, from a random sample.
+"""Estimate the fraction of bad samples in each subset of a dataset, from a random sample.
 
 Large datasets are collections of subsets, such as one per kind of edit, and a subset with many bad
-samples is best dropped as a whole. The paper drops those with more than 5% (section 5.3.1). The
-command counts a condition, or the marks `bad` that a person has set in ``nextscale explore``.
+samples is best dropped as a whole. The paper drops subsets with more than 5% (section 5.3.1). A
+sample is bad if it meets an SQL condition, or if a person labelled it `bad` in `nextscale explore`.
 """
 
 import shlex
@@ -29,7 +29,7 @@ from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.reports.contact_sheets import PICK_ORDER
 
 MAX_BAD_FRACTION = 0.05
-MARK = "bad"
+BAD_LABEL = "bad"
 
 
 @dataclass(frozen=True)
@@ -37,7 +37,7 @@ class Item:
     """A sample of a subset."""
 
     sample_id: str
-    is_bad: bool | None  # None: not judged yet
+    is_bad: bool | None  # None means that the sample has not been judged yet.
 
 
 @dataclass(frozen=True)
@@ -58,6 +58,7 @@ class AuditedSubset:
 
     @property
     def interval(self) -> tuple[float, float]:
+        """The 95% confidence interval for the fraction of bad samples."""
         return fraction_interval(self.num_bad, self.num_judged)
 
 
@@ -69,53 +70,79 @@ def audit_dataset(
     num_samples: int = 100,
     explore: str = "nextscale explore RECIPE",
 ) -> Iterator[str]:
-    """Yield lines with the share of bad samples in each subset. Raises ConfigError.
+    """Yield lines that report the estimated fraction of bad samples in each subset.
 
-    ``by`` and ``bad`` are SQL. Without ``bad``, the marks count, and the lines contain the command
-    ``explore`` for subsets that lack some.
+    Args:
+        recipe: The recipe of a curated dataset of images or pairs.
+        by: An SQL expression whose values define the subsets.
+        bad: An SQL condition for bad samples. Without it, only a person's labels count.
+        only_kept: Whether to leave out rejected samples.
+        num_samples: The number of samples to draw from each subset.
+        explore: The command to suggest for subsets that still need labels.
+
+    Raises:
+        ConfigError: If an argument is invalid, or the dataset has not been curated.
     """
     if not recipe.modality.is_image:
         raise ConfigError(f"the recipe contains media `{recipe.media}`, expected images")
     if num_samples < 1:
         raise ConfigError(f"--samples is {num_samples}: use at least 1")
-    marks = load_labels(recipe.storage, recipe.dataset, MARK)
+
+    labels = load_labels(recipe.storage, recipe.dataset, BAD_LABEL)
     decided = snapshot.decided(recipe.storage, recipe.dataset, recipe.sources)
     with catalog.connect(recipe.storage) as con:
-        subsets = draw(con, decided, by, bad, num_samples, marks, only_kept)
+        subsets = draw_samples(con, decided, by, bad, num_samples, labels, only_kept=only_kept)
+
     decisions = load_existing(recipe.storage, Tables.DECISIONS.of(recipe.dataset))
     exact = " --exact" if is_large(decisions) else ""
     for subset in subsets:
-        if subset.num_judged < len(subset.items):  # the page has the same random order
+        if subset.num_judged < len(subset.items):
+            # `explore` uses the same random order, so it shows the drawn samples first.
             is_readable = f"status <> 'failed' AND reason IS DISTINCT FROM '{FORGOTTEN}'"
             status = "status = 'kept'" if only_kept else is_readable
             where = f"{_subset_sql(by)} = {literal(subset.name)} AND {status}"
             command = f"{explore} --where {shlex.quote(where)}{exact}"
-            yield f"Mark the first {len(subset.items)} samples of: {command}"
+            yield f"Label the first {len(subset.items)} samples of: {command}"
+
     yield from describe_audit(subsets, by)
 
 
 def _subset_sql(by: str) -> str:
+    """Return SQL for a sample's subset name: the expression ``by`` as text, or '' for NULL."""
     return f"coalesce(CAST(({by}) AS VARCHAR), '')"
 
 
-def draw(
+def draw_samples(
     con: duckdb.DuckDBPyConnection,
     decided: Decided,
     by: str = "source",
     bad: str | None = None,
     num_samples: int = 100,
-    marks: dict[str, bool] | None = None,
+    labels: dict[str, bool] | None = None,
+    *,
     only_kept: bool = False,
 ) -> list[AuditedSubset]:
     """Draw samples that did not fail from each subset. The choice depends only on their ids.
 
-    ``by`` and ``bad`` are SQL expressions over the columns for rules. With ``bad``, only samples
-    are drawn for which it has a value, and ``marks`` take precedence. Raises ConfigError.
+    Args:
+        con: A connection with the workspace's views.
+        decided: The dataset's scores and decisions.
+        by: An SQL expression whose values define the subsets. It may use the columns of rules.
+        bad: An SQL condition for bad samples. Samples for which it is NULL are not drawn.
+        num_samples: The maximum number of samples per subset.
+        labels: A person's labels by sample id. They take precedence over ``bad``.
+        only_kept: Whether to leave out rejected samples.
+
+    Raises:
+        ConfigError: If an expression is invalid, or there is nothing to draw.
     """
     columns = decided.columns(con)
     check_expression(by, columns, "--by")
-    if bad is not None and (kind := check_expression(bad, columns, "--bad")) != "BOOLEAN":
-        raise ConfigError(f"--bad: `{bad}` is {kind}, expected a condition")
+    if bad is not None:
+        sql_type = check_expression(bad, columns, "--bad")
+        if sql_type != "BOOLEAN":
+            raise ConfigError(f"--bad: `{bad}` is {sql_type}, expected a condition")
+
     is_judged = "true" if bad is None else f"({bad}) IS NOT NULL"
     if only_kept:
         kept = f"FROM results WHERE dataset = {literal(decided.dataset)} AND status = 'kept'"
@@ -129,33 +156,41 @@ def draw(
     ).fetchall()
     if not rows:
         raise ConfigError(f"no sample has a value for `{bad or by}`: run `nextscale curate` first")
-    return [
-        AuditedSubset(
-            name,
-            members[0][3],
-            tuple(Item(id_, (marks or {}).get(id_, is_bad)) for _, id_, is_bad, _ in members),
-        )
-        for name, members in ((name, list(group)) for name, group in groupby(rows, lambda r: r[0]))
-    ]
+
+    labels = labels or {}
+    subsets = []
+    for name, group in groupby(rows, key=lambda row: row[0]):
+        members = list(group)
+        _, _, _, subset_size = members[0]
+        items = tuple(Item(id_, labels.get(id_, is_bad)) for _, id_, is_bad, _ in members)
+        subsets.append(AuditedSubset(name, subset_size, items))
+    return subsets
 
 
 def describe_audit(subsets: Sequence[AuditedSubset], by: str) -> Iterable[str]:
-    """Yield a line per subset, and the rule that drops those with too many bad samples."""
+    """Yield a line per subset, then a rule that would drop the subsets with too many bad samples.
+
+    ``by`` is the SQL expression that defines the subsets.
+    """
     if not any(subset.num_judged for subset in subsets):
         return
+
     width = max(len(html.clean(subset.name, 40)) for subset in subsets)
     dropped = []
     for subset in subsets:
         low, high = subset.interval
-        share = subset.num_bad / max(subset.num_judged, 1)
-        if share > MAX_BAD_FRACTION:
+        bad_fraction = subset.num_bad / max(subset.num_judged, 1)
+        if bad_fraction > MAX_BAD_FRACTION:
             dropped.append(literal(subset.name))
-        is_certain = not low <= MAX_BAD_FRACTION <= high
+        caveat = ", uncertain" if low <= MAX_BAD_FRACTION <= high else ""
         yield (
             f"{html.clean(subset.name, 40):<{width}}  {subset.num_bad:>4} of {subset.num_judged} "
-            f"bad, {share:.1%} ({low:.1%} to {high:.1%})" + ("" if is_certain else ", uncertain")
+            f"bad, {bad_fraction:.1%} ({low:.1%} to {high:.1%}){caveat}"
         )
+
     if dropped:
         condition = f"{_subset_sql(by)} NOT IN ({', '.join(dropped)})"
-        yield f"More than {MAX_BAD_FRACTION:.0%} are bad. To drop these subsets, add to decide.rules:"
+        yield (
+            f"More than {MAX_BAD_FRACTION:.0%} are bad. To drop these subsets, add to decide.rules:"
+        )
         yield f"  - name: bad_subset\n    keep: >-\n      {condition}"

@@ -1,4 +1,4 @@
-"""Clips on report pages: which ones are shown, by their motion classes."""
+"""Choose example clips for the filmstrip page, so that all kinds of motion are represented."""
 
 import heapq
 from collections import Counter, defaultdict
@@ -6,48 +6,72 @@ from typing import NamedTuple
 
 import pyarrow as pa
 
+from nextscale.infra.arithmetic import ceil_div
 from nextscale.infra.schema import uniform
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.phases.summary.motion_classes import CLASS
 
-MAX_PARTS = 16  # parts of a table that are searched for clips, evenly spread
+MAX_PARTS = 16  # At most this many evenly spaced parts of a table are searched for clips.
 
 
 class Clip(NamedTuple):
     """A clip to show, with its location in the table of frames."""
 
-    u: float  # `uniform` of its id, which orders the clips
+    random_key: float  # A hash of the sample id in [0, 1), by which clips sort.
     sample_id: str
     part: int
     row: int
 
 
+class _Pick(NamedTuple):
+    """A clip's position in the round robin over mixes. Picks sort in the order they are taken."""
+
+    turn: int
+    negated_mix_size: int
+    mix: str
+    clip: Clip
+
+
 def choose_clips(storage: Storage, record: TableRecord, limit: int) -> list[Clip]:
-    """Return at most ``limit`` clips that represent every mix of classes and every failure.
+    """Choose at most ``limit`` varied example clips from a table of frames.
 
-    A mix is the set of classes of a clip's candidates. The mixes take turns, the most frequent
-    first. Within a mix, the ids decide. Failures come last.
+    Clips are grouped by their *mix*: the set of motion classes among their candidate frames, or
+    their type of failure. The mixes take turns to contribute a random clip, the most frequent mix
+    first. The result is ordered by mix, with the failures last.
     """
-    clips: dict[str, list[Clip]] = defaultdict(list)
-    counts: Counter[str] = Counter()
-    for part in range(0, len(record.parts), max(1, -(-len(record.parts) // MAX_PARTS))):
+    clips_by_mix: dict[str, list[Clip]] = defaultdict(list)
+    mix_sizes: Counter[str] = Counter()
+    stride = max(1, ceil_div(len(record.parts), MAX_PARTS))
+    for part in range(0, len(record.parts), stride):
         table = storage.read_table(record.path(part), ["sample_id", CLASS, "error"])
-        for mix, some in _by_mix(table, part).items():
-            counts[mix] += len(some)
-            clips[mix] = heapq.nsmallest(limit, clips[mix] + some)
-    turns = [
-        (turn, -counts[mix], mix, clip) for mix in clips for turn, clip in enumerate(clips[mix])
-    ]
-    chosen = sorted(turns)[:limit]
-    return [clip for *_, clip in sorted(chosen, key=lambda c: (":" in c[2], c[1], c[2], c[0]))]
+        for mix, clips in _group_by_mix(table, part).items():
+            mix_sizes[mix] += len(clips)
+            clips_by_mix[mix] = heapq.nsmallest(limit, clips_by_mix[mix] + clips)
+
+    picks = []
+    for mix, clips in clips_by_mix.items():
+        for turn, clip in enumerate(clips):
+            picks.append(_Pick(turn, -mix_sizes[mix], mix, clip))
+    chosen = sorted(picks)[:limit]
+
+    def page_order(pick: _Pick) -> tuple[bool, int, str, int]:
+        is_failure = ":" in pick.mix
+        return is_failure, pick.negated_mix_size, pick.mix, pick.turn
+
+    return [pick.clip for pick in sorted(chosen, key=page_order)]
 
 
-def _by_mix(table: pa.Table, part: int) -> dict[str, list[Clip]]:
-    """Group the rows by their classes in alphabetical order, or by ``<stage>:<type>``."""
+def _group_by_mix(table: pa.Table, part: int) -> dict[str, list[Clip]]:
+    """Group clips by their motion classes, as in "camera static", or their error, "stage:type"."""
     clips: dict[str, list[Clip]] = defaultdict(list)
-    columns = (table[name].to_pylist() for name in ("sample_id", "candidates", "error"))
-    for row, (sample_id, candidates, error) in enumerate(zip(*columns, strict=True)):
+    rows = zip(
+        table["sample_id"].to_pylist(),
+        table["candidates"].to_pylist(),
+        table["error"].to_pylist(),
+        strict=True,
+    )
+    for row, (sample_id, candidates, error) in enumerate(rows):
         mix = " ".join(sorted({candidate["class"] or "" for candidate in candidates or ()}))
         if error is not None:
             mix = f"{error['stage']}:{error['type']}"

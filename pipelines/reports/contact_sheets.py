@@ -1,4 +1,8 @@
-"""Previews of samples for pages: a thumbnail or the start of the text, with caption and credit."""
+"""Previews of samples for pages: a thumbnail or the start of the text, with caption and credit.
+
+Code that shows samples must find them with `look_up`, as `read_samples` does. It gives blocklisted
+samples an error, so that they are never displayed.
+"""
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -19,11 +23,11 @@ from nextscale.pipelines.sources.look_up import look_up
 from nextscale.pipelines.sources.read import read_media
 from nextscale.pipelines.sources.source import Source
 
-THUMBNAIL = 160  # pixels of the longer side
-LARGE = 480  # the same for a single sample
-GAP = 6  # pixels between the images of a pair
-EXCERPT = 300  # characters of a text
-LOAD_ROWS = 8  # originals in memory at a time
+THUMBNAIL = 160  # Longer side of a thumbnail, in pixels.
+LARGE = 480  # Longer side of an image on a sample's own page, in pixels.
+GAP = 6  # Pixels between the images of a pair.
+EXCERPT = 300  # Length of a text preview, in characters.
+LOAD_ROWS = 8  # Number of original files in memory at a time.
 
 PICK_ORDER = f"{uniform_sql('sample_id', 0)}, sample_id"
 """ORDER BY for a random choice that depends only on the ids."""
@@ -33,12 +37,12 @@ class Choice(NamedTuple):
     """A sample to show."""
 
     sample_id: str
-    note: str = ""  # shown with it, such as its score
+    note: str = ""  # A text to show next to the sample, such as its score.
 
 
 @dataclass(frozen=True)
 class Preview:
-    """A sample on a page, with a thumbnail, an excerpt of its text, or the problem with both."""
+    """A sample on a page. It has a thumbnail, a text excerpt, or the reason why it has neither."""
 
     key: str
     note: str = ""
@@ -47,7 +51,7 @@ class Preview:
     uri: str | None = None
     excerpt: str | None = None
     problem: str | None = None
-    is_pair: bool = False  # whether the thumbnail contains several images side by side
+    is_pair: bool = False  # Whether the thumbnail contains several images side by side.
 
 
 def previews(
@@ -57,7 +61,15 @@ def previews(
     choices: Sequence[Choice],
     blocklist: Blocklist | None = None,
 ) -> list[Preview]:
-    """Return previews of the chosen samples, in their order. ``con`` has the catalog's views."""
+    """Read the chosen samples from their sources, and return their previews in the same order.
+
+    Args:
+        con: A connection with the workspace's views.
+        sources: The recipe's sources.
+        dataset: The dataset whose captions are shown.
+        choices: The samples to show.
+        blocklist: Samples on this list get an error message instead of a thumbnail.
+    """
     ids = [choice.sample_id for choice in choices]
     by_name = {source.name: source for source in sources}
     with VideoProcess() as process:
@@ -65,14 +77,14 @@ def previews(
             row["sample_id"]: _preview(process, by_name[row["source"]], row)
             for row in read_samples(con, sources, dataset, ids, blocklist)
         }
-    return [
-        replace(
-            by_id.get(choice.sample_id)
-            or Preview(choice.sample_id, problem="its source is not in this recipe"),
-            note=choice.note,
-        )
-        for choice in choices
-    ]
+
+    ordered = []
+    for choice in choices:
+        preview = by_id.get(choice.sample_id)
+        if preview is None:
+            preview = Preview(choice.sample_id, problem="its source is not in this recipe")
+        ordered.append(replace(preview, note=choice.note))
+    return ordered
 
 
 def read_samples(
@@ -82,38 +94,46 @@ def read_samples(
     ids: Sequence[str],
     blocklist: Blocklist | None = None,
 ) -> Iterator[dict[str, Any]]:
-    """Yield the rows of `look_up` with their media. Samples of other sources are left out.
+    """Yield samples as rows with the columns of `look_up` and their media, source by source.
 
-    Those on the ``blocklist`` have an error instead, also if no run has applied it yet.
+    Args:
+        con: A connection with the workspace's views.
+        sources: The sources to read from. Samples of other sources are left out.
+        dataset: The dataset whose captions are returned.
+        ids: The sample ids.
+        blocklist: Samples on this list get an error, even if no run has applied the list yet.
     """
     samples = look_up(con, dataset, ids)
     for source in sources:
         rows = samples.filter(pc.equal(samples["source"], source.name))
         for start in range(0, len(rows), LOAD_ROWS):
-            some = rows.slice(start, LOAD_ROWS)
+            batch = rows.slice(start, LOAD_ROWS)
             if blocklist:
-                errors = blocklist(read_image_files(source, some))["error"]
-                some = some.drop_columns("error").append_column("error", errors)
-            yield from read_media(source, some).to_pylist()
+                errors = blocklist(read_image_files(source, batch))["error"]
+                batch = batch.drop_columns("error").append_column("error", errors)
+            yield from read_media(source, batch).to_pylist()
 
 
 def _preview(process: VideoProcess, source: Source, row: dict[str, Any]) -> Preview:
+    """Decode a sample to a thumbnail or a text excerpt. A failure becomes the `problem` field."""
     preview = Preview(row["key"], caption=row["shown"] or "", credit=row["credit"])
     if row["error"] is not None:
         return replace(preview, problem=f"{row['error']['stage']}:{row['error']['type']}")
+
     try:
         texts, images = source.modality.glimpse(source, row, THUMBNAIL, process)
     except (DecodeError, TextError) as error:
         return replace(preview, problem=error.type)
     if not images:
         return replace(preview, excerpt=excerpt(texts))
+
     uri = image_uri(place_side_by_side([shrink(rgb, THUMBNAIL) for rgb in images]))
     caption = excerpt(texts) or preview.caption
     return replace(preview, uri=uri, caption=caption, is_pair=len(images) > 1)
 
 
 def excerpt(texts: Sequence[str]) -> str:
-    """Return the start of these texts."""
+    """Join the texts, and truncate the result to `EXCERPT` characters and an ellipsis."""
     text = " ".join(part[: EXCERPT + 1].strip() for part in texts[:EXCERPT])
     return text if len(text) <= EXCERPT else text[:EXCERPT].rstrip() + "…"
 
@@ -124,6 +144,7 @@ def shrink(rgb: Pixels, max_side: int) -> Pixels:
     scale = max_side / max(height, width)
     if scale >= 1:
         return rgb
+
     return resize_crop(rgb, max(1, round(height * scale)), max(1, round(width * scale)))[0]
 
 
@@ -132,6 +153,7 @@ def place_side_by_side(images: Sequence[Pixels]) -> Pixels:
     height = max(len(image) for image in images)
     width = sum(image.shape[1] + GAP for image in images) - GAP
     row = np.full((height, width, 3), 255, np.uint8)
+
     left = 0
     for image in images:
         top = (height - len(image)) // 2
@@ -146,20 +168,26 @@ def image_uri(rgb: Pixels, quality: int = 80) -> str:
 
 
 def large_images(row: dict[str, Any]) -> tuple[str, ...]:
-    """Return the images of a sample. Those of a pair are followed by their difference."""
+    """Return a sample's images as data URIs, or nothing if one of them cannot be decoded.
+
+    A pair with a single input image gets a third image, which shows what has changed.
+    """
     files = [*(row.get("input_bytes") or ()), row["bytes"]]
     try:
         images = [shrink(decode(file or b"", LARGE).rgb, LARGE) for file in files]
     except DecodeError:
         return ()
+
     if len(images) == 2:
-        images.append(_difference(*images))
-    return tuple(map(image_uri, images))
+        before, after = images
+        images.append(_difference(before, after))
+    return tuple(image_uri(image) for image in images)
 
 
 def _difference(before: Pixels, after: Pixels) -> Pixels:
-    """Return where two images differ: brighter for a larger difference."""
+    """Return a grey image [H, W, 3] that is brighter where two images differ more."""
     if before.shape != after.shape:
         before, _ = resize_crop(before, *after.shape[:2])
     change = np.abs(after.astype(np.int16) - before).max(axis=-1, keepdims=True)
-    return np.repeat((change * 2).clip(0, 255).astype(np.uint8), 3, axis=-1)
+    brightness = (change * 2).clip(0, 255).astype(np.uint8)
+    return np.repeat(brightness, 3, axis=-1)

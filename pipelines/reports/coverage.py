@@ -1,4 +1,4 @@
-"""Which clusters and which words of captions the rules remove."""
+"""Find clusters and caption words that the rules remove far more often than other samples."""
 
 from typing import NamedTuple
 
@@ -10,63 +10,80 @@ from nextscale.pipelines.decisions.snapshot import Decided
 from nextscale.pipelines.phases.summary.funnel import is_kept
 from nextscale.pipelines.reports.contact_sheets import PICK_ORDER
 
-MIN_SAMPLES = 10  # of a cluster or word with a warning
-MAX_PASSED = 0.2  # of the share of all samples that pass the rules, for a warning
-MAX_CLUSTERS, MAX_WARNINGS = 100, 30
-_MAX_CAPTIONS = 200_000  # whose words are counted
+MIN_SAMPLES = 10  # Rarer clusters and words never get a warning.
+MAX_RELATIVE_PASS_RATE = 0.2  # A warning appears below this fraction of the dataset's pass rate.
+MAX_CLUSTERS = 100
+MAX_WARNINGS = 30
+_MAX_CAPTIONS = 200_000  # Words are counted in a random sample of this many captions.
 
 
 class Coverage(NamedTuple):
-    """The samples of a cluster, or with a word. Failed ones are not counted."""
+    """Sample counts for one cluster or caption word. Failed samples are not counted."""
 
-    label: str  # the cluster's numbers, or the word
-    name: str  # of a cluster
+    label: str  # The cluster's path, such as "3.1", or the word.
+    name: str  # The cluster's name. It is empty for a word.
     seen: int
-    passed: int  # all rules
-    kept: int  # are in the dataset
+    passed: int  # Samples that pass all rules.
+    kept: int  # Samples that end up in the dataset.
 
 
 def cluster_coverage(con: duckdb.DuckDBPyConnection, decided: Decided) -> list[Coverage]:
-    """Return all clusters of all levels, the largest first; none if the dataset has none."""
+    """Count the seen, passing and kept samples of every cluster, the largest cluster first."""
     if "cluster_top" not in decided.columns(con).names:
         return []
-    starts = "list_transform(path, lambda _, i: array_to_string(path[:i], '.'))"
-    rows = f"SELECT *, string_split(cluster, '.') AS path FROM ({_outcomes(decided, 'cluster')})"
+
+    # A sample of cluster "3.1" counts for both "3" and "3.1".
+    ancestors = "list_transform(path, lambda _, i: array_to_string(path[:i], '.'))"
+    outcomes = _outcomes_sql(decided, "cluster")
+    rows = f"SELECT *, string_split(cluster, '.') AS path FROM ({outcomes})"
+    counted = _count_sql(f"SELECT unnest({ancestors}) AS label, passed, kept FROM ({rows})")
+
     names = (
         f"SELECT cluster AS label, name FROM clusters WHERE dataset = {literal(decided.dataset)}"
     )
-    counted = _count(f"SELECT unnest({starts}) AS label, passed, kept FROM ({rows})")
-    found = con.execute(
+    result = con.execute(
         f"SELECT label, coalesce(name, ''), seen, passed, kept FROM ({counted}) "
         f"LEFT JOIN ({names}) USING (label) ORDER BY seen DESC, label"
     )
-    return [Coverage(*row) for row in found.fetchall()]
+    return [Coverage(*row) for row in result.fetchall()]
 
 
 def word_coverage(con: duckdb.DuckDBPyConnection, decided: Decided) -> list[Coverage]:
-    """Return the frequent words of a sample of the given captions, the most frequent first."""
-    rows = f"FROM ({_outcomes(decided, 'caption')}) ORDER BY {PICK_ORDER} LIMIT {_MAX_CAPTIONS}"
+    """Count the seen, passing and kept samples for each frequent word in the source captions.
+
+    The counts come from a random sample of the captions. The most frequent word comes first.
+    """
+    rows = f"FROM ({_outcomes_sql(decided, 'caption')}) ORDER BY {PICK_ORDER} LIMIT {_MAX_CAPTIONS}"
     words = r"list_distinct(regexp_extract_all(lower(left(caption, 1000)), '\pL{3,}'))"
-    counted = _count(f"SELECT unnest({words}) AS label, passed, kept FROM ({rows})")
-    found = con.execute(
+    counted = _count_sql(f"SELECT unnest({words}) AS label, passed, kept FROM ({rows})")
+    result = con.execute(
         f"SELECT label, '', seen, passed, kept FROM ({counted}) WHERE seen >= {MIN_SAMPLES} "
         "ORDER BY seen DESC, label"
     )
-    return [Coverage(*row) for row in found.fetchall()]
+    return [Coverage(*row) for row in result.fetchall()]
 
 
 def almost_removed(
     con: duckdb.DuckDBPyConnection, decided: Decided, groups: list[Coverage]
 ) -> list[Coverage]:
-    """Return those of which much fewer samples pass the rules than of the whole dataset."""
-    [(share,)] = con.execute(
-        f"SELECT avg(passed::INTEGER) FROM ({_outcomes(decided, 'key')})"
+    """Return the clusters or words that pass the rules far less often than the whole dataset."""
+    [(pass_rate,)] = con.execute(
+        f"SELECT avg(passed::INTEGER) FROM ({_outcomes_sql(decided, 'key')})"
     ).fetchall()
-    lost = [c for c in groups if c.seen >= MIN_SAMPLES and c.passed < MAX_PASSED * share * c.seen]
+    lost = [
+        group
+        for group in groups
+        if group.seen >= MIN_SAMPLES
+        and group.passed < MAX_RELATIVE_PASS_RATE * pass_rate * group.seen
+    ]
     return lost[:MAX_WARNINGS]
 
 
-def _outcomes(decided: Decided, column: str) -> str:
+def _outcomes_sql(decided: Decided, column: str) -> str:
+    """Return a query for each sample's ``column``, whether it passed the rules, and if it is kept.
+
+    It leaves out samples that failed, were taken down, or have no value in the column.
+    """
     kept = is_kept(decided.storage, decided.dataset)
     decisions = (
         f"SELECT sample_id, len(failed_rules) = 0 AS passed, {kept} AS kept FROM decisions "
@@ -79,6 +96,7 @@ def _outcomes(decided: Decided, column: str) -> str:
     )
 
 
-def _count(rows: str) -> str:
+def _count_sql(rows: str) -> str:
+    """Return a query that counts all, passing and kept samples per label in the query ``rows``."""
     counts = "count(*) AS seen, count(*) FILTER (passed) AS passed, count(*) FILTER (kept) AS kept"
     return f"SELECT label, {counts} FROM ({rows}) GROUP BY label"

@@ -12,8 +12,8 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.records import TableRecord, load_record, record_at
 
-MAX_ROWS = 5  # examples of each change
-# What a sample's row is compared by, for each kind of table.
+MAX_ROWS = 5  # Number of examples for each kind of change.
+# The SQL value that is compared between two versions, for each kind of table.
 VALUES = {
     "decisions": "status || coalesce(' ' || reason, '')",
     "captions": "coalesce(text, error.type)",
@@ -21,11 +21,14 @@ VALUES = {
 
 
 def parse_time(text: str, now_s: float, option: str = "--since") -> float:
-    """Return a Unix time. Raises ConfigError."""
-    hours = {"h": 1, "d": 24}.get(text[-1:])
+    """Convert an age, such as "7d" or "12h", or an ISO 8601 time to a Unix time in seconds.
+
+    An age counts back from ``now_s``. Invalid text raises a ConfigError that names ``option``.
+    """
+    hours_per_unit = {"h": 1, "d": 24}.get(text[-1:])
     try:
-        if hours is not None:
-            return now_s - float(text[:-1]) * hours * 3600
+        if hours_per_unit is not None:
+            return now_s - float(text[:-1]) * hours_per_unit * 3600
         return datetime.fromisoformat(text).timestamp()
     except ValueError:
         raise ConfigError(
@@ -34,35 +37,46 @@ def parse_time(text: str, now_s: float, option: str = "--since") -> float:
 
 
 def diff(storage: Storage, since_s: float) -> Iterator[str]:
-    """Yield the changes of each table as lines."""
+    """Yield lines that describe how decisions and captions have changed since a Unix time."""
     with catalog.connect(storage, views=False) as con:
-        samples = [r for r in catalog.records(storage) if Tables.SAMPLES.includes(r.table)]
+        samples = [
+            record for record in catalog.records(storage) if Tables.SAMPLES.includes(record.table)
+        ]
         for table in catalog.table_paths(storage):
             kind = parse_table(table).kind
             new = load_record(storage, table)
-            if kind in VALUES and new is not None:
-                old = record_at(storage, table, since_s)
-                if old is None and (replaced := storage.names(f"{table}/_versions")):
+            if kind not in VALUES or new is None:
+                continue
+
+            old = record_at(storage, table, since_s)
+            if old is None:
+                # Old versions are named by the time of their replacement, in milliseconds.
+                version_files = storage.names(f"{table}/_versions")
+                if version_files:
                     yield f"{table}: created since, compared with its first version"
-                    first_s = int(replaced[0].removesuffix(".json")) / 1000
-                    old = record_at(storage, table, first_s - 0.001)
-                yield from _compare(con, storage, samples, old, new)
+                    first_replaced_s = int(version_files[0].removesuffix(".json")) / 1000
+                    old = record_at(storage, table, first_replaced_s - 0.001)
+            yield from _compare_versions(con, storage, samples, old, new)
 
 
-def _compare(
+def _compare_versions(
     con: duckdb.DuckDBPyConnection,
     storage: Storage,
     samples: list[TableRecord],
     old: TableRecord | None,
     new: TableRecord,
 ) -> Iterator[str]:
+    """Yield counts and examples of the rows that differ between two versions of a table.
+
+    The ``samples`` tables provide readable keys for the examples.
+    """
     if old is None:
         yield f"{new.table}: created since, {new.num_rows:,} rows"
         return
+
     value = VALUES[parse_table(new.table).kind]
-    selects = [
-        f"SELECT sample_id, {value} AS value FROM {scan(storage, record)}" for record in (old, new)
-    ]
+    old_rows = f"SELECT sample_id, {value} AS value FROM {scan(storage, old)}"
+    new_rows = f"SELECT sample_id, {value} AS value FROM {scan(storage, new)}"
     keys = " UNION ALL ".join(
         f"SELECT sample_id, key FROM {scan(storage, record)}" for record in samples
     )
@@ -72,14 +86,18 @@ def _compare(
             CASE WHEN a.sample_id IS NULL THEN 'added'
                 WHEN b.sample_id IS NULL THEN 'removed' ELSE 'changed' END AS change,
             coalesce(key, sample_id) AS name, a.value AS old, b.value AS new
-        FROM ({selects[0]}) AS a
-        FULL JOIN ({selects[1]}) AS b USING (sample_id)
+        FROM ({old_rows}) AS a
+        FULL JOIN ({new_rows}) AS b USING (sample_id)
         LEFT JOIN ({keys}) USING (sample_id)
         WHERE a.sample_id IS NULL OR b.sample_id IS NULL OR a.value IS DISTINCT FROM b.value
     """)
+
     counts = dict(con.execute("SELECT change, count(*) FROM changes GROUP BY change").fetchall())
-    listed = ", ".join(f"{counts.get(c, 0):,} {c}" for c in ("added", "removed", "changed"))
-    yield f"{new.table}: {listed}"
+    summary = ", ".join(
+        f"{counts.get(change, 0):,} {change}" for change in ("added", "removed", "changed")
+    )
+    yield f"{new.table}: {summary}"
+
     for change in sorted(counts):
         rows = con.execute(
             "SELECT name, old, new FROM changes WHERE change = ? ORDER BY name LIMIT ?",

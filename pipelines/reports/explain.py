@@ -14,59 +14,80 @@ from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.decisions import snapshot
 from nextscale.pipelines.decisions.decide import Stage
 
-MAX_CHARACTERS = 200  # of a value
-MAX_MATCHES = 5  # samples that an error message lists
+MAX_CHARACTERS = 200  # Longer values are truncated.
+MAX_MATCHES = 5  # Number of samples that the error for an ambiguous name lists.
 
 
 def explain(storage: Storage, sample: str, dataset: str = "") -> Iterator[str]:
-    """Yield the sample's result, its rows in the order of the data flow, and its packs.
+    """Yield lines with a sample's result, its row in each table of the data flow, and its packs.
 
-    ``sample`` is a sample_id, its beginning, a key, or the end of one, such as the name of a file.
-    Shared scores are those of ``dataset``. Raises ConfigError unless exactly one sample matches.
+    Args:
+        storage: The workspace.
+        sample: A sample id or its prefix, or a key or its suffix, such as a file name.
+        dataset: The dataset whose scores are shown if several datasets share a score table.
+
+    Raises:
+        ConfigError: Unless exactly one sample matches.
     """
     records = catalog.records(storage, dataset=dataset)
     with catalog.connect(storage, query="results") as con:
         sample_id, key = _find_sample(con, storage, records, sample)
         yield f"{sample_id}  {key}"
+
         if ("results",) in con.execute("SHOW TABLES").fetchall():
             sql = "SELECT dataset, status, reason, location FROM results WHERE sample_id = ?"
             for name, status, reason, location in con.execute(sql, [sample_id]).fetchall():
-                yield f"  {name}: {status}{f' ({reason})' if reason else ''}  {location or ''}"
+                outcome = f"{status} ({reason})" if reason else status
+                yield f"  {name}: {outcome}  {location or ''}"
+
+        # Packs are searched by document, so the document ids are collected from earlier tables.
         documents: set[str] = set()
         for record in records:
             if Tables.PACKS.includes(record.table):
-                rows = _packs(con, storage, record, documents)
+                rows = _find_in_packs(con, storage, record, documents)
             else:
-                rows = _rows(con, storage, record, sample_id)
+                rows = _read_sample_rows(con, storage, record, sample_id)
             documents.update(row["doc_id"] for row in rows if "doc_id" in row)
+
             for row in rows:
-                if row.get("status") == "kept":  # by these decisions, but later tables may lose it
+                if row.get("status") == "kept":  # A later phase may still reject the sample.
                     row["status"] = "selected"
                 if row.get("failed_rules"):
-                    row["failed_rules"] = _conditions(storage, record, row["failed_rules"])
+                    row["failed_rules"] = _describe_failed_rules(
+                        storage, record, row["failed_rules"]
+                    )
                 if row.get("representative") is False:
-                    kept = _match_samples(con, storage, records, row["group"])
-                    row["group"] = " ".join([row["group"], *(key for _, key in kept)])
+                    # A group of duplicates is named by its representative's id. Add its key.
+                    for _, representative_key in _match_samples(
+                        con, storage, records, row["group"]
+                    ):
+                        row["group"] += f" {representative_key}"
                 yield f"\n{record.table}"
-                for name, value in row.items():
-                    if name == "variants":
-                        yield from map(_describe_variant, value or ())
-                    elif value is not None and name != "sample_id":
-                        yield f"  {name:<24} {_shorten(value)}"
+                yield from _describe_row(row)
+
+
+def _describe_row(row: dict[str, Any]) -> Iterator[str]:
+    """Yield a line for each non-null column except the sample id, and for each caption variant."""
+    for name, value in row.items():
+        if name == "variants":
+            for variant in value or ():
+                yield _describe_variant(variant)
+        elif value is not None and name != "sample_id":
+            yield f"  {name:<24} {_shorten(value)}"
 
 
 def _describe_variant(variant: dict[str, Any]) -> str:
-    """Return the line of one of several captions."""
+    """Format one of a sample's alternative captions, with its style, weight and problems."""
     problems = [variant["error"]["type"]] if variant["error"] else variant["checks"]
     weight = f"weight {variant['weight']:.3g}" if variant.get("weight") else None
-    facts = ", ".join(filter(None, (variant["style"], weight, *problems)))
+    facts = ", ".join(fact for fact in (variant["style"], weight, *problems) if fact)
     return f"  {'variant':<24} ({facts}) {_shorten(variant['text'] or '')}"
 
 
 def _find_sample(
     con: duckdb.DuckDBPyConnection, storage: Storage, records: list[TableRecord], sample: str
 ) -> tuple[str, str]:
-    """Return sample_id and key of the only sample that matches."""
+    """Return (sample id, key) for the user's text. Raise ConfigError unless one sample matches."""
     matches = _match_samples(con, storage, records, sample)
     if not matches:
         raise ConfigError(
@@ -83,10 +104,18 @@ def _find_sample(
 def _match_samples(
     con: duckdb.DuckDBPyConnection, storage: Storage, records: list[TableRecord], sample: str
 ) -> list[tuple[str, str]]:
-    """Return sample_id and key of the samples that match, or only of those with this key."""
-    scans = [scan(storage, r) for r in records if Tables.SAMPLES.includes(r.table) and r.parts]
+    """Return (sample id, key) for a few samples that match by id prefix, path suffix or table row.
+
+    An exact match of the key hides all other matches.
+    """
+    scans = [
+        scan(storage, record)
+        for record in records
+        if Tables.SAMPLES.includes(record.table) and record.parts
+    ]
     if not scans:
         raise ConfigError(f"{storage.path()} does not contain any samples: check --workspace")
+
     samples = " UNION ALL ".join(f"SELECT sample_id, key, table_row FROM {rows}" for rows in scans)
     return con.execute(
         f"SELECT sample_id, key FROM ({samples}) WHERE starts_with(sample_id, $text) "
@@ -97,37 +126,44 @@ def _match_samples(
     ).fetchall()
 
 
-def _conditions(storage: Storage, record: TableRecord, failed: list[str]) -> str:
-    """Return the rules that a sample fails, with their conditions."""
+def _describe_failed_rules(storage: Storage, record: TableRecord, failed: list[str]) -> str:
+    """Format the ``failed`` rules of a decisions table as "name (condition); ..."."""
     stage, dataset, _ = parse_table(record.table)
     rules = snapshot.rules(storage, dataset, cast(Stage, stage))
     conditions = {rule.name: rule.keep or f"top {rule.top} by {rule.by}" for rule in rules}
-    return "; ".join(f"{name} ({conditions[name.partition(':')[0]]})" for name in failed)
+
+    descriptions = []
+    for reason in failed:
+        rule_name = reason.partition(":")[0]  # A reason may have the suffix ":missing".
+        descriptions.append(f"{reason} ({conditions[rule_name]})")
+    return "; ".join(descriptions)
 
 
-def _rows(
+def _read_sample_rows(
     con: duckdb.DuckDBPyConnection, storage: Storage, record: TableRecord, sample_id: str
 ) -> list[dict[str, Any]]:
     """Return the sample's rows of a table, without images and other binary columns."""
     if not record.parts:
         return []
+
     table_scan = scan(storage, record)
     columns = {
         name: type_ for name, type_, *_ in con.execute(f"DESCRIBE FROM {table_scan}").fetchall()
     }
-    if not columns.keys() & {"sample_id", "sample_ids"}:  # such as clusters and evaluations
-        return []
+    if "sample_id" not in columns and "sample_ids" not in columns:
+        return []  # Tables such as clusters and evaluations do not describe samples.
+
     shown = ", ".join(quote(name) for name, type_ in columns.items() if "BLOB" not in type_)
     condition = "sample_id = ?" if "sample_id" in columns else "list_contains(sample_ids, ?)"
-    return _fetch(con, f"SELECT {shown} FROM {table_scan} WHERE {condition}", [sample_id])
+    return _fetch_dicts(con, f"SELECT {shown} FROM {table_scan} WHERE {condition}", [sample_id])
 
 
-def _packs(
+def _find_in_packs(
     con: duckdb.DuckDBPyConnection, storage: Storage, record: TableRecord, documents: set[str]
 ) -> list[dict[str, Any]]:
-    """Return the packs that contain the documents."""
+    """Return the pack, position and shard for every repeat of the given document ids."""
     plan = scan_files(storage, record.metadata["plan"])
-    return _fetch(
+    return _fetch_dicts(
         con,
         "SELECT p.doc_id, p.repeat, p.pack, p.position, i.shard "
         f"FROM {plan} AS p JOIN {scan(storage, record)} AS i USING (pack) "
@@ -136,13 +172,17 @@ def _packs(
     )
 
 
-def _fetch(con: duckdb.DuckDBPyConnection, sql: str, values: list[Any]) -> list[dict[str, Any]]:
+def _fetch_dicts(
+    con: duckdb.DuckDBPyConnection, sql: str, values: list[Any]
+) -> list[dict[str, Any]]:
+    """Run a query with the parameters ``values``, and return its rows as dictionaries."""
     result = con.execute(sql, values)
     names = [column[0] for column in result.description or ()]
     return [dict(zip(names, row, strict=True)) for row in result.fetchall()]
 
 
 def _shorten(value: Any) -> str:
+    """Format a value on one line, truncated to `MAX_CHARACTERS`."""
     text = f"{value:.7g}" if isinstance(value, float) else " ".join(str(value).split())
     if len(text) <= MAX_CHARACTERS:
         return text

@@ -28,43 +28,51 @@ from nextscale.pipelines.reports.filmstrip_cells import Cells, clip_time, make_c
 from nextscale.pipelines.sources.look_up import look_up
 from nextscale.pipelines.sources.read import read_media
 
-MAX_CLIPS = 24  # with candidates
-MAX_EARLIER = 8  # clips that were rejected or failed before frames were selected
-MAX_PER_REASON = 2  # of them
+MAX_CLIPS = 24  # Number of clips that are shown with their candidate frames.
+# These limits apply to clips that were rejected or failed before frame selection.
+MAX_EARLIER = 8
+MAX_PER_REASON = 2
 
 
 class Strip(NamedTuple):
     """A clip on the page."""
 
     key: str
-    status: str  # kept, rejected or failed
+    status: str  # "kept", "rejected" or "failed".
     reason: str
     caption: str
     credit: str
     num_candidates: int
     num_kept: int
     cells: Cells
-    transitions: list[tuple[str, str, str]]  # time of a kept frame, of the next one, and the text
-    image: str | None  # of a clip without candidates
+    # The times of two consecutive kept frames, and the text that describes the change.
+    transitions: list[tuple[str, str, str]]
+    image: str | None  # The middle frame as a data URI, only for a clip without candidates.
 
 
 def write_filmstrip(recipe: Recipe, path: str | None = None) -> str:
-    """Write the page to ``path`` (default: filmstrip.html in the workspace) and return its path.
+    """Write the HTML page that shows the frame selection of example clips, and return its path.
 
-    Raises ConfigError if the dataset has no frames.
+    The default ``path`` is filmstrip.html in the workspace.
+
+    Raises:
+        ConfigError: If the dataset has no frames, or the page cannot be written.
     """
-    storage, dataset = recipe.storage, recipe.dataset
+    storage = recipe.storage
+    dataset = recipe.dataset
     tables = frames_of(storage, dataset)
     if not tables:
         raise ConfigError(
             f"{storage.path('frames')} does not contain frames of {dataset}: run `nextscale curate`"
         )
+
     at_level = [record for record in tables if record.table.endswith(f"-{recipe.level}")]
     record = (at_level or tables)[-1]
     path = path or storage.path("filmstrip.html")
     html.check_page(path)
+
     with catalog.connect(storage) as con:
-        strips = list(_strips(con, recipe, record))
+        strips = list(_make_strips(con, recipe, record))
     counts = class_counts(storage, record)
     page = html.render(
         TEMPLATES,
@@ -82,29 +90,38 @@ def write_filmstrip(recipe: Recipe, path: str | None = None) -> str:
     return html.write_page(path, page)
 
 
-def _strips(con: duckdb.DuckDBPyConnection, recipe: Recipe, record: TableRecord) -> Iterator[Strip]:
-    """Yield clips with candidates, then some that were rejected or failed earlier."""
-    dataset, flow_side = recipe.dataset, _flow_side(recipe.storage, record)
+def _make_strips(
+    con: duckdb.DuckDBPyConnection, recipe: Recipe, record: TableRecord
+) -> Iterator[Strip]:
+    """Yield the filmstrips of example clips, then of some clips dropped before frame selection."""
+    dataset = recipe.dataset
+    flow_side = _flow_side(recipe.storage, record)
     clips: dict[str, Clip | None] = {
         clip.sample_id: clip for clip in choose_clips(recipe.storage, record, MAX_CLIPS)
     }
-    clips |= dict.fromkeys(_earlier(con, dataset, record))
-    samples = _samples(con, recipe, list(clips))
-    ends = _ends(con, dataset, list(clips))
-    texts = _transitions(con, dataset, list(clips))
+    clips |= dict.fromkeys(_choose_dropped_clips(con, dataset, record))
+
+    samples = _read_samples(con, recipe, list(clips))
+    outcomes = _read_outcomes(con, dataset, list(clips))
+    texts = _read_transitions(con, dataset, list(clips))
+
     with VideoProcess() as process:
         for sample_id, clip in clips.items():
             sample = samples.get(sample_id, {"key": sample_id})
             candidates: list[dict[str, Any]] = []
-            status, reason = ends.get(sample_id, ("", ""))
+            status, reason = outcomes.get(sample_id, ("", ""))
             if clip is not None:
                 [row] = recipe.storage.read_rows(record.path(clip.part), [clip.row]).to_pylist()
-                candidates, error = row["candidates"] or [], row["error"]
+                candidates = row["candidates"] or []
+                error = row["error"]
                 if error is not None:
                     status = "rejected" if error["type"] in REJECTIONS else "failed"
                     reason = f"{error['stage']}:{error['type']}, {error['message']}"
-            kept = [clip_time(c, sample) for c in candidates if c["kept"]]
-            spans = zip(pairwise(kept), texts.get(sample_id, ()), strict=False)
+
+            kept_times = [
+                clip_time(candidate, sample) for candidate in candidates if candidate["kept"]
+            ]
+            spans = zip(pairwise(kept_times), texts.get(sample_id, ()), strict=False)
             yield Strip(
                 key=sample["key"],
                 status=status,
@@ -112,31 +129,36 @@ def _strips(con: duckdb.DuckDBPyConnection, recipe: Recipe, record: TableRecord)
                 caption=sample.get("shown") or "",
                 credit=sample.get("credit") or "",
                 num_candidates=len(candidates),
-                num_kept=len(kept),
+                num_kept=len(kept_times),
                 cells=make_cells(process, sample, candidates, flow_side),
                 transitions=[(start, stop, text) for (start, stop), text in spans],
-                image=None if candidates else _middle(process, sample),
+                image=None if candidates else _middle_frame_uri(process, sample),
             )
 
 
 def _flow_side(storage: Storage, record: TableRecord) -> int:
-    """Return the short side of the images whose flow is in the table."""
-    config = (run_of(storage, record) or {}).get("config", {})
-    sides = [o["flow"]["short_side"] for o in config.get("operators", ()) if "flow" in o]
-    return int(sides[0]) if sides else Flow().short_side
+    """Return the resolution (short side in pixels) at which a table's optical flow was computed."""
+    run = run_of(storage, record) or {}
+    for operator in run.get("config", {}).get("operators", ()):
+        if "flow" in operator:
+            return int(operator["flow"]["short_side"])
+    return Flow().short_side
 
 
-def _middle(process: VideoProcess, sample: dict[str, Any]) -> str | None:
+def _middle_frame_uri(process: VideoProcess, sample: dict[str, Any]) -> str | None:
+    """Return a clip's middle frame as a data URI, or None if the clip cannot be decoded."""
     if sample.get("file") is None:
         return None
     try:
         return image_uri(middle_frame(process, sample["file"]))
     except DecodeError:
-        return None  # the strip shows the reason, which is in the results
+        return None  # The strip already shows why the clip was dropped.
 
 
-def _earlier(con: duckdb.DuckDBPyConnection, dataset: str, record: TableRecord) -> list[str]:
-    """Return some clips of each reason that are not in the table of frames."""
+def _choose_dropped_clips(
+    con: duckdb.DuckDBPyConnection, dataset: str, record: TableRecord
+) -> list[str]:
+    """Return a few clip ids for each reason why clips were dropped before frame selection."""
     rows = con.execute(
         "SELECT sample_id FROM results "
         "ANTI JOIN (SELECT sample_id FROM frames WHERE dataset = $table) USING (sample_id) "
@@ -148,24 +170,23 @@ def _earlier(con: duckdb.DuckDBPyConnection, dataset: str, record: TableRecord) 
     return [sample_id for (sample_id,) in rows]
 
 
-def _samples(
+def _read_samples(
     con: duckdb.DuckDBPyConnection, recipe: Recipe, ids: Sequence[str]
 ) -> dict[str, dict[str, Any]]:
-    """Return the samples by id, each with its ``file``."""
+    """Return the rows of the given clips by id, each with its video ``file``."""
     rows = look_up(con, recipe.dataset, ids)
-    return {
-        row["sample_id"]: row
-        for source in recipe.sources
-        for row in read_media(
-            source, rows.filter(pc.equal(rows["source"], source.name))
-        ).to_pylist()
-    }
+    samples = {}
+    for source in recipe.sources:
+        source_rows = rows.filter(pc.equal(rows["source"], source.name))
+        for row in read_media(source, source_rows).to_pylist():
+            samples[row["sample_id"]] = row
+    return samples
 
 
-def _ends(
+def _read_outcomes(
     con: duckdb.DuckDBPyConnection, dataset: str, ids: Sequence[str]
 ) -> dict[str, tuple[str, str]]:
-    """Return status and reason of clips, from the results."""
+    """Return the final (status, reason) of the given clips by id."""
     rows = con.execute(
         "SELECT sample_id, status, concat_ws(', ', reason, failed_message) FROM results "
         "WHERE dataset = ? AND sample_id IN (SELECT unnest(?::VARCHAR[]))",
@@ -174,15 +195,19 @@ def _ends(
     return {sample_id: (status, reason) for sample_id, status, reason in rows}
 
 
-def _transitions(
+def _read_transitions(
     con: duckdb.DuckDBPyConnection, dataset: str, ids: Sequence[str]
 ) -> dict[str, list[str]]:
-    """Return the texts between the kept frames of clips, if the captions contain any."""
+    """Return the captions of the changes between consecutive kept frames, by clip id.
+
+    A failed caption is replaced by its error type. Clips without such captions are left out.
+    """
     columns = con.execute(
         "SELECT column_name FROM duckdb_columns() WHERE table_name = 'captions'"
     ).fetchall()
     if ("transitions",) not in columns:
         return {}
+
     rows = con.execute(
         "SELECT sample_id, list_transform(transitions, lambda t: "
         "coalesce(substr(t.text, 1, 1000), t.error.type, '')) FROM captions "

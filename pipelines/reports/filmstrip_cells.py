@@ -1,7 +1,7 @@
-"""The candidate frames of a clip on the filmstrip page: image, class, optical flow, what is kept.
+"""Draw a clip's candidate frames for the filmstrip page, with their motion class and optical flow.
 
-The table stores only kept frames, and these are cropped, so all candidates are decoded again. If
-this fails, kept frames are shown as stored.
+The frames table stores only the kept frames, and only cropped, so all candidates are decoded from
+the video again. If this fails, the kept frames are shown as stored.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -19,11 +19,16 @@ from nextscale.pipelines.pages.charts import number
 from nextscale.pipelines.reports.contact_sheets import image_uri, shrink
 
 MAX_CELLS = 24
-FRAME_SIDE = 200  # pixels of the longer side
-NO_IMAGE = (160, 90)  # width and height of a cell without an image
-GRID = 8  # rows and columns of a candidate's flow vectors
+FRAME_SIDE = 200  # Longer side of a frame, in pixels.
+NO_IMAGE = (160, 90)  # Width and height of a cell without an image.
+GRID = 8  # A candidate's optical flow is stored as GRID x GRID vectors.
 ARROW_SECONDS = (1.0, 0.5, 0.2, 0.1, 0.05, 0.02, 0.01, 0.005, 0.002, 0.001)
-MAX_ARROW = 1.25  # length of fast arrows, in cells of the grid
+MAX_ARROW = 1.25  # Length limit for the arrows of fast motion, in grid cells.
+_FAST_QUANTILE = 0.98  # Higher speeds are outliers, whose arrows may exceed the limit.
+_MIN_LENGTH_FOR_HEAD = 4  # Arrows of fewer pixels are drawn as plain lines.
+# The size of an arrowhead is relative to the arrow's length.
+_HEAD_LENGTH = 0.3
+_HEAD_HALF_WIDTH = 0.165
 
 Box = tuple[float, float, float, float]
 Flow = NDArray[np.float32]
@@ -32,24 +37,24 @@ Flow = NDArray[np.float32]
 class Cell(NamedTuple):
     """A candidate frame."""
 
-    time: str  # from the start of the clip
-    note: str  # time in the file, and the motion statistics
+    time: str  # Time since the start of the clip.
+    note: str  # The tooltip, with the time in the file and the motion statistics.
     class_: str
     kept: bool
-    rank: int | None  # from 1
+    rank: int | None  # The best frame has rank 1.
     evidence: str
     uri: str | None
-    size: tuple[int, int]  # width and height of the image, the unit of `arrows` and `crop`
-    problem: str  # why `uri` is None
-    arrows: str  # an SVG path
-    crop: Box | None  # x, y, width and height of the part that is kept
+    size: tuple[int, int]  # Width and height in pixels, which `arrows` and `crop` also use.
+    problem: str  # The reason why `uri` is None.
+    arrows: str  # The optical flow as an SVG path.
+    crop: Box | None  # The stored region as (x, y, width, height).
 
 
 class Cells(NamedTuple):
     """The cells of a clip in time order."""
 
     shown: list[Cell]
-    arrows_s: float | None  # the arrows show the motion during this time
+    arrows_s: float | None  # The arrows show the motion during this many seconds.
 
 
 def make_cells(
@@ -58,76 +63,99 @@ def make_cells(
     candidates: Sequence[Mapping[str, Any]],
     flow_side: int,
 ) -> Cells:
-    """Return the cells of a clip, at most `MAX_CELLS` including all kept frames if possible.
+    """Decode up to `MAX_CELLS` candidate frames of a clip, and prepare them for display.
 
-    ``sample`` is the clip's row with its ``file``. ``flow_side`` is the short side, in pixels, of
-    the images whose flow was measured.
+    Args:
+        process: The process that decodes videos.
+        sample: The clip's row, with its video ``file``.
+        candidates: The clip's candidate frames from the frames table, in time order.
+        flow_side: The short side, in pixels, at which the optical flow was computed.
     """
-    candidates = _select(candidates)
-    frames, problem = _decode(process, sample, candidates)
+    candidates = _select_candidates(candidates)
+    frames, clip_problem = _decode_candidates(process, sample, candidates)
     grids = [flow_grid(candidate["flow"]) for candidate in candidates]
     seconds = arrow_seconds(grids, flow_side)
+
     cells = []
     for candidate, frame, grid in zip(candidates, frames, grids, strict=True):
-        uri, size, own_problem = _image(candidate, frame)
-        is_whole = frame is not None and frame.rgb is not None and candidate["width"]
+        uri, size, frame_problem = _cell_image(candidate, frame)
+        width, height = size
+        is_uncropped = frame is not None and frame.rgb is not None
+        crop = None
+        if is_uncropped and candidate["width"]:
+            crop = _centre_crop(candidate["width"] / candidate["height"], width, height)
+
         cells.append(
             Cell(
                 time=clip_time(candidate, sample),
-                note=_note(candidate),
+                note=_tooltip(candidate),
                 class_=candidate["class"] or "",
                 kept=bool(candidate["kept"]),
                 rank=None if candidate["rank"] is None else candidate["rank"] + 1,
                 evidence=candidate["evidence"] or "",
                 uri=uri,
                 size=size,
-                problem=own_problem or problem,
-                arrows="" if grid is None else arrows(grid, *size, seconds, flow_side),
-                crop=_crop(candidate["width"] / candidate["height"], *size) if is_whole else None,
+                problem=frame_problem or clip_problem,
+                arrows="" if grid is None else arrows(grid, width, height, seconds, flow_side),
+                crop=crop,
             )
         )
     return Cells(cells, seconds if any(cell.arrows for cell in cells) else None)
 
 
 def clip_time(candidate: Mapping[str, Any], sample: Mapping[str, Any]) -> str:
-    """Return the time of a candidate from the start of its clip."""
+    """Format a candidate frame's time since the start of its clip, such as "1.25 s"."""
     if candidate["timestamp_s"] is None:
         return "?"
-    return f"{candidate['timestamp_s'] - (sample.get('start_s') or 0.0):.2f} s"
+    start_s = sample.get("start_s") or 0.0
+    return f"{candidate['timestamp_s'] - start_s:.2f} s"
 
 
-def _select(candidates: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
-    kept = [n for n, candidate in enumerate(candidates) if candidate["kept"]][:MAX_CELLS]
-    others = [n for n, candidate in enumerate(candidates) if not candidate["kept"]]
-    room = min(MAX_CELLS - len(kept), len(others))
-    others = [others[k * len(others) // room] for k in range(room)]
-    return [candidates[n] for n in sorted(kept + others)]
+def _select_candidates(candidates: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
+    """Choose up to `MAX_CELLS` frames in time order: the kept ones, and evenly spaced others."""
+    kept = [index for index, candidate in enumerate(candidates) if candidate["kept"]][:MAX_CELLS]
+    dropped = [index for index, candidate in enumerate(candidates) if not candidate["kept"]]
+
+    num_free = min(MAX_CELLS - len(kept), len(dropped))
+    evenly_spaced = [dropped[slot * len(dropped) // num_free] for slot in range(num_free)]
+    return [candidates[index] for index in sorted(kept + evenly_spaced)]
 
 
-def _decode(
+def _decode_candidates(
     process: VideoProcess, sample: Mapping[str, Any], candidates: Sequence[Mapping[str, Any]]
 ) -> tuple[list[Frame | None], str]:
-    """Return the frames of the candidates, and the problem if they cannot be decoded."""
+    """Decode a frame for each candidate that has a timestamp, with None for the others.
+
+    The second result is "", or the reason why the whole clip could not be decoded.
+    """
     frames: list[Frame | None] = [None] * len(candidates)
-    times_s = {
-        n: c["timestamp_s"] for n, c in enumerate(candidates) if c["timestamp_s"] is not None
-    }
     if sample.get("file") is None:
         error = sample.get("error")
         return frames, f"{error['stage']}:{error['type']}" if error else "source not in the recipe"
+
+    times_s = {
+        index: candidate["timestamp_s"]
+        for index, candidate in enumerate(candidates)
+        if candidate["timestamp_s"] is not None
+    }
     try:
         decoded = frames_at(process, sample["file"], list(times_s.values())) if times_s else []
     except DecodeError as error:
         return frames, error.type
-    for n, frame in zip(times_s, decoded, strict=True):
-        frames[n] = frame
+
+    for index, frame in zip(times_s, decoded, strict=True):
+        frames[index] = frame
     return frames, ""
 
 
-def _image(
+def _cell_image(
     candidate: Mapping[str, Any], frame: Frame | None
 ) -> tuple[str | None, tuple[int, int], str]:
-    """Return the image as a data URI, its size, and the problem if it is missing."""
+    """Return a thumbnail of the decoded frame, or else of the candidate's stored crop.
+
+    The result is (data URI, (width, height), ""). Without an image, it is None, a placeholder size
+    and the error type.
+    """
     problem = frame.error["type"] if frame is not None and frame.error is not None else ""
     try:
         if frame is not None and frame.rgb is not None:
@@ -138,18 +166,22 @@ def _image(
             return None, NO_IMAGE, problem
     except DecodeError as error:
         return None, NO_IMAGE, error.type
+
     rgb = shrink(rgb, FRAME_SIDE)
     return image_uri(rgb), (rgb.shape[1], rgb.shape[0]), ""
 
 
-def _crop(ratio: float, width: int, height: int) -> Box:
-    """Return the centre of an image with this ratio of width to height."""
-    crop_width, crop_height = min(width, height * ratio), min(height, width / ratio)
-    left, top = (width - crop_width) / 2, (height - crop_height) / 2
+def _centre_crop(ratio: float, width: int, height: int) -> Box:
+    """Return (x, y, width, height) of the largest centre crop whose width / height is ``ratio``."""
+    crop_width = min(width, height * ratio)
+    crop_height = min(height, width / ratio)
+    left = (width - crop_width) / 2
+    top = (height - crop_height) / 2
     return round(left, 1), round(top, 1), round(crop_width, 1), round(crop_height, 1)
 
 
-def _note(candidate: Mapping[str, Any]) -> str:
+def _tooltip(candidate: Mapping[str, Any]) -> str:
+    """Return a candidate frame's tooltip: its time in the file, and its motion statistics."""
     time_s = candidate["timestamp_s"]
     parts = [] if time_s is None else [f"{time_s:.3f} s in the file"]
     for name, unit, _ in STATISTICS:
@@ -159,41 +191,63 @@ def _note(candidate: Mapping[str, Any]) -> str:
 
 
 def flow_grid(values: Sequence[float | None] | None) -> Flow | None:
-    """Return the vectors [8, 8, 2] (x, y) of a candidate's ``flow``, or None if it has none."""
+    """Reshape a stored optical flow to (x, y) vectors [8, 8, 2]. Return None if it is missing."""
     if not values or len(values) != GRID * GRID * 2:
         return None
     return np.array(values, np.float32).reshape(GRID, GRID, 2)
 
 
 def arrow_seconds(grids: Iterable[Flow | None], flow_side: int) -> float:
-    """Return the time whose motion the arrows of a clip show: shorter for fast motion, at most 1 s.
+    """Choose how many seconds of motion the flow arrows show, so that fast ones stay short.
 
-    All candidates of a clip use the same time, so that their arrows are comparable.
+    All frames of a clip use the same duration of at most 1 s, so that their arrows are comparable.
+
+    Args:
+        grids: The optical flow [8, 8, 2] of each frame, in pixels per second.
+        flow_side: The short side, in pixels, at which the flow was computed.
     """
     speeds = [np.hypot(grid[..., 0], grid[..., 1]).ravel() for grid in grids if grid is not None]
-    fast = float(np.nanquantile(np.concatenate([np.zeros(1, np.float32), *speeds]), 0.98))
+    # The extra zero keeps the quantile defined for a clip without any flow.
+    all_speeds = np.concatenate([np.zeros(1, np.float32), *speeds])
+    fast_speed = float(np.nanquantile(all_speeds, _FAST_QUANTILE))
+
     max_length = MAX_ARROW * flow_side / GRID
-    return next((s for s in ARROW_SECONDS if fast * s <= max_length), ARROW_SECONDS[-1])
+    for seconds in ARROW_SECONDS:
+        if fast_speed * seconds <= max_length:
+            return seconds
+    return ARROW_SECONDS[-1]
 
 
 def arrows(grid: Flow, width: int, height: int, seconds: float, flow_side: int) -> str:
-    """Return the ``d`` of an SVG path: one arrow per vector, from the centre of its cell.
+    """Draw optical flow as SVG path data, with an arrow from the centre of each grid cell.
 
     Arrows are never longer than the image's short side. Vectors that are not finite are left out.
+
+    Args:
+        grid: The flow vectors [8, 8, 2], in pixels per second.
+        width: The displayed image's width in pixels.
+        height: The displayed image's height in pixels.
+        seconds: The duration of the motion that an arrow represents.
+        flow_side: The short side, in pixels, at which the flow was computed.
     """
     short_side = min(width, height)
     vectors = grid.astype(np.float64) * (seconds * short_side / flow_side)
     lengths = np.hypot(vectors[..., 0], vectors[..., 1])
     vectors *= (short_side / np.maximum(lengths, short_side))[..., None]
+
     parts = []
     for (row, column), length in np.ndenumerate(lengths):
         if not np.isfinite(length):
             continue
-        x, y = (column + 0.5) * width / GRID, (row + 0.5) * height / GRID
+        x = (column + 0.5) * width / GRID
+        y = (row + 0.5) * height / GRID
         dx, dy = vectors[row, column].tolist()
         parts.append(f"M{x:.1f} {y:.1f}l{dx:.1f} {dy:.1f}")
-        if length >= 4:  # shorter arrows have no head
+
+        if length >= _MIN_LENGTH_FOR_HEAD:
             tip = f"{x + dx:.1f} {y + dy:.1f}"
-            for side in (0.165, -0.165):
-                parts.append(f"M{tip}l{side * dy - 0.3 * dx:.1f} {-side * dx - 0.3 * dy:.1f}")
+            for sideways in (_HEAD_HALF_WIDTH, -_HEAD_HALF_WIDTH):
+                head_dx = sideways * dy - _HEAD_LENGTH * dx
+                head_dy = -sideways * dx - _HEAD_LENGTH * dy
+                parts.append(f"M{tip}l{head_dx:.1f} {head_dy:.1f}")
     return "".join(parts)

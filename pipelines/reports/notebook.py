@@ -19,8 +19,8 @@ from nextscale.pipelines.reports.contact_sheets import Choice, previews
 if TYPE_CHECKING:
     import pandas as pd
 
-MAX_LINES = 5  # samples in the text
-MAX_PREVIEWS = 200  # in the HTML; each adds about 6 kB to the notebook
+MAX_LINES = 5  # Number of samples in the plain-text representation.
+MAX_PREVIEWS = 200  # Number of thumbnails in the HTML. Each adds about 6 kB to the notebook.
 
 
 @dataclass(frozen=True, repr=False, eq=False)
@@ -28,12 +28,12 @@ class Samples:
     """Samples from `Dataset.show` or `Dataset.search`. A notebook displays them as images."""
 
     recipe: Recipe
-    table: pa.Table  # the columns of `Dataset.df`
-    score: str = ""  # the column whose value is displayed with each sample
+    table: pa.Table  # One row per sample, with the columns of `Dataset.df`.
+    score: str = ""  # The column whose value is displayed with each sample.
 
     def df(self) -> "pd.DataFrame":
         """Return the samples with the columns of `Dataset.df`."""
-        with duckdb.connect() as con:  # Arrow would convert integers with nulls to floats
+        with duckdb.connect() as con:  # Arrow would convert integers with nulls to floats.
             return con.from_arrow(self.table).df()
 
     def __len__(self) -> int:
@@ -41,30 +41,40 @@ class Samples:
 
     def __repr__(self) -> str:
         lines = [
-            f"{self._value(row):>8}  {_outcome(row):<24}  {html.clean(row['key'], 60)}"
+            f"{self._format_score(row):>8}  {_outcome(row):<24}  {html.clean(row['key'], 60)}"
             for row in self.table[:MAX_LINES].to_pylist()
         ]
         more = ["  …"] if len(self) > MAX_LINES else []
         return "\n".join([f"Samples of {self.recipe.dataset}: {len(self):,}", *lines, *more])
 
     def _repr_html_(self) -> str:
-        rows, recipe = self.table[:MAX_PREVIEWS].to_pylist(), self.recipe
-        choices = [Choice(row["sample_id"], self._value(row)) for row in rows]
+        """Render the first samples as a grid of thumbnails, for Jupyter."""
+        recipe = self.recipe
+        rows = self.table[:MAX_PREVIEWS].to_pylist()
+        choices = [Choice(row["sample_id"], self._format_score(row)) for row in rows]
         with explain_errors():
             with catalog.connect(recipe.storage, query="samples captions") as con:
                 shown = previews(con, recipe.sources, recipe.dataset, choices, recipe.blocklist)
-            samples = zip(shown, [row["status"] for row in rows], map(_outcome, rows), strict=True)
-            return html.render(TEMPLATES, "samples.html", samples=[*samples], total=len(self))
+            samples = [
+                (preview, row["status"], _outcome(row))
+                for preview, row in zip(shown, rows, strict=True)
+            ]
+            return html.render(TEMPLATES, "samples.html", samples=samples, total=len(self))
 
-    def _value(self, row: dict[str, Any]) -> str:
+    def _format_score(self, row: dict[str, Any]) -> str:
+        """Format a row's score, and where a search matched within its clip or document."""
         value = row.get(self.score)
+        if value is None:
+            return ""
         text = f"{value:.3g}" if isinstance(value, float) else html.clean(value, 20)
         place = "" if row.get("place") is None else f" at {row['place']:g}"
-        return "" if value is None else text + place
+        return text + place
 
 
 def _outcome(row: dict[str, Any]) -> str:
-    return html.clean(": ".join(filter(None, (row["status"], row["reason"]))), 60)
+    """Format a sample's status and reason, such as "rejected: blurred"."""
+    words = [word for word in (row["status"], row["reason"]) if word]
+    return html.clean(": ".join(words), 60)
 
 
 @dataclass(frozen=True)
@@ -77,6 +87,7 @@ class Report:
         return self.path
 
     def _repr_html_(self) -> str:
+        """Embed the report in a sandboxed iframe, for Jupyter."""
         folder, name = os.path.split(self.path)
         page = Storage(folder or ".").read(name).decode()
         # In a frame, links to sections would otherwise refer to the address of the notebook.

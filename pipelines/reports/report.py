@@ -1,7 +1,11 @@
 """``nextscale report RECIPE``: an HTML page with the funnel, thresholds and images of a dataset.
 
-It contains sections for all tables that exist. For videos, a page with filmstrips is written next
-to it. For a large dataset, charts and examples come from its subset.
+It has a section for each table that exists. For videos, a page with filmstrips is written next to
+it. The *funnel* counts the samples that each step of the data flow removes.
+
+For a large dataset, charts and examples come from its random subset, which is a small workspace
+with the same tables. Reports call `open_subset`, and run the same queries on either workspace.
+They must tell the reader about every number that comes from a subset.
 """
 
 import os
@@ -39,14 +43,14 @@ from nextscale.pipelines.reports.filmstrip import write_filmstrip
 from nextscale.pipelines.reports.sections import RuleSection, Show, TokenSection
 
 SHEET_PREVIEWS = 24
-EDGE_PREVIEWS = 6  # on each side of a threshold
+EDGE_PREVIEWS = 6  # Number of examples on each side of a threshold.
 MAX_REASONS = 12
 MAX_FAILURES = 100
 FAILURES_PER_TYPE = 10
-MAX_GROUPS = 6  # of duplicates of a kind
+MAX_GROUPS = 6  # Number of duplicate groups shown for each kind of deduplication.
 GROUP_PREVIEWS = 4
 RECONSTRUCTIONS = 6
-MAX_CROP_PARTS = 16  # of the documents of a large dataset
+MAX_CROP_PARTS = 16  # In a large dataset, only this many document parts are checked for crops.
 
 
 @dataclass(frozen=True)
@@ -61,7 +65,7 @@ class FunnelBar:
 
 
 class Sheet(NamedTuple):
-    """Some of the ``total`` samples with the same status and reason."""
+    """A contact sheet: examples from the ``total`` samples that have the same status and reason."""
 
     name: str
     total: int
@@ -69,34 +73,42 @@ class Sheet(NamedTuple):
 
 
 class DuplicateSection(NamedTuple):
-    """DuplicateSection of a kind."""
+    """The results of one kind of deduplication."""
 
     kind: str
-    num_rows: int  # samples that were compared
+    num_rows: int  # Samples that were compared.
     num_groups: int
-    num_copies: int  # samples of the groups without their representatives
-    num_skipped: int  # comparisons that were left out because too many samples are similar
-    largest: list[tuple[int, list[Preview]]]  # size of a group, and some samples
+    num_copies: int  # Members of the groups, not counting their representatives.
+    num_skipped: int  # Comparisons that were skipped because too many samples are similar.
+    largest: list[tuple[int, list[Preview]]]  # The size and some members of the largest groups.
 
 
 def write_report(recipe: Recipe, path: str | None = None, exact: bool = False) -> str:
-    """Write the page to ``path`` (default: report.html in the workspace) and return its path.
+    """Write the HTML report of a dataset, and return its path.
 
-    With ``exact``, all rows of a large dataset are read. Raises ConfigError without decisions.
+    Args:
+        recipe: The recipe of a curated dataset.
+        path: The page's path. The default is report.html in the workspace.
+        exact: Whether to read all rows of a large dataset instead of a random subset.
+
+    Raises:
+        ConfigError: If the dataset has no decisions yet, or the page cannot be written.
     """
     storage = recipe.storage
     decided = snapshot.decided(storage, recipe.dataset, recipe.sources, current=recipe.decide)
     path = path or storage.path("report.html")
     html.check_page(path)
+
     folder, name = os.path.split(path)
     filmstrip = f"{os.path.splitext(name)[0]}-filmstrip.html"
     has_frames = bool(frames_of(storage, recipe.dataset))
-    with ExitStack() as block:
-        subset = block.enter_context(open_subset(storage, recipe.dataset, exact))
-        con = examples = block.enter_context(catalog.connect(subset.storage))
-        if not subset.is_exact:
-            examples = block.enter_context(catalog.connect(subset.examples))
+
+    with ExitStack() as stack:
+        subset = stack.enter_context(open_subset(storage, recipe.dataset, exact=exact))
+        con = stack.enter_context(catalog.connect(subset.storage))
+        examples = con if subset.is_exact else stack.enter_context(catalog.connect(subset.examples))
         values = _sections(con, examples, subset, recipe, decided)
+
     link = quote(filmstrip) if has_frames else None
     page = html.render(TEMPLATES, "report.html", filmstrip=link, **values)
     if has_frames:
@@ -111,8 +123,17 @@ def _sections(
     recipe: Recipe,
     decided: Decided,
 ) -> dict[str, Any]:
-    """Return the values of the template. The connections have the views of the ``subset``."""
-    storage, dataset = recipe.storage, recipe.dataset
+    """Compute all sections of the report, as the variables of report.html.
+
+    Args:
+        con: A connection to the random subset, for statistics.
+        examples: A connection to the subset with added examples of rare cases, for thumbnails.
+        subset: The random subset. For a small dataset, this is the whole workspace.
+        recipe: The dataset's recipe.
+        decided: The scores and decisions of the whole dataset.
+    """
+    storage = recipe.storage
+    dataset = recipe.dataset
     steps = funnel.funnel(storage, dataset, con)
     captions = load_record(subset.storage, Tables.CAPTIONS.of(dataset))
     documents = load_record(storage, Tables.DOCUMENTS.of(dataset)) if recipe.level else None
@@ -121,20 +142,35 @@ def _sections(
         return previews(examples, recipe.sources, dataset, choices, recipe.blocklist)
 
     def show_any(choices: list[Choice]) -> list[Preview]:
+        """Return previews of samples that may be outside the subset."""
         with catalog.connect(storage, query="samples captions scores") as all_rows:
             return previews(all_rows, recipe.sources, dataset, choices, recipe.blocklist)
 
-    duplicates = {record.table: record for part in decided.parts for record in part.duplicates}
-    with_examples, decided = subset.restrict(decided, with_examples=True), subset.restrict(decided)
-    rules = [sections.rule_section(con, a, show, EDGE_PREVIEWS) for a in decided.arrivals(con)]
+    duplicates: dict[str, TableRecord] = {}
+    for part in decided.parts:
+        duplicates |= {record.table: record for record in part.duplicates}
+    with_examples = subset.restrict(decided, with_examples=True)
+    decided = subset.restrict(decided)
+
+    rules = [
+        sections.rule_section(con, arrivals, show, EDGE_PREVIEWS)
+        for arrivals in decided.arrivals(con)
+    ]
     tokens = [
-        sections.token_section(con, subset.storage, r) for r in tokens_of(subset.storage, dataset)
+        sections.token_section(con, subset.storage, record)
+        for record in tokens_of(subset.storage, dataset)
     ]
     if not subset.is_exact:
-        rules = _count_rules(rules, steps)
-        tokens = [_count_tokens(storage, section, dict(steps)) for section in tokens]
-    max_parts = 0 if subset.is_exact else MAX_CROP_PARTS
+        rules = _with_exact_rule_counts(rules, steps)
+        tokens = [_with_exact_token_counts(storage, section, dict(steps)) for section in tokens]
+
+    crops = None
+    if documents:
+        max_parts = 0 if subset.is_exact else MAX_CROP_PARTS
+        crops = sections.crop_section(storage, documents, show_any, max_parts)
+
     clusters = coverage.cluster_coverage(con, decided)
+    top_clusters = [cluster for cluster in clusters if "." not in cluster.label]
     is_by_cluster = decided.config.balance is not None and decided.config.balance.by == "cluster"
     return {
         "dataset": dataset,
@@ -145,55 +181,71 @@ def _sections(
         "bars": funnel_bars(steps),
         "subset": None if subset.is_exact else str(subset),
         "rules": rules,
-        "sheets": _sheets(examples, subset, dataset, steps, show),
-        "crops": documents and sections.crop_section(storage, documents, show_any, max_parts),
-        "duplicates": [_duplicates(examples, subset, r, show) for r in duplicates.values()],
-        "failures": _failures(examples, subset.examples, with_examples),
-        "clusters": [c for c in clusters if "." not in c.label][: coverage.MAX_CLUSTERS],
+        "sheets": _contact_sheets(examples, subset, dataset, steps, show),
+        "crops": crops,
+        "duplicates": [
+            _duplicate_section(examples, subset, record, show) for record in duplicates.values()
+        ],
+        "failures": _failure_examples(examples, subset.examples, with_examples),
+        "clusters": top_clusters[: coverage.MAX_CLUSTERS],
         "lost_clusters": coverage.almost_removed(con, decided, clusters),
         "lost_words": coverage.almost_removed(con, decided, coverage.word_coverage(con, decided)),
         "topics": [] if is_by_cluster else funnel.topics(con, decided),
-        "captions": captions and sections.caption_section(con, subset.storage, captions),
+        "captions": sections.caption_section(con, subset.storage, captions) if captions else None,
         **_reconstructions(recipe),
         "tokens": tokens,
-        "packs": _packs(storage, dataset),
+        "packs": _pack_sections(storage, dataset),
     }
 
 
-def _count_rules(rules: list[RuleSection], steps: Sequence[tuple[str, int]]) -> list[RuleSection]:
-    """Return the sections of a subset with the exact counts of the funnel."""
+def _with_exact_rule_counts(
+    rules: list[RuleSection], steps: Sequence[tuple[str, int]]
+) -> list[RuleSection]:
+    """Replace the rule counts from a random subset by the exact counts in the funnel ``steps``."""
     counts = dict(takewhile(lambda step: step[0] != "selected", steps))
-    left = counts["seen"] - sum(n for step, n in counts.items() if step.startswith("failed "))
-    left -= counts.get(f"rejected {FORGOTTEN}", 0)
+    num_failed = sum(count for step, count in counts.items() if step.startswith("failed "))
+    remaining = counts["seen"] - num_failed - counts.get(f"rejected {FORGOTTEN}", 0)
+
     counted = []
     for rule in rules:
         num_missing = counts.get(f"rejected {rule.name}:missing", 0)
-        num_passed = left - num_missing - counts[f"rejected {rule.name}"]
-        counted.append(rule._replace(num_rows=left, num_passed=num_passed, num_missing=num_missing))
-        left = num_passed
+        num_passed = remaining - num_missing - counts[f"rejected {rule.name}"]
+        counted.append(
+            rule._replace(num_rows=remaining, num_passed=num_passed, num_missing=num_missing)
+        )
+        remaining = num_passed
     return counted
 
 
-def _count_tokens(storage: Storage, section: TokenSection, steps: dict[str, int]) -> TokenSection:
-    """Return the section of a subset with the exact totals."""
-    record, step = load_existing(storage, section.table), section.table.replace("/", " ", 1)
+def _with_exact_token_counts(
+    storage: Storage, section: TokenSection, steps: dict[str, int]
+) -> TokenSection:
+    """Replace the document and token totals from a random subset by the exact totals."""
+    record = load_existing(storage, section.table)
+    step = section.table.replace("/", " ", 1)  # The funnel calls "tokens/x" the step "tokens x".
     return section._replace(documents=record.num_rows - record.num_failed, tokens=steps[step])
 
 
-def _packs(storage: Storage, dataset: str) -> list[sections.PackSection]:
+def _pack_sections(storage: Storage, dataset: str) -> list[sections.PackSection]:
+    """Return a report section for each of the dataset's pack tables."""
     with catalog.connect(storage, views=False) as con:
-        return [sections.pack_section(con, storage, r) for r in funnel.packs_of(storage, dataset)]
+        return [
+            sections.pack_section(con, storage, record)
+            for record in funnel.packs_of(storage, dataset)
+        ]
 
 
 def _reconstructions(recipe: Recipe) -> dict[str, Any]:
-    """Return some images next to those from their codes, or why existing codes cannot be shown."""
+    """Return the template variables with tokenizer reconstructions, or why they cannot be shown."""
     tokens = load_record(recipe.storage, Tables.TOKENS.of(recipe.tokens_name))
-    pairs, problem = [], None
+    pairs = []
+    problem = None
     if tokens is not None and recipe.tokenize is not None and recipe.level is not None:
         try:
             with explain_errors():
                 require_extras("tokenize")
-                from nextscale.pipelines.reports.inspect.codes import reconstruct_images  # PyTorch
+                # This import loads PyTorch, which the rest of the report does not need.
+                from nextscale.pipelines.reports.inspect.codes import reconstruct_images
 
                 pairs = reconstruct_images(recipe, RECONSTRUCTIONS)
         except (ConfigError, MissingExtraError) as error:
@@ -202,50 +254,63 @@ def _reconstructions(recipe: Recipe) -> dict[str, Any]:
 
 
 def funnel_bars(steps: Sequence[tuple[str, int]]) -> list[FunnelBar]:
-    """Return the steps that count samples. A loss is drawn at the end of what was left."""
-    seen = max(steps[0][1], 1)
+    """Lay out the funnel's (step, count) pairs as a waterfall chart.
+
+    Totals start at the left edge. The bar for rejected or failed samples starts where the remaining
+    samples end. Steps that do not count samples are left out.
+    """
+    _, num_seen = steps[0]
+    full_width = max(num_seen, 1)
     bars = []
-    left = 0
+    remaining = 0
     for step, count in steps:
         kind, _, name = step.partition(" ")
         if step.startswith(funnel.NOT_SAMPLES):
             continue
-        is_loss = kind in ("failed", "rejected")
-        left = left - count if is_loss else count
-        start = max(left, 0) if is_loss else 0
-        bars.append(FunnelBar(kind, name, count, 100 * start / seen, 100 * count / seen))
+
+        if kind in ("failed", "rejected"):
+            remaining -= count
+            start = max(remaining, 0)
+        else:
+            remaining = count
+            start = 0
+        bars.append(
+            FunnelBar(kind, name, count, 100 * start / full_width, 100 * count / full_width)
+        )
     return bars
 
 
-def _sheets(
+def _contact_sheets(
     con: duckdb.DuckDBPyConnection,
     subset: Subset,
     dataset: str,
     steps: Sequence[tuple[str, int]],
     show: Show,
 ) -> list[Sheet]:
-    """Return the kept samples, then those of each reason for rejection, the most frequent first.
+    """Return contact sheets of the kept samples and of each rejection reason, most frequent first.
 
-    Later phases may reject samples that the decisions select.
+    Samples that pass the rules, but that a later phase rejects, get their own sheets at the end.
     """
     storage = subset.examples
-    # The funnel, which has the totals of a large dataset, does not count each balanced topic.
+    # A large dataset's totals come from the funnel, which merges all rejections by balancing.
     column = "reason" if subset.is_exact else f"rtrim({REASON}, ':') AS reason"
     later = f"FROM ({funnel.lost_later(storage, dataset)}) WHERE status = 'rejected'"
-    now = (
+    by_decisions = (
         f"SELECT sample_id, {column} FROM decisions WHERE dataset = {literal(dataset)} "
         f"AND reason IS DISTINCT FROM '{FORGOTTEN}' "
         f"AND (status = 'rejected' OR {funnel.is_kept(storage, dataset)})"
     )
+
     sheets = []
-    for title, rows in (("rejected", now), ("rejected later", later)):
+    for title, rows in (("rejected", by_decisions), ("rejected later", later)):
         reasons = con.execute(
             f"SELECT reason, count(*) AS n FROM ({rows}) GROUP BY reason "
             f"ORDER BY reason IS NOT NULL, n DESC, reason LIMIT {MAX_REASONS + 1}"
         ).fetchall()
         if not subset.is_exact:
-            reasons = [(reason, _total(steps, title, reason)) for reason, _ in reasons]
+            reasons = [(reason, _sheet_total(steps, title, reason)) for reason, _ in reasons]
             reasons.sort(key=lambda pair: (pair[0] is not None, -pair[1]))
+
         for reason, total in reasons:
             chosen = con.execute(
                 f"SELECT sample_id FROM ({rows}) WHERE reason IS NOT DISTINCT FROM ? "
@@ -257,14 +322,14 @@ def _sheets(
     return sheets
 
 
-def _total(steps: Sequence[tuple[str, int]], title: str, reason: str | None) -> int:
-    """Return the number of samples of a sheet."""
+def _sheet_total(steps: Sequence[tuple[str, int]], title: str, reason: str | None) -> int:
+    """Look up the exact sample count for a contact sheet in the funnel. No reason means "kept"."""
     place = r"(later|tokens/\S+) " if title == "rejected later" else ""
     pattern = "kept" if reason is None else f"rejected {place}{re.escape(reason)}"
     return sum(count for step, count in steps if re.fullmatch(pattern, step))
 
 
-def _duplicates(
+def _duplicate_section(
     con: duckdb.DuckDBPyConnection, subset: Subset, record: TableRecord, show: Show
 ) -> DuplicateSection:
     """Return the section on a table of duplicates, with its largest groups."""
@@ -278,23 +343,26 @@ def _duplicates(
         f'ORDER BY "group", NOT representative, {PICK_ORDER}',
         [list(sizes)],
     ).fetchall()
+
+    largest = []
+    for group, size in sizes.items():
+        choices = [Choice(sample_id) for name, sample_id in members if name == group]
+        largest.append((size, show(choices)))
+
     return DuplicateSection(
         kind=parse_table(record.table).group,
         num_rows=record.num_rows,
         num_groups=metadata["groups"],
         num_copies=metadata["copies"],
         num_skipped=metadata.get("crowded", 0),
-        largest=[
-            (size, show([Choice(sample_id) for name, sample_id in members if name == group]))
-            for group, size in sizes.items()
-        ],
+        largest=largest,
     )
 
 
-def _failures(
+def _failure_examples(
     con: duckdb.DuckDBPyConnection, storage: Storage, decided: Decided
 ) -> list[tuple[str, str, str, str, str]]:
-    """Return (stage, type, message, source, key) of some rows of every type of failure."""
+    """Return (stage, type, message, source, key) for a few examples of every type of failure."""
     tables = [f"SELECT key, source, error, sample_id FROM ({decided.scores})"]
     captions = load_record(storage, Tables.CAPTIONS.of(decided.dataset))
     documents = load_record(storage, Tables.DOCUMENTS.of(decided.dataset))
@@ -307,15 +375,16 @@ def _failures(
             for record in records
             if record is not None
         ]
+
     failures: list[tuple[str, str, str, str, str]] = []
     for rows in tables:
-        some = con.execute(
+        examples = con.execute(
             "SELECT error.stage, error.type, substr(error.message, 1, 1000), source, key "
             f"FROM ({rows}) WHERE NOT {is_rejection('error')} QUALIFY row_number() OVER "
             f"(PARTITION BY error.stage, error.type ORDER BY {PICK_ORDER}) <= {FAILURES_PER_TYPE} "
             f"ORDER BY error.stage, error.type, {PICK_ORDER} LIMIT {MAX_FAILURES}"
         ).fetchall()
         # Later tables repeat the failures of earlier ones.
-        known = {failure[:2] for failure in failures}
-        failures += [row for row in some if row[:2] not in known]
+        known = {(stage, error_type) for stage, error_type, *_ in failures}
+        failures += [row for row in examples if row[:2] not in known]
     return failures[:MAX_FAILURES]

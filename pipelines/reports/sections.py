@@ -18,7 +18,9 @@ from nextscale.pipelines.reports.contact_sheets import THUMBNAIL, Choice, Previe
 from nextscale.pipelines.reports.thresholds import Side, Threshold, thresholds
 
 Show = Callable[[list[Choice]], list[Preview]]
-MAX_CHARTS = 4  # of one rule
+"""A function that reads samples and returns their previews."""
+
+MAX_CHARTS = 4  # Number of histograms per rule.
 
 
 class Edge(NamedTuple):
@@ -42,31 +44,32 @@ class RuleSection(NamedTuple):
 
     name: str
     condition: str
-    num_rows: int  # rows that passed all earlier rules
+    num_rows: int  # Rows that passed all earlier rules.
     num_passed: int
-    num_missing: int  # rows without a value
+    num_missing: int  # Rows for which the rule's expression has no value.
     scores: list[ScoreChart]
 
 
 class CropSection(NamedTuple):
-    """Documents that lack more than the share ``limit`` of an image."""
+    """Documents in which cropping removed more than the fraction ``limit`` of an image."""
 
     limit: float
     num_cropped: int
     num_documents: int
-    originals: list[Preview]  # of the strongest crops
-    crops: list[Preview]  # their images in the documents
+    originals: list[Preview]  # The most heavily cropped images, before cropping.
+    crops: list[Preview]  # The same images as the documents store them.
 
 
 class CaptionSection(NamedTuple):
     """Captions by engine and style."""
 
-    engines: list[tuple[str, str, int, int, int]]  # engine, model, captions, failed, failing checks
-    # Style, captions that were requested, used, failed and fail a check, prompt tokens, tokens, and
-    # approximate quantiles (0.5, 0.95) of the latency in seconds.
+    # Each row has the engine, the model, and the numbers of captions, errors and failed checks.
+    engines: list[tuple[str, str, int, int, int]]
+    # Each row has the style, four caption counts (requested, used, failed, failing a check), the
+    # input and output tokens, and the approximate median and 95% quantile of latency in seconds.
     styles: list[tuple[str, int, int, int, int, int, int, float | None, float | None]]
-    checks: list[tuple[str, int]]  # failed check, captions
-    failures: list[tuple[str, int]]  # type of error, captions
+    checks: list[tuple[str, int]]  # The number of captions that fail each check.
+    failures: list[tuple[str, int]]  # The number of captions with each error type.
     lengths: BarChart | None
 
 
@@ -76,7 +79,7 @@ class TokenSection(NamedTuple):
     table: str
     documents: int
     tokens: int
-    tasks: list[tuple[str, int, int]]  # task, documents, positions
+    tasks: list[tuple[str, int, int]]  # The numbers of documents and tokens for each task.
     lengths: BarChart | None
 
 
@@ -96,32 +99,45 @@ class PackSection(NamedTuple):
 def rule_section(
     con: duckdb.DuckDBPyConnection, arrivals: Arrivals, show: Show, num_previews: int
 ) -> RuleSection:
-    """Return the section of a rule, with ``num_previews`` samples on each side of a threshold."""
+    """Return a rule's report section: counts, score histograms, and samples near its thresholds.
+
+    Args:
+        con: The connection that runs the queries.
+        arrivals: The rule, with the rows that reach it because they pass all earlier rules.
+        show: Creates the previews of samples.
+        num_previews: The number of samples to show on each side of a threshold.
+    """
     rule = arrivals.rule
     [(num_rows, num_passed, num_missing)] = con.execute(
         "SELECT count(*), count(*) FILTER (failure IS NULL), "
         "count(*) FILTER (ends_with(failure, ':missing')) "
         f"FROM (SELECT ({arrivals.failure}) AS failure FROM ({arrivals.rows}))"
     ).fetchall()
+
     scores = []
     for threshold in thresholds(rule)[:MAX_CHARTS]:
-        sides = threshold.sides if arrivals.cut is None else _quantile(con, arrivals.cut)
+        sides = threshold.sides if arrivals.cut is None else _read_cutoff(con, arrivals.cut)
         cuts = list(dict.fromkeys(side.at for side in sides))
         value = value_sql(threshold.expression)
         chart = histogram_chart(con, arrivals.rows, value, cuts, arrivals.failure)
         if chart is not None:
-            edges = [_edge(con, arrivals, threshold, side, show, num_previews) for side in sides]
+            edges = [
+                _samples_near_threshold(con, arrivals, threshold, side, show, num_previews)
+                for side in sides
+            ]
             scores.append(ScoreChart(threshold.expression, chart, edges))
+
     condition = rule.expression if rule.top is None else f"top {rule.top:g} by {rule.by}"
     return RuleSection(rule.name, condition, num_rows, num_passed, num_missing, scores)
 
 
-def _quantile(con: duckdb.DuckDBPyConnection, table: str) -> tuple[Side, ...]:
+def _read_cutoff(con: duckdb.DuckDBPyConnection, table: str) -> tuple[Side, ...]:
+    """Return the score at which a `top` rule cuts, from the temporary table that stores it."""
     rows = con.execute(f"SELECT score::DOUBLE FROM {table} WHERE isfinite(score)").fetchall()
     return tuple(Side(score, above=True) for (score,) in rows)
 
 
-def _edge(
+def _samples_near_threshold(
     con: duckdb.DuckDBPyConnection,
     arrivals: Arrivals,
     threshold: Threshold,
@@ -129,6 +145,7 @@ def _edge(
     show: Show,
     limit: int,
 ) -> Edge:
+    """Return the ``limit`` passing and the ``limit`` failing samples nearest to a threshold."""
     value = value_sql(threshold.expression)
 
     def nearest(condition: str) -> list[Preview]:
@@ -149,24 +166,37 @@ def _edge(
 def crop_section(
     storage: Storage, documents: TableRecord, show: Show, max_parts: int = 0
 ) -> CropSection:
-    """Return the section on the strong crops in a table of documents. See `strong_crops`."""
+    """Return the report section with the most heavily cropped images and their originals.
+
+    Args:
+        storage: The workspace.
+        documents: The document table.
+        show: Creates the previews of the originals.
+        max_parts: The maximum number of parts to read, or 0 for all. See `strong_crops`.
+    """
     num_cropped, num_documents, strongest = strong_crops(storage, documents, max_parts)
-    choices, uris = [], []
+    choices = []
+    uris = []
     for cropped, part, row in strongest:
         [segments] = storage.read_rows(documents.path(part), [row])["segments"].to_pylist()
         image = max(segments, key=lambda segment: segment["cropped"] or 0)
         choices.append(Choice(image["sample_id"], f"{cropped:.0%}"))
-        uris.append(image_uri(shrink(decode(image["image"]).rgb, THUMBNAIL)))
+        rgb = shrink(decode(image["image"]).rgb, THUMBNAIL)
+        uris.append(image_uri(rgb))
+
     originals = show(choices) if choices else []
-    # An original that is not shown may be on a blocklist.
-    crops = [replace(p, uri=uri) if p.uri else p for p, uri in zip(originals, uris, strict=True)]
+    # An original without a thumbnail may be on a blocklist, so its crop is not shown either.
+    crops = [
+        replace(original, uri=uri) if original.uri else original
+        for original, uri in zip(originals, uris, strict=True)
+    ]
     return CropSection(STRONG_CROP, num_cropped, num_documents, originals, crops)
 
 
 def caption_section(
     con: duckdb.DuckDBPyConnection, storage: Storage, record: TableRecord
 ) -> CaptionSection:
-    """Return the section on a table of captions."""
+    """Return the report section that counts captions by engine, style, failed check and error."""
     table_scan = scan(storage, record)
     engines = con.execute(
         "SELECT coalesce(engine, 'none'), coalesce(model, ''), "
@@ -182,6 +212,9 @@ def caption_section(
         f"SELECT error.type, count(*) AS n FROM {table_scan} WHERE error IS NOT NULL "
         "GROUP BY ALL ORDER BY n DESC, 1 LIMIT 20"
     ).fetchall()
+
+    # A row has a single caption or a list of variants. A variant counts as used if it is the
+    # row's main caption or passes all checks, unless the whole row has failed.
     columns = "style, checks, num_prompt_tokens, num_tokens, latency_s, error"
     variant_columns = ", ".join(f"v.{name}" for name in columns.split(", "))
     is_used = "chosen IS NOT NULL AND ([v.style, v.text] = chosen OR len(v.checks) = 0)"
@@ -197,6 +230,7 @@ def caption_section(
         f"FROM {table_scan})"
         ") GROUP BY style ORDER BY requested DESC, style LIMIT 20"
     ).fetchall()
+
     texts = f"SELECT length(text) AS characters FROM {table_scan} WHERE text IS NOT NULL"
     lengths = histogram_chart(con, texts, "characters")
     return CaptionSection(engines, styles, checks, failures, lengths)
@@ -205,7 +239,7 @@ def caption_section(
 def token_section(
     con: duckdb.DuckDBPyConnection, storage: Storage, record: TableRecord
 ) -> TokenSection:
-    """Return the section on a table of tokens."""
+    """Return the report section with a token table's totals per task and its document lengths."""
     rows = (
         f"SELECT task, num_tokens FROM {scan(storage, record)} "
         "WHERE error IS NULL AND num_tokens IS NOT NULL"
@@ -214,7 +248,8 @@ def token_section(
         f"SELECT task, count(*), sum(num_tokens)::BIGINT FROM ({rows}) "
         "GROUP BY task ORDER BY 2 DESC, 1"
     ).fetchall()
-    documents, tokens = (sum(row[i] for row in tasks) for i in (1, 2))
+    documents = sum(num_documents for _, num_documents, _ in tasks)
+    tokens = sum(num_tokens for _, _, num_tokens in tasks)
     lengths = histogram_chart(con, rows, "num_tokens")
     return TokenSection(record.table, documents, tokens, tasks, lengths)
 
@@ -222,45 +257,52 @@ def token_section(
 def pack_section(
     con: duckdb.DuckDBPyConnection, storage: Storage, record: TableRecord
 ) -> PackSection:
-    """Return the section on a table of packs."""
+    """Return the report section on how full the packs are, and how even their compute cost is."""
     rows = f"SELECT * FROM {scan(storage, record)}"
-    [(documents, tokens, mean, highest)] = con.execute(
+    [(documents, tokens, mean_cost, max_cost)] = con.execute(
         "SELECT coalesce(sum(num_documents), 0)::BIGINT, coalesce(sum(num_tokens), 0)::BIGINT, "
         f"avg(cost), max(cost) FROM ({rows})"
     ).fetchall()
+
     plan = record.metadata
-    cap, budget = plan.get("token_cap"), plan.get("budget")
+    cap = plan.get("token_cap")
+    budget = plan.get("budget")
     metadata: list[tuple[str, str]] = []
-    if mean:
-        metadata.append(("highest cost / mean cost", f"{highest / mean:.4f}"))
-    if mean and budget:
-        metadata.append(("mean cost / budget", f"{mean / budget:.1%}"))
+    if mean_cost:
+        metadata.append(("highest cost / mean cost", f"{max_cost / mean_cost:.4f}"))
+    if mean_cost and budget:
+        metadata.append(("mean cost / budget", f"{mean_cost / budget:.1%}"))
     if cap and record.num_rows:
         metadata.append(("mean positions / token cap", f"{tokens / record.num_rows / cap:.1%}"))
     if "lower_bound" in plan:
         metadata.append(("lower bound of packs", f"{plan['lower_bound']:,}"))
+
     rejected = [f"{count:,} {reason}" for reason, count in sorted(plan.get("rejected", {}).items())]
     metadata.append(("rejected documents", ", ".join(rejected) or "none"))
     for name, key in (("dropped captions", "dropped_captions"), ("split documents", "cut")):
         if plan.get(key):
             metadata.append((name, f"{plan[key]:,}"))
+
     components = plan.get("components", [])
-    for component in components if len(components) > 1 else ():
-        text = f"{component['share']:.2%} of the tokens, quota {component['quota']:.2%}"
-        if component["left_out_documents"]:
-            text += f", {component['left_out_documents']:,} documents not used"
-        metadata.append((component["name"], text))
+    if len(components) > 1:
+        for component in components:
+            text = f"{component['share']:.2%} of the tokens, quota {component['quota']:.2%}"
+            if component["left_out_documents"]:
+                text += f", {component['left_out_documents']:,} documents not used"
+            metadata.append((component["name"], text))
+
     for name in ("strategy", "token_cap", "level", "seed"):
         if name in plan:
             metadata.append((name.replace("_", " "), str(plan[name])))
-    share = f"cost / {float(budget)!r}" if budget else "cost"
+
+    cost_sql = f"cost / {float(budget)!r}" if budget else "cost"
     return PackSection(
         table=record.table,
         packs=record.num_rows,
         documents=documents,
         tokens=tokens,
         metadata=metadata,
-        cost=histogram_chart(con, rows, share, [1.0] if budget else []),
+        cost=histogram_chart(con, rows, cost_sql, [1.0] if budget else []),
         cost_label="cost per pack / budget" if budget else "cost per pack",
         lengths=histogram_chart(con, rows, "num_tokens", [float(cap)] if cap else []),
     )

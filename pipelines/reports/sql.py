@@ -16,9 +16,14 @@ from nextscale.infra.sql.queries import literal, quote
 from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.reports.diff import parse_time
 
-SUFFIXES = {".csv": "csv", ".json": "json", ".jsonl": "json", ".md": "markdown"}
-SUFFIXES |= {".parquet": "parquet"}
-MEMORY_FRACTION = 0.5
+SUFFIXES = {
+    ".csv": "csv",
+    ".json": "json",
+    ".jsonl": "json",
+    ".md": "markdown",
+    ".parquet": "parquet",
+}
+MEMORY_FRACTION = 0.5  # A query may use this fraction of the machine's memory.
 NUMBERS = frozenset(
     "boolean tinyint smallint integer bigint hugeint utinyint usmallint uinteger ubigint "
     "float double decimal".split()
@@ -33,31 +38,44 @@ def run_query(
     as_of: str | None = None,
     tables: Sequence[str] = (),
 ) -> None:
-    """Write the rows of a query to the file ``output``, or to the standard output.
+    """Run an SQL query over a workspace's tables, and print or save its rows.
 
-    ``format_`` is table, csv, json, markdown or parquet; by default, it follows from the file's
-    name. ``as_of`` is a time for `parse_time`. ``tables`` are further files, as ``[NAME=]FILE``.
-    Raises ConfigError.
+    Args:
+        storage: The workspace.
+        query: The query, in DuckDB's dialect.
+        output: The file to write. The default is the standard output.
+        format_: "table", "csv", "json", "markdown" or "parquet". The default follows from the
+            extension of ``output``.
+        as_of: An age such as "7d", or an ISO time. The query sees the tables as they were then.
+        tables: Additional files to expose as tables, each written as ``[NAME=]FILE``.
+
+    Raises:
+        ConfigError: If the query or an option is invalid, or the output cannot be written.
     """
     format_ = format_ or SUFFIXES.get(Path(output or "").suffix, "table")
     if output and format_ == "table":
         raise ConfigError(f"--output {output}: set --format, or use a name such as rows.csv")
-    memory = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") * MEMORY_FRACTION
-    limit, threads = f"{int(memory) >> 20}MiB", os.cpu_count() or 1
+
+    memory_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") * MEMORY_FRACTION
+    memory_limit = f"{int(memory_bytes) // 2**20}MiB"
+    num_threads = os.cpu_count() or 1
     at_s = None if as_of is None else parse_time(as_of, time.time(), "--as-of")
-    con = catalog.connect(storage, limit, threads, query=query, at_s=at_s)
+    con = catalog.connect(storage, memory_limit, num_threads, query=query, at_s=at_s)
     if at_s is not None and not con.execute("SHOW TABLES").fetchall():
         raise ConfigError(f"--as-of {as_of}: no table of the query existed then")
+
     for table in tables:
         name, _, path = table.rpartition("=")
-        try:  # the connection of the query can only read the workspace
+        try:
+            # This needs a separate connection, because `con` can only read the workspace.
             rows = duckdb.connect().sql(f"FROM {literal(path)}").to_arrow_table()
             con.register(name or Path(path).stem, rows)
         except duckdb.Error as error:
             raise ConfigError(f"--table {table}: {str(error).splitlines()[0]}") from None
+
     try:
         result = con.sql(query)
-        if result is None:  # a statement without rows
+        if result is None:  # The statement does not return rows.
             return
         if format_ == "table":
             result.show(max_width=200)
@@ -71,44 +89,53 @@ def run_query(
 
 
 def write_rows(rows: duckdb.DuckDBPyRelation, file: BinaryIO, format_: str) -> None:
-    """Write rows as csv, json (an object per line), markdown or parquet."""
+    """Stream a query's rows to a file as "csv", "json" (JSON Lines), "markdown" or "parquet"."""
     if format_ == "json":
         lines = rows.query("r", "SELECT to_json(r)::VARCHAR AS line FROM r")
-        assert lines is not None  # only for statements without rows
+        assert lines is not None  # A SELECT always returns a relation.
         rows = lines
-    elif format_ == "csv":  # quotes all texts, and cannot contain lists and structs
-        columns = enumerate(zip(rows.columns, rows.types, strict=True), 1)
-        rows = rows.project(
-            ", ".join(
-                f"#{number}" if type_.id in NUMBERS else f"#{number}::VARCHAR AS {quote(name)}"
-                for number, (name, type_) in columns
-            )
-        )
+    elif format_ == "csv":
+        # CSV cannot contain lists or structs, so columns are cast to text. Numbers are not,
+        # because the writer quotes all text. In DuckDB, #1 is the first column.
+        columns = []
+        for position, (name, type_) in enumerate(zip(rows.columns, rows.types, strict=True), 1):
+            if type_.id in NUMBERS:
+                columns.append(f"#{position}")
+            else:
+                columns.append(f"#{position}::VARCHAR AS {quote(name)}")
+        rows = rows.project(", ".join(columns))
     elif format_ == "markdown":
         rows = rows.project("COLUMNS(*)::VARCHAR")
     reader = rows.to_arrow_reader()
-    # Slow to import, and most queries only print a few rows
+
+    # The writers are slow to import, and most queries only print a few rows.
     from pyarrow.csv import CSVWriter
     from pyarrow.parquet import ParquetWriter
 
     if format_ in ("csv", "parquet"):
-        writer = CSVWriter if format_ == "csv" else ParquetWriter
-        with writer(file, reader.schema) as table:
+        writer_class = CSVWriter if format_ == "csv" else ParquetWriter
+        with writer_class(file, reader.schema) as writer:
             for batch in reader:
-                table.write(batch)
+                writer.write(batch)
         return
+
     if format_ == "markdown":
         names = reader.schema.names
         file.write(f"| {' | '.join(names)} |\n|{'---|' * len(names)}\n".encode())
     for batch in reader:
         for row in batch.to_pylist():
-            cells = (str(value).replace("|", "\\|").replace("\n", " ") for value in row.values())
-            line = row["line"] if format_ == "json" else f"| {' | '.join(cells)} |"
+            if format_ == "json":
+                line = row["line"]
+            else:
+                cells = [
+                    str(value).replace("|", "\\|").replace("\n", " ") for value in row.values()
+                ]
+                line = f"| {' | '.join(cells)} |"
             file.write(f"{line}\n".encode())
 
 
 def explain_query_error(error: duckdb.Error) -> str:
-    """Return DuckDB's message, which marks the place in the query, and what to do."""
+    """Return DuckDB's error message, with advice for missing tables and inaccessible files."""
     advice = ""
     if "Table with name" in str(error):
         advice = "\nTables that are not computed yet do not exist: see `nextscale status RECIPE`"

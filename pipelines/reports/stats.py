@@ -21,35 +21,51 @@ from nextscale.pipelines.phases.summary.subset import open_subset, spread
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.reports.what_if import what_if_lines
 
-MAX_FRAME_PARTS = 16  # of a large dataset
+MAX_FRAME_PARTS = 16  # In a large dataset, frames are counted in only this many parts.
 
 
 def dataset_stats(recipe: Recipe, what_if: Sequence[str] = (), exact: bool = False) -> str:
-    """Return the funnel and the distributions of a curated dataset as tables of text.
+    """Return text tables with the samples left after each step (the funnel), and score quantiles.
 
-    With ``what_if``, compare the funnel with that of other rules: "NAME: condition" replaces the
-    rule NAME, "NAME:" removes it, and "clarity > 0.5" adds a rule. With ``exact``, all rows of a
-    large dataset are read instead of a subset. Raises ConfigError.
+    Args:
+        recipe: The recipe of a curated dataset.
+        what_if: Rule changes whose funnel is compared with the current one instead.
+            "NAME: condition" replaces a rule, "NAME:" removes it, and "clarity > 0.5" adds one.
+        exact: Whether to read all rows of a large dataset instead of a random subset.
+
+    Raises:
+        ConfigError: If the dataset has not been curated, or a rule change is invalid.
     """
-    lines = what_if_lines(recipe, what_if, exact) if what_if else stats_lines(recipe, exact)
+    if what_if:
+        lines = what_if_lines(recipe, what_if, exact=exact)
+    else:
+        lines = stats_lines(recipe, exact=exact)
     return "\n".join(lines)
 
 
 def stats_lines(recipe: Recipe, exact: bool = False) -> Iterator[str]:
-    """Yield the funnel, distributions, meaning of all scores, and topics. Raises ConfigError."""
+    """Yield the output of ``nextscale stats``: the funnel, scores, motion classes and topics.
+
+    Unless ``exact`` is set, a large dataset's scores and topics are estimated from a random subset.
+
+    Raises:
+        ConfigError: If the dataset has not been curated.
+    """
     storage = recipe.storage
     decided = snapshot.decided(storage, recipe.dataset, recipe.sources, current=recipe.decide)
     yield f"dataset {recipe.dataset} in {storage.path()}"
     if decided.stale:
         yield STALE
     yield ""
+
     with (
-        open_subset(storage, recipe.dataset, exact) as subset,
+        open_subset(storage, recipe.dataset, exact=exact) as subset,
         catalog.connect(subset.storage, views=False) as con,
     ):
         yield from funnel_lines(funnel(storage, recipe.dataset, con))
         rows = subset.restrict(decided)
-        scores, topic_counts = distributions(con, rows), topics(con, rows)
+        scores = distributions(con, rows)
+        topic_counts = topics(con, rows)
     yield ""
     if not subset.is_exact:
         yield f"Scores and topics are estimated from {subset}, also min and max. --exact reads all."
@@ -58,34 +74,40 @@ def stats_lines(recipe: Recipe, exact: bool = False) -> Iterator[str]:
     def estimate(count: int) -> str:
         return subset.format(subset.estimate(count))
 
-    yield from text_table(
-        ("score", "min", *(f"~{q:.0%}" for q in QUANTILES), "max", "missing"),
-        [
-            (name, *map(number, (low, *(quantiles or (None,) * 5), high)), estimate(missing))
-            for name, low, quantiles, high, missing in scores
-        ],
-    )
+    score_rows = []
+    for name, low, quantiles, high, missing in scores:
+        values = quantiles or (None,) * len(QUANTILES)
+        cells = [number(value) for value in (low, *values, high)]
+        score_rows.append((name, *cells, estimate(missing)))
+    quantile_headers = [f"~{quantile:.0%}" for quantile in QUANTILES]
+    yield from text_table(("score", "min", *quantile_headers, "max", "missing"), score_rows)
+
     groups = decided.parts[0].groups if decided.parts else ()
-    columns = [column for group in groups for column in group.metadata.get("columns", ())]
+    columns = []
+    for group in groups:
+        columns += group.metadata.get("columns", ())
     if columns:
         yield ""
         yield from text_table(("score", "type", "unit", "meaning"), columns, right=False)
+
     for record in frames_of(storage, recipe.dataset):
         yield ""
         if not subset.is_exact and len(record.parts) > MAX_FRAME_PARTS:
             parts = tuple(spread(record.parts, MAX_FRAME_PARTS))
             yield f"Counted in {len(parts)} of {len(record.parts):,} parts:"
             record = replace(record, parts=parts)
-        yield from text_table(
-            (record.table, "candidates", "kept", "share kept"),
-            [
-                (c.class_, f"{c.candidates:,}", f"{c.kept:,}", f"{c.kept / c.candidates:.1%}")
-                for c in class_counts(storage, record)
-            ],
-        )
+        class_rows = [
+            (row.class_, f"{row.candidates:,}", f"{row.kept:,}", f"{row.kept / row.candidates:.1%}")
+            for row in class_counts(storage, record)
+        ]
+        yield from text_table((record.table, "candidates", "kept", "fraction kept"), class_rows)
+
     if topic_counts:
         yield ""
+        topic_rows = []
+        for topic, *counts in topic_counts:
+            estimates = [estimate(count) for count in counts]
+            topic_rows.append((topic, *estimates))
         yield from text_table(
-            ("topic", "passed the rules", "selected", "kept", "repeats"),
-            [(topic, *map(estimate, counts)) for topic, *counts in topic_counts],
+            ("topic", "passed the rules", "selected", "kept", "repeats"), topic_rows
         )

@@ -1,7 +1,7 @@
-"""The thresholds in a rule, read from DuckDB's parse tree.
+"""Extract the numeric thresholds of a rule from DuckDB's parse tree, to draw them in histograms.
 
-keep: least(width, height) >= 256 AND clarity > 0.4
-->  least(width, height) at 256, clarity at 0.4
+For example, ``least(width, height) >= 256 AND clarity > 0.4`` has a threshold at 256 for
+``least(width, height)``, and one at 0.4 for ``clarity``.
 """
 
 from collections.abc import Iterator
@@ -14,52 +14,61 @@ from nextscale.pipelines.decisions.values import Node, parse, to_sql, walk
 
 
 class Side(NamedTuple):
-    """A number that a comparison sets as a limit."""
+    """A lower or upper limit that a rule sets on a score."""
 
     at: float
-    above: bool  # whether larger values pass
+    above: bool  # Whether values above the limit pass.
 
 
 class Threshold(NamedTuple):
-    """An SQL expression over score columns and its limits, if the rule shows any."""
+    """An SQL expression over score columns, with any limits that the rule sets on it."""
 
     expression: str
     sides: tuple[Side, ...]
 
 
 def thresholds(rule: Rule) -> list[Threshold]:
-    """Return what to draw for a checked rule.
+    """Return the expressions to plot for a valid rule, each with its numeric limits.
 
-    Each expression that every kept row must have above or below a number is one threshold. Columns
-    that occur only in other conditions follow without limits. The limit of a quantile depends on
-    the data.
+    A comparison with a constant gives a limit if every kept row must meet it. Columns that occur
+    only in other conditions, such as inside an OR, follow without limits. A `top` rule has no
+    limit here, because its cut-off depends on the data.
     """
     if rule.keep is None:
         return [Threshold(rule.expression, ())]
-    con, statement = connect_in_memory(), parse(rule.keep)
+
+    con = connect_in_memory()
+    statement = parse(rule.keep)
     text = partial(to_sql, statement=statement)
 
     def evaluate(node: Node) -> float | None:
-        # DuckDB computes constants such as 2 * 128 or -0.5. A text is not a number.
+        """Compute a constant such as ``2 * 128``, or return None if it is not a number."""
         [(value,)] = con.execute(f"SELECT try_cast(({text(node)}) AS DOUBLE)").fetchall()
         return None if value is None else float(value)
 
     [condition] = statement["node"]["select_list"]
     sides: dict[str, set[Side]] = {}
-    drawn: set[str] = set()
-    for part in _conjuncts(condition):
-        scored, limits = _limits(part)
-        numbers = [Side(at, above) for node, above in limits if (at := evaluate(node)) is not None]
-        if scored is not None and len(numbers) == len(limits):
-            sides.setdefault(text(scored), set()).update(numbers)
-            drawn.update(map(text, _columns(part)))
-    for name in map(text, _columns(condition)):
-        if name not in drawn:
+    plotted_columns: set[str] = set()
+    for conjunct in _conjuncts(condition):
+        scored, limits = _limits(conjunct)
+        numeric_limits = []
+        for constant, above in limits:
+            value = evaluate(constant)
+            if value is not None:
+                numeric_limits.append(Side(value, above))
+        if scored is not None and len(numeric_limits) == len(limits):
+            sides.setdefault(text(scored), set()).update(numeric_limits)
+            plotted_columns.update(text(column) for column in _columns(conjunct))
+
+    for column in _columns(condition):
+        name = text(column)
+        if name not in plotted_columns:
             sides.setdefault(name, set())
-    return [Threshold(expression, tuple(sorted(some))) for expression, some in sides.items()]
+    return [Threshold(expression, tuple(sorted(sides[expression]))) for expression in sides]
 
 
 def _conjuncts(node: Node) -> Iterator[Node]:
+    """Split a parsed condition at its top-level ANDs, so that ``a AND b`` yields a and b."""
     if node["type"] == "CONJUNCTION_AND":
         for child in node["children"]:
             yield from _conjuncts(child)
@@ -68,18 +77,25 @@ def _conjuncts(node: Node) -> Iterator[Node]:
 
 
 def _limits(node: Node) -> tuple[Node | None, list[tuple[Node, bool]]]:
-    """Return a comparison's scored expression and its constants, each with `Side.above`."""
+    """Split a parsed comparison into its column expression and its constant limits.
+
+    Each limit comes with whether larger values pass, so ``x > 5`` gives ``(x, [(5, True)])``. The
+    result is ``(None, [])`` unless the node compares columns with constants by size.
+    """
     if node["type"] == "COMPARE_BETWEEN":
         scored = node["input"]
         limits = [(node["lower"], True), (node["upper"], False)]
     elif node["type"].startswith(("COMPARE_GREATERTHAN", "COMPARE_LESSTHAN")):
         above = node["type"].startswith("COMPARE_GREATERTHAN")
-        scored, constant = node["left"], node["right"]
-        if not _columns(scored):
-            scored, constant, above = constant, scored, not above
+        scored = node["left"]
+        constant = node["right"]
+        if not _columns(scored):  # The constant comes first, as in `5 < x`.
+            scored, constant = constant, scored
+            above = not above
         limits = [(constant, above)]
     else:
         return None, []
+
     if not _columns(scored) or any(_columns(constant) for constant, _ in limits):
         return None, []
     return scored, limits

@@ -6,9 +6,9 @@
     --what-if "top 0.3 by clarity"       adds a quantile
 
 A condition that starts with the name of a rule, such as "aesthetic > 5", replaces this rule. The
-changes apply to the rules that made the decisions. The SQL of the decisions is counted instead of
-written, so the numbers are those that `nextscale curate` would give. Those of a large dataset are
-estimated from its subset.
+changes apply to the rules that made the stored decisions. The command runs the same SQL as
+`nextscale curate`, but only counts the results, so both give the same numbers. For a large dataset,
+the numbers are estimated from its random subset.
 """
 
 import re
@@ -30,40 +30,59 @@ from nextscale.pipelines.phases.summary.subset import Subset, open_subset
 from nextscale.pipelines.recipes.recipe import Recipe
 
 MAX_TOPICS = 100
-_NAME = re.compile(r"[\w .-]+")  # of a new rule
+_NAME = re.compile(r"[\w .-]+")  # The allowed names for a new rule.
 _TOP = re.compile(r"top\s+(\S+)\s+by\s+(.+)", re.DOTALL | re.IGNORECASE)
 
 
 @dataclass(frozen=True)
 class RuleCounts:
-    """Counts of samples under some rules. Samples without a topic have the topic None."""
+    """Sample counts under a set of rules. Samples without a topic are counted under None."""
 
-    ends: Counter[tuple[str, str | None]] = field(default_factory=Counter)  # by status and reason
-    passed: Counter[str | None] = field(default_factory=Counter)  # by topic: pass all rules
-    selected: Counter[str | None] = field(default_factory=Counter)  # by topic: after balancing
-    repeats: Counter[str | None] = field(default_factory=Counter)  # by topic: how often used
+    # The number of samples for each (status, reason).
+    ends: Counter[tuple[str, str | None]] = field(default_factory=Counter)
+    # For each topic: the samples that pass all rules, the samples left after balancing, and the
+    # sum of their repeats.
+    passed: Counter[str | None] = field(default_factory=Counter)
+    selected: Counter[str | None] = field(default_factory=Counter)
+    repeats: Counter[str | None] = field(default_factory=Counter)
 
     def steps(self, rules: Sequence[Rule]) -> list[tuple[str, int]]:
-        """Return (step, count) as `stats.funnel` does, up to the selected samples."""
+        """Return the funnel as (step, count) pairs, from the seen to the selected samples."""
         steps = funnel.steps_of([rule.name for rule in rules], self.ends)
-        total = self.repeats.total()
-        return steps if total == self.selected.total() else [*steps, ("with repeats", total)]
+        total_repeats = self.repeats.total()
+        if total_repeats == self.selected.total():
+            return steps
+        return [*steps, ("with repeats", total_repeats)]
 
 
 def change_rules(config: Decide, changes: Sequence[str]) -> Decide:
-    """Return ``config`` with all changes, applied in order. Raises ConfigError."""
+    """Apply ``--what-if`` changes, such as "blurred: clarity > 0.5", to a copy of ``config``.
+
+    Raises:
+        ConfigError: If a change is malformed, or removes an unknown rule.
+    """
     for number, change in enumerate(changes, start=1):
-        config = _change(config, change.strip(), f"what_if_{number}")
+        config = _apply_change(config, change.strip(), f"what_if_{number}")
     return config
 
 
-def _change(config: Decide, change: str, new_name: str) -> Decide:
+def _apply_change(config: Decide, change: str, new_name: str) -> Decide:
+    """Add, replace or remove one rule. A new rule without a name is called ``new_name``.
+
+    ``change`` is "NAME: condition", "NAME:" to remove a rule, or only a condition.
+    """
     names = [rule.name for rule in config.rules]
-    name, colon, text = (part.strip() for part in change.partition(":"))
-    # The colons of `width::INTEGER > 5` do not end a name.
-    if not colon or text.startswith(":") or not (name in names or _NAME.fullmatch(name)):
+    name, colon, text = change.partition(":")
+    name = name.strip()
+    text = text.strip()
+
+    is_cast = text.startswith(":")  # The colons in `width::INTEGER > 5` do not end a name.
+    has_name = colon and not is_cast and (name in names or _NAME.fullmatch(name))
+    if not has_name:
         first_word = change.partition(" ")[0]
-        name, text = first_word if first_word in names else new_name, change
+        name = first_word if first_word in names else new_name
+        text = change
+
     if colon and not text:
         if name == "balance":
             return replace(config, balance=None)
@@ -72,7 +91,8 @@ def _change(config: Decide, change: str, new_name: str) -> Decide:
                 f"--what-if `{change}`: unknown rule `{name}`: choose one of "
                 f"{', '.join(names) or 'none'}"
             )
-        return replace(config, rules=tuple(r for r in config.rules if r.name != name))
+        return replace(config, rules=tuple(rule for rule in config.rules if rule.name != name))
+
     top = _TOP.fullmatch(text)
     try:
         rule = Rule(name=name, keep=text)
@@ -80,13 +100,14 @@ def _change(config: Decide, change: str, new_name: str) -> Decide:
             rule = Rule(name=name, top=float(top[1]), by=top[2].strip())
     except ValueError as error:
         raise ConfigError(f"--what-if `{change}`: {error}") from None
+
     if name not in names:
         return replace(config, rules=(*config.rules, rule))
-    return replace(config, rules=tuple(rule if r.name == name else r for r in config.rules))
+    return replace(config, rules=tuple(rule if old.name == name else old for old in config.rules))
 
 
 def count_outcome(con: duckdb.DuckDBPyConnection, decided: Decided, config: Decide) -> RuleCounts:
-    """Count what a checked ``config`` would decide, one part at a time."""
+    """Count which samples the validated rules in ``config`` would select, without writing them."""
     failures = prepare_cuts(con, decided.storage, decided.parts, config)
     outcome = RuleCounts()
     for part in decided.parts:
@@ -107,57 +128,86 @@ def count_outcome(con: duckdb.DuckDBPyConnection, decided: Decided, config: Deci
 def estimate_outcome(
     con: duckdb.DuckDBPyConnection, subset: Subset, decided: Decided, config: Decide
 ) -> RuleCounts:
-    """Return `count_outcome` of all rows, given the decisions of a subset."""
+    """Estimate which samples other rules would select in the whole dataset, from a random subset.
+
+    Args:
+        con: The connection that runs the queries.
+        subset: The random subset. If it is the whole dataset, the counts are exact.
+        decided: The scores of the subset's samples.
+        config: The validated rules and balancing to try.
+    """
     if subset.is_exact:
         return count_outcome(con, decided, config)
-    # Caps and totals are numbers of rows, so they apply to the estimates and not to the subset.
+
+    # Balancing limits are absolute row counts, so they must be applied after scaling up. The
+    # subset is therefore only grouped by topic, without any limits.
     balance = config.balance
-    counted = count_outcome(
-        con, decided, replace(config, balance=balance and Balance(by=balance.by))
-    )
+    grouping_only = Balance(by=balance.by) if balance else None
+    counted = count_outcome(con, decided, replace(config, balance=grouping_only))
     ends = Counter({end: subset.estimate(count) for end, count in counted.ends.items()})
     passed = Counter({topic: subset.estimate(count) for topic, count in counted.passed.items()})
-    selected, repeats = passed.copy(), passed.copy()
-    by_topic = {topic: count for topic, count in passed.items() if topic is not None}
-    for topic, quota in quotas(balance, by_topic).items() if balance else ():
-        count = passed[topic]
-        num_more = min(round(count * quota.rate), quota.num_more or count)
-        selected[topic] = count if quota.repeats else num_more
-        repeats[topic] = count * quota.repeats + num_more
+
+    selected = passed.copy()
+    repeats = passed.copy()
+    if balance:
+        by_topic = {topic: count for topic, count in passed.items() if topic is not None}
+        for topic, quota in quotas(balance, by_topic).items():
+            # Every sample is used `quota.repeats` times, and `num_more` samples once more.
+            count = passed[topic]
+            num_more = min(round(count * quota.rate), quota.num_more or count)
+            selected[topic] = count if quota.repeats else num_more
+            repeats[topic] = count * quota.repeats + num_more
+
     ends["kept", None] = selected.total()
     ends["rejected", "balance:"] = passed.total() - selected.total()
     return RuleCounts(ends, passed, selected, repeats)
 
 
 def what_if_lines(recipe: Recipe, changes: Sequence[str], exact: bool = False) -> Iterator[str]:
-    """Yield the rules, steps and topics that change. Raises ConfigError."""
+    """Yield text tables that compare rules, funnel and topics before and after rule ``changes``.
+
+    Unless ``exact`` is set, the numbers of a large dataset are estimated from a random subset.
+
+    Raises:
+        ConfigError: If the dataset has not been curated, or a change is invalid.
+    """
     now = decided(recipe.storage, recipe.dataset, recipe.sources, current=recipe.decide)
     config = change_rules(now.config, changes)
     with (
-        open_subset(recipe.storage, recipe.dataset, exact) as subset,
+        open_subset(recipe.storage, recipe.dataset, exact=exact) as subset,
         catalog.connect(subset.storage, views=False) as con,
     ):
         rows = subset.restrict(now)
-        for some in (now.config, config):
-            some.check(rows.columns(con))
-        before, after = (estimate_outcome(con, subset, rows, some) for some in (now.config, config))
+        columns = rows.columns(con)
+        now.config.check(columns)
+        config.check(columns)
+        before = estimate_outcome(con, subset, rows, now.config)
+        after = estimate_outcome(con, subset, rows, config)
+
     yield f"dataset {recipe.dataset} in {recipe.storage.path()}"
     if now.stale:
         yield funnel.STALE
     if not subset.is_exact:
         yield f"All numbers are estimated from {subset}. --exact reads all."
     yield ""
-    old, new = ({r.name: rule_text(r) for r in some.rules} for some in (now.config, config))
-    rules = [(name, old.get(name, "-"), new.get(name, "-")) for name in _merge(old, new)]
+
+    old = {rule.name: rule_text(rule) for rule in now.config.rules}
+    new = {rule.name: rule_text(rule) for rule in config.rules}
+    rules = [(name, old.get(name, "-"), new.get(name, "-")) for name in _merge_names(old, new)]
     if now.config.balance != config.balance:
         rules.append(("balance", "as in the recipe", "-"))
-    changed = [row for row in rules if row[1] != row[2]]
+    changed = [
+        (name, old_text, new_text) for name, old_text, new_text in rules if old_text != new_text
+    ]
     yield from funnel.text_table(("rule", "now", "what if"), changed, right=False)
     yield ""
-    yield from _steps(subset, dict(before.steps(now.config.rules)), dict(after.steps(config.rules)))
+
+    yield from _funnel_table(
+        subset, dict(before.steps(now.config.rules)), dict(after.steps(config.rules))
+    )
     if any(topic is not None for topic in before.passed | after.passed):
         yield ""
-        yield from _topics(subset, before, after)
+        yield from _topic_table(subset, before, after)
 
 
 def rule_text(rule: Rule) -> str:
@@ -165,27 +215,42 @@ def rule_text(rule: Rule) -> str:
     return rule.expression if rule.top is None else f"top {rule.top:g} by {rule.by}"
 
 
-def _steps(subset: Subset, before: dict[str, int], after: dict[str, int]) -> list[str]:
+def _funnel_table(subset: Subset, before: dict[str, int], after: dict[str, int]) -> list[str]:
+    """Format a table with the sample count of each funnel step, before and after a rule change."""
     rows = []
-    for step in _merge(before, after):
-        old, new = before.get(step, 0), after.get(step, 0)
-        share = f"{new / max(after['seen'], 1):.1%}"
-        change = 0 if step == "seen" else new - old  # estimates of its parts are rounded
-        difference = "+-"[change < 0] + subset.format(abs(change)).lstrip("~")
-        rows.append((step, subset.format(old), subset.format(new), difference, share))
+    for step in _merge_names(before, after):
+        old = before.get(step, 0)
+        new = after.get(step, 0)
+        percentage = f"{new / max(after['seen'], 1):.1%}"
+        # "seen" cannot really change, but as a sum of rounded estimates it may seem to.
+        change = 0 if step == "seen" else new - old
+        sign = "-" if change < 0 else "+"
+        difference = sign + subset.format(abs(change)).lstrip("~")
+        rows.append((step, subset.format(old), subset.format(new), difference, percentage))
     return funnel.text_table(("step", "now", "what if", "difference", "of seen"), rows)
 
 
-def _topics(subset: Subset, before: RuleCounts, after: RuleCounts) -> list[str]:
+def _topic_table(subset: Subset, before: RuleCounts, after: RuleCounts) -> list[str]:
+    """Format a table with the counts of the largest topics, before and after a rule change."""
     topics = {topic for topic in before.passed | after.passed if topic is not None}
-    order = sorted(topics, key=lambda t: (-max(before.passed[t], after.passed[t]), t))[:MAX_TOPICS]
-    heads = ["topic", "passed now", "what if", "selected now", "what if"]
-    counts = [before.passed, after.passed, before.selected, after.selected]
-    return funnel.text_table(heads, [(t, *(subset.format(c[t]) for c in counts)) for t in order])
+    largest_first = sorted(
+        topics, key=lambda topic: (-max(before.passed[topic], after.passed[topic]), topic)
+    )
+
+    headers = ["topic", "passed now", "what if", "selected now", "what if"]
+    columns = [before.passed, after.passed, before.selected, after.selected]
+    rows = []
+    for topic in largest_first[:MAX_TOPICS]:
+        cells = [subset.format(counts[topic]) for counts in columns]
+        rows.append((topic, *cells))
+    return funnel.text_table(headers, rows)
 
 
-def _merge(old: Iterable[str], new: Iterable[str]) -> list[str]:
-    """Return the names in the order of ``new``, each removed name before its old successor."""
+def _merge_names(old: Iterable[str], new: Iterable[str]) -> list[str]:
+    """Merge two lists of names in the order of ``new``, with removed names in their old places.
+
+    For example, [a, b, c] and [a, c, d] give [a, b, c, d].
+    """
     names = list(new)
     position = len(names)
     for name in reversed(list(old)):

@@ -1,4 +1,4 @@
-"""``nextscale explore RECIPE``: a local page on which you filter, search and mark samples.
+"""``nextscale explore RECIPE``: a local page on which you filter, search and label samples.
 
 The server listens on loopback only. All its addresses start with a random token, so that neither
 other users of the machine nor other pages in the browser can use it.
@@ -25,24 +25,24 @@ from nextscale.pipelines.reports.explore.views import Explorer, GridQuery
 HOST = "127.0.0.1"
 _HEADERS = {
     "Content-Security-Policy": "frame-ancestors 'none'; form-action 'self'; base-uri 'none'",
-    "Referrer-Policy": "no-referrer",  # the address contains the token
+    "Referrer-Policy": "no-referrer",  # The URL contains the secret token.
     "Cache-Control": "no-store",
     "X-Content-Type-Options": "nosniff",
 }
-_ERRORS = (
-    NextscaleError,
-    duckdb.Error,
-)  # DuckDB's: a table was replaced and removed since the start
+_MAX_REQUEST_BYTES = 1 << 20
+# These errors are shown to the user. DuckDB fails if a table's files were removed since the start.
+_ERRORS = (NextscaleError, duckdb.Error)
 
 
 def create_app(explorer: Explorer, token: str) -> flask.Flask:
-    """Return the application, whose page is at ``/<token>/``."""
-    app, lock = flask.Flask(__name__, static_folder=None), threading.Lock()
-    app.config.update(TRUSTED_HOSTS=[HOST, "localhost"], MAX_CONTENT_LENGTH=1 << 20)
+    """Return the Flask application, which only answers URLs under the secret ``/<token>/``."""
+    app = flask.Flask(__name__, static_folder=None)
+    app.config.update(TRUSTED_HOSTS=[HOST, "localhost"], MAX_CONTENT_LENGTH=_MAX_REQUEST_BYTES)
+    lock = threading.Lock()  # The explorer is not thread-safe.
 
     def page(name: str, **values: Any) -> str:
-        dataset, script = explorer.recipe.dataset, "explore.js"
-        return html.render(TEMPLATES, name, script, connects=True, dataset=dataset, **values)
+        dataset = explorer.recipe.dataset
+        return html.render(TEMPLATES, name, "explore.js", connects=True, dataset=dataset, **values)
 
     @app.before_request
     def check_token() -> None:
@@ -57,32 +57,43 @@ def create_app(explorer: Explorer, token: str) -> flask.Flask:
 
     @app.get("/<_>/")
     def grid(_: str) -> tuple[str, int]:
-        query = flask.request.args
-        given = {f.name: query.get(f.name, f.default, type(f.default)) for f in fields(GridQuery)}
-        selection = GridQuery(**given)  # type: ignore[arg-type]
+        """Render the grid of samples that the URL parameters select."""
+        parameters = {
+            field.name: flask.request.args.get(field.name, field.default, type(field.default))
+            for field in fields(GridQuery)
+        }
+        selection = GridQuery(**parameters)  # type: ignore[arg-type]
         with lock:
             try:
-                values, status = explorer.grid(selection) | {"error": None}, 200
+                values = explorer.grid(selection) | {"error": None}
+                status = 200
             except _ERRORS as error:
-                values, status = {"error": str(error)}, 400
+                values = {"error": str(error)}
+                status = 400
         return page("explore.html", explorer=explorer, selection=selection, **values), status
 
     @app.get("/<_>/sample")
     def sample(_: str) -> tuple[str, int]:
+        """Render one sample with its rows in all tables."""
         with lock:
             try:
-                values, status = explorer.history(flask.request.args["id"]), 200
+                values = explorer.history(flask.request.args["id"])
+                status = 200
             except _ERRORS as error:
-                values, status = {"lines": [str(error)], "images": []}, 404
+                values = {"lines": [str(error)], "images": []}
+                status = 404
         return page("explore_sample.html", **values), status
 
-    @app.post("/<_>/marks/<name>")
-    def marks(_: str, name: str) -> tuple[dict[str, str], int]:
+    @app.post("/<_>/labels/<name>")
+    def labels(_: str, name: str) -> tuple[dict[str, str], int]:
+        """Save the posted answers for the label ``name``. The body maps sample ids to answers."""
         values = flask.request.get_json()
-        if not isinstance(values, dict) or not all(
-            isinstance(v, bool | None) for v in values.values()
-        ):
+        is_valid = isinstance(values, dict) and all(
+            isinstance(answer, bool | None) for answer in values.values()
+        )
+        if not is_valid:
             return {"error": "expected true, false or null for each sample"}, 400
+
         with lock:
             try:
                 explorer.save(name, values)
@@ -94,7 +105,11 @@ def create_app(explorer: Explorer, token: str) -> flask.Flask:
 
 
 def create_server(explorer: Explorer, port: int = 0) -> tuple[BaseWSGIServer, str]:
-    """Return a server that is not running yet, and the address of its page. Raises ConfigError."""
+    """Return a server that is not serving yet, and its URL with a new secret token.
+
+    Raises:
+        ConfigError: If the port is unavailable. Port 0 selects any free port.
+    """
     token = secrets.token_urlsafe(24)
     server = listen(create_app(explorer, token), HOST, port)
     return server, f"http://{HOST}:{server.port}/{token}/"
@@ -109,14 +124,30 @@ def serve_dataset(
     port: int = 0,
     exact: bool = False,
 ) -> None:
-    """Print the address of the page, and serve it until Ctrl-C. Raises ConfigError.
+    """Print the URL of the explore page, and serve it until Ctrl-C.
 
-    The arguments choose the samples that the page shows first. The port 0 is any that is free.
+    Args:
+        recipe: The recipe of a curated dataset.
+        where: An SQL condition for the samples that the page shows at first.
+        order: An SQL expression to sort by. The default order is random.
+        mark: The name of the label that the keyboard sets.
+        unmarked: Whether to hide samples that already have this label.
+        port: The port to listen on, or 0 for any free port.
+        exact: Whether to read all samples of a large dataset instead of a random subset.
+
+    Raises:
+        ConfigError: If an argument is invalid, or the dataset has not been curated.
     """
-    first = GridQuery(where, order=order, mark=mark, unmarked="1" * unmarked, exact="1" * exact)
+    query = GridQuery(
+        where,
+        order=order,
+        label=mark,
+        unlabelled="1" if unmarked else "",
+        exact="1" if exact else "",
+    )
     with closing(Explorer(recipe)) as explorer:
-        explorer.grid(first)  # raises ConfigError for invalid options
+        explorer.grid(query)  # Report invalid options before the server starts.
         server, address = create_server(explorer, port)
-        print(f"open {address}{first.link().removeprefix('./')}\nCtrl-C stops it", flush=True)
+        print(f"open {address}{query.link().removeprefix('./')}\nCtrl-C stops it", flush=True)
         with suppress(KeyboardInterrupt):
             server.serve_forever()

@@ -1,4 +1,9 @@
-"""What the pages of ``nextscale explore`` show. This module does not know HTTP."""
+"""Query the data for the pages of ``nextscale explore``. The HTTP layer is in server.py.
+
+At the start, the scores and results of all samples are copied into one DuckDB table, ``explored``,
+which every request then filters. For a large dataset, this table has only a random subset and some
+examples of rare rejection reasons, until the user asks for all samples.
+"""
 
 import json
 import re
@@ -21,7 +26,7 @@ from nextscale.pipelines.decisions import snapshot
 from nextscale.pipelines.decisions.rules import check_expression
 from nextscale.pipelines.decisions.values import value_sql
 from nextscale.pipelines.engine.temporary_folder import temporary_folder
-from nextscale.pipelines.pages.charts import BarChart, bar_chart, histogram
+from nextscale.pipelines.pages.charts import BarChart, Histogram, bar_chart, histogram
 from nextscale.pipelines.phases.fitted.labels import load_labels, save_labels
 from nextscale.pipelines.phases.summary.subset import Subset, open_subset
 from nextscale.pipelines.recipes.recipe import Recipe
@@ -38,51 +43,61 @@ from nextscale.pipelines.reports.explain import explain
 from nextscale.pipelines.reports.search.samples import columns_of, condition_sql, samples_sql
 from nextscale.pipelines.reports.search.search import Searcher
 
-PAGE_SAMPLES, MAX_PAGE = 48, 200
-_MAX_CHARTS, _MAX_CHART_ROWS = 12, 200_000
-_MIN_FOR_ESTIMATE = 10  # samples of a subset
+PAGE_SAMPLES = 48
+MAX_PAGE = 200
+_MAX_CHARTS = 12
+_MAX_CHART_ROWS = 200_000
+_MIN_FOR_ESTIMATE = 10  # With fewer matches in the subset, no total is estimated.
 
 
 @dataclass(frozen=True)
 class GridQuery:
-    """What the grid shows. These are the parameters of its address."""
+    """The URL parameters that select the samples in the grid. A flag is on if it is not empty."""
 
-    where: str = ""  # SQL condition
-    text: str = ""  # to search for
-    like: str = ""  # the id of a sample to search with
-    order: str = ""  # SQL expression, ascending; default: random
-    mark: str = "bad"  # the name of the marks
-    unmarked: str = ""  # not empty: only samples without such a mark
+    where: str = ""  # An SQL condition that the samples must meet.
+    text: str = ""  # A text query for the embedding search.
+    like: str = ""  # The id of a sample, to search for similar samples.
+    order: str = ""  # An SQL expression to sort by, ascending. The default order is random.
+    label: str = "bad"  # The name of the label that the keyboard sets.
+    unlabelled: str = ""  # A flag that hides the samples that already have this label.
     page: int = 0
-    exact: str = ""  # not empty: all samples of a large dataset, instead of its subset
+    exact: str = ""  # A flag that reads all samples of a large dataset instead of its subset.
 
     def link(self, **changes: Any) -> str:
-        """Return the address of another selection, on its first page."""
-        values = vars(replace(self, **{"page": 0} | changes))
+        """Return the relative URL of this query with some fields changed, by default on page 0."""
+        changes.setdefault("page", 0)
+        values = vars(replace(self, **changes))
         return "./?" + urlencode({name: value for name, value in values.items() if value})
 
     def narrowed(self, condition: str) -> str:
-        has_or = re.search(r"\bor\b|--", self.where, re.IGNORECASE)
-        before = f"({self.where}\n)" if has_or else self.where
-        return self.link(where=f"{before} AND {condition}" if self.where.strip() else condition)
+        """Return the URL of this query with an SQL ``condition`` added to its filter by AND."""
+        if not self.where.strip():
+            return self.link(where=condition)
+
+        # OR binds less tightly than AND, and a comment would swallow the new condition.
+        needs_parentheses = re.search(r"\bor\b|--", self.where, re.IGNORECASE)
+        current = f"({self.where}\n)" if needs_parentheses else self.where
+        return self.link(where=f"{current} AND {condition}")
 
 
 class Tile(NamedTuple):
+    """A sample in the grid."""
+
     sample_id: str
-    outcome: str  # kept, or the reason
-    mark: bool | None
+    outcome: str  # "kept", or the reason why the sample was not kept.
+    label: bool | None
     preview: Preview
 
 
 class Filter(NamedTuple):
-    """A histogram, with the address of each bar."""
+    """A clickable histogram. Each bar links to the samples in its bin."""
 
     column: str
     chart: BarChart
     links: list[str]
 
 
-class _Rows(NamedTuple):
+class _Database(NamedTuple):
     """A database with the views of a subset, and its samples in the table ``explored``."""
 
     subset: Subset
@@ -91,138 +106,174 @@ class _Rows(NamedTuple):
 
 
 class Explorer:
-    """A dataset as it was at the start. It is not thread-safe. Methods raise ConfigError.
+    """Filters, searches and labels a snapshot of a curated dataset.
 
-    It shows the subset of a large dataset, and reads all rows when a query first needs them.
+    It shows the subset of a large dataset, and reads all rows when a query first needs them. It is
+    not thread-safe. Its methods raise ConfigError for invalid input.
     """
 
     def __init__(self, recipe: Recipe) -> None:
         self.recipe = recipe
         self._decided = snapshot.decided(recipe.storage, recipe.dataset, recipe.sources)
         self._resources = ExitStack()
-        self._first = self._rows = self._load(exact=False)
-        self._all = self._first if self._first.subset.is_exact else None
+
+        self._default = self._open_database(exact=False)
+        self._complete = self._default if self._default.subset.is_exact else None
+        self._current = self._default
+
         self.columns = columns_of(self._con, "FROM explored")
-        rows = self._first.subset.restrict(self._decided, with_examples=True)
+        rows = self._default.subset.restrict(self._decided, with_examples=True)
         self._rule_columns = rows.columns(self._con)
 
-    def _load(self, exact: bool) -> _Rows:
-        enter, recipe = self._resources.enter_context, self.recipe
-        subset = enter(open_subset(recipe.storage, recipe.dataset, exact))
-        database = f"{enter(temporary_folder('explore'))}/explore.duckdb"
-        con = enter(catalog.connect(subset.examples, database=database))
-        # A copy, because joining all tables for each page would take too long.
+    def _open_database(self, *, exact: bool) -> _Database:
+        """Copy the subset's samples, or all samples with ``exact``, into a temporary database."""
+        enter = self._resources.enter_context
+        subset = enter(open_subset(self.recipe.storage, self.recipe.dataset, exact=exact))
+        folder = enter(temporary_folder("explore"))
+        con = enter(catalog.connect(subset.examples, database=f"{folder}/explore.duckdb"))
+
+        # The rows are copied, because joining all tables for each page would take too long.
         rows = samples_sql(con, subset.restrict(self._decided, with_examples=True))
         con.execute(f"CREATE TABLE explored AS {rows}")
-        with catalog.connect(subset.storage, query="decisions clusters") as random:
-            clusters = coverage.cluster_coverage(random, subset.restrict(self._decided))
-        return _Rows(subset, con, clusters)
+
+        with catalog.connect(subset.storage, query="decisions clusters") as subset_con:
+            clusters = coverage.cluster_coverage(subset_con, subset.restrict(self._decided))
+        return _Database(subset, con, clusters)
 
     def close(self) -> None:
+        """Close the databases, and delete their temporary files."""
         self._resources.close()
 
     @property
     def _con(self) -> duckdb.DuckDBPyConnection:
-        """The database of the last grid."""
-        return self._rows.con
+        """The connection that answered the most recent `grid` call."""
+        return self._current.con
 
     @property
-    def _widest(self) -> duckdb.DuckDBPyConnection:
-        """The database that has the samples of all grids so far."""
-        return (self._all or self._first).con
+    def _largest_con(self) -> duckdb.DuckDBPyConnection:
+        """The connection to the largest open database, which has every sample shown so far."""
+        return (self._complete or self._default).con
 
     @property
     def clusters(self) -> list[coverage.Coverage]:
-        return self._rows.clusters
+        """The sample counts of all clusters, in the database of the most recent `grid` call."""
+        return self._current.clusters
 
     @cached_property
     def _searcher(self) -> Searcher:
         return Searcher(self.recipe)
 
     def grid(self, selection: GridQuery) -> dict[str, Any]:
-        """Return the values of the template for a selection."""
-        _check_name(selection.mark)
+        """Return the variables of explore.html: one page of samples, counts and histograms."""
+        _check_label_name(selection.label)
         if not 0 <= selection.page <= MAX_PAGE:
             raise ConfigError(f"page is {selection.page}: use 0 to {MAX_PAGE}, and a condition")
-        if selection.exact and self._all is None:
-            self._all = self._load(exact=True)
-        self._rows = self._all if self._all and selection.exact else self._first
-        con, recipe, subset = self._con, self.recipe, self._rows.subset
-        marks = load_labels(recipe.storage, recipe.dataset, selection.mark)
-        con.register("marked", pa.table({"sample_id": pa.array(marks.keys(), pa.string())}))
+
+        if selection.exact:
+            if self._complete is None:
+                self._complete = self._open_database(exact=True)
+            self._current = self._complete
+        else:
+            self._current = self._default
+        con = self._con
+        subset = self._current.subset
+
+        labels = load_labels(self.recipe.storage, self.recipe.dataset, selection.label)
+        con.register("labelled", pa.table({"sample_id": pa.array(labels.keys(), pa.string())}))
         rows = f"FROM explored WHERE {condition_sql(selection.where, self.columns, 'where')}"
-        if selection.unmarked:
-            rows += " AND sample_id NOT IN (FROM marked)"
-        chosen = self._choose(rows, selection)
+        if selection.unlabelled:
+            rows += " AND sample_id NOT IN (FROM labelled)"
+
+        if selection.text or selection.like:
+            chosen = self._page_by_similarity(rows, selection)
+        else:
+            chosen = self._page_by_order(rows, selection)
+        tiles = self._make_tiles(chosen, labels)
+
+        # The added examples of rare reasons are not random, and would distort the statistics.
+        is_random = f"sample_id < '{subset.below}'"
+        [(total, num_random)] = con.execute(
+            f"SELECT count(*), count(*) FILTER ({is_random}) FROM ({rows})"
+        ).fetchall()
+        estimate = None
+        if num_random >= _MIN_FOR_ESTIMATE:
+            estimate = subset.format(subset.estimate(num_random))
+
+        return {
+            "tiles": tiles,
+            "total": total,
+            "subset": None if subset.is_exact else str(subset),
+            "estimate": estimate,
+            "has_more": total > (selection.page + 1) * PAGE_SAMPLES,
+            "filters": self._filters(f"{rows} AND {is_random}", selection),
+            "rule": self._rejection_rule(selection.where),
+        }
+
+    def _make_tiles(self, chosen: list[Choice], labels: Mapping[str, bool]) -> list[Tile]:
+        """Return the preview, outcome and label of each chosen sample that the database has."""
         ids = [choice.sample_id for choice in chosen]
         outcomes = dict(
-            con.execute(
+            self._con.execute(
                 "SELECT sample_id, coalesce(reason, status) FROM explored "
                 "WHERE sample_id IN (SELECT unnest(?::VARCHAR[]))",
                 [ids],
             ).fetchall()
         )
-        shown = zip(
-            ids,
-            previews(con, recipe.sources, recipe.dataset, chosen, recipe.blocklist),
-            strict=True,
+        recipe = self.recipe
+        sample_previews = previews(
+            self._con, recipe.sources, recipe.dataset, chosen, recipe.blocklist
         )
-        is_random = f"sample_id < '{subset.below}'"  # the examples would distort statistics
-        [(total, num_random)] = con.execute(
-            f"SELECT count(*), count(*) FILTER ({is_random}) FROM ({rows})"
-        ).fetchall()
-        return {
-            "tiles": [
-                Tile(i, outcomes[i], marks.get(i), view) for i, view in shown if i in outcomes
-            ],
-            "total": total,
-            "subset": None if subset.is_exact else str(subset),
-            "estimate": num_random >= _MIN_FOR_ESTIMATE
-            and subset.format(subset.estimate(num_random)),
-            "has_more": total > (selection.page + 1) * PAGE_SAMPLES,
-            "filters": self._filters(f"{rows} AND {is_random}", selection),
-            "rule": self._rule(selection.where),
-        }
+        return [
+            Tile(id_, outcomes[id_], labels.get(id_), preview)
+            for id_, preview in zip(ids, sample_previews, strict=True)
+            if id_ in outcomes
+        ]
 
-    def _choose(self, rows: str, selection: GridQuery) -> list[Choice]:
-        first = selection.page * PAGE_SAMPLES
-        if selection.text or selection.like:
-            searcher, allowed = self._searcher, None
-            query = (
-                searcher.encode(selection.text)
-                if selection.text
-                else searcher.vector_of(selection.like)
-            )
-            if selection.where or selection.unmarked or not self._rows.subset.is_exact:
-                ids = self._con.sql(f"SELECT sample_id FROM ({rows})").to_arrow_table()
-                allowed = ids[0].combine_chunks()
-            matches = (
-                searcher.nearest(query, first + PAGE_SAMPLES, allowed).slice(first).to_pylist()
-            )
-            places = ["" if m["place"] is None else f" at {m['place']:g}" for m in matches]
-            return [
-                Choice(m["sample_id"], f"{m['similarity']:.3f}{place}")
-                for m, place in zip(matches, places, strict=True)
-            ]
+    def _page_by_similarity(self, rows: str, selection: GridQuery) -> list[Choice]:
+        """Return one page of the query ``rows``, ranked by similarity to a text or a sample."""
+        if selection.text:
+            query = self._searcher.encode(selection.text)
+        else:
+            query = self._searcher.vector_of(selection.like)
+
+        allowed_ids = None
+        if selection.where or selection.unlabelled or not self._current.subset.is_exact:
+            matching = self._con.sql(f"SELECT sample_id FROM ({rows})").to_arrow_table()
+            allowed_ids = matching["sample_id"].combine_chunks()
+
+        offset = selection.page * PAGE_SAMPLES
+        matches = self._searcher.nearest(query, offset + PAGE_SAMPLES, allowed_ids)
+        choices = []
+        for match in matches.slice(offset).to_pylist():
+            place = "" if match["place"] is None else f" at {match['place']:g}"
+            choices.append(Choice(match["sample_id"], f"{match['similarity']:.3f}{place}"))
+        return choices
+
+    def _page_by_order(self, rows: str, selection: GridQuery) -> list[Choice]:
+        """Return one page of the query ``rows``, sorted by the user's expression or at random."""
         if selection.order:
             check_expression(selection.order, self.columns, "order")
         value = value_sql(selection.order) if selection.order else "NULL"
-        found = self._con.execute(
+        result = self._con.execute(
             f"SELECT sample_id, {value} AS _value FROM ({rows}) ORDER BY _value, {PICK_ORDER} "
-            f"LIMIT {PAGE_SAMPLES} OFFSET {first}"
+            f"LIMIT {PAGE_SAMPLES} OFFSET {selection.page * PAGE_SAMPLES}"
         )
-        return [Choice(id_, _note(value)) for id_, value in found.fetchall()]
+        return [Choice(id_, _format_sort_value(value)) for id_, value in result.fetchall()]
 
     def _filters(self, rows: str, selection: GridQuery) -> list[Filter]:
-        """Return histograms of a sample of the rows, first of the columns that the user names."""
+        """Return clickable histograms of the scores, over a random sample of the query ``rows``.
+
+        Columns that the user's query or the recipe's rules mention come first.
+        """
         names = [
-            f.name
-            for f in self.columns
-            if pa.types.is_floating(f.type) or f.name in ("width", "height")
+            field.name
+            for field in self.columns
+            if pa.types.is_floating(field.type) or field.name in ("width", "height")
         ]
         rules = " ".join(rule.expression for rule in self.recipe.decide.rules)
-        words = re.findall(r"\w+", f"{selection.where} {selection.order} {selection.mark} {rules}")
+        words = re.findall(r"\w+", f"{selection.where} {selection.order} {selection.label} {rules}")
         names.sort(key=lambda name: words.index(name) if name in words else len(words))
+
         self._con.execute(
             f"CREATE OR REPLACE TEMP TABLE charted AS FROM ({rows}) "
             f"USING SAMPLE {_MAX_CHART_ROWS} ROWS"
@@ -230,85 +281,112 @@ class Explorer:
         filters = []
         for name in names[:_MAX_CHARTS]:
             counted = histogram(
-                self._con, "FROM charted", quote(name), (), "nullif(status, 'kept')"
+                self._con, "FROM charted", quote(name), failure="nullif(status, 'kept')"
             )
             if counted is not None:
-                column = name if NAME.fullmatch(name) else quote(name)
-                edges = [f"{edge:.6g}" for edge in counted.edges[1:-1]]
-                # The outer bars include the values beyond them.
-                lows = ["", *(f"{column} >= {edge}" for edge in edges)]
-                highs = [*(f"{column} < {edge}" for edge in edges), ""]
                 links = [
-                    selection.narrowed(" AND ".join(filter(None, bounds)) or "true")
-                    for *bounds, passed, failed in zip(
-                        lows, highs, counted.passed, counted.failed, strict=True
-                    )
-                    if passed + failed
+                    selection.narrowed(condition) for condition in _bin_conditions(name, counted)
                 ]
                 filters.append(Filter(name, bar_chart(counted), links))
         return filters
 
-    def _rule(self, where: str) -> str:
-        """Return a rule that rejects the selected samples; "" if rules cannot use the condition."""
+    def _rejection_rule(self, where: str) -> str:
+        """Return a YAML rule that rejects the samples meeting ``where``, to paste into a recipe.
+
+        Returns "" if the condition is empty, or uses columns that rules cannot read.
+        """
         try:
             if condition_sql(where, self._rule_columns) == "true":
                 return ""
         except ConfigError:
             return ""
-        end = "\n" if "--" in where else ""
-        return "- " + json.dumps(
-            {"name": "selection", "keep": f"({where}{end}) IS NOT TRUE"}, ensure_ascii=False
-        )
+
+        comment_end = "\n" if "--" in where else ""
+        rule = {"name": "selection", "keep": f"({where}{comment_end}) IS NOT TRUE"}
+        return "- " + json.dumps(rule, ensure_ascii=False)
 
     def listed_clusters(self, selection: GridQuery) -> list[coverage.Coverage]:
-        """Return the clusters of the top level, after the children of a selected one."""
-        named = re.search(r"cluster(?:, | = )'([\d.]*)\.", selection.where)
-        parents = (named[1], "") if named else ("",)
-        listed = [
-            c for parent in parents for c in self.clusters if c.label.rpartition(".")[0] == parent
-        ]
+        """Return the sidebar's clusters: the children of the opened cluster, then the top level."""
+        # This finds the parent "3" in both forms that `cluster_link` writes:
+        # starts_with(cluster, '3.') and cluster = '3.1'.
+        opened = re.search(r"cluster(?:, | = )'([\d.]*)\.", selection.where)
+        parents = (opened[1], "") if opened else ("",)
+
+        listed = []
+        for parent in parents:
+            for cluster in self.clusters:
+                if cluster.label.rpartition(".")[0] == parent:
+                    listed.append(cluster)
         return listed[: coverage.MAX_CLUSTERS]
 
-    def cluster_link(self, selection: GridQuery, label: str) -> str:
-        is_finest = not any(other.label.startswith(f"{label}.") for other in self.clusters)
-        where = (
-            f"cluster = {literal(label)}"
-            if is_finest
-            else f"starts_with(cluster, {literal(label + '.')})"
-        )
+    def cluster_link(self, selection: GridQuery, path: str) -> str:
+        """Return the URL that shows the samples of a cluster, given its path such as "3.1"."""
+        has_children = any(cluster.label.startswith(f"{path}.") for cluster in self.clusters)
+        if has_children:
+            where = f"starts_with(cluster, {literal(path + '.')})"
+        else:
+            where = f"cluster = {literal(path)}"
         return selection.link(where=where, text="", like="")
 
     def history(self, sample_id: str) -> dict[str, Any]:
-        """Return the values of the template for one sample."""
+        """Return the variables of a sample's page: the output of `explain`, and large images."""
         recipe = self.recipe
         lines = list(explain(recipe.storage, sample_id, recipe.dataset))
+
         rows = read_samples(
-            self._widest, recipe.sources, recipe.dataset, [sample_id], recipe.blocklist
+            self._largest_con, recipe.sources, recipe.dataset, [sample_id], recipe.blocklist
         )
-        has_images = recipe.modality.is_image
-        return {
-            "lines": lines,
-            "images": [uri for row in rows if has_images for uri in large_images(row)],
-        }
+        images: list[str] = []
+        for row in rows:
+            if recipe.modality.is_image:
+                images += large_images(row)
+        return {"lines": lines, "images": images}
 
     def save(self, name: str, values: Mapping[str, bool | None]) -> None:
-        """Store marks by sample. None removes one."""
-        _check_name(name)
-        storage, query = (
-            self.recipe.storage,
-            "SELECT sample_id FROM explored WHERE sample_id IN (SELECT unnest(?::VARCHAR[]))",
-        )
+        """Store a person's answers for the label ``name`` by sample id. None removes a label.
+
+        Raises:
+            ConfigError: If the name is invalid, or a sample is unknown or has been taken down.
+        """
+        _check_label_name(name)
+        storage = self.recipe.storage
+        query = "SELECT sample_id FROM explored WHERE sample_id IN (SELECT unnest(?::VARCHAR[]))"
         with leases.use_workspace(storage):
-            known = {id_ for (id_,) in self._widest.execute(query, [list(values)]).fetchall()}
-            if unknown := values.keys() - (known - forgotten.find(storage, known)):
+            known = {id_ for (id_,) in self._largest_con.execute(query, [list(values)]).fetchall()}
+            known -= forgotten.find(storage, known)
+            unknown = values.keys() - known
+            if unknown:
                 raise ConfigError(f"the dataset has no sample {min(unknown)}: start the page again")
             save_labels(storage, self.recipe.dataset, name, values)
 
 
-def _check_name(name: str) -> None:
+def _bin_conditions(name: str, counted: Histogram) -> list[str]:
+    """Return an SQL condition on the column ``name`` for each non-empty bin of its histogram."""
+    column = name if NAME.fullmatch(name) else quote(name)
+    num_bins = len(counted.passed)
+    conditions = []
+    for index in range(num_bins):
+        if counted.passed[index] + counted.failed[index] == 0:
+            continue
+
+        # The outer bins are open-ended, because they include the values beyond the axis.
+        bounds = []
+        if index > 0:
+            bounds.append(f"{column} >= {counted.edges[index]:.6g}")
+        if index < num_bins - 1:
+            bounds.append(f"{column} < {counted.edges[index + 1]:.6g}")
+        conditions.append(" AND ".join(bounds) or "true")
+    return conditions
+
+
+def _check_label_name(name: str) -> None:
+    """Raise ConfigError unless a label's name could also be the name of a `learned` score."""
     if not NAME.fullmatch(name):
-        raise ConfigError(f"mark is {name!r}: use lower-case letters, digits and _")
+        raise ConfigError(f"label name is {name!r}: use lower-case letters, digits and _")
 
 
-def _note(value: Any) -> str:
-    return "" if value is None else f"{value:.4g}" if isinstance(value, float) else str(value)
+def _format_sort_value(value: Any) -> str:
+    """Format the value by which a sample was sorted, for the note below its thumbnail."""
+    if value is None:
+        return ""
+    return f"{value:.4g}" if isinstance(value, float) else str(value)

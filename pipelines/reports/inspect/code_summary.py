@@ -13,21 +13,21 @@ from nextscale.tokenize_offline.training.evaluation import perplexity
 
 
 class ScaleSummary(NamedTuple):
-    """One scale of all images, or all scales."""
+    """Code statistics over all inspected images, for one scale or for all scales together."""
 
     name: str
     num_codes: int
-    sampled: float | None  # share of codes that were sampled instead of the nearest
-    flipped: float  # share of input codes that differ from the target code
-    target_db: float  # mean PSNR after this scale
-    input_db: float
-    num_used: int  # different target codes
-    usage: float  # as a share of the codebook
+    sampled: float | None  # Fraction of codes that were sampled instead of taking the nearest.
+    flipped: float  # Fraction of input codes that differ from their target code.
+    target_db: float  # Mean PSNR of the target codes, decoded up to this scale.
+    input_db: float  # Mean PSNR of the input codes, decoded up to this scale.
+    num_used: int  # Number of distinct target codes.
+    usage: float  # Fraction of the codebook that is used.
     perplexity: float
 
 
 class RoleSummary(NamedTuple):
-    """All images of a role. Targets and conditions have different noise."""
+    """Code statistics for either target or condition images, which get different noise."""
 
     role: str
     num_images: int
@@ -40,6 +40,7 @@ class RoleSummary(NamedTuple):
 
     @property
     def psnr(self) -> LineChart | None:
+        """A chart of the mean PSNR after each scale."""
         return self._chart(
             ("from targets, dB", [scale.target_db for scale in self.scales]),
             ("from inputs, dB", [scale.input_db for scale in self.scales]),
@@ -47,20 +48,36 @@ class RoleSummary(NamedTuple):
 
     @property
     def flips(self) -> LineChart | None:
+        """A chart of the percentages of sampled and of flipped codes at each scale."""
         return self._chart(
-            ("sampled, %", [100 * s.sampled for s in self.scales if s.sampled is not None]),
+            (
+                "sampled, %",
+                [100 * scale.sampled for scale in self.scales if scale.sampled is not None],
+            ),
             ("flipped, %", [100 * scale.flipped for scale in self.scales]),
         )
 
     def _chart(self, *lines: tuple[str, list[float]]) -> LineChart | None:
-        return line_chart(
-            (name, [(float(scale), value) for scale, value in enumerate(values, 1)])
-            for name, values in lines
-        )
+        """Plot named lists, which have one value per scale, against the scale numbers from 1."""
+        series = []
+        for name, values in lines:
+            points = [(float(scale), value) for scale, value in enumerate(values, start=1)]
+            series.append((name, points))
+        return line_chart(series)
 
     def text(self) -> list[str]:
-        """Return a table for the terminal."""
-        heads = ("scale", "codes", "sampled", "flipped", "targets dB", "inputs dB")
+        """Return the lines of a table for the terminal, with a row per scale and a total."""
+        headers = (
+            "scale",
+            "codes",
+            "sampled",
+            "flipped",
+            "targets dB",
+            "inputs dB",
+            "used",
+            "of codebook",
+            "perplexity",
+        )
         rows = [
             (
                 scale.name,
@@ -75,31 +92,52 @@ class RoleSummary(NamedTuple):
             )
             for scale in (*self.scales, self.total)
         ]
-        return [self.title, *text_table((*heads, "used", "of codebook", "perplexity"), rows)]
+        return [self.title, *text_table(headers, rows)]
 
 
 def summarize(
     role: str, images: Sequence[tuple[CodedImage, Reconstruction]], codebook_size: int
 ) -> RoleSummary:
-    """Summarize those images of a role that have as many scales as the first one."""
-    num_scales = images[0][0].schedule.num_scales
-    images = [pair for pair in images if pair[0].schedule.num_scales == num_scales]
-    num_codes = np.sum([image.num_codes for image, _ in images], axis=0)
+    """Compute PSNR, noise and codebook usage for each scale, over a set of images.
+
+    Args:
+        role: The images' role, "target" or "condition".
+        images: The codes and PSNR values of each image. Images with a different number of scales
+            than the first are ignored.
+        codebook_size: The number of possible codes.
+    """
+    first_image, _ = images[0]
+    num_scales = first_image.schedule.num_scales
+    images = [
+        (image, decoded) for image, decoded in images if image.schedule.num_scales == num_scales
+    ]
+
     flipped = np.sum([image.flipped for image, _ in images], axis=0)
     sampled = [image.sampled for image, _ in images if image.sampled is not None]
     target_db = np.mean([decoded.target_db for _, decoded in images], axis=0)
     input_db = np.mean([decoded.input_db for _, decoded in images], axis=0)
-    by_scale = [np.split(i.target_codes, i.schedule.code_ends[:-1]) for i, _ in images]
+    codes_by_image = [
+        np.split(image.target_codes, image.schedule.code_ends[:-1]) for image, _ in images
+    ]
 
     def summary(name: str, scales: slice) -> ScaleSummary:
-        codes = np.concatenate([part for parts in by_scale for part in parts[scales]])
-        total, counts = len(codes), np.unique(codes, return_counts=True)[1]
+        """Pool the statistics of a range of scales. The PSNR is measured after its last scale."""
+        selected_codes = []
+        for codes_by_scale in codes_by_image:
+            selected_codes += codes_by_scale[scales]
+        codes = np.concatenate(selected_codes)
+        total = len(codes)
+        _, counts = np.unique(codes, return_counts=True)
         num_used = len(counts)
-        is_known = len(sampled) == len(images)
+
+        sampled_fraction = None
+        if len(sampled) == len(images):
+            sampled_fraction = float(np.sum(sampled, axis=0)[scales].sum() / total)
+
         return ScaleSummary(
             name=name,
             num_codes=total,
-            sampled=float(np.sum(sampled, axis=0)[scales].sum() / total) if is_known else None,
+            sampled=sampled_fraction,
             flipped=float(flipped[scales].sum() / total),
             target_db=float(target_db[scales][-1]),
             input_db=float(input_db[scales][-1]),
@@ -108,5 +146,5 @@ def summarize(
             perplexity=float(perplexity(torch.from_numpy(counts))),
         )
 
-    scales = [summary(str(s + 1), slice(s, s + 1)) for s in range(len(num_codes))]
+    scales = [summary(str(scale + 1), slice(scale, scale + 1)) for scale in range(num_scales)]
     return RoleSummary(role, len(images), scales, summary("all", slice(None)))

@@ -1,4 +1,4 @@
-"""Images of a table of tokens: their codes, their originals, and images decoded from the codes."""
+"""Read image codes from a token table with their original images, and decode them by scale."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -26,8 +26,8 @@ Ints = NDArray[np.int64]
 Decibels = NDArray[np.float64]
 
 TEXT_CHARACTERS = 300
-MAX_PARTS = 16  # of a large table, from which random images are chosen
-MAX_DOCUMENTS = 200  # their images are held in memory, and in the page
+MAX_PARTS = 16  # In a large table, random images are chosen from only this many parts.
+MAX_DOCUMENTS = 200  # All their images are held in memory, and embedded in the page.
 
 
 @dataclass(frozen=True, eq=False)
@@ -37,13 +37,13 @@ class CodedImage:
     doc_id: str
     sample_id: str
     task: str
-    text: str  # the start of the document's first text
-    role: str  # target or condition
+    text: str  # The start of the document's first text.
+    role: str  # "target" or "condition".
     schedule: Schedule
     input_codes: Ints  # [N]
     target_codes: Ints  # [N]
-    sampled: Ints | None  # [K] sampled codes, if the tokens contain them
-    original: Pixels  # [H, W, 3] at the level of the codes
+    sampled: Ints | None  # The number of sampled codes per scale [K], if the table stores it.
+    original: Pixels  # The tokenizer's input [H, W, 3].
 
     @property
     def num_codes(self) -> Ints:
@@ -52,15 +52,18 @@ class CodedImage:
 
     @property
     def corrected_codes(self) -> Ints:
-        """The input codes [N], but the targets of the last scale, whose noise nothing corrects."""
+        """The input codes [N], with the last scale replaced by its target codes.
+
+        Later scales correct the noise in earlier ones, but nothing corrects the last scale.
+        """
         start = self.schedule.num_codes - int(self.num_codes[-1])
         return np.concatenate([self.input_codes[:start], self.target_codes[start:]])
 
     @property
     def flipped(self) -> Ints:
         """The number of codes at each scale [K] whose input is not the target."""
-        marks = self.input_codes != self.target_codes
-        return per_scale(marks[None], self.schedule)[0].astype(np.int64)
+        is_flipped = self.input_codes != self.target_codes
+        return per_scale(is_flipped[None], self.schedule)[0].astype(np.int64)
 
 
 @dataclass(frozen=True, eq=False)
@@ -82,35 +85,33 @@ def find_images(
     num_documents: int = 12,
     seed: int = 0,
 ) -> list[CodedImage]:
-    """Return images by the start of a document's or sample's id. The default is a random choice.
+    """Load the codes and the original images of chosen or random documents.
 
-    Each id selects at most ``num_documents`` documents. Raises ConfigError if an id does not match
-    any image, or if the documents have changed since they were tokenized.
+    Args:
+        storage: The workspace.
+        tokens: The table with the codes.
+        documents: The table from which the tokens were computed.
+        schedules: The tokenizer's schedules.
+        ids: Prefixes of document ids or sample ids. If empty, documents are chosen at random.
+        num_documents: The maximum number of documents per prefix, or in the random choice.
+        seed: The seed of the random choice.
+
+    Raises:
+        ConfigError: If the ids match no image or too many, or if the documents have changed since
+            they were tokenized.
     """
     if not ids and is_large(tokens):
+        # Read only a few parts of the tokens, and the document parts that they derive from.
         with_images = [part for part in tokens.parts if part.num_rows > part.num_failed]
         tokens = replace(tokens, parts=tuple(spread(with_images, MAX_PARTS)) or tokens.parts)
         origins = {part.origin for part in tokens.parts}
         parts = tuple(part for part in documents.parts if part.origin in origins)
         documents = replace(documents, parts=parts or documents.parts)
+
     with catalog.connect(storage, views=False) as con:
         table_scan = scan(storage, tokens)
-        doc_ids = {
-            doc_id for id_ in ids for doc_id in _by_id(con, table_scan, tokens, id_, num_documents)
-        }
-        if not ids:
-            rows = con.execute(
-                f"SELECT doc_id FROM {table_scan} WHERE error IS NULL AND task <> 'text' "
-                f"ORDER BY {uniform_sql('doc_id', seed)}, doc_id LIMIT {num_documents}"
-            ).fetchall()
-            doc_ids = {doc_id for (doc_id,) in rows}
-        if not doc_ids:
-            raise ConfigError(f"{tokens.table} does not contain images: it has no codes to inspect")
-        if len(doc_ids) > MAX_DOCUMENTS:
-            raise ConfigError(
-                f"the ids match {len(doc_ids)} documents, but a page shows at most "
-                f"{MAX_DOCUMENTS}: use fewer ids, or reduce --images"
-            )
+        doc_ids = _choose_documents(con, table_scan, tokens, ids, num_documents, seed)
+
         # Literals let DuckDB skip the row groups without a chosen document.
         condition = f"doc_id IN ({', '.join(map(literal, doc_ids))})"
         images = "list_filter(segments, lambda s: s.kind = 'image')"
@@ -123,6 +124,7 @@ def find_images(
             "substr(coalesce(list_filter(segments, lambda s: s.kind = 'text')[1].text, ''), 1, "
             f"{TEXT_CHARACTERS}) AS text FROM {scan(storage, documents)} WHERE {condition}"
         ).to_arrow_table()
+
     originals = {row["doc_id"]: row for row in stored.to_pylist()}
     coded_images = []
     for row in coded.to_pylist():
@@ -141,12 +143,49 @@ def find_images(
     return coded_images
 
 
-def _by_id(
+def _choose_documents(
+    con: duckdb.DuckDBPyConnection,
+    table_scan: str,
+    tokens: TableRecord,
+    ids: Sequence[str],
+    limit: int,
+    seed: int,
+) -> set[str]:
+    """Return up to ``limit`` documents with images for each id prefix, or at random without any.
+
+    Raises ConfigError if there are none, or more than a page can show.
+    """
+    doc_ids: set[str] = set()
+    if ids:
+        for prefix in ids:
+            doc_ids.update(_find_by_prefix(con, table_scan, tokens, prefix, limit))
+    else:
+        rows = con.execute(
+            f"SELECT doc_id FROM {table_scan} WHERE error IS NULL AND task <> 'text' "
+            f"ORDER BY {uniform_sql('doc_id', seed)}, doc_id LIMIT {limit}"
+        ).fetchall()
+        doc_ids = {doc_id for (doc_id,) in rows}
+
+    if not doc_ids:
+        raise ConfigError(f"{tokens.table} does not contain images: it has no codes to inspect")
+    if len(doc_ids) > MAX_DOCUMENTS:
+        raise ConfigError(
+            f"the ids match {len(doc_ids)} documents, but a page shows at most "
+            f"{MAX_DOCUMENTS}: use fewer ids, or reduce --images"
+        )
+    return doc_ids
+
+
+def _find_by_prefix(
     con: duckdb.DuckDBPyConnection, table_scan: str, tokens: TableRecord, id_: str, limit: int
 ) -> list[str]:
-    """Return the documents whose id, or a sample's id, starts with ``id_``."""
+    """Return the documents with images whose own id, or a sample's id, starts with ``id_``.
+
+    Raises ConfigError if nothing matches, or only documents that have failed.
+    """
     if not id_:
         raise ConfigError("--id is empty: set the start of an id, or omit it for a random choice")
+
     rows = con.execute(
         f"SELECT doc_id, error.stage || ':' || error.type FROM {table_scan} WHERE task <> 'text' "
         "AND len(list_filter(list_prepend(doc_id, coalesce(sample_ids, [])), "
@@ -157,14 +196,18 @@ def _by_id(
         raise ConfigError(
             f"{tokens.table} does not contain an image of a document or sample `{id_}`: check --id"
         )
-    if rows[0][1] is not None:
-        raise ConfigError(f"document {rows[0][0]} has no codes because it failed ({rows[0][1]})")
+
+    # Failed documents sort last, so all have failed if the first has.
+    first_id, first_failure = rows[0]
+    if first_failure is not None:
+        raise ConfigError(f"document {first_id} has no codes because it failed ({first_failure})")
     return [doc_id for doc_id, failure in rows if failure is None]
 
 
 def _coded_image(
     row: dict[str, Any], segment: dict[str, Any], text: str, original: Pixels
 ) -> CodedImage:
+    """Combine an image ``segment`` of a token table's ``row`` with its text and original pixels."""
     sampled = segment["sampled"]
     return CodedImage(
         doc_id=row["doc_id"],
@@ -181,14 +224,14 @@ def _coded_image(
 
 
 def decode_scales(tokenizer: Network, image: CodedImage) -> Reconstruction:
-    """Decode an image's target codes and input codes after each scale."""
+    """Decode an image from its first 1, 2, ... K scales, for both target and input codes."""
     scales = range(1, image.schedule.num_scales + 1)
-    from_targets, from_inputs = (
-        [decode(tokenizer, codes[None], image.schedule, scale)[0] for scale in scales]
-        for codes in (image.target_codes, image.input_codes)
-    )
-    target_db, input_db = (
-        np.array([psnr_db(mse(image.original, rgb)) for rgb in images])
-        for images in (from_targets, from_inputs)
-    )
+
+    def decode_and_measure(codes: Ints) -> tuple[list[Pixels], Decibels]:
+        decoded = [decode(tokenizer, codes[None], image.schedule, scale)[0] for scale in scales]
+        decibels = np.array([psnr_db(mse(image.original, rgb)) for rgb in decoded])
+        return decoded, decibels
+
+    from_targets, target_db = decode_and_measure(image.target_codes)
+    from_inputs, input_db = decode_and_measure(image.input_codes)
     return Reconstruction(from_targets, from_inputs, target_db, input_db)

@@ -35,8 +35,20 @@ from nextscale.tokenize_offline.diffusion.decoder import DiffusionDecoder, own_w
 from nextscale.tokenize_offline.diffusion.decoder import load as load_decoder
 from nextscale.tokenize_offline.training.evaluation import mse, psnr_db
 
-LARGE, SMALL = 640, 220  # pixels of the longer side: complete images, images of each scale
+LARGE = 640  # Longer side of a complete image, in pixels.
+SMALL = 220  # Longer side of the image after each scale, in pixels.
 STALE = "note: these tokens are outdated: run `nextscale run --until tokenize`"
+
+
+class ScaleStep(NamedTuple):
+    """An image decoded up to one scale, from its target codes and from its input codes."""
+
+    grid: str
+    flipped: float  # Fraction of this scale's input codes that differ from their target code.
+    target_db: float
+    target_uri: str
+    input_db: float
+    input_uri: str
 
 
 class Card(NamedTuple):
@@ -46,13 +58,16 @@ class Card(NamedTuple):
     original_uri: str
     target_uri: str
     input_uri: str
-    decoder: tuple[str, float] | None  # image and PSNR of the diffusion decoder
-    # Grid, share of flipped codes, PSNR and image from targets, PSNR and image from inputs.
-    steps: list[tuple[str, float, float, str, float, str]]
+    decoder: tuple[str, float] | None  # The diffusion decoder's image, and its PSNR in dB.
+    steps: list[ScaleStep]
 
 
 def check_options(recipe: Recipe, num_documents: int, output: str | None) -> str:
-    """Return the path of the page. Raises ConfigError if it or the number is not usable."""
+    """Validate the options ``--images`` and ``--output``, and return the path of the codes page.
+
+    Raises:
+        ConfigError: If the number is out of range, or the page cannot be written.
+    """
     if not 1 <= num_documents <= MAX_DOCUMENTS:
         raise ConfigError(f"--images is {num_documents}: use 1 to {MAX_DOCUMENTS}")
     output = recipe.storage.path("report-codes.html") if output is None else output
@@ -69,30 +84,43 @@ def inspect_codes(
     output: str | None = None,
     decoder: str = "",
 ) -> list[str]:
-    """Write the page (default: report-codes.html in the workspace) and return lines to print.
+    """Write an HTML page with images decoded after each scale, and return summary lines to print.
 
-    See `find_images` for ``ids``, ``num_documents`` and ``seed``. ``decoder`` is the folder of a
-    diffusion decoder, which draws images from the input codes. Raises ConfigError before any
-    work if codes are missing, if another tokenizer created them, or if the page cannot be written.
+    Args:
+        recipe: The recipe of a tokenized dataset.
+        ids: Prefixes of document ids or sample ids. If empty, documents are chosen at random.
+        num_documents: The maximum number of documents per prefix, or in the random choice.
+        seed: The seed of the random choice.
+        noise_variant: The 0-based number of the noise variant whose codes are shown.
+        output: The page's path. The default is report-codes.html in the workspace.
+        decoder: The folder of a diffusion decoder that also draws each image from its input codes.
+
+    Raises:
+        ConfigError: Before any decoding, if the codes are missing or come from another tokenizer,
+            or if the page cannot be written.
     """
     output = check_options(recipe, num_documents, output)
-    tokens, documents = _tables(recipe, noise_variant)
-    described = recipe.tokenizer
-    diffusion = load_decoder(decoder, own_weights(described)) if decoder else None
-    tables = tokens, documents
-    images = find_images(recipe.storage, *tables, described.schedules, ids, num_documents, seed)
-    tokenizer = described.load(choose_device())
+    tokens, documents = _load_tables(recipe, noise_variant)
+    tokenizer = recipe.tokenizer
+    diffusion = load_decoder(decoder, own_weights(tokenizer)) if decoder else None
+    images = find_images(
+        recipe.storage, tokens, documents, tokenizer.schedules, ids, num_documents, seed
+    )
+    network = tokenizer.load(choose_device())
+
     cards: list[Card] = []
     by_role: dict[str, list[tuple[CodedImage, Reconstruction]]] = {}
     progress = Progress(tokens.table, len(images), "images")
     for image in images:
-        decoded = decode_scales(tokenizer, image)
-        cards.append(_card(image, decoded, diffusion))
-        numbers = replace(decoded, from_targets=[], from_inputs=[])  # frees the images
-        by_role.setdefault(image.role, []).append((image, numbers))
+        decoded = decode_scales(network, image)
+        cards.append(_make_card(image, decoded, diffusion))
+        psnr_only = replace(decoded, from_targets=[], from_inputs=[])  # Do not keep the pixels.
+        by_role.setdefault(image.role, []).append((image, psnr_only))
         progress.add(1)
+
     codebook_size = tokens.metadata["num_codes"]
-    roles = [summarize(role, by_role[role], codebook_size) for role in sorted(by_role)[::-1]]
+    targets_first = sorted(by_role, reverse=True)
+    roles = [summarize(role, by_role[role], codebook_size) for role in targets_first]
     is_stale = token_phases(recipe, documents)[noise_variant].fingerprint != tokens.fingerprint
     page = html.render(
         TEMPLATES,
@@ -106,10 +134,12 @@ def inspect_codes(
         roles=roles,
         cards=cards,
     )
+
     lines = [STALE, ""] if is_stale else []
     for role in roles:
         lines += [*role.text(), ""]
-    return [*lines, f"page      {html.write_page(output, page)}"]
+    path = html.write_page(output, page)
+    return [*lines, f"page      {path}"]
 
 
 def reconstruct_images(recipe: Recipe, num_images: int) -> list[tuple[str, str, float]]:
@@ -117,22 +147,31 @@ def reconstruct_images(recipe: Recipe, num_images: int) -> list[tuple[str, str, 
 
     Raises ConfigError if codes are missing, or if another tokenizer created them.
     """
-    described, tables = recipe.tokenizer, _tables(recipe, 0)
-    images = find_images(recipe.storage, *tables, described.schedules, (), num_images)
-    tokenizer, pairs = described.load(choose_device()), []
+    tokenizer = recipe.tokenizer
+    tokens, documents = _load_tables(recipe, noise_variant=0)
+    images = find_images(
+        recipe.storage, tokens, documents, tokenizer.schedules, num_documents=num_images
+    )
+    network = tokenizer.load(choose_device())
+
+    pairs = []
     for image in images[:num_images]:
-        [rgb] = decode(tokenizer, image.corrected_codes[None], image.schedule)
+        [rgb] = decode(network, image.corrected_codes[None], image.schedule)
         decibels = psnr_db(mse(image.original, rgb))
         pairs.append((_uri(image.original, LARGE), _uri(rgb, LARGE), decibels))
     return pairs
 
 
 def _uri(rgb: Pixels, side: int) -> str:
+    """Return a JPEG data URI of the image, with at most ``side`` pixels on its longer side."""
     return image_uri(shrink(rgb, side), quality=90)
 
 
-def _tables(recipe: Recipe, noise_variant: int) -> tuple[TableRecord, TableRecord]:
-    """Return tokens and documents. Raises ConfigError unless they are the recipe's, with images."""
+def _load_tables(recipe: Recipe, noise_variant: int) -> tuple[TableRecord, TableRecord]:
+    """Return the recipe's token table, and the document table from which it was computed.
+
+    Raises ConfigError if there are no image codes, or if another tokenizer created them.
+    """
     if recipe.level is None:
         plural = recipe.modality.plural
         raise ConfigError(f"dataset {recipe.dataset} contains {plural}: it has no codes to inspect")
@@ -143,9 +182,11 @@ def _tables(recipe: Recipe, noise_variant: int) -> tuple[TableRecord, TableRecor
             f"--noise-variant is {noise_variant}, but tokenize.noise_variants is "
             f"{recipe.tokenize.noise_variants}: use a number below it"
         )
+
     table = noise_variant_table(recipe.tokens_name, noise_variant)
     tokens = load_existing(recipe.storage, table, "run `nextscale run --until tokenize`")
-    if (identity := recipe.tokenize.operator.tokenizer_id) != tokens.metadata["tokenizer_id"]:
+    identity = recipe.tokenize.operator.tokenizer_id
+    if identity != tokens.metadata["tokenizer_id"]:
         raise ConfigError(
             f"the recipe's tokenizer is {identity}, but {tokens.table} was created by "
             f"{tokens.metadata['tokenizer_id']}: use that tokenizer, or run `nextscale run "
@@ -154,29 +195,33 @@ def _tables(recipe: Recipe, noise_variant: int) -> tuple[TableRecord, TableRecor
     return tokens, load_input(recipe.storage, tokens, Tables.DOCUMENTS.of(recipe.dataset))
 
 
-def _card(image: CodedImage, decoded: Reconstruction, decoder: DiffusionDecoder | None) -> Card:
+def _make_card(
+    image: CodedImage, decoded: Reconstruction, decoder: DiffusionDecoder | None
+) -> Card:
+    """Encode an image's reconstructions for the page, and run the diffusion decoder if given."""
     drawn = None
     if decoder is not None:
         rgb = decoder.draw(image.input_codes, image.schedule, image.text)
         error = mse(image.original, reduce_by_area(rgb, decoder.factor))
         drawn = _uri(rgb, LARGE), psnr_db(error)
+
     flipped = image.flipped / image.num_codes
     steps = [
-        (
-            f"{height} × {width}",
-            float(flipped[scale]),
-            float(decoded.target_db[scale]),
-            _uri(decoded.from_targets[scale], SMALL),
-            float(decoded.input_db[scale]),
-            _uri(decoded.from_inputs[scale], SMALL),
+        ScaleStep(
+            grid=f"{height} × {width}",
+            flipped=float(flipped[scale]),
+            target_db=float(decoded.target_db[scale]),
+            target_uri=_uri(decoded.from_targets[scale], SMALL),
+            input_db=float(decoded.input_db[scale]),
+            input_uri=_uri(decoded.from_inputs[scale], SMALL),
         )
         for scale, (height, width) in enumerate(image.schedule.grids)
     ]
     return Card(
         image,
-        _uri(image.original, LARGE),
-        _uri(decoded.from_targets[-1], LARGE),
-        _uri(decoded.from_inputs[-1], LARGE),
-        drawn,
-        steps,
+        original_uri=_uri(image.original, LARGE),
+        target_uri=_uri(decoded.from_targets[-1], LARGE),
+        input_uri=_uri(decoded.from_inputs[-1], LARGE),
+        decoder=drawn,
+        steps=steps,
     )

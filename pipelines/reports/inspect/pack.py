@@ -1,7 +1,7 @@
 """Content, attention mask and cost of one pack as an HTML page.
 
 Texts are decoded from their ids and images from their codes. The pack is read as the trainer reads
-it, including the check of its checksum.
+it, so its checksum is verified.
 """
 
 import json
@@ -20,7 +20,7 @@ from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.records import TableRecord, run_of
 from nextscale.packing.cost import Coefficients, cost
 from nextscale.packing.members import Document
-from nextscale.packing.packs import open_packs, read_pack
+from nextscale.packing.packs import Packs, open_packs, read_pack
 from nextscale.pipelines.engine.table import build_described
 from nextscale.pipelines.pages import html
 from nextscale.pipelines.pages.templates import TEMPLATES
@@ -38,15 +38,15 @@ from nextscale.tokenize_offline.text import TextTokenizer
 
 T = TypeVar("T")
 
-SIDE = 360  # pixels of an image's longer side
+SIDE = 360  # Longer side of an image, in pixels.
 TEXT_CHARACTERS = 4_000
-MAX_IMAGES = 200  # browsers are slow with more
+MAX_IMAGES = 200  # Browsers become slow with more images.
 
 
 class ShownSegment(NamedTuple):
     """A segment of a document: a text, or an image that is decoded from both kinds of codes."""
 
-    number: int  # in the complete document, of which the pack may contain a part
+    number: int  # The index in the whole document, of which the pack may contain only a slice.
     about: str
     text: str | None = None
     input_uri: str | None = None
@@ -62,13 +62,14 @@ class Member(NamedTuple):
     num_loss: int
     num_pairs: int
     cost: float | None
-    share: float  # of the pack's cost, or of its tokens if the cost model is unknown
+    fraction: float  # Its fraction of the pack's cost, or of the tokens without a cost model.
     parts: list[ShownSegment]
 
     @property
     def slice(self) -> str:
-        """The segments of the document that the pack contains, such as ``0 to 2``."""
-        first, last = self.parts[0].number, self.parts[-1].number
+        """The range of the document's segments that is in the pack, such as ``0 to 2``."""
+        first = self.parts[0].number
+        last = self.parts[-1].number
         return str(first) if first == last else f"{first} to {last}"
 
 
@@ -80,15 +81,27 @@ def inspect_pack(
     tokenizer: str | None = None,
     vocabulary: str | None = None,
 ) -> list[str]:
-    """Write the page of a pack of ``packs/<name>`` and return lines to print.
+    """Write an HTML page with one pack's content, attention mask and cost. Return lines to print.
 
-    ``tokenizer`` is a text for `parse_tokenizer`, and ``vocabulary`` a path. By default, those of
-    the tokenize phase are used, and the page contains a note if they are missing. Raises
-    ConfigError for damaged packs, for a tokenizer or vocabulary that does not match, and if the
-    page cannot be written.
+    By default, the pack is decoded with the tokenizer and vocabulary that created its tokens. The
+    page contains a note if they cannot be found.
+
+    Args:
+        name: The name of the table ``packs/<name>``.
+        number: The 0-based number of the pack.
+        workspace: The workspace's path or URI.
+        output: The page's path. The default is inspect-<name>-<number>.html in the workspace.
+        tokenizer: The image tokenizer, in the syntax of `parse_tokenizer`.
+        vocabulary: The path of the text vocabulary.
+
+    Raises:
+        ConfigError: If the pack is missing or damaged, the given tokenizer or vocabulary does not
+            match it, or the page cannot be written.
     """
-    storage, table = Storage(workspace), Tables.PACKS.of(Tables.PACKS.name_in(name))
-    output = storage.path(f"inspect-{table[6:]}-{number}.html") if output is None else output
+    storage = Storage(workspace)
+    name = Tables.PACKS.name_in(name)
+    table = Tables.PACKS.of(name)
+    output = storage.path(f"inspect-{name}-{number}.html") if output is None else output
     record = records.load_record(storage, table)
     if record is None:
         raise ConfigError(
@@ -96,6 +109,7 @@ def inspect_pack(
             f"{', '.join(storage.names('packs')) or '(the workspace has none)'}"
         )
     html.check_page(output)
+
     try:
         packs = open_packs(storage.path(table))
         if not 0 <= number < packs.num_packs:
@@ -103,29 +117,11 @@ def inspect_pack(
         pack = read_pack(packs, number)
     except PackError as error:
         raise ConfigError(f"{table}: {error}: run `nextscale packs verify`") from None
+
     notes: list[str] = []
     settings = _tokenize_settings(storage, table, record)
-
-    def find(value: str) -> VisualTokenizer:
-        return calibrated_tokenizer(packs, value) or parse_tokenizer(value)
-
-    image_tokenizer = _load_matching(
-        "tokenizer",
-        packs.metadata.tokenizer_id,
-        tokenizer,
-        _built_in_section(settings.get("tokenizer", {})),
-        lambda value: tokenizer_id(find(value)),
-        lambda value: find(value).load(torch.device("cpu")),
-        notes,
-    )
-    text_tokenizer = _load_matching(
-        "vocabulary",
-        packs.metadata.vocabulary_id,
-        vocabulary,
-        settings.get("vocabulary", ""),
-        text.identity,
-        text.load,
-        notes,
+    image_tokenizer, text_tokenizer = _load_tokenizers(
+        packs, settings, tokenizer, vocabulary, notes
     )
     run = run_of(storage, record)
     coefficients = None
@@ -133,11 +129,15 @@ def inspect_pack(
         notes.append("the cost model is unknown because the run's record is missing")
     else:
         coefficients = build_described(Coefficients, run["config"]["coefficients"])
-    members = _members(pack.documents, coefficients, image_tokenizer, text_tokenizer, notes)
+
+    members = _describe_documents(
+        pack.documents, coefficients, image_tokenizer, text_tokenizer, notes
+    )
     sequence = layout(pack.segments, packs.metadata.vocabulary)
     bars = pack_drawing.position_bars(sequence)
     if coefficients is not None:
         bars.append(pack_drawing.cost_bar(sequence.counts, coefficients))
+
     page = html.render(
         TEMPLATES,
         "inspect_pack.html",
@@ -155,11 +155,50 @@ def inspect_pack(
         members=members,
         mean_cost=packs.total("cost") / packs.num_packs,
     )
-    return [*(f"note: {note}" for note in notes), f"page      {html.write_page(output, page)}"]
+    path = html.write_page(output, page)
+    lines = [f"note: {note}" for note in notes]
+    return [*lines, f"page      {path}"]
+
+
+def _load_tokenizers(
+    packs: Packs,
+    settings: dict[str, Any],
+    tokenizer: str | None,
+    vocabulary: str | None,
+    notes: list[str],
+) -> tuple[Network | None, TextTokenizer | None]:
+    """Load the image tokenizer and the text tokenizer that can decode the packs.
+
+    The user's ``tokenizer`` and ``vocabulary`` override the recorded ``settings`` of the tokenize
+    phase. A tokenizer that cannot be found is None, and a message is added to ``notes``.
+    """
+
+    def find_tokenizer(value: str) -> VisualTokenizer:
+        return calibrated_tokenizer(packs, value) or parse_tokenizer(value)
+
+    image_tokenizer = _load_matching(
+        "tokenizer",
+        expected=packs.metadata.tokenizer_id,
+        path=tokenizer,
+        used_path=_tokenizer_option(settings.get("tokenizer", {})),
+        identity=lambda value: tokenizer_id(find_tokenizer(value)),
+        load=lambda value: find_tokenizer(value).load(torch.device("cpu")),
+        notes=notes,
+    )
+    text_tokenizer = _load_matching(
+        "vocabulary",
+        expected=packs.metadata.vocabulary_id,
+        path=vocabulary,
+        used_path=settings.get("vocabulary", ""),
+        identity=text.identity,
+        load=text.load,
+        notes=notes,
+    )
+    return image_tokenizer, text_tokenizer
 
 
 def _tokenize_settings(storage: Storage, table: str, record: TableRecord) -> dict[str, Any]:
-    """Return the parameters of the operator that created the codes, if its run is recorded."""
+    """Return the recorded parameters of the operator that tokenized the packs' data, or {}."""
     components = record.metadata.get("components")
     names = components[0]["tables"] if components else [Tables.TOKENS.of(parse_table(table).name)]
     tokens = records.load_record(storage, names[0])
@@ -168,12 +207,17 @@ def _tokenize_settings(storage: Storage, table: str, record: TableRecord) -> dic
     return next((operator for operator in operators if "tokenizer" in operator), {})
 
 
-def _built_in_section(described: dict[str, Any]) -> str:
-    """Return a recorded tokenizer as an option; "" for a custom one, whose code is not imported."""
-    if ":" in described.get("class", ":"):
+def _tokenizer_option(recorded: dict[str, Any]) -> str:
+    """Convert a tokenizer's settings from a run's record to the JSON that ``--tokenizer`` accepts.
+
+    Returns "" for a custom class ("module:Class"), so that a record never causes an import.
+    """
+    if "class" not in recorded or ":" in recorded["class"]:
         return ""
-    parameters = {k: v for k, v in described.items() if k not in ("class", "identity", "version")}
-    return json.dumps({"use": described["class"].lower(), **parameters})
+    parameters = {
+        key: value for key, value in recorded.items() if key not in ("class", "identity", "version")
+    }
+    return json.dumps({"use": recorded["class"].lower(), **parameters})
 
 
 def _load_matching(
@@ -185,10 +229,16 @@ def _load_matching(
     load: Callable[[str], T],
     notes: list[str],
 ) -> T | None:
-    """Load a tokenizer or vocabulary: from ``path``, or else the used or the bundled one.
+    """Load the tokenizer or vocabulary that matches the packs, or return None if none is found.
 
-    Returns None and adds a note if neither has the ``expected`` identity. Raises ConfigError if the
-    one at ``path`` has another identity.
+    Args:
+        kind: "tokenizer" or "vocabulary", which is also the name of the option.
+        expected: The identity that the packs have recorded.
+        path: The user's choice, if any. A mismatch raises ConfigError.
+        used_path: The path that the tokenize phase used. The bundled file is tried after it.
+        identity: Returns the identity for a path, where "" means the bundled file.
+        load: Loads a path.
+        notes: Receives a message if nothing matches.
     """
     if path is not None:
         if identity(path) != expected:
@@ -197,60 +247,86 @@ def _load_matching(
                 "that created their tokens"
             )
         return load(path)
+
     for known_path in (used_path, ""):
         try:
             if identity(known_path) == expected:
                 return load(known_path)
         except ConfigError:
-            continue  # the file has been moved or deleted
+            continue  # The file has been moved or deleted.
     notes.append(f"{kind} {expected} was not found: set it with --{kind}")
     return None
 
 
-def _members(
+def _describe_documents(
     documents: Sequence[Document],
     coefficients: Coefficients | None,
     image_tokenizer: Network | None,
     text_tokenizer: TextTokenizer | None,
     notes: list[str],
 ) -> list[Member]:
+    """Decode a pack's documents for display, and compute each one's fraction of the pack's cost.
+
+    Without ``coefficients``, the fractions refer to tokens. Only the first `MAX_IMAGES` images are
+    decoded, and ``notes`` receives a message if there are more.
+    """
     counts = [count(document.segments) for document in documents]
-    costs = [float(cost(*c, coefficients)) if coefficients else float(c.num_tokens) for c in counts]
+    if coefficients:
+        costs = [float(cost(*counted, coefficients)) for counted in counts]
+    else:
+        costs = [float(counted.num_tokens) for counted in counts]
+
     num_images = 0
     members = []
-    for document, counted, own_cost in zip(documents, counts, costs, strict=True):
+    for document, counted, document_cost in zip(documents, counts, costs, strict=True):
         parts = []
         for number, segment in enumerate(document.segments, document.first_segment):
             if isinstance(segment, Text):
-                parts.append(_text_part(number, segment, text_tokenizer))
+                parts.append(_decode_text(number, segment, text_tokenizer))
                 continue
             num_images += 1
             is_shown = num_images <= MAX_IMAGES
-            parts.append(_image_part(number, segment, image_tokenizer if is_shown else None))
-        shown_cost = own_cost if coefficients else None
-        members.append(Member(document, *counted, shown_cost, own_cost / sum(costs), parts))
+            parts.append(_decode_image(number, segment, image_tokenizer if is_shown else None))
+
+        member = Member(
+            document,
+            counted.num_tokens,
+            counted.num_loss,
+            counted.num_pairs,
+            cost=document_cost if coefficients else None,
+            fraction=document_cost / sum(costs),
+            parts=parts,
+        )
+        members.append(member)
+
     if image_tokenizer is not None and num_images > MAX_IMAGES:
         notes.append(f"the page shows the first {MAX_IMAGES} of {num_images:,} images")
     return members
 
 
-def _loss(segment: Segment) -> str:
+def _describe_loss(segment: Segment) -> str:
+    """Describe whether the model is trained to predict a segment."""
     return "predicted" if segment.loss else "not predicted"
 
 
-def _text_part(number: int, segment: Text, tokenizer: TextTokenizer | None) -> ShownSegment:
+def _decode_text(number: int, segment: Text, tokenizer: TextTokenizer | None) -> ShownSegment:
+    """Decode a text segment for display. Without a tokenizer, show its token ids."""
     ids = segment.ids.tolist()
     words = " ".join(map(str, ids)) if tokenizer is None else tokenizer.decode(ids)
     note = f"the first {TEXT_CHARACTERS:,} characters" if len(words) > TEXT_CHARACTERS else ""
-    return ShownSegment(number, f"text, {len(ids):,} ids, {_loss(segment)}", words, note=note)
+    return ShownSegment(
+        number, f"text, {len(ids):,} ids, {_describe_loss(segment)}", words, note=note
+    )
 
 
-def _image_part(number: int, segment: Image, tokenizer: Network | None) -> ShownSegment:
+def _decode_image(number: int, segment: Image, tokenizer: Network | None) -> ShownSegment:
+    """Describe an image segment, and decode its input and target codes if there is a tokenizer."""
     schedule = segment.schedule
     height, width = schedule.grids[-1]
+    usage = "read only" if segment.role == "condition" else _describe_loss(segment)
     about = (
         f"{segment.role} image, {segment.num_codes:,} codes, {schedule.num_scales} scales up to "
-        f"{height} × {width}, {'read only' if segment.role == 'condition' else _loss(segment)}"
+        f"{height} × {width}, {usage}"
     )
     changed = float(np.mean(segment.input_codes != segment.target_codes))
     note = f"{changed:.1%} of the input codes differ from the target codes"
@@ -262,5 +338,9 @@ def _image_part(number: int, segment: Image, tokenizer: Network | None) -> Shown
         return image_uri(shrink(rgb, SIDE), quality=90)
 
     return ShownSegment(
-        number, about, None, uri(segment.input_codes), uri(segment.target_codes), note
+        number,
+        about,
+        input_uri=uri(segment.input_codes),
+        target_uri=uri(segment.target_codes),
+        note=note,
     )

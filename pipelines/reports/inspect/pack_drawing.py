@@ -2,7 +2,7 @@
 
 import base64
 import io
-from collections.abc import Sequence as Items
+from collections.abc import Collection
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -10,21 +10,23 @@ import numpy as np
 from numpy.typing import NDArray
 from PIL import Image
 
+from nextscale.infra.arithmetic import ceil_div
 from nextscale.infra.sequence.layout import NO_TARGET, Counts, Sequence
 from nextscale.packing.cost import Coefficients
 
-SIDE = 640.0  # of the mask, in units of its view box
-MAX_CELLS = 480  # rows and columns of the mask's image
-INK = (47, 125, 117)  # visible on light and dark pages
+SIDE = 640.0  # Side length of the drawn mask, in view box units.
+MAX_CELLS = 480  # The mask's image has at most this many rows and columns.
+INK = (47, 125, 117)  # This RGB colour is visible on light and dark pages.
+_MIN_ALPHA = 12  # A cell stays visible even if very few of its pairs attend.
 
 
 class Piece(NamedTuple):
     """A piece of a bar."""
 
     name: str
-    share: float
+    fraction: float
     amount: str
-    colour: str  # a CSS class of the template
+    colour: str  # A CSS class of the template.
 
 
 class DividedBar(NamedTuple):
@@ -48,7 +50,7 @@ class Figure(NamedTuple):
 
     side: float
     kinds: list[Span]
-    losses: list[Span]  # positions that predict a token
+    losses: list[Span]  # Positions that predict a token.
     documents: list[Span]
 
 
@@ -58,7 +60,7 @@ class Mask:
 
     num_tokens: int
     cell: int
-    shares: NDArray[np.float64]  # [C, C] share of a cell's query-key pairs that attend
+    fractions: NDArray[np.float64]  # The fraction of attending query-key pairs per cell [C, C].
 
     @property
     def side(self) -> float:
@@ -67,69 +69,75 @@ class Mask:
 
     def uri(self) -> str:
         """Return a PNG as a data URI: one pixel per cell, opaque where all pairs attend."""
-        alpha = np.where(self.shares > 0, np.maximum(self.shares * 255, 12), 0).round()
-        rgba = np.full((*alpha.shape, 4), (*INK, 0), np.uint8)
-        rgba[..., 3] = alpha
-        out = io.BytesIO()
-        Image.fromarray(rgba).save(out, "PNG", optimize=True)
-        return "data:image/png;base64," + base64.b64encode(out.getvalue()).decode("ascii")
+        alpha = np.where(self.fractions > 0, np.maximum(self.fractions * 255, _MIN_ALPHA), 0)
+        rgba = np.empty((*alpha.shape, 4), np.uint8)
+        rgba[..., :3] = INK
+        rgba[..., 3] = alpha.round()
+
+        file = io.BytesIO()
+        Image.fromarray(rgba).save(file, "PNG", optimize=True)
+        return "data:image/png;base64," + base64.b64encode(file.getvalue()).decode("ascii")
 
 
 def reduce_mask(sequence: Sequence, max_cells: int = MAX_CELLS) -> Mask:
-    """Return the mask of a sequence with at most ``max_cells`` cells per side.
+    """Downsample a sequence's attention mask to at most ``max_cells`` cells per side.
 
-    The shares are exact and computed from the attention intervals, without a T x T array.
+    Each query attends to one interval of keys. The exact fraction of attending pairs in each cell
+    follows from these intervals, so the full T x T mask is never built.
     """
     length = sequence.num_tokens
-    cell = -(-length // max_cells)
-    edges = np.append(np.arange(0, length, cell), length)
+    cell_size = ceil_div(length, max_cells)
+    edges = np.append(np.arange(0, length, cell_size), length)
     sizes = np.diff(edges)
-    shares = np.empty((len(sizes), len(sizes)))
-    start, end = sequence.key_start.astype(np.int64), sequence.key_end.astype(np.int64)
-    for row, first in enumerate(edges[:-1].tolist()):
-        queries = slice(first, first + cell)
-        # Visible keys before each edge, added up over the queries of the cell.
-        visible = np.clip(edges, start[queries, None], end[queries, None]) - start[queries, None]
-        shares[row] = np.diff(visible.sum(axis=0)) / (sizes[row] * sizes)
-    return Mask(length, cell, shares)
+    key_start = sequence.key_start.astype(np.int64)
+    key_end = sequence.key_end.astype(np.int64)
+
+    fractions = np.empty((len(sizes), len(sizes)))
+    for row, first_query in enumerate(edges[:-1].tolist()):
+        queries = slice(first_query, first_query + cell_size)
+        start = key_start[queries, None]
+        end = key_end[queries, None]
+        visible_before_edge = np.clip(edges, start, end) - start  # [queries, edges]
+        pairs_per_cell = np.diff(visible_before_edge.sum(axis=0))
+        fractions[row] = pairs_per_cell / (sizes[row] * sizes)
+    return Mask(length, cell_size, fractions)
 
 
 def position_bars(sequence: Sequence) -> list[DividedBar]:
-    """Return the kinds of positions, and what they predict."""
-    is_condition = _of_conditions(sequence)
+    """Return two stacked bars that count a pack's positions: by content, and by prediction."""
+    is_condition = _in_condition_image(sequence)
     is_code = sequence.scale > 0
-    is_mark = (sequence.image >= 0) & ~is_code
+    is_special = (sequence.image >= 0) & ~is_code
     has_target = sequence.targets != NO_TARGET
     predicts_code = has_target & (sequence.target_scale > 0)
+
     kinds = [
-        ("text", ~is_code & ~is_mark, "text"),
-        ("<boi>, <eoi>", is_mark, "mark"),
-        ("codes of targets", is_code & ~is_condition, "target"),
-        ("codes of conditions", is_code & is_condition, "condition"),
+        ("text", int(np.sum(~is_code & ~is_special)), "text"),
+        ("<boi>, <eoi>", int(np.sum(is_special)), "special"),
+        ("codes of targets", int(np.sum(is_code & ~is_condition)), "target"),
+        ("codes of conditions", int(np.sum(is_code & is_condition)), "condition"),
     ]
     predictions = [
-        ("text ids", has_target & ~predicts_code, "text"),
-        ("codes", predicts_code, "target"),
-        ("nothing", ~has_target, "none"),
+        ("text ids", int(np.sum(has_target & ~predicts_code)), "text"),
+        ("codes", int(np.sum(predicts_code)), "target"),
+        ("nothing", int(np.sum(~has_target)), "none"),
     ]
-    return [
-        _bar(title, [(name, int(mask.sum()), colour) for name, mask, colour in masks])
-        for title, masks in (("Positions", kinds), ("Predictions", predictions))
-    ]
+    return [_bar("Positions", kinds), _bar("Predictions", predictions)]
 
 
 def cost_bar(counts: Counts, coefficients: Coefficients) -> DividedBar:
-    """Return the cost of a pack by cause."""
+    """Return a stacked bar that splits a pack's compute cost into the terms of the cost model."""
     amounts = [
         ("linear layers", counts.num_tokens * coefficients.per_token, "text"),
         ("attention", counts.num_pairs * coefficients.per_pair, "target"),
         ("output head", counts.num_loss * coefficients.per_loss, "condition"),
-        ("constant per pack", coefficients.per_pack, "mark"),
+        ("constant per pack", coefficients.per_pack, "special"),
     ]
     return _bar("Cost", amounts, coefficients.unit)
 
 
-def _bar(title: str, amounts: Items[tuple[str, float, str]], unit: str = "") -> DividedBar:
+def _bar(title: str, amounts: Collection[tuple[str, float, str]], unit: str = "") -> DividedBar:
+    """Build a stacked bar from (name, amount, CSS class) entries, leaving out amounts of zero."""
     total = sum(amount for _, amount, _ in amounts)
     pieces = [
         Piece(name, amount / total, f"{amount:.3g} {unit}" if unit else f"{amount:,}", colour)
@@ -140,50 +148,60 @@ def _bar(title: str, amounts: Items[tuple[str, float, str]], unit: str = "") -> 
 
 
 def mask_figure(sequence: Sequence) -> Figure:
-    """Return the spans along the sides of the mask."""
-    is_code, is_mark = sequence.scale > 0, (sequence.image >= 0) & (sequence.scale == 0)
-    is_condition = _of_conditions(sequence)
-    predicted = np.where(sequence.target_scale > 0, 2, 1) * (sequence.targets != NO_TARGET)
+    """Return the coloured bands along the attention mask: token kinds, losses and documents."""
+    is_code = sequence.scale > 0
+    is_special = (sequence.image >= 0) & (sequence.scale == 0)
+    is_condition = _in_condition_image(sequence)
+    has_target = sequence.targets != NO_TARGET
+    predicts_code = has_target & (sequence.target_scale > 0)
 
-    def kind(n: int) -> tuple[str, str]:
-        if not is_code[n]:
-            return ("mark", "<boi> or <eoi>") if is_mark[n] else ("text", "text")
-        role, scale = "condition" if is_condition[n] else "target", int(sequence.scale[n])
-        return f"{role} {'odd' if scale % 2 else 'even'}", f"scale {scale} of a {role}"
+    def describe_position(position: int) -> tuple[str, str]:
+        """Return the CSS classes and the tooltip for the token at a position."""
+        if is_special[position]:
+            return "special", "<boi> or <eoi>"
+        if not is_code[position]:
+            return "text", "text"
+        role = "condition" if is_condition[position] else "target"
+        scale = int(sequence.scale[position])
+        parity = "odd" if scale % 2 else "even"
+        return f"{role} {parity}", f"scale {scale} of a {role}"
 
-    losses = {1: ("text", "text ids predicted"), 2: ("target", "codes predicted")}
-    return Figure(
-        SIDE,
-        kinds=[
-            _span(sequence, start, stop, *kind(start))
-            for start, stop in _runs(sequence.scale, is_mark, sequence.document, sequence.image)
-        ],
-        losses=[
-            _span(sequence, start, stop, *losses[int(predicted[start])])
-            for start, stop in _runs(predicted, sequence.document)
-            if predicted[start]
-        ],
-        documents=[
-            _span(sequence, start, stop, "", f"document {int(sequence.document[start])}")
-            for start, stop in _runs(sequence.document)
-        ],
-    )
+    kinds = []
+    for start, stop in _runs(sequence.scale, is_special, sequence.document, sequence.image):
+        colour, name = describe_position(start)
+        kinds.append(_span(sequence, start, stop, colour, name))
+
+    losses = []
+    for start, stop in _runs(has_target, predicts_code, sequence.document):
+        if predicts_code[start]:
+            losses.append(_span(sequence, start, stop, "target", "codes predicted"))
+        elif has_target[start]:
+            losses.append(_span(sequence, start, stop, "text", "text ids predicted"))
+
+    documents = [
+        _span(sequence, start, stop, "", f"document {int(sequence.document[start])}")
+        for start, stop in _runs(sequence.document)
+    ]
+    return Figure(SIDE, kinds, losses, documents)
 
 
-def _of_conditions(sequence: Sequence) -> NDArray[np.bool_]:
-    """Return which positions belong to a condition image."""
-    roles = np.array([span.role == "condition" for span in sequence.images] or [False])
-    return roles[np.maximum(sequence.image, 0)] & (sequence.image >= 0)
+def _in_condition_image(sequence: Sequence) -> NDArray[np.bool_]:
+    """Return a mask [T] of the positions in condition images, which the model only reads."""
+    conditions = [index for index, image in enumerate(sequence.images) if image.role == "condition"]
+    return np.isin(sequence.image, conditions)
 
 
 def _runs(*keys: NDArray[np.generic]) -> list[tuple[int, int]]:
-    """Return [start, stop) of consecutive positions for which all ``keys`` [T] are constant."""
+    """Split the positions into ranges [start, stop) within which all ``keys`` [T] are constant."""
     changes = np.any([key[1:] != key[:-1] for key in keys], axis=0)
-    starts = [0, *(np.flatnonzero(changes) + 1).tolist()]
-    return list(zip(starts, [*starts[1:], len(keys[0])], strict=True))
+    boundaries = (np.flatnonzero(changes) + 1).tolist()
+    starts = [0, *boundaries]
+    stops = [*boundaries, len(keys[0])]
+    return list(zip(starts, stops, strict=True))
 
 
 def _span(sequence: Sequence, start: int, stop: int, colour: str, name: str) -> Span:
+    """Convert the positions [start, stop) to a band along the drawn mask, with a tooltip."""
     unit = SIDE / sequence.num_tokens
     title = f"{name}: positions {start:,} to {stop - 1:,}"
     return Span(round(start * unit, 2), round((stop - start) * unit, 2), colour, title)

@@ -1,4 +1,4 @@
-"""The samples of a dataset with their scores and their status, for conditions of users."""
+"""Build SQL for a dataset's samples with scores and status, and validate users' filters on them."""
 
 import duckdb
 import pyarrow as pa
@@ -10,32 +10,48 @@ from nextscale.pipelines.decisions.rules import check_expression
 from nextscale.pipelines.decisions.snapshot import Decided
 from nextscale.pipelines.decisions.values import value_sql
 
-OF_RESULTS = ("status", "reason", "repeats")
+RESULT_COLUMNS = ("status", "reason", "repeats")
 
 
 def samples_sql(con: duckdb.DuckDBPyConnection, decided: Decided) -> str:
-    """Return a query for the columns of rules and `OF_RESULTS`. ``con`` has the catalog's views."""
-    hidden = {*NOT_FOR_RULES, *OF_RESULTS, "tiny_thumbnail", "minhash"}
+    """Return a query for each sample's scores, together with its final status, reason and repeats.
+
+    ``con`` must have the workspace's views.
+    """
+    hidden = {*NOT_FOR_RULES, *RESULT_COLUMNS, "tiny_thumbnail", "minhash"}
     names = [quote(name) for name in decided.columns(con).names if name not in hidden]
-    own = f"FROM results WHERE dataset = {literal(decided.dataset)}"
-    results = f"SELECT sample_id, {', '.join(OF_RESULTS)} {own}"
+    results = (
+        f"SELECT sample_id, {', '.join(RESULT_COLUMNS)} "
+        f"FROM results WHERE dataset = {literal(decided.dataset)}"
+    )
     return (
-        f"SELECT {', '.join(['sample_id', *names, *OF_RESULTS])} "
+        f"SELECT {', '.join(['sample_id', *names, *RESULT_COLUMNS])} "
         f"FROM ({decided.scores}) JOIN ({results}) USING (sample_id)"
     )
 
 
 def columns_of(con: duckdb.DuckDBPyConnection, rows: str) -> pa.Schema:
+    """Return the schema of the query ``rows``, without fetching any rows."""
     return con.sql(f"FROM ({rows}) LIMIT 0").to_arrow_table().schema
 
 
 def condition_sql(where: str, columns: pa.Schema, place: str = "--where") -> str:
-    """Return a user's condition for a query; "" is true. Raises ConfigError.
+    """Validate a user's SQL condition, and return it for use in a WHERE clause.
 
     It is checked like a rule, so that it can neither read other tables or files nor write.
+
+    Args:
+        where: The condition. An empty one matches all rows.
+        columns: The columns that it may use.
+        place: The option's name, for error messages.
+
+    Raises:
+        ConfigError: If the condition is invalid or not Boolean.
     """
     if not where.strip():
         return "true"
-    if (kind := check_expression(where, columns, place)) != "BOOLEAN":
-        raise ConfigError(f"{place}: `{where}` is {kind}, expected a condition")
+
+    sql_type = check_expression(where, columns, place)
+    if sql_type != "BOOLEAN":
+        raise ConfigError(f"{place}: `{where}` is {sql_type}, expected a condition")
     return value_sql(where)

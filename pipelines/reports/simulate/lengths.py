@@ -25,11 +25,11 @@ class ExistingPacks:
     """The packs in the workspace that contain the documents."""
 
     table: str
-    pack: Int64  # [documents]: the pack of each document, or -1 if it was rejected
+    pack: Int64  # The pack of each document [documents], or -1 if it was rejected.
     packing: Packing
-    lower_bound: int  # on the number of packs, for the cost model that balanced them
-    rejected: dict[str, int]  # number of documents by reason
-    code_rows: int  # of the model's head
+    lower_bound: int  # A lower bound on the number of packs, under their own cost model.
+    rejected: dict[str, int]  # The number of rejected documents for each reason.
+    code_rows: int  # The number of rows for image codes in the model's output head.
 
 
 @dataclass(frozen=True, eq=False)
@@ -39,14 +39,17 @@ class Documents:
     name: str
     lengths: Lengths
     existing: ExistingPacks | None = None
-    assumption: str = ""  # about missing columns
+    assumption: str = ""  # A note for the user on what was assumed for missing columns.
 
 
 def read_table(path: str) -> Documents:
     """Read a Parquet or CSV file with the column ``num_tokens`` and one row per document.
 
-    The columns ``num_loss`` and ``num_pairs`` are optional. Without them, documents are causal text
-    with a loss on all tokens except the first. Raises ConfigError for an invalid table.
+    The columns ``num_loss`` (tokens with a loss) and ``num_pairs`` (attending query-key pairs) are
+    optional. Without them, documents are causal text with a loss on all tokens except the first.
+
+    Raises:
+        ConfigError: If the file is unreadable, or contains impossible lengths.
     """
     folder, name = os.path.split(path)
     try:
@@ -66,25 +69,29 @@ def read_table(path: str) -> Documents:
         ) from None
     if not len(table) or any(column.null_count for column in columns.values()):
         raise ConfigError(f"table {path} is empty or has nulls in {', '.join(names)}: remove them")
+
     counts = {name: column.to_numpy() for name, column in columns.items()}
     tokens = counts["num_tokens"]
     loss = counts.get("num_loss", tokens - 1)
     pairs = counts.get("num_pairs", tokens * (tokens + 1) // 2)
+
     is_valid = (tokens > 0) & (tokens < 2**31) & (loss >= 0) & (loss <= tokens)
     is_valid &= (pairs >= tokens) & (pairs <= tokens.astype(np.float64) ** 2)
     if not is_valid.all():
-        i = int(np.argmin(is_valid))
+        row = int(np.argmin(is_valid))
         raise ConfigError(
-            f"table {path}, row {i}: invalid lengths with {tokens[i]} tokens, {loss[i]} with loss "
-            f"and {pairs[i]} pairs. Use at most one loss per token and tokens² pairs"
+            f"table {path}, row {row}: invalid lengths with {tokens[row]} tokens, "
+            f"{loss[row]} with loss and {pairs[row]} pairs. "
+            "Use at most one loss per token and tokens² pairs"
         )
+
     missing = " and ".join(name for name in COUNTS if name not in counts)
     assumption = f"no {missing}: documents are simulated as causal text" if missing else ""
     return Documents(path, Lengths(tokens, loss, pairs), assumption=assumption)
 
 
 def read_packs(storage: Storage, name: str) -> Documents:
-    """Read the documents of ``packs/<name>`` from its plan, where each copy is a document.
+    """Read the document lengths from the plan of ``packs/<name>``. Each repeat counts separately.
 
     Raises ConfigError if the packs or the record of their run do not exist.
     """
@@ -92,6 +99,7 @@ def read_packs(storage: Storage, name: str) -> Documents:
     metadata = record.metadata
     parts = [storage.read_table(file, ["pack", *COUNTS]) for file in metadata["plan"]]
     rows = pa.concat_tables(parts)
+
     existing = ExistingPacks(
         table=record.table,
         pack=rows["pack"].fill_null(-1).to_numpy(),
@@ -100,5 +108,7 @@ def read_packs(storage: Storage, name: str) -> Documents:
         rejected=metadata["rejected"],
         code_rows=vocabulary_of(record).code_rows,
     )
-    lengths = Lengths(*(rows[column].to_numpy() for column in COUNTS))
+    lengths = Lengths(
+        rows["num_tokens"].to_numpy(), rows["num_loss"].to_numpy(), rows["num_pairs"].to_numpy()
+    )
     return Documents(storage.path(record.table), lengths, existing)

@@ -12,10 +12,12 @@ from nextscale.pipelines.reports.simulate.scenario import (
     StrategyOutcome,
 )
 
-MAX_RANKS = 12  # rows of a timeline
-MAX_STEPS = 200  # of a timeline
-BASELINE_STEPS = 4  # length of the time axis, in steps of the baseline
-ROW_HEIGHT = 17.0  # in units of the view box, like all positions and widths
+MAX_RANKS = 12  # A timeline shows at most this many ranks, one per row.
+MAX_STEPS = 200  # A timeline shows at most this many steps.
+BASELINE_STEPS = 4  # The time axis is as long as this many mean steps of the baseline.
+ROW_HEIGHT = 17.0  # All positions and sizes are in view box units.
+_TERA = 1e12
+_PETA = 1e15
 
 
 class RankBar(NamedTuple):
@@ -23,8 +25,8 @@ class RankBar(NamedTuple):
 
     x: float
     y: float
-    documents: float  # width
-    padding: float  # width
+    documents: float  # Width of the time spent on documents.
+    padding: float  # Width of the time spent on padding.
     title: str
 
 
@@ -33,24 +35,32 @@ class Timeline(NamedTuple):
 
     outcome: StrategyOutcome
     bars: list[RankBar]
-    ends: list[float]  # positions at which steps end
-    width: float  # end of the last step, or of the axis
+    ends: list[float]  # The x positions at which steps end.
+    width: float  # The x position at which the last step or the axis ends.
 
 
 def write_simulation(result: SimulationResult, path: str) -> str:
-    """Write the page and return its path."""
+    """Write the HTML page of a packing simulation, and return its path.
+
+    The timelines show the smallest number of ranks for which the baseline fills a step.
+    """
     scenario = result.scenario
     all_ranks = [ranks for ranks in sorted(scenario.ranks) if result.baseline(ranks)]
-    timelines, ticks = [], []
-    if all_ranks and (baseline := result.baseline(all_ranks[0])):
+
+    timelines = []
+    ticks = []
+    baseline = result.baseline(all_ranks[0]) if all_ranks else None
+    if baseline:
         axis = Axis(0.0, BASELINE_STEPS * float(baseline.step_cost.mean()), WIDTH)
-        unit = scenario.tflops * 1e12 or 1e15
-        ticks = Axis(0.0, axis.high / unit, WIDTH).ticks()
+        # The axis shows seconds if the speed of a rank is known, and PFLOP otherwise.
+        flops_per_unit = scenario.tflops * _TERA if scenario.tflops else _PETA
+        ticks = Axis(0.0, axis.high / flops_per_unit, WIDTH).ticks()
         timelines = [
             _draw_timeline(result, outcome, all_ranks[0], axis)
             for outcome in result.outcomes
             if outcome.runs[all_ranks[0]]
         ]
+
     page = html.render(
         TEMPLATES,
         "simulate.html",
@@ -70,29 +80,35 @@ def write_simulation(result: SimulationResult, path: str) -> str:
 def _draw_timeline(
     result: SimulationResult, outcome: StrategyOutcome, ranks: int, axis: Axis
 ) -> Timeline:
-    """Draw the steps up to the end of the axis, or the micro-steps if ranks wait in each."""
-    scenario, packs = result.scenario, outcome.packs
-    cost, document_cost = (
-        split_into_steps(values, ranks, scenario.micro_steps)
-        for values in (packs.cost, packs.document_cost)
-    )
+    """Lay out a bar per rank and training step, until the end of the time axis (in FLOPs).
+
+    Each step starts when the slowest rank has finished the previous one. If the ranks synchronise
+    in every micro-step, the bars show micro-steps instead.
+    """
+    scenario = result.scenario
+    cost = split_into_steps(outcome.packs.cost, ranks, scenario.micro_steps)
+    document_cost = split_into_steps(outcome.packs.document_cost, ranks, scenario.micro_steps)
     if scenario.barrier == "step":
-        cost, document_cost = (
-            values.sum(axis=1, keepdims=True) for values in (cost, document_cost)
-        )
-    bars, ends, start = [], [], 0.0
-    steps = (values.reshape(-1, ranks)[:MAX_STEPS] for values in (cost, document_cost))
-    for rank_cost, rank_documents in zip(*steps, strict=True):
+        cost = cost.sum(axis=1, keepdims=True)
+        document_cost = document_cost.sum(axis=1, keepdims=True)
+    step_costs = cost.reshape(-1, ranks)[:MAX_STEPS]
+    step_document_costs = document_cost.reshape(-1, ranks)[:MAX_STEPS]
+
+    bars = []
+    ends = []
+    start = 0.0
+    for rank_cost, rank_documents in zip(step_costs, step_document_costs, strict=True):
         x = axis.place(start)
         for rank in range(min(ranks, MAX_RANKS)):
-            total, documents = float(rank_cost[rank]), float(rank_documents[rank])
-            documents_end, end = (
-                axis.place(min(start + value, axis.high)) for value in (documents, total)
-            )
-            title = f"rank {rank}: {total / 1e15:.3g} PFLOP, {1 - documents / total:.1%} padding"
+            total = float(rank_cost[rank])
+            documents = float(rank_documents[rank])
+            documents_end = axis.place(min(start + documents, axis.high))
+            end = axis.place(min(start + total, axis.high))
+            title = f"rank {rank}: {total / _PETA:.3g} PFLOP, {1 - documents / total:.1%} padding"
             bars.append(
                 RankBar(x, rank * ROW_HEIGHT, documents_end - x, end - documents_end, title)
             )
+
         start += float(rank_cost.max())
         if start >= axis.high:
             break

@@ -1,4 +1,4 @@
-"""Pack the same documents with each strategy, and simulate the packs on different ranks."""
+"""Pack the same documents with each strategy, and simulate training on various numbers of ranks."""
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -19,7 +19,9 @@ from nextscale.packing.simulate import (
 from nextscale.packing.strategies import Packing
 from nextscale.pipelines.reports.simulate.lengths import Documents
 
-TOKENS_PER_PACK = 20_480  # in the paper, according to the memory that packing saves (section 4)
+# The paper's pack size, inferred from the memory savings that it reports for packing (section 4).
+TOKENS_PER_PACK = 20_480
+_DEFAULT_CODE_ROWS = 16_384  # The codebook size that is assumed for a plain table of lengths.
 BASELINE = "fixed_length"
 
 
@@ -27,16 +29,16 @@ BASELINE = "fixed_length"
 class Scenario:
     """The settings of a simulation."""
 
-    ranks: Sequence[int] = (8, 64, 256, 1024)  # numbers of ranks to compare
-    micro_steps: int = 1  # per step
-    zero: int = 2  # stage of ZeRO; with 3, ranks wait for each other in every micro-step
-    token_cap_ratios: Sequence[float] = (1.0, 1.1, 1.25)  # values of Packing.token_slack
-    tokens_per_pack: int | None = None  # None: as in the existing packs, or TOKENS_PER_PACK
-    batch_size: int = 4  # maximum number of documents per pack, for batch_padding
-    preset: str = "qwen2.5-7b"
-    checkpointing: bool = True  # whether training computes activations twice
-    tflops: float = 0.0  # sustained 10^12 FLOP/s per rank, to report tokens/s; 0: do not report
-    seed: int = 0  # for the order of the documents
+    ranks: Sequence[int] = (8, 64, 256, 1024)  # The numbers of ranks to compare.
+    micro_steps: int = 1  # Gradient accumulation steps per optimiser step.
+    zero: int = 2  # The ZeRO stage. With 3, ranks wait for each other in every micro-step.
+    token_cap_ratios: Sequence[float] = (1.0, 1.1, 1.25)  # Values of `Packing.token_slack` to try.
+    tokens_per_pack: int | None = None  # None uses the existing packs' size, or `TOKENS_PER_PACK`.
+    batch_size: int = 4  # The maximum number of documents per pack with `batch_padding`.
+    preset: str = "qwen2.5-7b"  # The model whose training FLOPs are counted.
+    checkpointing: bool = True  # Whether activations are recomputed in the backward pass.
+    tflops: float = 0.0  # Sustained TFLOP/s per rank. Unless it is 0, tokens/s are reported.
+    seed: int = 0  # The seed for shuffling the documents.
 
     def __post_init__(self) -> None:
         if not self.ranks or min(self.ranks) < 1 or self.micro_steps < 1:
@@ -50,6 +52,7 @@ class Scenario:
 
     @property
     def barrier(self) -> Barrier:
+        """When ranks wait for each other. ZeRO-3 gathers the parameters in every micro-step."""
         return "micro_step" if self.zero == 3 else "step"
 
 
@@ -59,7 +62,7 @@ class StrategyOutcome:
 
     name: str
     packs: PackStatistics
-    runs: dict[int, Simulation | None]  # by number of ranks; None if the packs do not fill a step
+    runs: dict[int, Simulation | None]  # By rank count. None means too few packs for one step.
 
 
 @dataclass(frozen=True, eq=False)
@@ -70,37 +73,45 @@ class SimulationResult:
     scenario: Scenario
     tokens_per_pack: int
     outcomes: list[StrategyOutcome]
-    num_excluded: int  # documents that a strategy rejects, and that no strategy packs
+    num_excluded: int  # Documents that are left out everywhere, because one strategy rejects them.
 
     def baseline(self, ranks: int) -> Simulation | None:
         """Return the simulation of `BASELINE`, to which throughputs are relative."""
         return next(outcome.runs[ranks] for outcome in self.outcomes if outcome.name == BASELINE)
 
     def relative_throughput(self, outcome: StrategyOutcome, ranks: int) -> float | None:
-        """Return None without a complete step, and for existing packs with other documents."""
-        run, baseline = outcome.runs[ranks], self.baseline(ranks)
+        """Return a strategy's throughput divided by the baseline's, on this number of ranks.
+
+        Returns None if either has too few packs for a step, or if their documents differ.
+        """
+        run = outcome.runs[ranks]
+        baseline = self.baseline(ranks)
         num_documents = len(self.documents.lengths) - self.num_excluded
         if run is None or baseline is None or outcome.packs.num_documents.sum() != num_documents:
             return None
         return run.throughput / baseline.throughput
 
     def tokens_per_s(self, run: Simulation) -> float:
-        """Return the throughput of one rank."""
+        """Return the tokens per second of one rank that computes at ``scenario.tflops``."""
         return run.throughput * self.scenario.tflops * 1e12
 
 
 def simulate_strategies(documents: Documents, scenario: Scenario) -> SimulationResult:
     """Pack documents with each strategy, and simulate the packs on each number of ranks.
 
-    All strategies pack the same documents: those that fit into the packs of each of them. Raises
-    ConfigError for invalid settings, and if no packs fill a step.
+    For a fair comparison, a document that any strategy rejects is left out for all of them.
+
+    Raises:
+        ConfigError: If the settings are invalid, or no strategy has enough packs for one step.
     """
     existing = documents.existing
-    shape = qwen2_5(PRESETS[scenario.preset], existing.code_rows if existing else 16_384)
+    code_rows = existing.code_rows if existing else _DEFAULT_CODE_ROWS
+    shape = qwen2_5(PRESETS[scenario.preset], code_rows)
     coefficients = flop_coefficients(shape, checkpointing=scenario.checkpointing)
     tokens = scenario.tokens_per_pack
     if tokens is None:
         tokens = existing.packing.tokens_per_pack if existing else TOKENS_PER_PACK
+
     packs: dict[str, PackStatistics] = {}
     excluded = np.zeros(len(documents.lengths), np.bool_)
     if existing:
@@ -114,6 +125,7 @@ def simulate_strategies(documents: Documents, scenario: Scenario) -> SimulationR
             existing.lower_bound,
             existing.rejected,
         )
+
     try:
         strategies = dict(_strategies(scenario, tokens))
         for packing in strategies.values():
@@ -122,23 +134,25 @@ def simulate_strategies(documents: Documents, scenario: Scenario) -> SimulationR
             packs[name] = pack_lengths(documents.lengths, packing, coefficients, excluded)
     except ValueError as error:
         raise ConfigError(f"{documents.name}: {error}") from None
+
     max_packs = max(statistics.num_packs for statistics in packs.values())
     if max_packs < min(scenario.ranks) * scenario.micro_steps:
         raise ConfigError(
             f"{documents.name}: {max_packs} packs do not fill a step of {min(scenario.ranks)} "
             f"ranks and {scenario.micro_steps} micro-steps: use fewer ranks or more documents"
         )
-    outcomes = [
-        StrategyOutcome(
-            name, statistics, {n: _simulate(statistics, n, scenario) for n in scenario.ranks}
-        )
-        for name, statistics in packs.items()
-    ]
+
+    outcomes = []
+    for name, statistics in packs.items():
+        runs = {ranks: _simulate(statistics, ranks, scenario) for ranks in scenario.ranks}
+        outcomes.append(StrategyOutcome(name, statistics, runs))
     return SimulationResult(documents, scenario, tokens, outcomes, int(excluded.sum()))
 
 
 def _strategies(scenario: Scenario, tokens: int) -> Iterator[tuple[str, Packing]]:
-    batch_size, seed = scenario.batch_size, scenario.seed
+    """Yield the name and settings of each packing strategy to compare, for ``tokens`` per pack."""
+    batch_size = scenario.batch_size
+    seed = scenario.seed
     yield "batch_padding", Packing("batch_padding", tokens, batch_size=batch_size, seed=seed)
     yield BASELINE, Packing("fixed_length", tokens, seed=seed)
     for ratio in scenario.token_cap_ratios:
@@ -146,6 +160,7 @@ def _strategies(scenario: Scenario, tokens: int) -> Iterator[tuple[str, Packing]
 
 
 def _simulate(packs: PackStatistics, ranks: int, scenario: Scenario) -> Simulation | None:
+    """Simulate training on the packs, or return None if there are too few for a single step."""
     if packs.num_packs < ranks * scenario.micro_steps:
         return None
     return simulate(

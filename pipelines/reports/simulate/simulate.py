@@ -26,25 +26,34 @@ from nextscale.pipelines.reports.simulate.scenario import (
 def simulate_packing(
     source: str, workspace: str, scenario: Scenario, output: str | None = None
 ) -> tuple[SimulationResult, str]:
-    """Simulate packs or a table of lengths, and return the result and the path of its page.
+    """Compare packing strategies in a simulation, and return the result and the path of its page.
 
-    By default, the page is in the workspace, or next to the table of lengths. Raises ConfigError if
-    the source or the settings are invalid, or if the page cannot be written.
+    Args:
+        source: The name of existing packs, or a Parquet or CSV file with document lengths.
+        workspace: The workspace that contains the packs.
+        scenario: The simulation's settings.
+        output: The page's path. By default, it is in the workspace or next to the file of lengths.
+
+    Raises:
+        ConfigError: If the source or the settings are invalid, or the page cannot be written.
     """
     if source.endswith(TABLES):
-        documents, page = read_table(source), f"{os.path.splitext(source)[0]}-simulation.html"
+        documents = read_table(source)
+        page = f"{os.path.splitext(source)[0]}-simulation.html"
     else:
         storage = Storage(workspace)
         documents = read_packs(storage, Tables.PACKS.name_in(source))
         page = storage.path("simulation.html")
+
     html.check_page(output or page)
     result = simulate_strategies(documents, scenario)
     return result, write_simulation(result, output or page)
 
 
 def format_result(result: SimulationResult) -> Iterator[str]:
-    """Yield the lines of the tables."""
-    documents, scenario = result.documents, result.scenario
+    """Yield terminal lines: a table of pack statistics, and a throughput table per rank count."""
+    documents = result.documents
+    scenario = result.scenario
     num_tokens = documents.lengths.num_tokens
     yield documents.name
     yield f"documents: {len(num_tokens):,}, mean length: {num_tokens.mean():,.0f} tokens"
@@ -56,6 +65,7 @@ def format_result(result: SimulationResult) -> Iterator[str]:
             "higher --tokens-per-pack or --token-cap-ratio includes them"
         )
     yield f"Cost: training FLOPs of {scenario.preset}, ZeRO-{scenario.zero}"
+
     width = max(len(outcome.name) for outcome in result.outcomes)
     yield (
         f"\n{'packs':<{width}} {'number':>10} {'over bound':>11} {'fill':>7} {'max/mean':>9} "
@@ -63,7 +73,7 @@ def format_result(result: SimulationResult) -> Iterator[str]:
     )
     for outcome in result.outcomes:
         packs = outcome.packs
-        rejected = ", ".join(f"{n:,} {reason}" for reason, n in packs.left_out.items())
+        rejected = ", ".join(f"{count:,} {reason}" for reason, count in packs.left_out.items())
         yield (
             f"{outcome.name:<{width}} {packs.num_packs:>10,} "
             f"{packs.num_packs / packs.lower_bound - 1:>11.2%} {packs.fill:>7.1%} "
@@ -72,12 +82,14 @@ def format_result(result: SimulationResult) -> Iterator[str]:
         )
     if documents.existing:
         yield "The bound of existing packs is for the cost model that balanced them."
+
     for ranks in scenario.ranks:
         speed = f" {'tokens/s per rank':>18}" if scenario.tflops else ""
         label = f"ranks: {ranks:,}"
         yield f"\n{label:<{width}} {'throughput':>11} {'max/mean':>9} {'efficiency':>11}{speed}"
         for outcome in result.outcomes:
-            run, relative = outcome.runs[ranks], result.relative_throughput(outcome, ranks)
+            run = outcome.runs[ranks]
+            relative = result.relative_throughput(outcome, ranks)
             if run is None:
                 yield f"{outcome.name:<{width}} {'-':>11}  the packs do not fill a step"
                 continue

@@ -27,24 +27,24 @@ def test_a_seeded_sample_of_each_subset(curated: Recipe) -> None:
                 f"SELECT format, count(*) FROM ({state.scores}) WHERE error IS NULL GROUP BY format"
             ).fetchall()
         )
-        subsets = audit.draw(con, state, "format", "width > 300", num_samples=3)
+        subsets = audit.draw_samples(con, state, "format", "width > 300", num_samples=3)
         assert {subset.name: subset.num_samples for subset in subsets} == counts
         drawn = {subset.name: len(subset.items) for subset in subsets}
         assert drawn == {name: min(3, count) for name, count in counts.items()}
-        kept = audit.draw(con, state, "'all'", only_kept=True)[0].items
+        kept = audit.draw_samples(con, state, "'all'", only_kept=True)[0].items
         status = f"SELECT status FROM results WHERE sample_id IN {tuple(i.sample_id for i in kept)}"
         assert set(con.execute(status).fetchall()) == {("kept",)}
         widths = dict(con.execute(f"SELECT sample_id, width FROM ({state.scores})").fetchall())
-        more = audit.draw(con, state, "format", "width > 300", num_samples=5)
+        more = audit.draw_samples(con, state, "format", "width > 300", num_samples=5)
         for few, many in zip(subsets, more, strict=True):
             assert many.items[: len(few.items)] == few.items
             assert all(item.is_bad == (widths[item.sample_id] > 300) for item in many.items)
         for by, bad, message in (("missing", None, "missing"), ("format", "width", "a condition")):
             with pytest.raises(ConfigError, match=message):
-                audit.draw(con, state, by, bad)
+                audit.draw_samples(con, state, by, bad)
 
 
-def test_marks_lead_to_a_rule_that_drops_the_subset(
+def test_labels_lead_to_a_rule_that_drops_the_subset(
     curated: Recipe, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     recipe = tmp_path / "recipe.yaml"

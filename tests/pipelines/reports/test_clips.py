@@ -79,7 +79,7 @@ def test_ids_decide_within_a_mix(tmp_path: Path) -> None:
     storage = Storage(str(tmp_path))
     clips = choose_clips(storage, write_frames(storage, [[["camera"]] * 30, [["object"]] * 5]), 12)
     lowest = sorted(uniform(digest("0", str(row)), 0) for row in range(30))
-    assert [clip.u for clip in clips if clip.part == 0] == lowest[:7]
+    assert [clip.random_key for clip in clips if clip.part == 0] == lowest[:7]
 
 
 def test_images_and_most_parts_of_large_tables_are_not_read(

@@ -88,7 +88,7 @@ def test_frames_of_the_clip(process: VideoProcess, sample: dict[str, Any]) -> No
     ("ratio", "crop"), [(2, (0.0, 18.75, 149.0, 74.5)), (0.5, (46.5, 0.0, 56.0, 112.0))]
 )
 def test_crops_are_centred(ratio: float, crop: tuple[float, ...]) -> None:
-    assert filmstrip_cells._crop(ratio, 149, 112) == pytest.approx(crop, abs=0.06)
+    assert filmstrip_cells._centre_crop(ratio, 149, 112) == pytest.approx(crop, abs=0.06)
 
 
 def test_without_the_clip_kept_frames_are_shown_as_stored(
@@ -129,7 +129,7 @@ def test_notes_contain_time_and_statistics(process: VideoProcess, sample: dict[s
 @given(st.lists(st.booleans(), max_size=90))
 def test_kept_frames_are_selected_first(kept: list[bool]) -> None:
     candidates = [candidate(float(n), kept=is_kept) for n, is_kept in enumerate(kept)]
-    selected = filmstrip_cells._select(candidates)
+    selected = filmstrip_cells._select_candidates(candidates)
     times = [row["timestamp_s"] for row in selected]
     assert times == sorted(set(times))
     assert len(selected) == min(len(kept), MAX_CELLS)

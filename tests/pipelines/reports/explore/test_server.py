@@ -95,7 +95,7 @@ def test_a_click_finds_similar_images_and_the_history(page):
 
 
 @pytest.mark.integration
-def test_keys_write_marks(page, recipe):
+def test_keys_write_labels(page, recipe):
     show(page, "key LIKE '00%'")
     ids = [tile.get_attribute("data-id") for tile in page.locator("figure").all()]
     for key in ("y", "ArrowRight", "y", "r", "ArrowLeft", "u"):
@@ -104,8 +104,8 @@ def test_keys_write_marks(page, recipe):
     expected = dict.fromkeys(ids[1:2] + ids[3:], False) | {ids[0]: True}
     assert dict(query(recipe, "SELECT sample_id, value FROM labels WHERE name = 'bad'")) == expected
     page.reload()
-    assert page.locator("figure[data-mark=true]").get_attribute("data-id") == ids[0]
-    page.check("[name=unmarked]")
+    assert page.locator("figure[data-label=true]").get_attribute("data-id") == ids[0]
+    page.check("[name=unlabelled]")
     show(page, "key LIKE '00%'")
     assert total(page) == 1
 
@@ -136,9 +136,9 @@ def test_requests_need_the_token_and_a_local_name(address):
     assert {status_of(f"{root}{path}") for path in ("/", "/x/", "/x/sample?id=0")} == {403}
     assert status_of(address, headers={"Host": "example.com"}) == 400
     json = {"Content-Type": "application/json"}
-    assert status_of(f"{root}/x/marks/bad", data=b"{}", headers=json) == 403
+    assert status_of(f"{root}/x/labels/bad", data=b"{}", headers=json) == 403
     for name, data in ("bad", b'{"unknown": true}'), ("bad", b"[1]"), ("Bad-name", b"{}"):
-        assert status_of(f"{address}marks/{name}", data=data, headers=json) == 400
+        assert status_of(f"{address}labels/{name}", data=data, headers=json) == 400
 
 
 @pytest.mark.parametrize("field", ["where", "order"])

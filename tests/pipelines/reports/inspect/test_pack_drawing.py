@@ -57,7 +57,7 @@ def test_bars_count_every_position_once(sequence):
         "nothing": str(counts.num_tokens - counts.num_loss),
     }
     for bar in (kinds, predictions):
-        assert sum(piece.share for piece in bar.pieces) == pytest.approx(1)
+        assert sum(piece.fraction for piece in bar.pieces) == pytest.approx(1)
 
 
 def test_costs_by_cause(sequence):
@@ -65,7 +65,7 @@ def test_costs_by_cause(sequence):
     bar = cost_bar(sequence.counts, coefficients)
     tokens, loss, pairs = sequence.counts
     costs = [2.0 * tokens, 0.5 * pairs, 3.0 * loss, 10.0]
-    assert [piece.share for piece in bar.pieces] == pytest.approx(np.divide(costs, sum(costs)))
+    assert [piece.fraction for piece in bar.pieces] == pytest.approx(np.divide(costs, sum(costs)))
     assert all(piece.amount.endswith(" s") for piece in bar.pieces)
     assert len(cost_bar(sequence.counts, Coefficients(2.0, 0.5, 3.0)).pieces) == 3
 
@@ -84,9 +84,9 @@ def test_spans_cover_all_positions(sequence):
     colours = [span.colour for span in figure.kinds]
     odd_even = ["odd", "even"] * 2
     assert colours == [
-        *("text", "mark", *(f"condition {c}" for c in odd_even), "mark", "text", "mark"),
+        *("text", "special", *(f"condition {c}" for c in odd_even), "special", "text", "special"),
         *(f"target {c}" for c in odd_even[1:]),
-        *("mark", "text"),
+        *("special", "text"),
     ]
     predicting = sum(span.length for span in figure.losses)
     assert predicting == pytest.approx(sequence.counts.num_loss * unit, abs=0.1)
@@ -95,7 +95,7 @@ def test_spans_cover_all_positions(sequence):
 def test_adjacent_images_have_separate_spans():
     codes = layout([[image("target", 1), image("target", 1)]], VOCABULARY)
     kinds = mask_figure(codes).kinds
-    assert [span.colour for span in kinds] == ["mark", "mark"]
+    assert [span.colour for span in kinds] == ["special", "special"]
     assert kinds[0].length == kinds[1].length
 
 
@@ -118,9 +118,9 @@ def test_cells_are_means_of_the_full_mask(documents, data):
     for i, (top, bottom) in enumerate(itertools.pairwise(edges)):
         for j, (left, right) in enumerate(itertools.pairwise(edges)):
             share = dense[top:bottom, left:right].mean()
-            assert mask.shares[i, j] == pytest.approx(share, abs=1e-12)
+            assert mask.fractions[i, j] == pytest.approx(share, abs=1e-12)
     sizes = np.diff(edges)
-    pairs = (mask.shares * sizes[:, None] * sizes).sum()
+    pairs = (mask.fractions * sizes[:, None] * sizes).sum()
     assert pairs == pytest.approx(sequence.counts.num_pairs)
     assert len(edges) - 1 == -(-length // mask.cell)
     assert mask.side == length / mask.cell
