@@ -1,6 +1,7 @@
 """``nextscale report RECIPE --compare TOKENIZER``: tokenizers side by side.
 
-All of them get the central squares of the same original images, without self-correction.
+Each tokenizer reconstructs square centre crops of the same original images, without
+self-correction.
 """
 
 import math
@@ -40,7 +41,7 @@ from nextscale.tokenize_offline.protocol import VisualTokenizer, tokenizer_id
 from nextscale.tokenize_offline.tokenizers.latent import in_workspace
 from nextscale.tokenize_offline.training.evaluation import mse, psnr_db, ssim
 
-_SHORT_SIDE = 1536  # pixels, to which larger originals may be reduced
+_SHORT_SIDE = 1536  # Larger originals may be reduced to this many pixels while decoding.
 HEADS = ("tokenizer", "pixels", "codes", "bits", "PSNR dB", "SSIM", "similarity", "images/s")
 
 
@@ -50,26 +51,34 @@ class Reconstructed(NamedTuple):
     uri: str
     psnr_db: float
     ssim: float
-    similarity: float  # cosine of the encoder's features
+    similarity: float  # The cosine similarity of the encoder's features for both images.
 
 
 class TokenizerResult(NamedTuple):
-    """All images of one tokenizer."""
+    """One tokenizer's reconstructions, with its code size and speed."""
 
     name: str
-    side: int  # pixels
-    num_codes: int  # of an image
-    num_bits: int
-    images_per_s: float  # of encoding, one image at a time
+    side: int  # The side length of the square images, in pixels.
+    num_codes: int  # Codes per image.
+    num_bits: int  # Bits per image.
+    images_per_s: float  # The encoding speed with a batch size of 1.
     images: list[Reconstructed]
 
     @property
     def cells(self) -> tuple[str, ...]:
-        """The values of `HEADS`."""
-        psnr, structure, similarity = np.mean([image[1:] for image in self.images], axis=0)
-        counts = (f"{count:,}" for count in (self.side, self.num_codes, self.num_bits))
-        quality = f"{psnr:.2f}", f"{structure:.3f}", f"{similarity:.3f}"
-        return self.name, *counts, *quality, f"{self.images_per_s:.3g}"
+        """The tokenizer's row in the summary table, with a cell for each column in `HEADS`."""
+        scores = [(image.psnr_db, image.ssim, image.similarity) for image in self.images]
+        mean_psnr, mean_ssim, mean_similarity = np.mean(scores, axis=0)
+        return (
+            self.name,
+            f"{self.side:,}",
+            f"{self.num_codes:,}",
+            f"{self.num_bits:,}",
+            f"{mean_psnr:.2f}",
+            f"{mean_ssim:.3f}",
+            f"{mean_similarity:.3f}",
+            f"{self.images_per_s:.3g}",
+        )
 
 
 def compare_tokenizers(
@@ -80,26 +89,38 @@ def compare_tokenizers(
     seed: int,
     output: str,
 ) -> list[str]:
-    """Write the page for the recipe's tokenizer and ``others``, and return lines to print.
+    """Write an HTML page that compares tokenizers' reconstructions, and return lines to print.
 
-    ``ids`` are starts of sample ids; without them, kept images are chosen at random. Raises
-    ConfigError before any work if there are no images or a tokenizer is missing.
+    Args:
+        recipe: The recipe of a curated image dataset. Its tokenizer is shown first.
+        others: The tokenizers to compare it with.
+        ids: Prefixes of sample ids. If empty, kept images are chosen at random.
+        num_images: The maximum number of images.
+        seed: The seed of the random choice.
+        output: The page's path.
+
+    Raises:
+        ConfigError: Before any encoding, if there are no images or a tokenizer is missing.
     """
     recipe.require_modality("--compare", "image")
     assert recipe.level is not None
     level = recipe.tokenize.operator.level if recipe.tokenize else recipe.level
+
     tokenizers = {}
-    for tokenizer in (recipe.tokenizer, *(in_workspace(t, recipe.storage.root) for t in others)):
+    others = [in_workspace(tokenizer, recipe.storage.root) for tokenizer in others]
+    for tokenizer in (recipe.tokenizer, *others):
         require_packages(*getattr(tokenizer, "packages", ()))
         tokenizers[tokenizer_id(tokenizer)] = tokenizer
     originals = _read_originals(recipe, ids, num_images, seed)
+
     encoder = recipe.evaluate.encoder or recipe.encoder or ImageFeatures(model=SIGLIP2)
-    encoder = replace(encoder, batch_rows=2)  # an image and its reconstruction, without padding
+    encoder = replace(encoder, batch_rows=2)  # A batch is one image and its reconstruction.
     measures = ImageMeasures(replace(recipe, evaluate=Evaluate(operators=(), encoder=encoder)))
     images = list(originals.values())
     results = [
         _measure(name, tokenizer, level, images, measures) for name, tokenizer in tokenizers.items()
     ]
+
     side = results[0].side
     page = html.render(
         TEMPLATES,
@@ -110,21 +131,27 @@ def compare_tokenizers(
         results=results,
         originals={id_: _uri(resize_crop(rgb, side, side)[0]) for id_, rgb in originals.items()},
     )
+    path = html.write_page(output, page)
     return [
         f"means of {len(images)} images; similarity: cosine of {encoder.model}",
         *text_table(HEADS, [result.cells for result in results]),
         "",
-        f"page      {html.write_page(output, page)}",
+        f"page      {path}",
     ]
 
 
 def _read_originals(recipe: Recipe, ids: Sequence[str], limit: int, seed: int) -> dict[str, Pixels]:
-    """Return images by the id of their sample. Raises ConfigError if there are none."""
+    """Decode up to ``limit`` source images that match the id prefixes, or else random kept ones.
+
+    Returns the images by sample id. Raises ConfigError if none can be read.
+    """
     storage = recipe.storage
     decisions = load_existing(
         storage, Tables.DECISIONS.of(recipe.dataset), "run `nextscale curate`"
     )
-    condition = " OR ".join(["starts_with(sample_id, ?)"] * len(ids)) or "status = 'kept'"
+    condition = "status = 'kept'"
+    if ids:
+        condition = " OR ".join("starts_with(sample_id, ?)" for _ in ids)
     with catalog.connect(storage) as con:
         chosen = con.execute(
             f"SELECT sample_id FROM {scan(storage, decisions)} WHERE {condition} "
@@ -132,12 +159,12 @@ def _read_originals(recipe: Recipe, ids: Sequence[str], limit: int, seed: int) -
             list(ids),
         ).fetchall()
         samples = look_up(con, recipe.dataset, [id_ for (id_,) in chosen])
+
     images = {}
     for source in recipe.sources:
-        for row in read_media(
-            source, samples.filter(pc.field("source") == source.name)
-        ).to_pylist():
-            with suppress(DecodeError):  # the file has changed or is missing
+        source_rows = samples.filter(pc.field("source") == source.name)
+        for row in read_media(source, source_rows).to_pylist():
+            with suppress(DecodeError):  # The file has changed or is missing.
                 images[row["sample_id"]] = decode_file(row["bytes"] or b"", _SHORT_SIDE).rgb
     if not images:
         fix = "check --id" if ids else "check its rules and its sources"
@@ -152,24 +179,38 @@ def _measure(
     originals: Sequence[Pixels],
     measures: ImageMeasures,
 ) -> TokenizerResult:
-    """Encode and decode the images at that level of the tokenizer which is nearest to ``level``."""
-    schedules, network = tokenizer.schedules, tokenizer.load(choose_device())
-    schedule = schedules.nearest(1, 1, min(schedules.levels, key=lambda own: abs(own - level)))
-    size, progress = schedules.image_size(schedule), Progress(name, len(originals), "images")
-    images, durations_s = [], []
+    """Measure a tokenizer's reconstruction quality and speed, at its level nearest to ``level``."""
+    schedules = tokenizer.schedules
+    network = tokenizer.load(choose_device())
+    nearest_level = min(schedules.levels, key=lambda candidate: abs(candidate - level))
+    schedule = schedules.nearest(1, 1, nearest_level)  # The aspect ratio is 1:1.
+    height, width = schedules.image_size(schedule)
+
+    progress = Progress(name, len(originals), "images")
+    images = []
+    durations_s = []
     for original in originals:
-        rgb, start = resize_crop(original, *size)[0], time.perf_counter()
+        rgb, _ = resize_crop(original, height, width)
+        start = time.perf_counter()
         codes = extract(network, [rgb], [""], schedule, Correction(rate=0.0)).target_codes
         durations_s.append(time.perf_counter() - start)
+
         [decoded] = decode(network, codes, schedule)
         before, after = measures.features([rgb, decoded])
-        quality = psnr_db(mse(rgb, decoded)), ssim(rgb, decoded), float(before @ after)
-        images.append(Reconstructed(_uri(decoded), *quality))
+        image = Reconstructed(
+            uri=_uri(decoded),
+            psnr_db=psnr_db(mse(rgb, decoded)),
+            ssim=ssim(rgb, decoded),
+            similarity=float(before @ after),
+        )
+        images.append(image)
         progress.add(1)
+
     num_bits = round(schedule.num_codes * math.log2(tokenizer.num_codes))
-    speed = 1 / float(np.median(durations_s))  # the first image is slower
-    return TokenizerResult(name, size[0], schedule.num_codes, num_bits, speed, images)
+    images_per_s = 1 / float(np.median(durations_s))  # The median ignores the slow first image.
+    return TokenizerResult(name, height, schedule.num_codes, num_bits, images_per_s, images)
 
 
 def _uri(rgb: Pixels) -> str:
+    """Return an image as a data URI of a high-quality JPEG."""
     return image_uri(rgb, quality=95)

@@ -29,11 +29,15 @@ from nextscale.pipelines.sources.read import read_media
 from nextscale.tokenize_offline.diffusion.decoder import own_weights
 from nextscale.tokenize_offline.diffusion.training import TrainDecoder, TrainingImage, train_decoder
 
-_MAX_FAILED = 1_000  # images that are too small or damaged, before the training stops
+_MAX_FAILED = 1_000  # Training stops after this many too small or damaged images in a row.
 
 
 def train_diffusion(recipe: TrainDecoder) -> None:
-    """Train the decoder on the recipe's dataset, or resume. Raises ConfigError."""
+    """Train or resume a diffusion decoder, which learns to draw images from their codes.
+
+    Raises:
+        ConfigError: If the dataset has no image tokens, or they come from another tokenizer.
+    """
     name = recipe.tokenized_dataset
     dataset = load_recipe(name)
     dataset.require_modality(f"tokenized_dataset {name}", "image")
@@ -41,6 +45,7 @@ def train_diffusion(recipe: TrainDecoder) -> None:
         raise ConfigError(
             f"tokenized_dataset {name} is not a recipe of images with a `tokenize` section"
         )
+
     tokens = load_record(dataset.storage, Tables.TOKENS.of(dataset.tokens_name))
     if tokens is None or not tokens.num_rows:
         raise ConfigError(
@@ -52,66 +57,91 @@ def train_diffusion(recipe: TrainDecoder) -> None:
             f"{tokens.table} was created by another tokenizer than {tokenizer or 'the bundled one'}"
             f": run `nextscale run {name} --until tokenize`"
         )
+
     images = TokenizedImages(dataset, tokens)
     train_decoder(recipe, tokenizer, images.draw, tokens.version)
 
 
 class TokenizedImages:
-    """The images of a table of tokens that are not held out. It is safe to use from threads."""
+    """A thread-safe sampler of training images with their codes. It skips held-out samples."""
 
     def __init__(self, dataset: Recipe, tokens: TableRecord) -> None:
-        self._dataset, self._sources = dataset, {s.name: s for s in dataset.sources}
+        """List the token table's Parquet row groups, which are later read on demand."""
+        self._dataset = dataset
+        self._sources = {source.name: source for source in dataset.sources}
         self._held_out = read_held_out(dataset.storage, dataset.dataset)
-        self._groups: list[tuple[str, int]] = []  # file and number of each row group
+
+        self._groups: list[tuple[str, int]] = []  # The file and index of each row group.
         sizes = []
         for part in range(len(tokens.parts)):
             with dataset.storage.open(tokens.path(part)) as file:
                 metadata = pq.read_metadata(file)
-            self._groups += [(tokens.path(part), n) for n in range(metadata.num_row_groups)]
-            sizes += [metadata.row_group(n).num_rows for n in range(metadata.num_row_groups)]
-        self._shares = np.array(sizes) / sum(sizes)
+            for group in range(metadata.num_row_groups):
+                self._groups.append((tokens.path(part), group))
+                sizes.append(metadata.row_group(group).num_rows)
+        self._group_weights = np.array(sizes) / sum(sizes)
+
         # While one thread reads a row group, the others wait for the result.
-        self._read = cached(LRUCache[int, pa.Table](2), condition=Condition())(self._read_group)
+        with_cache = cached(LRUCache[int, pa.Table](maxsize=2), condition=Condition())
+        self._read = with_cache(self._read_group)
 
     def draw(
         self, rng: np.random.Generator, group_rng: np.random.Generator, factor: int
     ) -> TrainingImage:
-        """Sample an image of one row group, resized to ``factor`` times the size of its codes.
+        """Sample a random image with its codes and its caption.
 
-        Images are never upsampled: smaller ones are skipped, like those that cannot be decoded.
-        Raises ConfigError after 1,000 of them.
+        Images are never upsampled. An image that is too small or cannot be decoded is skipped.
+
+        Args:
+            rng: Chooses the image within a row group.
+            group_rng: Chooses the row group. Calls with equal states share one cached read.
+            factor: The image's resolution as a multiple of the resolution that was tokenized.
+
+        Raises:
+            ConfigError: If 1,000 attempts find no usable image.
         """
-        rows = self._read(int(group_rng.choice(len(self._shares), p=self._shares)))
-        for _ in range(_MAX_FAILED if len(rows) else 0):
+        group = int(group_rng.choice(len(self._groups), p=self._group_weights))
+        rows = self._read(group)
+        num_attempts = _MAX_FAILED if len(rows) else 0
+        for _ in range(num_attempts):
             row = rows.slice(int(rng.integers(len(rows))), 1)
-            [loaded] = read_media(self._sources[row["source"][0].as_py()], row).to_pylist()
+            source = self._sources[row["source"][0].as_py()]
+            [loaded] = read_media(source, row).to_pylist()
             if loaded["error"] is not None:
                 continue
-            [image, *_] = (s for s in loaded["segments"] if s["kind"] == "image")
+
+            image = next(segment for segment in loaded["segments"] if segment["kind"] == "image")
             schedule = parse_schedule(image["schedule"])
-            height, width = (factor * side for side in PAPER.image_size(schedule))
+            height, width = PAPER.image_size(schedule)
+            height *= factor
+            width *= factor
             try:
                 rgb = pixels.decode(loaded["bytes"], 2 * max(height, width)).rgb
             except DecodeError:
                 continue
+
             if rgb.shape[0] >= height and rgb.shape[1] >= width:
                 codes = np.array(image["input_codes"], np.int64)
                 rgb = pixels.resize_crop(rgb, height, width)[0]
                 return TrainingImage(schedule, codes, rgb, loaded["shown"] or "")
+
         raise ConfigError(
             f"no images of {factor} x the size of their codes were found in {len(rows):,} samples: "
             "check that the sources still exist, or set double_steps to 0"
         )
 
     def _read_group(self, number: int) -> pa.Table:
-        """Return the images of a row group: the columns of `look_up`, and ``segments``."""
-        storage, (path, group) = self._dataset.storage, self._groups[number]
+        """Return a row group's training images: their `look_up` rows, and coded ``segments``."""
+        storage = self._dataset.storage
+        path, group = self._groups[number]
         with storage.open(path) as file:
             columns = ["sample_ids", "segments", "error", "task"]
             coded = pq.ParquetFile(file).read_row_group(group, columns=columns)
+
         coded = coded.filter(pc.and_(coded["error"].is_null(), pc.not_equal(coded["task"], "text")))
         is_held_out = pc.is_in(pc.list_element(coded["sample_ids"], 0), self._held_out)
         coded = coded.filter(pc.invert(is_held_out))
+
         ids = pc.list_element(coded["sample_ids"], 0)
         with catalog.connect(storage) as con:
             samples = look_up(con, self._dataset.dataset, ids.to_pylist())

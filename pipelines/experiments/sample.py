@@ -23,17 +23,28 @@ def write_samples(
     output: str,
     files: Sequence[Path] = (),
 ) -> Iterator[str | Path]:
-    """Yield the generated texts, and PNG files in ``output`` with the prompt and the settings.
+    """Sample from a model, and yield each generated text and the path of each generated image.
 
-    ``files`` are images before each text. Raises ConfigError.
+    Args:
+        model: The model to sample from.
+        texts: The prompts.
+        settings: The sampling settings. Each prompt adds its index to the seed.
+        output: The folder for the PNG files, which also store their prompt and settings.
+        files: Input images that are placed before every prompt.
+
+    Raises:
+        ConfigError: If the level or an input image is invalid, or the folder cannot be created.
     """
     settings = model.complete(settings)
     level = settings.level or model.metadata.level
-    model.schedules.at(level)  # raises ConfigError
+
+    # Validate the level and the input images before the folder is created.
+    model.schedules.at(level)
     for file in files:
-        model.encode_image(file, level)  # raises ConfigError before the folder is created
+        model.encode_image(file, level)
     if settings.mode != "text":
         make_folder(output)
+
     prompts: list[list[Part]] = [[*files, text] for text in texts]
     results = zip(texts, model.stream(prompts, settings), strict=True)
     for seed, (text, parts) in enumerate(results, settings.seed):
@@ -50,7 +61,7 @@ def write_samples(
 
 
 def read_lines(path: str) -> list[str]:
-    """Return the prompts of a text file. Raises ConfigError if there are none."""
+    """Return a text file's non-empty lines as prompts. Raise ConfigError if there are none."""
     try:
         lines = Path(path).read_text(encoding="utf-8-sig").splitlines()
     except (OSError, UnicodeDecodeError) as error:
@@ -62,7 +73,7 @@ def read_lines(path: str) -> list[str]:
 
 
 def make_folder(path: str) -> None:
-    """Create the folder of the results. Raises ConfigError."""
+    """Create an output folder with its parents, or raise ConfigError if that is impossible."""
     try:
         Path(path).mkdir(parents=True, exist_ok=True)
     except OSError as error:
@@ -70,7 +81,7 @@ def make_folder(path: str) -> None:
 
 
 def write_png(path: Path, pixels: Pixels, metadata: dict[str, Any]) -> None:
-    """Write an image with text chunks."""
+    """Write an image as a PNG file, with each ``metadata`` entry in a text chunk."""
     chunks = PngInfo()
     for key, value in metadata.items():
         chunks.add_itxt(key, str(value))
@@ -78,8 +89,9 @@ def write_png(path: Path, pixels: Pixels, metadata: dict[str, Any]) -> None:
 
 
 def _free_path(path: Path, pixels: Pixels) -> Path:
-    """Return ``path``, or ``NAME.2.png`` and so on if it contains another image."""
-    stem, number = path.stem, 1
+    """Return a path that overwrites no different image: ``path``, or ``NAME.2.png`` and so on."""
+    stem = path.stem
+    number = 1
     while path.exists():
         with suppress(OSError), Png.open(path) as existing:
             if np.array_equal(np.asarray(existing), pixels):
@@ -90,6 +102,7 @@ def _free_path(path: Path, pixels: Pixels) -> Path:
 
 
 def _file_name(prompt: str) -> str:
-    """Return a readable name that differs between prompts."""
+    """Return a file stem from a prompt's first words, with a hash to keep similar prompts apart."""
     words: list[str] = re.findall(r"[a-z0-9]+", prompt.lower())
-    return f"{'-'.join(words)[:40].strip('-') or 'image'}-{digest(prompt)[:6]}"
+    slug = "-".join(words)[:40].strip("-") or "image"
+    return f"{slug}-{digest(prompt)[:6]}"

@@ -1,4 +1,8 @@
-"""The arms of an experiment: the variants, and random subsets to compare them with."""
+"""Define and pack the *arms* of an experiment: its variants, and their random controls.
+
+A variant that filters out data changes both the quality and the amount of the data. To separate
+the two effects, it is also compared with an equally large random subset of the baseline.
+"""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -22,10 +26,11 @@ from nextscale.pipelines.phases.pack.write_packs import PackTable
 from nextscale.pipelines.recipes.experiment import Experiment
 from nextscale.pipelines.recipes.mixture import MixtureComponent
 
-# A training has one rank, so no other waits for it. With this cost, steps have equal tokens.
+# Each training has a single rank, so compute need not be balanced. A cost of 1 per token gives all
+# steps the same number of tokens instead.
 _TOKENS = Coefficients(1.0, 0.0, 0.0, unit="token")
-_MAX_EPOCHS = 1 << 20
-_FIRST_SUBSET_SEED = 9_000  # unlike the seeds of other random choices of samples
+_MAX_EPOCHS = 1 << 20  # In effect, the data may be repeated without limit.
+_FIRST_SUBSET_SEED = 9_000  # The offset keeps subsets independent of other random sample choices.
 
 
 @dataclass(frozen=True)
@@ -35,26 +40,39 @@ class Arm:
     name: str
     selection: VariantDocuments
     num_documents: int
-    references: tuple[str, ...] = ()  # the arms that it is compared with
-    subsets: tuple[Subset, ...] = ()  # of the selection, by seed; only for a random subset
+    references: tuple[str, ...] = ()  # The names of the arms that it is compared with.
+    subsets: tuple[Subset, ...] = ()  # A random control has a subset of `selection` for each seed.
 
 
 def make_arms(experiment: Experiment, selections: Sequence[VariantDocuments]) -> list[Arm]:
-    """Return the arms, the baseline first. Raises ConfigError if a variant keeps nothing."""
-    baseline, arms, controls = selections[0], list[Arm](), dict[int, Arm]()
+    """Return an arm for each variant, followed by the random controls.
+
+    The first selection is the baseline, with which all other variants are compared. A variant whose
+    rules keep fewer documents also gets a control: a random subset of the baseline of equal size.
+
+    Raises:
+        ConfigError: If a variant keeps no documents.
+    """
+    baseline = selections[0]
+    arms: list[Arm] = []
+    controls: dict[int, Arm] = {}  # Variants with equal document counts share a control.
     storage = baseline.variant.recipe.storage
     with catalog.connect(storage, views=False) as con:
         for number, selection in enumerate(selections):
-            name, table = selection.variant.name, select_table(con, storage, selection, number)
+            name = selection.variant.name
+            table = select_table(con, storage, selection, number)
             [(count,)] = con.execute(f"SELECT count(*) FROM {table}").fetchall()
             if not count:
                 dataset = f"{experiment.name}-{name} -w {storage.root}"
                 raise ConfigError(
                     f"variant `{name}` keeps no document: `nextscale stats {dataset}` shows why"
                 )
-            references = [arm.name for arm in arms[:1]]
+
+            references = [arms[0].name] if arms else []
             if selection.variant.rules != baseline.variant.rules and count < arms[0].num_documents:
-                subsets = tuple(_subset(con, count, seed) for seed in range(experiment.seeds))
+                subsets = tuple(
+                    _random_subset(con, count, seed) for seed in range(experiment.seeds)
+                )
                 controls[count] = Arm(f"random-{count}", baseline, count, subsets=subsets)
                 references.append(controls[count].name)
             arms.append(Arm(name, selection, count, tuple(references)))
@@ -64,7 +82,15 @@ def make_arms(experiment: Experiment, selections: Sequence[VariantDocuments]) ->
 def select_table(
     con: duckdb.DuckDBPyConnection, storage: Storage, selection: VariantDocuments, number: int
 ) -> str:
-    """Create the table ``selected_<number>`` (doc_id, first sample_id), and return its name."""
+    """Create a DuckDB table with the documents that a variant trains on, and return its name.
+
+    Args:
+        con: The connection in which the table is created.
+        storage: The workspace.
+        selection: The variant's documents and decisions.
+        number: A unique number for the table ``selected_<number>``, whose columns are ``doc_id``
+            and the document's first ``sample_id``.
+    """
     count_repeats(con, storage, selection.component, number)
     documents = scan_documents(storage, selection.component, "doc_id, sample_ids[1] AS sample_id")
     con.execute(f"""
@@ -74,8 +100,11 @@ def select_table(
     return f"selected_{number}"
 
 
-def _subset(con: duckdb.DuckDBPyConnection, size: int, seed: int) -> Subset:
-    """Return a random subset with this number of the baseline's documents."""
+def _random_subset(con: duckdb.DuckDBPyConnection, size: int, seed: int) -> Subset:
+    """Return a random subset of ``size`` documents from the baseline's table ``selected_0``.
+
+    A subset is a threshold on a seeded hash of the sample id.
+    """
     seed += _FIRST_SUBSET_SEED
     [(limit,)] = con.execute(
         f"SELECT {uniform_sql('sample_id', seed)} FROM selected_0 ORDER BY 1 LIMIT 1 OFFSET {size}"
@@ -84,36 +113,42 @@ def _subset(con: duckdb.DuckDBPyConnection, size: int, seed: int) -> Subset:
 
 
 def write_packs(experiment: Experiment, arm: Arm, seed: int) -> TableRecord:
-    """Pack the experiment's number of tokens, with as many epochs as this needs."""
-    packs, storage = _pack_table(arm, seed), arm.selection.variant.recipe.storage
-    packs = replace(packs, num_tokens=experiment.tokens)
-    # Variants that only change the model have the same packs.
-    return materialize(storage, replace(packs, name=f"{experiment.name}-{packs.row_spec[:8]}"))
+    """Write an arm's training packs for one seed, repeating its data up to the token budget."""
+    storage = arm.selection.variant.recipe.storage
+    packs = replace(_pack_table(arm, seed), num_tokens=experiment.tokens)
+    # The name is a hash of the settings, so variants that only change the model share their packs.
+    name = f"{experiment.name}-{packs.row_spec[:8]}"
+    return materialize(storage, replace(packs, name=name))
 
 
 def write_validation_packs(baseline: Arm, dataset: str) -> TableRecord:
     """Pack the held-out documents with the baseline's captions and codes."""
     recipe = replace(baseline.selection.variant.recipe, dataset=dataset)
-    packs = replace(_pack_table(baseline, 0), components=(baseline.selection.component,))
+    packs = replace(_pack_table(baseline, seed=0), components=(baseline.selection.component,))
     return materialize(recipe.storage, validation_packs(recipe.validation_name, packs))
 
 
 def _pack_table(arm: Arm, seed: int) -> PackTable:
-    variant, own = arm.selection.variant, arm.selection.component
-    recipe, others = variant.recipe, list[PackComponent]()
+    """Define an arm's packs for one seed: its own documents, mixed with the datasets in ``mix``."""
+    variant = arm.selection.variant
+    recipe = variant.recipe
+    main = arm.selection.component
     assert recipe.pack is not None
     assert recipe.tokenize is not None
-    for other, share in variant.mixed:
+
+    others: list[PackComponent] = []
+    for other, fraction in variant.mixed:
         entry = MixtureComponent(
-            name=other.dataset, tokens=other.tokens_name, share=share, max_epochs=_MAX_EPOCHS
+            name=other.dataset, tokens=other.tokens_name, share=fraction, max_epochs=_MAX_EPOCHS
         )
-        loaded = load_component(recipe.storage, entry, other.tokens_name, other.dataset)
-        others.append(replace(loaded, held_out=own.held_out))
-        check_metadata(recipe.storage, others[-1].tokens, own.tokens)
-    share = 1 - sum(other.share for other in others)
+        component = load_component(recipe.storage, entry, other.tokens_name, other.dataset)
+        check_metadata(recipe.storage, component.tokens, main.tokens)
+        others.append(replace(component, held_out=main.held_out))
+
+    main_fraction = 1 - sum(other.share for other in others)
     subset = arm.subsets[seed] if arm.subsets else None
-    own = replace(own, share=share, max_epochs=_MAX_EPOCHS, subset=subset)
+    main = replace(main, share=main_fraction, max_epochs=_MAX_EPOCHS, subset=subset)
+
     packing = replace(recipe.pack.packing, seed=recipe.pack.packing.seed + seed)
     slicing = replace(recipe.pack, packing=packing).slicing
-    tokenizer = recipe.tokenizer
-    return PackTable("", (own, *others), packing, _TOKENS, slicing, tokenizer=tokenizer)
+    return PackTable("", (main, *others), packing, _TOKENS, slicing, tokenizer=recipe.tokenizer)

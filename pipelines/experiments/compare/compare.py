@@ -3,6 +3,7 @@
     union of the variants -> packs of each variant and seed -> trainings -> verdicts
 
 All models are trained on the same number of tokens, and measured on the same held-out samples.
+The trainings always run on Ray, because each needs its own process.
 """
 
 import logging
@@ -56,13 +57,17 @@ class _Workers:
     count: int
 
     def submit(self, work: Callable[..., Any], *arguments: Any) -> Any:
+        """Start ``work(*arguments)`` as a Ray task, and return its object reference.
+
+        The task gets this run's fences, which stop it from writing if the run loses its lease.
+        """
         import ray
 
         task = ray.remote(call_fenced).options(num_cpus=self.num_cpus, num_gpus=self.num_gpus)
         return task.remote(current_fences(), work, *arguments)
 
     def used(self, seconds: float) -> dict[str, float]:
-        """Return what trainings of this total duration reserve."""
+        """Return the CPU and GPU seconds that trainings of this total duration reserve."""
         reserved = {"reserved_cpu_s": seconds * self.num_cpus, "gpu_s": seconds * self.num_gpus}
         return dict.fromkeys(USES, 0.0) | reserved
 
@@ -76,32 +81,55 @@ def compare(
     yes: bool = False,
     dry_run: bool = False,
 ) -> ExperimentResults | None:
-    """Run the missing trainings of an experiment's file, and write its tables and its page.
+    """Train a model for each recipe variant and seed, and write the verdicts as tables and a page.
 
-    ``dry_run`` stops before the trainings, and returns None. The other arguments are those of
-    `nextscale.run`. Raises ConfigError before any training.
+    Trainings that already have a result are not repeated.
+
+    Args:
+        experiment: The experiment's YAML file.
+        overrides: Settings that replace values in the file.
+        ray_address: The address of a Ray cluster, as in `nextscale.run`.
+        num_cpus: The number of local CPUs to use, as in `nextscale.run`.
+        yes: Whether expensive stored results may be recomputed without confirmation.
+        dry_run: Whether to stop after preparing the data and estimating the cost.
+
+    Returns:
+        The results, or None for a dry run.
+
+    Raises:
+        ConfigError: Before any training, if the settings are invalid or exceed the budget.
     """
     settings, variants = load_experiment(experiment, overrides)
-    unions, started = find_unions(settings.name, variants), time.time()
-    with explain_errors(), _prepare_run(settings, variants, unions, ray_address, num_cpus, yes):
+    unions = find_unions(settings.name, variants)
+    started = time.time()
+    with explain_errors(), _prepare_run(settings, variants, unions, ray_address, num_cpus, yes=yes):
         selections = select_documents(settings.name, unions)
         arms = make_arms(settings, [selections[variant.name] for variant in variants])
         recipe = unions[0].recipe
-        held_out = HeldOut(recipe, write_validation_packs(arms[0], recipe.dataset))
-        trainings = [
-            plan_training(settings, arm, seed, write_packs(settings, arm, seed), arms[0], held_out)
-            for seed in range(settings.seeds)
-            for arm in arms
-        ]
-        work = _train_all(settings, trainings, held_out, dry_run)
+        baseline = arms[0]
+        held_out = HeldOut(recipe, write_validation_packs(baseline, recipe.dataset))
+
+        trainings = []
+        for seed in range(settings.seeds):
+            for arm in arms:
+                packs = write_packs(settings, arm, seed)
+                trainings.append(plan_training(settings, arm, seed, packs, baseline, held_out))
+        usage = _train_all(settings, trainings, held_out, dry_run=dry_run)
         if dry_run:
             return None
-        results = [(t, TrainingResult(**recipe.storage.read_json(t.result))) for t in trainings]
-        runs = {arm.name: [(t, r) for t, r in results if t.arm is arm] for arm in arms}
+
+        runs: dict[str, list[tuple[Training, TrainingResult]]] = {arm.name: [] for arm in arms}
+        measures: list[str] = []
+        for training in trainings:
+            result = TrainingResult(**recipe.storage.read_json(training.result))
+            runs[training.arm.name].append((training, result))
+            measures.extend(result.measures)
+        _check_measure(settings, measures)
+
         comparison = ExperimentResults(settings, held_out, arms, runs)
-        _check_measure(settings, [name for _, result in results for name in result.measures])
-        comparison.write_tables(started, work)
-        logger.info(f"  the page is {write_page(comparison)}")
+        comparison.write_tables(started, usage)
+        page = write_page(comparison)
+        logger.info(f"  the page is {page}")
     return comparison
 
 
@@ -112,25 +140,31 @@ def _prepare_run(
     unions: Sequence[Union],
     ray_address: str | None,
     num_cpus: int | None,
+    *,
     yes: bool,
 ) -> Iterator[None]:
-    """Check all recipes, tokenize those of ``mix``, and run the block as `run.open_run` does."""
-    first, outdated = unions[0].recipe, []
-    mixed = {recipe.dataset: recipe for variant in variants for recipe, _ in variant.mixed}
+    """Validate all recipes, tokenize the mixed-in datasets, and hold a run open for the block."""
+    first = unions[0].recipe
+    mixed: dict[str, Recipe] = {}
     for variant in variants:
+        mixed |= {recipe.dataset: recipe for recipe, _ in variant.mixed}
         try:
             pipeline_of(variant.recipe).check_rules(variant.recipe)
         except ConfigError as error:
             raise ConfigError(f"variant `{variant.name}`: {error}") from None
-    for recipe in (*(union.recipe for union in unions), *mixed.values()):
+
+    outdated = []
+    union_recipes = [union.recipe for union in unions]
+    for recipe in (*union_recipes, *mixed.values()):
         outdated += check(recipe).outdated
     if not yes:
         protect_results(first.storage, outdated)
+
     logger.info(
         f"  {len(variants)} variants x {experiment.seeds} seeds x {experiment.tokens:,} tokens, "
         "and a random subset for each variant that removes data"
     )
-    recipes: list[Recipe] = [*(variant.recipe for variant in variants), *mixed.values()]
+    recipes = [variant.recipe for variant in variants] + list(mixed.values())
     with open_session(recipes, ray_address, num_cpus):
         for recipe in mixed.values():
             run(recipe, "tokenize", yes=True)
@@ -140,27 +174,41 @@ def _prepare_run(
 
 
 def _train_all(
-    experiment: Experiment, trainings: Sequence[Training], held_out: HeldOut, dry_run: bool
+    experiment: Experiment, trainings: Sequence[Training], held_out: HeldOut, *, dry_run: bool
 ) -> dict[str, float]:
-    """Estimate and run the trainings that have no result, and return what they have used."""
-    storage, prices = held_out.recipe.storage, held_out.recipe.prices
-    new = list({t.result: t for t in trainings if not storage.exists(t.result)}.values())
+    """Run the trainings that have no result yet, and return their resource usage and cost.
+
+    The time and cost are estimated and logged first, and a dry run stops there. Raises ConfigError
+    if the estimate exceeds the budget.
+    """
+    storage = held_out.recipe.storage
+    prices = held_out.recipe.prices
+    # Identical trainings have the same result file, and run only once.
+    by_result_file = {
+        training.result: training for training in trainings if not storage.exists(training.result)
+    }
+    new = list(by_result_file.values())
     if not new:
         logger.info(f"  all {len(trainings)} trainings are up to date")
         return {}
-    start_ray()  # each training needs a process of its own
+
+    start_ray()  # Each training needs its own process.
     num_gpus = default_gpus() if experiment.num_gpus is None else experiment.num_gpus
     count = count_workers("a training", len(new), experiment.num_cpus, num_gpus)
     workers = _Workers(experiment.num_cpus, num_gpus, count)
-    pending = workers.submit(read_reference, held_out)
-    seconds = _estimate_seconds([t for t in new if not _has_model(held_out, t)], workers)
-    reference = _get(pending)
+
+    reference_task = workers.submit(read_reference, held_out)
+    untrained = [training for training in new if not _has_model(held_out, training)]
+    seconds = _estimate_seconds(untrained, workers)
+    reference = _task_result(reference_task)
     _check_measure(experiment, reference.measures)
+
     used = workers.used(seconds)
+    wall_clock_s = seconds / len(new) * math.ceil(len(new) / count)
     cost = f", cost {prices.cost(used):,.2f}" if prices.cost(used) else ""
     logger.info(
         f"  {len(new)} of {len(trainings)} trainings are new: about "
-        f"{clock(seconds / len(new) * math.ceil(len(new) / count))} on {count} workers, without "
+        f"{clock(wall_clock_s)} on {count} workers, without "
         f"their evaluation ({used['reserved_cpu_s'] / 3600:.2f} CPU hours, "
         f"{used['gpu_s'] / 3600:.2f} GPU hours{cost})"
     )
@@ -168,54 +216,65 @@ def _train_all(
         return {}
     if prices.budget is not None and prices.cost(used) > prices.budget:
         raise ConfigError(f"prices.budget is {prices.budget:g}: raise it, or lower `tokens`")
-    _wait([workers.submit(run_training, training, held_out, reference) for training in new])
+
+    _wait_for_all([workers.submit(run_training, training, held_out, reference) for training in new])
     results = [TrainingResult(**storage.read_json(training.result)) for training in new]
     used = workers.used(sum(result.duration_s for result in results))
     return used | {"cpu_s": sum(result.cpu_s for result in results), "cost": prices.cost(used)}
 
 
 def _has_model(held_out: HeldOut, training: Training) -> bool:
+    """Return whether a training's model has been exported, so that it only needs evaluating."""
     return held_out.recipe.storage.exists(f"{training.folder}/model/config.json")
 
 
 def _estimate_seconds(trainings: Sequence[Training], workers: _Workers) -> float:
-    """Return the total duration of trainings, from some steps of each model and size of steps."""
+    """Estimate the summed duration of trainings by timing a few steps of each distinct setup."""
 
-    def kind(training: Training) -> tuple[object, ...]:
-        config, size = training.config, training.packs.metadata["token_cap"]
-        return config.model, config.initialise_from, config.micro_batches, size
+    def setup_of(training: Training) -> tuple[object, ...]:
+        """Return the settings that determine the duration of a step."""
+        config = training.config
+        pack_size = training.packs.metadata["token_cap"]
+        return config.model, config.initialise_from, config.micro_batches, pack_size
 
-    examples = {kind(training): training.config for training in trainings}
-    timings = {key: workers.submit(time_step, config) for key, config in examples.items()}
-    return float(sum(t.config.steps * _get(timings[kind(t)]) for t in trainings))
+    configs = {setup_of(training): training.config for training in trainings}
+    timings = {setup: workers.submit(time_step, config) for setup, config in configs.items()}
+    durations_s = [
+        training.config.steps * _task_result(timings[setup_of(training)]) for training in trainings
+    ]
+    return float(sum(durations_s))
 
 
 def _check_measure(experiment: Experiment, known: Sequence[str]) -> None:
-    named = [
-        ("measure is", experiment.measure),
-        *(("minimise has", m) for m in experiment.minimise),
-    ]
+    """Raise ConfigError if `measure` or `minimise` names a measure that is not ``known``.
+
+    Nothing is checked if ``known`` is empty, as when all trainings have diverged.
+    """
+    named = [("measure is", experiment.measure)]
+    named += [("minimise has", name) for name in experiment.minimise]
     for place, name in named:
         if known and name not in known:
             raise ConfigError(f"{place} {name}: choose one of {', '.join(sorted(set(known)))}")
 
 
-def _wait(tasks: list[Any]) -> None:
+def _wait_for_all(tasks: list[Any]) -> None:
     """Wait for all trainings, and only then raise an error, so that it does not stop the others."""
     import ray
 
-    progress, running = Progress("trainings", len(tasks), "models"), tasks
+    progress = Progress("trainings", len(tasks), "models")
+    running = tasks
     while running:
-        done, running = ray.wait(running, timeout=MAX_SILENCE_S)
-        if done:
-            progress.add(len(done))
+        finished, running = ray.wait(running, timeout=MAX_SILENCE_S)
+        if finished:
+            progress.add(len(finished))
         progress.remind()
     progress.close()
+
     for task in tasks:
-        _get(task)
+        _task_result(task)
 
 
-def _get(task: Any) -> Any:
+def _task_result(task: Any) -> Any:
     """Return the result of a task. A user's mistake is raised without Ray's traceback."""
     import ray
 

@@ -1,6 +1,7 @@
 """The page of an experiment: verdicts, curves, samples, and the data in which variants differ."""
 
 from collections.abc import Iterator, Sequence
+from itertools import islice
 from statistics import mean
 from typing import NamedTuple
 
@@ -17,8 +18,8 @@ from nextscale.pipelines.pages.charts import LineChart, line_chart
 from nextscale.pipelines.pages.templates import TEMPLATES
 from nextscale.pipelines.pages.thumbnails import thumbnail
 
-NUM_EXAMPLES = 6  # of each kind of difference
-_NUM_COMPARED = 48  # documents among which other texts are searched
+NUM_EXAMPLES = 6  # Number of documents shown for each kind of difference.
+_NUM_COMPARED = 48  # Number of common documents that are searched for changed texts.
 
 
 class DocumentPreview(NamedTuple):
@@ -26,12 +27,13 @@ class DocumentPreview(NamedTuple):
 
     text: str
     image: str | None
-    baseline_text: str = ""  # if it is different
+    baseline_text: str = ""  # The baseline's text for the same sample, if it differs.
 
 
 def write_page(comparison: ExperimentResults) -> str:
     """Write ``comparison-<experiment>.html`` to the workspace, and return its path."""
-    recipe, name = comparison.held_out.recipe, comparison.experiment.name
+    recipe = comparison.held_out.recipe
+    name = comparison.experiment.name
     limit = recipe.evaluate.num_images
     examples = read_examples(recipe, comparison.held_out.packs, limit, needs_prompt=True)
     page = html.render(
@@ -39,72 +41,99 @@ def write_page(comparison: ExperimentResults) -> str:
         "comparison.html",
         comparison=comparison,
         format_verdict=format_verdict,
-        curves=line_chart((arm.name, _curve(comparison, arm)) for arm in comparison.arms),
-        sweeps=dict(_sweeps(comparison)),
-        held_out=[(e.prompt, thumbnail(e.image)) for _, e in zip(range(NUM_SHOWN), examples)],  # noqa: B905
+        curves=line_chart((arm.name, _mean_curve(comparison, arm)) for arm in comparison.arms),
+        sweeps=dict(_sweep_charts(comparison)),
+        held_out=[(prompt, thumbnail(image)) for prompt, image in islice(examples, NUM_SHOWN)],
         differences=_differences(comparison),
     )
     return html.write_page(recipe.storage.path(f"comparison-{name}.html"), page)
 
 
-def _curve(comparison: ExperimentResults, arm: Arm) -> list[tuple[float, float]]:
-    """Return the learning curve of an arm: the mean over its seeds."""
+def _mean_curve(comparison: ExperimentResults, arm: Arm) -> list[tuple[float, float]]:
+    """Return an arm's learning curve as (tokens, held-out loss), averaged over its seeds."""
     curves = [result.curve for _, result in comparison.runs[arm.name] if result.curve]
-    checkpoints = zip(*curves, strict=False)
-    return [(mean(x for x, _ in seeds), mean(y for _, y in seeds)) for seeds in checkpoints]
+    points = []
+    for checkpoint in zip(*curves, strict=False):
+        mean_tokens = mean(tokens for tokens, _ in checkpoint)
+        mean_loss = mean(loss for _, loss in checkpoint)
+        points.append((mean_tokens, mean_loss))
+    return points
 
 
-def _sweeps(comparison: ExperimentResults) -> Iterator[tuple[str, LineChart]]:
-    """Yield the primary measure by the percentage of the baseline's data, for each sweep."""
-    baseline, arms = comparison.arms[0], {arm.name: arm for arm in comparison.arms}
+def _sweep_charts(comparison: ExperimentResults) -> Iterator[tuple[str, LineChart]]:
+    """Yield a chart for each parameter sweep: the primary measure against the data that is kept.
 
-    def points(names: Sequence[str]) -> list[tuple[float, float]]:
-        return sorted(
-            (100 * arms[name].num_documents / baseline.num_documents, mean(values))
-            for name in {baseline.name, *names}
-            if (values := comparison.values(name, comparison.experiment.measure))
-        )
+    One line shows the swept variants, and one shows their random controls.
+    """
+    baseline = comparison.arms[0]
+    arms = {arm.name: arm for arm in comparison.arms}
+
+    def line_through(names: Sequence[str]) -> list[tuple[float, float]]:
+        """Return (percentage of documents, mean measure) for the named arms and the baseline."""
+        points = []
+        for name in {baseline.name, *names}:
+            values = comparison.values(name, comparison.experiment.measure)
+            if values:
+                percentage = 100 * arms[name].num_documents / baseline.num_documents
+                points.append((percentage, mean(values)))
+        return sorted(points)
 
     for sweep in comparison.experiment.variants:
-        swept = [a for a in arms.values() if a.selection.variant.sweep == sweep and not a.subsets]
-        own = points([arm.name for arm in swept])
-        random = points([name for arm in swept for name in arm.references])
-        if chart := line_chart([(sweep, own), ("random subsets", random)]):
+        swept = []
+        controls: list[str] = []
+        for arm in arms.values():
+            if arm.selection.variant.sweep == sweep and not arm.subsets:
+                swept.append(arm.name)
+                controls += arm.references
+
+        chart = line_chart(
+            [(sweep, line_through(swept)), ("random subsets", line_through(controls))]
+        )
+        if chart:
             yield sweep, chart
 
 
 def _differences(comparison: ExperimentResults) -> dict[str, dict[str, list[DocumentPreview]]]:
-    """Return examples by variant, and by how they differ from the baseline."""
-    baseline, storage = comparison.arms[0], comparison.held_out.recipe.storage
+    """Return example documents that each variant removes, adds or rewords, versus the baseline."""
+    baseline = comparison.arms[0]
+    storage = comparison.held_out.recipe.storage
     differences = {}
     with catalog.connect(storage, views=False) as con:
-        theirs = select_table(con, storage, baseline.selection, 0)
+        base_table = select_table(con, storage, baseline.selection, 0)
         for number, arm in enumerate(comparison.arms):
-            if not arm.references:
+            if not arm.references:  # Skip the baseline and the random controls.
                 continue
-            own = select_table(con, storage, arm.selection, number)
-            removed = _previews(con, baseline, f"{theirs} ANTI JOIN {own}", NUM_EXAMPLES)
-            added = _previews(con, arm, f"{own} ANTI JOIN {theirs}", NUM_EXAMPLES)
-            common = _previews(con, arm, f"{own} SEMI JOIN {theirs}", _NUM_COMPARED)
-            before = _previews(con, baseline, f"{theirs} SEMI JOIN {own}", _NUM_COMPARED)
+
+            arm_table = select_table(con, storage, arm.selection, number)
+            removed = _previews(con, baseline, f"{base_table} ANTI JOIN {arm_table}", NUM_EXAMPLES)
+            added = _previews(con, arm, f"{arm_table} ANTI JOIN {base_table}", NUM_EXAMPLES)
+            common = _previews(con, arm, f"{arm_table} SEMI JOIN {base_table}", _NUM_COMPARED)
+            before = _previews(con, baseline, f"{base_table} SEMI JOIN {arm_table}", _NUM_COMPARED)
             changed = [
                 preview._replace(baseline_text=before[sample].text)
                 for sample, preview in common.items()
                 if sample in before and preview.text != before[sample].text
             ]
-            kinds = {"removed": [*removed.values()], "added": [*added.values()]}
-            kinds["with another text"] = changed[:NUM_EXAMPLES]
-            if any(kinds.values()):
-                differences[arm.name] = kinds | {"in both": [*common.values()][:NUM_EXAMPLES]}
+
+            examples = {
+                "removed": list(removed.values()),
+                "added": list(added.values()),
+                "with another text": changed[:NUM_EXAMPLES],
+            }
+            if any(examples.values()):
+                examples["in both"] = list(common.values())[:NUM_EXAMPLES]
+                differences[arm.name] = examples
     return differences
 
 
 def _previews(
     con: duckdb.DuckDBPyConnection, arm: Arm, join: str, limit: int
 ) -> dict[str, DocumentPreview]:
-    """Return the previews of the first documents of a join, by their sample."""
+    """Return previews by sample id for the first ``limit`` of an arm's documents in an SQL join."""
     query = f"SELECT doc_id, sample_id FROM {join} USING (sample_id) ORDER BY 2, 1 LIMIT {limit}"
-    samples, previews = dict(con.execute(query).fetchall()), {}
+    samples = dict(con.execute(query).fetchall())
+
+    previews = {}
     storage = arm.selection.variant.recipe.storage
     for doc_id, segments in read_documents(storage, arm.selection.documents, list(samples)):
         text = " ".join(segment["text"] for segment in segments if segment["text"])

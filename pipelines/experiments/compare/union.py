@@ -45,25 +45,28 @@ class VariantDocuments:
     """The documents of a variant, without the held-out ones."""
 
     variant: Variant
-    documents: TableRecord  # of its union
+    documents: TableRecord  # The document table of the variant's union.
     component: PackComponent
 
 
 @dataclass(frozen=True)
 class UnionDecision(DriverTable):
-    """Decisions that keep the samples of any of the ``inputs``, and those that are held out."""
+    """A decisions table that keeps a sample if any variant keeps it, or if it is held out."""
 
-    held_out: tuple[TableRecord, ...]  # empty if another union contains the held-out samples
+    held_out: tuple[TableRecord, ...]  # Empty if another union contains the held-out samples.
 
     @cached_property
     def row_spec(self) -> str:
-        return records.row_spec({})  # `spec` is only for the record of the run
+        """A constant hash, because a union has no settings. `spec` is only for the run's record."""
+        return records.row_spec({})
 
     @cached_property
     def fingerprint(self) -> str:
+        """A hash that changes with any variant's decisions, and with the held-out samples."""
         return records.fingerprint(self.row_spec, (*self.inputs, *self.held_out))
 
     def write(self, storage: Storage) -> TableRecord:
+        """Merge the variants' decisions part by part, and return the new table's record."""
         writer = WholeTable(storage, self.table, self.fingerprint, DECISIONS, "sample_id")
         parts = tuple(
             writer.write(part.origin, partial(self._decide, storage, number))
@@ -72,11 +75,13 @@ class UnionDecision(DriverTable):
         return TableRecord(self.table, self.fingerprint, self.row_spec, "sample_id", parts)
 
     def _decide(self, storage: Storage, part: int) -> pa.Table:
+        """Merge one part of all variants' decisions, keeping what any keeps or is held out."""
         decisions = scan_files(storage, [record.path(part) for record in self.inputs])
         is_held_out = "false"
         for record in self.held_out:
             validation = f"SELECT sample_id FROM {scan(storage, record)} WHERE role = 'validation'"
             is_held_out = f"sample_id IN ({validation})"
+
         with catalog.connect(storage, views=False) as con:
             return con.sql(f"""
                 SELECT sample_id, if(is_kept, 'kept', status) AS status,
@@ -92,32 +97,48 @@ class UnionDecision(DriverTable):
 
 
 def find_unions(name: str, variants: Sequence[Variant]) -> list[Union]:
-    """Group the variants by the settings of their documents, the baseline's first."""
+    """Group the variants that can share documents, because only rules or later phases differ.
+
+    ``name`` is the experiment's name. The baseline's group comes first.
+    """
     unions: list[Union] = []
     for variant in variants:
-        equal = tuple(other for other in variants if other.unfiltered == variant.unfiltered)
-        if equal[0] is variant:
+        group = tuple(other for other in variants if other.unfiltered == variant.unfiltered)
+        if group[0] is variant:
             dataset = f"{name}-union-{variant.name}" if unions else f"{name}-union"
-            unions.append(Union(build_recipe(variant.unfiltered | {"dataset": dataset}), equal))
+            recipe = build_recipe(variant.unfiltered | {"dataset": dataset})
+            unions.append(Union(recipe, group))
     return unions
 
 
 def select_documents(name: str, unions: Sequence[Union]) -> dict[str, VariantDocuments]:
-    """Update all tables up to the tokens, and return the selection of each variant by its name."""
-    first, storage = unions[0].recipe, unions[0].recipe.storage
-    mixed = {recipe.dataset for union in unions for v in union.variants for recipe, _ in v.mixed}
-    others = tuple(load_split(storage, dataset) for dataset in sorted(mixed))
+    """Curate and tokenize the data of the experiment ``name``. Return each variant's documents."""
+    first = unions[0].recipe
+    storage = first.storage
+    mixed_datasets: set[str] = set()
+    for union in unions:
+        for variant in union.variants:
+            mixed_datasets.update(recipe.dataset for recipe, _ in variant.mixed)
+    others = tuple(load_split(storage, dataset) for dataset in sorted(mixed_datasets))
+
     curated = [_curate_union(name, union, first, others) for union in unions]
     held_out = load_existing(storage, Tables.HELD_OUT.of(first.dataset))
-    tokenized: list[tuple[TableRecord, TableRecord]] = []  # documents and their tokens
+
+    tokenized: list[tuple[TableRecord, TableRecord]] = []  # Pairs of documents and their tokens.
     selections = {}
     for union, (documents, decisions) in zip(unions, curated, strict=True):
         for variant in union.variants:
-            owner = next(v for v in union.variants if v.recipe.tokenize == variant.recipe.tokenize)
+            # Variants with equal settings use the tokens and decisions of the first among them.
+            owner = next(
+                other
+                for other in union.variants
+                if other.recipe.tokenize == variant.recipe.tokenize
+            )
             suffix = "" if owner is union.variants[0] else f"-{owner.name}"
             recipe = replace(owner.recipe, dataset=union.recipe.dataset + suffix)
             tokens, *noise_variants = _tokenize(recipe, documents, tokenized)
-            same_rules = next(v for v in union.variants if v.rules == variant.rules)
+
+            same_rules = next(other for other in union.variants if other.rules == variant.rules)
             component = PackComponent(
                 name,
                 tokens,
@@ -132,24 +153,38 @@ def select_documents(name: str, unions: Sequence[Union]) -> dict[str, VariantDoc
 def _curate_union(
     name: str, union: Union, first: Recipe, others: tuple[Split, ...]
 ) -> tuple[TableRecord, dict[str, tuple[TableRecord, ...]]]:
-    """Return the documents of a union, and the decisions of each of its variants.
+    """Curate a union's samples once, while applying each variant's rules separately.
 
-    The ``first`` union holds samples out, and finds their relatives in the datasets ``others``.
+    Args:
+        name: The experiment's name.
+        union: The variants that share their documents.
+        first: The recipe of the baseline's union, which chooses the held-out samples for all.
+        others: The splits of the mixed-in datasets, which are searched for related samples.
+
+    Returns:
+        The union's document table, and the decision tables of each variant by its name.
     """
-    storage, tables = first.storage, dict[str, TableRecord]()
+    storage = first.storage
+    tables: dict[str, TableRecord] = {}
     decisions: dict[str, tuple[Decision, TableRecord]] = {}
     searches: list[DuplicatesPhase] = []
 
     def update(storage: Storage, table: Table) -> TableRecord:
+        """Compute one of `curate`'s tables, but replace its decisions by the variants' union."""
         if isinstance(table, DuplicatesPhase):
             searches.append(table)
-            # Without a gate, because rejected samples are held out, too, and must have no copies.
+            # Deduplicate without a gate: rejected samples can be held out too, and then their
+            # copies must be found.
             table = replace(table, dataset=first.dataset, config=replace(table.config, gate=None))
+
         if isinstance(table, Decision):
             for variant in union.variants:
-                own = replace(table, dataset=f"{name}-{variant.name}", config=variant.recipe.decide)
-                own = _with_own_duplicates(storage, own, searches)
-                decisions[variant.name] = own, materialize(storage, own)
+                decision = replace(
+                    table, dataset=f"{name}-{variant.name}", config=variant.recipe.decide
+                )
+                decision = _with_own_duplicates(storage, decision, searches)
+                decisions[variant.name] = decision, materialize(storage, decision)
+
             held_out: tuple[TableRecord, ...] = ()
             if union.recipe is first:
                 split = Split(first.dataset, table.inputs, first.hold_out, first.hold_out_by)
@@ -159,47 +194,68 @@ def _curate_union(
                 held_out = (materialize(storage, chosen),)
             decided = tuple(record for _, record in decisions.values())
             table = UnionDecision(table.table, {"decide": Decide()}, decided, held_out)
+
         tables[table.table] = materialize(storage, table)
         return tables[table.table]
 
     documents = curate(union.recipe, update)
-    of_variants: dict[str, tuple[TableRecord, ...]] = {}
+
+    # Rules on captions can only run now that the union has been captioned.
+    records_by_variant: dict[str, tuple[TableRecord, ...]] = {}
     for variant in union.variants:
         decision, record = decisions[variant.name]
-        of_variants[variant.name] = (record,)
-        if rules := variant.recipe.caption_rules:
+        records_by_variant[variant.name] = (record,)
+        rules = variant.recipe.caption_rules
+        if rules:
             captions = tables[Tables.CAPTIONS.of(union.recipe.dataset)]
             parts = tuple(replace(part, captions=captions, kept=record) for part in decision.parts)
-            second = Decision(decision.dataset, parts, Decide(rules=rules), "caption_decisions")
-            of_variants[variant.name] = record, materialize(storage, second)
+            caption_decision = Decision(
+                decision.dataset, parts, Decide(rules=rules), "caption_decisions"
+            )
+            records_by_variant[variant.name] = record, materialize(storage, caption_decision)
         else:
             records.hide_table(storage, Tables.CAPTION_DECISIONS.of(decision.dataset))
-    return documents, of_variants
+    return documents, records_by_variant
 
 
 def _with_own_duplicates(
     storage: Storage, decision: Decision, searches: Sequence[DuplicatesPhase]
 ) -> Decision:
-    """Return a variant's decision with the representatives that its rules prefer."""
+    """Rerun deduplication for a variant whose rules use it, and point its decision to the result.
+
+    Each variant needs its own tables, because its rules affect which copy represents a group.
+    """
     rules = decision.config.rules
     if not any(search.config.is_used_by(rule) for search in searches for rule in rules):
         return decision
-    own = (replace(search, dataset=decision.dataset, rules=rules) for search in searches)
-    duplicates = tuple(materialize(storage, search) for search in own)
-    return replace(decision, parts=tuple(replace(p, duplicates=duplicates) for p in decision.parts))
+
+    variant_searches = [
+        replace(search, dataset=decision.dataset, rules=rules) for search in searches
+    ]
+    duplicates = tuple(materialize(storage, search) for search in variant_searches)
+    parts = tuple(replace(part, duplicates=duplicates) for part in decision.parts)
+    return replace(decision, parts=parts)
 
 
 def _tokenize(
     recipe: Recipe, documents: TableRecord, tokenized: list[tuple[TableRecord, TableRecord]]
 ) -> list[TableRecord]:
-    """Return the tokens and their noise variants, and add them to ``tokenized``."""
+    """Tokenize documents, and return a token table for each noise variant.
+
+    ``tokenized`` lists the (documents, tokens) computed so far, and new tables are appended to it.
+    Image codes are reused from its tables if they have the same tokenizer settings.
+    """
     calibrate_tokenizer(recipe, documents)
     tables = []
     for phase in token_phases(recipe, documents):
-        equal = tuple(pair for pair in tokenized if pair[1].row_spec == phase.row_spec)
-        tokens = next((tokens for _, tokens in equal if tokens.table == phase.table), None)
+        reusable = tuple(
+            (known_documents, known_tokens)
+            for known_documents, known_tokens in tokenized
+            if known_tokens.row_spec == phase.row_spec
+        )
+        tokens = next((tokens for _, tokens in reusable if tokens.table == phase.table), None)
         if tokens is None:
-            reusing = replace(phase, input=KnownCodesInput(documents, equal))
+            reusing = replace(phase, input=KnownCodesInput(documents, reusable))
             tokens = materialize(recipe.storage, reusing)
             tokenized.append((documents, tokens))
         tables.append(tokens)

@@ -18,11 +18,23 @@ from nextscale.pipelines.recipes.load import build_recipe, load_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
 
 LOSSES = ("image_loss", "text_loss", "loss_rise_with_wrong_caption")
-HOLD_OUT = 0.05  # if the recipe has no `hold_out`
-# Sections that determine the samples, the held-out set and the measures
+HOLD_OUT = 0.05  # The held-out fraction for a recipe without `hold_out`.
+# Variants cannot change the sections that determine the samples, the held-out set or the measures.
 _SHARED = (
-    *("dataset", "workspace", "media", "sources", "downloads", "generate", "encoder", "probe"),
-    *("blocklist", "scores", "duplicates", "hold_out", "hold_out_by", "evaluate"),
+    "dataset",
+    "workspace",
+    "media",
+    "sources",
+    "downloads",
+    "generate",
+    "encoder",
+    "probe",
+    "blocklist",
+    "scores",
+    "duplicates",
+    "hold_out",
+    "hold_out_by",
+    "evaluate",
 )
 _SECTIONS = ("train", "tokenize", "pack", "documents", "captions")
 _SET_BY_TOKENS = ("train.steps", "train.epochs", "pack.repeats")
@@ -30,23 +42,23 @@ _SET_BY_TOKENS = ("train.steps", "train.epochs", "pack.repeats")
 
 @dataclass(frozen=True)
 class Variant:
-    """A recipe to train on."""
+    """The experiment's base recipe with some changes applied."""
 
     name: str
     changes: dict[str, Any]
     recipe: Recipe
-    unfiltered: dict[str, Any]  # the settings of its documents, without rules
-    mixed: tuple[tuple[Recipe, float], ...] = ()  # other datasets, with their shares of the tokens
-    sweep: str = ""  # the name in the file, if that has a list of values
+    unfiltered: dict[str, Any]  # The settings that determine its documents, without any rules.
+    mixed: tuple[tuple[Recipe, float], ...] = ()  # Mixed-in datasets with their token fractions.
+    sweep: str = ""  # The name of the sweep that it was expanded from, if any.
 
     @property
     def rules(self) -> tuple[object, ...]:
-        """What selects its samples."""
+        """The settings that select the variant's samples: rules, balancing and caption rules."""
         return self.recipe.decide, self.recipe.caption_rules
 
     @property
     def label(self) -> str:
-        """Its changes as in YAML."""
+        """The variant's changes as one line of YAML, without the outer braces."""
         text = yaml.safe_dump(self.changes, default_flow_style=True, sort_keys=False, width=1e9)
         return text.strip()[1:-1]
 
@@ -54,17 +66,26 @@ class Variant:
 def load_experiment(
     file: str | Path, overrides: config.Overrides = ()
 ) -> tuple[Experiment, list[Variant]]:
-    """Return the experiment in a file and its variants, the baseline first. Raises ConfigError."""
+    """Read an experiment's YAML file, and return its settings and its variants.
+
+    The baseline comes first. It is the variant named "baseline", or else the first in the file.
+
+    Raises:
+        ConfigError: If the experiment or the recipe of any variant is invalid.
+    """
     path = find_recipe(file, "comparison")
     experiment = config.load(Experiment, path, overrides)
     experiment = replace(experiment, name=experiment.name or path.stem)
+
     variants: list[Variant] = []
     for name in sorted(experiment.variants, key=lambda name: name != "baseline"):
         try:
-            variants += _expand(experiment, path.parent, name)
+            variants += _expand_sweep(experiment, path.parent, name)
         except ConfigError as error:
             raise ConfigError(f"variant `{name}`: {error}") from None
-    if len({variant.name for variant in variants}) < max(len(variants), 2):
+
+    num_names = len({variant.name for variant in variants})
+    if len(variants) < 2 or num_names < len(variants):
         names = ", ".join(variant.name for variant in variants)
         raise ConfigError(f"the variants are [{names}]: list at least two, with different names")
     for variant in variants:
@@ -72,8 +93,12 @@ def load_experiment(
     return experiment, variants
 
 
-def _expand(experiment: Experiment, folder: Path, name: str) -> Iterator[Variant]:
-    """Yield a variant, or one for each value if a setting that is not a list has a list."""
+def _expand_sweep(experiment: Experiment, folder: Path, name: str) -> Iterator[Variant]:
+    """Yield the variant ``name``, or one variant per value if it is a sweep.
+
+    A sweep gives a list to a setting that takes a single value, so it is recognised by the error
+    from building its recipe. Paths are relative to ``folder``.
+    """
     changes = experiment.variants[name]
     try:
         yield _build_variant(experiment, folder, name, changes)
@@ -81,15 +106,17 @@ def _expand(experiment: Experiment, folder: Path, name: str) -> Iterator[Variant
         swept = next((key for key, value in changes.items() if value == error.value), None)
         if swept is None or not isinstance(error.value, list) or not error.value:
             raise _explain_list(error) from None
+
         for number, value in enumerate(changes[swept], start=1):
             single = changes | {swept: value}
             try:
-                yield _build_variant(experiment, folder, f"{name}-{number}", single, name)
+                yield _build_variant(experiment, folder, f"{name}-{number}", single, sweep=name)
             except WrongValueError as other:
                 raise _explain_list(other) from None
 
 
 def _explain_list(error: WrongValueError) -> ConfigError:
+    """Add a hint on the limits of sweeps to an error that was caused by an unexpected list."""
     if not isinstance(error.value, list):
         return error
     return ConfigError(f"{error}. A variant sweeps one key, and not `mix`: add more variants")
@@ -98,40 +125,51 @@ def _explain_list(error: WrongValueError) -> ConfigError:
 def _build_variant(
     experiment: Experiment, folder: Path, name: str, changes: Mapping[str, Any], sweep: str = ""
 ) -> Variant:
-    for key in changes:
+    """Apply a variant's ``changes`` to the experiment's base recipe, and validate the result.
+
+    Paths are relative to ``folder``. Raises ConfigError if a change is invalid, or touches a
+    setting that must be equal in all variants.
+    """
+    for key, value in changes.items():
         if key.partition(".")[0] in _SHARED:
             raise ConfigError(f"`{key}` must be equal in all variants: move it to `changes`")
         if key in _SET_BY_TOKENS:
             raise ConfigError(f"`{key}` follows from `tokens`, which all variants share: remove it")
-        if key in _SECTIONS and isinstance(value := changes[key], dict) and value:
+        if key in _SECTIONS and isinstance(value, dict) and value:
             raise ConfigError(
                 f"`{key}` would replace the recipe's whole section: write `{key}.{min(value)}`"
             )
-    own = {key: value for key, value in changes.items() if key != "mix"}
+
+    overrides = {key: value for key, value in changes.items() if key != "mix"}
     path = find_recipe(recipe_path(experiment.recipe, folder), "dataset")
-    tree = config.read(path, {**experiment.changes, **own})
+    tree = config.read(path, {**experiment.changes, **overrides})
     if not isinstance(tree.get("train"), dict):
         raise ConfigError(f"recipe {experiment.recipe} has no `train` section: add the model there")
-    tree["train"] |= {"steps": 1 << 40, "output": "later"}  # so that the section can be checked
-    for key, default in ("hold_out", HOLD_OUT), ("duplicates", {}), ("tokenize", {}), ("pack", {}):
-        tree[key] = tree.get(key) or default
+
+    # These placeholders let the section be validated. The real values are set for each training.
+    tree["train"] |= {"steps": 1 << 40, "output": "later"}
+    tree["hold_out"] = tree.get("hold_out") or HOLD_OUT
+    for section in ("duplicates", "tokenize", "pack"):
+        tree[section] = tree.get(section) or {}
     # Documents are repeated until `tokens` is reached, and use the noise variants in turn.
     tree["pack"] = tree["pack"] | {"repeats": tree["tokenize"].get("noise_variants", 1)}
     recipe = build_recipe(tree)
-    train_config(recipe)
-    shares = config.convert(changes.get("mix", {}), dict[str, float], "mix")
-    if shares and not (min(shares.values()) > 0 and sum(shares.values()) < 1):
-        raise ConfigError(f"mix is {shares}: use positive shares whose sum is less than 1")
+    train_config(recipe)  # Raises ConfigError if the `train` section is invalid.
+
+    fractions = config.convert(changes.get("mix", {}), dict[str, float], "mix")
+    if fractions and not (min(fractions.values()) > 0 and sum(fractions.values()) < 1):
+        raise ConfigError(f"mix is {fractions}: use positive fractions whose sum is less than 1")
     mixed = tuple(
-        (load_recipe(recipe_path(file, folder), {"workspace": recipe.workspace}), share)
-        for file, share in shares.items()
+        (load_recipe(recipe_path(file, folder), {"workspace": recipe.workspace}), fraction)
+        for file, fraction in fractions.items()
     )
     return Variant(name, dict(changes), recipe, _without_rules(tree), mixed, sweep)
 
 
 def _without_rules(tree: dict[str, Any]) -> dict[str, Any]:
-    later = ("decide", "tokenize", "pack", "train")
-    kept = copy.deepcopy({key: value for key, value in tree.items() if key not in later})
+    """Copy a recipe's settings without its rules, and without the phases after the documents."""
+    omitted = ("decide", "tokenize", "pack", "train")
+    kept = copy.deepcopy({key: value for key, value in tree.items() if key not in omitted})
     for section in {"captions", "transitions"} & kept.keys():
         kept[section].pop("rules", None)
         if not kept[section]:
@@ -140,18 +178,25 @@ def _without_rules(tree: dict[str, Any]) -> dict[str, Any]:
 
 
 def comparable_losses(baseline: Variant, variant: Variant) -> tuple[str, ...]:
-    """Return the losses that a variant's model can have on the baseline's held-out packs."""
+    """Return the names of the held-out losses that are comparable between two variants.
+
+    Losses are measured on the baseline's packs, so none is comparable if the tokenization differs.
+    """
     recipes = baseline.recipe, variant.recipe
-    first, second = (recipe.tokenize and recipe.tokenize.operator.metadata for recipe in recipes)
-    if first != second:
+    tokenizations = [
+        recipe.tokenize.operator.metadata if recipe.tokenize else None for recipe in recipes
+    ]
+    if tokenizations[0] != tokenizations[1]:
         return ()
-    # Such models have other sets of words, and all unknown words are one.
+
+    # A restricted vocabulary depends on the training data, and maps all other words to one token.
     if any((recipe.train or {}).get("restrict_text_vocabulary") for recipe in recipes):
         return tuple(name for name in LOSSES if name != "text_loss")
     return LOSSES
 
 
 def _check_losses(experiment: Experiment, baseline: Variant, variant: Variant) -> None:
+    """Raise ConfigError if the primary measure is a loss that the variants cannot compare."""
     losses = comparable_losses(baseline, variant)
     if experiment.measure in LOSSES and not losses:
         raise ConfigError(

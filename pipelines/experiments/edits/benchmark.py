@@ -24,25 +24,36 @@ from nextscale.pipelines.decisions.snapshot import Decided
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.reports.contact_sheets import PICK_ORDER, read_samples
 
-SUFFIXES = {b"\x89PNG": "png", b"RIFF": "webp"}  # all others are JPEGs
+SUFFIXES = {b"\x89PNG": "png", b"RIFF": "webp"}  # Files with other magic bytes are named .jpg.
+_MAX_HASH_DISTANCE = 4  # Perceptual hashes that differ in at most this many bits count as a match.
 
 
 def create_benchmark(
     recipe: Recipe, folder: Path, by: str, rule: str = "held_out", num_samples: int = 100
 ) -> list[str]:
-    """Write ``num_samples`` pairs of each task to a new folder, and return lines about them.
+    """Write held-out pairs as an image editing benchmark, and return summary lines to print.
 
-    ``by`` is the SQL of the task, and ``rule`` rejects the pairs to use. Raises ConfigError.
+    Args:
+        recipe: The recipe of a curated dataset of pairs.
+        folder: The output folder, which must not exist.
+        by: An SQL expression for a pair's task.
+        rule: The name of the rule that rejects the held-out pairs from the training data.
+        num_samples: The maximum number of pairs per task.
+
+    Raises:
+        ConfigError: If an argument is invalid, or no held-out pair is usable.
     """
     recipe.require_modality("edits benchmark", "pair")
     if num_samples < 1:
         raise ConfigError(f"--samples is {num_samples}: use at least 1")
     if folder.exists():
         raise ConfigError(f"--output {folder} exists: name a new folder")
+
     decided = snapshot.decided(recipe.storage, recipe.dataset, recipe.sources)
     with catalog.connect(recipe.storage) as con:
-        chosen, num_shared = choose(con, decided, by, rule, num_samples)
-        write(con, recipe, chosen, folder)
+        chosen, num_shared = _choose_pairs(con, decided, by, rule, num_samples)
+        _write_pairs(con, recipe, chosen, folder)
+
     num_tasks = len({pair["task"] for pair in chosen.values()})
     lines = [f"{folder}: {len(chosen):,} pairs of {num_tasks:,} tasks"]
     if num_shared:
@@ -50,25 +61,34 @@ def create_benchmark(
     return lines
 
 
-def choose(
+def _choose_pairs(
     con: duckdb.DuckDBPyConnection, decided: Decided, by: str, rule: str, num_samples: int
 ) -> tuple[dict[str, dict[str, str]], int]:
-    """Return task and instruction of the chosen pairs by id, and the number of shared pairs.
+    """Choose up to ``num_samples`` pairs per task (``by``) among the pairs that ``rule`` rejects.
 
-    Images are shared if their files are equal, if their perceptual hashes are similar, or if they
-    are in one group of duplicates. Raises ConfigError if the rule rejects no pair.
+    A pair is left out if it shares an image with the training data: their files are equal, their
+    perceptual hashes are similar, or they are in one group of duplicates.
+
+    Returns:
+        The task and instruction of each chosen pair by id, and the number of pairs left out.
+
+    Raises:
+        ConfigError: If no usable pair remains.
     """
     columns = decided.columns(con)
     check_expression(by, columns, "--by")
+
     groups = [quote(name) for name in columns.names if name.endswith("_group")]
     hashes = [name for name in ("input_phash", "phash") if name in columns.names]
     files = "SELECT sample_id, unnest(list_append(input_hashes, sha256)) AS file FROM"
     shared = f"({files} judged) SEMI JOIN ({files} kept) USING (file)"
-    same = [
-        f"sample_id IN (SELECT sample_id FROM {shared})",
-        *(f"{g} IN (SELECT {g} FROM kept WHERE {g} IS NOT NULL)" for g in groups),
-        *(f"EXISTS (FROM hashes WHERE bit_count(xor(hash, {name})) <= 4)" for name in hashes),
-    ]
+    overlaps = [f"sample_id IN (SELECT sample_id FROM {shared})"]
+    for group in groups:
+        overlaps.append(f"{group} IN (SELECT {group} FROM kept WHERE {group} IS NOT NULL)")
+    for name in hashes:
+        distance = f"bit_count(xor(hash, {name}))"
+        overlaps.append(f"EXISTS (FROM hashes WHERE {distance} <= {_MAX_HASH_DISTANCE})")
+
     con.execute(f"""
         CREATE TEMP TABLE judged AS
         SELECT t.*, d.status, d.reason FROM ({decided.scores}) AS t JOIN decisions AS d
@@ -78,14 +98,15 @@ def choose(
     con.execute(f"""
         CREATE TEMP TABLE hashes AS SELECT DISTINCT hash
         FROM (SELECT unnest([{", ".join(hashes)}]) AS hash FROM kept)
-        WHERE hash <> 0  -- of images without detail
+        WHERE hash <> 0  -- Images without detail all have the hash 0.
     """)
     con.execute(
         "CREATE TEMP TABLE held AS SELECT sample_id, caption, "
         f"coalesce(CAST(({by}) AS VARCHAR), '') AS task, "
-        f"coalesce({' OR '.join(same)}, false) AS is_shared FROM judged WHERE reason = ?",
+        f"coalesce({' OR '.join(overlaps)}, false) AS is_shared FROM judged WHERE reason = ?",
         [rule],
     )
+
     [(num_held, num_shared)] = con.execute(
         "SELECT count(*), count(*) FILTER (is_shared) FROM held"
     ).fetchall()
@@ -95,6 +116,7 @@ def choose(
             f"no pairs that the rule `{rule}` rejects can be used: {problem}. Add it as the last "
             f"rule, such as {{name: {rule}, keep: \"left(input_sha256, 1) <> '0'\"}}"
         )
+
     rows = con.execute(
         "SELECT sample_id, task, caption FROM held WHERE NOT is_shared QUALIFY row_number() OVER "
         f"(PARTITION BY task ORDER BY {PICK_ORDER}) <= ? ORDER BY task, {PICK_ORDER}",
@@ -103,27 +125,31 @@ def choose(
     return {id_: {"task": task, "instruction": text} for id_, task, text in rows}, num_shared
 
 
-def write(
+def _write_pairs(
     con: duckdb.DuckDBPyConnection, recipe: Recipe, chosen: dict[str, dict[str, str]], folder: Path
 ) -> None:
-    """Write the images and the metadata of the chosen pairs."""
+    """Write the chosen pairs' images and metadata.jsonl, skipping pairs that cannot be read."""
     for name in ("input", "output"):
         (folder / name).mkdir(parents=True)
+
     records: dict[str, dict[str, Any]] = {}
     for row in read_samples(con, recipe.sources, recipe.dataset, list(chosen)):
         if row["error"] is None:
-            key, [before, *_] = row["sample_id"], row["input_bytes"]
+            key = row["sample_id"]
             records[key] = {
                 "key": key,
                 **chosen[key],
-                "input_file_name": _write_image(folder, "input", key, before),
+                "input_file_name": _write_image(folder, "input", key, row["input_bytes"][0]),
                 "output_file_name": _write_image(folder, "output", key, row["bytes"]),
             }
+
     lines = [json.dumps(records[key], ensure_ascii=False) for key in chosen if key in records]
     (folder / "metadata.jsonl").write_text("\n".join([*lines, ""]), encoding="utf-8")
 
 
 def _write_image(folder: Path, kind: str, key: str, data: bytes) -> str:
-    name = f"{kind}/{key}.{SUFFIXES.get(data[:4], 'jpg')}"
+    """Write an image file to ``folder/kind/key.<format>``, and return its relative path."""
+    suffix = SUFFIXES.get(data[:4], "jpg")
+    name = f"{kind}/{key}.{suffix}"
     (folder / name).write_bytes(data)
     return name

@@ -34,9 +34,16 @@ SUFFIXES = (".png", ".jpg", ".jpeg", ".webp")
 def score_edits(
     published: Path, folder: Path, judge: str, output: str | None = None
 ) -> Iterator[str]:
-    """Rate the results in ``folder`` for a benchmark, and yield the lines of the summary.
+    """Have a vision-language model rate edited images, and yield the lines of a summary.
 
-    ``output`` is a JSON Lines file for the scores of each pair. Raises ConfigError.
+    Args:
+        published: The benchmark's folder.
+        folder: The folder with the edited images, which are named after the benchmark's keys.
+        judge: A YAML file with the parameters of the `judge` operator.
+        output: An optional JSON Lines file for the scores of each pair.
+
+    Raises:
+        ConfigError: If the benchmark or the judge is invalid, or ``folder`` has no results.
     """
     benchmark = read_benchmark(published, read_parameters(judge))
     results = {
@@ -49,23 +56,29 @@ def score_edits(
     if not rated:
         example = f"{edits[0].key}.png" if edits else "KEY.png"
         raise ConfigError(f"{folder} contains no result of the benchmark, such as {example}")
+
     scored: list[dict[str, Any]] = []
     for _, group in itertools.groupby(rated, key=lambda edit: edit.task):
         members = list(group)
         for start in range(0, len(members), BATCH_ROWS):
-            scored += rate(benchmark, results, members[start : start + BATCH_ROWS])
+            scored += rate_edits(benchmark, results, members[start : start + BATCH_ROWS])
             logger.info(f"  {len(scored):,} of {len(rated):,} results")
+
     if output:
         lines = "".join(json.dumps(row, ensure_ascii=False) + "\n" for row in scored)
         Path(output).write_text(lines, encoding="utf-8")
-    for subset in dict.fromkeys(subset for edit in benchmark.edits for subset in edit.subsets):
+
+    subsets: list[str] = []
+    for edit in benchmark.edits:
+        subsets += edit.subsets
+    for subset in dict.fromkeys(subsets):
         yield from summarize([row for row in scored if subset in row["subsets"]], subset)
     num_failed = sum(row["error"] is not None for row in scored)
     yield f"{len(edits) - len(rated):,} results are missing, and {num_failed:,} could not be rated"
 
 
 def read_parameters(path: str) -> dict[str, Any]:
-    """Return the parameters of the judge in a YAML file. Raises ConfigError."""
+    """Read the judge's parameters from a YAML file. Raise ConfigError unless it has a mapping."""
     try:
         tree = yaml.safe_load(Path(path).read_text(encoding="utf-8"))
     except (OSError, UnicodeDecodeError, yaml.YAMLError) as error:
@@ -75,31 +88,40 @@ def read_parameters(path: str) -> dict[str, Any]:
     return tree
 
 
-def rate(
+def rate_edits(
     benchmark: Benchmark, results: Mapping[str, Path], edits: Sequence[BenchmarkEdit]
 ) -> list[dict[str, Any]]:
-    """Return edits of one task with the ``scores`` of their results, or with an ``error``."""
+    """Run the judges on a batch of edits, and return a row with ``scores`` or ``error`` for each.
+
+    Args:
+        benchmark: The benchmark with its judges.
+        results: The path of each edited image, by the edit's key.
+        edits: The edits to rate, which must all belong to one task.
+    """
     images: dict[str, list[Pixels | None]] = {"input_image": [], "image": []}
     errors: list[dict[str, str] | None] = []
     for edit in edits:
         error = None
-        for column, read in zip(
-            images.values(), (edit.read, results[edit.key].read_bytes), strict=True
-        ):
+        readers = {"input_image": edit.read, "image": results[edit.key].read_bytes}
+        for column, read in readers.items():
             try:
-                column.append(decode(read(), SHORT_SIDE).rgb)
+                images[column].append(decode(read(), SHORT_SIDE).rgb)
             except DecodeError as problem:
-                column.append(None)
+                images[column].append(None)
                 error = failure("probe", problem.type, f"{edit.key}: {problem}")
         errors.append(error)
+
     captions = pa.array([edit.instruction for edit in edits], pa.string())
     pixels = {name: to_struct(column) for name, column in images.items()}
     batch = pa.table({**pixels, "caption": captions, "error": pa.array(errors, ERROR_TYPE)})
     judges = benchmark.judges[edits[0].task]
+    names: list[str] = []
     for judge in judges:
         batch = judge(batch)
-    names = [name for judge in judges for name in judge.scales]
-    columns = [*(judge.reasons for judge in judges), *names, "error"]
+        names.extend(judge.scales)
+
+    reason_columns = [judge.reasons for judge in judges]
+    columns = [*reason_columns, *names, "error"]
     rows = []
     for edit, row in zip(edits, batch.select(columns).to_pylist(), strict=True):
         scores = None if row["error"] else benchmark.combine({name: row[name] for name in names})
@@ -109,33 +131,52 @@ def rate(
 
 
 def summarize(scored: Iterable[Mapping[str, Any]], title: str = "") -> Iterable[str]:
-    """Yield a line for each task, each category (before a slash in the task), and the total."""
+    """Yield a table of mean scores per task, per category and overall, ignoring failed rows.
+
+    A task named "local/add" is in the category "local".
+    """
     tasks: dict[str, list[Mapping[str, float]]] = {}
     for row in scored:
         if row["error"] is None:
             tasks.setdefault(row["task"], []).append(row["scores"])
+
     categories: dict[str, dict[str, list[Mapping[str, float]]]] = {}
     for task, values in sorted(tasks.items()):
-        categories.setdefault(task.rpartition("/")[0], {})[task] = values
+        category, _, _ = task.rpartition("/")
+        categories.setdefault(category, {})[task] = values
     if not tasks:
         return
-    yield f"{title:<36}" + "".join(f"{name:>14}" for name in next(iter(tasks.values()))[0])
+
+    first_task = next(iter(tasks.values()))
+    score_names = first_task[0].keys()
+    yield f"{title:<36}" + "".join(f"{name:>14}" for name in score_names)
     for category, members in categories.items():
         for task, values in members.items():
-            yield _line(task or "(no task)", [values])
+            yield _summary_line(task or "(no task)", [values])
         if len(categories) > 1:
-            yield _line(category or "(no category)", [*members.values()])
-    yield _line("overall", [*tasks.values()])
+            yield _summary_line(category or "(no category)", list(members.values()))
+    yield _summary_line("overall", list(tasks.values()))
 
 
-def _line(name: str, tasks: Sequence[Sequence[Mapping[str, float]]]) -> str:
-    """Return the mean of each score over tasks, with its 95% interval (normal approximation)."""
-    line, count = f"{name:<36}", sum(map(len, tasks))
-    for score in tasks[0][0]:
-        values = [[row[score] for row in task] for task in tasks]
-        text = f"{statistics.fmean(map(statistics.fmean, values)):.2f}"
-        if min(map(len, values)) > 1:
-            variance = sum(statistics.variance(task) / len(task) for task in values)
+def _summary_line(name: str, tasks: Sequence[Sequence[Mapping[str, float]]]) -> str:
+    """Format a table row with each score's mean over tasks, where all tasks have equal weight.
+
+    ``tasks`` has the scores of each pair, grouped by task. If every task has at least two pairs,
+    the means get a 95% confidence interval from the normal approximation.
+    """
+    line = f"{name:<36}"
+    score_names = tasks[0][0].keys()
+    for score in score_names:
+        values_by_task = []
+        for task in tasks:
+            values_by_task.append([pair[score] for pair in task])
+
+        mean = statistics.fmean(statistics.fmean(values) for values in values_by_task)
+        text = f"{mean:.2f}"
+        if all(len(values) > 1 for values in values_by_task):
+            variance = sum(statistics.variance(values) / len(values) for values in values_by_task)
             text += f" ± {Z_95 * variance**0.5 / len(tasks):.2f}"
         line += f"{text:>14}"
-    return f"{line}  ({count:,} pairs)"
+
+    num_pairs = sum(len(task) for task in tasks)
+    return f"{line}  ({num_pairs:,} pairs)"

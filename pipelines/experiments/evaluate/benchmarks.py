@@ -31,15 +31,21 @@ class BenchmarkPrompt(NamedTuple):
 
     name: str
     text: str
-    metadata: str = ""  # the line of GenEval
+    metadata: str = ""  # For GenEval, the prompt's original JSON line.
 
 
 def read_benchmark(benchmark: str, path: str) -> list[BenchmarkPrompt]:
-    """Return the prompts in the user's copy of a benchmark. Raises ConfigError."""
+    """Read the prompts of "geneval", "dpg" or "wise" from the user's download at ``path``.
+
+    Raises:
+        ConfigError: If no prompts can be read.
+    """
     try:
-        prompts, problem = list(_read(benchmark, Path(path))), "there are none"
+        prompts = list(_parse_prompts(benchmark, Path(path)))
+        problem = "there are none"
     except (OSError, ValueError, KeyError, TypeError) as error:
-        prompts, problem = [], f"{type(error).__name__}: {error}"
+        prompts = []
+        problem = f"{type(error).__name__}: {error}"
     if not prompts:
         raise ConfigError(
             f"cannot read prompts of {benchmark} from {path} ({problem}): "
@@ -48,7 +54,8 @@ def read_benchmark(benchmark: str, path: str) -> list[BenchmarkPrompt]:
     return prompts
 
 
-def _read(benchmark: str, path: Path) -> Iterator[BenchmarkPrompt]:
+def _parse_prompts(benchmark: str, path: Path) -> Iterator[BenchmarkPrompt]:
+    """Parse the prompt files of GenEval (JSON Lines), DPG-Bench (text files) or WISE (JSON)."""
     if benchmark == "geneval":
         for number, line in enumerate(path.read_text(encoding="utf-8").splitlines()):
             yield BenchmarkPrompt(f"{number:05}", json.loads(line)["prompt"], line)
@@ -56,7 +63,8 @@ def _read(benchmark: str, path: Path) -> Iterator[BenchmarkPrompt]:
         for file in sorted(path.glob("*.txt")):
             yield BenchmarkPrompt(file.stem, file.read_text(encoding="utf-8").strip())
     else:
-        for file in sorted(path.glob("*.json")) if path.is_dir() else [path]:
+        files = sorted(path.glob("*.json")) if path.is_dir() else [path]
+        for file in files:
             for entry in json.loads(file.read_text(encoding="utf-8")):
                 yield BenchmarkPrompt(str(int(entry["prompt_id"])), entry["Prompt"])
 
@@ -69,17 +77,33 @@ def write_benchmark(
     folder: Path,
     yes: bool = False,
 ) -> None:
-    """Sample the images of all prompts, and write them into an existing folder.
+    """Generate images for a benchmark's prompts, in the layout that its scoring scripts expect.
 
-    Without ``yes``, raises ConfirmationError if the folder contains images of these prompts.
+    Args:
+        benchmark: "geneval", "dpg" or "wise".
+        prompts: The benchmark's prompts.
+        model: The model to sample from.
+        settings: The sampling settings.
+        folder: An existing output folder.
+        yes: Whether existing images may be replaced.
+
+    Raises:
+        ConfirmationError: If images would be replaced, and ``yes`` is not set.
     """
-    paths = (folder / (p.name if benchmark == "geneval" else f"{p.name}.png") for p in prompts)
-    if not yes and (existing := next(filter(Path.exists, paths), None)):
-        problem = f"this would replace images in {folder}, such as {existing.name}"
-        raise ConfirmationError(problem, "choose another --output")
+    if not yes:
+        for prompt in prompts:
+            path = folder / (prompt.name if benchmark == "geneval" else f"{prompt.name}.png")
+            if path.exists():
+                problem = f"this would replace images in {folder}, such as {path.name}"
+                raise ConfirmationError(problem, "choose another --output")
+
     per_prompt = 1 if benchmark == "wise" else 4
-    texts = [prompt.text for prompt in prompts for _ in range(per_prompt)]
-    results, progress = model.stream(texts, settings), Progress(benchmark, len(prompts), "prompts")
+    texts = []
+    for prompt in prompts:
+        texts += [prompt.text] * per_prompt
+    results = model.stream(texts, settings)
+
+    progress = Progress(benchmark, len(prompts), "prompts")
     for prompt in prompts:
         images: list[Pixels] = [np.asarray(parts[-1]) for parts in islice(results, per_prompt)]
         if benchmark == "geneval":
@@ -89,6 +113,7 @@ def write_benchmark(
             for number, image in enumerate(images):
                 Image.fromarray(image).save(samples / f"{number:04}.png")
         else:
+            # This gives a 2 x 2 grid for DPG-Bench, and the single image for WISE.
             rows = [np.hstack(images[start : start + 2]) for start in range(0, per_prompt, 2)]
             Image.fromarray(np.vstack(rows)).save(folder / f"{prompt.name}.png")
         progress.add(1)

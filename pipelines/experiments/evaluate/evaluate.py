@@ -1,7 +1,7 @@
 """``nextscale model evaluate MODEL RECIPE``: measure an exported model on the held-out samples.
 
-The results are the table ``evaluations/<model>`` and a page. Their intervals cover the choice of
-documents and samples, but not the seed of the training.
+The results are the table ``evaluations/<model>`` and an HTML page. Their confidence intervals cover
+the choice of documents and samples, but not the variation between training seeds.
 """
 
 import re
@@ -31,7 +31,8 @@ from nextscale.pipelines.phases.train.trained_model import Generation, TrainedMo
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.trainer.evaluate import Key, held_out_losses, read_packed
 
-MAX_SHOWN = 48  # samples on the page
+MAX_SHOWN = 48  # Number of generated images on the page.
+_MIN_IMAGES = 3  # The maximum mean discrepancy (MMD) is not estimated from fewer images.
 
 
 class Shown(NamedTuple):
@@ -54,7 +55,16 @@ class Evaluation:
 def load_model(
     folder: str, recipe: Recipe | None, tokenizer: str, vocabulary: str, decoder: str, device: str
 ) -> TrainedModel:
-    """Return a `TrainedModel`, by default with the tokenizer and the vocabulary of the recipe."""
+    """Load an exported model with its tokenizers.
+
+    Args:
+        folder: The exported model's folder.
+        recipe: An optional recipe that provides the default tokenizer and vocabulary.
+        tokenizer: The image tokenizer, or "" for the default.
+        vocabulary: The text vocabulary, or "" for the default.
+        decoder: The folder of a diffusion decoder, or "" for none.
+        device: The device to run on.
+    """
     operator = recipe.tokenize.operator if recipe and recipe.tokenize else None
     visual = tokenizer or (operator.tokenizer if operator else "")
     vocabulary = vocabulary or (operator.vocabulary if operator else "")
@@ -79,27 +89,39 @@ def evaluate(
     prompts: Sequence[str] = (),
     yes: bool = False,
 ) -> Evaluation:
-    """Measure a model, and write the table and the page.
+    """Measure a model's held-out losses and generated images, and write a table and an HTML page.
 
-    Raises ConfigError before any work. Without ``yes``, this includes a ConfirmationError if
-    ``name`` has the results of another model, or of other settings or data.
+    Args:
+        model: The model to evaluate.
+        recipe: The recipe of a packed dataset with held-out samples.
+        name: The name for the table ``evaluations/<name>`` and for the page.
+        settings: The sampling settings.
+        prompts: The prompts to generate images for. The default is the held-out captions.
+        yes: Whether to replace results that come from another model, other settings or other data.
+
+    Raises:
+        ConfigError: Before any work, if the held-out packs are missing or do not match the model.
+        ConfirmationError: If different results would be replaced, and ``yes`` is not set.
     """
-    storage, started, name = recipe.storage, time.time(), re.sub(r"[^\w-]+", "-", name)
+    storage = recipe.storage
+    started = time.time()
+    name = re.sub(r"[^\w-]+", "-", name)
     if not recipe.hold_out:
         raise ConfigError(
             f"dataset {recipe.dataset} has no held-out samples: add `hold_out: 0.02` to its "
             "recipe, and pack and train again"
         )
-    training, validation = (
-        load_existing(storage, Tables.PACKS.of(packs), "run `nextscale pack` first")
-        for packs in (recipe.tokens_name, recipe.validation_name)
-    )
+
+    advice = "run `nextscale pack` first"
+    training = load_existing(storage, Tables.PACKS.of(recipe.tokens_name), advice)
+    validation = load_existing(storage, Tables.PACKS.of(recipe.validation_name), advice)
     for key in ("tokenizer_id", "vocabulary_id"):
         if validation.metadata[key] != getattr(model.metadata, key):
             raise ConfigError(
                 f"{validation.table} has the {key} {validation.metadata[key]}, the model has "
                 f"{getattr(model.metadata, key)}: pack again"
             )
+
     measures = ImageMeasures(recipe, str(model.device))
     settings = replace(settings, level=settings.level or validation.metadata["level"])
     table = Tables.EVALUATIONS.of(name)
@@ -110,18 +132,21 @@ def evaluate(
         "evaluate": recipe.evaluate,
         "packs": (training.version, validation.version),
     }
-    if not yes and (stored := load_record(storage, table)) and stored.row_spec != row_spec(spec):
+    stored = None if yes else load_record(storage, table)
+    if stored and stored.row_spec != row_spec(spec):
         raise ConfirmationError(
             f"this would replace {table}, which has the results of another model, or of other "
             "settings or data",
             "choose another --name",
         )
+
     with leases.use_workspace(storage):
         results = _measure_losses(model, recipe, validation)
-        of_images, shown = _measure_images(
-            model, recipe, measures, (training, validation), settings, prompts
+        image_results, shown = _measure_images(
+            model, recipe, measures, training, validation, settings, prompts
         )
-        results |= of_images
+        results |= image_results
+
         rows = [("/".join(key), *key, *estimate) for key, estimate in results.items()]
         write_results(storage, table, EVALUATIONS, rows, spec, (validation,), started)
         catalog.write_catalog(storage)
@@ -133,7 +158,10 @@ def evaluate(
             settings=settings,
             encoder=measures.encoder_name,
             results=results,
-            shown=[(s.prompt, thumbnail(s.image), thumbnail(s.nearest), s.cosine) for s in shown],
+            shown=[
+                (prompt, thumbnail(image), thumbnail(nearest), cosine)
+                for prompt, image, nearest, cosine in shown
+            ],
         )
         return Evaluation(results, html.write_page(storage.path(f"evaluation-{name}.html"), page))
 
@@ -141,47 +169,53 @@ def evaluate(
 def _measure_losses(
     model: TrainedModel, recipe: Recipe, validation: TableRecord
 ) -> dict[Key, Estimate]:
+    """Return the mean losses on the validation packs with confidence intervals, also per topic."""
     storage = recipe.storage
     documents = read_packed(storage.path(validation.table), recipe.evaluate.num_documents)
-    stored, decisions = (
-        scan(storage, load_existing(storage, kind.of(recipe.dataset)))
-        for kind in (Tables.DOCUMENTS, Tables.DECISIONS)
-    )
+
+    stored = scan(storage, load_existing(storage, Tables.DOCUMENTS.of(recipe.dataset)))
+    decisions = scan(storage, load_existing(storage, Tables.DECISIONS.of(recipe.dataset)))
     with catalog.connect(storage, views=False) as con:
         topics = con.execute(
             f"SELECT doc_id, topic FROM {stored} AS d JOIN {decisions} AS s "
             "ON sample_ids[1] = sample_id WHERE doc_id IN (SELECT unnest(?))",
             [[document.doc_id for document in documents]],
         ).fetchall()
+
     losses = held_out_losses(model.network, documents, dict(topics))
-    return {key: mean for key in sorted(losses) if (mean := estimate_mean(losses[key]))}
+    means = {key: estimate_mean(losses[key]) for key in sorted(losses)}
+    return {key: mean for key, mean in means.items() if mean}
 
 
 def _measure_images(
     model: TrainedModel,
     recipe: Recipe,
     measures: ImageMeasures,
-    packs: tuple[TableRecord, TableRecord],
+    training: TableRecord,
+    validation: TableRecord,
     settings: Generation,
     prompts: Sequence[str],
 ) -> tuple[dict[Key, Estimate], list[Shown]]:
-    """Compare generated images with held-out ones, if there are text-to-image documents.
+    """Generate images, and measure their scores, distance to held-out images, and memorisation.
 
-    The same measures of real images and of their reconstructions show what a model can reach.
+    Real images and their tokenizer reconstructions get the same measures, which shows the best that
+    a model can reach. Returns the results and examples for the page. Both are empty if the packs
+    have too few text-to-image documents.
     """
-    (training, validation), section = packs, recipe.evaluate
+    section = recipe.evaluate
     held_out = list(read_examples(recipe, validation, section.num_images, needs_prompt=True))
-    captions, real = [e.prompt for e in held_out], [e.image for e in held_out]
-    # Other images than the held-out ones, because the MMD needs independent sets.
+    # The real images for comparison are training images, because the MMD needs independent sets.
     others = list(read_examples(recipe, training, section.num_images, needs_prompt=True))
-    if min(len(real), len(others)) < 3:
+    if min(len(held_out), len(others)) < _MIN_IMAGES:
         return {}, []
-    prompts, originals = prompts or captions, [example.image for example in others]
+
+    prompts = prompts or [example.prompt for example in held_out]
     generated = [np.asarray(parts[-1]) for parts in model.stream(prompts, settings)]
-    reconstructed = [
-        model.decode_image(model.encode_image(i, training.metadata["level"])) for i in originals
-    ]
-    real_features = measures.features(real)
+    originals = [example.image for example in others]
+    level = training.metadata["level"]
+    reconstructed = [model.decode_image(model.encode_image(image, level)) for image in originals]
+
+    held_out_features = measures.features([example.image for example in held_out])
     results: dict[Key, Estimate | None] = {}
     features = {}
     for group, images, texts in (
@@ -192,16 +226,25 @@ def _measure_images(
         for name, scores in measures.rate(images, texts).items():
             results[name, "images", group] = estimate_mean(scores)
         features[group] = measures.features(images)
-        if len(images) >= 3:
-            results["mmd", "images", group] = estimate_mmd(features[group], real_features)
-    # The reconstructions are those of training images, so they show what memorisation would be.
-    queries = features | {"real": real_features}
+        if len(images) >= _MIN_IMAGES:
+            results["mmd", "images", group] = estimate_mmd(features[group], held_out_features)
+
+    # Find the nearest training images. The reconstructed training images show what memorisation
+    # would look like, and the held-out images show what its absence would look like.
+    queries = features | {"real": held_out_features}
     examples = read_examples(recipe, training, section.num_training_images)
     cosines, nearest = measures.nearest(np.concatenate(list(queries.values())), examples)
     ends = np.cumsum([len(rows) for rows in queries.values()])
     for group, values in zip(queries, np.split(cosines, ends[:-1]), strict=True):
         results["nearest_training_cosine", "images", group] = estimate_mean(values)
-    shown = list(map(Shown, prompts, generated, nearest, cosines.tolist()))
-    most_similar = sorted(shown[MAX_SHOWN // 2 :], key=lambda sample: -sample.cosine)
-    ordered = {key: result for key in sorted(results) if (result := results[key])}
-    return ordered, (shown[: MAX_SHOWN // 2] + most_similar)[:MAX_SHOWN]
+
+    # The generated images are the first queries. The page shows the first of them, followed by
+    # the remaining ones that are most similar to a training image.
+    shown = [
+        Shown(*fields)
+        for fields in zip(prompts, generated, nearest, cosines.tolist(), strict=False)
+    ]
+    half = MAX_SHOWN // 2
+    most_similar = sorted(shown[half:], key=lambda sample: -sample.cosine)
+    estimates = {key: result for key, result in sorted(results.items()) if result}
+    return estimates, shown[:half] + most_similar[:half]

@@ -48,22 +48,27 @@ class Example(NamedTuple):
 
 
 class ImageMeasures:
-    """The models of a recipe's section ``evaluate``. Raises ConfigError if one cannot be used.
-
-    They run on ``device``, unless the recipe names another one for them.
-    """
+    """Scores and embeds images with the models in a recipe's ``evaluate`` section."""
 
     def __init__(self, recipe: Recipe, device: str = "auto") -> None:
+        """Prepare the models to run on ``device``, unless the recipe names another one for them.
+
+        Raises:
+            ConfigError: If a model cannot be used.
+        """
         section = recipe.evaluate
         default = (CaptionSimilarity(),) if recipe.encoder else ()
         chosen = default if section.operators is None else section.operators
-        operators = tuple(_use_device(use_encoder(op, recipe.encoder), device) for op in chosen)
+        operators = tuple(
+            _use_device(use_encoder(operator, recipe.encoder), device) for operator in chosen
+        )
         self._raters = RewardOperators(operators=operators) if operators else None
         if self._raters and len(self._raters.without_inputs) < len(operators):
             raise ConfigError(
                 "evaluate.operators has an operator that needs input images: remove it, and rate "
                 "edits with `nextscale edits score`"
             )
+
         embedding = ImageEmbedding(encoder=section.encoder or recipe.encoder)
         self._embedding = _use_device(embedding, device)
         self.encoder_name = self._embedding.encoder.model if self._embedding.encoder else "bundled"
@@ -71,11 +76,16 @@ class ImageMeasures:
         self._function = load(section.function) if section.function else None
 
     def rate(self, images: Sequence[Pixels], prompts: Sequence[str]) -> dict[str, ArrayLike]:
-        """Return the scores of the images by name. Raises PluginError if the function fails."""
+        """Return the scores [n] of images for their prompts, by the name of the score.
+
+        Raises:
+            PluginError: If the user's ``evaluate.function`` fails.
+        """
         scores: dict[str, ArrayLike] = {}
         if self._raters is not None:
             rated = self._raters.rate([encode_jpeg(image) for image in images], list(prompts))
             scores |= {name: np.array(values, np.float64) for name, values in rated.items()}
+
         if self._function is not None:
             try:
                 for name, values in self._function(list(images), list(prompts)).items():
@@ -85,7 +95,7 @@ class ImageMeasures:
         return scores
 
     def features(self, images: Sequence[Pixels]) -> Features:
-        """Return unit vectors [n, d]."""
+        """Embed images as unit vectors [n, d]."""
         batch = pa.table({"image": to_struct(images), "error": pa.nulls(len(images), ERROR_TYPE)})
         for operator in with_encoders([self._embedding]):
             batch = apply(operator, batch)
@@ -96,30 +106,48 @@ class ImageMeasures:
     def nearest(
         self, queries: Features, examples: Iterator[Example]
     ) -> tuple[Features, list[Pixels]]:
-        """Return for each query the largest cosine with an example, and this example's image."""
-        cosines, images = np.full(len(queries), -np.inf, np.float32), {}
-        while batch := [example.image for example in islice(examples, _BATCH_ROWS)]:
+        """Find the most similar example for each unit vector in ``queries`` [n, d].
+
+        Returns the cosines [n] and the nearest images. The examples are streamed in batches.
+        """
+        cosines = np.full(len(queries), -np.inf, np.float32)
+        images = {}
+        while True:
+            batch = [example.image for example in islice(examples, _BATCH_ROWS)]
+            if not batch:
+                break
             products = queries @ self.features(batch).T
             for row in np.flatnonzero(products.max(axis=1) > cosines):
-                cosines[row], images[row] = products[row].max(), batch[products[row].argmax()]
+                cosines[row] = products[row].max()
+                images[row] = batch[products[row].argmax()]
         return cosines, [images[row] for row in sorted(images)]
 
 
 def _use_device(operator: Any, device: str) -> Any:
-    """Return the operator with this device instead of `auto`, also for its encoder."""
+    """Replace the device "auto" by ``device`` in a built-in operator, or in its encoder."""
     if is_custom(operator):
         return operator
-    if encoder := encoder_of(operator):
+
+    encoder = encoder_of(operator)
+    if encoder:
         return replace(operator, encoder=_use_device(encoder, device))
-    is_open = needs_device(operator) and getattr(operator, "device", "") == "auto"
-    return replace(operator, device=device) if is_open else operator
+    is_auto = needs_device(operator) and getattr(operator, "device", "") == "auto"
+    return replace(operator, device=device) if is_auto else operator
 
 
 def read_examples(
-    recipe: Recipe, packs: TableRecord, limit: int, needs_prompt: bool = False
+    recipe: Recipe, packs: TableRecord, limit: int, *, needs_prompt: bool = False
 ) -> Iterator[Example]:
-    """Yield the last image of at most ``limit`` documents of packs, which are chosen by id."""
-    storage, level = recipe.storage, packs.metadata["level"]
+    """Yield the opening text and the last image of packed documents.
+
+    Args:
+        recipe: The dataset's recipe.
+        packs: The packs whose documents are read.
+        limit: The maximum number of documents. The lowest ids, which are hashes, are chosen.
+        needs_prompt: Whether to read only text-to-image documents.
+    """
+    storage = recipe.storage
+    level = packs.metadata["level"]
     documents = load_input(storage, packs, Tables.DOCUMENTS.of(recipe.dataset))
     plan = scan_files(storage, packs.metadata["plan"])
     condition = "task = 't2i'" if needs_prompt else "task <> 'text'"
@@ -129,8 +157,10 @@ def read_examples(
             SEMI JOIN {plan} AS plan USING (doc_id)
             WHERE {condition} ORDER BY doc_id LIMIT {limit}
         """).to_arrow_table()
+
     for _, segments in read_documents(storage, documents, ids["doc_id"].to_pylist()):
-        if files := [segment["image"] for segment in segments if segment["image"]]:
+        files = [segment["image"] for segment in segments if segment["image"]]
+        if files:
             _, rgb = read_stored(files[-1], recipe.tokenizer.schedules, level)
             yield Example(segments[0]["text"] or "", rgb)
 
@@ -138,9 +168,11 @@ def read_examples(
 def read_documents(
     storage: Storage, documents: TableRecord, ids: Sequence[str]
 ) -> Iterator[tuple[str, list[dict[str, Any]]]]:
-    """Yield the id and the segments of these documents, in stored order."""
+    """Yield (id, segments) for the documents with the given ids, in stored order."""
     for part in range(len(documents.parts)):
         stored = storage.read_table(without_media(documents.path(part)), ["doc_id"])["doc_id"]
-        if rows := pc.indices_nonzero(pc.is_in(stored, pa.array(ids, pa.string()))).to_pylist():
+        is_wanted = pc.is_in(stored, pa.array(ids, pa.string()))
+        rows = pc.indices_nonzero(is_wanted).to_pylist()
+        if rows:
             for row in storage.read_rows(documents.path(part), rows).to_pylist():
                 yield row["doc_id"], row["segments"] or []

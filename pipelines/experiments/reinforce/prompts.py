@@ -1,4 +1,8 @@
-"""The prompts of `reinforce`: lines of text files, and starts of documents with their images."""
+"""Read the prompts for reinforcement learning from text files and document tables.
+
+A text file has one prompt per line. In a document, the prompt is everything before the first target
+image, so it may include input images.
+"""
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -18,15 +22,21 @@ from nextscale.infra.tables.records import TableRecord, load_record
 from nextscale.pipelines.experiments.sample import read_lines
 
 _ORDER_SEED = 3_517
-MAX_PROMPTS = 1 << 20  # of a table, because each rank reads them before the first step
-_COLUMNS = ["sample_ids", *(f"segments.list.element.{name}" for name in ("kind", "text", "role"))]
+MAX_PROMPTS = 1 << 20  # The limit per table, because each rank lists them before the first step.
+_COLUMNS = [
+    "sample_ids",
+    "segments.list.element.kind",
+    "segments.list.element.text",
+    "segments.list.element.role",
+]
 
 
 class RawPrompt(NamedTuple):
     """A prompt before it is tokenized."""
 
-    parts: Sequence[str | bytes]  # texts, and the files of input images
-    size: tuple[int, int] | None = None  # height and width of an edit's target; None: `aspect`
+    parts: Sequence[str | bytes]  # Texts, and the encoded files of input images.
+    # The (height, width) of an edit's target image. With None, the recipe's `aspect` applies.
+    size: tuple[int, int] | None = None
 
     @property
     def text(self) -> str:
@@ -43,50 +53,67 @@ class _Documents:
 
     storage: Storage
     record: TableRecord
-    places: NDArray[np.int32]  # [n, 3]: part, row, and whether the prompt has input images
+    places: NDArray[np.int32]  # Each of the n rows is (part, row, has input images).
 
     def __len__(self) -> int:
         return len(self.places)
 
     def __getitem__(self, number: int) -> RawPrompt:
+        """Read a document, and return its segments before the first target image as a prompt."""
         part, row, has_inputs = self.places[number].tolist()
-        [segments] = self.storage.read_rows(self.record.path(part), [row], ["segments"])[
-            0
-        ].to_pylist()
-        start = _before_target(segments)
-        target = segments[len(start)]
-        parts = [s["text"] or "" if s["kind"] == "text" else s["image"] for s in start]
-        return RawPrompt(parts, (target["height"], target["width"]) if has_inputs else None)
+        table = self.storage.read_rows(self.record.path(part), [row], ["segments"])
+        [segments] = table["segments"].to_pylist()
+        prompt_segments = _before_target(segments)
+
+        parts = []
+        for segment in prompt_segments:
+            if segment["kind"] == "text":
+                parts.append(segment["text"] or "")
+            else:
+                parts.append(segment["image"])
+
+        target = segments[len(prompt_segments)]
+        size = (target["height"], target["width"]) if has_inputs else None
+        return RawPrompt(parts, size)
 
 
 class Prompts:
-    """The prompts of text files and documents tables, which take turns. Short ones repeat.
-
-    Raises ConfigError if one has no prompts, or input images below ``level``.
-    """
+    """The prompts of several sources, interleaved in round robin. Shorter sources repeat."""
 
     def __init__(self, paths: Sequence[str], level: int) -> None:
+        """Open text files and document tables, for generating images at the resolution ``level``.
+
+        Raises:
+            ConfigError: If a source has no prompts, or its input images are below ``level``.
+        """
         self._sources: list[list[RawPrompt] | _Documents] = []
-        self.kinds: set[bool] = set()  # True: some prompts have input images; False: some have none
+        # This contains True if any prompt has input images, and False if any has none.
+        self.kinds: set[bool] = set()
         for path in paths:
             if Path(path).is_file():
                 self._sources.append([RawPrompt([line]) for line in read_lines(path)])
                 self.kinds.add(False)
                 continue
-            self._sources.append(table := _open_table(path))
-            self.kinds |= {*map(bool, np.unique(table.places[:, 2]))}
-            if table.places[:, 2].any() and table.record.metadata["level"] < level:
+
+            table = _open_table(path)
+            self._sources.append(table)
+            has_inputs = table.places[:, 2]
+            self.kinds.update(bool(value) for value in np.unique(has_inputs))
+            if has_inputs.any() and table.record.metadata["level"] < level:
                 raise ConfigError(
                     f"prompts {path} has input images of level {table.record.metadata['level']}, "
                     f"but level is {level}: lower it, or raise documents.level of the dataset"
                 )
 
     def __len__(self) -> int:
-        return len(self._sources) * max(map(len, self._sources))
+        """Return the number of prompts until the longest source has been used once."""
+        return len(self._sources) * max(len(source) for source in self._sources)
 
     def __getitem__(self, number: int) -> RawPrompt:
-        turn, index = divmod(number, len(self._sources))
-        return self._sources[index][turn % len(self._sources[index])]
+        """Return a prompt from the source whose turn it is, wrapping around at the source's end."""
+        turn, source_index = divmod(number, len(self._sources))
+        source = self._sources[source_index]
+        return source[turn % len(source)]
 
 
 def _open_table(path: str) -> _Documents:
@@ -99,9 +126,10 @@ def _open_table(path: str) -> _Documents:
         raise ConfigError(
             f"prompts {path} is neither a text file nor a table: write WORKSPACE/documents/DATASET"
         )
-    forgotten.require_finished(storage)
-    first = islice(_find_prompts(storage, record), MAX_PROMPTS)
-    places = np.fromiter(first, np.dtype((np.int32, 3)))
+
+    forgotten.require_finished(storage)  # An interrupted takedown may have left samples behind.
+    first_prompts = islice(_find_prompts(storage, record), MAX_PROMPTS)
+    places = np.fromiter(first_prompts, np.dtype((np.int32, 3)))
     if not len(places):
         raise ConfigError(
             f"prompts {path} has no training document with a text before a target image: use "
@@ -111,24 +139,27 @@ def _open_table(path: str) -> _Documents:
 
 
 def _find_prompts(storage: Storage, documents: TableRecord) -> Iterator[tuple[int, int, bool]]:
-    """Yield the `places` of the documents with a prompt, without those of held-out samples.
+    """Yield (part, row, has input images) for each training document that contains a prompt.
 
-    The parts have a random order, because they are sorted by source.
+    Parts are sorted by source, so they are shuffled in case the caller stops early.
     """
-    held_out = {  # also those of mixtures and of other datasets with the same sources
-        sample_id
-        for name in storage.names(Tables.HELD_OUT)
-        for sample_id in read_held_out(storage, name).to_pylist()
-    }
+    # Mixtures and other datasets may hold out samples from the same sources.
+    held_out: set[str] = set()
+    for name in storage.names(Tables.HELD_OUT):
+        held_out.update(read_held_out(storage, name).to_pylist())
+
     for part in np.random.default_rng(_ORDER_SEED).permutation(len(documents.parts)).tolist():
-        for row, document in enumerate(
-            storage.read_table(documents.path(part), _COLUMNS).to_pylist()
-        ):
-            start = _before_target(segments := document["segments"] or [])
-            has_prompt = len(start) < len(segments) and any(s["text"] for s in start)
-            if has_prompt and held_out.isdisjoint(document["sample_ids"]):
-                yield part, row, any(s["kind"] == "image" for s in start)
+        path = documents.path(part)
+        for row, document in enumerate(storage.read_table(path, _COLUMNS).to_pylist()):
+            segments = document["segments"] or []
+            prompt = _before_target(segments)
+            has_target = len(prompt) < len(segments)
+            has_text = any(segment["text"] for segment in prompt)
+            if has_target and has_text and held_out.isdisjoint(document["sample_ids"]):
+                has_inputs = any(segment["kind"] == "image" for segment in prompt)
+                yield part, row, has_inputs
 
 
 def _before_target(segments: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Return a document's prompt: its segments before the first image that is to be predicted."""
     return list(takewhile(lambda segment: segment["role"] != "target", segments))

@@ -1,6 +1,7 @@
-"""``nextscale train RECIPE``: train an exported model on rewards of its images.
+"""``nextscale train RECIPE``: fine-tune an exported model by reinforcement learning on its images.
 
-torchrun -m nextscale train RECIPE starts a process per GPU.
+This module connects the training loop in `trainer.reinforce` to prompts, the tokenizer and rewards.
+``torchrun -m nextscale train RECIPE`` starts a process per GPU.
 """
 
 import os
@@ -15,7 +16,12 @@ from nextscale.infra.store.folders import Location
 from nextscale.infra.training.trackers import Sample, sample_tag
 from nextscale.pipelines.engine.progress import Progress
 from nextscale.pipelines.experiments.reinforce.prompts import Prompts
-from nextscale.pipelines.experiments.reinforce.rewards import RatedGroup, check_rewards, rate_images
+from nextscale.pipelines.experiments.reinforce.rewards import (
+    RatedGroup,
+    Values,
+    check_rewards,
+    rate_images,
+)
 from nextscale.pipelines.phases.train.trained_model import PromptEncoder, parse_aspect
 from nextscale.pipelines.recipes.reinforce import ReinforceRecipe
 from nextscale.tokenize_offline.codes import decode, read_stored
@@ -30,7 +36,7 @@ from nextscale.trainer.reinforce import (
 
 @dataclass(frozen=True)
 class EncodedPrompts:
-    """Prompts that are tokenized when they are used, as those of ``nextscale model sample``."""
+    """Prompts that are tokenized on access, in the same way as by ``nextscale model sample``."""
 
     raw: Prompts
     encoder: PromptEncoder
@@ -41,31 +47,44 @@ class EncodedPrompts:
         return len(self.raw)
 
     def __getitem__(self, number: int) -> Condition:
+        """Tokenize a prompt. An edit also gets the schedule for its target's aspect ratio."""
         parts, size = self.raw[number]
         schedule = self.encoder.schedules.nearest(*size, self.level) if size else None
         return Condition(self.encoder.encode_prompt(parts, self.level, self.is_chat), schedule)
 
     def decode_group(self, group: ImageGroup) -> RatedGroup:
-        """Return the pixels of a group's images, with their text and their original inputs."""
-        prompt, encoder = self.raw[group.prompt], self.encoder
+        """Decode the images sampled for one prompt, and add its text and inputs for rating."""
+        prompt = self.raw[group.prompt]
+        encoder = self.encoder
         inputs = [read_stored(file, encoder.schedules, self.level)[1] for file in prompt.files]
         images = decode(encoder.tokenizer, group.codes, group.schedule)
         return RatedGroup(list(images), prompt.text, inputs)
 
     def to_samples(self, group: ImageGroup) -> Mapping[str, Sample]:
-        """Return a group's images as one image of two rows, and its input images, for the log."""
-        decoded, half = self.decode_group(group), len(group.codes) // 2
+        """Return images for the training log by tag: a two-row grid of the group, and inputs."""
+        decoded = self.decode_group(group)
+        half = len(group.codes) // 2
         grid = np.vstack([np.hstack(decoded.images[:half]), np.hstack(decoded.images[half:])])
+
         tag = sample_tag(group.prompt, decoded.prompt)
-        return {tag: grid} | {f"{tag}_input_{n}": rgb for n, rgb in enumerate(decoded.inputs, 1)}
+        samples = {tag: grid}
+        for number, rgb in enumerate(decoded.inputs, start=1):
+            samples[f"{tag}_input_{number}"] = rgb
+        return samples
 
 
 def train_on_rewards(recipe: ReinforceRecipe) -> Location:
-    """Train or resume, and return the folder of the exported model. Raises ConfigError."""
+    """Run or resume reinforcement learning, and return the folder of the exported model.
+
+    Raises:
+        ConfigError: If the prompts or rewards are unusable, or the training diverges.
+    """
     aspect = parse_aspect(recipe.aspect)
     encoder = PromptEncoder(recipe.model, recipe.tokenizer, recipe.vocabulary)
-    if encoder.device.type == "cuda":  # modules of reward functions may load a model to "cuda"
+    if encoder.device.type == "cuda":
+        # A reward function may load a model to "cuda", which must mean this rank's GPU.
         torch.cuda.set_device(encoder.device)
+
     level = recipe.level or encoder.metadata.level
     schedule = encoder.schedules.nearest(*aspect, level)
     paths = [recipe.prompts] if isinstance(recipe.prompts, str) else recipe.prompts
@@ -75,20 +94,24 @@ def train_on_rewards(recipe: ReinforceRecipe) -> Location:
     progress = Progress(f"reinforce {recipe.output}", recipe.steps, "steps")
 
     def get_rewards(groups: Sequence[ImageGroup]) -> list[Rewards]:
+        """Decode the groups of images, and merge each group's rewards from all sources."""
         decoded = [prompts.decode_group(group) for group in groups]
-        values = [rate_images(source, decoded) for source in recipe.rewards]
-        return [
-            {k: v for rated in group for k, v in rated.items()}
-            for group in zip(*values, strict=True)
-        ]
+        merged: list[Values] = [{} for _ in groups]
+        for source in recipe.rewards:
+            for rewards, values in zip(merged, rate_images(source, decoded), strict=True):
+                rewards.update(values)
+        return list(merged)
 
-    def show(entry: ReinforceLog, steps: int) -> None:
+    def show_progress(entry: ReinforceLog, steps: int) -> None:
         progress.add(entry.step - progress.done)
 
     try:
-        model = reinforce(recipe, prompts, schedule, weights, get_rewards, show, prompts.to_samples)
+        model = reinforce(
+            recipe, prompts, schedule, weights, get_rewards, show_progress, prompts.to_samples
+        )
     except FloatingPointError as error:
         raise ConfigError(str(error)) from None
-    if os.environ.get("RANK", "0") == "0":  # only the first rank of a launcher prints and writes
+
+    if os.environ.get("RANK", "0") == "0":  # Only the first rank prints.
         progress.close(str(model))
     return model

@@ -1,4 +1,4 @@
-"""``nextscale model serve-rewards FILE``: rate images with operators, for `rewards` of a recipe.
+"""``nextscale model serve-rewards FILE``: serve operators' scores as rewards over HTTP.
 
 FILE lists the operators. Every number that they write is a reward:
 
@@ -32,31 +32,42 @@ from nextscale.pipelines.recipes.rewards import RewardOperators
 
 
 def serve_rewards(name: str, host: str = "127.0.0.1", port: int = 8100) -> None:
-    """Print the address, and serve the operators of a recipe until Ctrl-C. Raises ConfigError."""
+    """Serve the operators in the recipe file ``name`` as rewards, until Ctrl-C.
+
+    Raises:
+        ConfigError: If an operator cannot run, or the port is unavailable.
+    """
     operators = load_config(RewardOperators, find_recipe(name, "rewards"))
     grey = encode_jpeg(np.full((256, 256, 3), 128, np.uint8))
-    try:  # loads all models, so that mistakes are found now and the first request is fast
+
+    # A test image loads all models, so that mistakes show up now and the first request is fast.
+    try:
         for operator in with_encoders(operators.operators):
-            getattr(operator, "identity", None)  # raises an error if the weights do not exist
+            getattr(operator, "identity", None)  # This property raises if the weights are missing.
         prepare_operators(operators.operators)
         operators.rate([grey], ["a grey square"], [[grey]])
-    except (ValueError, RuntimeError) as error:  # open_clip raises the latter for hub models
+    except (ValueError, RuntimeError) as error:  # open_clip raises RuntimeError for hub models.
         message = " ".join(str(error).split())[:300]
         raise ConfigError(f"{name}: {message}") from None
+
     with create_server(operators, host, port) as server:
         print(f"http://{host}:{server.port} returns {', '.join(operators.names)}")
         server.serve_forever()
 
 
 def create_server(operators: RewardOperators, host: str, port: int) -> BaseWSGIServer:
-    """Return a server that answers the requests of `rewards`, one at a time. Raises ConfigError."""
-    app, lock = flask.Flask(__name__, static_folder=None), Lock()
+    """Return an HTTP server that rates posted images, one request at a time. It is not serving yet.
+
+    The protocol is described in rewards.py. Raises ConfigError if the port is unavailable.
+    """
+    app = flask.Flask(__name__, static_folder=None)
+    lock = Lock()
 
     @app.post("/")
     @app.post("/<path:_path>")
     def rate(_path: str = "") -> tuple[Mapping[str, Any], int]:
         try:
-            images, prompts, inputs = _read(json.loads(flask.request.get_data()))
+            images, prompts, inputs = _parse_request(json.loads(flask.request.get_data()))
         except (ValueError, KeyError, TypeError) as error:
             return {"error": f"expected `images` and `prompts`: {error!r}"}, 400
         with lock:
@@ -66,12 +77,19 @@ def create_server(operators: RewardOperators, host: str, port: int) -> BaseWSGIS
     return listen(app, host, port)
 
 
-def _read(body: Any) -> tuple[list[bytes], list[str], list[list[bytes]]]:
+def _parse_request(body: Any) -> tuple[list[bytes], list[str], list[list[bytes]]]:
+    """Decode a reward request's JSON to image files, prompts, and each image's input files.
+
+    Raises ValueError, KeyError or TypeError if the request is malformed.
+    """
     images = [base64.b64decode(image, validate=True) for image in body["images"]]
     prompts = [str(prompt) for prompt in body["prompts"]]
     if len(images) != len(prompts):
         raise ValueError(f"{len(images)} images and {len(prompts)} prompts")
-    inputs = [[base64.b64decode(f, validate=True) for f in row] for row in body.get("inputs", ())]
+
+    inputs = []
+    for files in body.get("inputs", ()):
+        inputs.append([base64.b64decode(file, validate=True) for file in files])
     if inputs and (len(inputs) != len(images) or not all(inputs)):
         raise ValueError("`inputs` needs at least one input image for each image")
     return images, prompts, inputs
