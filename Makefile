@@ -14,7 +14,7 @@ PACKAGE ?=
 TEST_OPTIONS ?= -n 3 --dist loadgroup --no-loadscope-reorder --durations 20
 PACKAGES := __main__.py __init__.py __init__.pyi docs examples infra operators tokenize_offline packing trainer pipelines
 
-.PHONY: help setup lint check test test-integration test-gpu demo demo-model demo-compare demo-paper site docs bench peers clean
+.PHONY: help setup lint check test test-integration test-nightly test-gpu demo demo-model demo-compare demo-paper site docs bench peers clean
 
 help:  ## list the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 18
@@ -64,8 +64,12 @@ check: setup  ## formatting, lint and types; changes nothing
 test: setup  ## the fast tests, or those of one package: make test PACKAGE=packing
 	$(BIN)/pytest $(TEST_OPTIONS) -m 'not integration' tests/$(PACKAGE)
 
-test-integration: setup  ## the long tests: clusters, learning, published models and the wheel
-	$(BIN)/pytest $(TEST_OPTIONS) -m integration tests/$(PACKAGE)
+test-integration: setup  ## tests with real components: Ray, servers, published models and the wheel
+	$(BIN)/pytest $(TEST_OPTIONS) -m 'integration and not nightly' tests/$(PACKAGE)
+
+test-nightly: setup  ## long trainings, real timeouts, repetitions, the demos' data and Megatron-Energon
+	$(INSTALL) --quiet megatron-energon
+	$(BIN)/pytest $(TEST_OPTIONS) -m nightly tests/$(PACKAGE)
 
 test-gpu: setup  ## compare all GPU code with the CPU on your GPU, and print a table for an issue
 	$(BIN)/python -c "import sys, torch; torch.cuda.is_available() or sys.exit('make: PyTorch finds no GPU: make test uses a simulated one')"

@@ -141,7 +141,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     groups = {}
     for item in items:
         fixtures = getattr(item, "fixturenames", ())
-        if INTEGRATION_FIXTURES.intersection(fixtures):
+        if INTEGRATION_FIXTURES.intersection(fixtures) or item.get_closest_marker("nightly"):
             item.add_marker(pytest.mark.integration)
         shared = [name for name in ("ray_session", "qwen", "demo_clips") if name in fixtures]
         if "table_runs" in fixtures or hasattr(getattr(item, "module", None), "run_code"):

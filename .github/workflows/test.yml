@@ -4,6 +4,8 @@ on:
   push:
     branches: [main]
   pull_request:
+  schedule:
+    - cron: "43 2 * * *"
   workflow_call:
 
 permissions:
@@ -26,4 +28,4 @@ jobs:
           key: models-${{ hashFiles('tests/conftest.py') }}
       - run: sudo apt-get update && sudo apt-get install -y prometheus
       - uses: mamba-org/setup-micromamba@v2
-      - run: sudo --preserve-env env "PATH=$PATH" .ci/run
+      - run: sudo --preserve-env env "PATH=$PATH" .ci/run ${{ github.event_name == 'schedule' && 'nightly' || '' }}

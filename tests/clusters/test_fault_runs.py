@@ -18,7 +18,7 @@ from tests.clusters.runs import HASHES, POOL, Command, contents, write_recipe
 from tests.clusters.servers import wait_until
 from tests.clusters.store import PASSING, Proxy, new_bucket
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.nightly
 
 SEEDS = range(int(os.environ.get("NEXTSCALE_SEEDS", "2")))
 SETTINGS = {

@@ -50,6 +50,7 @@ def start_with_a_unit_on_n3(curate, hosts):
     return run
 
 
+@pytest.mark.nightly
 def test_a_silent_node_is_replaced_and_cannot_write_after_forget(
     tmp_path, bucket, workspace, hosts, curate, cluster_proxy
 ):
@@ -74,6 +75,7 @@ def test_a_silent_node_is_replaced_and_cannot_write_after_forget(
     assert workspace.find() == before
 
 
+@pytest.mark.nightly
 def test_a_lost_head(tmp_path, bucket, workspace, hosts, curate):
     write_recipe(tmp_path, bucket, 24, scores=[slow_scores(tmp_path, hosts.folder)])
     limit = {"RAY_gcs_rpc_server_reconnect_timeout_s": "40"}

@@ -41,6 +41,7 @@ def last_line(output):
     return lines[-1]
 
 
+@pytest.mark.nightly
 def test_a_requeued_job_releases_its_leases_and_continues(slurm, hosts, workspace):
     job = slurm.submit("--nodes 2", "slurm.sh", "curate recipe.yaml")
     wait_for_both_nodes(slurm, hosts)

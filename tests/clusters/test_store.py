@@ -53,6 +53,7 @@ def outage_in_a_query(duration_s):
     return rule
 
 
+@pytest.mark.nightly
 def test_duckdb_waits_for_an_outage_of_55_s(curate, proxy, workspace):
     proxy.rule = outage_in_a_query(55)
     curate().finish()
@@ -71,6 +72,7 @@ def test_an_outage_does_not_count_as_time_of_a_decoder(bucket, proxy, monkeypatc
     assert proxy.counts["SlowDown"]
 
 
+@pytest.mark.nightly
 def test_a_store_that_stays_away(curate, proxy, workspace):
     proxy.rule = outage_in_a_query(10_000)
     last = curate(NEXTSCALE_S3_WAIT_S="3").finish(2)
@@ -96,7 +98,7 @@ def test_faults_in_a_tenth_of_the_requests(curate, proxy, workspace, bucket):
     ("suffix", "code", "problem"),
     [
         (".jpg", "AccessDenied", "and the files next to it"),
-        (".txt", "AccessDenied", "and the files next to it"),
+        pytest.param(".txt", "AccessDenied", "and the files next to it", marks=pytest.mark.nightly),
         (".jpg", "ExpiredToken", "refuses the credentials"),
     ],
 )
@@ -171,7 +173,9 @@ def test_a_store_that_ignores_conditions(curate, proxy, workspace):
     assert not workspace.find()
 
 
-@pytest.mark.parametrize("fault", ["InternalError", "reset"])
+@pytest.mark.parametrize(
+    "fault", ["InternalError", pytest.param("reset", marks=pytest.mark.nightly)]
+)
 def test_a_failing_store_does_not_look_empty(behind_proxy, proxy, monkeypatch, fault):
     monkeypatch.setenv("NEXTSCALE_S3_WAIT_S", "1")
     behind_proxy.write("a/b", b"1")

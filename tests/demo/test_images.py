@@ -15,6 +15,8 @@ from nextscale.examples.demo.images import MARKER, write_demo_source
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import DecodeError, decode
 
+pytestmark = pytest.mark.nightly
+
 IMAGES = {".jpg", ".png"}
 UNUSABLE = {
     "coffee_truncated.jpg": "truncated",
@@ -120,7 +122,6 @@ def test_a_complete_folder_is_left_alone(folder: Path, monkeypatch: pytest.Monke
     write_demo_source(folder)
 
 
-@pytest.mark.integration
 def test_an_incomplete_or_outdated_folder_is_made_anew(
     folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

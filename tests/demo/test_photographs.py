@@ -14,6 +14,8 @@ from nextscale.examples.demo.photographs import (
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.sequence.paper_schedules import nearest_row
 
+pytestmark = pytest.mark.nightly
+
 PLAIN = {"caption": "A hill.", "attribution": "someone", "licence": "CC0-1.0"}
 
 

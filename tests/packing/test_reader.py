@@ -211,11 +211,11 @@ def test_packs_that_are_appended_do_not_change_the_order_of_the_epoch(packs: Pac
 @pytest.mark.filterwarnings("ignore:'set_vital' is deprecated")  # torchdata's own
 @pytest.mark.parametrize("num_workers", [0, 2])
 def test_a_stateful_loader_resumes_without_reading_again(packs: Packs, num_workers: int) -> None:
-    torchdata = pytest.importorskip("torchdata.stateful_dataloader")
+    from torchdata.stateful_dataloader import StatefulDataLoader
 
     def create_loader() -> Any:
         stream = PackStream(packs, rank=1, num_ranks=2, micro_steps=2)
-        return torchdata.StatefulDataLoader(stream, batch_size=None, num_workers=num_workers)
+        return StatefulDataLoader(stream, batch_size=None, num_workers=num_workers)
 
     loader = create_loader()
     assert [content(pack) for pack in loader] == list(range(1, 20, 2))

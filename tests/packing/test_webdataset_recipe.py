@@ -68,6 +68,7 @@ def test_the_recipe_gives_every_document_of_every_pack(tmp_path: Path) -> None:
     gc.collect()  # while the warning is expected
 
 
+@pytest.mark.nightly
 @pytest.mark.filterwarnings("ignore:'pin_memory' argument")  # energon's own
 def test_megatron_energon_prepares_and_reads_the_packs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

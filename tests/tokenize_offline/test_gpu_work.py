@@ -163,7 +163,7 @@ def full_network(device):
         ).eval()
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 @pytest.mark.parametrize("create", [default_network, full_network])
 def test_a_photograph_takes_less_than_2_ms(create, monkeypatch):
     """It would take 20 ms or more in fp32, with batches of 16 among 64 documents."""

@@ -69,7 +69,7 @@ def test_without_a_temperature_a_predicted_residual_gets_the_code_of_the_tokeniz
     assert drawn.equal(from_bits(approximate(rows, vectors[0])))
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 def test_all_zero_stages_train_resume_and_export_the_same_model(config, write_packs, tmp_path):
     packs = write_packs(tmp_path / "bits", bitwise=True)
     four_bits = {count: vectors[:, :4].copy() for count, vectors in CALIBRATION.vectors.items()}

@@ -30,7 +30,7 @@ def test_the_loss_of_7b_moves_at_most_250_gb_and_needs_little_memory():
     assert work.flops < 1.001 * 6 * full_pack(256).counts.num_loss * 3584 * VOCABULARY.size
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 def test_the_built_in_recipe_fills_the_memory_and_can_reach_an_mfu_of_55_percent():
     step = count_step(paper_recipe("7B"), num_ranks=64)
     assert 0.8 * MEMORY_BYTES < step.peak_bytes < 0.9 * MEMORY_BYTES
@@ -53,7 +53,7 @@ def test_the_state_of_the_optimizer_counts_before_the_first_step():
 
 @pytest.mark.integration
 @pytest.mark.parametrize("is_compiled", [False, True])
-@pytest.mark.parametrize("qk_norm", [False, True])
+@pytest.mark.parametrize("qk_norm", [pytest.param(False, marks=pytest.mark.nightly), True])
 def test_the_estimate_of_a_layer_is_what_it_adds_to_the_peak(is_compiled, qk_norm):
     recipe = paper_recipe("7B", compile=is_compiled)
     recipe = replace(recipe, model=replace(MODELS["7B"], num_layers=2, qk_norm=qk_norm))

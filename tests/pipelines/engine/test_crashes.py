@@ -117,7 +117,10 @@ def read_batches(operator):
 @pytest.mark.usefixtures("ray_session")
 @pytest.mark.parametrize(
     ("stages", "num_gpus", "bad_inputs", "bad"),
-    [("fused", 0, (), (300,)), ("staged", 1, (300,), (2000,))],
+    [
+        pytest.param("fused", 0, (), (300,), marks=pytest.mark.nightly),
+        ("staged", 1, (300,), (2000,)),
+    ],
 )
 def test_the_other_rows_are_computed_in_full_batches(tmp_path, stages, num_gpus, bad_inputs, bad):
     operator = Twice(str(tmp_path / "log"), bad_inputs, bad)

@@ -215,7 +215,7 @@ def test_estimate_states_the_time_without_a_gpu(capsys):
     assert len(calibrations()) == 1  # the run will use it
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 @pytest.mark.usefixtures("ray_session")
 def test_variants_of_a_comparison_share_the_calibration_and_the_codes():
     data.write_photos(range(20, 40))

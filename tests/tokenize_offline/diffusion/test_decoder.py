@@ -75,7 +75,7 @@ def train(
     return load_file(folder / "decoder.safetensors")
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 def test_a_killed_run_resumes_exactly(tmp_path: Path, draw: Draw) -> None:
     whole = train(tmp_path / "whole", draw)
 

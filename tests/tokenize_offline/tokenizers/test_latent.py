@@ -135,6 +135,7 @@ class TestDefault(TokenizerTests):
     tokenizer = Latent()
 
 
+@pytest.mark.nightly
 @pytest.mark.usefixtures("sd_vae")
 @torch.inference_mode()
 def test_the_default_is_nearly_as_good_as_its_autoencoder(images):

@@ -90,6 +90,7 @@ def test_tokenizers_are_never_mixed(tmp_path, photos):
         stored_mixture(Mixture(name="both", workspace=recipes[0].workspace, components=components))
 
 
+@pytest.mark.nightly
 def test_a_model_learns_colours_and_positions_as_bits(tmp_path, capsys):
     shapes.write_shapes(tmp_path / "images", 4)
     overrides = [

@@ -52,7 +52,7 @@ def test_hinge_losses_by_hand() -> None:
     assert generator_loss(drawn.bfloat16()).dtype == torch.float32
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 def test_it_learns_to_tell_photographs_from_blurred_ones(sample_images: list[NamedImage]) -> None:
     torch.manual_seed(0)
     pixels = torch.cat([to_unit([photo.rgb[100:228, 100:228]]) for photo in sample_images])

@@ -47,7 +47,7 @@ def test_psnr_agrees_with_scikit_image(sample_images: list[NamedImage]) -> None:
     assert psnr_db(mse(a, b)) == pytest.approx(theirs)
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 def test_the_bundled_tokenizer_beats_a_thumbnail(
     tokenizer: Tokenizer, sample_images: list[NamedImage]
 ) -> None:

@@ -205,7 +205,7 @@ def test_a_run_killed_in_every_stage_resumes_bit_for_bit(
         assert entries == [(s, i + 1) for s, n in counts.items() for i in range(n)]
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 def test_two_processes_killed_between_restarts_of_codes_resume_bit_for_bit(
     tiny_training: Tree, tmp_path: Path
 ) -> None:
@@ -235,7 +235,7 @@ def test_two_processes_killed_between_restarts_of_codes_resume_bit_for_bit(
     ]
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 def test_a_run_killed_while_evaluating_evaluates_the_rest(
     tiny_training: Tree, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -35,7 +35,7 @@ def recipe(tree: Tree, folder: Path, **changes: Any) -> TrainTokenizer:
     )
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 def test_the_seed_determines_the_weights(tiny_training: Tree, tmp_path: Path) -> None:
     log: list[str] = []
     outputs = []

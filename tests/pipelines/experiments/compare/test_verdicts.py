@@ -14,7 +14,7 @@ def simulate(rng, num_variants, num_seeds, effect=0.0):
     return results
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 @pytest.mark.parametrize("num_variants", [1, 5])
 def test_equal_variants_rarely_get_any_verdict(num_variants):
     rng, wrong = np.random.default_rng(0), []

@@ -107,7 +107,7 @@ def test_a_sample_runs_through_all_phases_up_to_the_packs(
     assert answers[0] == next_answer
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 def test_requests_are_close_to_those_of_a_whole_run(
     s3: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

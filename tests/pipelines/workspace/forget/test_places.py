@@ -244,7 +244,7 @@ def test_a_removal_that_is_killed_at_any_change(monkeypatch, rows_of):
         assert rows_of(storage) == expected, kind
 
 
-@pytest.mark.parametrize("max_flat_packs", [0, 100])
+@pytest.mark.parametrize("max_flat_packs", [0, pytest.param(100, marks=pytest.mark.nightly)])
 def test_tasks_on_ray_and_s3(ray_session, s3, monkeypatch, max_flat_packs, capsys):
     recipe = write_recipe("text", workspace=f"{s3}/workspace")
     add_text("a", None)
