@@ -1,4 +1,7 @@
-"""Start a Ray session on this machine, or join a cluster."""
+"""Start a Ray session on this machine, or join a cluster.
+
+This is the only module outside ``pipelines/`` that imports Ray.
+"""
 
 import ast
 import json
@@ -30,7 +33,7 @@ from nextscale.infra.tables.leases import release_all
 logger = logging.getLogger(__name__)
 
 PACKAGES = ("infra", "operators", "tokenize_offline", "packing", "trainer", "pipelines")
-# Variables that workers on other nodes need to access the store and the hub.
+# Workers on other nodes need the variables with these prefixes for the store and the model hub.
 CREDENTIALS = ("AWS_", "FSSPEC_", "HF_TOKEN", "HF_ENDPOINT", S3_WAIT)
 # Keep the large buffers of images in the process. By default, glibc returns them to the kernel, and
 # page faults take a tenth of the decoding time.
@@ -39,44 +42,48 @@ ALLOCATOR = {
     "MALLOC_TRIM_THRESHOLD_": str(256 * 2**20),
     "MALLOC_MMAP_THRESHOLD_": str(32 * 2**20),
 }
-# Each core already has a worker, and rows contain the errors.
+# Each core already has a worker. Logs are not needed, because failed rows store their errors.
 OPENCV = {"OPENCV_FOR_THREADS_NUM": "1", "OPENCV_LOG_LEVEL": "SILENT"}
-# Ray 2.61 repeats the task of a silent node only when the connection to its worker ends, by default
-# after six minutes.
+# Ray 2.61 retries the task of an unresponsive node only when the connection to its worker ends. By
+# default, this takes six minutes.
 KEEPALIVE = {
     "RAY_grpc_client_keepalive_time_ms": "20000",
     "RAY_grpc_client_keepalive_timeout_ms": "30000",
 }
-# Of all processes of a session. Workers also wait for a store that has never answered them, and
-# those that have not reserved a GPU must not see one.
+# All processes of a session get these variables. With `S3_WAIT` set, workers also wait for a store
+# that has never answered them.
 ENVIRONMENT = ALLOCATOR | OPENCV | KEEPALIVE | {S3_WAIT: str(S3_WAIT_S)}
+# Hide the GPUs from workers that have not reserved one.
 ENVIRONMENT["RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO"] = "1"
-CONNECT_S = 10
-START_S = 300  # Ray starts in seconds, but a busy machine may need minutes
-# After this time without its head, Ray ends the driver's process and does not print anything.
-RECONNECT_S = "RAY_gcs_rpc_server_reconnect_timeout_s"
+CONNECT_TIMEOUT_S = 10
+START_TIMEOUT_S = 300  # Ray starts in seconds, but a busy machine may need minutes.
+# If the head node is unreachable for this many seconds, Ray silently kills the driver.
+RECONNECT_TIMEOUT_VARIABLE = "RAY_gcs_rpc_server_reconnect_timeout_s"
 RAY_SETTINGS = {
-    RECONNECT_S: "120",
+    RECONNECT_TIMEOUT_VARIABLE: "120",
     "RAY_USAGE_STATS_ENABLED": "0",
-    # By default, Ray retries a task without end if it runs out of memory. The engine needs
-    # some retries to find the reason.
+    # By default, Ray retries a task forever if it runs out of memory. The engine needs some retries
+    # to find the cause.
     "RAY_task_oom_retries": "40",
-    "RAY_gcs_server_port_wait_time_s": str(START_S),
-    "RAY_agent_register_timeout_ms": str(START_S * 1000),
-    "RAY_worker_register_timeout_seconds": str(START_S),
-    "RAY_BACKEND_LOG_LEVEL": "fatal",  # Ray 2.60 reports every actor pool of Ray Data as an error
-    # Inside of a Ray job, combine its environment with ours, which contains the same variables.
+    "RAY_gcs_server_port_wait_time_s": str(START_TIMEOUT_S),
+    "RAY_agent_register_timeout_ms": str(START_TIMEOUT_S * 1000),
+    "RAY_worker_register_timeout_seconds": str(START_TIMEOUT_S),
+    "RAY_BACKEND_LOG_LEVEL": "fatal",  # Ray 2.60 logs every actor pool of Ray Data as an error.
+    # In a Ray job, merge the job's environment with ours, although both set the same variables.
     "RAY_OVERRIDE_JOB_RUNTIME_ENV": "1",
 }
 DATA_SETTINGS = {
     "enable_progress_bars": False,
-    "target_max_block_size": 1 << 40,  # Ray Data would split a unit above 128 MiB
-    "execution_no_progress_timeout_s": -1,  # slow units, or no nodes for some hours
-    "raise_original_map_exception": True,  # else the cause arrives only as text
+    "target_max_block_size": 1 << 40,  # Otherwise, Ray Data would split a unit above 128 MiB.
+    # Units may be slow, and a cluster may have no nodes for hours.
+    "execution_no_progress_timeout_s": -1,
+    "raise_original_map_exception": True,  # Otherwise, a worker's exception arrives only as text.
 }
 DATA_LOGGERS = ("ray.data", "ray.data._internal.execution.streaming_executor")
-RAY_JOB = "RAY_JOB_CONFIG_JSON_ENV_VAR"  # `ray job submit` sets it for its driver
-_wait_s = 0.0  # seconds that phases wait for nodes; only in a cluster that was joined
+RAY_JOB = "RAY_JOB_CONFIG_JSON_ENV_VAR"  # `ray job submit` sets this variable for its driver.
+_UNLIMITED_WORKERS = 1 << 20
+
+_wait_s = 0.0  # How long phases wait for nodes. It is 0 unless a cluster was joined.
 
 
 @contextmanager
@@ -87,26 +94,36 @@ def session(
     modules: tuple[ModuleType, ...] = (),
     wait_s: float = 0.0,
 ) -> Iterator[None]:
-    """Run the block in a Ray session. A session that exists already is used and left open.
+    """Run the block in a Ray session. An existing session is reused and left open.
 
-    ``address`` joins a cluster ("auto" or host:port). Its workers receive this project's code, the
-    ``modules`` of custom operators, and the environment variables named in ``secrets``. Phases wait
-    up to ``wait_s`` seconds for its nodes. None starts a session of ``num_cpus`` (default: all)
-    here. Raises ConfigError if a cluster is not reachable.
+    Afterwards, the environment variables and Ray's settings are restored.
 
-    Afterwards, the environment and Ray's settings are as before.
+    Args:
+        address: The cluster to join, as "auto" or host:port. Its workers receive nextscale's code
+            from this process. None starts a session on this machine.
+        num_cpus: The number of CPUs of a session on this machine. None uses all CPUs.
+        secrets: The names of additional environment variables to send to a cluster's workers.
+        modules: The modules of custom operators to send to a cluster's workers.
+        wait_s: How many seconds a phase waits for missing nodes of a cluster.
+
+    Raises:
+        ConfigError: Ray does not start, or the cluster is not reachable.
     """
     with ExitStack() as restore:
-        for ray_logger in map(logging.getLogger, ("ray", *DATA_LOGGERS)):
+        for logger_name in ("ray", *DATA_LOGGERS):
+            ray_logger = logging.getLogger(logger_name)
             restore.callback(ray_logger.setLevel, ray_logger.level)
+
         if not ray.is_initialized():
             restore.enter_context(_new_session(address, num_cpus, secrets, modules, wait_s))
+
         context = DataContext.get_current()
         for name, setting in DATA_SETTINGS.items():
             restore.callback(setattr, context, name, getattr(context, name))
             setattr(context, name, setting)
-        for data_logger in map(logging.getLogger, DATA_LOGGERS):
-            data_logger.setLevel(logging.CRITICAL)  # errors are raised as well
+        for logger_name in DATA_LOGGERS:
+            # Ray Data also raises the errors that it logs.
+            logging.getLogger(logger_name).setLevel(logging.CRITICAL)
         yield
 
 
@@ -118,9 +135,12 @@ def _new_session(
     modules: tuple[ModuleType, ...],
     wait_s: float,
 ) -> Iterator[None]:
+    """Start or join Ray for the block, and disconnect afterwards. See `session` for arguments."""
     global _wait_s
-    added = {k: v for k, v in (RAY_SETTINGS | ENVIRONMENT).items() if k not in os.environ}
-    os.environ.update(added)
+    defaults = RAY_SETTINGS | ENVIRONMENT
+    added_variables = {name: value for name, value in defaults.items() if name not in os.environ}
+    os.environ.update(added_variables)
+
     try:
         if address:
             _join(address, secrets, modules)
@@ -129,34 +149,38 @@ def _new_session(
         else:
             logger.info("  starting Ray on this machine")
             _start(num_cpus)
-        with _end_without_head() if address else nullcontext():
+        with _exit_if_head_is_lost() if address else nullcontext():
             yield
     finally:
         ray.shutdown()
         _wait_s = 0.0
-        for name in added:
+        for name in added_variables:
             os.environ.pop(name, None)
 
 
 @contextmanager
-def _end_without_head() -> Iterator[None]:
-    """End this process with a message and without leases if the head is lost during the block.
+def _exit_if_head_is_lost() -> Iterator[None]:
+    """Watch Ray's head node during the block. If it is lost, release all leases and exit.
 
-    An exception is not possible, because the calls of Ray do not return without the head.
+    Raising an exception is not possible, because calls into Ray never return without the head.
     """
-    address, is_over = ray.get_runtime_context().gcs_address, threading.Event()
-    limit_s = float(os.environ[RECONNECT_S]) / 2
+    address = ray.get_runtime_context().gcs_address
+    block_ended = threading.Event()
+    limit_s = float(os.environ[RECONNECT_TIMEOUT_VARIABLE]) / 2  # Exit before Ray kills us.
+    interval_s = limit_s / 12
 
     def watch() -> None:
-        missed_s = 0.0  # not since the last answer, because this process may have been paused
-        while not is_over.wait(limit_s / 12):
+        # Add up the failed checks. The time since the last answer would include pauses of this
+        # process.
+        unreachable_s = 0.0
+        while not block_ended.wait(interval_s):
             started_s = time.monotonic()
             try:
                 _check_port(address)
-                missed_s = 0.0
+                unreachable_s = 0.0
             except OSError:
-                missed_s += limit_s / 12 + min(time.monotonic() - started_s, CONNECT_S)
-            if missed_s >= limit_s:
+                unreachable_s += interval_s + min(time.monotonic() - started_s, CONNECT_TIMEOUT_S)
+            if unreachable_s >= limit_s:
                 logger.error(f"nextscale: {LOST_CLUSTER}")
                 release_all()
                 os._exit(2)
@@ -165,20 +189,20 @@ def _end_without_head() -> Iterator[None]:
     try:
         yield
     finally:
-        is_over.set()
+        block_ended.set()
 
 
 def _start(num_cpus: int | None) -> None:
     """Start a session on this machine. Raises ConfigError if it does not start."""
     try:
         _init(
-            address="local",  # otherwise, Ray joins a cluster that runs on this machine
+            address="local",  # Otherwise, Ray joins a cluster that runs on this machine.
             num_cpus=num_cpus,
             include_dashboard=False,
             # Without GPUs, stages are fused and exchange little data.
             object_store_memory=None if shutil.which("nvidia-smi") else 512 * 2**20,
         )
-    except Exception as error:  # Ray raises this base class after a timeout
+    except Exception as error:  # Ray raises this base class after a timeout.
         raise ConfigError(
             f"Ray did not start ({' '.join(str(error).split())[:200]}): end other programs if this "
             "machine is busy or has little free memory, and run the command again"
@@ -186,22 +210,30 @@ def _start(num_cpus: int | None) -> None:
 
 
 def _join(address: str, secrets: tuple[str, ...], modules: tuple[ModuleType, ...]) -> None:
-    job = json.loads(os.environ.get(RAY_JOB, "{}")).get("runtime_env") or {}
+    """Connect to a cluster, and send the code and credentials that its workers need.
+
+    Raises ConfigError if the cluster cannot be joined.
+    """
+    job_environment = json.loads(os.environ.get(RAY_JOB, "{}")).get("runtime_env") or {}
     environment = ENVIRONMENT | _hub_token()
     environment |= {
         name: value
         for name, value in os.environ.items()
         if name.startswith(CREDENTIALS) or name in secrets
     }
+
     _check_owner(address)
     try:
         _check_port(address)
         with _copied_code(modules) as folders:
-            folders = [*job.get("py_modules", ()), *folders]  # `excludes` is for the job's files
-            own = {"py_modules": folders, "env_vars": environment, "excludes": []}
-            _init(address=address, runtime_env=own)
+            runtime_env = {
+                "py_modules": [*job_environment.get("py_modules", ()), *folders],
+                "env_vars": environment,
+                "excludes": [],  # The job's patterns are only meant for its own files.
+            }
+            _init(address=address, runtime_env=runtime_env)
     except (OSError, RuntimeError, ValueError) as error:
-        # Ray hides the cause, such as another version, in `__cause__`.
+        # Ray hides the real reason, such as a version mismatch, in `__cause__`.
         reason = " ".join(str(error.__cause__ or error).split())[:200]
         raise ConfigError(
             f"cannot join a Ray cluster at `{address}` ({reason}): start it with `ray start "
@@ -210,12 +242,13 @@ def _join(address: str, secrets: tuple[str, ...], modules: tuple[ModuleType, ...
 
 
 def _hub_token() -> dict[str, str]:
-    """Return the token of `hf auth login` as a variable, because other nodes lack its file."""
+    """Return the Hugging Face login as ``HF_TOKEN``, because other nodes lack the token file."""
     try:
         from huggingface_hub import get_token
     except ImportError:
         return {}
-    return {"HF_TOKEN": token} if (token := get_token()) else {}
+    token = get_token()
+    return {"HF_TOKEN": token} if token else {}
 
 
 @contextmanager
@@ -228,11 +261,12 @@ def _copied_code(modules: tuple[ModuleType, ...]) -> Iterator[list[str]]:
             shutil.copytree(root / package, f"{folder}/nextscale/{package}", ignore=ignored)
         for name in ("__init__.py", "__init__.pyi"):
             shutil.copy(root / name, f"{folder}/nextscale")
+
         folders = [f"{folder}/nextscale"]
         for source in _with_local_imports(modules):
             if source.is_dir():
                 folders.append(str(source))
-            else:  # Ray ships folders only, so the module becomes a package of the same name
+            else:  # Ray only ships folders, so the module becomes a package of the same name.
                 copy = Path(folder, source.stem)
                 copy.mkdir()
                 shutil.copy(source, copy / "__init__.py")
@@ -241,23 +275,32 @@ def _copied_code(modules: tuple[ModuleType, ...]) -> Iterator[list[str]]:
 
 
 def _with_local_imports(modules: tuple[ModuleType, ...]) -> list[Path]:
-    """Return the files or folders of modules, and of those next to them that they import."""
-    installed = {Path(sysconfig.get_path(name)) for name in ("purelib", "platlib")}
-    places = ([*getattr(module, "__path__", ()), module.__file__][0] for module in modules)
-    sources = [*dict.fromkeys(Path(str(place)) for place in places)]
-    for source in sources:  # which grows
-        if source.parent in installed:
+    """Return the paths of the modules, and of all sibling modules that they import, recursively.
+
+    The path of a package is its folder. Imports of installed packages are not followed.
+    """
+    site_packages = {Path(sysconfig.get_path(name)) for name in ("purelib", "platlib")}
+    sources: list[Path] = []
+    for module in modules:
+        package_folders = list(getattr(module, "__path__", ()))
+        path = Path(str(package_folders[0] if package_folders else module.__file__))
+        if path not in sources:
+            sources.append(path)
+
+    for source in sources:  # The loop also visits the paths that it appends.
+        if source.parent in site_packages:
             continue
         files = source.rglob("*.py") if source.is_dir() else [source]
         names = {name for file in files for name in _imported_names(file)}
         for name in sorted(names - {"nextscale", *sys.stdlib_module_names}):
-            package, file = source.parent / name, source.parent / f"{name}.py"
+            package = source.parent / name
+            file = source.parent / f"{name}.py"
             # A folder of data may have the name of an installed package, such as `datasets`.
             is_package = (package / "__init__.py").exists()
             is_package |= not file.exists() and any(package.glob("*.py"))
-            found = package if is_package else file
-            if found.exists() and found not in sources:
-                sources.append(found)
+            sibling = package if is_package else file
+            if sibling.exists() and sibling not in sources:
+                sources.append(sibling)
     return sources
 
 
@@ -265,7 +308,7 @@ def _imported_names(file: Path) -> Iterator[str]:
     """Yield the top-level modules that a file imports, also inside of its functions."""
     try:
         nodes = ast.walk(ast.parse(file.read_bytes()))
-    except SyntaxError:  # a file of the package that is never imported
+    except SyntaxError:  # A package may contain a broken file that it never imports.
         return
     for node in nodes:
         if isinstance(node, ast.Import):
@@ -279,7 +322,7 @@ def _check_owner(address: str) -> None:
     if address != "auto" or "RAY_ADDRESS" in os.environ:
         return
     temporary = os.environ.get("RAY_TMPDIR") or gettempdir()
-    file = Path(temporary, "ray", "ray_current_cluster")  # `ray start` writes it
+    file = Path(temporary, "ray", "ray_current_cluster")  # `ray start` writes this file.
     if file.exists() and file.stat().st_uid != os.getuid():
         raise ConfigError(
             f"the Ray session on this machine belongs to the user {file.owner()}: to join it, "
@@ -289,25 +332,27 @@ def _check_owner(address: str) -> None:
 
 def _check_port(address: str) -> None:
     """Raise OSError if the port is closed, because Ray would retry for minutes."""
-    host, colon, port = address.rpartition("://")[2].rpartition(":")
+    host_and_port = address.rpartition("://")[2]
+    host, colon, port = host_and_port.rpartition(":")
     if colon and port.isdigit():
-        socket.create_connection((host.strip("[]"), int(port)), timeout=CONNECT_S).close()
+        socket.create_connection((host.strip("[]"), int(port)), timeout=CONNECT_TIMEOUT_S).close()
 
 
 def _init(**options: Any) -> None:
-    """Call `ray.init` without its output, and keep the program's handler of SIGTERM.
+    """Call `ray.init` silently, and keep the program's SIGTERM handler.
 
     Ray's C++ core writes to stderr directly. Real errors are raised as exceptions, and Ray's log
     files contain everything.
     """
-    handler, stderr = signal.getsignal(signal.SIGTERM), os.dup(2)
+    handler = signal.getsignal(signal.SIGTERM)
+    saved_stderr = os.dup(2)
     with open(os.devnull, "w") as devnull:
         os.dup2(devnull.fileno(), 2)
     try:
         ray.init(log_to_driver=False, logging_level=logging.ERROR, **options)
     finally:
-        os.dup2(stderr, 2)
-        os.close(stderr)
+        os.dup2(saved_stderr, 2)
+        os.close(saved_stderr)
         if handler is not None and threading.current_thread() is threading.main_thread():
             signal.signal(signal.SIGTERM, handler)
 
@@ -320,15 +365,33 @@ def wait_for_workers(
     min_workers: int = 1,
     memory_bytes: int = 0,
 ) -> int:
-    """Return how many of these workers fit into the session, and wait for at least ``min_workers``.
+    """Wait until the session has room for ``min_workers``, and return how many workers to start.
 
-    None are as many as fit. The resources are those of each worker, on one node. In a cluster,
-    the autoscaler is asked for the missing nodes. Raises ConfigError if they do not join in time.
+    In a cluster, the autoscaler is asked for the missing nodes.
+
+    Args:
+        what: The name of the work, for messages.
+        workers: The desired number of workers. None means as many as fit.
+        num_cpus: The CPUs per worker. All resources of a worker must be on one node.
+        num_gpus: The GPUs per worker.
+        min_workers: The smallest number of workers with which the work can start.
+        memory_bytes: The memory per worker.
+
+    Raises:
+        ConfigError: Too few workers fit, even after the ``wait_s`` of `session`.
     """
-    started_s, is_waiting = time.monotonic(), False
-    while (num_fitting := _count_fitting(num_cpus, num_gpus, memory_bytes)) < min_workers:
-        needed = f"{min_workers} worker{'s' * (min_workers > 1)} with {num_cpus:g} CPUs"
-        needed += f" and {num_gpus:g} GPUs" * (num_gpus > 0)
+    plural = "s" if min_workers > 1 else ""
+    needed = f"{min_workers} worker{plural} with {num_cpus:g} CPUs"
+    if num_gpus > 0:
+        needed += f" and {num_gpus:g} GPUs"
+
+    started_s = time.monotonic()
+    is_waiting = False
+    while True:
+        num_fitting = _count_fitting(num_cpus, num_gpus, memory_bytes)
+        if num_fitting >= min_workers:
+            break
+
         problem = f"{what} needs {needed}, but only {num_fitting} fit into {describe_session()}"
         if time.monotonic() - started_s >= _wait_s:
             raise ConfigError(
@@ -336,23 +399,25 @@ def wait_for_workers(
             )
         if not is_waiting:
             logger.warning(f"  {problem}: waiting for nodes")
-            bundle = {"CPU": num_cpus, "GPU": num_gpus}
-            request_resources(bundles=[{k: v for k, v in bundle.items() if v}] * (workers or 1))
+            resources = {"CPU": num_cpus, "GPU": num_gpus}
+            bundle = {kind: amount for kind, amount in resources.items() if amount}
+            request_resources(bundles=[bundle] * (workers or 1))
             is_waiting = True
         time.sleep(1)
+
     if is_waiting:
-        request_resources(bundles=[])  # tasks keep the nodes from now on
+        request_resources(bundles=[])  # From now on, the running tasks keep the nodes alive.
     return min(workers or num_fitting, num_fitting)
 
 
 def default_gpus() -> float:
-    """Return the GPUs of a worker that can use one: 1 if the session has any, or else 0."""
+    """Return the default number of GPUs per worker: 1 if the session has a GPU, and else 0."""
     return min(1.0, float(ray.cluster_resources().get("GPU", 0.0)))
 
 
 def largest_memory() -> int:
     """Return the bytes that workers may reserve on the largest node with CPUs."""
-    nodes = [node["Resources"] for node in ray.nodes() if node["Alive"]]  # type: ignore[no-untyped-call]
+    nodes = _resources_per_node()
     return int(max((node.get("memory", 0) for node in nodes if node.get("CPU")), default=0))
 
 
@@ -360,17 +425,17 @@ def run_on_other_nodes(work: Callable[[], None]) -> None:
     """Call ``work`` once on each other node that can run workers. Raises its exceptions."""
     if not ray.is_initialized():
         return
-    own = ray.get_runtime_context().get_node_id()
-    task = ray.remote(lambda: work())  # Ray only accepts functions
-    results = {
-        task.options(
-            num_cpus=0,
-            scheduling_strategy=NodeAffinitySchedulingStrategy(node["NodeID"], soft=False),
-        ).remote(): node["NodeManagerHostname"]
-        for node in ray.nodes()  # type: ignore[no-untyped-call]
-        if node["Alive"] and node["NodeID"] != own and node["Resources"].get("CPU")
-    }
-    for result, host in results.items():
+
+    this_node_id = ray.get_runtime_context().get_node_id()
+    task = ray.remote(lambda: work())  # Ray accepts functions, but no other callables.
+    host_by_result = {}
+    for node in ray.nodes():  # type: ignore[no-untyped-call]
+        if node["Alive"] and node["NodeID"] != this_node_id and node["Resources"].get("CPU"):
+            on_node = NodeAffinitySchedulingStrategy(node["NodeID"], soft=False)
+            result = task.options(num_cpus=0, scheduling_strategy=on_node).remote()
+            host_by_result[result] = node["NodeManagerHostname"]
+
+    for result, host in host_by_result.items():
         try:
             ray.get(result)
         except ray.exceptions.RayTaskError as error:
@@ -378,22 +443,28 @@ def run_on_other_nodes(work: Callable[[], None]) -> None:
                 raise ConfigError(f"on the node {host}: {error.cause}") from None
             raise error.cause from None
         except ray.exceptions.RayError:
-            pass  # the node has left
+            pass  # The node has left the cluster.
 
 
 def _count_fitting(num_cpus: float, num_gpus: float, memory_bytes: int) -> int:
-    """Return how many workers fit on all nodes together."""
-    count = 0
-    for node in ray.nodes():  # type: ignore[no-untyped-call]
-        if node["Alive"]:
-            needs = (("CPU", num_cpus), ("GPU", num_gpus), ("memory", memory_bytes))
-            fitting = [int(node["Resources"].get(kind, 0.0) / n) for kind, n in needs if n]
-            count += min(fitting, default=1 << 20)
-    return count
+    """Return how many workers with these resources fit on all nodes together."""
+    needs = {"CPU": num_cpus, "GPU": num_gpus, "memory": memory_bytes}
+    num_workers = 0
+    for resources in _resources_per_node():
+        limits = [int(resources.get(kind, 0.0) / need) for kind, need in needs.items() if need]
+        num_workers += min(limits, default=_UNLIMITED_WORKERS)
+    return num_workers
+
+
+def _resources_per_node() -> list[dict[str, float]]:
+    """Return the total resources, such as "CPU" and "memory", of each live node."""
+    return [node["Resources"] for node in ray.nodes() if node["Alive"]]  # type: ignore[no-untyped-call]
 
 
 def describe_session() -> str:
-    """Return the size of the session as text."""
-    nodes = [node["Resources"] for node in ray.nodes() if node["Alive"]]  # type: ignore[no-untyped-call]
-    cpus, gpus = (sum(node.get(kind, 0.0) for node in nodes) for kind in ("CPU", "GPU"))
-    return f"{len(nodes)} node{'s' * (len(nodes) != 1)} with {cpus:g} CPUs and {gpus:g} GPUs"
+    """Return the size of the session, such as "2 nodes with 16 CPUs and 0 GPUs"."""
+    nodes = _resources_per_node()
+    num_cpus = sum(node.get("CPU", 0.0) for node in nodes)
+    num_gpus = sum(node.get("GPU", 0.0) for node in nodes)
+    plural = "" if len(nodes) == 1 else "s"
+    return f"{len(nodes)} node{plural} with {num_cpus:g} CPUs and {num_gpus:g} GPUs"

@@ -21,18 +21,21 @@ def schema_of(class_: type) -> Schema:
     """Return the schema of a dataclass. Comments next to its fields become descriptions."""
     hints = typing.get_type_hints(class_, include_extras=True)
     comments = field_comments(class_)
-    properties, required = {}, []
+
+    properties = {}
+    required = []
     for field in dataclasses.fields(class_):
         if not field.init:
             continue
-        schema = _schema(hints[field.name])
+        schema = _type_schema(hints[field.name])
         if field.name in comments:
             schema = {"description": comments[field.name], **schema}
         if isinstance(field.default, str | int | float | bool):
             schema = {**schema, "default": field.default}
-        if field.default is field.default_factory is dataclasses.MISSING:
+        if field.default is dataclasses.MISSING and field.default_factory is dataclasses.MISSING:
             required.append(field.name)
         properties[field.name] = schema
+
     return {
         "type": "object",
         "properties": properties,
@@ -41,22 +44,24 @@ def schema_of(class_: type) -> Schema:
     }
 
 
-def _schema(hint: Any) -> Schema:
-    origin, args = typing.get_origin(hint), typing.get_args(hint)
-    if origin is typing.Annotated:
-        return _named_class(args[1]) if isinstance(args[1], Plugin) else _schema(args[0])
-    if origin is types.UnionType or origin is typing.Union:
-        return {"anyOf": [_schema(arg) for arg in args]}
-    if origin is typing.Literal:
+def _type_schema(hint: Any) -> Schema:
+    """Return the JSON Schema of a type hint. An unknown type allows any value."""
+    generic_type = typing.get_origin(hint)
+    args = typing.get_args(hint)
+    if generic_type is typing.Annotated:
+        return _plugin_schema(args[1]) if isinstance(args[1], Plugin) else _type_schema(args[0])
+    if generic_type is types.UnionType or generic_type is typing.Union:
+        return {"anyOf": [_type_schema(arg) for arg in args]}
+    if generic_type is typing.Literal:
         return {"enum": list(args)}
     if dataclasses.is_dataclass(hint):
         return schema_of(typing.cast(type, hint))
-    if origin is tuple:
+    if generic_type is tuple:
         if args[-1] is Ellipsis:
-            return {"type": "array", "items": _schema(args[0])}
+            return {"type": "array", "items": _type_schema(args[0])}
         return {"type": "array", "minItems": len(args), "maxItems": len(args)}
-    if origin is dict:
-        return {"type": "object", "additionalProperties": _schema(args[1])}
+    if generic_type is dict:
+        return {"type": "object", "additionalProperties": _type_schema(args[1])}
     if hint is type(None):
         return {"type": "null"}
     if hint is float:
@@ -66,8 +71,11 @@ def _schema(hint: Any) -> Schema:
 
 
 @lru_cache
-def _named_class(plugin: Plugin) -> Schema:
-    """Return the schema of ``name`` or {use: name, ...}, where an import path allows all keys."""
+def _plugin_schema(plugin: Plugin) -> Schema:
+    """Return the schema of a plugin field, which is written as ``name`` or ``{use: name, ...}``.
+
+    Only the parameters of built-in classes are checked. A custom class may have any keys.
+    """
     names = plugin.names()
     built_in = []
     for name in names:
@@ -75,38 +83,52 @@ def _named_class(plugin: Plugin) -> Schema:
         schema["properties"] = {"use": {"const": name}, **schema["properties"]}
         schema["required"] = ["use", *schema["required"]]
         built_in.append(schema)
-    path = {"type": "string", "pattern": "^[^:]+:[^:]+$"}
-    custom = {"type": "object", "properties": {"use": path}, "required": ["use"]}
-    return {"anyOf": [{"enum": names}, path, *built_in, custom]}
+
+    import_path = {"type": "string", "pattern": "^[^:]+:[^:]+$"}
+    custom = {"type": "object", "properties": {"use": import_path}, "required": ["use"]}
+    return {"anyOf": [{"enum": names}, import_path, *built_in, custom]}
 
 
 def field_comments(class_: type) -> dict[str, str]:
-    """Return the documentation of the fields of a class and of its bases.
+    """Return the description of each field of a dataclass and its bases, from their source code.
 
-    It is a comment on the field or directly above it, or a string below it.
+    The description is the string below the field, or else the comment at the end of its last line,
+    or else the comment lines directly above it.
     """
     comments: dict[str, str] = {}
     for base in reversed(class_.__mro__):
         if not dataclasses.is_dataclass(base):
             continue
         source = inspect.cleandoc("\n" + inspect.getsource(base))
-        above = ["", *(line.lstrip() for line in source.splitlines())]  # by line number
-        by_line = {
+        source_lines = source.splitlines()
+        comment_by_line = {
             token.start[0]: token.string.lstrip("# ")
             for token in tokenize.generate_tokens(StringIO(source).readline)
             if token.type == tokenize.COMMENT
         }
         [definition] = ast.parse(source).body
         assert isinstance(definition, ast.ClassDef)
+
         for node, following in zip_longest(definition.body, definition.body[1:]):
             if isinstance(node, ast.AnnAssign) and isinstance(node.target, ast.Name):
                 if isinstance(following, ast.Expr) and isinstance(following.value, ast.Constant):
                     comments[node.target.id] = " ".join(str(following.value.value).split())
                     continue
-                lines = [node.end_lineno or node.lineno]
-                while not by_line.get(lines[0]) and above[node.lineno - len(lines)].startswith("#"):
-                    lines.append(node.lineno - len(lines))
-                text = " ".join(by_line[line] for line in sorted(lines) if line in by_line)
+                text = _comment_of(node, source_lines, comment_by_line)
                 if text:
                     comments[node.target.id] = text
     return comments
+
+
+def _comment_of(field: ast.stmt, source_lines: list[str], comment_by_line: dict[int, str]) -> str:
+    """Return the comment after a field, or else the comment above it. Line numbers start at 1."""
+    trailing_comment = comment_by_line.get(field.end_lineno or field.lineno)
+    if trailing_comment:
+        return trailing_comment
+
+    lines_above: list[str] = []
+    line_number = field.lineno - 1
+    while line_number in comment_by_line and source_lines[line_number - 1].lstrip().startswith("#"):
+        lines_above.insert(0, comment_by_line[line_number])
+        line_number -= 1
+    return " ".join(lines_above)

@@ -25,20 +25,21 @@ class WrongValueError(ConfigError):
         self.value = value
 
     def __str__(self) -> str:
-        return "`{}` is {!r}: {}".format(*self.args)
+        place, value, fix = self.args
+        return f"`{place}` is {value!r}: {fix}"
 
 
 class ConfirmationError(ConfigError):
-    """A command would discard or replace results. Nothing was changed."""
+    """A command needs confirmation to discard or replace results. Nothing was changed."""
 
     @property
     def problem(self) -> str:
-        """The message without the fix, which differs on the command line."""
+        """What would be lost. The command line and the Python API each add how to confirm it."""
         return str(self.args[0])
 
     @property
     def other_fix(self) -> str:
-        """How to keep the results: the optional second argument."""
+        """Advice on how to keep the results instead, from the error's optional second argument."""
         return str(self.args[1]) if len(self.args) > 1 else "undo the change"
 
     def __str__(self) -> str:
@@ -62,7 +63,7 @@ class StoreUnavailableError(StorageError, ConnectionError):
 
 
 class LeaseLostError(StorageError):
-    """A process was silent for so long that others have treated its run as ended."""
+    """This run has lost its lock, because it was unresponsive for so long that it seemed dead."""
 
 
 class WorkspaceBusyError(NextscaleError):

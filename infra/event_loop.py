@@ -14,5 +14,5 @@ def run_coroutine(coroutine: Coroutine[Any, Any, T]) -> T:
         asyncio.get_running_loop()
     except RuntimeError:
         return asyncio.run(coroutine)
-    with ThreadPoolExecutor(1) as pool:  # a thread can run only one event loop
+    with ThreadPoolExecutor(max_workers=1) as pool:  # A thread can run only one event loop.
         return pool.submit(asyncio.run, coroutine).result()

@@ -1,20 +1,23 @@
 """Change global settings of libraries only while our code needs them.
 
-nextscale runs inside of notebooks and training programs, whose settings must stay as they are.
+nextscale runs inside notebooks and training programs, whose settings must stay as they are.
+Importing a module therefore never changes a setting, and code that needs one restores it.
 """
 
 import threading
 from collections.abc import Callable
 from contextlib import AbstractContextManager, ExitStack
 
-# The variable and its default: how long S3 clients repeat a request while the store fails.
-S3_WAIT, S3_WAIT_S = "NEXTSCALE_S3_WAIT_S", 60.0
+# This environment variable sets how many seconds S3 clients retry a request during an outage.
+S3_WAIT = "NEXTSCALE_S3_WAIT_S"
+S3_WAIT_S = 60.0  # The default value of the variable.
 
 
 class SharedSettings:
     """Applies ``settings`` when the first thread enters, and restores them when the last leaves.
 
-    If each thread restored the values that it has found, it could leave those of another thread.
+    If each thread saved and restored the values by itself, it could save the values that another
+    thread has just set, and these would stay in effect.
     """
 
     def __init__(self, settings: Callable[[], AbstractContextManager[object]]) -> None:

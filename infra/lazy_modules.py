@@ -9,15 +9,16 @@ from typing import TYPE_CHECKING, Any
 
 
 class LazyModule(ModuleType):
-    """Imports the module of its name at the first access to an attribute."""
+    """A stand-in that imports the real module when one of its attributes is first accessed."""
 
     def __getattr__(self, name: str) -> Any:
         module = importlib.import_module(self.__name__)
-        vars(self).update(vars(module))  # so that later accesses are as fast as usual
+        vars(self).update(vars(module))  # Later accesses then bypass this method.
         return getattr(module, name)
 
     def __reduce__(self) -> tuple[Any, tuple[str]]:
-        return importlib.import_module, (self.__name__,)  # for operators that Ray sends to workers
+        # Ray pickles the module together with the operators that it sends to workers.
+        return importlib.import_module, (self.__name__,)
 
 
 if TYPE_CHECKING:

@@ -1,8 +1,11 @@
-"""Identify the custom code that this process runs, which differs from its file after an edit.
+"""Detect custom code whose file was edited after this process imported it.
+
+Fingerprints must describe the code that really runs. Otherwise, results of the old code would be
+stored as results of the new code. A run therefore stops if a module differs from its file.
 
 The source of a class or function is stored when it is first seen. A user may have imported it long
-before, and Python does not keep the text. The file is therefore first compared with what the import
-has left: its bytecode cache, functions and constants.
+before, and Python does not keep the text. The file is therefore first compared with the traces of
+the import: the bytecode cache, and the loaded functions and constants.
 """
 
 import ast
@@ -24,9 +27,9 @@ _loaded_sources: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
 
 
 def source_of(value: Any) -> str:
-    """Return the source text of the module of a class or function, as this process has loaded it.
+    """Return the source of the module that defines a class or function, as it was when imported.
 
-    Raises ConfigError if it has no file, or as `require_current` does.
+    Raises ConfigError if the module has no file, or if the file was edited after the import.
     """
     require_current(value)
     if value not in _loaded_sources:
@@ -45,10 +48,12 @@ def require_current(value: Any) -> None:
     name = value.__module__
     if name == "__main__" and value in _loaded_sources:
         return  # Workers receive the code of a script from the driver.
+
     module = sys.modules.get(name)
     source = None if module is None else _read_source(module, value)
     if module is None or source is None:
         return
+
     if value not in _loaded_sources and _matches_source(module, value, source):
         _loaded_sources[value] = source
     if _loaded_sources.get(value) != source:
@@ -76,33 +81,42 @@ def _read_source(module: ModuleType, value: Any) -> str | None:
 
 
 def _matches_source(module: ModuleType, value: Any, source: str) -> bool:
-    """Return whether a loaded module, and ``value`` in it, can be the result of this text."""
+    """Return whether a loaded module can have been compiled from ``source``.
+
+    ``value`` is the class or function of the module that is about to be used. If in doubt, the
+    result is True.
+    """
     is_installed = "site-packages" in str(module.__file__)
     if is_installed or type(module.__loader__) is not SourceFileLoader:
         return True  # Another compiler or an import hook may have produced different bytecode.
+
     try:
         tree = ast.parse(source)
         compiled = set(_nested_code(compile(source, "", "exec", dont_inherit=True)))
     except SyntaxError:
         return False
-    # A reload keeps the functions that the file has lost, so only its current names count.
+
+    # A reload keeps functions that were deleted from the file, so compare only the current ones.
     names = {code.co_qualname for code in compiled} - {"<lambda>"}
     for item in (value, *vars(module).values()):
         for code in _loaded_functions(module, item):
             if code.co_qualname in names and code not in compiled:
                 return False
+
     if module.__name__ == "__main__":
         return True
     if isinstance(value, type):
         current = vars(module).get(value.__qualname__)
         if isinstance(current, type) and current is not value:
             return False  # The class is from before a reload.
+
     variables = (node for node in ast.walk(tree) if isinstance(node, ast.Name))
     assignments = Counter(node.id for node in variables if isinstance(node.ctx, ast.Store))
-    return _has_constants(module, tree.body, assignments) and not _has_outdated_bytecode(module)
+    return _constants_match(module, tree.body, assignments) and not _has_outdated_bytecode(module)
 
 
 def _nested_code(code: CodeType) -> Iterator[CodeType]:
+    """Yield a code object and the code of all functions and classes inside it."""
     yield code
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
@@ -111,23 +125,32 @@ def _nested_code(code: CodeType) -> Iterator[CodeType]:
 
 def _loaded_functions(module: ModuleType, value: Any) -> Iterator[CodeType]:
     """Yield the code of a function, or of the methods of a class, if the module defines them."""
-    for member in vars(value).values() if isinstance(value, type) else [value]:
+    members = list(vars(value).values()) if isinstance(value, type) else [value]
+    for member in members:
         function = member.fget if isinstance(member, property) else member
         if isinstance(member, staticmethod | classmethod):
             function = member.__func__
         # A plain `getattr` would load lazy modules.
         function = inspect.getattr_static(function, "__wrapped__", function)
-        is_own = inspect.isfunction(function) and function.__globals__ is vars(module)
-        if is_own and "__create_fn__" not in function.__code__.co_qualname:  # Skip `@dataclass`.
+        is_from_module = inspect.isfunction(function) and function.__globals__ is vars(module)
+        # `@dataclass` generates methods with `__create_fn__`, and the file does not contain them.
+        if is_from_module and "__create_fn__" not in function.__code__.co_qualname:
             yield function.__code__
 
 
-def _has_constants(owner: Any, statements: list[ast.stmt], assignments: Counter[str]) -> bool:
-    """Return whether a module or class has the numbers and texts that are only assigned here."""
+def _constants_match(owner: Any, statements: list[ast.stmt], assignments: Counter[str]) -> bool:
+    """Return whether the loaded constants and dataclass defaults equal the literals in the source.
+
+    Args:
+        owner: The loaded module or class.
+        statements: Its parsed body in the current file.
+        assignments: How often the file assigns each name. Only names that are assigned once are
+            compared, because the others may have changed at run time.
+    """
     for statement in statements:
         match statement:
             case ast.ClassDef(name=name, body=body):
-                if not _has_constants(getattr(owner, name, None), body, assignments):
+                if not _constants_match(getattr(owner, name, None), body, assignments):
                     return False
             case (
                 ast.Assign(targets=[ast.Name(id=name)], value=ast.Constant(value=constant))
@@ -143,14 +166,17 @@ def _has_constants(owner: Any, statements: list[ast.stmt], assignments: Counter[
 
 
 def _has_outdated_bytecode(module: ModuleType) -> bool:
-    """Return whether the file has changed since any process has imported it (PEP 552)."""
+    """Return whether the module's file has changed since its .pyc file was written (PEP 552)."""
     cached = getattr(module.__spec__, "cached", None)
     if sys.dont_write_bytecode or not cached or not os.access(os.path.dirname(cached), os.W_OK):
         return False  # Imports do not update the cache.
+
     try:
         with open(cached, "rb") as file:
             flags, modified_s, size = struct.unpack("<4xIII", file.read(16))
     except (OSError, struct.error):
         return False
     status = os.stat(str(module.__file__))
-    return not flags and (modified_s, size) != (int(status.st_mtime) % 2**32, status.st_size)
+    if flags:
+        return False  # This cache stores a hash instead of a time and size.
+    return (modified_s, size) != (int(status.st_mtime) % 2**32, status.st_size)

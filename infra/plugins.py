@@ -1,6 +1,8 @@
-"""Classes that a recipe names: built-in ones by the name of their file, others by import path.
+"""Find the classes that a recipe names, such as operators.
 
-operators: [clarity, {use: clarity, short_side: 256}, {use: my_lab.faces:FaceCount, min_px: 40}]
+A built-in class is named after its file, and a custom class by its import path:
+
+    operators: [clarity, {use: clarity, short_side: 256}, {use: my_lab.faces:FaceCount, min_px: 40}]
 """
 
 import difflib
@@ -25,43 +27,55 @@ PROJECT = "nextscale"
 
 @dataclass(frozen=True)
 class Plugin:
-    """Marks a field whose value is an object of a class that the recipe names.
+    """Annotates a configuration field for which the recipe chooses a class by name.
 
     Use it as ``Annotated[Operator, Plugin("operator", "nextscale.operators", "__call__")]``.
     """
 
-    kind: str  # the word for such a class in messages
-    package: str  # each module in it or its folders may define one built-in class
-    method: str  # the method that such a class must define
-    function_class: type | None = None  # wraps a plain function, if these are allowed
-    advice: str = ""  # for an unknown name that is not a typo; default: the list of all names
+    kind: str  # What messages call such a class, for example "operator".
+    package: str  # Each module in this package or its subpackages may define one built-in class.
+    method: str  # The method that such a class must define.
+    # The class that wraps a plain function. None means that functions are not allowed.
+    function_class: type | None = None
+    # The advice for an unknown name that is not a typo. By default, all names are listed.
+    advice: str = ""
 
     def find(self, name: str) -> type:
-        """Return the class called ``name``. Raises ValueError, which states the remedy."""
-        found = load(name) if ":" in name else self._find_built_in(name)
-        if (inspect.isfunction(found) or inspect.isclass(found)) and not is_built_in(found):
-            require_current(found)
-        if inspect.isfunction(found) and self.function_class is not None:
+        """Return the class for a built-in name or an import path (``module:name``).
+
+        For a plain function, this is ``function_class``. Raises ValueError if the name is unknown,
+        or the class is unsuitable.
+        """
+        definition = load(name) if ":" in name else self._find_built_in(name)
+        if (inspect.isfunction(definition) or inspect.isclass(definition)) and not is_built_in(
+            definition
+        ):
+            require_current(definition)
+        if inspect.isfunction(definition) and self.function_class is not None:
             return self.function_class
-        # Not `hasattr`, because every class has `__call__`: it creates the objects.
-        bases = found.__mro__ if isinstance(found, type) and is_dataclass(found) else ()
+
+        # `hasattr` would not work, because every class has a `__call__` that creates its instances.
+        bases = (
+            definition.__mro__ if isinstance(definition, type) and is_dataclass(definition) else ()
+        )
         if not any(self.method in vars(base) for base in bases):
             raise ValueError(
                 f"`{name}` is not a dataclass with a method `{self.method}`: define the method "
                 "and decorate the class with @dataclass(frozen=True)"
             )
-        return found
+        return definition
 
     def names(self) -> list[str]:
         """Return the short names of all built-in classes. Imports every module of the package."""
         names = []
         for name in sorted(self._modules()):
-            with suppress(ModuleNotFoundError):  # a network, whose extra is not installed
-                names += [name] if self._classes(name) else []
+            with suppress(ModuleNotFoundError):  # A network may need an extra that is missing.
+                if self._classes(name):
+                    names.append(name)
         return names
 
     def _modules(self) -> dict[str, str]:
-        """Return the modules of the package and its folders, by the names of their files."""
+        """Return the import path of every module below the package, by file name without .py."""
         [folder] = importlib.import_module(self.package).__path__
         paths = (
             path.relative_to(folder).with_suffix("")
@@ -71,18 +85,24 @@ class Plugin:
         return {path.name: ".".join((self.package, *path.parts)) for path in paths}
 
     def _find_built_in(self, name: str) -> type:
-        if name in self._modules() and (classes := self._classes(name)):
-            return classes[0]
+        """Return the built-in class in ``<name>.py``, or raise ValueError with a suggestion."""
+        if name in self._modules():
+            classes = self._classes(name)
+            if classes:
+                return classes[0]
+
         names = self.names()
-        near = difflib.get_close_matches(name, names, n=1)
+        similar_names = difflib.get_close_matches(name, names, n=1)
         advice = self.advice or f"choose one of {', '.join(names)}."
-        hint = f"did you mean `{near[0]}`?" if near else advice.replace("NAME", name)
+        hint = (
+            f"did you mean `{similar_names[0]}`?" if similar_names else advice.replace("NAME", name)
+        )
         raise ValueError(
             f"unknown {self.kind} `{name}`: {hint} Name your own by its import path, `module:name`."
         )
 
     def _classes(self, module_name: str) -> list[type]:
-        """Return the classes of a built-in module that define the method themselves."""
+        """Return the dataclasses of a built-in module that define ``method``, not inherit it."""
         module = importlib.import_module(self._modules()[module_name])
         return [
             value
@@ -109,15 +129,20 @@ def load(name: str) -> Any:
         raise ValueError(
             f"cannot import `{module_name}` ({error}): install it, or move it next to the recipe"
         ) from None
-    except Exception as error:  # a mistake in the module, such as a syntax error
+    except Exception as error:  # The module has a mistake, such as a syntax error.
         reason = f"{type(error).__name__}: {error}"
-        if not isinstance(error, SyntaxError):  # its message contains the file and the line
+        if not isinstance(error, SyntaxError):  # A SyntaxError already names the file and line.
             frame = traceback.extract_tb(error.__traceback__)[-1]
             reason += f" ({frame.filename}, line {frame.lineno})"
         raise ValueError(f"cannot import `{module_name}`: {reason}") from error
+
     if not hasattr(module, attribute):
-        near = difflib.get_close_matches(attribute, vars(module), n=1)
-        hint = f"did you mean `{near[0]}`?" if near else f"rename yours if it is not {module}"
+        similar_names = difflib.get_close_matches(attribute, vars(module), n=1)
+        hint = (
+            f"did you mean `{similar_names[0]}`?"
+            if similar_names
+            else f"rename yours if it is not {module}"
+        )
         raise ValueError(f"module `{module_name}` does not define `{attribute}`: {hint}")
     return getattr(module, attribute)
 
@@ -129,17 +154,20 @@ def search_folder(folder: str) -> None:
 
 
 def wrap_error(name: str, error: Exception) -> PluginError:
-    """Return an error that names custom code and the line of it that failed."""
-    lines = [
+    """Wrap an exception of the custom code ``name`` in an error with its file and line number."""
+    locations = [
         (frame.f_code.co_filename, line)
         for frame, line in traceback.walk_tb(error.__traceback__)
         if frame.f_globals["__name__"].partition(".")[0] != PROJECT
     ]
     place = ""
-    if lines:  # custom code may call libraries, whose lines would not help
-        file = lines[0][0]
-        line = [line for other, line in lines if other == file][-1]
+    if locations:
+        # Report the deepest line in the user's file. Lines of libraries that it calls would not
+        # help.
+        file = locations[0][0]
+        line = [line for frame_file, line in locations if frame_file == file][-1]
         place = f" ({os.path.basename(file)}, line {line})"
+
     message = " ".join(str(error).split())
     return PluginError(f"{name} failed: {type(error).__name__}: {message}{place}")
 
@@ -147,7 +175,7 @@ def wrap_error(name: str, error: Exception) -> PluginError:
 def code_version(value: type | Callable[..., Any]) -> str:
     """Return the ``version`` of a custom class, or else a hash of its module's loaded source.
 
-    Raises ConfigError as `source_of` does.
+    Raises ConfigError if the source is needed, but is unavailable or was edited after the import.
     """
     if not hasattr(value, "version") and "version" not in getattr(value, "__annotations__", ()):
         return hashlib.sha256(source_of(value).encode()).hexdigest()[:32]
@@ -165,7 +193,10 @@ def code_versions(values: Iterable[type | Callable[..., Any]]) -> dict[str, str]
 
 
 def require_versions(versions: Mapping[str, str]) -> None:
-    """Raise PluginError if this worker has loaded other code than the driver's `code_versions`."""
+    """Check that this worker has loaded the same custom code as the driver.
+
+    ``versions`` is the driver's result of `code_versions`. Raises PluginError if one differs.
+    """
     for name, version in versions.items():
         try:
             value = load(name)

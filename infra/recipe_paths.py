@@ -1,8 +1,9 @@
-"""Paths in a YAML file are relative to this file.
+"""Resolve the paths in a YAML file relative to this file.
 
-`config.read` marks each text with the folder of its file, so that the mark survives if parts of
-several files are combined. `config.build` then resolves the fields of the types `FilePath` and
-`PathOrName`. Fingerprints and tables use `as_written`, and so do not depend on the current folder.
+`config.read` attaches the file's folder to each string, so that the folder is still known after
+sections of several files are combined. `config.build` then resolves the fields of the types
+`FilePath` and `PathOrName`. Fingerprints and tables must contain paths `as_written`, so that they
+do not depend on the current folder.
 """
 
 import difflib
@@ -20,31 +21,32 @@ _BUILT_IN = Path(__file__).resolve().parents[1] / "pipelines"
 _IMPORT_PATH = re.compile(r"[\w.]+:\w+")
 
 
-class Marked(str):
-    """A text of a YAML file in another folder than the current one."""
+class YamlString(str):
+    """A string from a YAML file, with the folder of this file."""
 
     folder: str
 
 
-class Resolved(str):
-    """The absolute form of a relative path."""
+class ResolvedPath(str):
+    """An absolute path that keeps the relative path from the recipe in ``written``."""
 
     written: str
 
 
 @dataclass(frozen=True)
 class PathField:
-    """Marks a field that contains a path."""
+    """Annotates a configuration field that contains a path."""
 
-    must_exist: bool  # otherwise, the text is a name, such as a hub id
+    # If True, a string that is not an existing path is kept as a name, such as a model's hub id.
+    must_exist: bool
 
-    def resolve(self, text: Marked) -> str:
-        """Return the absolute form of a relative path, and other texts as they are."""
+    def resolve(self, text: YamlString) -> str:
+        """Make a relative path absolute. URLs, absolute paths and names are returned unchanged."""
         path = os.path.normpath(os.path.join(text.folder, text))
         is_relative = text and "://" not in text and not text.startswith(("/", "~"))
         if not is_relative or (self.must_exist and not os.path.exists(path)):
             return str(text)
-        resolved = Resolved(path)
+        resolved = ResolvedPath(path)
         resolved.written = str(text)
         return resolved
 
@@ -54,46 +56,48 @@ FilePath = Annotated[str, PathField(must_exist=False)]
 PathOrName = Annotated[str, PathField(must_exist=True)]
 """A file or a folder if it exists, and else a name or a text."""
 
-yaml.SafeDumper.add_representer(Marked, yaml.SafeDumper.represent_str)
+yaml.SafeDumper.add_representer(YamlString, yaml.SafeDumper.represent_str)
 
 
-def mark_texts(tree: Any, file: Path) -> Any:
-    """Return the plain values of a file with `Marked` texts, and find the modules next to it.
+def attach_folder(tree: Any, file: Path) -> Any:
+    """Replace each string in the parsed YAML ``tree`` by a `YamlString` with ``file``'s folder.
 
-    The paths of built-in recipes and of pipes are relative to the current folder.
+    If a string looks like an import path, the folder is also added to ``sys.path``. Built-in
+    recipes, pipes and files in the current folder stay unchanged, because their paths are relative
+    to the current folder.
     """
     folder = file.parent.resolve()
     if folder == Path.cwd() or folder.is_relative_to(_BUILT_IN) or not file.is_file():
         return tree
 
-    def mark(value: Any) -> Any:
+    def attach(value: Any) -> Any:
         if isinstance(value, dict):
-            return {key: mark(item) for key, item in value.items()}
+            return {key: attach(item) for key, item in value.items()}
         if isinstance(value, list):
-            return [mark(item) for item in value]
+            return [attach(item) for item in value]
         if not isinstance(value, str):
             return value
         if _IMPORT_PATH.fullmatch(value):
             search_folder(str(folder))
-        marked = Marked(value)
-        marked.folder = str(folder)
-        return marked
+        string = YamlString(value)
+        string.folder = str(folder)
+        return string
 
-    return mark(tree)
+    return attach(tree)
 
 
 def as_written(value: Any) -> Any:
-    """Return a path as its file contains it, also in lists and dictionaries."""
+    """Replace resolved paths by the relative paths from the recipe, also in lists and dicts."""
     if isinstance(value, dict):
         return {key: as_written(item) for key, item in value.items()}
     if isinstance(value, list | tuple):
         return [as_written(item) for item in value]
-    return value.written if isinstance(value, Resolved) else value
+    return value.written if isinstance(value, ResolvedPath) else value
 
 
 def similar_path(path: str | Path) -> str:
-    """Return a sentence that suggests a file next to a missing local one, if any is similar."""
+    """Return a "Did you mean" hint to append to the error for a missing local file, or ""."""
     folder, name = os.path.split(path)
     names = os.listdir(folder or ".") if os.access(f"{folder or '.'}/", os.R_OK) else []
-    near = difflib.get_close_matches(name, names, n=1)
-    return f". Did you mean `{os.path.join(folder, near[0])}`?" if near else ""
+    similar_names = difflib.get_close_matches(name, names, n=1)
+    return f". Did you mean `{os.path.join(folder, similar_names[0])}`?" if similar_names else ""

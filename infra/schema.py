@@ -1,6 +1,7 @@
-"""Schemas of the stored tables, and ids of samples, documents and vocabularies.
+"""The schemas of the stored tables, and the ids of samples, documents and vocabularies.
 
-The schemas of scores are in the ``writes`` of the operators. They generate the documentation.
+Operators declare the schemas of their scores in ``writes``. The reference documentation is
+generated from all these schemas.
 """
 
 import hashlib
@@ -12,7 +13,14 @@ from nextscale.infra.errors import ConfigError
 
 
 def column(name: str, type_: pa.DataType, unit: str, meaning: str) -> pa.Field:
-    """Return an Arrow field with its unit and meaning as metadata, which is not stored."""
+    """Return an Arrow field with documentation as metadata. Parquet files omit this metadata.
+
+    Args:
+        name: The name of the column.
+        type_: The Arrow type.
+        unit: The unit or range of the values, such as "pixels" or "0..1", or "".
+        meaning: The description that users see.
+    """
     return pa.field(name, type_, metadata={"unit": unit, "meaning": meaning})
 
 
@@ -28,13 +36,13 @@ def unit_and_meaning(field: pa.Field) -> tuple[str, str]:
 
 
 ERROR_TYPE = pa.struct([("stage", pa.string()), ("type", pa.string()), ("message", pa.string())])
-ERROR = column("error", ERROR_TYPE, "", "why the row failed; null if it did not")
+ERROR = column("error", ERROR_TYPE, "", "Why the row failed, or null if it succeeded.")
 
 REPEATED_KEY = "repeated_key"
-"""The type of error of a row whose value in the ``key_column`` belongs to another row."""
+"""The error type of a row whose value in the ``key_column`` is already used by another row."""
 
 FORGOTTEN = "forgotten"
-"""The type of error, and the reason, of a row that `nextscale forget` keeps out."""
+"""The error type and rejection reason of a row that a takedown (`nextscale forget`) excludes."""
 
 REJECTIONS = (
     FORGOTTEN,
@@ -46,7 +54,7 @@ REJECTIONS = (
 )
 """Types of errors that reject a row for its content; a retry would not change them."""
 
-# A decoded image inside a phase: RGB, uint8, row-major. Not stored.
+# A decoded image (RGB, uint8, row-major). It is passed between operators, and never stored.
 IMAGE_TYPE = pa.struct([("height", pa.int32()), ("width", pa.int32()), ("rgb", pa.large_binary())])
 
 FILE_TYPE = pa.struct(
@@ -62,7 +70,7 @@ FILE_TYPE = pa.struct(
 )
 """The seconds [start_s, end_s) of a video (see `infra.video.file.VideoFile`). Not stored."""
 
-# A frame of a clip inside a phase, and a partner frame shortly after it. Not stored.
+# A frame of a clip, and a partner frame shortly after it to measure motion. It is never stored.
 FRAME_TYPE = pa.struct(
     [
         ("timestamp_s", pa.float64()),
@@ -80,106 +88,221 @@ PREVIOUS = "previous"
 """The column with the outdated version of a row, or null, in phases that ask for it. Not stored."""
 
 WORKSPACE = "workspace:"
-"""Start of a sample's `uri` if its file is in the workspace, because it was downloaded."""
+"""The prefix of a sample's `uri` if its file was downloaded into the workspace."""
 
-# An image of a pair. `column` is set if a row of a table contains it, and `offset` is that row.
+# The location of one image of a pair. For an image inside a table, `column` is its column and
+# `offset` is its row.
 PAIR_FILE = pa.struct(
     [("uri", pa.string()), ("offset", pa.int64()), ("length", pa.int64()), ("column", pa.string())]
 )
 
 SAMPLES = make_schema(
-    column("sample_id", pa.string(), "", "blake2b-128 of (source, key, occurrence); unique"),
-    column("source", pa.string(), "", "name of the source in the recipe"),
-    column("key", pa.string(), "", "value of `key_column`, or else path, URL or hash of the media"),
-    column("occurrence", pa.int64(), "", "separates rows with an equal key; null for the first"),
-    column("table_row", pa.string(), "", "current place in a table: `file#row`, or `file#byte`"),
-    column("content_hash", pa.string(), "", "hash of what indexing has read of the media"),
+    column(
+        "sample_id",
+        pa.string(),
+        "",
+        "Unique id: the blake2b-128 hash of source, key and occurrence.",
+    ),
+    column("source", pa.string(), "", "The name of the source in the recipe."),
+    column(
+        "key",
+        pa.string(),
+        "",
+        "Identifies the sample in its source: the value of `key_column`, or else the path, "
+        "URL or hash of the media.",
+    ),
+    column(
+        "occurrence",
+        pa.int64(),
+        "",
+        "Distinguishes rows that have the same key. Null for the first row.",
+    ),
+    column(
+        "table_row",
+        pa.string(),
+        "",
+        "The current position in a source table, as `file#row` or `file#byte`.",
+    ),
+    column("content_hash", pa.string(), "", "A hash of the content that was read during indexing."),
     column(
         "uri",
         pa.string(),
         "",
-        "file with the media, relative to the source's root; "
-        "`workspace:` and a path in the workspace for a downloaded image",
+        "The file with the media, relative to the source's root. For a downloaded image, "
+        "`workspace:` followed by a path in the workspace.",
     ),
-    column("offset", pa.int64(), "bytes", "start of the media in `uri`; for Parquet, the row"),
-    column("length", pa.int64(), "bytes", "length of the media; null for a whole file or row"),
-    column("start_s", pa.float64(), "s", "start of a clip in its video; null for 0"),
-    column("end_s", pa.float64(), "s", "end of a clip, exclusive; null for the end"),
-    column("files", pa.list_(PAIR_FILE), "", "images of a pair: the inputs, then the output"),
-    column("group", pa.string(), "", "equal for pairs that are turns of one conversation"),
-    column("turn", pa.int32(), "", "order of the pairs of a group"),
-    column("media", pa.string(), "", "image, video, text, web, conversation or pair"),
-    column("caption", pa.string(), "", "the given caption or instruction, if any"),
-    column("metadata", pa.string(), "JSON", "all other metadata of the sample"),
+    column(
+        "offset",
+        pa.int64(),
+        "bytes",
+        "Where the media starts in `uri`. For Parquet, the row number.",
+    ),
+    column("length", pa.int64(), "bytes", "The length of the media. Null for a whole file or row."),
+    column("start_s", pa.float64(), "s", "Where a clip starts in its video. Null means 0."),
+    column(
+        "end_s",
+        pa.float64(),
+        "s",
+        "Where a clip ends (exclusive). Null means the end of the video.",
+    ),
+    column("files", pa.list_(PAIR_FILE), "", "The images of a pair: the inputs, then the output."),
+    column("group", pa.string(), "", "Pairs with the same group are turns of one conversation."),
+    column("turn", pa.int32(), "", "The position of a pair within its group."),
+    column(
+        "media", pa.string(), "", "The modality: image, video, text, web, conversation or pair."
+    ),
+    column("caption", pa.string(), "", "The caption or instruction from the source, if any."),
+    column("metadata", pa.string(), "JSON", "All other metadata of the sample."),
     ERROR,
 )
 
 DECISIONS = make_schema(
-    column("sample_id", pa.string(), "", "the sample"),
+    column("sample_id", pa.string(), "", "The id of the sample."),
     column(
         "status",
         pa.string(),
         "",
-        "kept (by this step; `results` has the final status), rejected or failed",
+        "The outcome of this step: kept, rejected or failed. The view `results` has the final "
+        "status.",
     ),
-    column("reason", pa.string(), "", "first failing rule, `<rule>:missing`, or failed stage"),
-    column("failed_rules", pa.list_(pa.string()), "", "all failing rules, in order"),
-    column("topic", pa.string(), "", "topic, or what balancing uses instead"),
-    column("repeats", pa.int32(), "count", "how often the sample is used; 0 unless kept"),
+    column(
+        "reason",
+        pa.string(),
+        "",
+        "The first rule that the sample fails, `<rule>:missing`, or the stage that failed.",
+    ),
+    column("failed_rules", pa.list_(pa.string()), "", "All rules that the sample fails, in order."),
+    column("topic", pa.string(), "", "The value by which samples are balanced, such as the topic."),
+    column("repeats", pa.int32(), "count", "How often the sample is used. 0 unless it is kept."),
 )
 
 HELD_OUT = make_schema(
-    column("sample_id", pa.string(), "", "a sample that is not in the training packs"),
-    column("role", pa.string(), "", "validation, or related: to a validation sample"),
+    column(
+        "sample_id", pa.string(), "", "The id of a sample that is excluded from the training packs."
+    ),
+    column(
+        "role",
+        pa.string(),
+        "",
+        "`validation`, or `related` for a sample that is related to a validation sample.",
+    ),
 )
 
 EVALUATIONS = make_schema(
-    column("name", pa.string(), "", "measure, grouping and group; unique"),
-    column("measure", pa.string(), "", "such as loss, mmd, or the name of a score"),
-    column("grouping", pa.string(), "", "all, task, source, topic, scale or images"),
-    column("group", pa.string(), "", "for images: generated, reconstructed or real"),
-    column("value", pa.float64(), "", "the mean; losses are in nats"),
-    column("low", pa.float64(), "", "start of the 95% interval; null for one observation"),
-    column("high", pa.float64(), "", "end of the 95% interval"),
-    column("count", pa.int64(), "count", "number of documents, prompts or images"),
+    column("name", pa.string(), "", "Unique name, composed of measure, grouping and group."),
+    column("measure", pa.string(), "", "What was measured, such as loss, mmd or a score."),
+    column(
+        "grouping",
+        pa.string(),
+        "",
+        "How the results are grouped: all, task, source, topic, scale or images.",
+    ),
+    column(
+        "group",
+        pa.string(),
+        "",
+        "The group within the grouping. For images: generated, reconstructed or real.",
+    ),
+    column("value", pa.float64(), "", "The mean of the measure. Losses are in nats."),
+    column(
+        "low",
+        pa.float64(),
+        "",
+        "The lower bound of the 95% interval. Null for a single observation.",
+    ),
+    column("high", pa.float64(), "", "The upper bound of the 95% interval."),
+    column("count", pa.int64(), "count", "The number of documents, prompts or images."),
 )
 
 TRAININGS = make_schema(
-    column("name", pa.string(), "", "variant and seed; unique"),
-    column("variant", pa.string(), "", "its name, or `random-<documents>` for a random subset"),
-    column("seed", pa.int32(), "", "from 0"),
-    column("changes", pa.string(), "JSON", "the variant's changes of the recipe"),
-    column("num_documents", pa.int64(), "count", "different documents, without those of `mix`"),
-    column("num_tokens", pa.int64(), "positions", "in its packs"),
-    column("epochs", pa.float64(), "", "how often the packs repeat these documents"),
-    column("model", pa.string(), "", "folder of the exported model; null if it diverged"),
-    column("divergence", pa.string(), "", "what went wrong; null for a complete training"),
-    column("measures", pa.map_(pa.string(), pa.float64()), "", "means over the held-out set"),
+    column("name", pa.string(), "", "Unique name, composed of variant and seed."),
+    column(
+        "variant",
+        pa.string(),
+        "",
+        "The name of the variant, or `random-<documents>` for a random subset.",
+    ),
+    column("seed", pa.int32(), "", "The seed of the training run, counted from 0."),
+    column("changes", pa.string(), "JSON", "The variant's changes to the recipe."),
+    column(
+        "num_documents",
+        pa.int64(),
+        "count",
+        "The number of distinct documents, not counting documents from `mix`.",
+    ),
+    column("num_tokens", pa.int64(), "positions", "The number of tokens in the run's packs."),
+    column("epochs", pa.float64(), "", "How often the packs repeat the variant's documents."),
+    column(
+        "model", pa.string(), "", "The folder of the exported model. Null if training diverged."
+    ),
+    column("divergence", pa.string(), "", "How training diverged. Null if it completed."),
+    column(
+        "measures",
+        pa.map_(pa.string(), pa.float64()),
+        "",
+        "The mean of each measure on the held-out set.",
+    ),
 )
 
 COMPARISONS = make_schema(
-    column("name", pa.string(), "", "variant, reference and measure; unique"),
-    column("variant", pa.string(), "", "its name"),
-    column("reference", pa.string(), "", "the baseline, or a random subset of the same size"),
-    column("measure", pa.string(), "", "such as image_loss, mmd, or the name of a score"),
-    column("is_primary", pa.bool_(), "", "whether this is the experiment's `measure`"),
-    column("verdict", pa.string(), "", "better, worse, undecided, or diverged: with any seed"),
-    column("value", pa.float64(), "", "the variant's mean over the seeds"),
-    column("difference", pa.float64(), "", "value minus the mean of the reference"),
-    column("low", pa.float64(), "", "start of the interval; all of a measure together have 95%"),
-    column("high", pa.float64(), "", "end of the interval"),
-    column("seeds_needed", pa.int32(), "count", "if undecided; null for more than 1,000"),
+    column("name", pa.string(), "", "Unique name, composed of variant, reference and measure."),
+    column("variant", pa.string(), "", "The name of the variant."),
+    column(
+        "reference",
+        pa.string(),
+        "",
+        "What the variant is compared with: the baseline, or a random subset of the same size.",
+    ),
+    column("measure", pa.string(), "", "What was measured, such as image_loss, mmd or a score."),
+    column("is_primary", pa.bool_(), "", "Whether this is the experiment's main `measure`."),
+    column(
+        "verdict",
+        pa.string(),
+        "",
+        "The outcome: better, worse, undecided, or diverged if any seed has diverged.",
+    ),
+    column("value", pa.float64(), "", "The variant's mean over the seeds."),
+    column("difference", pa.float64(), "", "The variant's mean minus the reference's mean."),
+    column(
+        "low",
+        pa.float64(),
+        "",
+        "The lower bound of the difference. All intervals of a measure hold jointly with 95% "
+        "confidence.",
+    ),
+    column("high", pa.float64(), "", "The upper bound of the difference."),
+    column(
+        "seeds_needed",
+        pa.int32(),
+        "count",
+        "The number of seeds needed to settle an undecided verdict. Null for more than 1,000.",
+    ),
 )
 
 DUPLICATES = make_schema(
-    column("sample_id", pa.string(), "", "the sample"),
-    column("group", pa.string(), "", "sample_id of the group's representative"),
-    column("representative", pa.bool_(), "", "whether to keep this sample of its group"),
-    column("group_size", pa.int64(), "count", "samples of the group, with its representative"),
-    column("group_captions", pa.int64(), "count", "their different captions; none counts as one"),
+    column("sample_id", pa.string(), "", "The id of the sample."),
+    column("group", pa.string(), "", "The sample_id of the duplicate group's representative."),
+    column(
+        "representative",
+        pa.bool_(),
+        "",
+        "Whether this is the sample that deduplication keeps from its group.",
+    ),
+    column(
+        "group_size",
+        pa.int64(),
+        "count",
+        "The number of samples in the group, including the representative.",
+    ),
+    column(
+        "group_captions",
+        pa.int64(),
+        "count",
+        "The number of distinct captions in the group. Having no caption counts as one.",
+    ),
 )
 
-# Documented in `operators.video.flow.motion_classes`.
+# `operators.video.flow.motion_statistics` documents these columns.
 _MOTION = """
 short_s short_speed short_direction_variance short_camera_speed short_camera_fraction
 short_object_speed short_object_fraction short_unlike short_contrast short_detail_fraction
@@ -205,18 +328,18 @@ CANDIDATE = pa.struct(
 )
 
 FRAMES = make_schema(
-    column("sample_id", pa.string(), "", "the clip"),
-    column("num_candidates", pa.int32(), "count", "number of analysed frames"),
-    column("num_kept", pa.int32(), "count", "number of kept frames"),
+    column("sample_id", pa.string(), "", "The id of the clip."),
+    column("num_candidates", pa.int32(), "count", "The number of analysed frames."),
+    column("num_kept", pa.int32(), "count", "The number of kept frames."),
     ERROR,
     column(
         "candidates",
         pa.list_(CANDIDATE),
         "",
-        "analysed frames, in time order: `class` is static, camera, object or cut; `evidence` "
-        "is the reason, with its statistics; `rank` is the importance of frames that qualify; "
-        "`flow` contains 8 x 8 vectors (x, y) in pixels per second; only kept frames have an "
-        "`image`, encoded at the level's size",
+        "The analysed frames, in time order. `class` is static, camera, object or cut, and "
+        "`evidence` explains why. `rank` orders the qualifying frames by importance. `flow` "
+        "contains 8 x 8 vectors (x, y) in pixels per second. Only kept frames have an "
+        "`image`, which is encoded at the level's size.",
     ),
 )
 
@@ -234,45 +357,86 @@ CAPTION_VARIANT = pa.struct(
 )
 
 CAPTIONS = make_schema(
-    column("sample_id", pa.string(), "", "the sample"),
-    column("text", pa.string(), "", "the caption"),
-    column("style", pa.string(), "", "name of its style; null without styles"),
-    column("engine", pa.string(), "", "given, none (no caption), or the engine of the model"),
-    column("model", pa.string(), "", "name of the model; null for given captions"),
-    column("prompt_hash", pa.string(), "", "hash of the request without image and values"),
-    column("num_tokens", pa.int32(), "tokens", "length of the answer"),
-    column("num_prompt_tokens", pa.int32(), "tokens", "length of the request with image"),
-    column("latency_s", pa.float32(), "s", "duration of the original request"),
-    column("checks", pa.list_(pa.string()), "", "failed checks of the text"),
+    column("sample_id", pa.string(), "", "The id of the sample."),
+    column("text", pa.string(), "", "The caption."),
+    column("style", pa.string(), "", "The name of the caption's style. Null without styles."),
+    column(
+        "engine",
+        pa.string(),
+        "",
+        "Where the caption comes from: given, none (no caption), or the model's engine.",
+    ),
+    column("model", pa.string(), "", "The name of the captioning model. Null for given captions."),
+    column(
+        "prompt_hash",
+        pa.string(),
+        "",
+        "A hash of the request, without the sample's image and values.",
+    ),
+    column("num_tokens", pa.int32(), "tokens", "The length of the model's answer."),
+    column(
+        "num_prompt_tokens", pa.int32(), "tokens", "The length of the request, including the image."
+    ),
+    column("latency_s", pa.float32(), "s", "The duration of the original request."),
+    column("checks", pa.list_(pa.string()), "", "The checks that the caption fails."),
     column(
         "variants",
         pa.list_(CAPTION_VARIANT),
         "",
-        "all given captions and sampled styles, with texts or errors, and weights; null for one",
+        "All given captions and sampled styles, each with its text or error and its weight. "
+        "Null if there is only one caption.",
     ),
     ERROR,
 )
 
 CLUSTERS = make_schema(
-    column("cluster", pa.string(), "", "numbers from the top level down, such as 3 or 3.12"),
-    column("level", pa.int32(), "", "1 for the top level"),
-    column("name", pa.string(), "", "distinctive words of its captions, if there are any"),
-    column("num_fitted", pa.int64(), "count", "its images in the sample that it was fitted on"),
-    column("centre", pa.list_(pa.float32()), "", "unit vector; null above the finest level"),
+    column(
+        "cluster",
+        pa.string(),
+        "",
+        "The cluster's numbers from the top level down, such as 3 or 3.12.",
+    ),
+    column("level", pa.int32(), "", "The depth in the hierarchy. The top level is 1."),
+    column("name", pa.string(), "", "Distinctive words from the cluster's captions, if any."),
+    column(
+        "num_fitted",
+        pa.int64(),
+        "count",
+        "How many of the images used for fitting belong to the cluster.",
+    ),
+    column(
+        "centre",
+        pa.list_(pa.float32()),
+        "",
+        "The cluster's centre as a unit vector. Null except at the finest level.",
+    ),
 )
 
 LABELS = make_schema(
-    column("mark_id", pa.string(), "", "hash of the name and the sample; unique"),
-    column("sample_id", pa.string(), "", "the sample"),
-    column("name", pa.string(), "", "what was asked, such as watermark"),
-    column("value", pa.bool_(), "", "the answer of a person in `nextscale explore`"),
+    column(
+        "mark_id", pa.string(), "", "Unique id of the label: a hash of its name and the sample."
+    ),
+    column("sample_id", pa.string(), "", "The id of the sample."),
+    column("name", pa.string(), "", "The property that was labelled, such as watermark."),
+    column("value", pa.bool_(), "", "The answer that a person gave in `nextscale explore`."),
 )
 
 FILTERS = make_schema(
-    column("sample_id", pa.string(), "", "a sample that the filter was fitted on"),
-    column("label", pa.bool_(), "", "its mark, or the value of `labels`"),
-    column("copies", pa.int32(), "", "number that it shares with its copies, and so its fold"),
-    column("score", pa.float32(), "0..1", "of a head that has seen neither it nor its copies"),
+    column("sample_id", pa.string(), "", "The id of a sample that the filter was fitted on."),
+    column("label", pa.bool_(), "", "The sample's label from a person, or the value of `labels`."),
+    column(
+        "copies",
+        pa.int32(),
+        "",
+        "A group number that the sample shares with its copies, so that they are in the same "
+        "cross-validation fold.",
+    ),
+    column(
+        "score",
+        pa.float32(),
+        "0..1",
+        "The prediction of a head that was fitted without the sample and its copies.",
+    ),
 )
 
 CHOICES = "choices"
@@ -296,19 +460,30 @@ DOCUMENT_SEGMENT = pa.struct(
 )
 
 DOCUMENTS = make_schema(
-    column("doc_id", pa.string(), "", "blake2b-128 of (dataset, task, sample ids); unique"),
-    column("task", pa.string(), "", "t2i, i2t, edit, subject, interleaved, conversation or text"),
-    column("source", pa.string(), "", "source of the document's first sample"),
-    column("sample_ids", pa.list_(pa.string()), "", "samples of the document"),
-    ERROR,  # before the images, so that one request reads all other columns
+    column(
+        "doc_id",
+        pa.string(),
+        "",
+        "Unique id: the blake2b-128 hash of dataset, task and sample ids.",
+    ),
+    column(
+        "task",
+        pa.string(),
+        "",
+        "The training task: t2i, i2t, edit, subject, interleaved, conversation or text.",
+    ),
+    column("source", pa.string(), "", "The source of the document's first sample."),
+    column("sample_ids", pa.list_(pa.string()), "", "The ids of the document's samples."),
+    ERROR,  # It precedes the images, so that one request can read all columns without images.
     column(
         "segments",
         pa.list_(DOCUMENT_SEGMENT),
         "",
-        "ordered text and image segments; images encoded at the highest level's size; `role`: "
-        "target or condition for an image, system, user or assistant for a message, otherwise "
-        "null; `cropped`: share of the original image that was cropped away, null for text; "
-        "`choices`: with several captions, all of them with their weights, and `text` is the first",
+        "The text and image segments, in order. Images are encoded at the highest level's "
+        "size. `role` is target or condition for an image, system, user or assistant for a "
+        "message, and otherwise null. `cropped` is the fraction of the original image that "
+        "was cropped away, and null for text. With several captions, `choices` contains all "
+        "of them with their weights, and `text` is the first.",
     ),
 )
 
@@ -330,22 +505,33 @@ TOKEN_SEGMENT = pa.struct(
 )
 
 TOKENS = make_schema(
-    column("doc_id", pa.string(), "", "the document"),
-    column("task", pa.string(), "", "as in documents"),
-    column("source", pa.string(), "", "as in documents"),
-    column("sample_ids", pa.list_(pa.string()), "", "as in documents"),
+    column("doc_id", pa.string(), "", "The id of the document."),
+    column("task", pa.string(), "", "The training task of the document."),
+    column("source", pa.string(), "", "The source of the document's first sample."),
+    column("sample_ids", pa.list_(pa.string()), "", "The ids of the document's samples."),
     column(
         "segments",
         pa.list_(TOKEN_SEGMENT),
         "",
-        "text ids, or schedule (grids, as in `1x1 2x2 3x4`) with the codes of all scales; "
-        "counts per scale: `sampled` tokens with a sampled input code, and the `flipped` ones "
-        "among them, whose code changed; `choices`: with several captions, the ids and weight "
-        "of each, and `text_ids` and the counts are those of the longest",
+        "The tokenized segments. A text has `text_ids`. An image has a `schedule` (its grids, "
+        "as in `1x1 2x2 3x4`) and the codes of all scales. For each scale, `sampled` counts "
+        "the tokens whose input code was sampled, and `flipped` counts how many of these "
+        "codes changed. With several captions, `choices` contains the ids and weight of each, "
+        "while `text_ids` and the document's counts refer to the longest caption.",
     ),
-    column("num_tokens", pa.int32(), "positions", "T, length of the sequence"),
-    column("num_loss", pa.int32(), "positions", "positions with a target"),
-    column("num_pairs", pa.int64(), "pairs", "query-key pairs under the document's mask"),
+    column("num_tokens", pa.int32(), "positions", "The length T of the document's sequence."),
+    column(
+        "num_loss",
+        pa.int32(),
+        "positions",
+        "The number of positions that have a prediction target.",
+    ),
+    column(
+        "num_pairs",
+        pa.int64(),
+        "pairs",
+        "The number of query-key pairs that the document's attention mask allows.",
+    ),
     ERROR,
 )
 
@@ -357,16 +543,16 @@ QWEN_VOCABULARY_ID = "4d19c4f395cec0927b7ee290b6bed7e8"
 
 def digest(*parts: str) -> str:
     """Return the blake2b-128 hash of the parts and their lengths, as 32 hex characters."""
-    h = hashlib.blake2b(digest_size=16)
+    hasher = hashlib.blake2b(digest_size=16)
     for part in parts:
         encoded = part.encode("utf-8", "surrogateescape")
-        h.update(len(encoded).to_bytes(8, "little"))
-        h.update(encoded)
-    return h.hexdigest()
+        hasher.update(len(encoded).to_bytes(8, "little"))
+        hasher.update(encoded)
+    return hasher.hexdigest()
 
 
 def sample_id(source: str, key: str, occurrence: int = 0) -> str:
-    """Return the id of a sample. ``occurrence`` separates the rows of a source with one key."""
+    """Return the id of a sample. ``occurrence`` distinguishes rows that have the same key."""
     return digest(source, key, str(occurrence)) if occurrence else digest(source, key)
 
 
@@ -380,13 +566,15 @@ def doc_id(dataset: str, task: str, sample_ids: list[str]) -> str:
 
 
 def vocabulary_id(source: str) -> str:
-    """Return the id of a text tokenizer: a folder with its files, or an id of the Hugging Face Hub.
+    """Return a hash that identifies a text tokenizer.
 
-    Raises ConfigError for a folder without tokenizer files.
+    ``source`` is a folder with the tokenizer's files, or a model id on the Hugging Face Hub. Raises
+    ConfigError for a folder without tokenizer files.
     """
     folder = Path(source)
     if not folder.is_dir():
         return digest("text", "hub", source)
+
     files = [folder / name for name in _TOKENIZER_FILES if (folder / name).is_file()]
     if not files:
         names = ", ".join(_TOKENIZER_FILES)
@@ -396,9 +584,11 @@ def vocabulary_id(source: str) -> str:
 
 
 def uniform(id_: str, seed: int) -> float:
-    """Return a number in [0, 1), the first 8 bytes of md5(seed || id) divided by 2^64.
+    """Return a reproducible pseudo-random number in [0, 1) for an id and a seed.
 
-    A row is sampled with probability p if ``uniform(id, seed) < p``; `uniform_sql` is equal.
+    The number is the first 8 bytes of md5(seed || id), divided by 2^64. To sample rows with
+    probability p, test ``uniform(id, seed) < p``. Random choices use this function so that they
+    never depend on the order of rows. `uniform_sql` computes the same number in SQL.
     """
     value = hashlib.md5(f"{seed}{id_}".encode(), usedforsecurity=False).digest()[:8]
     return int.from_bytes(value, "big") / 2**64

@@ -1,4 +1,4 @@
-"""Convert the exceptions of libraries that users can solve to errors of `infra.errors`."""
+"""Translate library exceptions into `infra.errors` if the user can fix their cause."""
 
 import errno
 import importlib.util
@@ -18,7 +18,8 @@ from nextscale.infra.errors import (
 )
 from nextscale.infra.store.storage import client_errors
 
-EXTRAS = {  # of pyproject.toml, by the modules that they install
+# The extras of pyproject.toml, each with the modules that it installs.
+EXTRAS = {
     "query": "duckdb pandas safetensors braceexpand threadpoolctl",
     "curate": "ray PIL pillow_heif simplejpeg cv2 jinja2 numba",
     "models": "torch torchvision open_clip transformers",
@@ -36,26 +37,35 @@ EXTRAS = {  # of pyproject.toml, by the modules that they install
     "ocr": "rapidocr onnxruntime",
     "text": "py3langid",
 }
-INCLUDED = {"curate": "query", "models": "curate", "tokenize": "models"}  # by the other extra
+# Each of these extras also installs the extra that it maps to.
+INCLUDED = {"curate": "query", "models": "curate", "tokenize": "models"}
 EXTRA_OF = {package: extra for extra, names in EXTRAS.items() for package in names.split()}
-EXTRA_OF["backports"] = "query"  # only before Python 3.14
+EXTRA_OF["backports"] = "query"  # It is only needed before Python 3.14.
 
-# Errors of files and stores that users can solve. Other errors of files may be ours.
+# Users can fix these I/O errors. Other file errors may be our bugs, and keep their traceback.
 ACCESS_ERRORS = (PermissionError, ConnectionError, TimeoutError)
 DISK_ERRORS = {errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.ENAMETOOLONG, errno.EFBIG}
-DISK_ERRORS |= {errno.EIO, errno.ESTALE, errno.ENOTCONN, errno.ENODEV}  # a mount has vanished
+DISK_ERRORS |= {errno.EIO, errno.ESTALE, errno.ENOTCONN, errno.ENODEV}  # A mount has vanished.
 
 
 def require_packages(*packages: str) -> None:
     """Raise MissingExtraError unless these packages of `EXTRAS` are installed."""
-    if missing := [package for package in packages if not _is_installed(package)]:
-        raise _missing(*missing)
+    missing = [package for package in packages if not _is_installed(package)]
+    if missing:
+        raise _missing_extra_error(*missing)
 
 
 def require_extras(*extras: str) -> None:
-    """Raise MissingExtraError unless these extras, and those that they include, are installed."""
-    needed = {inner for extra in extras for inner in _with_included(extra)}
-    require_packages(*(p for extra in EXTRAS if extra in needed for p in EXTRAS[extra].split()))
+    """Raise MissingExtraError unless the extras are installed, with all extras they include."""
+    needed_extras: set[str] = set()
+    for extra in extras:
+        needed_extras.update(_with_included(extra))
+
+    packages: list[str] = []
+    for extra, module_names in EXTRAS.items():
+        if extra in needed_extras:
+            packages += module_names.split()
+    require_packages(*packages)
 
 
 def _is_installed(package: str) -> bool:
@@ -65,13 +75,21 @@ def _is_installed(package: str) -> bool:
 
 
 def _with_included(extra: str) -> list[str]:
-    return [extra, *(_with_included(INCLUDED[extra]) if extra in INCLUDED else ())]
+    """Return an extra, followed by the extras that it includes directly or indirectly."""
+    extras = [extra]
+    while extras[-1] in INCLUDED:
+        extras.append(INCLUDED[extras[-1]])
+    return extras
 
 
-def _missing(*packages: str) -> MissingExtraError:
+def _missing_extra_error(*packages: str) -> MissingExtraError:
+    """Return an error whose pip command installs the missing packages with the fewest extras."""
     extras = dict.fromkeys(EXTRA_OF[package] for package in packages)
-    included = {inner for extra in extras for inner in _with_included(extra)[1:]}
+    included: set[str] = set()
+    for extra in extras:
+        included.update(_with_included(extra)[1:])
     names = ",".join(extra for extra in extras if extra not in included)
+
     subject = f"{packages[0]} is"
     if len(packages) > 1:
         subject = f"{packages[0]} and {len(packages) - 1} more of the needed packages are"
@@ -80,28 +98,38 @@ def _missing(*packages: str) -> MissingExtraError:
 
 @contextmanager
 def explain_errors() -> Iterator[None]:
-    """Raise MissingExtraError and StorageError instead of the exceptions of libraries."""
+    """Replace library exceptions in the block by one-line errors that state the fix.
+
+    Other exceptions pass through unchanged.
+
+    Raises:
+        MissingExtraError: An optional package is not installed.
+        StorageError: A disk or an object store has failed.
+        WorkerError: The Ray cluster is lost.
+    """
     try:
         yield
     except StorageError as error:
-        if isinstance(own := getattr(error, "cause", None), StorageError):  # of a worker
-            raise type(own)(_without_advice_of_ray(own)) from error
+        worker_error = getattr(error, "cause", None)  # Ray wraps the exceptions of workers.
+        if isinstance(worker_error, StorageError):
+            raise type(worker_error)(_message_without_ray_advice(worker_error)) from error
         raise
     except (NextscaleError, BrokenPipeError):
         raise
     except _lost_cluster_errors() as error:
         raise WorkerError(LOST_CLUSTER) from error
     except ModuleNotFoundError as error:
-        cause: Any = getattr(error, "cause", error)  # Ray wraps the exceptions of workers
+        cause: Any = getattr(error, "cause", error)
         package = (cause.name or "").partition(".")[0]
         if package not in EXTRA_OF:
             raise
-        raise _missing(package) from error
-    except getattr(sys.modules.get("duckdb"), "Error", ()) as error:
-        if "KeyboardInterrupt" in str(error):  # DuckDB 2.0 wraps it while it reads from a store
+        raise _missing_extra_error(package) from error
+    except getattr(sys.modules.get("duckdb"), "Error", ()) as error:  # Avoid importing DuckDB.
+        if "KeyboardInterrupt" in str(error):  # DuckDB 2.0 wraps Ctrl-C while it reads a store.
             raise KeyboardInterrupt from None
-        # DuckDB 2.0 raises the errors of our client as its base class, with their text.
-        if fault := re.search(r"StoreUnavailableError: (.+)", str(error)):
+        # DuckDB 2.0 keeps only the text of an error that our S3 client raises.
+        fault = re.search(r"StoreUnavailableError: (.+)", str(error))
+        if fault:
             raise StoreUnavailableError(fault[1]) from error
         raise
     except client_errors("s3://") as error:
@@ -110,10 +138,11 @@ def explain_errors() -> Iterator[None]:
         if is_file_error and cause.errno not in DISK_ERRORS:
             raise
         advice = "check the path, permissions, free space and, for S3, the AWS_* variables"
-        raise StorageError(f"{_without_advice_of_ray(cause)}: {advice}") from error
+        raise StorageError(f"{_message_without_ray_advice(cause)}: {advice}") from error
 
 
-def _without_advice_of_ray(error: BaseException) -> str:
+def _message_without_ray_advice(error: BaseException) -> str:
+    """Return an error's message as one line, without the text that Ray Data appends to it."""
     text = str(error).partition("Failed to apply UDF")[0].removesuffix(": '")
     return " ".join(text.split()).rstrip(".")
 
