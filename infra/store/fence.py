@@ -1,8 +1,12 @@
-"""Fences: a process only changes a workspace while the run that it works for has its lease.
+"""Fencing: stop a process from writing to a workspace after its run has lost the lease (lock).
 
-A process that was paused or cut off may wake up after `forget`. Without this check, it would write
-the rows of a removed sample again. See M. Kleppmann, "How to do distributed locking" (2016).
-Stores cannot check another file during a write, so a pause between the two steps is not detected.
+A process that was paused or cut off may wake up after a takedown with `forget`. Without this check,
+it would write the rows of a removed sample again. See M. Kleppmann, "How to do distributed locking"
+(2016). Stores cannot check a lease and write a file atomically, so a pause between the two steps is
+not detected.
+
+`Storage` checks the fences before it changes a file. `Job` and `tasks.parallel_map` pass them to
+their workers. Code that starts Ray tasks in another way must do the same, with `call_fenced`.
 """
 
 import time
@@ -15,8 +19,9 @@ from nextscale.infra.errors import LeaseLostError
 
 T = TypeVar("T")
 
-VALID_S = 1.0  # of a check, so that many small writes need only one request more
-LEASES = "leases"  # the folder of a workspace that is never fenced
+# A successful check stays valid for this long, so that many small writes share one request.
+VALID_S = 1.0
+LEASES = "leases"  # This folder of a workspace is never fenced.
 
 
 @dataclass(frozen=True)
@@ -24,17 +29,19 @@ class Fence:
     """The permission to change the files below a folder. It can be sent to workers."""
 
     root: str
-    lease: str  # the file of the lease, relative to ``root``
-    token: str  # differs between two owners of the same file
-    confirm: Callable[[], None] = field(compare=False)  # raises LeaseLostError
+    lease: str  # The path of the lease file, relative to ``root``.
+    token: str  # Distinguishes successive owners of the same lease file.
+    # Raises LeaseLostError if the lease is lost.
+    confirm: Callable[[], None] = field(compare=False)
 
 
-_fences: list[Fence] = []  # of all threads, because pools of threads write for their caller
-_confirmed_s: dict[Fence, float] = {}
+# All threads share the fences, because thread pools write on behalf of their caller.
+_fences: list[Fence] = []
+_confirmed_s: dict[Fence, float] = {}  # The Unix time of each fence's last successful check.
 
 
 def current_fences() -> tuple[Fence, ...]:
-    """Return the fences of this process, which its workers need."""
+    """Return the active fences of this process, to pass them on to workers."""
     return tuple(dict.fromkeys(_fences))
 
 
@@ -55,26 +62,31 @@ def fenced_too(root: str) -> AbstractContextManager[None]:
 
 
 def call_fenced(fences: Sequence[Fence], work: Callable[..., T], *arguments: Any) -> T:
-    """Return ``work(*arguments)``, which runs in a worker with the fences of its driver."""
+    """Call ``work(*arguments)`` in a worker, which may only write while ``fences`` are valid."""
     with fenced(fences):
         return work(*arguments)
 
 
 def check_fences(path: str) -> None:
-    """Raise LeaseLostError if a full path has fences, and all of them have lost their lease."""
-    lost = None
+    """Check that this process may still change the file at a full path.
+
+    Raises LeaseLostError if fences cover the path, and all of them have lost their lease.
+    """
+    lost_error = None
     for fence in current_fences():
         if not path.startswith(f"{fence.root}/") or path.startswith(f"{fence.root}/{LEASES}/"):
             continue
-        now_s = time.time()  # the monotonic clock stops while a machine sleeps
+
+        now_s = time.time()  # The monotonic clock would stop while the machine sleeps.
         if abs(now_s - _confirmed_s.get(fence, 0.0)) < VALID_S:
             return
         try:
             fence.confirm()
         except LeaseLostError as error:
-            lost = error
+            lost_error = error
         else:
             _confirmed_s[fence] = now_s
             return
-    if lost is not None:
-        raise lost
+
+    if lost_error is not None:
+        raise lost_error

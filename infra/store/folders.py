@@ -10,7 +10,7 @@ from nextscale.infra.schema import digest
 from nextscale.infra.store.storage import Storage
 
 Location = Path | str
-"""A local path, or a URL, whose two slashes `Path` would join."""
+"""A local path or a URL. URLs must be strings, because `Path` would collapse their ``//``."""
 
 
 def is_url(location: Location) -> bool:
@@ -19,7 +19,9 @@ def is_url(location: Location) -> bool:
 
 def locate(folder: Location, *names: str) -> Location:
     """Return the location of a file or folder in ``folder``: a `Path` unless it is a URL."""
-    return "/".join([str(folder).rstrip("/"), *names]) if is_url(folder) else Path(folder, *names)
+    if is_url(folder):
+        return "/".join([str(folder).rstrip("/"), *names])
+    return Path(folder, *names)
 
 
 def list_files(folder: Path) -> list[str]:
@@ -36,9 +38,12 @@ def upload_files(folder: Path, target: Storage, names: Iterable[str]) -> None:
 def download_files(
     source: Storage, folder: Path, is_needed: Callable[[str], bool] = lambda _: True
 ) -> None:
-    """Download all files below ``source``. Those that are not needed become empty files."""
+    """Download the files below ``source`` into ``folder``.
+
+    If ``is_needed`` returns False for a relative path, an empty file is created instead.
+    """
     for name, _, _ in source.find():
-        if name.endswith("/") or ".." in name.split("/"):  # keys that are not the path of a file
+        if name.endswith("/") or ".." in name.split("/"):  # Such keys are not valid file paths.
             continue
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
         (folder / name).touch()
@@ -53,13 +58,16 @@ def cache_root() -> Path:
 
 def cached_folder(source: Storage) -> Path:
     """Return a local copy of a remote folder, which is downloaded again if any file changes."""
-    folder = cache_root() / "folders" / digest(source.root) / digest(str(source.find()))
-    folder.parent.mkdir(0o700, parents=True, exist_ok=True)
+    listing_digest = digest(str(source.find()))
+    folder = cache_root() / "folders" / digest(source.root) / listing_digest
+    folder.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+
     with folder.parent.with_suffix(".lock").open("w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)  # the other ranks wait, and use the result
+        fcntl.flock(lock, fcntl.LOCK_EX)  # The other ranks wait here, and reuse the download.
         if not folder.exists():
-            for earlier in folder.parent.iterdir():
-                shutil.rmtree(earlier)
-            download_files(source, unfinished := folder.with_name("unfinished"))
+            for outdated_copy in folder.parent.iterdir():
+                shutil.rmtree(outdated_copy)
+            unfinished = folder.with_name("unfinished")
+            download_files(source, unfinished)
             unfinished.rename(folder)
     return folder

@@ -1,6 +1,6 @@
-"""Tell the time limits of this process that it waits for a store, which is not their fault."""
+"""Report S3 outages within a process, so that timeouts do not count the time spent waiting."""
 
 from collections.abc import Callable
 
 outage_listeners: list[Callable[[], None]] = []
-"""Called whenever a request to S3 is repeated."""
+"""Functions that are called whenever a request to S3 is retried."""

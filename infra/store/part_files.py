@@ -1,4 +1,8 @@
-"""The Parquet files of the parts of a table."""
+"""Name and encode the Parquet files (parts) in which a table is stored.
+
+A part with images has a second copy without them. In the full file, the small columns are far
+apart, so reading them would need one request per row group.
+"""
 
 import io
 
@@ -10,37 +14,48 @@ import pyarrow.parquet as pq
 ROW_GROUP_ROWS = 16_384
 ROW_GROUP_ROWS_WITH_MEDIA = 64
 PARTS = "_parts"
-"""The folder of a table with the files of all its versions (see `tables.current_files`)."""
+"""The subfolder of a table with the files of all its versions (see `tables.current_files`)."""
 WITHOUT_MEDIA = "_without_media"
-"""The folder in it with copies of its parts that lack the columns with media."""
+"""The subfolder of `PARTS` with copies of the parts that omit the media columns."""
 
 
 def part_file(origin: str, digest: str) -> str:
-    """Return the file of a part, relative to its table."""
+    """Return the file of a part, relative to its table.
+
+    ``origin`` is the stable name of the source part from which it derives, and ``digest`` is a hash
+    that distinguishes its versions.
+    """
     return f"{PARTS}/{origin.replace('/', '-')}-{digest[:12]}.parquet"
 
 
 def encode_part(
     table: pa.Table, schema: pa.Schema, key: str, name: str = "a part", *, is_unique: bool = True
 ) -> bytes:
-    """Return a table as a Parquet file in canonical form: equal rows give equal bytes.
+    """Encode a table as Parquet in canonical form, so that equal rows give equal bytes.
 
-    Rows are sorted by ``key``. Raises AssertionError if a key repeats, although it ``is_unique``.
+    Args:
+        table: The rows, in any order.
+        schema: The columns to write, with their order and types. Metadata is dropped.
+        key: The column by which the rows are sorted.
+        name: The name of the part in the error message.
+        is_unique: Whether to raise AssertionError if two rows have the same key.
     """
-    bare = pa.schema([field.remove_metadata() for field in schema])
-    table = table.select(bare.names).cast(bare).replace_schema_metadata(None)
+    bare_schema = pa.schema([field.remove_metadata() for field in schema])
+    table = table.select(bare_schema.names).cast(bare_schema).replace_schema_metadata(None)
     table = table.take(pc.sort_indices(table[key])).combine_chunks()
-    ids = table[key]
-    repeated = pc.any(pc.equal(ids.slice(1), ids.slice(0, max(len(ids) - 1, 0)))).as_py()
-    assert not (is_unique and repeated), f"{name}: {key} is not unique"
+
+    keys = table[key]
+    previous_keys = keys.slice(0, max(len(keys) - 1, 0))
+    has_duplicates = pc.any(pc.equal(keys.slice(1), previous_keys)).as_py()
+    assert not (is_unique and has_duplicates), f"{name}: {key} is not unique"
     return encode(table)
 
 
 def encode(table: pa.Table) -> bytes:
     """Return a table as a Parquet file, with its rows and columns as they are."""
     buffer = io.BytesIO()
-    rows = ROW_GROUP_ROWS_WITH_MEDIA if has_media(table.schema) else ROW_GROUP_ROWS
-    pq.write_table(table, buffer, row_group_size=rows, compression="zstd")
+    rows_per_group = ROW_GROUP_ROWS_WITH_MEDIA if has_media(table.schema) else ROW_GROUP_ROWS
+    pq.write_table(table, buffer, row_group_size=rows_per_group, compression="zstd")
     return buffer.getvalue()
 
 
@@ -50,6 +65,6 @@ def has_media(schema: pa.Schema) -> bool:
 
 
 def without_media(part: str) -> str:
-    """Return the path of the copy of a part that lacks the columns with media."""
+    """Return the path of a part's copy that omits the media columns."""
     folder, _, name = part.rpartition("/")
     return f"{folder}/{WITHOUT_MEDIA}/{name}"

@@ -1,4 +1,9 @@
-"""The S3 client, which waits for a failing store, and never blames a file for its faults."""
+"""An S3 client that waits out outages, and distinguishes them from errors of single files.
+
+All requests to S3 use this client, including DuckDB's. It retries for a minute by default, and then
+raises `StoreUnavailableError`, as it does for refused credentials. Never turn this error into a
+failed row: only `storage.FILE_ERRORS` concern a single file.
+"""
 
 import os
 import posixpath
@@ -18,58 +23,69 @@ from nextscale.infra.errors import StoreUnavailableError
 from nextscale.infra.global_settings import S3_WAIT, S3_WAIT_S
 from nextscale.infra.store.outages import outage_listeners
 
-# For an address that has never answered, which is probably wrong, and for cleanup after an outage
+# Wait only briefly for an address that has never answered, because it is probably wrong. The same
+# limit applies to cleanup requests after the client has given up.
 SHORT_WAIT_S = 2.0
-FIRST_DELAY_S, MAX_DELAY_S = 0.005, 3.0  # between two attempts; most faults hit single requests
+# The delay between attempts starts small, because most faults only hit a single request.
+FIRST_DELAY_S = 0.005
+MAX_DELAY_S = 3.0
 OVERLOADED = (429, 500, 502, 503, 504)
-# Answers about the credentials. s3fs raises PermissionError, so that all remaining rows would fail.
-# 400 is the same answer to a HEAD request.
+# These error codes mean invalid credentials (a HEAD request only gets "400"). s3fs raises
+# PermissionError for them, which would fail all remaining rows.
 REFUSALS = (
     "400 ExpiredToken InvalidAccessKeyId InvalidToken RequestTimeTooSkewed SignatureDoesNotMatch "
     "TokenRefreshRequired"
 ).split()
-NUM_NEIGHBOURS = 20  # files that show whether the store refuses a single file or all of them
+# After a refusal, this many nearby files are listed to test whether all files are refused.
+NUM_NEIGHBOURS = 20
 
-# Endpoints, shared by all clients of this process
-_answering: set[str] = set()
-_given_up: set[str] = set()
-_recent_reads: deque[tuple[str, str]] = deque(maxlen=100)  # bucket and key
-_jitter = random.SystemRandom()  # does not change the state of the program's generator
+# All clients of this process share the following state.
+_reached_hosts: set[str] = set()
+_unavailable_hosts: set[str] = set()
+_recent_reads: deque[tuple[str, str]] = deque(maxlen=100)  # Each entry is (bucket, key).
+_jitter = random.SystemRandom()  # This leaves the state of the global generator unchanged.
 
 
 class S3Client(S3FileSystem):
-    """Repeats requests in an outage, and raises StoreUnavailableError if it lasts.
+    """Retries requests during an outage, and raises StoreUnavailableError if the outage lasts.
 
-    The hooks of s3fs would change all clients of the program. `botocore` counts attempts instead of
-    seconds, and repeats only 100 requests at the same time (AWS_RETRY_MODE=standard).
+    The existing retry mechanisms do not fit. The hooks of s3fs would change all clients of the
+    program. `botocore` counts attempts instead of seconds, and retries only 100 requests at the
+    same time (AWS_RETRY_MODE=standard).
     """
 
     async def get_s3(self, bucket: str | None = None) -> Any:
+        """Return the botocore client, with our retry handler instead of the default one."""
         client = await super().get_s3(bucket)
         if not hasattr(client, "waits_for_store"):
             # The default handler would raise the error of the fifth broken connection.
             client.meta.events.unregister("needs-retry.s3", unique_id="retry-config-s3")
-            client.meta.events.register("needs-retry.s3", _delay_s)
+            client.meta.events.register("needs-retry.s3", _retry_delay_s)
             client.waits_for_store = True
         return client
 
     async def _call_s3(self, method: str, *args: Any, **kwargs: Any) -> Any:
+        """Send a request. If a read is refused, find out whether other files are refused too.
+
+        Raises PermissionError if only this file is refused, and otherwise StoreUnavailableError.
+        """
         try:
             return await self._request(method, *args, **kwargs)
         except PermissionError as error:
             if method not in ("get_object", "head_object"):
                 raise
-            if not await self._reads_neighbour(kwargs["Bucket"], kwargs["Key"]):
+            if not await self._can_read_neighbour(kwargs["Bucket"], kwargs["Key"]):
                 raise StoreUnavailableError(
                     f"the store refuses s3://{kwargs['Bucket']}/{kwargs['Key']} and the files next "
                     f"to it ({error}): check the credentials and the policy of the bucket, and run "
                     "the same command again"
                 ) from None
-        return await self._request(method, *args, **kwargs)  # the refusal may have ended
+        return await self._request(method, *args, **kwargs)  # The refusal may have been temporary.
 
     call_s3 = sync_wrapper(_call_s3)
 
     async def _request(self, method: str, *args: Any, **kwargs: Any) -> Any:
+        """Send a request, and raise clear errors for invalid credentials and refused deletions."""
         try:
             answer = await super()._call_s3(method, *args, **kwargs)
         except OSError as error:
@@ -80,6 +96,7 @@ class S3Client(S3FileSystem):
                     "AWS_* variables, and run the same command again"
                 ) from None
             raise
+
         if method == "get_object":
             _recent_reads.append((kwargs["Bucket"], kwargs["Key"]))
         # The status is 200 even if nothing was deleted, and s3fs 2026.9 ignores these errors.
@@ -89,17 +106,30 @@ class S3Client(S3FileSystem):
             raise PermissionError(f"the store does not delete {path} ({refused.get('Code')})")
         return answer
 
-    async def _reads_neighbour(self, bucket: str, key: str) -> bool:
-        """Return False if the store also refuses the similar files next to a refused one."""
-        prefix, suffix = key.removesuffix(posixpath.basename(key)), posixpath.splitext(key)[1]
-        near: list[str] = []
-        with suppress(PermissionError):  # without this right, S3 also refuses missing files
+    async def _can_read_neighbour(self, bucket: str, key: str) -> bool:
+        """Return whether any file near the refused ``key`` is readable, preferably of its type."""
+        prefix = key.removesuffix(posixpath.basename(key))
+        suffix = posixpath.splitext(key)[1]
+        neighbours: list[str] = []
+        with suppress(PermissionError):  # Without list permission, S3 also refuses missing files.
             options = {"Prefix": prefix, "Delimiter": "/", "MaxKeys": NUM_NEIGHBOURS}
             listing = await self._request("list_objects_v2", Bucket=bucket, **options)
-            near = [e["Key"] for e in listing.get("Contents", ()) if e["Size"] and e["Key"] != key]
-        # Not any recent file, because the workspace may be readable while the source is not.
-        recent = [k for b, k in [*_recent_reads] if b == bucket and k.endswith(suffix) and k != key]
-        for other in [k for k in near if k.endswith(suffix)] or [*recent[-1:], *near]:
+            for entry in listing.get("Contents", ()):
+                if entry["Size"] and entry["Key"] != key:
+                    neighbours.append(entry["Key"])
+
+        candidates = [neighbour for neighbour in neighbours if neighbour.endswith(suffix)]
+        if not candidates:
+            # Also try the last file of this type that was read. Other types would prove nothing,
+            # because the workspace may be readable while the source is not.
+            recent_keys = [
+                read_key
+                for read_bucket, read_key in list(_recent_reads)
+                if read_bucket == bucket and read_key.endswith(suffix) and read_key != key
+            ]
+            candidates = recent_keys[-1:] + neighbours
+
+        for other in candidates:
             with suppress(PermissionError, FileNotFoundError):
                 answer = await self._request("get_object", Bucket=bucket, Key=other)
                 answer["Body"].close()
@@ -109,23 +139,28 @@ class S3Client(S3FileSystem):
     async def _cat_file_concurrent(
         self, bucket: str, key: str, size: int, chunk_bytes: int, **options: Any
     ) -> bytes:
-        # s3fs 2026.9 repeats and closes a broken answer for a range, but not for its own chunks.
-        starts = [*range(0, size, chunk_bytes)]
-        ends, paths = [*starts[1:], size], [f"{bucket}/{key}"] * len(starts)
-        at_once = options.pop("max_concurrency", None) or self.max_concurrency
-        options |= {"batch_size": at_once, "on_error": "raise"}
+        """Download a large file as concurrent range requests.
+
+        s3fs 2026.9 closes and retries a broken response for a range, but not for its own chunks.
+        """
+        starts = list(range(0, size, chunk_bytes))
+        ends = [*starts[1:], size]
+        paths = [f"{bucket}/{key}"] * len(starts)
+        concurrency = options.pop("max_concurrency", None) or self.max_concurrency
+        options |= {"batch_size": concurrency, "on_error": "raise"}
         return b"".join(await self._cat_ranges(paths, starts, ends, **options))
 
     async def _isfile(self, path: str) -> bool:
-        # fsspec returns False after any error.
+        """Return whether a file exists. fsspec's version would return False during an outage."""
         try:
             return bool((await self._info(path))["type"] == "file")
         except FileNotFoundError:
             return False
 
     async def _walk(self, *args: Any, **kwargs: Any) -> AsyncIterator[Any]:
-        # fsspec treats a folder as empty after any error.
-        async for folder in super()._walk(*args, **kwargs | {"on_error": _raise_unless_missing}):
+        """Walk a folder tree. fsspec's version would report empty folders during an outage."""
+        kwargs["on_error"] = _raise_unless_missing
+        async for folder in super()._walk(*args, **kwargs):
             yield folder
 
 
@@ -134,7 +169,7 @@ def _raise_unless_missing(error: OSError) -> None:
         raise error
 
 
-def _delay_s(
+def _retry_delay_s(
     response: Any,
     caught_exception: Exception | None,
     attempts: int,
@@ -142,30 +177,36 @@ def _delay_s(
     request_dict: dict[str, Any],
     **_: Any,
 ) -> float | None:
-    """Return the time until the next attempt of a request, or None if the store has not failed.
+    """Return the seconds to wait before retrying a request, or None if it needs no retry.
 
-    `botocore` calls this after each attempt. Raises StoreUnavailableError after `S3_WAIT_S`.
+    `botocore` calls this handler after each attempt. The delay grows exponentially, with jitter.
+    Raises StoreUnavailableError once the request has failed for too long (see `S3_WAIT`).
     """
     if response is not None:
-        _answering.add(endpoint.host)
-        status, code = response[0].status_code, response[1].get("Error", {}).get("Code")
+        _reached_hosts.add(endpoint.host)
+        http_response, parsed_response = response
+        status = http_response.status_code
+        code = parsed_response.get("Error", {}).get("Code")
         if status not in OVERLOADED and code != "RequestTimeout":
-            _given_up.discard(endpoint.host)
+            _unavailable_hosts.discard(endpoint.host)
             return None
         reason = f"{status} {code}"
     elif isinstance(caught_exception, BrokenConnection | HTTPClientError):
         reason = type(caught_exception).__name__
     else:
         return None
-    default_s = S3_WAIT_S if endpoint.host in _answering else SHORT_WAIT_S
+
+    default_s = S3_WAIT_S if endpoint.host in _reached_hosts else SHORT_WAIT_S
     wait_s = float(os.environ.get(S3_WAIT, default_s))
     since_s = request_dict["context"].setdefault("failing_since_s", time.monotonic())
-    if time.monotonic() - since_s >= (SHORT_WAIT_S if endpoint.host in _given_up else wait_s):
-        _given_up.add(endpoint.host)
+    limit_s = SHORT_WAIT_S if endpoint.host in _unavailable_hosts else wait_s
+    if time.monotonic() - since_s >= limit_s:
+        _unavailable_hosts.add(endpoint.host)
         raise StoreUnavailableError(
             f"the store at {endpoint.host} has failed for {wait_s:g} s ({reason}): check it and "
             "AWS_ENDPOINT_URL, and run the same command again"
         )
+
     for notify in outage_listeners:
         notify()
     delay_s = min(FIRST_DELAY_S * 3.0 ** min(attempts - 1, 10), MAX_DELAY_S)

@@ -1,7 +1,8 @@
 """Read and write files in local folders and ``s3://`` buckets. Writes are atomic.
 
-All access, including that of pyarrow and DuckDB, uses the same fsspec client, with the endpoint and
-the credentials of the ``AWS_*`` variables.
+All access uses the same fsspec client, also from pyarrow and DuckDB. Its endpoint and credentials
+come from the ``AWS_*`` variables. Before a file changes, `fence` checks that the run still holds
+its lease. Tables are written with `Storage.write_part`, which makes their bytes reproducible.
 """
 
 import errno
@@ -16,6 +17,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cached_property
+from http import HTTPStatus
 from pathlib import Path
 from stat import S_ISREG
 from typing import Any, BinaryIO, cast
@@ -29,13 +31,14 @@ from nextscale.infra.errors import ConfigError, LeaseLostError, StoreUnavailable
 from nextscale.infra.store.fence import check_fences
 from nextscale.infra.store.part_files import encode, encode_part, has_media, without_media
 
-# Object stores are slow per request, so that ranges with small gaps are fetched in one.
+# Each request to an object store is slow, so ranges with small gaps are fetched together.
 MAX_GAP_BYTES = 64 << 10
 MAX_FETCH_BYTES = 16 << 20
 MAX_JSON_BYTES = 1 << 40
-TEMPORARY = re.compile(r"\.tmp-[0-9a-f]{32}$")  # ends the name of a file that is being written
-_ESCAPED = re.compile(rb"\\x([89a-f][0-9a-f])")  # bytes that are not UTF-8
-CLIENTS = {  # the packages of fsspec's schemes
+TEMPORARY = re.compile(r"\.tmp-[0-9a-f]{32}$")  # The suffix of a file that is being written.
+_ESCAPED_BYTE = re.compile(rb"\\x([89a-f][0-9a-f])")  # `find` escapes non-UTF-8 bytes like this.
+# The package to install for each URL scheme of fsspec.
+CLIENTS = {
     "s3": "'nextscale[s3]'",
     "hf": "huggingface_hub",
     **dict.fromkeys(("gs", "gcs"), "gcsfs"),
@@ -43,15 +46,16 @@ CLIENTS = {  # the packages of fsspec's schemes
 }
 # Errors that concern one file. All others are faults of the store.
 FILE_ERRORS = (FileNotFoundError, IsADirectoryError, NotADirectoryError, PermissionError)
-# What the clients of S3, Google, Azure, Hugging Face and others know about a file's version.
-_VERSIONS = ("ETag", "etag", "blob_id", "mtime", "last_modified", "created")
+# The clients of S3, Google, Azure, Hugging Face and others report a file's version under these
+# keys.
+_VERSION_KEYS = ("ETag", "etag", "blob_id", "mtime", "last_modified", "created")
 
 
 @dataclass(frozen=True)
 class Storage:
     """A folder or bucket. The paths of its files are relative to ``root``."""
 
-    root: str  # a local path, or a URL of fsspec such as s3://bucket/prefix
+    root: str  # A local path, or an fsspec URL such as s3://bucket/prefix.
 
     def __post_init__(self) -> None:
         # Workers may have another current folder.
@@ -64,6 +68,7 @@ class Storage:
         scheme = self.root.partition("://")[0] if "://" in self.root else "file"
         if "://" in self.root and scheme in ("file", "local"):
             raise ConfigError(f"`{self.root}`: write local paths without `{scheme}://`")
+
         try:
             if scheme == "s3":
                 from nextscale.infra.store.s3 import S3Client
@@ -71,8 +76,10 @@ class Storage:
                 # Listings are not cached, because other workers write at the same time.
                 return S3Client(use_listings_cache=False)
             client = fsspec.get_filesystem_class(scheme)
-            # Options are in the URL, such as the host of sftp://host/folder.
-            return client(**({} if self.is_local else client._get_kwargs_from_urls(self.root)))
+            if self.is_local:
+                return client()
+            # The URL may contain options, such as the host in sftp://host/folder.
+            return client(**client._get_kwargs_from_urls(self.root))
         except ImportError as error:
             package = CLIENTS.get(scheme)
             advice = f"pip install {package}" if package else " ".join(str(error).split())
@@ -81,12 +88,13 @@ class Storage:
             raise ConfigError(f"`{self.root}`: {error}") from None
 
     def __getstate__(self) -> dict[str, Any]:
+        """Pickle only the root, so that each worker creates its own client."""
         return {"root": self.root}
 
     def with_client(self, client: Any) -> "Storage":
-        """Return this storage with another client."""
+        """Return a copy of this storage that uses the given fsspec client."""
         storage = Storage(self.root)
-        vars(storage)["fs"] = client  # the value of the cached property
+        vars(storage)["fs"] = client  # This sets the cached property.
         return storage
 
     @property
@@ -96,13 +104,15 @@ class Storage:
     def path(self, relative: str = "") -> str:
         """Return the full path or URI of ``relative``, for the client and DuckDB."""
         path = f"{self.root}/{relative}" if relative else self.root
-        if "\\x" in relative and self.is_local and not os.path.lexists(path):  # see `find`
-            encoded = os.fsencode(path)
-            path = os.fsdecode(_ESCAPED.sub(lambda m: bytes.fromhex(m[1].decode()), encoded))
+        if "\\x" in relative and self.is_local and not os.path.lexists(path):
+            # Restore the bytes that `find` has escaped because they are not UTF-8.
+            escaped = os.fsencode(path)
+            original = _ESCAPED_BYTE.sub(lambda match: bytes.fromhex(match[1].decode()), escaped)
+            path = os.fsdecode(original)
         return path
 
     def _fenced_path(self, relative: str) -> str:
-        """Return the `path` of a file that is about to change. Raises LeaseLostError."""
+        """Return the full path of a file to change. Raises LeaseLostError if the lease is lost."""
         path = self.path(relative)
         check_fences(path)
         return path
@@ -110,7 +120,8 @@ class Storage:
     def check(self, writable: bool = False) -> None:
         """Raise ConfigError if the store cannot be read, or optionally written."""
         try:
-            self.exists("_")  # not the root, because s3fs reports an unreachable bucket as missing
+            # Ask for a file, because s3fs reports the root of an unreachable bucket as missing.
+            self.exists("_")
             if writable:
                 self.write(".writable", b"")
                 self.remove(".writable")
@@ -134,7 +145,7 @@ class Storage:
 
         In an object store, each request reads ``ahead_bytes`` more than needed, for later reads.
         """
-        # Other clients than that of S3 cannot seek with a block size of 0.
+        # Only the S3 client can seek with a block size of 0.
         block_size = ahead_bytes if self.root.startswith("s3://") else max(ahead_bytes, 1 << 10)
         options = {} if self.is_local else {"block_size": block_size, "cache_type": "readahead"}
         return self.fs.open(self.path(relative), "rb", **options)
@@ -142,10 +153,17 @@ class Storage:
     def read(
         self, relative: str, offset: int = 0, length: int = 0, timeout_s: float | None = None
     ) -> bytes:
-        """Read ``length`` bytes from ``offset``, or to the end if ``length`` is 0.
+        """Read a file, or a byte range of it.
 
-        Raises FileNotFoundError, and for S3 TimeoutError after ``timeout_s`` (default: after all
-        retries of the client).
+        Args:
+            relative: The path of the file below the root.
+            offset: The first byte to read.
+            length: The number of bytes. 0 reads to the end.
+            timeout_s: The time limit for S3. None waits for all retries of the client.
+
+        Raises:
+            FileNotFoundError: The file does not exist.
+            TimeoutError: S3 has not answered within ``timeout_s``.
         """
         end = offset + length if length else None
         limit = {"timeout": timeout_s} if self.fs.async_impl and timeout_s else {}
@@ -154,30 +172,33 @@ class Storage:
     def read_ranges(
         self, paths: Sequence[str], starts: Sequence[int], ends: Sequence[int]
     ) -> list[bytes | BaseException]:
-        """Return the bytes of each range, or the exception of its file. ``paths`` are full paths.
+        """Read many byte ranges with few requests, which object stores answer concurrently.
 
-        A range past the end of its file is shorter. Neighbouring ranges are read together, and
-        object stores answer several requests at once. Faults of an object store are raised.
+        Args:
+            paths: The full path of each range's file (see `path`).
+            starts: The first byte of each range.
+            ends: The exclusive end of each range. A range is cut off at the end of its file.
+
+        Returns:
+            For each range, its bytes, or the exception if its file cannot be read. A failure of a
+            whole object store is raised instead.
         """
-        merged: list[tuple[str, int, int]] = []
-        block_of = [0] * len(paths)
-        for i in sorted(range(len(paths)), key=lambda i: (paths[i], starts[i])):
-            path, start, end = merged[-1] if merged else ("", 0, 0)
-            new_end = max(end, ends[i])
-            is_near = path == paths[i] and starts[i] - end <= MAX_GAP_BYTES
-            if is_near and new_end - start <= MAX_FETCH_BYTES:
-                merged[-1] = path, start, new_end
-            else:
-                merged.append((paths[i], starts[i], ends[i]))
-            block_of[i] = len(merged) - 1
-        blocks = self.fs.cat_ranges(*map(list, zip(*merged, strict=True))) if merged else []
+        requests, request_indices = _merge_ranges(paths, starts, ends)
+        if not requests:
+            return []
+        request_paths, request_starts, request_ends = zip(*requests, strict=True)
+        responses = self.fs.cat_ranges(
+            list(request_paths), list(request_starts), list(request_ends)
+        )
+
         contents: list[bytes | BaseException] = []
-        for block, start, end in zip(block_of, starts, ends, strict=True):
-            content, first = blocks[block], merged[block][1]
+        for index, start, end in zip(request_indices, starts, ends, strict=True):
+            content = responses[index]
+            request_start = request_starts[index]
             if isinstance(content, OSError) and content.errno == errno.EINVAL:
-                content = b""  # S3 returns this error for ranges past the end, as in empty files
+                content = b""  # S3 returns this error for ranges past the end, as in empty files.
             if isinstance(content, bytes):
-                content = content[start - first : end - first]
+                content = content[start - request_start : end - request_start]
             elif not self.is_local and not isinstance(content, FILE_ERRORS):
                 raise content
             contents.append(content)
@@ -196,12 +217,14 @@ class Storage:
         """Open a file for writing. It appears at the end, and only if there was no exception."""
         target = self.path(relative)
         if not self.is_local:
-            # A stream of the client would be completed with its first bytes after an exception.
+            # Buffer on disk. After an exception, the client's own stream would commit a partial
+            # file.
             with tempfile.NamedTemporaryFile() as local:
                 yield cast(BinaryIO, local)
                 local.flush()
                 self.fs.put_file(local.name, self._fenced_path(relative))
             return
+
         os.makedirs(os.path.dirname(target), exist_ok=True)
         temporary = f"{target}.tmp-{uuid.uuid4().hex}"
         try:
@@ -212,21 +235,21 @@ class Storage:
             os.replace(temporary, self._fenced_path(relative))
         except LeaseLostError:
             raise
-        except OSError as error:  # for example, the disk is full
-            # Ray 2.60 replaces the attribute `filename` of errors in workers by its own message.
+        except OSError as error:  # For example, the disk is full.
+            # The path goes into the message, because Ray 2.60 overwrites `filename` in workers.
             raise OSError(error.errno, f"{error.strerror}: {target}") from None
         finally:
             Path(temporary).unlink(missing_ok=True)
 
     def write_quickly(self, relative: str, data: bytes) -> None:
-        """Write one of many small files, without waiting for the disk. This is not atomic."""
+        """Write one of many small files. A local write skips fsync, and is not atomic."""
         if not self.is_local:
             self.write(relative, data)
             return
         try:
             with open(self._fenced_path(relative), "wb") as file:
                 file.write(data)
-        except FileNotFoundError:  # the first file of its folder
+        except FileNotFoundError:  # The folder does not exist yet, and `write` creates it.
             self.write(relative, data)
 
     def copy(self, source: str, target: str) -> None:
@@ -237,39 +260,45 @@ class Storage:
             self.fs.cp_file(self.path(source), self._fenced_path(target))
 
     def create(self, relative: str, data: bytes) -> None:
-        """Write a small file. Raises FileExistsError, so only one of several processes succeeds.
+        """Create a small file, or raise FileExistsError if it exists.
 
-        A local file is empty for a moment. S3 needs conditional writes (``If-None-Match``).
+        If several processes try this at once, only one succeeds. A local file is empty for a
+        moment. An S3 store must support conditional writes (``If-None-Match``).
         """
         target = self._fenced_path(relative)
         if self.is_local:
             os.makedirs(os.path.dirname(target), exist_ok=True)
-            with open(target, "xb") as file:  # O_EXCL
+            with open(target, "xb") as file:
                 file.write(data)
             return
+
         try:
             self.fs.pipe_file(target, data, mode="create")
         except OSError as error:
             # s3fs 2026.9 only recognises the 412 of AWS, and not the 409 of concurrent requests.
-            if http_status(error) in (409, 412):
+            if http_status(error) in (HTTPStatus.CONFLICT, HTTPStatus.PRECONDITION_FAILED):
                 raise FileExistsError(target) from None
             raise
 
     def rewrite(self, relative: str, data: bytes, confirm: Callable[[], None]) -> None:
-        """Replace a small file, unless ``confirm`` raises. Raises OSError if it changes meanwhile.
+        """Replace a small file after calling ``confirm``, which may raise to prevent the write.
 
-        Only S3 notices such a change (``If-Match``), where requests may be repeated for minutes.
+        On S3, a request may be retried for minutes after the confirmation. The write is therefore
+        conditional (``If-Match``), and raises OSError if the file has changed meanwhile. Other
+        stores do not detect such a change.
         """
         if not self.root.startswith("s3://"):
             confirm()
             self.write(relative, data)
             return
+
         version = self.fs.info(self.path(relative))["ETag"]
         confirm()
         try:
             self.fs.pipe_file(self._fenced_path(relative), data, IfMatch=version)
         except OSError as error:
-            if http_status(error) != 501:  # the store lacks this condition
+            # Some stores do not support conditional writes.
+            if http_status(error) != HTTPStatus.NOT_IMPLEMENTED:
                 raise
             self.write(relative, data)
 
@@ -281,7 +310,7 @@ class Storage:
         self.write(relative, json.dumps(value, indent=1, sort_keys=True).encode() + b"\n")
 
     def names(self, relative: str = "") -> list[str]:
-        """Return the sorted names in a folder; empty if it does not exist."""
+        """Return the sorted names in a folder, without temporary files, or [] if it is missing."""
         path = self.path(relative)
         try:
             entries = os.listdir(path) if self.is_local else self.fs.ls(path, detail=False)
@@ -291,33 +320,36 @@ class Storage:
         return sorted(name for name in names if ".tmp-" not in name)
 
     def find(self, relative: str = "", is_deep: bool = True) -> list[tuple[str, int, str]]:
-        """Return all files below ``relative``, sorted: (path relative to the root, size, version).
+        """List the files below the folder ``relative``, with its subfolders if ``is_deep``.
 
-        The version is the entity tag or the modification time, and changes with the content. A
-        local name that is not UTF-8 has ``\\x`` escapes, which `path` replaces. Links to folders
-        are followed, except to a folder that contains the link. Without ``is_deep``, subfolders are
-        not searched.
+        Links to folders are followed, except to a folder that contains the link. A local name that
+        is not UTF-8 gets ``\\x`` escapes, which `path` reverses.
+
+        Returns:
+            Sorted tuples (path relative to the root, size in bytes, version). The version is the
+            ETag or the modification time, and changes with the content.
         """
-        found = self._scan(relative, is_deep)
-        return sorted((path, size, version) for path, size, version, _ in found)
+        files = self._scan(relative, is_deep)
+        return sorted((path, size, version) for path, size, version, _ in files)
 
     def ages(self, relative: str = "") -> list[tuple[str, int, float]]:
-        """Return all files below ``relative``: (path relative to the root, size, Unix time)."""
+        """List files like `find`, but with their Unix modification time instead of the version."""
         return sorted((path, size, _unix_s(time)) for path, size, _, time in self._scan(relative))
 
     def _scan(self, relative: str, is_deep: bool = True) -> Iterator[tuple[str, int, str, Any]]:
         """Yield path, size, version and modification time of all files below ``relative``."""
         if self.is_local:
-            base = len(self.root.rstrip("/")) + 1
+            prefix_length = len(self.root.rstrip("/")) + 1
             for path, size, modified in _scan_folder(self.path(relative), is_deep):
-                name = os.fsencode(path[base:]).decode(errors="backslashreplace")
+                name = os.fsencode(path[prefix_length:]).decode(errors="backslashreplace")
                 yield name, size, str(modified), modified
             return
-        root, folder = (
-            self.fs._strip_protocol(self.path(path)).rstrip("/") + "/" for path in ("", relative)
-        )
-        for path, info in self.fs.find(folder, None if is_deep else 1, detail=True).items():
-            if info["type"] == "directory":  # SeaweedFS keeps a folder whose files were removed
+
+        root = self.fs._strip_protocol(self.path()).rstrip("/") + "/"
+        folder = self.fs._strip_protocol(self.path(relative)).rstrip("/") + "/"
+        max_depth = None if is_deep else 1
+        for path, info in self.fs.find(folder, max_depth, detail=True).items():
+            if info["type"] == "directory":  # SeaweedFS keeps a folder whose files were removed.
                 continue
             modified = info.get("mtime") or info.get("LastModified")
             yield path[len(root) :], int(info.get("size") or 0), version_of(info), modified
@@ -328,7 +360,7 @@ class Storage:
             return
         try:
             self.fs.rm(self._fenced_path(relative), recursive=True)
-        except FileNotFoundError:  # another run was faster
+        except FileNotFoundError:  # Another run may have removed it first.
             if self.exists(relative):
                 raise
 
@@ -346,38 +378,52 @@ class Storage:
         # With a path instead of a file, pyarrow would infer Hive partitions from folder names.
         with pa.OSFile(self.path(relative)) if self.is_local else self.open(relative) as file:
             parquet = pq.ParquetFile(file, pre_buffer=not self.is_local)
-            is_large = parquet.metadata.num_rows > 1024  # else, starting threads takes longer
+            # For small files, starting threads takes longer than reading.
+            is_large = parquet.metadata.num_rows > 1024
             return parquet.read(columns=columns, use_threads=is_large)
 
     def read_rows(
         self, relative: str, rows: Sequence[int], columns: list[str] | None = None
     ) -> pa.Table:
-        """Read the rows with these numbers, in this order. Other row groups are not read."""
-        numbers = np.asarray(rows, np.int64)
-        wanted, order = np.unique(numbers, return_inverse=True)
+        """Read the rows at these indices of a Parquet file, in the given order.
+
+        Only the row groups that contain them are read.
+        """
+        indices = np.asarray(rows, np.int64)
+        wanted, order = np.unique(indices, return_inverse=True)
         with self.open(relative) as file:
             parquet = pq.ParquetFile(file, pre_buffer=not self.is_local)
             empty = parquet.schema_arrow.empty_table()
-            tables, first = [empty.select(columns or empty.column_names)], 0
+            tables = [empty.select(columns or empty.column_names)]
+            first_row = 0
             for group in range(parquet.num_row_groups):
-                count = parquet.metadata.row_group(group).num_rows
-                in_group = wanted[(wanted >= first) & (wanted < first + count)] - first
+                num_rows = parquet.metadata.row_group(group).num_rows
+                in_group = (
+                    wanted[(wanted >= first_row) & (wanted < first_row + num_rows)] - first_row
+                )
                 if len(in_group):
                     tables.append(_take(parquet.read_row_group(group, columns), in_group))
-                first += count
+                first_row += num_rows
         return _take(pa.concat_tables(tables), order)
 
     def write_rows(self, relative: str, table: pa.Table) -> None:
-        """Write a table as it is."""
+        """Write a table as a Parquet file, without sorting or casting it."""
         self.write(relative, encode(table))
 
     def write_part(
         self, relative: str, table: pa.Table, schema: pa.Schema, key: str, *, is_unique: bool = True
     ) -> str:
-        """Write a table in canonical form. Returns the digest of the file (see `encode_part`).
+        """Write a part of a table with reproducible bytes, and return the file's digest.
 
-        If it has media, also write its other columns to a file of their own: in the first file, a
-        request for each row group would be necessary to read them.
+        If the part has media, a second file gets only the other columns. Reading them from the full
+        file would need one request per row group.
+
+        Args:
+            relative: The path of the Parquet file below the root.
+            table: The rows, in any order.
+            schema: The columns to write, with their order and types.
+            key: The column by which the rows are sorted.
+            is_unique: Whether to raise AssertionError if two rows have the same key.
         """
         if has_media(schema):
             others = pa.schema([field for field in schema if not has_media(pa.schema([field]))])
@@ -388,8 +434,11 @@ class Storage:
 
 
 def version_of(info: dict[str, Any]) -> str:
-    """Return a text that changes with a file, given what its client knows about it."""
-    return str(next(filter(None, map(info.get, _VERSIONS)), "")).strip('"')
+    """Return a file's version, such as its ETag, from fsspec's ``info``, or "" if it has none."""
+    for key in _VERSION_KEYS:
+        if info.get(key):
+            return str(info[key]).strip('"')
+    return ""
 
 
 def content_digest(data: bytes) -> str:
@@ -398,17 +447,18 @@ def content_digest(data: bytes) -> str:
 
 
 def _unix_s(modified: Any) -> float:
+    """Convert a modification time, which is a number or a datetime, to Unix seconds."""
     return float(modified if isinstance(modified, (int, float)) else modified.timestamp())
 
 
 def http_status(error: OSError) -> int | None:
-    """Return the status of the answer of S3 that has caused an error, if there is one."""
+    """Return the HTTP status of the S3 response that caused an error, if there is one."""
     answer = getattr(error.__cause__, "response", {}).get("ResponseMetadata", {})
     return answer.get("HTTPStatusCode")
 
 
 def client_errors(root: str) -> tuple[type[Exception], ...]:
-    """Return the exceptions that the client of a store raises for errors of the store."""
+    """Return the exception types by which the client for ``root`` reports I/O failures."""
     if not root.startswith("s3://"):
         return (OSError,)
     try:
@@ -419,9 +469,31 @@ def client_errors(root: str) -> tuple[type[Exception], ...]:
     return (OSError, BotoCoreError, ClientError, TimeoutError)
 
 
+def _merge_ranges(
+    paths: Sequence[str], starts: Sequence[int], ends: Sequence[int]
+) -> tuple[list[tuple[str, int, int]], list[int]]:
+    """Merge nearby byte ranges of the same file, so that fewer requests read them.
+
+    Returns the requests (path, start, end), and for each range the index of its request.
+    """
+    requests: list[tuple[str, int, int]] = []
+    request_indices = [0] * len(paths)
+    for i in sorted(range(len(paths)), key=lambda i: (paths[i], starts[i])):
+        path, start, end = requests[-1] if requests else ("", 0, 0)
+        new_end = max(end, ends[i])
+        is_near = path == paths[i] and starts[i] - end <= MAX_GAP_BYTES
+        if is_near and new_end - start <= MAX_FETCH_BYTES:
+            requests[-1] = (path, start, new_end)
+        else:
+            requests.append((paths[i], starts[i], ends[i]))
+        request_indices[i] = len(requests) - 1
+    return requests, request_indices
+
+
 def _scan_folder(root: str, is_deep: bool) -> Iterator[tuple[str, int, float]]:
     """Yield path, size and modification time of all files below a local folder."""
-    folders: list[tuple[str, tuple[tuple[int, int], ...]]] = [(root, ())]  # and their parents
+    # Each pending folder carries the (device, inode) of its parents, to detect cycles of links.
+    folders: list[tuple[str, tuple[tuple[int, int], ...]]] = [(root, ())]
     while folders:
         folder, parents = folders.pop()
         try:
@@ -430,8 +502,9 @@ def _scan_folder(root: str, is_deep: bool) -> Iterator[tuple[str, int, float]]:
         except (FileNotFoundError, NotADirectoryError):
             continue
         except PermissionError:
-            yield folder, 0, 0.0  # like a file, so that commands do not ignore it silently
+            yield folder, 0, 0.0  # Report it as a file, so that it is not silently ignored.
             continue
+
         identity = (status.st_dev, status.st_ino)
         if identity in parents:
             continue
@@ -439,16 +512,17 @@ def _scan_folder(root: str, is_deep: bool) -> Iterator[tuple[str, int, float]]:
             if entry.is_dir(follow_symlinks=False) or (
                 entry.is_symlink() and os.path.isdir(entry.path)
             ):
-                folders += [(entry.path, (*parents, identity))] if is_deep else []
+                if is_deep:
+                    folders.append((entry.path, (*parents, identity)))
                 continue
             try:
                 status = entry.stat()
-                if S_ISREG(status.st_mode):  # opening a pipe would block
+                if S_ISREG(status.st_mode):  # Opening a pipe would block.
                     yield entry.path, status.st_size, status.st_mtime
-            except OSError:  # the target of a link does not exist
+            except OSError:  # The target of a link does not exist.
                 yield entry.path, 0, 0.0
 
 
 def _take(table: pa.Table, rows: np.ndarray) -> pa.Table:
-    """Return these rows, without a copy if they are all rows in their order."""
+    """Select rows by index. If all rows are selected in order, the table is not copied."""
     return table if np.array_equal(rows, np.arange(len(table))) else table.take(pa.array(rows))
