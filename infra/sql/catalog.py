@@ -1,6 +1,7 @@
-"""DuckDB views of the tables of a workspace: one per kind of table, joined scores, and `results`.
+"""Expose the tables of a workspace as DuckDB views.
 
-Views list the files of complete tables and never use globs, so they do not contain partial tables.
+There is one view per kind of table, plus joined views such as `scores` and `results`. Views list
+the files of complete tables instead of using globs, so they never contain partial tables.
 """
 
 import os
@@ -21,7 +22,8 @@ from nextscale.infra.tables.current_files import show_current_files
 from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.records import TableRecord, load_record, record_at, runs_of
 
-# The column that contains a table's name in the view of its kind ("": the rows contain it already).
+# A view combines all tables of one kind, and adds this column with each table's name. "" means that
+# the rows already contain the name.
 _NAME_COLUMNS: dict[str, str] = {kind.value: "dataset" for kind in Tables} | {
     **dict.fromkeys((Tables.ARCHIVES, Tables.LINKS, Tables.VIDEOS, Tables.SAMPLES), ""),
     **dict.fromkeys((Tables.SHOTS, Tables.SCORES), "source"),
@@ -30,9 +32,10 @@ _NAME_COLUMNS: dict[str, str] = {kind.value: "dataset" for kind in Tables} | {
     Tables.PACKS: "pack_set",
     Tables.EVALUATIONS: "model",
 }
-_BY_GROUP = ("filters", "scores", "duplicates")  # <kind>/<name>/<group>: each group has a view
-# The kinds of tables that the other views read.
-_KINDS_OF = {
+# These tables have the path <kind>/<name>/<group>, and each group gets its own view.
+_BY_GROUP = ("filters", "scores", "duplicates")
+# The kinds of tables that each derived view reads.
+_KINDS_BY_VIEW = {
     "scores": ("samples", "scores"),
     "candidates": ("frames",),
     "downloads": ("samples",),
@@ -54,7 +57,7 @@ _RUN_COLUMNS = {
     "VARCHAR[]": "inputs",
     "JSON": "config versions pool session",
 }
-_TOKENS = re.compile(r"(.+-[0-9]+)(?:-r([0-9]+))?")
+_TOKENS_NAME = re.compile(r"(.+-[0-9]+)(?:-r([0-9]+))?")
 
 
 def connect(
@@ -67,82 +70,107 @@ def connect(
     at_s: float | None = None,
     dataset: str = "",
 ) -> duckdb.DuckDBPyConnection:
-    """Connect to a new database that can only read the workspace, with its views.
+    """Open a new DuckDB database whose file access is limited to the workspace.
 
-    With a ``query``, only the views that it needs are created. `records` describes ``at_s`` and
-    ``dataset``. The database is in memory or in the file ``database``. Data above ``memory_limit``
-    are written to temporary files.
+    Args:
+        storage: The workspace.
+        memory_limit: Data above this size is spilled to temporary files.
+        threads: The number of DuckDB threads.
+        views: Whether to create the views of the workspace's tables.
+        database: A database file, or ":memory:".
+        query: If given, views that this query does not need may be skipped.
+        at_s: Show the tables as they were at this Unix time. None shows the current versions.
+        dataset: If recipes with different settings share a table, show this dataset's version.
     """
     folder = tempfile.gettempdir() if database == ":memory:" else os.path.dirname(database)
-    spill = f"{folder}/nextscale-{os.getpid()}"
-    con = duckdb.connect(
+    spill_folder = f"{folder}/nextscale-{os.getpid()}"
+    connection = duckdb.connect(
         database,
         config={
             "memory_limit": memory_limit,
             "threads": threads,
-            "temp_directory": spill,
+            "temp_directory": spill_folder,
             **KEEP_TRY,
         },
     )
+
     if storage.root.startswith("s3://"):
         from nextscale.infra.sql.s3_client import ListedS3
 
         # DuckDB 2.0 prefetches 1 MB for each list in a row group, which are small next to media.
         has_media = views and re.search("documents|frames|candidates", query.lower()) is not None
-        client = ListedS3(8 << 10 if has_media else 0)
-        con.register_filesystem(client)
-        con.execute(f"SET disable_parquet_prefetching = {has_media}")
+        client = ListedS3(ahead_bytes=8 << 10 if has_media else 0)
+        connection.register_filesystem(client)
+        connection.execute(f"SET disable_parquet_prefetching = {has_media}")
         if views:
             client.list_below(storage.root)
             storage = storage.with_client(client)
     elif not storage.is_local:
-        con.register_filesystem(storage.fs)
-    with suppress(duckdb.InvalidInputException):  # in a notebook without ipywidgets, and so no bar
-        con.execute("SET enable_progress_bar = false")
-    con.execute("SET allowed_directories = ?", [[storage.path() + "/"]])
-    con.execute("SET enable_external_access = false")
-    con.execute("SET lock_configuration = true")
+        connection.register_filesystem(storage.fs)
+
+    # This fails in a notebook without ipywidgets, which shows no progress bar anyway.
+    with suppress(duckdb.InvalidInputException):
+        connection.execute("SET enable_progress_bar = false")
+    connection.execute("SET allowed_directories = ?", [[storage.path() + "/"]])
+    connection.execute("SET enable_external_access = false")
+    connection.execute("SET lock_configuration = true")
+
     if views:
         for view in make_views(storage, absolute=True, query=query, at_s=at_s, dataset=dataset):
-            con.execute(view.statement)
-    return con
+            connection.execute(view.statement)
+    return connection
 
 
 def machine_limits() -> tuple[str, int]:
-    """Return the ``memory_limit`` and ``threads`` of `connect` for a step that has this machine."""
-    with duckdb.connect() as con:  # its defaults respect the limits of a container
-        [(memory, threads)] = con.execute(
+    """Return ``memory_limit`` and ``threads`` for `connect`, for a step that may use all cores."""
+    with duckdb.connect() as connection:  # DuckDB's defaults respect a container's limits.
+        [(memory, threads)] = connection.execute(
             "SELECT current_setting('memory_limit'), current_setting('threads')"
         ).fetchall()
     size, unit = memory.split()
-    return f"{float(size) / 4} {unit}", int(threads)  # Ray's workers keep their models
+    # Use a quarter of the default memory, because Ray's workers keep their models loaded.
+    return f"{float(size) / 4} {unit}", int(threads)
 
 
 def records(
     storage: Storage, kinds: Set[str] = _ALL_KINDS, at_s: float | None = None, dataset: str = ""
 ) -> list[TableRecord]:
-    """Return the records of all complete tables, sorted by kind and name.
+    """Return the records (manifests) of all complete tables, sorted by kind and name.
 
-    With ``at_s``, these are the versions at this Unix time. Raises ConfigError if one was removed.
-    If recipes with other settings share a table, it is that of ``dataset``, or of the last run.
+    Args:
+        storage: The workspace.
+        kinds: The kinds of tables to include.
+        at_s: Return the versions at this Unix time. None returns the current versions.
+        dataset: If recipes with different settings share a table, return this dataset's version. By
+            default, the version of the latest run is returned.
+
+    Raises:
+        ConfigError: A table's version at ``at_s`` has been removed.
     """
-    decisions = _load(storage, at_s, Tables.DECISIONS.of(dataset)) if dataset else None
+    decisions = _load_version(storage, at_s, Tables.DECISIONS.of(dataset)) if dataset else None
 
     def load(table: str) -> TableRecord | None:
-        last = _load(storage, at_s, table)
+        latest = _load_version(storage, at_s, table)
         settings = decisions.inputs.get(table) if decisions else None
-        if last is None or settings in (None, last.settings):
-            return last
-        return _load(storage, at_s, table, settings or "")
+        if latest is None or settings in (None, latest.settings):
+            return latest
+        return _load_version(storage, at_s, table, settings or "")
 
-    return [record for record in map(load, table_paths(storage, kinds)) if record is not None]
+    loaded = [load(table) for table in table_paths(storage, kinds)]
+    return [record for record in loaded if record is not None]
 
 
-def _load(
+def _load_version(
     storage: Storage, at_s: float | None, table: str, settings: str = ""
 ) -> TableRecord | None:
+    """Return a table's record at the Unix time ``at_s`` (None: now), or None if it had none.
+
+    ``settings`` selects the version with this settings hash. Raises ConfigError if the table
+    existed at that time, but the version has been removed.
+    """
     if at_s is None:
         return load_record(storage, table, settings)
+
     record = record_at(storage, table, at_s, settings)
     if record is None and any(end_s <= at_s for end_s, _ in runs_of(storage, table)):
         raise ConfigError(
@@ -153,45 +181,57 @@ def _load(
 
 
 def table_paths(storage: Storage, kinds: Set[str] = _ALL_KINDS) -> list[str]:
-    """Return the paths of all tables, also of those that are not complete."""
+    """Return the paths of all tables of these kinds, including incomplete tables."""
     tables: list[str] = []
     existing = kinds & set(storage.names())
-    for kind in filter(existing.__contains__, Tables):
-        level = [kind.of(name) for name in storage.names(kind)]
-        if kind in _BY_GROUP:
-            level = [f"{table}/{group}" for table in level for group in storage.names(table)]
-        tables += level
+    for kind in Tables:
+        if kind not in existing:
+            continue
+        for name in storage.names(kind):
+            path = kind.of(name)
+            if kind in _BY_GROUP:
+                tables += [f"{path}/{group}" for group in storage.names(path)]
+            else:
+                tables.append(path)
     return tables
 
 
 def make_views(
     storage: Storage, absolute: bool, query: str = "", at_s: float | None = None, dataset: str = ""
 ) -> list[View]:
-    """Return the views of all complete tables, with ``absolute`` paths or relative ones.
+    """Return the definitions of the views over all complete tables.
 
-    Paths in an object store are always absolute. For a ``query``, other views may be missing.
-    `records` describes ``at_s`` and ``dataset``.
+    Args:
+        storage: The workspace.
+        absolute: Whether the SQL has absolute paths, or paths relative to the workspace. Paths in
+            an object store are always absolute.
+        query: If given, views that this query does not need may be skipped.
+        at_s: Show the tables as they were at this Unix time. None shows the current versions.
+        dataset: If recipes with different settings share a table, show this dataset's version.
     """
     kinds = _kinds_in(query)
     absolute = absolute or not storage.is_local
-    tables: dict[str, list[TableRecord]] = {}  # by kind
-    groups: dict[tuple[str, str], list[TableRecord]] = {}  # by kind and group
+    tables: dict[str, list[TableRecord]] = {}  # The key is the kind.
+    groups: dict[tuple[str, str], list[TableRecord]] = {}  # The key is (kind, group).
     for record in records(storage, kinds, at_s, dataset):
         kind, name, group = parse_table(record.table)
-        if kind == "tokens" and tokens_name(name)[1]:
-            kind = "token_noise_variants"  # the same documents, which must not be counted twice
+        if kind == "tokens":
+            _, noise_variant = tokens_name(name)
+            if noise_variant:  # It has the same documents, which must not be counted twice.
+                kind = "token_noise_variants"
         if record.parts:
             tables.setdefault(kind, []).append(record)
             if group:
                 groups.setdefault((kind, group), []).append(record)
 
     def union(records: Iterable[TableRecord], name_column: str) -> str:
+        """Return a query over all these tables, with each table's name in ``name_column``."""
         selects = []
         for record in records:
             name = literal(parse_table(record.table).name)
             columns = f"{name} AS {name_column}, *" if name_column else "*"
             if record.metadata.get("downloads"):
-                columns = "* EXCLUDE (downloads)"  # has its own view
+                columns = "* EXCLUDE (downloads)"  # Downloads have their own view.
             selects.append(f"SELECT {columns} FROM {scan(storage, record, absolute)}")
         return "\nUNION ALL BY NAME\n".join(selects)
 
@@ -202,21 +242,15 @@ def make_views(
     ]
     if "frames" in tables:
         views.append(View("candidates", _CANDIDATES))
-    downloaded = [r for r in tables.get("samples", ()) if r.metadata.get("downloads")]
+    downloaded = [
+        record for record in tables.get("samples", ()) if record.metadata.get("downloads")
+    ]
     if downloaded:
-        rows = "\nUNION ALL\n".join(
-            f"SELECT source, sample_id, key, unnest(downloads) AS fields "
-            f"FROM {scan(storage, record, absolute)}"
-            for record in downloaded
-        )
-        views.append(View("downloads", f"SELECT * EXCLUDE (fields), unnest(fields) FROM ({rows})"))
+        views.append(View("downloads", _downloads_sql(storage, downloaded, absolute=absolute)))
     if "token_noise_variants" in tables:
-        selects = []
-        for record in tables["token_noise_variants"]:
-            name, variant = tokens_name(parse_table(record.table).name)
-            values = f"{literal(name)} AS dataset, {variant} AS noise_variant, *"
-            selects.append(f"SELECT {values} FROM {scan(storage, record, absolute)}")
-        views.append(View("token_noise_variants", "\nUNION ALL BY NAME\n".join(selects)))
+        sql = _noise_variants_sql(storage, tables["token_noise_variants"], absolute=absolute)
+        views.append(View("token_noise_variants", sql))
+
     for (kind, group), group_tables in sorted(groups.items()):
         views.append(View(f"{kind}_{group}", union(group_tables, _NAME_COLUMNS[kind])))
     score_groups = sorted(
@@ -226,10 +260,15 @@ def make_views(
     )
     if score_groups and "samples" in tables:
         views.append(View("scores", _joined_scores(score_groups)))
+
     if kinds.issuperset(KINDS):
         by_path = {record.table: record for records in tables.values() for record in records}
-        if results := results_sql(storage, by_path, absolute, partial(_load, storage, at_s)):
+        results = results_sql(
+            storage, by_path, absolute, load=partial(_load_version, storage, at_s)
+        )
+        if results:
             views.append(View("results", results))
+
     if "packs" in tables:
         plans = [
             f"SELECT {literal(parse_table(record.table).name)} AS pack_set, * "
@@ -237,26 +276,60 @@ def make_views(
             for record in tables["packs"]
         ]
         views.append(View("pack_plan", "\nUNION ALL BY NAME\n".join(plans)))
+
     if "runs" in kinds and storage.names("runs"):
-        # DuckDB would not search a relative pattern in the current folder (see `write_catalog`).
-        files = [] if absolute else [f"runs/{name}" for name in storage.names("runs")]
-        runs = f"[{', '.join(map(literal, files or [storage.path('runs/*.json')]))}]"
-        ended = "make_timestamp(((started_unix_s + duration_s) * 1e6)::BIGINT) AS ended"
-        times = f"make_timestamp((started_unix_s * 1e6)::BIGINT) AS started, {ended}"
-        types = {name: type_ for type_, names in _RUN_COLUMNS.items() for name in names.split()}
-        rows = f"read_json({runs}, columns = {types}, format = 'unstructured')"
-        until = "" if at_s is None else f" WHERE started_unix_s + duration_s <= {at_s}"
-        views.append(View("runs", f"SELECT {times}, * FROM {rows}{until}"))
+        views.append(View("runs", _runs_sql(storage, at_s, absolute=absolute)))
     return views
+
+
+def _downloads_sql(storage: Storage, samples: list[TableRecord], *, absolute: bool) -> str:
+    """Return a query with one row per entry of the samples' list column ``downloads``."""
+    rows = "\nUNION ALL\n".join(
+        f"SELECT source, sample_id, key, unnest(downloads) AS fields "
+        f"FROM {scan(storage, record, absolute)}"
+        for record in samples
+    )
+    return f"SELECT * EXCLUDE (fields), unnest(fields) FROM ({rows})"
+
+
+def _noise_variants_sql(storage: Storage, tokens: list[TableRecord], *, absolute: bool) -> str:
+    """Return a query over tokens tables, with the dataset and noise variant of each as columns."""
+    selects = []
+    for record in tokens:
+        name, variant = tokens_name(parse_table(record.table).name)
+        columns = f"{literal(name)} AS dataset, {variant} AS noise_variant, *"
+        selects.append(f"SELECT {columns} FROM {scan(storage, record, absolute)}")
+    return "\nUNION ALL BY NAME\n".join(selects)
+
+
+def _runs_sql(storage: Storage, at_s: float | None, *, absolute: bool) -> str:
+    """Return a query over the JSON logs of the runs that ended by the Unix time ``at_s``."""
+    # DuckDB would not search a relative pattern in the current folder (see `write_catalog`).
+    files = [] if absolute else [f"runs/{name}" for name in storage.names("runs")]
+    if not files:
+        files = [storage.path("runs/*.json")]
+    file_list = ", ".join(literal(file) for file in files)
+
+    types: dict[str, str] = {}
+    for type_, names in _RUN_COLUMNS.items():
+        types |= dict.fromkeys(names.split(), type_)
+    rows = f"read_json([{file_list}], columns = {types}, format = 'unstructured')"
+
+    started = "make_timestamp((started_unix_s * 1e6)::BIGINT) AS started"
+    ended = "make_timestamp(((started_unix_s + duration_s) * 1e6)::BIGINT) AS ended"
+    until = "" if at_s is None else f" WHERE started_unix_s + duration_s <= {at_s}"
+    return f"SELECT {started}, {ended}, * FROM {rows}{until}"
 
 
 def _kinds_in(query: str) -> frozenset[str]:
     """Return the kinds of tables that a query may read: all if it does not name any view."""
     kinds: set[str] = set()
     for word in re.findall(r"\w+", query.lower()):
-        kind = word if word in _NAME_COLUMNS else word.partition("_")[0]  # scores_<group>
-        kinds.update(_KINDS_OF.get(word, (kind,)))
-    return _ALL_KINDS & kinds or _ALL_KINDS
+        # A view such as scores_<group> starts with its kind.
+        kind = word if word in _NAME_COLUMNS else word.partition("_")[0]
+        kinds.update(_KINDS_BY_VIEW.get(word, (kind,)))
+    named_kinds = _ALL_KINDS & kinds
+    return named_kinds or _ALL_KINDS
 
 
 def tokens_name(name: str) -> tuple[str, int]:
@@ -264,20 +337,22 @@ def tokens_name(name: str) -> tuple[str, int]:
 
     Returns ``<dataset>-<level>`` and the noise variant, which is 0 for the main table.
     """
-    match = _TOKENS.fullmatch(name)
+    match = _TOKENS_NAME.fullmatch(name)
     return (match[1], int(match[2] or 0)) if match else (name, 0)
 
 
 def _joined_scores(groups: list[str]) -> str:
+    """Return a query that joins each sample with its columns in all these score groups."""
     columns = ", ".join(
-        f"{quote(g)}.* EXCLUDE (sample_id, source, error), "
-        f"{quote(g)}.error AS {quote(g + '_error')}"
-        for g in groups
+        f"{quote(group)}.* EXCLUDE (sample_id, source, error), "
+        f"{quote(group)}.error AS {quote(group + '_error')}"
+        for group in groups
     )
     joins = "\n".join(
-        f"LEFT JOIN {quote('scores_' + g)} AS {quote(g)} USING (sample_id)" for g in groups
+        f"LEFT JOIN {quote('scores_' + group)} AS {quote(group)} USING (sample_id)"
+        for group in groups
     )
-    # No name of a group starts with an underscore.
+    # The alias `_s` cannot collide, because no group's name starts with an underscore.
     samples = "_s.sample_id, _s.source, _s.key, _s.caption"
     return f"SELECT {samples}, {columns}\nFROM samples AS _s\n{joins}"
 
@@ -298,7 +373,9 @@ def write_catalog(storage: Storage) -> str:
     """
     for table in table_paths(storage):
         show_current_files(storage, table, load_record(storage, table))
-    is_relative = storage.is_local and "," not in storage.root  # a comma would separate two folders
+
+    # In DuckDB's search path, a comma would separate two folders.
+    is_relative = storage.is_local and "," not in storage.root
     lines = ["-- All tables of this workspace as views: duckdb -init catalog.sql"]
     if is_relative:
         lines.append("-- If you move the workspace, change the next line or run its recipe again.")

@@ -11,7 +11,7 @@ from nextscale.infra.tables.names import SHARD_INDEXES, SHARD_LIST_FILE
 from nextscale.infra.tables.records import TableRecord
 
 KEEP_TRY = {"disabled_optimizers": "common_subexpressions"}
-"""Configuration of DuckDB 2.0: it would compute repeated parts of a TRY before it, and raise."""
+"""DuckDB 2.0 would move repeated subexpressions out of a TRY, where their errors are not caught."""
 
 
 class View(NamedTuple):
@@ -32,21 +32,25 @@ def connect_in_memory() -> Any:
 
 @lru_cache(maxsize=1)
 def _database() -> Any:
-    """Return the database of all connections in memory, because opening one takes 25 ms."""
-    # Ray keeps the module of a remote function until the process has ended, which is too late for
-    # DuckDB to free its objects: it would print them.
+    """Return the in-memory database that all connections share, as opening one takes 25 ms."""
     import duckdb
 
+    # Ray keeps the module of a remote function alive until the process ends. That is too late for
+    # DuckDB to free its objects, and it would print them.
     atexit.register(_database.cache_clear)
     return duckdb.connect(config={"threads": 1, "enable_external_access": False, **KEEP_TRY})
 
 
 def scan(storage: Storage, record: TableRecord, absolute: bool = True) -> str:
-    """Return the SQL that reads the files of a table."""
+    """Return the ``read_parquet(...)`` expression for all files of a table.
+
+    Unless ``absolute`` is set, the paths are relative to the workspace.
+    """
     paths = []
-    for path in map(record.path, range(len(record.parts))):
+    for number in range(len(record.parts)):
+        path = record.path(number)
         folder, _, name = path.rpartition("/")
-        if name == SHARD_LIST_FILE:  # the rows of these packs are in a file per shard
+        if name == SHARD_LIST_FILE:  # A large pack index has one file of rows per shard.
             folder = f"{folder}/{SHARD_INDEXES}"
             # DuckDB would not search a relative pattern in the current folder.
             names = ["*.parquet"] if absolute else storage.names(folder)
@@ -57,7 +61,7 @@ def scan(storage: Storage, record: TableRecord, absolute: bool = True) -> str:
 
 
 def scan_without_media(storage: Storage, record: TableRecord, absolute: bool = True) -> str:
-    """Return the SQL that reads the columns without media of a table that has media."""
+    """Like `scan`, but read the small copies of the parts that omit the media columns."""
     paths = [without_media(record.path(number)) for number in range(len(record.parts))]
     return scan_files(storage, paths, absolute)
 
@@ -65,19 +69,24 @@ def scan_without_media(storage: Storage, record: TableRecord, absolute: bool = T
 def scan_files(
     storage: Storage, paths: Iterable[str], absolute: bool = True, by_name: bool = False
 ) -> str:
-    """Return the SQL that reads files of the workspace; ``paths`` must not be empty.
+    """Return the ``read_parquet(...)`` expression for some Parquet files.
 
-    With ``by_name``, their columns may differ.
+    Args:
+        storage: The workspace.
+        paths: At least one path, relative to the workspace.
+        absolute: Whether to write absolute paths into the SQL.
+        by_name: Whether to match columns by name, so that the files may have different columns.
     """
-    files = ", ".join(literal(storage.path(p) if absolute else p) for p in paths)
-    return f"read_parquet([{files}]{', union_by_name = true' if by_name else ''})"
+    files = ", ".join(literal(storage.path(path) if absolute else path) for path in paths)
+    options = ", union_by_name = true" if by_name else ""
+    return f"read_parquet([{files}]{options})"
 
 
 def quote(name: str) -> str:
-    """Return an SQL identifier."""
+    """Quote a name as an SQL identifier."""
     return '"' + name.replace('"', '""') + '"'
 
 
 def literal(text: str) -> str:
-    """Return an SQL string."""
+    """Quote a text as an SQL string literal."""
     return "'" + text.replace("'", "''") + "'"

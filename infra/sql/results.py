@@ -1,4 +1,8 @@
-"""The view `results`: status, location, caption and scores of every sample of every dataset."""
+"""The view `results`: status, location, caption and scores of every sample of every dataset.
+
+For each dataset, the view joins the decisions with the samples, their scores and the tables of all
+later phases. The first error along this data flow determines a sample's final status.
+"""
 
 import re
 from collections.abc import Callable, Mapping, Sequence
@@ -18,11 +22,13 @@ COLUMNS = frozenset(
 """The columns besides the scores. A score with one of these names becomes ``score_<name>``."""
 NOT_SCORES = ("embedding", "embeddings", "tiny_thumbnail", "minhash")
 """Large columns of score groups, which only serve to compare samples."""
-_FIRST_ERROR = "arg_min(error, {}) FILTER (error IS NOT NULL) AS error".format
 
 
 def is_rejection(error: str) -> str:
-    """Return the SQL condition that an error is a rejection, not a failure; null without error."""
+    """Return the SQL condition that an error rejects a row for its content, and is not a failure.
+
+    ``error`` is the SQL expression of the error. If it is null, the condition is null too.
+    """
     return f"{error}.type IN ({', '.join(map(literal, REJECTIONS))})"
 
 
@@ -32,7 +38,10 @@ def score_names(scores: TableRecord) -> list[str]:
 
 
 def has_only_embeddings(scores: TableRecord) -> bool:
-    """Return whether a group is left out of joined views. Its errors do not fail a sample."""
+    """Return whether a score group only stores embeddings.
+
+    Such a group is left out of joined views, and its errors do not fail a sample.
+    """
     return score_names(scores) == ["embedding"]
 
 
@@ -44,25 +53,34 @@ def results_sql(
 ) -> str:
     """Return the query with one row per dataset and sample, or "" if there are no decisions.
 
-    ``tables`` are those with parts, by path. ``load`` returns a table with other settings.
+    Args:
+        storage: The workspace.
+        tables: The records of all tables that have parts, by table path.
+        absolute: Whether to write absolute paths into the SQL.
+        load: Loads the record for a table path and a settings hash. It is needed if a recipe with
+            other settings has updated a shared table since a dataset's decisions were made.
     """
 
     def find(table: str, settings: str) -> TableRecord | None:
-        record = tables.get(table)  # recipes with other settings may have updated it since
+        record = tables.get(table)
         is_used = record is not None and record.settings == settings
         return record if is_used else load(table, settings)
 
     selects = []
-    for decisions in (r for r in tables.values() if Tables.DECISIONS.includes(r.table)):
-        found = (
-            find(table, settings)
-            for table, settings in sorted(decisions.inputs.items())
-            if parse_table(table).kind in (Tables.SAMPLES, Tables.SCORES)
-        )
-        used = [r for r in found if r is not None and r.parts and not has_only_embeddings(r)]
+    for decisions in tables.values():
+        if not Tables.DECISIONS.includes(decisions.table):
+            continue
+
+        inputs = []
+        for table, settings in sorted(decisions.inputs.items()):
+            if parse_table(table).kind in (Tables.SAMPLES, Tables.SCORES):
+                record = find(table, settings)
+                if record is not None and record.parts and not has_only_embeddings(record):
+                    inputs.append(record)
+
         sources = [
-            _source_sql(storage, record, used, absolute)
-            for record in used
+            _source_sql(storage, record, inputs, absolute)
+            for record in inputs
             if Tables.SAMPLES.includes(record.table)
         ]
         if sources:
@@ -74,16 +92,21 @@ def results_sql(
 def _source_sql(
     storage: Storage, samples: TableRecord, tables: Sequence[TableRecord], absolute: bool
 ) -> str:
-    """Return the samples of a source with their scores in ``tables``, and their first error."""
+    """Return a query for one source's samples, with their scores in ``tables`` and first error."""
     folder = Tables.SCORES.of(parse_table(samples.table).name) + "/"
-    errors, scores, joins = ["s.error"], dict[str, str](), ""
-    for number, group in enumerate(r for r in tables if r.table.startswith(folder)):
+    score_groups = [record for record in tables if record.table.startswith(folder)]
+
+    errors = ["s.error"]
+    scores: dict[str, str] = {}
+    joins = ""
+    for number, group in enumerate(score_groups):
         joins += f"\nLEFT JOIN {scan(storage, group, absolute)} AS g{number} USING (sample_id)"
         errors.append(f"g{number}.error")
         for name in score_names(group):
             alias = f"score_{name}" if name.lower() in COLUMNS else name
             if name not in NOT_SCORES:
                 scores.setdefault(alias.lower(), f", g{number}.{quote(name)} AS {quote(alias)}")
+
     return (
         f"SELECT s.sample_id, s.source, s.key, {_location_sql(storage, samples)} AS location,\n"
         f"  s.table_row, s.caption, coalesce({', '.join(errors)}) AS error"
@@ -93,11 +116,19 @@ def _source_sql(
 
 
 def _location_sql(storage: Storage, samples: TableRecord) -> str:
-    """Return the absolute path or URL of a row ``s``, and its position if it shares its file."""
-    kind, root = samples.metadata.get("kind", ""), samples.metadata.get("path", "")
+    """Return the SQL expression for the absolute path or URL of the sample with the alias ``s``.
+
+    If the file contains several samples, the location ends in ``#bytes=`` or ``#row=``.
+    """
+    kind = samples.metadata.get("kind", "")
+    root = samples.metadata.get("path", "")
+    is_custom_source = ":" in kind
     # Only the class of a custom source knows what its names are relative to.
-    folder = "NULL" if ":" in kind else literal(root.rstrip("/") + "/")
-    archive, member = (rf"regexp_extract(s.uri, '(?is)(.*?\.zip)/(.*)', {n})" for n in (1, 2))
+    folder = "NULL" if is_custom_source else literal(root.rstrip("/") + "/")
+
+    zip_pattern = r"'(?is)(.*?\.zip)/(.*)'"
+    archive = f"regexp_extract(s.uri, {zip_pattern}, 1)"
+    member = f"regexp_extract(s.uri, {zip_pattern}, 2)"
     file = (
         "CASE WHEN starts_with(s.uri, '/') OR contains(s.uri, '://') THEN s.uri "
         f"WHEN starts_with(s.uri, '{WORKSPACE}') "
@@ -105,8 +136,9 @@ def _location_sql(storage: Storage, samples: TableRecord) -> str:
         f"WHEN contains(lower(s.uri), '.zip/') THEN 'zip://' || {member} || '::' || {folder} "
         f"|| {archive} ELSE {folder} || s.uri END"
     )
-    if kind in ("folder", "pairs") or ":" in kind:
+    if kind in ("folder", "pairs") or is_custom_source:
         return file
+
     byte_range = """'#bytes=' || s."offset" || '-' || (s."offset" + s.length - 1)"""
     row = "NULL" if kind == "webdataset" else """'#row=' || s."offset\""""
     return f"{file} || coalesce({byte_range}, {row}, '')"
@@ -119,30 +151,39 @@ def _dataset_sql(
     tables: Mapping[str, TableRecord],
     absolute: bool,
 ) -> str:
-    """Return the rows of one dataset. ``scored`` is the union of its `_source_sql`."""
+    """Return the query for one dataset's rows of the view `results`.
+
+    It joins the decisions (alias ``d``) with ``scored`` (``s``), a query for the samples and scores
+    of all sources. Each later table that exists in ``tables`` adds a join, columns and an error.
+    """
     dataset = parse_table(decisions.table).name
-    captions, judged, documents = (
-        tables.get(kind.of(dataset))
-        for kind in (Tables.CAPTIONS, Tables.CAPTION_DECISIONS, Tables.DOCUMENTS)
-    )
-    frames, tokens = (
-        [r for path, r in tables.items() if re.fullmatch(rf"{kind}/{re.escape(dataset)}-\d+", path)]
-        for kind in (Tables.FRAMES, Tables.TOKENS)
-    )
-    errors, joins, columns = ["s.error"], {}, []
+    captions = tables.get(Tables.CAPTIONS.of(dataset))
+    caption_decisions = tables.get(Tables.CAPTION_DECISIONS.of(dataset))
+    documents = tables.get(Tables.DOCUMENTS.of(dataset))
+    frames = _tables_of_all_levels(tables, Tables.FRAMES, dataset)
+    tokens = _tables_of_all_levels(tables, Tables.TOKENS, dataset)
+
+    errors = ["s.error"]
+    joins = {}
+    columns = []
     has_document = "documents.doc_id IS NOT NULL" if documents else "false"
-    status, reason, repeats, rules = "d.status", "d.reason", "d.repeats", "d.failed_rules"
+    status = "d.status"
+    reason = "d.reason"
+    repeats = "d.repeats"
+    rules = "d.failed_rules"
+
     if frames:
         levels = " UNION ALL ".join(
             f"SELECT {literal(record.table)} AS level, sample_id, num_kept, error "
             f"FROM {scan_without_media(storage, record, absolute)}"
             for record in frames
         )
-        values = f"max(num_kept) AS num_kept, {_FIRST_ERROR('level')}"
+        values = f"max(num_kept) AS num_kept, {_first_error_sql('level')}"
         joins["frames"] = f"(SELECT sample_id, {values} FROM ({levels}) GROUP BY ALL)"
-        # Documents contain the errors of the frames of their own level; other levels may differ.
+        # A document already has the frame errors of its level, and other levels must not fail it.
         errors.append(f"CASE WHEN NOT ({has_document}) THEN frames.error END")
         columns.append("frames.num_kept")
+
     caption = "s.caption"
     if captions:
         caption = "if(c.engine = 'none', NULL, coalesce(c.text, s.caption))"
@@ -150,33 +191,32 @@ def _dataset_sql(
         # A document may use other text if the caption is missing.
         is_complete = f"{has_document} AND documents.error IS NULL" if documents else "false"
         errors.append(f"if(c.error.type = 'no_caption' AND {is_complete}, NULL, c.error)")
-    if judged:
-        joins["cd"] = scan(storage, judged, absolute)
+
+    if caption_decisions:
+        joins["cd"] = scan(storage, caption_decisions, absolute)
         # Caption decisions may be older than the decisions, and only apply to selected samples.
-        if_selected = "CASE WHEN d.status = 'kept' THEN {} ELSE {} END".format
-        status = if_selected("coalesce(cd.status, d.status)", "d.status")
-        reason = if_selected("cd.reason", "d.reason")
-        rules = if_selected("list_concat(d.failed_rules, cd.failed_rules)", "d.failed_rules")
+        status = _if_selected_sql("coalesce(cd.status, d.status)", "d.status")
+        reason = _if_selected_sql("cd.reason", "d.reason")
+        rules = _if_selected_sql("list_concat(d.failed_rules, cd.failed_rules)", "d.failed_rules")
         repeats = "d.repeats * coalesce(cd.repeats, 1)"
+
     if documents:
         rows = _by_sample(scan_without_media(storage, documents, absolute))
-        values = f"min(doc_id) AS doc_id, {_FIRST_ERROR('doc_id')}"
+        values = f"min(doc_id) AS doc_id, {_first_error_sql('doc_id')}"
         joins["documents"] = f"(SELECT sample_id, {values} FROM {rows} GROUP BY ALL)"
         errors.append("documents.error")
         columns.append("documents.doc_id")
+
     if tokens:
-        levels = " UNION ALL ".join(
-            f"SELECT {literal(record.table)} AS level, sample_id, sum(num_tokens) AS num_tokens, "
-            # Errors of tokens from other documents, such as those of another level, do not apply.
-            f"min(error) FILTER ({not (documents and record.has_other_settings(documents))}) "
-            f"AS error FROM {_by_sample(scan(storage, record, absolute))} GROUP BY sample_id"
-            for record in tokens
-        )
-        values = f"max(num_tokens)::BIGINT AS num_tokens, {_FIRST_ERROR('level')}"
-        joins["tokens"] = f"(SELECT sample_id, {values} FROM ({levels}) GROUP BY ALL)"
+        joins["tokens"] = _tokens_sql(storage, tokens, documents, absolute=absolute)
         errors.append("tokens.error")
         columns.append("tokens.num_tokens")
+
     failure = f"coalesce({', '.join(errors)})"
+    last_columns = ", ".join([f"{failure}.message AS failed_message", *columns])
+    left_joins = "".join(
+        f"\nLEFT JOIN {rows} AS {name} USING (sample_id)" for name, rows in joins.items()
+    )
     return (
         f"SELECT {literal(dataset)} AS dataset, d.sample_id, s.source, s.key,\n"
         f"  CASE WHEN {is_rejection(failure)} THEN 'rejected'\n"
@@ -185,12 +225,54 @@ def _dataset_sql(
         f"  s.table_row, {caption} AS caption,\n"
         f"  {rules} AS failed_rules, d.topic, {repeats} AS repeats,\n"
         f"  {failure}.stage AS failed_stage, {failure}.type AS failed_type,\n"
-        f"  {', '.join([f'{failure}.message AS failed_message', *columns])},\n"
+        f"  {last_columns},\n"
         "  s.* EXCLUDE (sample_id, source, key, location, table_row, caption, error)\n"
         f"FROM {scan(storage, decisions, absolute)} AS d JOIN ({scored}) AS s USING (sample_id)"
-    ) + "".join(f"\nLEFT JOIN {rows} AS {name} USING (sample_id)" for name, rows in joins.items())
+        f"{left_joins}"
+    )
+
+
+def _tables_of_all_levels(
+    tables: Mapping[str, TableRecord], kind: Tables, dataset: str
+) -> list[TableRecord]:
+    """Return the records of the tables ``<kind>/<dataset>-<level>``."""
+    pattern = rf"{kind}/{re.escape(dataset)}-\d+"
+    return [record for path, record in tables.items() if re.fullmatch(pattern, path)]
+
+
+def _tokens_sql(
+    storage: Storage,
+    tokens: Sequence[TableRecord],
+    documents: TableRecord | None,
+    *,
+    absolute: bool,
+) -> str:
+    """Return a subquery with each sample's highest token count and first error over all levels."""
+    selects = []
+    for record in tokens:
+        # Ignore errors if the tokens come from other documents, such as another level's.
+        errors_apply = not (documents and record.has_other_settings(documents))
+        selects.append(
+            f"SELECT {literal(record.table)} AS level, sample_id, sum(num_tokens) AS num_tokens, "
+            f"min(error) FILTER ({errors_apply}) "
+            f"AS error FROM {_by_sample(scan(storage, record, absolute))} GROUP BY sample_id"
+        )
+
+    levels = " UNION ALL ".join(selects)
+    values = f"max(num_tokens)::BIGINT AS num_tokens, {_first_error_sql('level')}"
+    return f"(SELECT sample_id, {values} FROM ({levels}) GROUP BY ALL)"
+
+
+def _first_error_sql(order_column: str) -> str:
+    """Return the SQL aggregate for a group's first non-null error, ordered by a column."""
+    return f"arg_min(error, {order_column}) FILTER (error IS NOT NULL) AS error"
+
+
+def _if_selected_sql(value: str, otherwise: str) -> str:
+    """Return SQL that gives ``value`` if the decisions (alias ``d``) have selected the sample."""
+    return f"CASE WHEN d.status = 'kept' THEN {value} ELSE {otherwise} END"
 
 
 def _by_sample(documents: str) -> str:
-    """Return the rows of documents or tokens once for each of their samples."""
+    """Return a subquery that repeats each row of documents or tokens for each of its samples."""
     return f"(SELECT *, unnest(sample_ids) AS sample_id FROM {documents})"

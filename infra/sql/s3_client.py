@@ -1,4 +1,4 @@
-"""The S3 client of DuckDB, with few requests."""
+"""An S3 client for DuckDB that caches listings and byte ranges to save requests."""
 
 import asyncio
 import os
@@ -9,12 +9,13 @@ from typing import Any, NamedTuple
 
 from nextscale.infra.store.s3 import S3Client
 
-SMALL_BYTES = 256 << 10  # take about as long to transfer as a request
-MAX_SHARED_BYTES = 2 << 20  # DuckDB 2.0 reads files up to this size as a whole, in each thread
+SMALL_BYTES = 256 << 10  # Transferring this much takes about as long as one request.
+# DuckDB 2.0 reads files up to this size as a whole in each thread, so such ranges are cached.
+MAX_SHARED_BYTES = 2 << 20
 
 
 class RequestedRange(NamedTuple):
-    """A range of a file that was requested."""
+    """A byte range of a file whose download has started."""
 
     path: str
     start: int
@@ -23,10 +24,10 @@ class RequestedRange(NamedTuple):
 
 
 class ListedS3(S3Client):
-    """Lists the folder of a file once, because DuckDB requests its size and date up to ten times.
+    """Caches folder listings, because DuckDB asks for a file's size and date up to ten times.
 
-    Small files are read as a whole. In others, each request reads ``ahead_bytes`` more than DuckDB
-    has requested. Files must not change while an instance exists.
+    Small files are read as a whole. In larger files, each request reads ``ahead_bytes`` more than
+    DuckDB has asked for. Files must not change while an instance exists.
     """
 
     cachable = False
@@ -39,13 +40,14 @@ class ListedS3(S3Client):
         self.lock = threading.Lock()
 
     def list_below(self, root: str) -> None:
-        """List all folders of a small store at once, instead of each when it is needed."""
+        """Cache the listings of all folders below ``root``, if one response can hold them."""
         bucket, folder, _ = self.split_path(root)
         prefix = f"{folder}/" if folder else ""
         if not self.call_s3("list_objects_v2", Bucket=bucket, Prefix=prefix)["IsTruncated"]:
             self.find(root)
 
     async def _info(self, path: str, *args: Any, **kwargs: Any) -> dict[str, Any]:
+        """Return a file's metadata from the listing of its folder, which is fetched once."""
         path = self._strip_protocol(path)
         if path not in self.files:
             entries = await self._lsdir(path.rpartition("/")[0])
@@ -56,32 +58,53 @@ class ListedS3(S3Client):
         return SharedFile(self, path, self.info(path)["size"])
 
     def read_range(self, path: str, size: int, start: int, end: int) -> bytes:
-        """Return a range of a file with ``size`` bytes, if possible from earlier requests."""
-        with self.lock:  # other threads wait for the request of the first
-            known = (b for b in self.blocks if b.path == path and b.start <= start and end <= b.end)
-            block = next(known, None)
-            if block is None:
-                is_small = size <= SMALL_BYTES
-                first, last = (0, size) if is_small else (start, min(end + self.ahead_bytes, size))
-                request = self._cat_file(path, start=first, end=last)
-                content = asyncio.run_coroutine_threadsafe(request, self.loop)
-                block = RequestedRange(path, first, last, content)
-                if last - first <= MAX_SHARED_BYTES:
-                    self.blocks.append(block)
+        """Read a byte range, and reuse an earlier request if one covers it.
+
+        Args:
+            path: The file.
+            size: The size of the whole file in bytes.
+            start: The first byte to read.
+            end: The exclusive end of the range.
+        """
+        with self.lock:  # Threads that need the same range share one request.
+            block = self._find_or_request(path, size, start, end)
         return block.content.result()[start - block.start : end - block.start]
+
+    def _find_or_request(self, path: str, size: int, start: int, end: int) -> RequestedRange:
+        """Return a cached request that covers the range, or start a new one without waiting."""
+        for block in self.blocks:
+            if block.path == path and block.start <= start and end <= block.end:
+                return block
+
+        if size <= SMALL_BYTES:
+            start = 0
+            end = size
+        else:
+            end = min(end + self.ahead_bytes, size)
+        request = self._cat_file(path, start=start, end=end)
+        content = asyncio.run_coroutine_threadsafe(request, self.loop)
+        block = RequestedRange(path, start, end, content)
+        if end - start <= MAX_SHARED_BYTES:
+            self.blocks.append(block)
+        return block
 
 
 class SharedFile(threading.local):
-    """A file for reading, whose position is separate in each thread, because DuckDB shares it.
+    """A read-only file with one position per thread, because DuckDB's threads share the object.
 
-    Python forgets the attributes in DuckDB's threads after each call.
+    In threads that DuckDB has created, Python resets thread-local attributes after each call.
     """
 
-    def __init__(self, client: ListedS3, path: str, size: int) -> None:  # runs in each thread
-        self.client, self.path, self.size, self.position = client, path, size, 0
+    def __init__(self, client: ListedS3, path: str, size: int) -> None:
+        # `threading.local` calls this again in each thread.
+        self.client = client
+        self.path = path
+        self.size = size
+        self.position = 0
 
     def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
-        self.position = offset + (0, self.position, self.size)[whence]
+        base = {os.SEEK_SET: 0, os.SEEK_CUR: self.position, os.SEEK_END: self.size}[whence]
+        self.position = base + offset
         return self.position
 
     def tell(self) -> int:
