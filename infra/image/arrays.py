@@ -1,4 +1,4 @@
-"""Images as arrays, and why a file could not become one."""
+"""Decoded images as NumPy arrays: their type, decoding errors, and resizing."""
 
 from dataclasses import dataclass
 
@@ -10,7 +10,8 @@ from nextscale.infra.lazy_modules import cv2
 Pixels = NDArray[np.uint8]
 
 MAX_PIXELS = 200_000_000
-MAX_ASPECT = 8  # of reduced images: longer ones are reduced to this many times `short_side`
+# When an image is downscaled, its long side is limited to this multiple of `short_side`.
+MAX_ASPECT = 8
 
 
 class DecodeError(Exception):
@@ -25,11 +26,11 @@ class DecodeError(Exception):
         self.type = type_
 
     def __reduce__(self) -> tuple[type["DecodeError"], tuple[str, str]]:
-        return DecodeError, (self.type, str(self))  # for errors of child processes
+        return DecodeError, (self.type, str(self))  # Decoder processes pickle their errors.
 
 
 def check_size(width: int, height: int, max_pixels: int) -> None:
-    """Raise DecodeError ``too_many_pixels`` for larger images."""
+    """Raise DecodeError ``too_many_pixels`` if an image has more than ``max_pixels`` pixels."""
     if width * height > max_pixels:
         raise DecodeError("too_many_pixels", f"{width} x {height} pixels: more than {max_pixels:,}")
 
@@ -38,34 +39,36 @@ def check_size(width: int, height: int, max_pixels: int) -> None:
 class Decoded:
     """A decoded image and the properties of its file."""
 
-    rgb: Pixels  # [h, w, 3], upright, possibly reduced
-    width: int  # of the full image, upright
+    rgb: Pixels  # The upright pixels [h, w, 3], possibly downscaled.
+    width: int  # Width and height describe the upright image before downscaling.
     height: int
     format: str
-    mode: str  # of the stored pixels, as Pillow names it
-    orientation: int  # EXIF value in the file, 1 to 8
-    hdr: bool  # whether the file contains HDR, which is reduced to SDR
-    repaired: tuple[str, ...]  # tolerated errors, as in `operators.image.probe`
+    mode: str  # Pillow's name for the stored pixel format, such as "CMYK".
+    orientation: int  # The EXIF orientation in the file, from 1 to 8.
+    hdr: bool  # Whether the file contains HDR, which decoding converts to SDR.
+    repaired: tuple[str, ...]  # The defects that were tolerated (see `operators.image.probe`).
 
 
 def resize(rgb: Pixels, height: int, width: int) -> Pixels:
-    """Reduce an image [h, w, 3] by area, or enlarge it by bicubic interpolation."""
-    h, w = rgb.shape[:2]
-    if (h, w) == (height, width):
+    """Resize an image [h, w, 3], with area averaging to shrink it and bicubic to enlarge it."""
+    old_height, old_width = rgb.shape[:2]
+    if (old_height, old_width) == (height, width):
         return np.ascontiguousarray(rgb)
-    reduces = height <= h and width <= w
-    method = cv2.INTER_AREA if reduces else cv2.INTER_CUBIC
+    is_shrinking = height <= old_height and width <= old_width
+    method = cv2.INTER_AREA if is_shrinking else cv2.INTER_CUBIC
     return np.asarray(cv2.resize(rgb, (width, height), interpolation=method), np.uint8)
 
 
 def thumbnail(rgb: Pixels, max_side: int = 224) -> Pixels:
-    """Halve an image, also a grey one, until its short side has at most ``max_side`` pixels.
+    """Halve an RGB or grey image until its short side has at most ``max_side`` pixels.
 
     Each pixel is the mean of the four pixels under it. An odd last row or column is dropped. Other
     factors take several times as long.
     """
     while min(rgb.shape[:2]) > max_side:
-        h, w = rgb.shape[0] // 2, rgb.shape[1] // 2
-        half = cv2.resize(rgb[: 2 * h, : 2 * w], (w, h), interpolation=cv2.INTER_AREA)
+        height, width = rgb.shape[0] // 2, rgb.shape[1] // 2
+        half = cv2.resize(
+            rgb[: 2 * height, : 2 * width], (width, height), interpolation=cv2.INTER_AREA
+        )
         rgb = np.asarray(half, np.uint8)
     return rgb

@@ -1,6 +1,12 @@
-"""Decode image files. `infra.image.pixels` imports this module when the first image is decoded."""
+"""Decode image files. `infra.image.pixels` imports this module when the first image is decoded.
+
+JPEGs without metadata take a fast path through simplejpeg. All other files are opened with Pillow,
+downscaled, converted to sRGB and turned upright. If that fails, `repair` tries to fix the file for
+a second attempt.
+"""
 
 import re
+import struct
 from dataclasses import replace
 
 import numpy as np
@@ -8,6 +14,7 @@ import pyarrow as pa
 import simplejpeg
 from PIL import Image, UnidentifiedImageError
 
+from nextscale.infra.arithmetic import ceil_div
 from nextscale.infra.image.arrays import (
     MAX_ASPECT,
     MAX_PIXELS,
@@ -33,17 +40,22 @@ from nextscale.infra.image.tiff_samples import SIGNATURES, open_tiff
 from nextscale.infra.image.tone_mapping import HLG, PQ
 from nextscale.infra.lazy_modules import cv2
 
-_ = cv2.resize  # imports OpenCV: later, an error of the import would look like a bad image
+_ = cv2.resize  # Import OpenCV now. During decoding, an import error would look like a bad image.
 
 _SIGNATURE = re.compile(
     rb"(?P<JPEG>\xff\xd8)|(?P<PNG>\x89PNG)|(?P<WEBP>RIFF....WEBP)|(?P<GIF>GIF8)|(?P<BMP>BM)|"
     rb"(?P<TIFF>II\*\0|MM\0\*)|(?P<JPEG2000>\0\0\0\x0cjP)|....ftyp(?:(?P<HEIF>hei)|(?P<AVIF>avi[fs]))",
     re.DOTALL,
 )
-# Quantization, Huffman codes and restart interval: the only segments that plain JPEGs have
+_JFIF_START = b"\xff\xd8\xff\xe0\0\x10JFIF\0"
+_JFIF_HEADER_BYTES = 20
+_START_OF_SCAN = b"\xff\xda"
+_START_OF_FRAME = (b"\xff\xc0", b"\xff\xc2")  # Baseline and progressive JPEG.
+# The only other segments of a plain JPEG are quantization, Huffman codes and restart interval.
 _JPEG_TABLES = (b"\xff\xdb", b"\xff\xc4", b"\xff\xdd")
-_MAX_FRAMES = 100  # of an animation, that are searched for visible content
-_VISIBLE = 64  # levels of contrast; animations often fade in
+_MAX_FRAMES = 100  # At most this many frames of an animation are searched for visible content.
+_MIN_VISIBLE_CONTRAST = 64  # In levels from 0 to 255.
+_TRANSPOSED_ORIENTATIONS = (5, 6, 7, 8)  # These EXIF orientations swap rows and columns.
 
 
 def decode_file(data: bytes, short_side: int | None, max_pixels: int) -> Decoded:
@@ -55,120 +67,161 @@ def decode_file(data: bytes, short_side: int | None, max_pixels: int) -> Decoded
             return _decode_or_repair(data, short_side, max_pixels)
     except (DecodeError, MemoryError):
         raise
-    except Exception as error:  # decoders raise any exception for damaged files
-        raise _explain(error, data) from error
+    except Exception as error:  # Decoders may raise any exception for a damaged file.
+        raise _to_decode_error(error, data) from error
 
 
 def _decode_or_repair(data: bytes, short_side: int | None, max_pixels: int) -> Decoded:
+    """Decode a file. If that fails, decode a repaired copy, or re-raise if there is no repair."""
     try:
         return _decode(data, short_side, max_pixels)
     except (OSError, SyntaxError, ValueError):
         repaired = repair(data)
         if repaired is None:
             raise
+
     content, errors = repaired
     decoded = _decode(content, short_side, max_pixels)
     return replace(decoded, repaired=errors + decoded.repaired)
 
 
 def _decode(data: bytes, short_side: int | None, max_pixels: int) -> Decoded:
-    if plain := _decode_plain_jpeg(data, short_side, max_pixels):
+    """Decode a file to upright sRGB, downscaled to ``short_side``. Raises the decoders' errors."""
+    plain = _decode_plain_jpeg(data, short_side, max_pixels)
+    if plain is not None:
         return plain
-    if b"SHIF" in data[8:64]:  # Sony's cameras mark the full range as limited (libheif issue 1770)
+
+    # Sony's cameras wrongly flag full-range colours as limited (libheif issue 1770).
+    if b"SHIF" in data[8:64]:
         data = data.replace(b"colrnclx\0\1\0\r\0\5\0", b"colrnclx\0\1\0\r\0\5\x80")
     tiff = open_tiff(data, max_pixels) if data.startswith(SIGNATURES) else None
     with tiff or open_image(data) as image:
         width, height = image.size
         check_size(width, height, max_pixels)
-        format_ = "JPEG" if image.format == "MPO" else str(image.format)  # JPEG plus previews
+        # An MPO file is a JPEG with additional preview images.
+        format_ = "JPEG" if image.format == "MPO" else str(image.format)
         mode = image.mode
-        stored_turn = turn = orientation(image)
-        if format_ in ("TIFF", "HEIF"):  # these are turned while loading
+
+        stored_orientation = orientation(image)
+        pending_orientation = stored_orientation
+        if format_ in ("TIFF", "HEIF"):  # Pillow turns these formats upright while loading.
             image.load()
             width, height = image.size
-            turn = orientation(image) if format_ == "TIFF" else 1
+            pending_orientation = orientation(image) if format_ == "TIFF" else 1
+
+        # Make the pixels square by shrinking one side.
         ratio = pixel_ratio(image)
-        width, height = round(width * min(ratio, 1)) or 1, round(height / max(ratio, 1)) or 1
-        target = _reduced(width, height, short_side)
-        image.draft(None, target)  # only has an effect for JPEG
+        width = round(width * min(ratio, 1)) or 1
+        height = round(height / max(ratio, 1)) or 1
+        target = _reduced_size(width, height, short_side)
+        image.draft(None, target)  # This lets JPEGs be downscaled while they are decoded.
         if format_ != "JPEG":
             image.load()
         if format_ == "JPEG2000":
             restore_highlights(image, data)
-            if profile := jpeg2000_profile(data):
+            profile = jpeg2000_profile(data)
+            if profile:
                 image.info["icc_profile"] = profile
-        points = code_points(image, data)
-        rgb, conversion, errors = _to_rgb(image, data, points, target)
+        colour_codes = code_points(image, data)
+        rgb, conversion, errors = _to_rgb(image, data, colour_codes, target)
+
     pixels = resize(rgb, target[1], target[0])
-    pixels = _turn(pixels if conversion is None else conversion(pixels), turn)
-    if turn >= 5:
+    if conversion is not None:
+        pixels = conversion(pixels)
+    pixels = _apply_orientation(pixels, pending_orientation)
+    if pending_orientation in _TRANSPOSED_ORIENTATIONS:
         width, height = height, width
-    hdr = points is not None and points[1] in (PQ, HLG)
-    return Decoded(pixels, width, height, format_, mode, stored_turn, hdr, errors)
+    hdr = colour_codes is not None and colour_codes[1] in (PQ, HLG)
+    return Decoded(pixels, width, height, format_, mode, stored_orientation, hdr, errors)
 
 
 def _decode_plain_jpeg(data: bytes, short_side: int | None, max_pixels: int) -> Decoded | None:
-    """Return an intact JPEG that has no metadata, such as those of img2dataset, or None.
+    """Decode an intact JPEG without metadata, as img2dataset writes it. Other files give None.
 
-    Pillow takes a fifth of the decoding time of a small image to open it.
+    This bypasses Pillow, which spends a fifth of a small image's decoding time on opening it.
     """
-    if data[:11] != b"\xff\xd8\xff\xe0\0\x10JFIF\0" or data[14:16] != data[16:18]:
-        return None  # also if pixels may not be square
-    position, frame = 20, b""
-    while (marker := data[position : position + 2]) != b"\xff\xda":  # start of the scan
+    has_square_pixels = data[14:16] == data[16:18]  # The horizontal and vertical density.
+    if not data.startswith(_JFIF_START) or not has_square_pixels:
+        return None
+
+    position = _JFIF_HEADER_BYTES
+    frame_header = b""
+    while True:
+        marker = data[position : position + 2]
+        if marker == _START_OF_SCAN:
+            break
         end = position + 2 + int.from_bytes(data[position + 2 : position + 4], "big")
-        if marker in (b"\xff\xc0", b"\xff\xc2"):
-            frame = data[position + 4 : end]
+        if marker in _START_OF_FRAME:
+            frame_header = data[position + 4 : end]
         elif marker not in _JPEG_TABLES:
             return None
         position = end
-    if len(frame) < 6 or frame[0] != 8 or frame[5] not in (1, 3):
+
+    if len(frame_header) < 6:
         return None
-    height, width = int.from_bytes(frame[1:3], "big"), int.from_bytes(frame[3:5], "big")
+    bits, height, width, num_channels = struct.unpack_from(">BHHB", frame_header)
+    if bits != 8 or num_channels not in (1, 3):
+        return None
     if not 0 < width * height <= max_pixels:
         return None
-    target = _reduced(width, height, short_side)
-    factor = min(width // target[0], height // target[1], 8)
-    factor = 1 << factor.bit_length() - 1  # as Pillow chooses it
-    rgb = _decode_scaled(data, -(-width // factor), -(-height // factor), target)
+
+    target = _reduced_size(width, height, short_side)
+    target_width, target_height = target
+    factor = min(width // target_width, height // target_height, 8)
+    factor = 1 << (factor.bit_length() - 1)  # Round down to a power of two, as Pillow does.
+    rgb = _decode_scaled(data, ceil_div(width, factor), ceil_div(height, factor), target)
     if rgb is None:
         return None
-    mode = "RGB" if frame[5] == 3 else "L"
-    return Decoded(resize(rgb, *target[::-1]), width, height, "JPEG", mode, 1, False, ())
+    rgb = resize(rgb, target_height, target_width)
+    mode = "RGB" if num_channels == 3 else "L"
+    return Decoded(rgb, width, height, "JPEG", mode, orientation=1, hdr=False, repaired=())
 
 
 def _decode_scaled(data: bytes, width: int, height: int, target: tuple[int, int]) -> Pixels | None:
-    """Return the pixels of an intact JPEG at a size that its decoder can produce, or None.
+    """Decode a JPEG with simplejpeg at ``width`` x ``height``, or return None to let Pillow do it.
 
-    Pillow has the same decoder, but takes 1.3 times as long, because it copies pixels twice.
+    Pillow has the same decoder, but takes 1.3 times as long, because it copies pixels twice. It is
+    still needed if the file is damaged, if the decoder cannot produce this size, or if the size is
+    at least twice the final ``target`` (width, height).
     """
-    if _factors(width, height, target) != (1, 1):
+    if _shrink_factors(width, height, target) != (1, 1):
         return None
     try:
         rgb = simplejpeg.decode_jpeg(data, "RGB", min_height=height, min_width=width)
-    except ValueError:  # also for warnings: Pillow distinguishes errors that are tolerated
+    except ValueError:  # This includes warnings. Pillow can tell which defects are tolerable.
         return None
     return np.asarray(rgb) if rgb.shape[:2] == (height, width) else None
 
 
 def _to_rgb(
-    image: Image.Image, data: bytes, points: tuple[int, int] | None, target: tuple[int, int]
+    image: Image.Image, data: bytes, colour_codes: tuple[int, int] | None, target: tuple[int, int]
 ) -> tuple[Pixels, Conversion | None, tuple[str, ...]]:
-    """Return the pixels as RGB, the conversion of their colours to sRGB, and tolerated errors.
+    """Read the pixels of an open image as RGB, and find out how to convert them to sRGB.
 
-    The image is reduced by an integer factor, but not below ``target`` (width, height).
+    Args:
+        image: The open image.
+        data: The bytes of its file.
+        colour_codes: The image's `code_points`.
+        target: The final (width, height). The image is shrunk by integer factors, but not below
+            this size.
+
+    Returns:
+        The pixels [h, w, 3], the conversion that the caller must still apply (or None), and the
+        names of tolerated defects.
     """
     profile = image.info.get("icc_profile")
     conversion: Conversion | None = None
     # Pillow replaces an incomplete profile by None.
     errors = ("colour_profile",) if "icc_profile" in image.info and profile is None else ()
+
     try:
         if image.mode == "LAB" or (image.mode == "CMYK" and profile):
             return _as_array(convert_image(_shrink(image, target), profile)), None, ()
         if image.mode != "CMYK":
-            conversion = colour_conversion(image, points)
+            conversion = colour_conversion(image, colour_codes)
     except ProfileError:
         errors = ("colour_profile",)
+
     is_plain = image.format in ("JPEG", "MPO") and image.mode in ("RGB", "L")
     rgb = _decode_scaled(data, *image.size, target) if is_plain else None
     if rgb is None:
@@ -177,30 +230,38 @@ def _to_rgb(
 
 
 def _visible_frame(image: Image.Image) -> Image.Image:
-    """Return the first frame with visible content, or the one with the highest contrast."""
+    """Return an image as opaque RGB. For an animation, choose a frame with visible content.
+
+    Animations often fade in. The first frame with enough contrast is used, or else the frame with
+    the highest contrast.
+    """
     best = _flat_rgb(image)
     is_animation = image.format == "GIF" or (
         image.format in ("PNG", "WEBP", "AVIF") and getattr(image, "is_animated", False)
     )
-    if not is_animation or contrast(best) >= _VISIBLE:
+    if not is_animation or contrast(best) >= _MIN_VISIBLE_CONTRAST:
         return best
-    best, size = best.copy(), image.size  # `seek` changes the image
-    for number in range(1, min(_MAX_FRAMES, MAX_PIXELS // (size[0] * size[1]))):
+
+    best = best.copy()  # `seek` changes the image in place.
+    size = image.size
+    max_frames = min(_MAX_FRAMES, MAX_PIXELS // (image.width * image.height))
+    for number in range(1, max_frames):
         try:
             image.seek(number)
         except EOFError:
             break
         if image.size != size:
-            break  # a frame of a GIF may enlarge the image to any size
+            break  # A GIF frame may enlarge the image to any size.
         frame = _flat_rgb(image)
         if contrast(frame) > contrast(best):
             best = frame.copy()
-        if contrast(best) >= _VISIBLE:
+        if contrast(best) >= _MIN_VISIBLE_CONTRAST:
             break
     return best
 
 
 def _flat_rgb(image: Image.Image) -> Image.Image:
+    """Convert an image to 8-bit RGB, and put transparent areas on a background."""
     if image.mode.startswith("I;16"):
         # Pillow would clip 16-bit grey at 255 instead of scaling it.
         return Image.fromarray((np.asarray(image) >> 8).astype(np.uint8)).convert("RGB")
@@ -210,29 +271,40 @@ def _flat_rgb(image: Image.Image) -> Image.Image:
 
 
 def _shrink(image: Image.Image, target: tuple[int, int]) -> Image.Image:
-    """Reduce an image before it is copied to an array, to save memory."""
-    factors = _factors(image.width, image.height, target)
+    """Shrink an image by integer factors towards ``target``, so that its array is smaller."""
+    factors = _shrink_factors(image.width, image.height, target)
     return image if factors == (1, 1) else image.reduce(factors)
 
 
-def _factors(width: int, height: int, target: tuple[int, int]) -> tuple[int, int]:
-    return max(1, width // target[0]), max(1, height // target[1])
+def _shrink_factors(width: int, height: int, target: tuple[int, int]) -> tuple[int, int]:
+    """Return the largest integer factors (x, y) that keep a size at or above ``target``."""
+    target_width, target_height = target
+    return max(1, width // target_width), max(1, height // target_height)
 
 
-def _reduced(width: int, height: int, short_side: int | None) -> tuple[int, int]:
-    """Return width and height after reduction, rounded up like scaled JPEG decoding."""
-    short, long = min(width, height), max(width, height)
+def _reduced_size(width: int, height: int, short_side: int | None) -> tuple[int, int]:
+    """Return (width, height) after downscaling to ``short_side``. None keeps the size.
+
+    The long side is limited to ``MAX_ASPECT * short_side``. Sizes are rounded up, as in scaled JPEG
+    decoding.
+    """
+    short = min(width, height)
+    long = max(width, height)
     if short_side is None or (short <= short_side and long <= MAX_ASPECT * short_side):
         return width, height
-    new, old = short_side, short
+
     if long > MAX_ASPECT * short:
-        new, old = MAX_ASPECT * short_side, long
-    return -(-width * new // old), -(-height * new // old)
+        old_side = long
+        new_side = MAX_ASPECT * short_side
+    else:
+        old_side = short
+        new_side = short_side
+    return ceil_div(width * new_side, old_side), ceil_div(height * new_side, old_side)
 
 
-def _turn(rgb: Pixels, orientation: int) -> Pixels:
-    """Apply the EXIF orientation (CIPA DC-008, tag 274) to [h, w, 3]."""
-    if orientation >= 5:  # rows and columns are swapped
+def _apply_orientation(rgb: Pixels, orientation: int) -> Pixels:
+    """Turn an image [h, w, 3] upright, given its EXIF orientation (CIPA DC-008, tag 274)."""
+    if orientation in _TRANSPOSED_ORIENTATIONS:
         rgb = rgb.transpose(1, 0, 2)
     if orientation in (2, 3, 6, 7):
         rgb = rgb[:, ::-1]
@@ -242,17 +314,22 @@ def _turn(rgb: Pixels, orientation: int) -> Pixels:
 
 
 def _as_array(rgb: Image.Image) -> Pixels:
-    """Convert to an array in one pass. Pillow stores RGB in four bytes per pixel and needs two."""
+    """Convert a Pillow RGB image to an array [h, w, 3] with a single copy.
+
+    `np.asarray` would copy twice. Arrow exposes Pillow's own buffer, which has four bytes per
+    pixel, and OpenCV drops the fourth.
+    """
     try:
         stored = pa.array(rgb)
-    except ValueError:  # Pillow stores large images in several blocks
+    except ValueError:  # Pillow stores a large image in several blocks, which it cannot export.
         return np.asarray(rgb)
     padded = np.frombuffer(stored.values.buffers()[1], np.uint8)
     padded = padded.reshape(rgb.height, rgb.width, 4)
     return np.asarray(cv2.cvtColor(padded, cv2.COLOR_RGBA2RGB), np.uint8)
 
 
-def _explain(error: Exception, data: bytes) -> DecodeError:
+def _to_decode_error(error: Exception, data: bytes) -> DecodeError:
+    """Classify a decoder's exception for the file ``data`` as truncated, corrupt or unknown."""
     signature = _SIGNATURE.match(data)
     name = signature.lastgroup if signature else None
     if name == "WEBP" and len(data) < 8 + int.from_bytes(data[4:8], "little"):
@@ -262,7 +339,8 @@ def _explain(error: Exception, data: bytes) -> DecodeError:
             return DecodeError("corrupt", f"the file is a {name}, but its header is damaged")
         formats = ", ".join(FORMATS)
         return DecodeError("unknown_format", f"not {formats}: the file starts with {data[:16]!r}")
+
     message = " ".join(str(error).split()) or type(error).__name__
-    if "truncated" in message.lower():  # Pillow adds the number of bytes that it has not used
+    if "truncated" in message.lower():  # Pillow's own message includes a count of unused bytes.
         return DecodeError("truncated", "the file ends before the image is complete")
     return DecodeError("corrupt", message)

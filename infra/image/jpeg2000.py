@@ -11,19 +11,22 @@ _DEPTH_OFFSET = 42  # The first channel's depth is this many bytes after the sta
 
 
 def restore_highlights(image: Image.Image, data: bytes) -> None:
-    """Replace the pixels of a loaded image if Pillow has reduced them to 8 bits.
+    """Fix the highlights of a loaded JPEG 2000 with more than 8 bits per channel, in place.
 
-    Pillow 13 rounds the brightest values up to 256 and stores 0, so OpenCV decodes ``data`` again.
-    Raises DecodeError ``unsupported_mode`` if it cannot, and any value may be wrong.
+    Pillow 13 rounds the brightest values up to 256, which overflows to 0. OpenCV therefore decodes
+    the file ``data`` again. Raises DecodeError ``unsupported_mode`` if OpenCV cannot do so and the
+    image contains a 0, which may be an overflow.
     """
     start = 0 if data.startswith(_CODESTREAM) else data.index(_CODESTREAM, data.index(b"jp2c"))
     bits = (data[start + _DEPTH_OFFSET] & 0x7F) + 1
     if bits <= 8 or image.mode.startswith("I"):
         return
+
     num_channels = len(image.getbands())
     samples = None
     if image.mode in ("RGB", "RGBA"):
         samples = cv2.imdecode(np.frombuffer(data, np.uint8), cv2.IMREAD_UNCHANGED)
+
     if samples is not None and samples.shape == (image.height, image.width, num_channels):
         pixels = (np.asarray(samples, np.uint16) >> (bits - 8)).clip(max=255).astype(np.uint8)
         image.frombytes(pixels.tobytes(), "raw", image.mode.replace("RGB", "BGR"))

@@ -1,11 +1,11 @@
-"""Convert encoded image files to pixels and back.
+"""Convert between encoded image files, pixel arrays and Arrow columns.
 
 Images are decoded to 8-bit sRGB, upright and with square pixels. Colour profiles are applied, HDR
-is reduced to SDR, and transparent images are placed on a background on which they are visible. Of
-an animation, the first frame with visible content is used.
+is converted to SDR, and transparent images are placed on a background on which they are visible.
+For an animation, the first frame with visible content is used.
 
-Decoding and resizing use one thread, because each core already has a worker. The thread pools of
-OpenCV and of the AVIF and HEIF decoders are disabled for the whole process.
+Workers decode and resize with one thread, because each core already has a worker. The thread pools
+of OpenCV and of the AVIF and HEIF decoders are disabled there.
 """
 
 import io
@@ -29,12 +29,20 @@ __all__ = ["MAX_ASPECT", "MAX_PIXELS", "DecodeError", "Decoded", "Pixels"]
 
 
 def decode(data: bytes, short_side: int | None = None, max_pixels: int = MAX_PIXELS) -> Decoded:
-    """Decode an image, turn it upright, and reduce it to ``short_side`` pixels if it is larger.
+    """Decode an image file to upright sRGB pixels, and optionally downscale it.
 
-    JPEGs are reduced by 2, 4 or 8 while decoding (scaled DCT), and all images by area afterwards.
-    The long side is at most ``MAX_ASPECT * short_side``. Raises DecodeError. Images with more than
-    ``max_pixels`` are rejected before decoding. A MemoryError is not an error of the file and is
-    raised unchanged.
+    JPEGs are downscaled by 2, 4 or 8 while decoding (scaled DCT). The remaining downscaling uses
+    area averaging.
+
+    Args:
+        data: The bytes of the file.
+        short_side: The maximum short side in pixels. The long side is then at most ``MAX_ASPECT *
+            short_side``. None keeps the full size.
+        max_pixels: Images with more pixels are rejected before decoding.
+
+    Raises:
+        DecodeError: The file is damaged, too large or in an unsupported format.
+        MemoryError: It is passed on unchanged, because it is not the file's fault.
     """
     # Commands that only read tables import this module, but do not need the decoders.
     from nextscale.infra.image.decoding import decode_file
@@ -43,20 +51,23 @@ def decode(data: bytes, short_side: int | None = None, max_pixels: int = MAX_PIX
 
 
 def resize_crop(rgb: Pixels, height: int, width: int) -> tuple[Pixels, float]:
-    """Crop ``rgb`` around its centre to the ratio of ``height`` x ``width``, and scale it.
+    """Centre-crop an image to the aspect ratio of ``height`` x ``width``, and resize it to that.
 
-    Returns the crop [height, width, 3] and the share of pixels that was cropped away, 0..1. Images
-    are reduced by area and enlarged by bicubic interpolation.
+    Returns the result [height, width, 3], and the fraction of the pixels that was cropped away.
+    Downscaling uses area averaging, and upscaling is bicubic.
     """
-    h, w = rgb.shape[:2]
-    crop_h, crop_w = h, w
-    if w * height >= h * width:
-        crop_w = min(w, max(1, round(h * width / height)))
+    old_height, old_width = rgb.shape[:2]
+    crop_height, crop_width = old_height, old_width
+    if old_width * height >= old_height * width:
+        crop_width = min(old_width, max(1, round(old_height * width / height)))
     else:
-        crop_h = min(h, max(1, round(w * height / width)))
-    top, left = (h - crop_h) // 2, (w - crop_w) // 2
-    crop = rgb[top : top + crop_h, left : left + crop_w]
-    return resize(crop, height, width), 1.0 - crop_h * crop_w / (h * w)
+        crop_height = min(old_height, max(1, round(old_width * height / width)))
+
+    top = (old_height - crop_height) // 2
+    left = (old_width - crop_width) // 2
+    crop = rgb[top : top + crop_height, left : left + crop_width]
+    cropped_fraction = 1.0 - crop_height * crop_width / (old_height * old_width)
+    return resize(crop, height, width), cropped_fraction
 
 
 def encode_jpeg(rgb: Pixels, quality: int = 95) -> bytes:
@@ -75,7 +86,8 @@ def to_struct(images: Sequence[Pixels | None]) -> pa.StructArray:
     """Convert images to an Arrow array of `schema.IMAGE_TYPE`. None becomes null."""
     sizes = [0 if image is None else image.size for image in images]
     offsets = np.concatenate([[0], np.cumsum(sizes, dtype=np.int64)]).astype(np.int64)
-    # Arrow's pool reuses its pages between batches, so that they do not fault in again.
+
+    # Arrow's memory pool reuses its pages between batches, which avoids page faults.
     buffer = pa.allocate_buffer(int(offsets[-1]))
     data = np.frombuffer(buffer, np.uint8) if len(buffer) else np.empty(0, np.uint8)
     for image, start, size in zip(images, offsets, sizes, strict=False):
@@ -84,9 +96,10 @@ def to_struct(images: Sequence[Pixels | None]) -> pa.StructArray:
     rgb = pa.LargeBinaryArray.from_buffers(
         pa.large_binary(), len(images), [None, pa.py_buffer(offsets), buffer]
     )
+
     missing = pa.array([image is None for image in images], pa.bool_())
-    heights = pa.array([0 if p is None else p.shape[0] for p in images], pa.int32())
-    widths = pa.array([0 if p is None else p.shape[1] for p in images], pa.int32())
+    heights = pa.array([0 if image is None else image.shape[0] for image in images], pa.int32())
+    widths = pa.array([0 if image is None else image.shape[1] for image in images], pa.int32())
     return pa.StructArray.from_arrays([heights, widths, rgb], fields=list(IMAGE_TYPE), mask=missing)
 
 
@@ -97,11 +110,13 @@ def from_struct(column: pa.ChunkedArray | pa.StructArray) -> list[Pixels | None]
     for chunk in chunks:
         if len(chunk) == 0:
             continue
+
         rgb = chunk.field("rgb")
         _, offset_buffer, data_buffer = rgb.buffers()
         offsets = np.frombuffer(offset_buffer, np.int64)[rgb.offset : rgb.offset + len(rgb) + 1]
         data = np.frombuffer(data_buffer, np.uint8) if data_buffer else np.empty(0, np.uint8)
-        data.setflags(write=False)  # other tables may share these bytes
+        data.setflags(write=False)  # Other tables may share these bytes.
+
         heights = chunk.field("height").to_pylist()
         widths = chunk.field("width").to_pylist()
         for i, valid in enumerate(chunk.is_valid().to_pylist()):
@@ -114,11 +129,14 @@ def images_of(batch: pa.Table, column: str = "image") -> list[Pixels | None]:
     """Return the images of a column of a batch; None for nulls and failed rows."""
     failed = batch.column("error").is_valid().to_pylist()
     images = from_struct(batch.column(column))
-    return [None if bad else image for bad, image in zip(failed, images, strict=True)]
+    return [None if has_failed else image for has_failed, image in zip(failed, images, strict=True)]
 
 
 def thumbnails_of(batch: pa.Table) -> list[Pixels | None]:
-    """Return thumbnails of the column ``image``. `Probe` has computed them for all operators."""
+    """Return a thumbnail of each image in a batch, or None for nulls and failed rows.
+
+    If `Probe` has already added the column ``thumbnail``, it is reused.
+    """
     if "thumbnail" in batch.column_names:
         return images_of(batch, "thumbnail")
     return [None if image is None else thumbnail(image) for image in images_of(batch)]

@@ -1,4 +1,4 @@
-"""Portable files: images that other programs decode as we do, and that contain no metadata.
+"""Portable files for exports: images without metadata that other programs decode as we do.
 
 A portable file is a JPEG, PNG or WebP for which ``Image.open(file).convert("RGB")`` gives the
 pixels of `infra.image.pixels.decode`, with Pillow's default settings and without plugins. OpenCV
@@ -22,8 +22,9 @@ from nextscale.infra.image.properties import (
 )
 from nextscale.infra.image.stripping import strip_metadata
 
-PILLOW_MAX_PIXELS = 89_478_485  # by default, Pillow warns above it, and raises above twice as many
-_JPEG_MAX_SIDE = 65_500  # of libjpeg
+# By default, Pillow warns above this size, and raises above twice this size.
+PILLOW_MAX_PIXELS = 89_478_485
+_JPEG_MAX_SIDE = 65_500  # This is libjpeg's limit in pixels.
 
 
 class Portable(NamedTuple):
@@ -35,9 +36,10 @@ class Portable(NamedTuple):
 
 
 def copy_portable(data: bytes) -> Portable | None:
-    """Return a portable file with the same compressed pixels, or None if they must be converted.
+    """Strip a file's metadata without re-encoding it, if the result is portable.
 
-    JPEGs are not decoded, so ``data`` should be a file that `decode` accepts.
+    Returns None if other programs would see different pixels, so that `encode_portable` is needed.
+    JPEGs are not decoded here, so ``data`` should be a file that `decode` accepts.
     """
     file = strip_metadata(data)
     if file is None or file.width * file.height > PILLOW_MAX_PIXELS:
@@ -56,7 +58,7 @@ def _is_shown_as_stored(data: bytes) -> bool:
                 and colour_conversion(image, code_points(image, data)) is None
                 and not _is_transparent(image)
             )
-    except (OSError, SyntaxError, ValueError):  # `decode` repairs the file, or explains the error
+    except (OSError, SyntaxError, ValueError):  # `decode` will repair the file or report it.
         return False
 
 
@@ -67,18 +69,24 @@ def _is_transparent(image: Image.Image) -> bool:
 
 
 def encode_portable(rgb: Pixels, original: bytes, format_: str) -> Portable:
-    """Encode [h, w, 3], which was decoded from the file ``original`` of this `Decoded.format`.
+    """Encode decoded pixels as a portable file.
 
     Lossy formats become a JPEG of quality 95, and the others a PNG. An image with more than
-    `PILLOW_MAX_PIXELS` is reduced.
+    `PILLOW_MAX_PIXELS` is downscaled.
+
+    Args:
+        rgb: The pixels [h, w, 3].
+        original: The file that they were decoded from. It shows whether a WebP was lossless.
+        format_: The `Decoded.format` of that file.
     """
     height, width = rgb.shape[:2]
     scale = min(1.0, math.sqrt(PILLOW_MAX_PIXELS / (height * width)))
-    height, width = max(1, int(height * scale)), max(1, int(width * scale))
+    height = max(1, int(height * scale))
+    width = max(1, int(width * scale))
     rgb = resize(rgb, height, width)
-    is_lossy = format_ in ("JPEG", "HEIF", "AVIF") or (
-        format_ == "WEBP" and b"VP8L" not in original
-    )
+
+    is_lossy_webp = format_ == "WEBP" and b"VP8L" not in original
+    is_lossy = format_ in ("JPEG", "HEIF", "AVIF") or is_lossy_webp
     if is_lossy and max(height, width) <= _JPEG_MAX_SIDE:
         return Portable(encode_jpeg(rgb), width, height)
     file = io.BytesIO()

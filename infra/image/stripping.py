@@ -11,10 +11,20 @@ from typing import NamedTuple
 
 import numpy as np
 
-_FRAMES = (0xC0, 0xC1, 0xC2)  # with Huffman codes; not all decoders read the others
-_TABLES = (0xC4, 0xDB, 0xDD)  # Huffman codes, quantization and restart interval
-_END, _SCAN, _JFIF, _EXIF, _PROFILE, _ADOBE, _COMMENT = 0xD9, 0xDA, 0xE0, 0xE1, 0xE2, 0xEE, 0xFE
-_BLOCK = 1 << 16  # bytes
+# The second byte of JPEG markers identifies a segment.
+_FRAMES = (0xC0, 0xC1, 0xC2)  # These frame types use Huffman codes. Not all decoders read others.
+_TABLES = (0xC4, 0xDB, 0xDD)  # Huffman codes, quantization and restart interval.
+_END = 0xD9
+_SCAN = 0xDA
+_JFIF = 0xE0
+_EXIF = 0xE1
+_PROFILE = 0xE2
+_ADOBE = 0xEE
+_LAST_APPLICATION = 0xEF
+_COMMENT = 0xFE
+
+_BLOCK_BYTES = 1 << 16
+_WEBP_SIDE_MASK = 0x3FFF  # Width and height have 14 bits each.
 _PNG_CHUNKS = (b"IHDR", b"PLTE", b"IDAT", b"IEND", b"sRGB", b"pHYs")
 
 
@@ -24,7 +34,7 @@ class Stripped(NamedTuple):
     data: bytes
     width: int
     height: int
-    is_plain: bool  # True if the original has nothing that could change how its pixels are shown
+    is_plain: bool  # True if nothing in the original could change how its pixels are displayed.
 
 
 def strip_metadata(data: bytes) -> Stripped | None:
@@ -44,8 +54,10 @@ def strip_metadata(data: bytes) -> Stripped | None:
 
 
 def _strip_jpeg(data: bytes) -> Stripped | None:
+    """Keep only the segments needed to display a JPEG. Unusual kinds of JPEG give None."""
     parts: list[bytes | memoryview] = [data[:2]]
-    width, height, is_plain = 0, 0, True
+    width = height = 0
+    is_plain = True
     for marker, segment in _jpeg_segments(data):
         name = bytes(segment[4:16])
         if marker in _FRAMES:
@@ -53,20 +65,21 @@ def _strip_jpeg(data: bytes) -> Stripped | None:
             if bits != 8 or channels not in (1, 3):
                 return None
         elif marker == _JFIF and name.startswith(b"JFIF\0") and len(segment) >= 18:
-            is_plain &= segment[12:14] == segment[14:16]  # the densities of both axes
-            parts += [b"\xff\xe0\0\x10", segment[4:16], b"\0\0"]  # without a thumbnail
+            is_plain &= segment[12:14] == segment[14:16]  # Equal densities mean square pixels.
+            parts += [b"\xff\xe0\0\x10", segment[4:16], b"\0\0"]  # Drop the thumbnail.
             continue
         elif marker == _ADOBE and name.startswith(b"Adobe") and len(segment) >= 16:
-            parts += [b"\xff\xee\0\x0e", segment[4:16]]  # states whether the channels are RGB
+            parts += [b"\xff\xee\0\x0e", segment[4:16]]  # It states whether the channels are RGB.
             continue
         elif marker == _PROFILE and name == b"ICC_PROFILE\0":
             is_plain = False
-        elif _JFIF <= marker <= 0xEF or marker == _COMMENT:
-            is_plain &= marker != _EXIF  # XMP has the same marker
+        elif _JFIF <= marker <= _LAST_APPLICATION or marker == _COMMENT:
+            is_plain &= marker != _EXIF  # XMP has the same marker.
             continue
         elif marker not in (*_TABLES, _SCAN, _END):
             return None
         parts.append(segment)
+
     is_unchanged = sum(map(len, parts)) == len(data)
     stripped = data if is_unchanged else b"".join(parts)
     return Stripped(stripped, width, height, is_plain) if width and height else None
@@ -77,34 +90,41 @@ def _jpeg_segments(data: bytes) -> Iterator[tuple[int, memoryview]]:
 
     Raises ValueError or IndexError if the file is damaged or truncated.
     """
-    view, position, marker = memoryview(data), 2, 0
+    view = memoryview(data)
+    position = 2
+    marker = 0
     markers = _marker_positions(data)
     while marker != _END:
         if data[position] != 0xFF:
             raise ValueError(f"no marker at byte {position}")
-        while (marker := data[position + 1]) == 0xFF:  # padding
+        while data[position + 1] == 0xFF:  # Skip padding.
             position += 1
+        marker = data[position + 1]
         length = 0 if marker == _END else data[position + 2] << 8 | data[position + 3]
         end = position + 2 + length
-        if marker == _SCAN:
-            end = next(filter(end.__le__, markers), len(data))
+        if marker == _SCAN:  # The compressed data continues up to the next marker.
+            end = next((start for start in markers if start >= end), len(data))
         yield marker, view[position:end]
         position = end
 
 
 def _marker_positions(data: bytes) -> Iterator[int]:
-    """Yield the positions of all bytes that would end a scan: markers other than restarts."""
+    """Yield the position of each JPEG marker that can end a scan, which restart markers cannot."""
     # NumPy is several times as fast as a regular expression, if a block fits into the cache.
-    for start in range(0, len(data), _BLOCK):
-        block = np.frombuffer(data, np.uint8, offset=start)[: _BLOCK + 1]
-        for index in ((block[:-1] == 0xFF) & (block[1:] != 0)).nonzero()[0].tolist():
+    for start in range(0, len(data), _BLOCK_BYTES):
+        block = np.frombuffer(data, np.uint8, offset=start)[: _BLOCK_BYTES + 1]
+        is_marker = (block[:-1] == 0xFF) & (block[1:] != 0)
+        for index in is_marker.nonzero()[0].tolist():
             if not 0xD0 <= data[start + index + 1] <= 0xD7:
                 yield start + index
 
 
 def _strip_png(data: bytes) -> Stripped | None:
+    """Keep only the `_PNG_CHUNKS`. A damaged, animated or 16-bit PNG gives None."""
     width, height, bits = struct.unpack_from(">IIB", data, 16)
-    parts, position, name = [data[:8]], 8, b""
+    parts = [data[:8]]  # Keep the signature.
+    position = 8
+    name = b""
     while name != b"IEND":
         length, name = struct.unpack_from(">I4s", data, position)
         chunk = data[position : position + 12 + length]
@@ -118,18 +138,29 @@ def _strip_png(data: bytes) -> Stripped | None:
 
 
 def _strip_webp(data: bytes) -> Stripped | None:
-    """Return the simple format, which consists of one chunk. Animations have no such chunk."""
+    """Rewrite a WebP with only its image chunk. A truncated file gives None.
+
+    An animation has no such chunk at the top level, and raises `struct.error`.
+    """
     if len(data) < 8 + int.from_bytes(data[4:8], "little"):
         return None
-    end, name, chunk = 12, b"", b""
+
+    end = 12  # The chunks start after the RIFF header.
+    name = b""
+    chunk = b""
     while name not in (b"VP8 ", b"VP8L"):
         name, length = struct.unpack_from("<4sI", data, end)
-        start, end = end, end + 8 + length + length % 2
+        start = end
+        end = start + 8 + length + length % 2  # Chunks are padded to an even length.
         chunk = data[start:end]
+
     if name == b"VP8L":
         [sizes] = struct.unpack_from("<I", chunk, 9)
-        width, height = (sizes & 0x3FFF) + 1, (sizes >> 14 & 0x3FFF) + 1
+        width = (sizes & _WEBP_SIDE_MASK) + 1
+        height = ((sizes >> 14) & _WEBP_SIDE_MASK) + 1
     else:
-        width, height = (side & 0x3FFF for side in struct.unpack_from("<HH", chunk, 14))
+        width, height = struct.unpack_from("<HH", chunk, 14)
+        width &= _WEBP_SIDE_MASK
+        height &= _WEBP_SIDE_MASK
     header = struct.pack("<4sI4s", b"RIFF", 4 + len(chunk), b"WEBP")
     return Stripped(header + chunk, width, height, is_plain=False)
