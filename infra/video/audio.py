@@ -12,46 +12,62 @@ from nextscale.infra.video.stream import open_container
 if TYPE_CHECKING:
     import av
 
-_RATE = 48_000  # samples per second
-_BIT_RATE = 96_000  # bits per second and channel
-_LEAD_S = 2.0  # decoders need earlier packets, and some formats seek to a later time
+_SAMPLE_RATE = 48_000  # In samples per second.
+_BIT_RATE = 96_000  # In bits per second and channel.
+# Seek this much earlier, because decoders need earlier packets and some formats seek too far.
+_LEAD_S = 2.0
 
 
 def add_audio(
     file: VideoFile, start_s: float, duration_s: float, output: Any
 ) -> Iterator["av.Packet"]:
-    """Add an audio stream to ``output``, and return its packets, with times from 0.
+    """Add an AAC stream to ``output``, and return its packets for the caller to mux.
 
-    It is mono or stereo at 48 kHz, and lasts ``duration_s``. Gaps and the rest after a damaged
-    packet are silent. No stream is added if the span does not have audio that can be decoded.
+    The stream is mono or stereo at 48 kHz, and its times start at 0. Gaps are silent, and so is
+    everything after a damaged packet. No stream is added if the span has no decodable audio.
+
+    Args:
+        file: The source video.
+        start_s: The start of the span in the source.
+        duration_s: The duration of the span, and of the new stream.
+        output: A PyAV container that is open for writing.
     """
     frames = _decode(file, start_s, duration_s)
     first = next(frames, None)
     if first is None:
         return iter(())
+
     channels = min(2, first.layout.nb_channels)
     layout = "mono" if channels == 1 else "stereo"
-    audio = output.add_stream("aac", _RATE, {"flags": "+bitexact"}, layout=layout)
-    audio.bit_rate, audio.time_base = _BIT_RATE * channels, Fraction(1, _RATE)
+    audio = output.add_stream("aac", _SAMPLE_RATE, {"flags": "+bitexact"}, layout=layout)
+    audio.bit_rate = _BIT_RATE * channels
+    audio.time_base = Fraction(1, _SAMPLE_RATE)
     aligned = _align(first, frames, layout, duration_s)
-    return (packet for frame in chain(aligned, (None,)) for packet in audio.encode(frame))
+
+    def packets() -> Iterator["av.Packet"]:
+        for frame in aligned:
+            yield from audio.encode(frame)
+        yield from audio.encode(None)  # Flush the encoder.
+
+    return packets()
 
 
 def _decode(file: VideoFile, start_s: float, duration_s: float) -> Iterator["av.AudioFrame"]:
-    """Yield the frames that overlap the span, with times from its start."""
+    """Yield the audio frames that overlap a span, with times relative to ``start_s``."""
     import av
 
     with open_container(file) as container, suppress(av.error.FFmpegError):
         stream = container.streams.best("audio")
         if stream is None or stream.codec_context is None:
             return
-        origin_s = start_s + (container.start_time or 0) / av.time_base
+
+        absolute_start_s = start_s + (container.start_time or 0) / av.time_base
         if start_s > _LEAD_S:
-            container.seek(round((origin_s - _LEAD_S) * av.time_base))
+            container.seek(round((absolute_start_s - _LEAD_S) * av.time_base))
         for frame in container.decode(stream):
             if frame.pts is None:
                 continue
-            frame.pts = round((frame.time - origin_s) * frame.rate)
+            frame.pts = round((frame.time - absolute_start_s) * frame.rate)
             frame.time_base = Fraction(1, frame.rate)
             if frame.time >= duration_s:
                 return
@@ -62,7 +78,7 @@ def _decode(file: VideoFile, start_s: float, duration_s: float) -> Iterator["av.
 def _align(
     first: "av.AudioFrame", others: Iterator["av.AudioFrame"], layout: str, duration_s: float
 ) -> Iterator["av.AudioFrame"]:
-    """Resample frames, and cut or pad them to the time from 0 to ``duration_s``."""
+    """Resample audio to 48 kHz and a channel layout, and trim or pad it to ``duration_s``."""
     import av
 
     graph = av.filter.Graph()
@@ -73,13 +89,14 @@ def _align(
             layout=first.layout.name,
             time_base=first.time_base,
         ),
-        graph.add("aresample", f"{_RATE}:async=1:first_pts=0"),
+        graph.add("aresample", f"{_SAMPLE_RATE}:async=1:first_pts=0"),
         graph.add("aformat", f"sample_fmts=fltp:channel_layouts={layout}"),
         graph.add("apad"),
-        graph.add("atrim", f"end_sample={max(1, round(duration_s * _RATE))}"),
+        graph.add("atrim", f"end_sample={max(1, round(duration_s * _SAMPLE_RATE))}"),
         graph.add("abuffersink"),
     ).configure()
-    for frame in chain([first], others, (None,)):
+
+    for frame in chain([first], others, (None,)):  # None flushes the filters.
         # A frame in another format is refused, and the filter may already have enough samples.
         with suppress(av.error.FFmpegError):
             graph.push(frame)

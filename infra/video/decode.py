@@ -1,8 +1,11 @@
-"""Read the properties and the frames of video files. Errors of a file are raised as `DecodeError`.
+"""Read the properties and frames of video files. A defective file raises `DecodeError`.
 
-Decoders may hang or crash on damaged files: use `infra.video.process.VideoProcess` for files from
-outside. Times are seconds from the start of the file. Frames are upright 8-bit RGB with square
-pixels.
+To read a few frames cheaply, the packets' timestamps are scanned first, and only the packets that
+these frames need are decoded. Frames that this misses are found by decoding sequentially.
+
+Times ending in ``_s`` are seconds from the start of the file. A pts is a presentation timestamp, in
+the stream's ticks. Frames are upright 8-bit RGB with square pixels. Decoders may hang or crash on
+damaged files, so use `infra.video.process.VideoProcess` for untrusted files.
 """
 
 from bisect import bisect_left
@@ -26,12 +29,13 @@ from nextscale.infra.video.stream import geometry, open_stream, to_rgb
 if TYPE_CHECKING:
     import av
 
-_TOLERANCE_S = 0.5  # the last frame is returned up to this time after its end, as headers round
-_MAX_CUT_ERROR_S = 3.0  # cuts without encoding start at a key frame
-_ROUNDING_S = 0.002  # tables and some containers round times to milliseconds
-_MAX_WITHOUT_FRAME = 2  # consecutive packets without a frame of their own; more are damaged
+# Headers round durations, so the last frame is still returned this long after its end.
+_TOLERANCE_S = 0.5
+_MAX_CUT_ERROR_S = 3.0  # A cut without re-encoding is inexact, as it starts at a key frame.
+_ROUNDING_S = 0.002  # Tables and some containers round times to milliseconds.
+_MAX_WITHOUT_FRAME = 2  # If more consecutive packets yield no frame, they count as damaged.
 
-_Images = dict[tuple[int, int | None], Pixels]  # by pts and short side
+_Images = dict[tuple[int, int | None], Pixels]  # The key is (pts, short side).
 
 
 def probe(file: VideoFile) -> VideoFacts:
@@ -47,12 +51,16 @@ def probe(file: VideoFile) -> VideoFacts:
 def span_in_file(
     duration_s: float, start_s: float | None, end_s: float | None
 ) -> tuple[float | None, float | None]:
-    """Return the span of a table's row, or (None, None) if the file is this span already.
+    """Return (start_s, end_s), or (None, None) if the file was already cut to this span.
 
-    Scripts often cut the spans while they download. Such a file ends before the span does, and is
-    about as long as the span.
+    A dataset's table gives times in the original video, but download scripts often save only the
+    span. Such a file, which lasts ``duration_s``, ends before ``end_s`` and is about as long as the
+    span.
     """
-    if not start_s or not end_s or (excess_s := end_s - duration_s) <= _TOLERANCE_S:
+    if not start_s or not end_s:
+        return start_s, end_s
+    excess_s = end_s - duration_s
+    if excess_s <= _TOLERANCE_S:
         return start_s, end_s
     is_cut = abs(end_s - start_s - duration_s) < min(excess_s, _MAX_CUT_ERROR_S)
     return (None, None) if is_cut else (start_s, end_s)
@@ -67,23 +75,34 @@ def read_frames(
     end_s: float | None = None,
     start_s: float | None = None,
 ) -> list[Frame]:
-    """Return the frame that is shown at each of ``times_s``, which are ascending.
+    """Decode the frame that is shown at each of the given times.
 
-    ``rgb`` [h, w, 3] is reduced by area to ``short_side`` pixels and never enlarged. The partner is
-    the later frame nearest to ``partner_gap_s`` after the frame. Memory is bounded by the returned
-    frames.
+    Memory is bounded by the returned frames. The span is rounded to the nearest frames, because a
+    few milliseconds too early would select a frame of the previous shot.
 
-    All frames are in the span from ``start_s`` to before ``end_s``. These times are rounded to the
-    nearest frame, because a few milliseconds too early would select a frame of the previous shot.
+    Args:
+        file: The video.
+        times_s: Ascending times, in seconds from the start of the file.
+        short_side: Larger frames are downscaled to this many pixels. None keeps the size.
+        partner_gap_s: If set, each frame gets a partner for measuring motion. This is the later
+            frame that is closest to this many seconds after it.
+        partner_short_side: The short side of the partners. The default is ``short_side``.
+        end_s: The exclusive end of the span from which all frames are taken.
+        start_s: The start of this span.
 
-    The ``error`` of a frame has the type ``corrupt`` if it cannot be decoded, and ``past_end`` for
-    a time after the end. Raises DecodeError if no frame can be returned.
+    Returns:
+        One `Frame` per time. Its ``error`` has the type ``corrupt`` if it cannot be decoded, and
+        ``past_end`` for a time after the end of the video.
+
+    Raises:
+        DecodeError: None of the frames can be decoded.
     """
     times_s = list(times_s)
     if any(after < before for before, after in pairwise(times_s)):
         raise ValueError("times_s must be ascending")
     if not times_s:
         return []
+
     with decode_errors(file), open_stream(file) as stream:
         # `choose_frames` adds half a tick, which is half a frame in AVI.
         times = [stream.ticks(time_s + _ROUNDING_S) - 0.5 for time_s in times_s]
@@ -92,36 +111,43 @@ def read_frames(
         sides = (short_side, partner_short_side or short_side)
 
         def choose(shown: Sequence[int], times: Sequence[float]) -> list[FrameChoice]:
-            return choose_frames(shown[frames_in_span(stream, shown, span)] or shown, times, gap)
+            candidates = shown[frames_in_span(stream, shown, span)] or shown
+            return choose_frames(candidates, times, gap)
 
+        # Choose the frames by the packets' timestamps, and decode only what they need.
         packets = stream.times_around(times, gap or 0.0)
         shown = sorted({packet.pts for packet in packets if not packet.is_hidden})
         choices = choose(shown, times)
         images: _Images = {}
         if stream.has_display_times:
-            wanted = _wanted(choices, sides)
+            wanted = _sizes_by_pts(choices, sides)
             for range_ in plan_decoding(packets, set(wanted)):
-                _convert(stream, stream.decode(packets, range_), wanted, images)
-        # Some packets do not have a frame, and some files have wrong times or key frames.
+                _store_images(stream, stream.decode(packets, range_), wanted, images)
+
+        # Fall back to sequential decoding. Some packets do not have a frame, and some files have
+        # wrong times or key frames.
         missing = [i for i, choice in enumerate(choices) if _is_missing(choice, sides, images)]
         decoded = stream.frames_around([times[i] for i in missing], gap or 0.0, packets)
         for i, frames in zip(missing, decoded, strict=True):
             [choice] = choose([frame.pts or 0 for frame in frames], times[i : i + 1])
             if _num_between(shown, choice, choices[i]) <= _MAX_WITHOUT_FRAME:
                 choices[i] = choice
-                _convert(stream, frames, _wanted([choice], sides), images)
+                _store_images(stream, frames, _sizes_by_pts([choice], sides), images)
+
         stop_s = _end_s(stream, packets, shown)
-        found = [
-            _frame(stream, choice, sides, images)
-            if choice.pts is None or choice.pts < shown[-1] or time_s <= stop_s + _TOLERANCE_S
-            else _failed("past_end", f"{time_s:.3f} s is after the end at {stop_s:.3f} s")
-            for time_s, choice in zip(times_s, choices, strict=True)
-        ]
-    if all(frame.rgb is None for frame in found):
-        error = found[0].error
+        results = []
+        for time_s, choice in zip(times_s, choices, strict=True):
+            if choice.pts is None or choice.pts < shown[-1] or time_s <= stop_s + _TOLERANCE_S:
+                results.append(_build_frame(stream, choice, sides, images))
+            else:
+                message = f"{time_s:.3f} s is after the end at {stop_s:.3f} s"
+                results.append(_failed_frame("past_end", message))
+
+    if all(frame.rgb is None for frame in results):
+        error = results[0].error
         assert error is not None
         raise DecodeError(error["type"], error["message"])
-    return found
+    return results
 
 
 def small_frames(
@@ -132,13 +158,24 @@ def small_frames(
     height: int,
     max_s: float = np.inf,
 ) -> tuple[NDArray[np.float64], Pixels]:
-    """Return the frames from ``start_s`` to before ``end_s``: times [n] and RGB [n, h, w, 3].
+    """Decode every frame of a span at a small fixed size, for example to detect shots.
 
-    The times are rounded as in `read_frames`. Only the first ``max_s`` seconds from the first frame
-    are returned, but at least one later frame, because a frame may be shown for longer. Frames are
-    upright and scaled to ``width`` x ``height``. Damaged frames are left out.
+    The span is rounded to the nearest frames. Damaged frames are left out.
 
-    Raises DecodeError if the file cannot be read.
+    Args:
+        file: The video.
+        start_s: The start of the span, or None for the start of the video.
+        end_s: The exclusive end of the span, or None for the end of the video.
+        width: The width of the returned upright frames, in pixels.
+        height: Their height in pixels.
+        max_s: Stop this many seconds after the first frame. At least one later frame is still
+            returned, because a single frame may be shown for longer.
+
+    Returns:
+        The times [n] in seconds, and the RGB frames [n, height, width, 3].
+
+    Raises:
+        DecodeError: The file cannot be read.
     """
     with decode_errors(file), open_stream(file) as stream:
         start, end = span_ticks(stream, start_s, end_s)
@@ -152,6 +189,7 @@ def small_frames(
                 break
             times.append(pts)
             images.append(to_rgb(frame, geometry(stream, frame), width, height))
+
         chosen = frames_in_span(stream, times, (start, end))
         frames = np.stack(images[chosen]) if images[chosen] else np.empty((0, height, width, 3))
         seconds = [stream.seconds(pts) for pts in times[chosen]]
@@ -161,7 +199,7 @@ def small_frames(
 def span_ticks(
     stream: VideoStream, start_s: float | None, end_s: float | None
 ) -> tuple[float, float]:
-    """Return the start and end of a span as pts."""
+    """Convert a span from seconds to pts. An open start or end becomes -inf or inf."""
     return (
         -np.inf if start_s is None else stream.ticks(start_s),
         np.inf if end_s is None else stream.ticks(end_s),
@@ -169,28 +207,37 @@ def span_ticks(
 
 
 def frames_in_span(stream: VideoStream, shown: Sequence[int], span: tuple[float, float]) -> slice:
-    """Return the frames of a span, whose start and end are rounded to the nearest frame.
+    """Return the slice of the sorted pts ``shown`` that is in a span, rounded to nearest frames.
 
     Tables contain times that were rounded down to milliseconds. Without rounding, their spans would
     start with the last frame of the previous shot.
     """
-    half, equal = stream.frame_ticks / 2, _ROUNDING_S / 4 / stream.tick_s
+    half_frame = stream.frame_ticks / 2
+    tolerance = _ROUNDING_S / 4 / stream.tick_s
     borders = []
     for pts, is_start in zip(span, (True, False), strict=True):
         index = bisect_left(shown, pts)
-        before = pts - shown[index - 1] if index else np.inf
-        after = shown[index] - pts if index < len(shown) else np.inf
-        is_nearer = before <= after + equal
-        # In the middle of a long frame, the span contains this frame.
-        is_before = (is_nearer or after > half) if is_start else (is_nearer and before < half)
-        borders.append(index - 1 if index and is_before else index)
-    return slice(borders[0], max(borders[1], borders[0] + 1))  # at least one frame
+        to_previous = pts - shown[index - 1] if index else np.inf
+        to_next = shown[index] - pts if index < len(shown) else np.inf
+        is_previous_nearer = to_previous <= to_next + tolerance
+        # If a border is in the middle of a long frame, the span contains this frame.
+        if is_start:
+            rounds_down = is_previous_nearer or to_next > half_frame
+        else:
+            rounds_down = is_previous_nearer and to_previous < half_frame
+        borders.append(index - 1 if index and rounds_down else index)
+
+    start, stop = borders
+    return slice(start, max(stop, start + 1))  # A span has at least one frame.
 
 
-def _wanted(
+def _sizes_by_pts(
     choices: Iterable[FrameChoice], sides: tuple[int | None, int | None]
 ) -> Mapping[int, Set[int | None]]:
-    """Return the short sides at which each frame is needed, by its pts."""
+    """Return the short sides at which each frame is needed, by its pts.
+
+    ``sides`` contains the short side for the chosen frames and for their partners.
+    """
     wanted = defaultdict(set)
     for choice in choices:
         for pts, side in zip((choice.pts, choice.partner), sides, strict=True):
@@ -200,20 +247,20 @@ def _wanted(
 
 
 def _is_missing(choice: FrameChoice, sides: tuple[int | None, int | None], images: _Images) -> bool:
-    return any(
-        (pts, side) not in images
-        for pts, sides in _wanted([choice], sides).items()
-        for side in sides
-    )
+    """Return whether ``images`` still lacks a chosen frame or its partner at the needed size."""
+    for pts, side in zip((choice.pts, choice.partner), sides, strict=True):
+        if pts is not None and (pts, side) not in images:
+            return True
+    return False
 
 
-def _convert(
+def _store_images(
     stream: VideoStream,
     frames: Iterable["av.VideoFrame"],
     wanted: Mapping[int, Set[int | None]],
     images: _Images,
 ) -> None:
-    """Add the wanted frames to ``images``."""
+    """Convert frames to RGB at each short side in ``wanted[pts]``, and add them to ``images``."""
     for frame in frames:
         pts = frame.pts
         if pts is not None and pts in wanted and not frame.is_corrupt:
@@ -223,36 +270,46 @@ def _convert(
 
 
 def _num_between(shown: Sequence[int], decoded: FrameChoice, expected: FrameChoice) -> int:
-    """Return the number of packets after the decoded frame, up to the expected one."""
+    """Return by how many frames the decoded frame precedes the expected one.
+
+    ``shown`` contains the pts of all packets. If either frame is missing, all of them count.
+    """
     if decoded.pts is None or expected.pts is None:
         return len(shown)
     return sum(decoded.pts < pts <= expected.pts for pts in shown)
 
 
-def _frame(
+def _build_frame(
     stream: VideoStream, choice: FrameChoice, sides: tuple[int | None, int | None], images: _Images
 ) -> Frame:
+    """Assemble a chosen frame and its partner from the decoded ``images``.
+
+    A missing frame gives a `Frame` with an error. A missing partner is just left out.
+    """
     if choice.pts is None:
-        return _failed("no_frames", "the video does not have any frames")
+        return _failed_frame("no_frames", "the video does not have any frames")
+
+    frame_side, partner_side = sides
     time_s = stream.seconds(choice.pts)
-    rgb = images.get((choice.pts, sides[0]))
+    rgb = images.get((choice.pts, frame_side))
     if rgb is None:
-        return _failed("corrupt", f"the frame at {time_s:.3f} s cannot be decoded")
-    partner = None if choice.partner is None else images.get((choice.partner, sides[1]))
+        return _failed_frame("corrupt", f"the frame at {time_s:.3f} s cannot be decoded")
+
+    partner = None if choice.partner is None else images.get((choice.partner, partner_side))
     if choice.partner is None or partner is None:
         return Frame(time_s, rgb)
     return Frame(time_s, rgb, stream.seconds(choice.partner), partner)
 
 
 def _end_s(stream: VideoStream, packets: Sequence[PacketTime], shown: Sequence[int]) -> float:
-    """Return when the last known frame ends."""
+    """Return the time in seconds at which the last frame of these packets ends."""
     if not shown:
         return 0.0
-    last = max(packet.pts + packet.duration for packet in packets if not packet.is_hidden)
-    # As in `read_facts`: the rate in the header of a video with a variable rate can be too high.
-    typical = float(np.median(np.diff(shown))) if len(shown) > 1 else stream.frame_ticks
-    return stream.seconds(max(last, shown[-1] + typical))
+    last_end = max(packet.pts + packet.duration for packet in packets if not packet.is_hidden)
+    # Measure the frame duration, because the header may overstate a variable frame rate.
+    typical_duration = float(np.median(np.diff(shown))) if len(shown) > 1 else stream.frame_ticks
+    return stream.seconds(max(last_end, shown[-1] + typical_duration))
 
 
-def _failed(type_: str, message: str) -> Frame:
+def _failed_frame(type_: str, message: str) -> Frame:
     return Frame(None, None, error={"stage": "decode", "type": type_, "message": message})

@@ -1,9 +1,12 @@
 """Read packets and decode frames of one video stream, through PyAV.
 
-Files and libraries break many promises, so results are checked: a seek may end after the requested
-time, a packet that is marked as a key frame may depend on others, and times may be missing, restart
-or belong to decoding instead of display. Errors of damaged files are raised unchanged;
-`infra.video.errors` converts them.
+A packet is a compressed frame. Its dts is the time at which it is decoded, and its pts is the time
+at which it is shown. Both are counted in the stream's ticks.
+
+Real files and libraries are unreliable, so results are checked. A seek may end after the requested
+time, and a packet that is flagged as a key frame may depend on others. Timestamps may be missing,
+restart, or be decoding times instead of display times. Errors of damaged files are raised
+unchanged, and `infra.video.errors` converts them.
 """
 
 import math
@@ -17,37 +20,51 @@ from nextscale.infra.video.packets import PacketRange, PacketTime
 if TYPE_CHECKING:
     import av
 
-_SEEK_GAP_S = 10.0  # over shorter gaps, reading all packets is cheaper than seeking
-_STEPS_BACK_S = (0, 1, 4, 16, 64)
-_MAX_GROUP = 1000  # packets in memory until the next key frame
-MAX_DELAY = 16  # frames between decoding and display, the limit of H.264 and HEVC
-_REORDERED = ("h264", "hevc", "mpeg4")  # codecs whose frames may be stored in another order
-_INTRA = 1  # AV_PICTURE_TYPE_I
+_SEEK_GAP_S = 10.0  # Over shorter gaps, reading all packets is cheaper than seeking.
+_STEPS_BACK_S = (0, 1, 4, 16, 64)  # A seek that lands too late is retried this much earlier.
+_MAX_GROUP = 1000  # At most this many packets are buffered while looking for a key frame.
+MAX_DELAY = 16  # H.264 and HEVC allow at most this many frames between decoding and display.
+_REORDERED = ("h264", "hevc", "mpeg4")  # These codecs may store frames out of display order.
+_INTRA = 1  # FFmpeg's AV_PICTURE_TYPE_I.
 
 
 class VideoStream:
-    """An open video stream, from `open_stream`. Times are pts, in ticks of ``tick_s`` seconds."""
+    """An open video stream, from `open_stream`. Times are timestamps (pts) in ticks.
+
+    Attributes:
+        container: The PyAV container.
+        stream: The PyAV stream.
+        has_one_clock: False if the timestamps restart or jump. They are then rewritten, and no
+            longer match the other streams.
+        tick_s: The seconds per tick.
+        zero: The pts at which the file starts.
+        frame_ticks: The typical duration of a frame, according to the header.
+        has_display_times: False if the packets only have decoding times.
+        delay: The ticks from a packet's time until its frame is shown.
+    """
 
     def __init__(self, container: Any, stream: Any, has_one_clock: bool = True) -> None:
         self.container = container
         self.stream = stream
-        self.has_one_clock = has_one_clock  # otherwise, times are not those of the other streams
+        self.has_one_clock = has_one_clock
         self.tick_s = float(stream.time_base)
         self.zero = (container.start_time or 0) / 1_000_000 / self.tick_s
+
         # The average rate of H.264 in AVI counts fields.
         rates = [float(rate or 0) for rate in (stream.average_rate, stream.guessed_rate)]
         rate = min((rate for rate in rates if 0.01 <= rate <= 1000), default=25.0)
-        self.frame_ticks = 1 / rate / self.tick_s  # typical duration of a frame, from the header
+        self.frame_ticks = 1 / rate / self.tick_s
+
         # Matroska with very few frames has times, but no start, and positions in bytes are wrong.
         self._has_times = container.start_time is not None or "matroska" in container.format.name
         self._is_seekable = has_one_clock and self._has_times
         self._reading: Iterator[Any] = iter(())
-        self._latest = -math.inf  # highest pts that was read since the last seek
-        self.has_display_times = True
+        self._highest_pts_read = -math.inf  # Each seek resets it.
+
+        self.has_display_times = True  # The check below reads packets, which needs a value.
         self.has_display_times = self._find_display_times()
-        is_late = not self.has_display_times
-        # From the time of a packet until its frame is shown.
-        self.delay = is_late * stream.codec_context.reorder_depth * self.frame_ticks
+        delayed_frames = 0 if self.has_display_times else stream.codec_context.reorder_depth
+        self.delay = delayed_frames * self.frame_ticks
 
     def ticks(self, time_s: float) -> float:
         """Convert seconds in the file to a pts."""
@@ -60,8 +77,8 @@ class VideoStream:
     def _find_display_times(self) -> bool:
         """Return whether packets have the times at which their frames are shown.
 
-        AVI, raw streams and some MXF files have only those at which they are decoded. If the first
-        frames are not reordered, both are equal.
+        AVI, raw streams and some MXF files only have decoding times. If frames are not reordered,
+        these equal the display times.
         """
         codec = self.stream.codec_context
         if self.container.format.name == "avi":
@@ -75,7 +92,9 @@ class VideoStream:
         if from_pts is None:
             yield from self._read_from_start()
             return
-        for back_s in _STEPS_BACK_S if self._is_seekable else ():
+
+        steps_back_s = _STEPS_BACK_S if self._is_seekable else ()
+        for back_s in steps_back_s:
             # Some formats seek to a later packet, or between two key frames.
             if not self._seek(from_pts - back_s / self.tick_s):
                 break
@@ -102,62 +121,73 @@ class VideoStream:
         yield from packets
 
     def _read_from_start(self) -> Iterator["av.Packet"]:
+        """Rewind the file, and return an iterator over all packets."""
         # Without an index, time 0 may be at another position, for example after an overflow.
-        is_byte = not self._has_times or has_no_index(self.container)
+        seeks_by_byte = not self._has_times or has_no_index(self.container)
         try:
-            self.container.seek(0, unsupported_byte_offset=is_byte)
-        except PermissionError:  # FLV whose first frame is later
+            self.container.seek(0, unsupported_byte_offset=seeks_by_byte)
+        except PermissionError:  # This happens for an FLV file whose first frame is after time 0.
             self.container.seek(0, backward=False)
         packets = self.container.demux(self.stream)
-        self._reading = packets if self._is_seekable else self._on_one_clock(packets)
-        self._latest = -math.inf
+        self._reading = packets if self._is_seekable else self._with_continuous_times(packets)
+        self._highest_pts_read = -math.inf
         return self._read()
 
     def _seek(self, pts: float) -> bool:
+        """Seek to a key frame at or before ``pts``, and return whether the seek succeeded."""
         import av
 
         try:
             self.container.seek(max(int(pts), -(2**62)), backward=True, stream=self.stream)
         except (av.error.FFmpegError, OverflowError):
             return False
-        self._reading, self._latest = self.container.demux(self.stream), -math.inf
+        self._reading = self.container.demux(self.stream)
+        self._highest_pts_read = -math.inf
         return True
 
     def _read(self) -> Iterator["av.Packet"]:
+        """Yield packets from the current position, unless they are empty or lack timestamps."""
         for packet in self._reading:
             if packet.size and (packet.pts, packet.dts) != (None, None):
-                self._latest = max(self._latest, self._pts(packet))
+                self._highest_pts_read = max(self._highest_pts_read, self._pts(packet))
                 yield packet
 
-    def _on_one_clock(self, packets: Iterator["av.Packet"]) -> Iterator["av.Packet"]:
-        """Number the packets of raw streams, and continue the times where a clock restarts."""
+    def _with_continuous_times(self, packets: Iterator["av.Packet"]) -> Iterator["av.Packet"]:
+        """Yield the packets with timestamps that increase without jumps.
+
+        Packets of raw streams have no timestamps, and are spaced one frame apart. Where timestamps
+        restart or jump, they are shifted to continue after the previous packet.
+        """
         # The first frame is shown at `zero`.
         delay = self.stream.codec_context.reorder_depth * self.frame_ticks
-        following, offset = round(self.zero - delay), 0
-        latest = None  # dts
+        next_dts = round(self.zero - delay)
+        offset = 0
+        previous_dts = None
         for packet in packets:
             if packet.dts is None:
-                packet.pts = packet.dts = following
+                packet.pts = packet.dts = next_dts
             else:
-                if is_other_clock(packet.dts + offset, latest, self.tick_s):
-                    offset = following - packet.dts
+                if is_other_clock(packet.dts + offset, previous_dts, self.tick_s):
+                    offset = next_dts - packet.dts
                 packet.pts = None if packet.pts is None else packet.pts + offset
                 packet.dts += offset
-            latest, following = packet.dts, round(packet.dts + self.frame_ticks)
+            previous_dts = packet.dts
+            next_dts = round(packet.dts + self.frame_ticks)
             yield packet
 
     def _pts(self, packet: "av.Packet") -> Any:
+        """Return a packet's display time, or its decoding time if it has no reliable pts."""
         has_pts = packet.pts is not None and self.has_display_times
         return packet.pts if has_pts or packet.dts is None else packet.dts
 
     def packet_time(self, packet: "av.Packet") -> PacketTime:
-        """Return the times of a packet: those of decoding, if the file lacks those of display."""
+        """Return a packet's timing. Its decoding time is used if the file lacks display times."""
         # Packets before the start of an edit list are only decoded for other frames.
         is_hidden = packet.is_discard
         return PacketTime(self._pts(packet), packet.duration or 0, packet.is_keyframe, is_hidden)
 
     def times_around(self, times: Sequence[float], reach: float) -> list[PacketTime]:
-        """Return the packets of all frames from each time to ``reach`` ticks after it.
+        """Return the timing of the packets from each time to ``reach`` ticks later, undecoded.
 
         ``times`` are ascending. Packets in long gaps between them are skipped. The packets after a
         gap start with a key frame.
@@ -168,6 +198,7 @@ class VideoStream:
                 groups[-1].append(time)
             else:
                 groups.append([time])
+
         packets: dict[int, PacketTime] = {}
         for group in groups:
             for packet in self._times_between(group[0], group[-1], reach):
@@ -175,40 +206,47 @@ class VideoStream:
         return list(packets.values())
 
     def _times_between(self, start: float, stop: float, reach: float) -> list[PacketTime]:
+        """Return the packets' timing from the key frame before ``start`` past ``stop + reach``."""
         times: list[PacketTime] = []
-        first_after = math.inf  # pts of the first frame that is shown after `stop`
+        first_after = math.inf  # The pts of the first frame that is shown after the range.
         for packet in self.packets(start):
             time = self.packet_time(packet)
             times.append(time)
             if time.pts > max(stop, times[0].pts) + reach:
                 first_after = min(first_after, time.pts)
             if packet.dts is not None and packet.dts >= first_after:
-                break  # all further frames are shown later
+                break  # All further frames are shown later.
         return times
 
     def decode(
-        self, packets: Sequence[PacketTime], range_: PacketRange, skip: bool = True
+        self, packets: Sequence[PacketTime], range_: PacketRange, *, skip: bool = True
     ) -> Iterator["av.VideoFrame"]:
         """Decode the frames of a range of packets. Damaged frames are missing.
 
         With ``skip``, the decoder omits unwanted frames that other frames do not depend on.
         """
-        first, last = packets[range_.start].pts, packets[range_.stop - 1].pts
-        is_near = 0 < first - self._latest < _SEEK_GAP_S / self.tick_s
-        reading = self._read() if is_near else self.packets(first)
-        started = dropwhile(lambda packet: self._pts(packet) != first, reading)
+        first_pts = packets[range_.start].pts
+        last_pts = packets[range_.stop - 1].pts
+        is_near = 0 < first_pts - self._highest_pts_read < _SEEK_GAP_S / self.tick_s
+        reading = self._read() if is_near else self.packets(first_pts)
+        started = dropwhile(lambda packet: self._pts(packet) != first_pts, reading)
         self._reset_decoder()
-        yield from self._without_grey(self._decode_until(last, started, range_.wanted, skip))
+        frames = self._decode_until(last_pts, started, range_.wanted, skip=skip)
+        yield from self._from_first_intra_frame(frames)
 
     def _decode_until(
-        self, last: int, packets: Iterator["av.Packet"], wanted: Set[int], skip: bool
+        self, last_pts: int, packets: Iterator["av.Packet"], wanted: Set[int], *, skip: bool
     ) -> Iterator["av.VideoFrame"]:
+        """Decode packets up to and including ``last_pts``, and then flush the decoder.
+
+        With ``skip``, a frame is omitted if its pts is not ``wanted`` and no frame depends on it.
+        """
         for packet in packets:
             pts = self._pts(packet)
             is_skipped = skip and pts not in wanted
             self.stream.codec_context.skip_frame = "NONREF" if is_skipped else "DEFAULT"
             yield from self._frames(packet)
-            if pts == last:
+            if pts == last_pts:
                 break
         yield from self._frames(None)
 
@@ -222,7 +260,7 @@ class VideoStream:
             from_pts = first - back_s / self.tick_s
             if from_pts <= self.zero:
                 break
-            frames = self._without_grey(self._in_order(self.packets(from_pts)))
+            frames = self._from_first_intra_frame(self._in_order(self.packets(from_pts)))
             frame = next(frames, None)
             if frame is not None and (frame.pts or 0) <= start:
                 yield frame
@@ -233,28 +271,35 @@ class VideoStream:
     def frames_around(
         self, times: Sequence[float], reach: float, packets: Sequence[PacketTime]
     ) -> Iterator[Sequence["av.VideoFrame"]]:
-        """Yield the frames from the one that is shown at each time to the first ``reach`` later.
+        """For each time, yield a window of consecutive decoded frames.
 
-        ``times`` are ascending. Decoding skips to the last key frame before a time, if there is one
-        among the ``packets``.
+        A window starts with the frame that is shown at the time. It ends with the first frame that
+        is more than ``reach`` ticks later, and is only valid until the next window is requested.
+
+        Args:
+            times: Ascending times in ticks.
+            reach: The length of a window in ticks.
+            packets: Known packets. Decoding jumps ahead if they have a key frame between two
+                windows.
         """
         keys = [packet.pts for packet in packets if packet.is_key]
         delay = MAX_DELAY * self.frame_ticks
         frames: Iterator[av.VideoFrame] = iter(())
-        around: deque[av.VideoFrame] = deque()
+        window: deque[av.VideoFrame] = deque()
         for time in times:
-            if not around or any(_pts(around[-1]) + delay < key < time - delay for key in keys):
-                frames, around = self.frames_from(time), deque()
-            while not around or _pts(around[-1]) <= max(time, _pts(around[0])) + reach:
+            if not window or any(_pts(window[-1]) + delay < key < time - delay for key in keys):
+                frames = self.frames_from(time)
+                window = deque()
+            while not window or _pts(window[-1]) <= max(time, _pts(window[0])) + reach:
                 frame = next(frames, None)
                 if frame is None:
                     break
-                around.append(frame)
-                while len(around) > 1 and _pts(around[1]) <= time:
-                    around.popleft()
-            while len(around) > 1 and _pts(around[1]) <= time:
-                around.popleft()
-            yield around
+                window.append(frame)
+                while len(window) > 1 and _pts(window[1]) <= time:
+                    window.popleft()
+            while len(window) > 1 and _pts(window[1]) <= time:
+                window.popleft()
+            yield window
 
     def decode_all(self, start: float, stop: float) -> Iterator["av.VideoFrame"]:
         """Decode every frame that is shown from ``start`` on and before ``stop`` (pts)."""
@@ -265,22 +310,24 @@ class VideoStream:
                 yield frame
 
     def _in_order(self, packets: Iterator["av.Packet"]) -> Iterator["av.VideoFrame"]:
-        """Decode packets and set the times at which their frames are shown."""
+        """Decode packets, and give the frames increasing display times. Skip corrupt frames."""
         self._reset_decoder()
-        latest = -math.inf
-        for packet in chain(packets, (None,)):
+        previous_pts = -math.inf
+        for packet in chain(packets, (None,)):  # None flushes the decoder.
             for frame in self._frames(packet):
                 # The last frames of a file are decoded after all packets, without a time.
-                is_last = frame.dts is None and not self.has_display_times
-                pts = frame.pts if self.has_display_times or is_last else frame.dts
-                least = latest + self.frame_ticks / 2 if is_last else latest
-                if pts is None or pts <= least:
-                    pts = round(max(latest + self.frame_ticks, self.zero))
-                frame.pts = latest = pts
+                is_flushed = frame.dts is None and not self.has_display_times
+                pts = frame.pts if self.has_display_times or is_flushed else frame.dts
+                lower_bound = previous_pts + self.frame_ticks / 2 if is_flushed else previous_pts
+                if pts is None or pts <= lower_bound:
+                    pts = round(max(previous_pts + self.frame_ticks, self.zero))
+                frame.pts = previous_pts = pts
                 if not frame.is_corrupt:
                     yield frame
 
-    def _without_grey(self, frames: Iterator["av.VideoFrame"]) -> Iterator["av.VideoFrame"]:
+    def _from_first_intra_frame(
+        self, frames: Iterator["av.VideoFrame"]
+    ) -> Iterator["av.VideoFrame"]:
         """Leave out the frames before the first key frame.
 
         Some decoders replace missing references with grey, if a key frame in the index is wrong.
@@ -291,12 +338,14 @@ class VideoStream:
         return dropwhile(lambda frame: frame.pict_type != _INTRA, frames)
 
     def _reset_decoder(self) -> None:
+        """Discard buffered frames and stop skipping, before decoding from a new position."""
         context = self.stream.codec_context
         context.skip_frame = "DEFAULT"
         if context.is_open:
             context.flush_buffers()
 
     def _frames(self, packet: "av.Packet | None") -> "list[av.VideoFrame]":
+        """Decode a packet, and return the frames that are ready. None flushes the decoder."""
         import av
 
         try:
@@ -304,19 +353,23 @@ class VideoStream:
         except av.error.FFmpegError as error:
             if isinstance(error, MemoryError):
                 raise
-            return []  # decoding continues after the damage
+            return []  # Decoding continues after a damaged packet.
 
 
 def is_other_clock(dts: int, latest: int | None, tick_s: float) -> bool:
-    """Return whether the times restart or jump after ``latest``, with the limits of FFmpeg."""
+    """Return whether the timestamps restart or jump between two consecutive packets.
+
+    ``dts`` is a packet's decoding time and ``latest`` is the previous packet's, in ticks of
+    ``tick_s`` seconds. As in FFmpeg, a jump is more than 0.1 s back or 10 s ahead.
+    """
     return latest is not None and not -0.1 <= (dts - latest) * tick_s <= 10
 
 
 def has_no_index(container: Any) -> bool:
-    """Return whether a file is an MPEG program or transport stream."""
+    """Return whether a file is an MPEG program or transport stream, which has no seek index."""
     return container.format.name in ("mpeg", "mpegts")
 
 
 def _pts(frame: "av.VideoFrame") -> int:
-    assert frame.pts is not None  # set by `VideoStream.frames_from`
+    assert frame.pts is not None  # `VideoStream.frames_from` has set it.
     return frame.pts

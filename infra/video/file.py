@@ -8,18 +8,20 @@ from typing import Any, BinaryIO, cast
 
 from nextscale.infra.store.storage import Storage
 
-AHEAD_BYTES = 2 << 20  # decoders read small pieces in order, and skip to other key frames
+# Read this far ahead. Decoders read small pieces in order, but also skip to other key frames.
+AHEAD_BYTES = 2 << 20
 
 
 @dataclass(frozen=True)
 class VideoFile:
     """A video in the bytes [offset, offset + length) of a file."""
 
-    root: str  # of the store
-    uri: str  # relative to the root
+    root: str  # The folder or bucket that contains the file.
+    uri: str  # The path of the file, relative to the root.
     offset: int | None = 0
-    length: int | None = None  # None: to the end of the file
-    stream: int | None = 0  # index among the video streams; 0: the default or largest one
+    length: int | None = None  # None extends to the end of the file.
+    # The index among the video streams. 0 selects the default or largest stream.
+    stream: int | None = 0
 
     @classmethod
     def from_location(cls, location: Mapping[str, Any]) -> "VideoFile":
@@ -51,7 +53,7 @@ class VideoFile:
 
 
 class _Window(io.RawIOBase):
-    """A range of bytes of an open file, as a file."""
+    """Presents a byte range of an open file as a file of its own."""
 
     def __init__(self, whole: BinaryIO, offset: int, length: int | None) -> None:
         self._whole = whole
@@ -70,8 +72,8 @@ class _Window(io.RawIOBase):
         return self._position
 
     def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
-        origin = {os.SEEK_SET: 0, os.SEEK_CUR: self._position, os.SEEK_END: self._length}[whence]
-        self._position = max(0, origin + offset)
+        base = {os.SEEK_SET: 0, os.SEEK_CUR: self._position, os.SEEK_END: self._length}[whence]
+        self._position = max(0, base + offset)
         return self._position
 
     def readinto(self, buffer: Any) -> int:
@@ -80,8 +82,8 @@ class _Window(io.RawIOBase):
         return len(data)
 
     def read(self, size: int | None = -1) -> bytes:
-        left = max(0, self._length - self._position)
-        size = left if size is None or size < 0 else min(size, left)
+        remaining = max(0, self._length - self._position)
+        size = remaining if size is None or size < 0 else min(size, remaining)
         self._whole.seek(self._offset + self._position)
         data = self._whole.read(size)
         self._position += len(data)

@@ -1,9 +1,8 @@
-"""Convert decoded frames of clips to the column ``frames``, which phases do not store, and back."""
+"""Convert decoded frames to and from the Arrow column ``frames``, which is never stored."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-import numpy as np
 import pyarrow as pa
 
 from nextscale.infra.image.pixels import Pixels, from_struct, to_struct
@@ -14,27 +13,31 @@ from nextscale.infra.schema import ERROR_TYPE, FRAME_TYPE, IMAGE_TYPE
 class Frame:
     """A decoded frame [h, w, 3] uint8, and optionally a partner frame shortly after it."""
 
-    timestamp_s: float | None  # seconds in the file; None for images of pairs and pages
-    rgb: Pixels | None  # None if there is an error
-    partner_s: float | None = None
-    partner: Pixels | None = None  # may be smaller
+    timestamp_s: float | None  # The time in the video. It is None for images of pairs and pages.
+    rgb: Pixels | None  # It is None if there is an error.
+    partner_s: float | None = None  # The partner's time in the video.
+    partner: Pixels | None = None  # The partner serves to measure motion, and may be smaller.
     error: Mapping[str, str] | None = None
 
 
 def to_frames(clips: Sequence[Sequence[Frame] | None]) -> pa.ListArray:
     """Convert the frames of clips to an Arrow array of lists of `schema.FRAME_TYPE`."""
-    flat = [frame for clip in clips for frame in clip or ()]
+    all_frames: list[Frame] = []
+    offsets = [0]
+    for clip in clips:
+        all_frames.extend(clip or ())
+        offsets.append(len(all_frames))
+
     columns = [
-        pa.array([frame.timestamp_s for frame in flat], pa.float64()),
-        to_struct([frame.rgb for frame in flat]),
-        pa.array([frame.partner_s for frame in flat], pa.float64()),
-        to_struct([frame.partner for frame in flat]),
-        pa.array([frame.error for frame in flat], ERROR_TYPE),
+        pa.array([frame.timestamp_s for frame in all_frames], pa.float64()),
+        to_struct([frame.rgb for frame in all_frames]),
+        pa.array([frame.partner_s for frame in all_frames], pa.float64()),
+        to_struct([frame.partner for frame in all_frames]),
+        pa.array([frame.error for frame in all_frames], ERROR_TYPE),
     ]
     frames = pa.StructArray.from_arrays(columns, fields=list(FRAME_TYPE))
-    ends = np.cumsum([0, *(len(clip or ()) for clip in clips)])
     missing = pa.array([clip is None for clip in clips], pa.bool_())
-    return pa.ListArray.from_arrays(pa.array(ends, pa.int32()), frames, mask=missing)
+    return pa.ListArray.from_arrays(pa.array(offsets, pa.int32()), frames, mask=missing)
 
 
 def frames_of(batch: pa.Table) -> list[list[Frame] | None]:
@@ -50,6 +53,7 @@ def frames_of(batch: pa.Table) -> list[list[Frame] | None]:
             for column in chunk.values.flatten()
         )
         frames = [Frame(*values) for values in zip(*columns, strict=True)]
+
         offsets = chunk.offsets.to_pylist()
         for i, is_valid in enumerate(chunk.is_valid().to_pylist()):
             is_usable = not next(failed) and is_valid

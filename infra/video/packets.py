@@ -15,10 +15,10 @@ from itertools import pairwise
 class PacketTime:
     """Times of a packet, in ticks."""
 
-    pts: int  # when its frame is shown
-    duration: int  # 0 if unknown
+    pts: int  # The time at which the packet's frame is shown.
+    duration: int  # It is 0 if unknown.
     is_key: bool
-    is_hidden: bool = False  # only decoded for other frames, never shown
+    is_hidden: bool = False  # A hidden packet is decoded for other frames, but never shown.
 
 
 @dataclass(frozen=True)
@@ -35,20 +35,24 @@ class PacketRange:
 
     start: int
     stop: int
-    wanted: frozenset[int]  # pts of the frames that are needed; never empty
+    wanted: frozenset[int]  # The pts of the needed frames. There is at least one.
 
 
 def choose_frames(
     shown: Sequence[int], times: Sequence[float], gap: float | None = None, end: float | None = None
 ) -> list[FrameChoice]:
-    """Return the frame that is shown at each time, and as its partner the frame nearest to ``gap``
-    ticks later.
+    """Choose the frame that is shown at each time, and optionally a later partner frame.
 
-    ``shown`` are the sorted pts of all frames around the times. Before the first frame, the first
-    frame is chosen. A partner is always a later frame, and it is shown before ``end``.
+    Args:
+        shown: The sorted timestamps (pts) of all frames around the times.
+        times: The requested times in ticks. A time before the first frame selects the first frame.
+        gap: The partner is the later frame that is closest to this many ticks after the chosen
+            frame. None means no partners.
+        end: Partners must be shown before this time.
     """
     if not shown:
         return [FrameChoice(None, None)] * len(times)
+
     choices = []
     stop = len(shown) if end is None else bisect_left(shown, end - 0.5)
     for time in times:
@@ -56,10 +60,10 @@ def choose_frames(
         index = max(0, bisect_right(shown, time + 0.5) - 1)
         partner = None
         if gap is not None and index + 1 < stop:
-            goal = shown[index] + gap
-            after = bisect_left(shown, goal)
-            near = [i for i in (after - 1, after) if index < i < stop] or [index + 1]
-            partner = shown[min(near, key=lambda i: (abs(shown[i] - goal), i))]
+            ideal_pts = shown[index] + gap
+            after = bisect_left(shown, ideal_pts)
+            candidates = [i for i in (after - 1, after) if index < i < stop] or [index + 1]
+            partner = shown[min(candidates, key=lambda i: (abs(shown[i] - ideal_pts), i))]
         choices.append(FrameChoice(shown[index], partner))
     return choices
 
@@ -70,17 +74,20 @@ def plan_decoding(packets: Sequence[PacketTime], wanted: set[int]) -> list[Packe
     Each range ends with its last wanted packet, because a decoder returns its delayed frames when
     it is flushed.
     """
-    starts = [i for i, packet in enumerate(packets) if packet.is_key or i == 0]
+    group_starts = [i for i, packet in enumerate(packets) if packet.is_key or i == 0]
+    groups = list(pairwise([*group_starts, len(packets)]))
+
+    # Plan backwards, because frames that are shown before their key frame need the previous group.
     plan: list[PacketRange] = []
-    needs_previous = False  # whether the last planned range starts with an open group
-    for start, stop in reversed([*pairwise([*starts, len(packets)])]):
+    needs_previous = False
+    for start, stop in reversed(groups):
         needed = [i for i in range(start, stop) if packets[i].pts in wanted]
-        pts = frozenset(packets[i].pts for i in needed)
+        needed_pts = frozenset(packets[i].pts for i in needed)
         if needs_previous:
             following = plan.pop()
-            plan.append(PacketRange(start, following.stop, pts | following.wanted))
+            plan.append(PacketRange(start, following.stop, needed_pts | following.wanted))
         elif needed:
-            plan.append(PacketRange(start, needed[-1] + 1, pts))
+            plan.append(PacketRange(start, needed[-1] + 1, needed_pts))
         key = packets[start]
-        needs_previous = start > 0 and key.is_key and any(time < key.pts for time in pts)
+        needs_previous = start > 0 and key.is_key and any(time < key.pts for time in needed_pts)
     return plan[::-1]

@@ -22,10 +22,10 @@ from nextscale.infra.store.outages import outage_listeners
 
 R = TypeVar("R")
 
-ADDRESS_SPACE = 6 << 30  # bytes; limit of the child, enforced by the kernel
-MAX_RESIDENT = 1 << 30  # bytes; a child that has used more is replaced before the next call
-START_S = 120.0  # the child imports numpy, OpenCV and pyarrow, possibly from a cold disk
-_PR_SET_PDEATHSIG = 1
+ADDRESS_SPACE = 6 << 30  # The kernel limits the child's virtual memory to this many bytes.
+MAX_RESIDENT = 1 << 30  # A child that has used more bytes is replaced before the next call.
+START_S = 120.0  # The child imports NumPy, OpenCV and pyarrow, possibly from a cold disk.
+_PR_SET_PDEATHSIG = 1  # This option of Linux's prctl signals a process when its parent dies.
 _WAITING = "waiting for the store"
 _MAIN = (
     "import sys; from nextscale.infra.video.process import serve; serve(*map(int, sys.argv[1:]))"
@@ -39,13 +39,14 @@ _ONE_THREAD = dict.fromkeys(
 class VideoProcess:
     """Runs functions in a child process, one at a time. The first call starts the child.
 
-    The child ends with its parent and with the thread that started it. Objects cannot be pickled.
+    The child ends with its parent, and with the thread that started it. A `VideoProcess` cannot be
+    pickled.
     """
 
     def __init__(self) -> None:
         self._child: subprocess.Popen[bytes] | None = None
         self._connection: Connection | None = None
-        self._end: Callable[[], object] = lambda: None
+        self._kill_child: Callable[[], object] = lambda: None
         self._lock = threading.Lock()
 
     def __enter__(self) -> Self:
@@ -55,25 +56,35 @@ class VideoProcess:
         self.close()
 
     def call(self, function: Callable[..., R], *args: Any, limit_s: float = 60.0) -> R:
-        """Run ``function``, which a module defines, in the child and return its result.
+        """Return ``function(*args)``, computed in the child. Its exceptions are raised here.
 
-        Raises the errors of the function. Raises DecodeError of type ``timeout`` after ``limit_s``
-        seconds, ``decoder_crashed`` if the child ends, and ``out_of_memory`` if it needs more than
-        `ADDRESS_SPACE`; the next call starts a new child. Raises RuntimeError if no child starts.
+        A child that has crashed or timed out is replaced at the next call.
+
+        Args:
+            function: A module-level function, so that it can be pickled.
+            *args: Its arguments.
+            limit_s: The time limit in seconds.
+
+        Raises:
+            DecodeError: The type is ``timeout``, ``decoder_crashed``, or ``out_of_memory`` if the
+                child needs more than `ADDRESS_SPACE`.
+            RuntimeError: The child cannot be started.
         """
         with self._lock:
             child, connection = self._start()
-            is_done = False
+            can_reuse_child = False
             try:
                 connection.send((function, args))
                 result: R
                 result, error, max_resident = _receive(connection, limit_s)
-                is_done = max_resident <= MAX_RESIDENT
+                can_reuse_child = max_resident <= MAX_RESIDENT
             except (EOFError, ConnectionError):
                 raise DecodeError("decoder_crashed", _exit_reason(child.wait())) from None
             finally:
-                if not is_done:  # an interrupted call would leave its result in the connection
+                # An interrupted call would leave its result in the connection.
+                if not can_reuse_child:
                     self.close()
+
         if isinstance(error, MemoryError):
             raise DecodeError("out_of_memory", f"needs more than {ADDRESS_SPACE >> 30} GiB")
         if error is not None:
@@ -83,26 +94,30 @@ class VideoProcess:
     def close(self) -> None:
         """Kill the child, if it is running."""
         self._child = self._connection = None
-        self._end()
+        self._kill_child()
 
     def _start(self) -> tuple[subprocess.Popen[bytes], Connection]:
+        """Return the running child and its connection. Start a new child if necessary."""
         if self._child is not None and self._connection and self._child.poll() is None:
             return self._child, self._connection
+
         self.close()
-        connection, of_child = Pipe()
-        with of_child:
-            # Not multiprocessing.Process, which would import the main module of a Ray worker.
+        python_path = os.pathsep.join(folder for folder in sys.path if folder)
+        environment = os.environ | _ONE_THREAD | {"PYTHONPATH": python_path}
+        connection, child_connection = Pipe()
+        with child_connection:
+            # `multiprocessing.Process` would import the main module of a Ray worker.
             child = subprocess.Popen(
-                [sys.executable, "-c", _MAIN, str(os.getpid()), str(of_child.fileno())],
+                [sys.executable, "-c", _MAIN, str(os.getpid()), str(child_connection.fileno())],
                 stdin=subprocess.DEVNULL,
-                stdout=2,
-                env=os.environ
-                | _ONE_THREAD
-                | {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))},
-                pass_fds=[of_child.fileno()],
+                stdout=2,  # The child prints to our stderr.
+                env=environment,
+                pass_fds=[child_connection.fileno()],
             )
-        self._child, self._connection = child, connection
-        self._end = weakref.finalize(self, _kill, child, connection)
+        self._child = child
+        self._connection = connection
+        self._kill_child = weakref.finalize(self, _kill, child, connection)
+
         try:
             if connection.poll(START_S):
                 connection.recv()
@@ -120,9 +135,13 @@ def worker_process() -> VideoProcess:
 
 
 def _receive(connection: Connection, limit_s: float) -> Any:
-    """Return the answer of the child. Its time starts again whenever it waits for a store."""
+    """Wait for the child's answer, or raise DecodeError after ``limit_s`` seconds.
+
+    The timer restarts whenever the child reports that it is waiting for a failing store.
+    """
     while connection.poll(limit_s):
-        if (answer := connection.recv()) != _WAITING:
+        answer = connection.recv()
+        if answer != _WAITING:
             return answer
     raise DecodeError("timeout", f"not finished within {limit_s:g} s")
 
@@ -140,16 +159,20 @@ def _exit_reason(status: int) -> str:
 
 
 def serve(parent: int, descriptor: int) -> None:
-    """Run the calls of the process ``parent`` until it closes the connection."""
+    """Run the child's main loop, which executes calls until the parent closes the connection.
+
+    ``parent`` is the parent's process id, and ``descriptor`` is the connection's file descriptor.
+    """
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
     if os.getppid() != parent:
-        return  # the parent ended before the line above
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent handles it
+        return  # The parent died before prctl took effect.
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # The parent handles Ctrl-C.
     resource.setrlimit(resource.RLIMIT_AS, (ADDRESS_SPACE, ADDRESS_SPACE))
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+
     connection = Connection(descriptor)
     outage_listeners.append(lambda: connection.send(_WAITING))
-    connection.send(None)
+    connection.send(None)  # Report that the child is ready.
     while True:
         try:
             call = connection.recv_bytes()
@@ -159,7 +182,9 @@ def serve(parent: int, descriptor: int) -> None:
 
 
 def _run(call: bytes) -> bytes:
-    result, failure = None, None
+    """Execute a pickled (function, args), and pickle (result, exception, peak memory)."""
+    result = None
+    failure = None
     try:
         function, args = pickle.loads(call)
         result = function(*args)
@@ -169,7 +194,7 @@ def _run(call: bytes) -> bytes:
 
 
 def _max_resident() -> int:
-    """Return the peak memory in bytes; getrusage() would include that of the parent at the fork."""
+    """Return this process's peak memory in bytes. `getrusage` would include the parent's."""
     with open("/proc/self/status", encoding="ascii") as status:
         [peak] = [line.split()[1] for line in status if line.startswith("VmHWM:")]
     return int(peak) * 1024

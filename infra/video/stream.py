@@ -20,30 +20,31 @@ from nextscale.infra.video.file import VideoFile
 if TYPE_CHECKING:
     import av
 
-# Only media: playlists and lists of files (HLS, concat) would open other files.
+# Only media formats are allowed, because playlists (HLS, concat) would open other files.
 FORMATS = (
     "mov,mp4,m4a,3gp,3g2,mj2,matroska,webm,avi,mpeg,mpegts,mpegvideo,ogg,flv,asf,gif,h264,hevc,m4v,"
     "mxf,ivf,dv,apng,rm,yuv4mpegpipe"
 )
-MAX_PIXELS = 64_000_000  # of a frame: 8K has 33 million
-_MAX_SCANNED_BYTES = 1 << 30  # the maximum size of a file of a DVD; reading it takes a second
-_MAX_COMBED = 8  # reduction at which fields are no longer visible
-_UNSPECIFIED = 2  # colour matrix
-_BT709 = 1  # transfer characteristics
+MAX_PIXELS = 64_000_000  # The limit per frame. An 8K frame has 33 million pixels.
+_MAX_SCANNED_BYTES = 1 << 30  # This is the largest file on a DVD. Scanning it takes a second.
+_COMBING_INVISIBLE_FACTOR = 8  # Downscaling by this factor hides interlacing.
+_UNSPECIFIED = 2  # The ITU-T H.273 code of an unspecified colour matrix.
+_BT709 = 1  # The ITU-T H.273 code of the usual SDR transfer function.
 
 
 @dataclass(frozen=True)
 class Geometry:
     """How to turn a stored frame upright. The upright size has square pixels."""
 
-    width: int  # upright, at most the stored size
+    width: int  # The upright size in pixels, which never exceeds the stored size.
     height: int
-    turns: int  # quarter turns, counterclockwise, after scaling
-    flipped: bool = False  # left to right, before turning
+    turns: int  # The number of counterclockwise quarter turns, applied after scaling.
+    flipped: bool = False  # Whether to mirror left to right before turning.
 
     def reduced(self, short_side: int | None) -> tuple[int, int]:
         """Return width and height at ``short_side``. Frames are never enlarged."""
-        short, long = min(self.width, self.height), max(self.width, self.height)
+        short = min(self.width, self.height)
+        long = max(self.width, self.height)
         if short_side is None:
             return self.width, self.height
         scale = min(1.0, short_side / short, MAX_ASPECT * short_side / long)
@@ -62,13 +63,17 @@ def open_stream(file: VideoFile) -> Iterator[VideoStream]:
                 f"video stream {number} does not exist: the file has {len(streams)} video streams "
                 f"among {len(container.streams)}",
             )
+
         stream = streams[number] if number else max(streams, key=_preference)
         context = stream.codec_context
         if context is None or not context.width or not context.height:
             raise DecodeError("corrupt", "the header does not contain the size of the frames")
         _check_size(context)
-        context.thread_count = 1  # each core already has a worker
-        context.open()  # some decoders keep the value that `skip_frame` has at this moment
+
+        context.thread_count = 1  # Each core already has a worker.
+        # Open the decoder now, because some decoders keep the `skip_frame` that they are opened
+        # with.
+        context.open()
         has_one_clock = not has_no_index(container) or _has_one_clock(file, stream.index)
         yield VideoStream(container, stream, has_one_clock)
 
@@ -87,30 +92,33 @@ def open_container(file: VideoFile) -> Any:
 
 @lru_cache(maxsize=64)
 def _has_one_clock(file: VideoFile, index: int) -> bool:
-    """Return whether the times of a stream never restart or jump, as in concatenated recordings.
+    """Return whether the timestamps of the stream at ``index`` are continuous.
 
-    They also restart after 26.5 hours, when a broadcast clock of 33 bits overflows.
+    They restart or jump in concatenated recordings, and after 26.5 hours, when a 33-bit broadcast
+    clock overflows. A file that is too large to scan counts as continuous.
     """
     import av
 
     if file.num_bytes() > _MAX_SCANNED_BYTES:
         return True
+
     with open_container(file) as container:
         stream = container.streams[index]
-        latest = None
+        previous_dts = None
         try:
             for packet in container.demux(stream):
                 if packet.dts is not None:
                     is_overflow = not 0 <= packet.dts < 2**33
-                    if is_overflow or is_other_clock(packet.dts, latest, stream.time_base):
+                    if is_overflow or is_other_clock(packet.dts, previous_dts, stream.time_base):
                         return False
-                    latest = packet.dts
+                    previous_dts = packet.dts
         except av.error.FFmpegError:
-            pass  # the rest of the file cannot be read
+            pass  # The rest of the file cannot be read.
     return True
 
 
 def _check_size(frame: Any) -> None:
+    """Raise DecodeError if a frame or codec context has more than `MAX_PIXELS` pixels."""
     if frame.width * frame.height > MAX_PIXELS:
         size = f"{frame.width} x {frame.height}"
         raise DecodeError("too_many_pixels", f"frames have {size} pixels, more than {MAX_PIXELS:,}")
@@ -125,7 +133,10 @@ def video_streams(container: Any) -> list[Any]:
 
 
 def _preference(stream: Any) -> tuple[bool, bool, int]:
-    """Rank a stream as players do: no thumbnail, the default stream, the largest."""
+    """Return a sort key by which the stream that a player would choose ranks highest.
+
+    Real videos beat single-frame thumbnails. Then the default stream wins, and then the largest.
+    """
     from av.stream import Disposition
 
     context = stream.codec_context
@@ -137,21 +148,30 @@ def geometry(stream: VideoStream, frame: "av.VideoFrame") -> Geometry:
     """Return how to turn a frame upright, from the display matrix and the pixel aspect."""
     aspect = float(stream.stream.sample_aspect_ratio or 1)
     width, height = float(frame.width), float(frame.height)
-    if 0.05 <= aspect <= 20:  # other values come from damaged headers
-        width, height = (width, height / aspect) if aspect >= 1 else (width * aspect, height)
+    # Make the pixels square by shrinking one side. Extreme ratios come from damaged headers.
+    if 1 <= aspect <= 20:
+        height /= aspect
+    elif 0.05 <= aspect < 1:
+        width *= aspect
+
     turns, flipped = _turns(frame)
-    upright = (height, width) if turns % 2 else (width, height)
-    return Geometry(max(1, round(upright[0])), max(1, round(upright[1])), turns, flipped)
+    if turns % 2:
+        width, height = height, width
+    return Geometry(max(1, round(width)), max(1, round(height)), turns, flipped)
 
 
 def _turns(frame: "av.VideoFrame") -> tuple[int, bool]:
+    """Return the counterclockwise quarter turns of the display matrix, and whether it mirrors."""
     data: Any
     for data in frame.side_data:
         if data.type.name == "DISPLAYMATRIX":
-            a, b, _, c, d, *_ = np.frombuffer(bytes(data), np.int32).tolist()
+            matrix = np.frombuffer(bytes(data), np.int32).tolist()  # It is 3 x 3, row by row.
+            a, b = matrix[0:2]
+            c, d = matrix[3:5]
             flipped = a * d - b * c < 0
-            if flipped:  # the matrix mirrors left to right, then turns
-                a, b = -a, -b
+            if flipped:  # Undo the mirroring, so that only the rotation remains.
+                a = -a
+                b = -b
             degrees = np.degrees(np.arctan2(-b, a))
             return round(float(degrees) / 90) % 4, flipped
     return 0, False
@@ -163,14 +183,17 @@ def is_hdr(frame: "av.VideoFrame") -> bool:
 
 
 def _is_untagged_hd(frame: "av.VideoFrame") -> bool:
-    # If a file does not specify its matrix, players use BT.709 for HD and BT.601 for smaller sizes.
+    """Return whether a frame has HD size, but does not specify its colour matrix.
+
+    Players assume BT.709 for such frames, and BT.601 for smaller ones.
+    """
     return frame.colorspace == _UNSPECIFIED and (frame.width >= 1280 or frame.height > 576)
 
 
 def needs_correction(stream: VideoStream, frame: "av.VideoFrame") -> bool:
     """Return whether `to_rgb` at the full size differs from the plain conversion of PyAV."""
     return (
-        geometry(stream, frame) != Geometry(frame.width, frame.height, 0)
+        geometry(stream, frame) != Geometry(frame.width, frame.height, turns=0)
         or is_hdr(frame)
         or not is_srgb(frame.color_primaries, _BT709)
         or _is_untagged_hd(frame)
@@ -179,25 +202,39 @@ def needs_correction(stream: VideoStream, frame: "av.VideoFrame") -> bool:
 
 
 def to_rgb(frame: "av.VideoFrame", shape: Geometry, width: int, height: int) -> Pixels:
-    """Convert a frame to upright sRGB [height, width, 3], reduced by area. HDR becomes SDR."""
+    """Convert a frame to upright sRGB [height, width, 3], with deinterlacing and tone mapping.
+
+    Args:
+        frame: A decoded frame.
+        shape: The frame's `geometry`, which determines rotation and mirroring.
+        width: The width of the upright result in pixels. Scaling uses area averaging.
+        height: The height of the upright result in pixels.
+
+    Raises:
+        DecodeError: The frame has more than `MAX_PIXELS` pixels.
+    """
     from av.video.reformatter import Colorspace, Interpolation
 
     _check_size(frame)
-    stored = (height, width) if shape.turns % 2 else (width, height)
-    # In thumbnails, both fields are averaged.
-    if _MAX_COMBED * stored[1] > frame.height and is_combed(frame):
-        frame = deinterlace(frame, stored[1])
+    if shape.turns % 2:  # The frame is scaled before it is turned.
+        width, height = height, width
+    # Thumbnails need no deinterlacing, because downscaling averages both fields.
+    if _COMBING_INVISIBLE_FACTOR * height > frame.height and is_combed(frame):
+        frame = deinterlace(frame, height)
+
     primaries = frame.color_primaries
-    transfer = frame.color_trc if is_hdr(frame) else _BT709  # players treat all SDR curves alike
-    is_converted = not is_srgb(primaries, transfer)
+    transfer = frame.color_trc if is_hdr(frame) else _BT709  # Players treat all SDR curves alike.
+    needs_conversion = not is_srgb(primaries, transfer)
     rgb: Any = frame.reformat(
-        *stored,
-        format="rgb48le" if is_converted else "rgb24",
+        width,
+        height,
+        format="rgb48le" if needs_conversion else "rgb24",
         src_colorspace=Colorspace.ITU709 if _is_untagged_hd(frame) else None,
         interpolation=Interpolation.AREA,
         threads=1,
     ).to_ndarray()
-    if is_converted:
+
+    if needs_conversion:
         rgb = to_srgb(rgb, primaries, transfer)
     if shape.flipped:
         rgb = rgb[:, ::-1]
