@@ -11,17 +11,19 @@ from nextscale.operators.video.clip_probe import ClipProbe
 
 @dataclass(frozen=True)
 class CandidateFrames:
-    """Write the candidates of `FrameSelection` as ``all_images``. A recipe adds this operator.
+    """Decode the frames that `FrameSelection` may choose into the column ``all_images``.
 
-    The selected frames are among them. Rules can therefore reject a clip before optical flow and
-    captions are computed for it. Row errors are those of `ClipProbe`.
+    Video recipes add this operator by themselves. Because the selected frames are among these
+    candidates, rules can reject a clip before optical flow and captions are computed for it. Rows
+    fail with the same errors as in `ClipProbe`.
     """
 
     reads: ClassVar[tuple[str, ...]] = ClipProbe.reads
     writes: ClassVar[pa.Schema] = pa.schema([ALL_IMAGES])
     version: ClassVar[int] = 1
 
-    probe: ClipProbe = field(default_factory=ClipProbe)  # with the times of the candidates
+    # The decoding settings, which determine the times of the candidate frames.
+    probe: ClipProbe = field(default_factory=ClipProbe)
 
     def __call__(self, batch: pa.Table) -> pa.Table:
         decoded = self.probe(batch.select(self.reads))

@@ -51,27 +51,32 @@ class ClipDocument:
 
 
 def _segments(clip: Mapping[str, Any], frames: Sequence[KeptFrame] | None) -> list[dict[str, Any]]:
-    """Return the segments of a clip's document. Raises DecodeError."""
+    """Interleave a clip's caption, frames and transition texts as the segments of a document.
+
+    Raises DecodeError if there are no frames, or a transition text is empty.
+    """
     if not frames:
         raise DecodeError("too_few_frames", "no frame of the clip was kept")
+
     transitions = [transition["text"] for transition in clip["transitions"] or ()]
     assert len(transitions) in (0, len(frames) - 1), "each transition is between two frames"
-    for number, text in enumerate(transitions, 1):
+    for number, text in enumerate(transitions, start=1):
         if not text:
             raise DecodeError("no_text", f"transition {number} of {len(transitions)} is empty")
-    segments = [_text(clip["text"])] if clip["text"] else []
+
+    segments = [_text_segment(clip["text"])] if clip["text"] else []
     for frame, text in zip_longest(frames, transitions):
-        segments.append(_image(frame))
+        segments.append(_image_segment(frame))
         if text is not None:
-            segments.append(_text(text))
+            segments.append(_text_segment(text))
     return [segment | {"sample_id": clip["sample_id"]} for segment in segments]
 
 
-def _text(text: str) -> dict[str, Any]:
+def _text_segment(text: str) -> dict[str, Any]:
     return {"kind": "text", "text": text, "loss": True}
 
 
-def _image(frame: KeptFrame) -> dict[str, Any]:
+def _image_segment(frame: KeptFrame) -> dict[str, Any]:
     return {
         "kind": "image",
         "image": frame.image,

@@ -27,56 +27,87 @@ from nextscale.operators.image.borders import Bars, find_bars
 MAX_HASHED_BYTES = 256 << 20
 
 _METADATA = make_schema(
-    column("container", pa.string(), "", "FFmpeg name of the container: avi, matroska, ..."),
-    column("codec", pa.string(), "", "FFmpeg name of the codec: h264, vp8, mjpeg, ..."),
-    column("width", pa.int32(), "pixels", "width of a frame, upright, with square pixels"),
-    column("height", pa.int32(), "pixels", "height of a frame, upright, with square pixels"),
-    column("aspect", pa.float32(), "height/width", "ratio, as in the schedules"),
-    column("crop", pa.string(), "pixels", "WIDTHxHEIGHT+LEFT+TOP if `crop_bars` has removed bars"),
-    column("fps", pa.float32(), "1/s", "mean frame rate at the start of the file"),
-    column("duration_s", pa.float64(), "s", "length of the clip, as decoded"),
-    column("variable_frame_rate", pa.bool_(), "", "whether the time between frames varies"),
-    column("interlaced", pa.bool_(), "", "whether the file is interlaced; frames are not"),
-    column("hdr", pa.bool_(), "", "whether the file contains HDR; frames are SDR"),
-    column("rotation", pa.int16(), "degrees", "counterclockwise, in the file; frames are upright"),
-    column("num_video_streams", pa.int32(), "count", "in the file, without cover images"),
-    column("num_audio_streams", pa.int32(), "count", "in the file"),
-    column("file_bytes", pa.int64(), "bytes", "size of the whole encoded file"),
+    column(
+        "container", pa.string(), "", "FFmpeg's name of the container, such as avi or matroska."
+    ),
+    column("codec", pa.string(), "", "FFmpeg's name of the codec, such as h264, vp8 or mjpeg."),
+    column("width", pa.int32(), "pixels", "The width of an upright frame with square pixels."),
+    column("height", pa.int32(), "pixels", "The height of an upright frame with square pixels."),
+    column("aspect", pa.float32(), "height/width", "The frame's height divided by its width."),
+    column(
+        "crop",
+        pa.string(),
+        "pixels",
+        "The remaining area as WIDTHxHEIGHT+LEFT+TOP, if `crop_bars` has removed bars.",
+    ),
+    column("fps", pa.float32(), "1/s", "The mean frame rate at the start of the file."),
+    column("duration_s", pa.float64(), "s", "The measured duration of the clip."),
+    column("variable_frame_rate", pa.bool_(), "", "Whether the time between frames varies."),
+    column(
+        "interlaced",
+        pa.bool_(),
+        "",
+        "Whether the file is interlaced. Decoded frames are deinterlaced.",
+    ),
+    column("hdr", pa.bool_(), "", "Whether the file contains HDR. Decoded frames are SDR."),
+    column(
+        "rotation",
+        pa.int16(),
+        "degrees",
+        "The counterclockwise rotation that the file specifies. Decoded frames are upright.",
+    ),
+    column(
+        "num_video_streams",
+        pa.int32(),
+        "count",
+        "The number of video streams in the file, without cover images.",
+    ),
+    column("num_audio_streams", pa.int32(), "count", "The number of audio streams in the file."),
+    column("file_bytes", pa.int64(), "bytes", "The size of the whole encoded file."),
     column(
         "sha256",
         pa.string(),
         "",
-        "SHA-256 of the file's bytes as hex: exact duplicates; null for a part of a file, for "
-        "a stream after the first, and above 256 MiB",
+        "The file's SHA-256 in hex, for exact deduplication. Null for a span of a video, for "
+        "a stream after the first, and above 256 MiB.",
     ),
 )
 
 
 @dataclass(frozen=True)
 class ClipProbe:
-    """Decode ``file`` (`infra.schema.FILE_TYPE`) into metadata and the column ``frames``.
+    """Decode each clip, and write its metadata and a few frames for other operators.
 
-    Each frame has a partner shortly after it, on which motion is measured. Frames are upright RGB
-    and are not stored. A clip that cannot be decoded gets ``error`` = {stage: probe, type: see
-    `infra.video.decode`, or timeout, decoder_crashed, out_of_memory, outside}.
+    The column ``file`` locates the clip (`infra.schema.FILE_TYPE`). Each frame has a partner frame
+    shortly after it, on which motion is measured. Frames are upright RGB and are not stored.
+
+    A clip that cannot be decoded fails at the stage ``probe``. The error type is ``timeout``,
+    ``decoder_crashed``, ``out_of_memory``, ``outside`` (the span is not in the video), or one of
+    the types in `infra.video.decode`.
     """
 
     reads: ClassVar[tuple[str, ...]] = ("file", "error")
     writes: ClassVar[pa.Schema] = make_schema(
         *_METADATA,
-        column("frames", pa.list_(FRAME_TYPE), "", "decoded frames; dropped before storage"),
+        column("frames", pa.list_(FRAME_TYPE), "", "The decoded frames, which are not stored."),
     )
     version: ClassVar[int] = 3
     not_in_output: ClassVar[tuple[str, ...]] = ("limit_s",)
 
-    short_side: int = 512  # pixels; larger frames are reduced to it
-    every_s: float | None = None  # seconds between frames; default: `num_frames` evenly spaced
-    num_frames: int = 4
-    partner_gap_s: float | None = 0.125  # seconds from a frame to its partner; null: no partners
-    partner_short_side: int = 256  # pixels
-    limit_s: float = 60.0  # seconds that decoding a clip may take
-    max_candidates: int = 64  # frames per clip; if there are more, evenly spaced ones are chosen
-    crop_bars: bool = False  # remove bars that all frames have, as `Probe` does
+    short_side: int = 512  # Larger frames are downscaled to this short side, in pixels.
+    # The seconds between decoded frames. By default, `num_frames` evenly spaced frames are used.
+    every_s: float | None = None
+    num_frames: int = 4  # The number of frames to decode per clip, unless `every_s` is set.
+    # The seconds from each frame to its partner, a second frame that serves to measure motion. Null
+    # decodes no partners.
+    partner_gap_s: float | None = 0.125
+    # The maximum short side, in pixels, of the partner frames that serve to measure motion.
+    partner_short_side: int = 256
+    limit_s: float = 60.0  # The time limit for decoding one clip, in seconds.
+    # The maximum number of frames per clip. If there would be more, they are thinned out evenly.
+    max_candidates: int = 64
+    # Whether to crop away bars, such as letterboxing, that the frames have in common.
+    crop_bars: bool = False
 
     def __post_init__(self) -> None:
         check_range(self, ("short_side", "num_frames", "partner_short_side", "max_candidates"), 1)
@@ -85,55 +116,60 @@ class ClipProbe:
     def __call__(self, batch: pa.Table) -> pa.Table:
         errors = batch.column("error").to_pylist()
         clips = compute_rows(errors, "probe", batch.column("file").to_pylist(), self._open)
-        batch = append_rows(batch, _METADATA, [clip and clip[0] for clip in clips], errors)
-        frames = to_frames([clip and clip[1] for clip in clips])
+        metadata = [clip[0] if clip else None for clip in clips]
+        batch = append_rows(batch, _METADATA, metadata, errors)
+        frames = to_frames([clip[1] if clip else None for clip in clips])
         return batch.append_column(self.writes.field("frames"), frames)
 
-    def _open(self, place: dict[str, Any] | None) -> tuple[dict[str, Any], list[Frame]]:
-        if place is None:
+    def _open(self, location: dict[str, Any] | None) -> tuple[dict[str, Any], list[Frame]]:
+        """Return a clip's metadata and frames, decoded in a child process. Raises DecodeError."""
+        if location is None:
             raise DecodeError("missing_file", "the row has no clip to decode")
-        return worker_process().call(open_clip, self, place, limit_s=self.limit_s)
+        return worker_process().call(open_clip, self, location, limit_s=self.limit_s)
 
     def times(self, start_s: float, end_s: float) -> list[float]:
         """Return the times of the frames to decode, in seconds of the file."""
-        length = end_s - start_s
+        duration_s = end_s - start_s
         if self.every_s is None:
-            num = min(self.num_frames, self.max_candidates)
-            return [start_s + (i + 0.5) * length / num for i in range(num)]
+            num_frames = min(self.num_frames, self.max_candidates)
+            return [start_s + (i + 0.5) * duration_s / num_frames for i in range(num_frames)]
+
         # Rounding errors must not add a frame at the end of the span.
-        count = max(1, math.ceil(length / self.every_s - 1e-6))
+        count = max(1, math.ceil(duration_s / self.every_s - 1e-6))
         chosen = np.linspace(0, count - 1, min(count, self.max_candidates)).round().astype(int)
         return [start_s + int(i) * self.every_s for i in chosen]
 
 
-def open_clip(settings: ClipProbe, place: dict[str, Any]) -> tuple[dict[str, Any], list[Frame]]:
-    """Return the metadata and frames of a clip; runs in the decoder's process.
+def open_clip(settings: ClipProbe, location: dict[str, Any]) -> tuple[dict[str, Any], list[Frame]]:
+    """Return the metadata and frames of a clip. This runs in the decoder's child process.
 
-    Raises DecodeError.
+    ``location`` is a value of `schema.FILE_TYPE`. Raises DecodeError.
     """
-    file = VideoFile.from_location(place)
+    file = VideoFile.from_location(location)
     video = probe(file)
-    span = span_in_file(video.duration_s, place["start_s"], place["end_s"])
-    place = place | dict(zip(("start_s", "end_s"), span, strict=True))
-    start_s = place["start_s"] or 0.0
-    end_s = video.duration_s if place["end_s"] is None else min(place["end_s"], video.duration_s)
+    span_start_s, span_end_s = span_in_file(
+        video.duration_s, location["start_s"], location["end_s"]
+    )
+    location = location | {"start_s": span_start_s, "end_s": span_end_s}
+    start_s = span_start_s or 0.0
+    end_s = video.duration_s if span_end_s is None else min(span_end_s, video.duration_s)
     if not 0 <= start_s < end_s:
         raise DecodeError(
             "outside",
-            f"the span from {start_s:g} to {place['end_s']} s is not in a video of "
+            f"the span from {start_s:g} to {location['end_s']} s is not in a video of "
             f"{video.duration_s:.3f} s",
         )
-    read = partial(
-        read_frames, file, settings.times(start_s, end_s), end_s=end_s, start_s=place["start_s"]
-    )
+
+    times_s = settings.times(start_s, end_s)
+    read = partial(read_frames, file, times_s, end_s=end_s, start_s=span_start_s)
     frames = read(settings.short_side, settings.partner_gap_s, settings.partner_short_side)
     bars = _common_bars(frames) if settings.crop_bars else Bars()
     if any(bars):
-        side, partner_side = (
-            bars.side_for(short_side, video.height, video.width)
-            for short_side in (settings.short_side, settings.partner_short_side)
-        )
+        # Decode again, at a size that leaves the requested short side after cropping.
+        side = bars.side_for(settings.short_side, video.height, video.width)
+        partner_side = bars.side_for(settings.partner_short_side, video.height, video.width)
         frames = [_crop(frame, bars) for frame in read(side, settings.partner_gap_s, partner_side)]
+
     _, _, height, width = bars.box(video.height, video.width)
     values = {name: getattr(video, name) for name in _METADATA.names if hasattr(video, name)}
     values |= {
@@ -142,27 +178,32 @@ def open_clip(settings: ClipProbe, place: dict[str, Any]) -> tuple[dict[str, Any
         "aspect": height / width,
         "crop": bars.geometry(video.height, video.width),
         "duration_s": end_s - start_s,
-        "sha256": hash_video(place, video.file_bytes),
+        "sha256": hash_video(location, video.file_bytes),
     }
     return values, frames
 
 
 def _common_bars(frames: list[Frame]) -> Bars:
-    """Return the median of the frames' bars, because a dark scene hides or widens them."""
-    found = (find_bars(frame.rgb) for frame in frames if frame.rgb is not None)
-    ordered = sorted(bars for bars in found if bars is not None)
+    """Return the median of the frames' letterbox bars, as a dark scene hides or widens them."""
+    bars_per_frame = (find_bars(frame.rgb) for frame in frames if frame.rgb is not None)
+    ordered = sorted(bars for bars in bars_per_frame if bars is not None)
     return ordered[(len(ordered) - 1) // 2] if ordered else Bars()
 
 
 def _crop(frame: Frame, bars: Bars) -> Frame:
-    rgb, partner = (None if p is None else bars.crop(p) for p in (frame.rgb, frame.partner))
+    """Remove the bars from a frame and its partner."""
+    rgb = None if frame.rgb is None else bars.crop(frame.rgb)
+    partner = None if frame.partner is None else bars.crop(frame.partner)
     return replace(frame, rgb=rgb, partner=partner)
 
 
-def hash_video(place: dict[str, Any], size_bytes: int | None = None) -> str | None:
-    """Return the SHA-256 of a `schema.FILE_TYPE`, or None for a part of a file or a large file."""
-    file = VideoFile.from_location(place)
-    is_whole_file = place["start_s"] is None and place["end_s"] is None and not file.stream
+def hash_video(location: dict[str, Any], size_bytes: int | None = None) -> str | None:
+    """Return the SHA-256 of a video file, or None if the clip is a part of it or it is too large.
+
+    ``location`` is a value of `schema.FILE_TYPE`. Passing ``size_bytes`` saves a request.
+    """
+    file = VideoFile.from_location(location)
+    is_whole_file = location["start_s"] is None and location["end_s"] is None and not file.stream
     if not is_whole_file or (size_bytes or file.num_bytes()) > MAX_HASHED_BYTES:
         return None
     with file.open() as opened:

@@ -1,4 +1,8 @@
-"""Select the frames of a clip by motion, measured with optical flow (paper, 5.4)."""
+"""Select the frames of a clip by motion, measured with optical flow (paper, 5.4).
+
+Each decoded frame is a candidate. Candidates qualify if they show something new, because objects
+move or the scene changes. Among them, the frames with the most motion between them are kept.
+"""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
@@ -24,27 +28,28 @@ from nextscale.operators.video.motion import SHORT_SIDE, gap_s, mean_length
 from nextscale.operators.video.spread import importance, spread
 
 QUALIFIED = ("object", "cut")
-GRID = 8
-_DIS_OTHER_SCENE = 0.87  # of `MotionRule.other_scene`: DIS matches more detail of another scene
+GRID = 8  # A candidate's flow is stored as GRID x GRID vectors.
+# `MotionRule.other_scene` is multiplied by this for DIS, which matches more detail across a cut.
+_DIS_OTHER_SCENE = 0.87
 
 
 @dataclass(frozen=True, kw_only=True)
 class FrameSelection:
-    """Classify the candidates in ``frames`` by motion, and keep those that cover the clip best.
+    """Classify the candidate frames of a clip by motion, and keep the frames that cover it best.
 
-    Each candidate is compared with its partner shortly after it and with the previous candidate
-    (see `operators.video.flow.motion_classes`). The first frame and all frames with a class in
-    `QUALIFIED` may be kept. If there are more than ``max_frames``, those that are farthest apart
-    are kept (see `operators.video.spread`). The distance between two candidates is the mean length
-    of the flow between them, or the frame's short side at a cut.
+    Each candidate is compared with its partner shortly after it, and with the previous candidate
+    (see `operators.video.flow.motion_classes`). The first frame qualifies, and so does each frame
+    with object motion or a cut. If more than ``max_frames`` qualify, the frames that are farthest
+    apart are kept (see `operators.video.spread`). The distance between two candidates is the mean
+    length of the optical flow between them, or the frame's short side at a cut.
 
-    RAFT takes 30 times as long as DIS on a CPU. With ``dis_first``, it therefore only checks small
-    objects that DIS finds while the camera moves.
+    On a CPU, the flow method RAFT takes 30 times as long as DIS. With ``dis_first``, RAFT therefore
+    only checks small objects that DIS finds while the camera moves.
 
-    All kept frames of a clip are cropped to the same size by `operators.image.level_image` and are
-    never enlarged, so they must have been decoded large enough for ``level``. Rows fail with type
-    ``too_small_for_level``, ``too_elongated`` or ``too_few_frames``. Candidates that could not be
-    decoded are skipped.
+    All kept frames of a clip are cropped to the same size by `operators.image.level_image`. They
+    are never enlarged, so they must have been decoded large enough for ``level``. Rows fail with
+    type ``too_small_for_level``, ``too_elongated`` or ``too_few_frames``. Candidates that could not
+    be decoded are skipped.
 
     Raises ConfigError for invalid settings.
     """
@@ -55,18 +60,24 @@ class FrameSelection:
     )
     version: ClassVar[int] = 6
 
-    level: int = 512
-    max_frames: int | None = None  # default: 5 up to level 512, 3 above (paper, 5.4)
-    min_frames: int = 2  # clips with fewer frames to keep fail
-    flow: Flow = field(default_factory=Flow)
-    dis_first: bool = True  # if `flow` is RAFT on a CPU: use it only where DIS is uncertain
+    level: int = 512  # The resolution level of the kept frames, such as 256, 512 or 1024.
+    # The maximum number of frames to keep per clip. The default is 5 up to level 512, and 3 above
+    # it (paper, 5.4).
+    max_frames: int | None = None
+    min_frames: int = 2  # A clip is rejected if fewer of its frames qualify.
+    flow: Flow = field(default_factory=Flow)  # How optical flow is computed.
+    # If `flow` uses RAFT on a CPU, run the faster method DIS first, and use RAFT only where DIS is
+    # uncertain.
+    dis_first: bool = True
+    # The thresholds that classify a frame as static, camera motion, object motion or a cut.
     rule: MotionRule = field(default_factory=MotionRule)
-    jpeg_quality: int = 95
-    max_cropped: float = MAX_CROPPED  # share of a frame that may be cropped away
-    sizes: tuple[Size, ...] = ()  # to which images are cropped; see `LevelImage`
+    jpeg_quality: int = 95  # The JPEG quality of the kept frames, up to 100.
+    max_cropped: float = MAX_CROPPED  # The largest fraction of a frame that may be cropped away.
+    # The sizes (height, width), in pixels, to which frames may be cropped. See `LevelImage`.
+    sizes: tuple[Size, ...] = ()
 
     def __post_init__(self) -> None:
-        self._at_level()
+        self._level_image()  # Creating it validates the image settings.
         if self.frame_limit < 1:
             raise ConfigError(f"max_frames is {self.max_frames}: choose at least 1")
         if not 1 <= self.min_frames <= self.frame_limit:
@@ -88,7 +99,14 @@ class FrameSelection:
     def __call__(self, batch: pa.Table) -> pa.Table:
         errors = batch["error"].to_pylist()
         clips = compute_rows(errors, "frames", frames_of(batch), self._prepare)
-        motions = iter(self._measure([c for clip in clips if clip for c in clip.candidates]))
+
+        # Measure all clips together, so that RAFT gets full batches.
+        candidates: list[_Candidate] = []
+        for clip in clips:
+            if clip is not None:
+                candidates.extend(clip.candidates)
+        motions = iter(self._measure(candidates))
+
         rows: list[dict[str, Any]] = [{} for _ in clips]
         for row, clip in enumerate(clips):
             if clip is not None:
@@ -96,11 +114,15 @@ class FrameSelection:
                 rows[row], errors[row] = self._select(clip, measured)
         return append_rows(batch, self.writes, rows, errors)
 
-    def _at_level(self) -> LevelImage:
+    def _level_image(self) -> LevelImage:
+        """Return the helper that crops and encodes frames at the size of ``level``."""
         return LevelImage(self.level, self.jpeg_quality, self.max_cropped, self.sizes)
 
     def _prepare(self, frames: Sequence[Frame] | None) -> "_Clip":
-        """Resize the frames for the flow; raises DecodeError for clips that cannot be used."""
+        """Choose a clip's output size, and form the pairs of frames for optical flow.
+
+        Raises DecodeError if the clip has too few frames, or if their size does not fit the level.
+        """
         frames = frames or []
         images = [frame.rgb for frame in frames if frame.rgb is not None]
         if len(images) < self.min_frames:
@@ -109,69 +131,88 @@ class FrameSelection:
                 f"{len(images)} of {len(frames)} candidates were decoded, but min_frames is "
                 f"{self.min_frames}",
             )
+
         # The frame size may change within a stream, so the smallest frame decides.
-        target = self._at_level().target(*min((rgb.shape[:2] for rgb in images), key=min))
+        height, width = min((rgb.shape[:2] for rgb in images), key=min)
+        target = self._level_image().target(height, width)
+
         candidates: list[_Candidate] = []
         size = self.flow.working_size(*images[0].shape[:2])
         for index, frame in enumerate(frames):
             if frame.rgb is None:
                 continue
             resized = self.flow.resize(frame.rgb, size)
-            after = None if frame.partner is None else self.flow.resize(frame.partner, size)
-            before = candidates[-1] if candidates else None
-            candidates.append(
-                _Candidate(
-                    index,
-                    frame,
-                    resized,
-                    None if after is None else _compared(resized, after, gap_s(frame)),
-                    None
-                    if before is None
-                    else _compared(before.resized, resized, before.until(frame)),
-                )
-            )
+            short = None
+            if frame.partner is not None:
+                short = _frame_pair(resized, self.flow.resize(frame.partner, size), gap_s(frame))
+            across = None
+            if candidates:
+                previous = candidates[-1]
+                across = _frame_pair(previous.resized, resized, previous.seconds_until(frame))
+            candidates.append(_Candidate(index, frame, resized, short, across))
         return _Clip(frames, target, candidates)
 
     def _measure(self, candidates: Sequence["_Candidate"]) -> list["_Motion"]:
-        """Classify candidates by the flow of their pairs."""
-        pairs = [pair for c in candidates for pair in (c.short, c.across)]
-        if not (
+        """Compute the optical flow around each candidate, and classify its motion."""
+        starts_with_dis = (
             self.dis_first and self.flow.is_raft and choose_device(self.flow.device).type == "cpu"
-        ):
-            flows = iter(_flows(self.flow, pairs))
-            return [_classify(self.rule, c, next(flows), next(flows)) for c in candidates]
-        flows = iter(_flows(replace(self.flow, method="dis", weights=""), pairs))
-        rule = replace(self.rule, other_scene=_DIS_OTHER_SCENE * self.rule.other_scene)
-        by_dis = [(next(flows), next(flows)) for _ in candidates]
-        motions = [_classify(rule, c, *both) for c, both in zip(candidates, by_dis, strict=True)]
-        uncertain = [
-            c.short if may_be_noise(motion.verdict) else None
-            for c, motion in zip(candidates, motions, strict=True)
+        )
+        first_flow = self.flow
+        rule = self.rule
+        if starts_with_dis:
+            first_flow = replace(self.flow, method="dis", weights="")
+            rule = replace(self.rule, other_scene=_DIS_OTHER_SCENE * self.rule.other_scene)
+
+        pairs: list[_FramePair | None] = []
+        for candidate in candidates:
+            pairs += [candidate.short, candidate.across]
+        flows = _flows(first_flow, pairs)
+        short_flows = flows[0::2]
+        across_flows = flows[1::2]
+        motions = [
+            _classify(rule, candidate, short_flows[i], across_flows[i])
+            for i, candidate in enumerate(candidates)
         ]
-        for i, short in enumerate(_flows(self.flow, uncertain)):
-            if short is not None:
-                motions[i] = _classify(rule, candidates[i], short, by_dis[i][1])
+        if not starts_with_dis:
+            return motions
+
+        # Let RAFT check the objects that DIS may have found in noise.
+        uncertain_pairs = [
+            candidate.short if may_be_noise(motion.verdict) else None
+            for candidate, motion in zip(candidates, motions, strict=True)
+        ]
+        for i, raft_flow in enumerate(_flows(self.flow, uncertain_pairs)):
+            if raft_flow is not None:
+                motions[i] = _classify(rule, candidates[i], raft_flow, across_flows[i])
         return motions
 
     def _select(
         self, clip: "_Clip", motions: Sequence["_Motion"]
     ) -> tuple[dict[str, Any], dict[str, str] | None]:
-        """Return the row's columns, and its error if too few frames qualify."""
+        """Choose and encode the frames to keep, given the motion at each candidate.
+
+        Returns the clip's output columns, and an error if too few frames qualify or one cannot be
+        cropped.
+        """
         qualified = [
             i for i, motion in enumerate(motions) if i == 0 or motion.verdict.class_ in QUALIFIED
         ]
+        # Place the candidates on a line by their accumulated motion.
         distances = list(accumulate(motion.step for motion in motions))
         positions = [distances[i] for i in qualified]
         chosen = spread(positions, self.frame_limit)
         ranks = dict(zip(qualified, importance(positions, chosen), strict=True))
         kept = {qualified[i] for i in chosen}
+
         error: dict[str, str] | None = None
         images: dict[int, dict[str, Any]] = {}
         try:
             images = self._crop(clip, kept)
-        except DecodeError as failed:
-            error, kept = {"stage": "frames", "type": failed.type, "message": str(failed)}, set()
-        rows = [_not_decoded(frame) for frame in clip.frames]
+        except DecodeError as failure:
+            error = {"stage": "frames", "type": failure.type, "message": str(failure)}
+            kept = set()
+
+        rows = [_undecoded_row(frame) for frame in clip.frames]
         for i, (candidate, motion) in enumerate(zip(clip.candidates, motions, strict=True)):
             rows[candidate.index] = {
                 "timestamp_s": candidate.frame.timestamp_s,
@@ -187,9 +228,10 @@ class FrameSelection:
         return columns, error
 
     def _crop(self, clip: "_Clip", kept: set[int]) -> dict[int, dict[str, Any]]:
-        """Crop and encode the kept candidates by index.
+        """Crop and encode the candidates at the indices ``kept``, and return them by index.
 
-        Raises DecodeError, because frames may differ in shape from the first, which was checked.
+        Raises DecodeError if too few are kept, or if a frame does not fit the clip's output size.
+        Frames may differ in shape from the one that determined this size.
         """
         if len(kept) < self.min_frames:
             raise DecodeError(
@@ -197,22 +239,25 @@ class FrameSelection:
                 f"{len(kept)} of {len(clip.candidates)} candidates qualify, but min_frames is "
                 f"{self.min_frames}",
             )
+
         images = {}
+        target_height, target_width = clip.target
         for i in kept:
             rgb = clip.candidates[i].frame.rgb
-            assert rgb is not None  # candidates are decoded frames
-            if rgb.shape[0] < clip.target[0] or rgb.shape[1] < clip.target[1]:
+            assert rgb is not None  # Only decoded frames are candidates.
+            height, width = rgb.shape[:2]
+            if height < target_height or width < target_width:
                 raise DecodeError(
                     "too_small_for_level",
-                    f"a frame of {rgb.shape[1]}x{rgb.shape[0]} is below {clip.target[1]}x"
-                    f"{clip.target[0]} of its clip at level {self.level}",
+                    f"a frame of {width}x{height} is below {target_width}x{target_height} "
+                    f"of its clip at level {self.level}",
                 )
-            images[i] = self._at_level().cut(rgb, clip.target, rgb.shape[:2])
+            images[i] = self._level_image().cut(rgb, clip.target, rgb.shape[:2])
         return images
 
 
 @dataclass(frozen=True)
-class _Compared:
+class _FramePair:
     """Two frames at the flow's size, ``baseline_s`` seconds apart."""
 
     first: Pixels
@@ -224,18 +269,20 @@ class _Compared:
 class _Candidate:
     """A decoded frame and the pairs in which it is compared."""
 
-    index: int  # in the clip's frames
+    index: int  # The position among the clip's frames, including frames that failed to decode.
     frame: Frame
-    resized: Pixels  # at the flow's size
-    short: _Compared | None
-    across: _Compared | None
+    resized: Pixels  # The frame at the size at which flow is computed.
+    short: _FramePair | None  # This frame and its partner shortly after it.
+    across: _FramePair | None  # The previous candidate and this frame.
 
-    def until(self, later: Frame) -> float:
+    def seconds_until(self, later: Frame) -> float:
         return (later.timestamp_s or 0.0) - (self.frame.timestamp_s or 0.0)
 
 
 @dataclass(frozen=True)
 class _Clip:
+    """A clip's frames, its output size (height, width), and its decoded candidates."""
+
     frames: Sequence[Frame]
     target: Size
     candidates: Sequence[_Candidate]
@@ -243,42 +290,54 @@ class _Clip:
 
 @dataclass(frozen=True)
 class _Motion:
-    """Motion at a candidate; ``step`` is its distance from the previous candidate."""
+    """The motion at a candidate frame."""
 
     verdict: MotionVerdict
-    step: float
-    grid: list[float] | None
+    step: float  # The distance from the previous candidate, in pixels of flow.
+    grid: list[float] | None  # GRID x GRID flow vectors (x, y) in pixels per second, flattened.
 
 
-def _compared(first: Pixels, second: Pixels, baseline_s: float) -> _Compared | None:
+def _frame_pair(first: Pixels, second: Pixels, baseline_s: float) -> _FramePair | None:
+    """Pair two frames that are ``baseline_s`` seconds apart, or return None if no time passes."""
     # The partner of a clip's last frame may be the frame itself.
-    return _Compared(first, second, baseline_s) if baseline_s > 0 else None
+    return _FramePair(first, second, baseline_s) if baseline_s > 0 else None
 
 
-def _flows(flow: Flow, pairs: Sequence[_Compared | None]) -> list[FlowField | None]:
+def _flows(flow: Flow, pairs: Sequence[_FramePair | None]) -> list[FlowField | None]:
+    """Compute the optical flow of each pair. A missing pair gives None."""
     return flow.flow([(pair.first, pair.second) if pair else None for pair in pairs])
 
 
 def _classify(
     rule: MotionRule, candidate: _Candidate, short: FlowField | None, across: FlowField | None
 ) -> _Motion:
+    """Classify a candidate's motion, and summarise its flow.
+
+    ``short`` is the flow to its partner frame, and ``across`` is the flow from the previous
+    candidate.
+    """
     verdict = rule.classify(
         _with_flow(candidate.short, short), _with_flow(candidate.across, across)
     )
     step = 0.0 if across is None else mean_length(across)
+    if verdict.class_ == "cut":
+        step = SHORT_SIDE
+
     grid = None
     if candidate.short is not None and short is not None:
         cells = cv2.resize(short, (GRID, GRID), interpolation=cv2.INTER_AREA)
         grid = np.asarray(cells / candidate.short.baseline_s, np.float32).ravel().tolist()
-    return _Motion(verdict, SHORT_SIDE if verdict.class_ == "cut" else step, grid)
+    return _Motion(verdict, step, grid)
 
 
-def _with_flow(pair: _Compared | None, flow: FlowField | None) -> Pair | None:
+def _with_flow(pair: _FramePair | None, flow: FlowField | None) -> Pair | None:
+    """Combine two frames with their flow, or return None if either is missing."""
     if pair is None or flow is None:
         return None
     return Pair(pair.first, pair.second, flow, pair.baseline_s)
 
 
-def _not_decoded(frame: Frame) -> dict[str, Any]:
+def _undecoded_row(frame: Frame) -> dict[str, Any]:
+    """Return the entry of the column ``candidates`` for a frame that could not be decoded."""
     evidence = f"{frame.error['type']}: {frame.error['message']}" if frame.error else "no image"
     return {"timestamp_s": frame.timestamp_s, "evidence": evidence, "kept": False}

@@ -13,8 +13,8 @@ from nextscale.infra.video.frames import Frame, frames_of
 from nextscale.operators.columns import given_numbers
 from nextscale.operators.video.flow.optical_flow import Flow, FlowField
 
-SHORT_SIDE = 256  # pixels; speeds are scaled to frames of this size
-_MIN_CONTRAST = 2.0  # standard deviation in grey levels; less is one colour
+SHORT_SIDE = 256  # Speeds are scaled to frames with this short side, in pixels.
+_MIN_CONTRAST = 2.0  # A frame with a lower standard deviation, in grey levels, is a plain colour.
 
 
 @dataclass(frozen=True)
@@ -35,13 +35,15 @@ class Motion:
             "motion",
             pa.float32(),
             "pixels/s",
-            "mean speed for a short side of 256 pixels; or as given",
+            "The mean speed of all pixels at a short side of 256 pixels, or the `given` value.",
         )
     )
     version: ClassVar[int] = 1
 
-    flow: Flow = field(default_factory=Flow)
-    given: str | None = None  # key in `metadata`; its number is used instead of a computed score
+    flow: Flow = field(default_factory=Flow)  # How optical flow is computed.
+    # A key of the sample's metadata with a precomputed motion score. Clips that have such a score
+    # are not measured.
+    given: str | None = None
 
     def __post_init__(self) -> None:
         if self.given == "":
@@ -53,20 +55,29 @@ class Motion:
 
     @property
     def reads(self) -> tuple[str, ...]:
-        return ("frames", "error", *(("metadata",) if self.given else ()))
+        return ("frames", "error", "metadata") if self.given else ("frames", "error")
 
     def __call__(self, batch: pa.Table) -> pa.Table:
-        given = given_numbers(batch, self.given) if self.given else [None] * len(batch)
+        given_scores = given_numbers(batch, self.given) if self.given else [None] * len(batch)
         clips = [
-            clip if clip is not None and number is None else []
-            for clip, number in zip(frames_of(batch), given, strict=True)
+            clip if clip is not None and given_score is None else []
+            for clip, given_score in zip(frames_of(batch), given_scores, strict=True)
         ]
-        flows = iter(self.flow.flow([short_pair(frame) for clip in clips for frame in clip]))
+
+        # Compute the flow of all clips together, so that RAFT gets full batches.
+        pairs: list[tuple[Pixels, Pixels] | None] = []
+        for clip in clips:
+            pairs.extend(short_pair(frame) for frame in clip)
+        flows = iter(self.flow.flow(pairs))
+
         scores = []
-        for number, clip in zip(given, clips, strict=True):
-            pairs = [(frame, next(flows)) for frame in clip]
-            speeds = [mean_length(flow) / gap_s(frame) for frame, flow in pairs if flow is not None]
-            scores.append(float(np.mean(speeds)) if speeds else number)
+        for given_score, clip in zip(given_scores, clips, strict=True):
+            speeds = []
+            for frame in clip:
+                flow = next(flows)
+                if flow is not None:
+                    speeds.append(mean_length(flow) / gap_s(frame))
+            scores.append(float(np.mean(speeds)) if speeds else given_score)
         return batch.append_column(self.writes.field("motion"), pa.array(scores, pa.float32()))
 
 
@@ -78,7 +89,7 @@ def short_pair(frame: Frame) -> tuple[Pixels, Pixels] | None:
     """
     if frame.rgb is None or frame.partner is None or gap_s(frame) <= 0:
         return None
-    if frame.rgb.std((0, 1)).max() < _MIN_CONTRAST:
+    if frame.rgb.std(axis=(0, 1)).max() < _MIN_CONTRAST:
         return None
     return frame.rgb, frame.partner
 

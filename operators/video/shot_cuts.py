@@ -14,8 +14,8 @@ from numpy.typing import NDArray
 Times = NDArray[np.float64]
 Frames = NDArray[np.uint8]
 
-_TICKS = 1_000_000  # per second, for the time codes of PySceneDetect
-_FPS = Fraction(30)  # required by the time codes, without effect on times in ticks
+_TICKS_PER_S = 1_000_000  # The resolution of the timecodes for PySceneDetect.
+_FPS = Fraction(30)  # Timecodes require a frame rate, but it does not affect times in ticks.
 
 
 class Cut(NamedTuple):
@@ -42,35 +42,48 @@ def scene_cuts(
     threshold: float,
     min_shot_s: float,
 ) -> Detected:
-    """Detect cuts with PySceneDetect; ``portions`` are (times [n], frames [n, h, w, 3] RGB)."""
+    """Detect hard cuts with PySceneDetect.
+
+    Args:
+        portions: Consecutive pieces of a video, as times [n] in seconds and RGB frames [n, h, w,
+            3].
+        detector: "content" compares the change between two frames with the threshold. "adaptive"
+            first divides it by the change of the surrounding frames.
+        threshold: The change from which a cut is detected.
+        min_shot_s: The minimum time between two cuts.
+    """
     from scenedetect import AdaptiveDetector, ContentDetector, FrameTimecode
     from scenedetect.common import Timecode
 
-    min_shot_s = float(min_shot_s)  # an integer would be a number of frames
+    min_shot_s = float(min_shot_s)  # PySceneDetect would read an integer as a frame count.
     scene_detector = (
         ContentDetector(threshold=threshold, min_scene_len=min_shot_s)
         if detector == "content"
         else AdaptiveDetector(adaptive_threshold=threshold, min_scene_len=min_shot_s)
     )
-    tick = Fraction(1, _TICKS)
+
+    tick = Fraction(1, _TICKS_PER_S)
     times: list[float] = []
-    ticks_of_cuts: list[int] = []
+    cut_ticks: list[int] = []
     for portion_times, frames in portions:
         for time, rgb in zip(portion_times.tolist(), frames, strict=True):
-            code = FrameTimecode(Timecode(round(time * _TICKS), tick), fps=_FPS)
+            timecode = FrameTimecode(Timecode(round(time * _TICKS_PER_S), tick), fps=_FPS)
             bgr = np.ascontiguousarray(rgb[:, :, ::-1])
-            ticks_of_cuts += [_ticks(cut) for cut in scene_detector.process_frame(code, bgr)]
+            cut_ticks += [_ticks(cut) for cut in scene_detector.process_frame(timecode, bgr)]
             times.append(time)
     if times:
-        end = FrameTimecode(Timecode(round(times[-1] * _TICKS), tick), fps=_FPS)
-        ticks_of_cuts += [_ticks(cut) for cut in scene_detector.post_process(end)]
-    by_tick = {round(time * _TICKS): time for time in times}
-    cuts = [by_tick[ticks] for ticks in sorted(set(ticks_of_cuts)) if by_tick[ticks] > times[0]]
-    return Detected([Cut(time, time) for time in cuts], np.asarray(times, np.float64))
+        end = FrameTimecode(Timecode(round(times[-1] * _TICKS_PER_S), tick), fps=_FPS)
+        cut_ticks += [_ticks(cut) for cut in scene_detector.post_process(end)]
+
+    time_by_tick = {round(time * _TICKS_PER_S): time for time in times}
+    cut_times = [time_by_tick[ticks] for ticks in sorted(set(cut_ticks))]
+    cuts = [Cut(time, time) for time in cut_times if time > times[0]]
+    return Detected(cuts, np.asarray(times, np.float64))
 
 
-def _ticks(code: object) -> int:
-    pts = getattr(code, "pts", None)
+def _ticks(timecode: object) -> int:
+    """Return the timestamp of a PySceneDetect timecode, in ticks."""
+    pts = getattr(timecode, "pts", None)
     assert isinstance(pts, int), "cuts are time codes of frames"
     return pts
 
@@ -82,9 +95,17 @@ def transnet_cuts(
     min_shot_s: float,
     device: str = "cpu",
 ) -> Detected:
-    """Detect cuts with TransNetV2; ``portions`` are as in `scene_cuts`, with 48 x 27 pixels.
+    """Detect cuts and gradual transitions with TransNetV2.
 
     Consecutive frames above the threshold are one transition, whose first frame ends a shot.
+
+    Args:
+        portions: Consecutive pieces of a video, as times [n] in seconds and RGB frames [n, 27, 48,
+            3].
+        weights: The path of the network's weights.
+        threshold: The probability above which a frame belongs to a transition.
+        min_shot_s: Cuts that are closer together are merged.
+        device: The PyTorch device of the network.
     """
     from nextscale.operators.video.transnet import TransitionDetector
 
@@ -95,12 +116,14 @@ def transnet_cuts(
         times += portion_times.tolist()
         probabilities.append(transitions.feed(frames))
     probabilities.append(transitions.finish())
-    above = np.concatenate(probabilities) > threshold
-    edges = np.flatnonzero(np.diff(above.astype(np.int8), prepend=0, append=0))
+
+    is_transition = np.concatenate(probabilities) > threshold
+    # The edges alternate between a transition's first frame and the first frame after it.
+    edges = np.flatnonzero(np.diff(is_transition.astype(np.int8), prepend=0, append=0))
     cuts = [
         Cut(times[first + 1], times[after])
         for first, after in edges.reshape(-1, 2).tolist()
-        if after < len(times)  # no shot follows a transition at the end
+        if after < len(times)  # No shot follows a transition at the end.
     ]
     return Detected(merge_close_cuts(cuts, min_shot_s), np.asarray(times, np.float64))
 
@@ -113,5 +136,5 @@ def merge_close_cuts(cuts: list[Cut], min_shot_s: float) -> list[Cut]:
             merged[-1] = Cut(merged[-1].end_s, cut.start_s)
         else:
             merged.append(cut)
-    assert all(a.start_s <= b.end_s for a, b in pairwise(merged))
+    assert all(earlier.start_s <= later.end_s for earlier, later in pairwise(merged))
     return merged

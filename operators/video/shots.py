@@ -1,9 +1,9 @@
 """Split long videos into clips at shot boundaries.
 
-There are three detectors. ``content`` and ``adaptive`` of PySceneDetect compare the change of hue,
-saturation and brightness between neighbouring frames with a fixed threshold, or with the change
-around it, so that fast motion is not a cut. They miss slow dissolves and fades, which
-``transnetv2`` detects, too.
+There are three detectors. Two come from PySceneDetect, and measure how hue, saturation and
+brightness change between neighbouring frames. ``content`` compares this change with a fixed
+threshold. ``adaptive`` compares it with the surrounding changes, so that fast motion is not a cut.
+Both miss slow dissolves and fades, which the network ``transnetv2`` also detects.
 """
 
 import math
@@ -36,16 +36,18 @@ from nextscale.operators.video.shot_cuts import (
 )
 
 _THRESHOLDS = {"content": 27.0, "adaptive": 3.0, "transnetv2": 0.5}
+# The frame size (width, height) that each detector receives.
 _SIZES = {"content": (128, 72), "adaptive": (128, 72), "transnetv2": (48, 27)}
-_PORTION_S = 20.0  # seconds decoded at a time; 600 frames of 28 kB are 17 MB
-_PORTIONS_AHEAD = 15  # that CPU workers decode for a GPU, which is 35 MB for TransNetV2
+_PORTION_S = 20.0  # This many seconds are decoded at a time. 600 frames of 28 kB take 17 MB.
+# CPU workers decode this many portions in advance for a GPU, which is 35 MB for TransNetV2.
+_PORTIONS_AHEAD = 15
 
 SPAN = pa.struct([("start_s", pa.float64()), ("end_s", pa.float64())])
 
 
 @dataclass(frozen=True)
 class Shots:
-    """Write ``spans``, the clips of each video, in order and without overlap.
+    """Split each video at its cuts, and write the clips to ``spans``, in order and disjoint.
 
     A video that cannot be decoded, or has no clip (type ``no_clip``), gets ``error`` with stage
     ``shots``. Raises ConfigError for invalid settings, and (from ``identity``) for missing weights.
@@ -53,26 +55,40 @@ class Shots:
 
     reads: ClassVar[tuple[str, ...]] = ("file", "error")
     writes: ClassVar[pa.Schema] = make_schema(
-        column("spans", pa.list_(SPAN), "s", "clips of the video; ends are exclusive"),
-        column("num_shots", pa.int32(), "count", "detected shots"),
-        column("num_too_short", pa.int32(), "count", "shots that are too short for a clip"),
-        column("duration_s", pa.float64(), "s", "decoded length"),
+        column(
+            "spans", pa.list_(SPAN), "s", "The start and exclusive end of each clip in the video."
+        ),
+        column("num_shots", pa.int32(), "count", "The number of detected shots."),
+        column(
+            "num_too_short",
+            pa.int32(),
+            "count",
+            "The number of shots that are too short for a clip.",
+        ),
+        column("duration_s", pa.float64(), "s", "The duration of the decoded video."),
     )
     version: ClassVar[int] = 3
-    # The identity has the hash of the weights.
+    # `identity` covers the content of the weights, so their path does not matter.
     not_in_output: ClassVar[tuple[str, ...]] = ("weights", "limit_s", "device")
 
+    # How cuts are detected. `content` finds large changes between frames, `adaptive` also tolerates
+    # fast motion, and the network `transnetv2` also finds dissolves and fades.
     detector: Literal["content", "adaptive", "transnetv2"] = "content"
-    # Default: 27 of 255 levels (content), 3 times the change around (adaptive), or a probability of
-    # 0.5 (transnetv2).
+    # The detector's threshold for a cut. The default is a change by 27 of 255 levels (content), 3
+    # times the change of the surrounding frames (adaptive), or a probability of 0.5 (transnetv2).
     threshold: float | None = None
-    min_shot_s: float = 0.6  # cuts that are closer together count once, for example at a flash
-    min_clip_s: float = 2.0  # shorter shots are left out
-    max_clip_s: float | None = None  # longer shots are split evenly; default: they stay whole
-    trim_s: float = 0.0  # seconds removed on both sides of a cut
-    weights: FilePath = ""  # path, for transnetv2: see operators/weights/README.md
-    limit_s: float = 120.0  # seconds that decoding 20 s of a video may take
-    device: str = "auto"  # of transnetv2: cpu, cuda or cuda:N; auto: a GPU if the worker has one
+    # Cuts that are fewer seconds apart count as one cut, for example at a flash.
+    min_shot_s: float = 0.6
+    min_clip_s: float = 2.0  # Shots that last fewer seconds are left out.
+    # Shots that last more seconds are split into clips of equal length. By default, shots stay
+    # whole.
+    max_clip_s: float | None = None
+    trim_s: float = 0.0  # The seconds to remove on both sides of each cut.
+    # The path of the weights for the detector transnetv2. See operators/weights/README.md.
+    weights: FilePath = ""
+    limit_s: float = 120.0  # The time limit, in seconds, for decoding 20 seconds of a video.
+    # The device for transnetv2: cpu, cuda or cuda:N. `auto` uses a GPU if the worker has one.
+    device: str = "auto"
 
     def __post_init__(self) -> None:
         check_positive(self, "threshold", "limit_s")
@@ -98,7 +114,7 @@ class Shots:
             return ""
         from nextscale.operators.video import transnet
 
-        transnet.load_transnet(self.weights)
+        transnet.load_transnet(self.weights)  # Fail early if the file is not TransNetV2.
         return hash_file(self.weights)
 
     @property
@@ -106,69 +122,91 @@ class Shots:
         return self.detector == "transnetv2"
 
     def __call__(self, batch: pa.Table) -> pa.Table:
-        return self.infer(batch, map(self._start, batch["file"].to_pylist()))
+        videos = (self._locate(file) for file in batch["file"].to_pylist())
+        return self.infer(batch, videos)
 
     def preprocess(self, batch: pa.Table) -> Iterator["_Video"]:
         """Decode the first minutes of each video. The rest would need too much memory."""
         for file, error in zip(batch["file"].to_pylist(), batch["error"], strict=True):
-            video = self._start(file)
-            with suppress(DecodeError):  # `infer` meets it again
-                ahead = islice(self._portions(video), 0 if error.is_valid else _PORTIONS_AHEAD)
+            video = self._locate(file)
+            has_failed = error.is_valid
+            with suppress(DecodeError):  # `infer` will hit the same error, and report it.
+                ahead = islice(self._portions(video), 0 if has_failed else _PORTIONS_AHEAD)
                 video = _Video(video.location, list(ahead))
             yield video
 
     def infer(self, batch: pa.Table, inputs: Iterable["_Video | None"]) -> pa.Table:
+        """Detect the shots of the videos from `preprocess`, and append the output columns."""
         errors = batch.column("error").to_pylist()
-        return append_rows(
-            batch, self.writes, compute_rows(errors, "shots", inputs, self._split), errors
-        )
+        rows = compute_rows(errors, "shots", inputs, self._split)
+        return append_rows(batch, self.writes, rows, errors)
 
-    def _start(self, location: dict[str, Any] | None) -> "_Video":
-        """Return a video without frames, and without its span if the file is cut already."""
+    def _locate(self, location: dict[str, Any] | None) -> "_Video":
+        """Wrap a value of the column ``file`` as a video that has no decoded frames yet.
+
+        If the file was already cut to the row's span, the span is dropped (see `span_in_file`).
+        """
         if location and location["start_s"] and location["end_s"]:
-            with suppress(DecodeError):  # decoding meets it again
+            with suppress(DecodeError):  # Decoding will hit the same error, and report it.
                 facts = worker_process().call(
                     probe, VideoFile.from_location(location), limit_s=self.limit_s
                 )
-                span = span_in_file(facts.duration_s, location["start_s"], location["end_s"])
-                location = location | dict(zip(("start_s", "end_s"), span, strict=True))
-        return _Video(location, [])
+                start_s, end_s = span_in_file(
+                    facts.duration_s, location["start_s"], location["end_s"]
+                )
+                location = location | {"start_s": start_s, "end_s": end_s}
+        return _Video(location, portions=[])
 
     def _portions(self, video: "_Video") -> Iterator[tuple[Times, Frames]]:
-        """Yield all frames of a video at a small size. Raises DecodeError."""
+        """Yield all frames of a video at the detector's size, in portions of (times, frames).
+
+        Portions that `preprocess` has decoded come first. Raises DecodeError.
+        """
         if video.location is None:
             raise DecodeError("missing_file", "the row has no video")
         yield from video.portions
         if 0 < len(video.portions) < _PORTIONS_AHEAD:
-            return
-        file, process = VideoFile.from_location(video.location), worker_process()
-        last_s = float(video.portions[-1][0][-1]) if video.portions else -math.inf
+            return  # `preprocess` has reached the end of the video.
+
+        file = VideoFile.from_location(video.location)
+        process = worker_process()
+        width, height = _SIZES[self.detector]
+        end_s = video.location["end_s"]
+        last_s = -math.inf
+        if video.portions:
+            last_times, _ = video.portions[-1]
+            last_s = float(last_times[-1])
+
         while True:
-            span = (
-                video.location["start_s"] if last_s == -math.inf else last_s,
-                video.location["end_s"],
-            )
+            start_s = video.location["start_s"] if last_s == -math.inf else last_s
             times, frames = process.call(
-                small_frames, file, *span, *_SIZES[self.detector], _PORTION_S, limit_s=self.limit_s
+                small_frames, file, start_s, end_s, width, height, _PORTION_S, limit_s=self.limit_s
             )
-            new = times > last_s
-            if not new.any():
+            is_new = times > last_s
+            if not is_new.any():
                 break
             last_s = float(times[-1])
-            yield times[new], frames[new]
+            yield times[is_new], frames[is_new]
         if last_s == -math.inf:
             raise DecodeError("no_frames", "there are no frames in the span")
 
     def _split(self, video: "_Video | None") -> dict[str, Any]:
-        assert video is not None  # the row has not failed
+        """Split one video into clips, and return its output columns. Raises DecodeError."""
+        assert video is not None  # Failed rows do not get here.
         detected = self._detect(self._portions(video))
         assert video.location is not None
-        start_s, end_s = video.location["start_s"], video.location["end_s"]
+
+        start_s = video.location["start_s"]
+        end_s = video.location["end_s"]
         times = detected.times
         first_s = float(times[0]) if start_s is None else start_s
         # The last frame has the same duration as the one before it.
-        last_s = float(times[-1] + (times[-1] - times[-2] if len(times) > 1 else 0.0))
-        shots = shots_of(detected.cuts, first_s, last_s if end_s is None else min(last_s, end_s))
+        last_duration_s = times[-1] - times[-2] if len(times) > 1 else 0.0
+        last_s = float(times[-1] + last_duration_s)
+        if end_s is not None:
+            last_s = min(last_s, end_s)
+
+        shots = shots_of(detected.cuts, first_s, last_s)
         clips = clips_of(shots, self.trim_s, self.min_clip_s, self.max_clip_s)
         if not clips:
             raise DecodeError(
@@ -182,6 +220,7 @@ class Shots:
         }
 
     def _detect(self, portions: Iterator[tuple[Times, Frames]]) -> Detected:
+        """Run the configured detector on the frames of one video."""
         threshold = self.threshold or _THRESHOLDS[self.detector]
         if self.detector == "transnetv2":
             device = str(choose_device(self.device))
@@ -199,16 +238,23 @@ def shots_of(cuts: Sequence[Cut], first_s: float, last_s: float) -> list[tuple[f
 def clips_of(
     shots: Sequence[tuple[float, float]], trim_s: float, min_clip_s: float, max_clip_s: float | None
 ) -> list[tuple[int, float, float]]:
-    """Return (number of the shot, start, end) of the clips; see `Shots` for the options."""
+    """Turn shots into clips, and return (index of the shot, start, end) for each clip.
+
+    Args:
+        shots: The start and end of each shot, in seconds.
+        trim_s: The time to remove on both sides of each cut, but not at the ends of the video.
+        min_clip_s: Shots that are shorter after trimming are left out.
+        max_clip_s: Longer shots are split evenly. None keeps them whole.
+    """
     clips = []
     for number, (start, end) in enumerate(shots):
         start += trim_s if number else 0.0
         end -= trim_s if number < len(shots) - 1 else 0.0
         if end - start < min_clip_s:
             continue
-        parts = 1 if max_clip_s is None else math.ceil((end - start) / max_clip_s)
-        borders = [start + (end - start) * part / parts for part in range(parts)] + [end]
-        clips += [(number, *pair) for pair in pairwise(borders)]
+        num_clips = 1 if max_clip_s is None else math.ceil((end - start) / max_clip_s)
+        borders = [start + (end - start) * i / num_clips for i in range(num_clips)] + [end]
+        clips += [(number, clip_start, clip_end) for clip_start, clip_end in pairwise(borders)]
     return clips
 
 

@@ -11,8 +11,10 @@ def spread(positions: Sequence[float], count: int) -> list[int]:
     """
     if count >= len(positions):
         return list(range(len(positions)))
-    # best[i]: sorted gaps and indices of the best choice that ends at i. Adding the same gap to two
-    # choices does not change which one is better, so one choice per end and length is enough.
+
+    # Dynamic programming: best[i] has the sorted gaps and the indices of the best choice that ends
+    # at i. Adding the same gap to two choices does not change which one is better, so one choice
+    # per end and length is enough.
     best: dict[int, tuple[list[float], list[int]]] = {0: ([], [0])}
     for _ in range(count - 1):
         longer: dict[int, tuple[list[float], list[int]]] = {}
@@ -20,24 +22,33 @@ def spread(positions: Sequence[float], count: int) -> list[int]:
             for before, (gaps, chosen) in best.items():
                 if before >= end:
                     continue
-                new = sorted([*gaps, positions[end] - positions[before]]), [*chosen, end]
-                known = longer.get(end)
-                if known is None or (new[0], known[1]) > (known[0], new[1]):
-                    longer[end] = new
+                new_gaps = sorted([*gaps, positions[end] - positions[before]])
+                new_chosen = [*chosen, end]
+                rival_gaps, rival_chosen = longer.setdefault(end, (new_gaps, new_chosen))
+                wins_tie = new_gaps == rival_gaps and new_chosen < rival_chosen
+                if new_gaps > rival_gaps or wins_tie:
+                    longer[end] = (new_gaps, new_chosen)
         best = longer
+
     best_gaps = max(gaps for gaps, _ in best.values())
     return min(chosen for gaps, chosen in best.values() if gaps == best_gaps)
 
 
 def importance(positions: Sequence[float], first: Collection[int]) -> list[int]:
-    """Return the rank of each position, starting at 0; indices in ``first`` come before the others.
+    """Rank positions on a line by farthest-point sampling, and return the rank of each.
 
-    Index 0 has rank 0. The next rank goes to the position that is farthest from all ranked ones;
-    ties go to the earlier position.
+    Index 0 has rank 0. The next rank goes to the position that is farthest from all ranked ones,
+    and ties go to the earlier position. The indices in ``first`` are ranked before the others.
     """
-    ranks = dict.fromkeys(range(min(1, len(positions))), 0)
-    for among in (set(first), set(range(len(positions)))):
-        while left := sorted(among - ranks.keys()):
-            next_ = max(left, key=lambda i: min(abs(positions[i] - positions[j]) for j in ranks))
-            ranks[next_] = len(ranks)
+    ranks = {0: 0}
+
+    def distance_to_ranked(index: int) -> float:
+        return min(abs(positions[index] - positions[ranked]) for ranked in ranks)
+
+    for indices in (set(first), set(range(len(positions)))):
+        unranked = sorted(indices - ranks.keys())
+        while unranked:
+            farthest = max(unranked, key=distance_to_ranked)
+            ranks[farthest] = len(ranks)
+            unranked.remove(farthest)
     return [ranks[i] for i in range(len(positions))]

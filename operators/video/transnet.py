@@ -15,17 +15,18 @@ from numpy.typing import NDArray
 from torch import Tensor
 from torch.nn import functional
 
+from nextscale.infra.arithmetic import ceil_div
 from nextscale.infra.networks.memory import cache_models
 from nextscale.infra.networks.weight_files import read_weights
 
-WIDTH, HEIGHT = 48, 27  # pixels of a frame
-WINDOW = 100  # frames that the network sees
-USED = 50  # frames in the middle of a window whose probabilities are used
+WIDTH, HEIGHT = 48, 27  # The size of a frame in pixels.
+WINDOW = 100  # The network sees this many frames at once.
+USED = 50  # Only the probabilities of this many frames in the middle of a window are used.
 _MARGIN = (WINDOW - USED) // 2
-_NEIGHBOURS = 50  # frames on either side that a frame is compared with
+_NEIGHBOURS = 50  # Each frame is compared with this many frames on either side.
 _DILATIONS = (1, 2, 4, 8)
-_CELLS = 3
-_EPSILON = 1e-3  # of the batch normalisations
+_NUM_BLOCKS = 3
+_BATCH_NORM_EPSILON = 1e-3
 
 Weights = Mapping[str, Tensor]
 
@@ -40,34 +41,42 @@ class TransitionDetector:
     def __init__(self, weights: str, device: str = "cpu") -> None:
         self._weights = load_transnet(weights, device)
         self._frames = np.zeros((0, HEIGHT, WIDTH, 3), np.uint8)
-        self._last: NDArray[np.uint8] | None = None
-        self._pending = 0  # frames without a probability so far
+        self._last_frame: NDArray[np.uint8] | None = None
+        self._num_pending = 0  # The number of frames that have no probability yet.
 
     def feed(self, frames: NDArray[np.uint8]) -> NDArray[np.float32]:
+        """Add frames [n, 27, 48, 3], and return the probabilities that can be computed so far."""
         if not len(frames):
             return np.zeros(0, np.float32)
-        if self._last is None:
+        if self._last_frame is None:
+            # Pad the start of the video with its first frame.
             self._frames = np.repeat(frames[:1], _MARGIN, axis=0)
-        self._last = frames[-1:]
+        self._last_frame = frames[-1:]
         self._frames = np.concatenate([self._frames, frames])
-        self._pending += len(frames)
+        self._num_pending += len(frames)
         return self._compute()
 
     def finish(self) -> NDArray[np.float32]:
-        if self._last is None:
+        """Pad the video with its last frame, and return the remaining probabilities."""
+        if self._last_frame is None:
             return np.zeros(0, np.float32)
-        pending = self._pending
-        missing = -(-pending // USED) * USED + 2 * _MARGIN - len(self._frames)
-        self._frames = np.concatenate([self._frames, np.repeat(self._last, missing, axis=0)])
-        return self._compute()[:pending]
+        num_pending = self._num_pending
+        num_windows = ceil_div(num_pending, USED)
+        num_padding = num_windows * USED + 2 * _MARGIN - len(self._frames)
+        self._frames = np.concatenate(
+            [self._frames, np.repeat(self._last_frame, num_padding, axis=0)]
+        )
+        return self._compute()[:num_pending]
 
     def _compute(self) -> NDArray[np.float32]:
+        """Run the network on each full window in the buffer, and drop the finished frames."""
         results = [np.zeros(0, np.float32)]
         while len(self._frames) >= WINDOW:
             # One window at a time, so that the result does not depend on the size of the portions.
-            results.append(probabilities(self._weights, self._frames[:WINDOW])[_MARGIN:][:USED])
+            window = probabilities(self._weights, self._frames[:WINDOW])
+            results.append(window[_MARGIN : _MARGIN + USED])
             self._frames = self._frames[USED:]
-            self._pending -= USED
+            self._num_pending -= USED
         return np.concatenate(results)
 
 
@@ -77,12 +86,13 @@ def probabilities(weights: Weights, frames: NDArray[np.uint8]) -> NDArray[np.flo
         pixels = torch.from_numpy(np.array(frames)).to(weights["fc1.weight"].device)
         x = pixels.permute(0, 3, 1, 2).float() / 255  # [n, channels, height, width]
         blocks = []
-        for number in range(_CELLS):
+        for number in range(_NUM_BLOCKS):
             x = _block(weights, f"SDDCNN.{number}.DDCNN", x)
             blocks.append(x)
+
         features = x.permute(0, 2, 3, 1).flatten(1)[None]  # [1, n, 3 * 6 * 256]
-        alike = [_colour_similarity(weights, pixels), _frame_similarity(weights, blocks)]
-        joined = torch.cat([*alike, features], dim=2)
+        similarities = [_colour_similarity(weights, pixels), _frame_similarity(weights, blocks)]
+        joined = torch.cat([*similarities, features], dim=2)
         hidden = functional.relu(_linear(weights, "fc1", joined))
         logits = _linear(weights, "cls_layer1", hidden)[0, :, 0]
         return np.asarray(torch.sigmoid(logits).cpu().numpy(), np.float32)
@@ -107,18 +117,19 @@ def _block(weights: Weights, name: str, x: Tensor) -> Tensor:
 
 def _cell(weights: Weights, name: str, x: Tensor) -> Tensor:
     """Convolve over space, then over time with four dilations, and normalise."""
-    n, _, height, width = x.shape
+    num_frames, _, height, width = x.shape
     outputs = []
     for dilation in _DILATIONS:
         layer = f"{name}.Conv3D_{dilation}.layers"
         # Two 2-D convolutions are up to three times as fast as 3-D ones.
-        flat = functional.conv2d(x, weights[f"{layer}.0.weight"][:, :, 0], padding=1)
-        lines = flat.flatten(2).transpose(0, 1)[None]  # [1, channels, n, height * width]
+        spatial = functional.conv2d(x, weights[f"{layer}.0.weight"][:, :, 0], padding=1)
+        sequences = spatial.flatten(2).transpose(0, 1)[None]  # [1, channels, n, height * width]
         kernel = weights[f"{layer}.1.weight"][..., 0]
         outputs.append(
-            functional.conv2d(lines, kernel, padding=(dilation, 0), dilation=(dilation, 1))
+            functional.conv2d(sequences, kernel, padding=(dilation, 0), dilation=(dilation, 1))
         )
-    joined = torch.cat(outputs, dim=1)[0].transpose(0, 1).reshape(n, -1, height, width)
+
+    joined = torch.cat(outputs, dim=1)[0].transpose(0, 1).reshape(num_frames, -1, height, width)
     bn = f"{name}.bn"
     return functional.batch_norm(
         joined,
@@ -126,33 +137,41 @@ def _cell(weights: Weights, name: str, x: Tensor) -> Tensor:
         weights[f"{bn}.running_var"],
         weights[f"{bn}.weight"],
         weights[f"{bn}.bias"],
-        eps=_EPSILON,
+        eps=_BATCH_NORM_EPSILON,
     )
 
 
 def _frame_similarity(weights: Weights, blocks: list[Tensor]) -> Tensor:
-    """Compare the learned features of neighbouring frames by cosine; returns [1, n, 128]."""
+    """Return features [1, n, 128] of how similar each frame is to its neighbours.
+
+    Frames are compared by the cosine of their pooled ``blocks``, each [n, channels, h, w].
+    """
     means = torch.cat([block.mean(dim=(2, 3)) for block in blocks], dim=1)[None]
     vectors = functional.normalize(_linear(weights, "frame_sim_layer.projection", means), dim=2)
     return functional.relu(_linear(weights, "frame_sim_layer.fc", _neighbours(vectors)))
 
 
 def _colour_similarity(weights: Weights, pixels: Tensor) -> Tensor:
-    """Compare colour histograms of 8 x 8 x 8 bins by cosine; returns [1, n, 128]."""
-    cells = pixels.flatten(1, 2).long() >> 5
-    index = (cells[..., 0] << 6) + (cells[..., 1] << 3) + cells[..., 2]
-    counts = (
-        index.new_zeros(len(pixels), 512).scatter_add_(1, index, torch.ones_like(index)).float()
-    )
-    alike = _neighbours(functional.normalize(counts, dim=1)[None])
-    return functional.relu(_linear(weights, "color_hist_layer.fc", alike))
+    """Return features [1, n, 128] of how similar each frame's colours are to its neighbours'.
+
+    The frames ``pixels`` [n, h, w, 3] are compared by the cosine of 8 x 8 x 8 colour histograms.
+    """
+    bins = pixels.flatten(1, 2).long() >> 5  # Keep three bits per channel.
+    index = (bins[..., 0] << 6) + (bins[..., 1] << 3) + bins[..., 2]
+    counts = index.new_zeros(len(pixels), 8**3)
+    counts = counts.scatter_add_(1, index, torch.ones_like(index)).float()
+    similarities = _neighbours(functional.normalize(counts, dim=1)[None])
+    return functional.relu(_linear(weights, "color_hist_layer.fc", similarities))
 
 
 def _neighbours(vectors: Tensor) -> Tensor:
-    """Multiply each vector [1, n, d] with its neighbours from -50 to 50: [1, n, 101]."""
-    n = vectors.shape[1]
+    """Return the dot products [1, n, 101] of each frame's vector [1, n, d] with its neighbours.
+
+    The neighbours are 50 frames before to 50 frames after it. Outside the window, products are 0.
+    """
+    num_frames = vectors.shape[1]
     products = functional.pad(vectors @ vectors.transpose(1, 2), (_NEIGHBOURS, _NEIGHBOURS))
-    indices = torch.arange(n)[:, None] + torch.arange(2 * _NEIGHBOURS + 1)[None]
+    indices = torch.arange(num_frames)[:, None] + torch.arange(2 * _NEIGHBOURS + 1)[None]
     return products[0].gather(1, indices.to(vectors.device))[None]
 
 

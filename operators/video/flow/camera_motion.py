@@ -1,10 +1,11 @@
 """Separate optical flow into camera motion and objects that move on their own.
 
-Camera motion is estimated robustly. Similarities are sampled from pairs of flow vectors, and the
-best one is refined by re-weighted least squares (RANSAC with MSAC's score: P. Torr and
-A. Zisserman, "MLESAC", CVIU 78, 2000). The eight parameters of planar motion are used where they
-fit better (J. Bergen et al., "Hierarchical model-based motion estimation", ECCV 1992). The residual
-counts as an object only where it explains the second frame better than the camera motion does.
+Camera motion is estimated robustly. Similarity transforms (shift, zoom and rotation) are sampled
+from pairs of flow vectors, and the best one is refined by re-weighted least squares (RANSAC with
+MSAC's score: P. Torr and A. Zisserman, "MLESAC", CVIU 78, 2000). The eight parameters of planar
+motion are used where they fit better (J. Bergen et al., "Hierarchical model-based motion
+estimation", ECCV 1992). The remaining flow, or residual, counts as an object only where it explains
+the second frame better than the camera motion does.
 """
 
 from dataclasses import dataclass
@@ -13,6 +14,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from nextscale.infra.arithmetic import ceil_div
 from nextscale.infra.image.pixels import Pixels
 from nextscale.infra.lazy_modules import cv2
 
@@ -20,71 +22,83 @@ FlowField = NDArray[np.float32]
 """[h, w, 2]: how far each pixel of the first frame moves, (x right, y down) in pixels."""
 Grey = NDArray[np.float32]
 
-_STEP = 16  # pixels between the sampled flow vectors
-_DRAWS = 256
+_SAMPLE_STEP = 16  # The distance between the sampled flow vectors, in pixels.
+_RANSAC_DRAWS = 256
 _REFINEMENTS = 8
-_FLOOR = 0.25  # pixels; flow is not more precise than this
-_FRACTION = 0.05  # of its length: precision of long flow vectors
-_CELL = 2  # pixels; frames are warped pixel by pixel, but compared in cells of 2 x 2 pixels
-_MIN_AREA = 1 / 800  # of the frame: a region of 5 x 5 cells
-_EDGE = 3  # cells
-_SAME_WAY = 0.95  # cosine
-_OTHER_LIGHT = 16.0  # grey levels
-_OVEREXPOSED = 235.0  # grey level
-_OTHER = 120.0  # (grey levels)² in 3 x 3 cells; a displaced edge has a smaller difference
-_CLEAR = 125.0  # (grey levels)² at the tolerance; compression only displaces fainter details
-_BETTER = 0.8  # planar motion must reduce the cost of the similarity to this share
+_MIN_FLOW_ERROR = 0.25  # Flow is never more precise than this many pixels.
+_RELATIVE_FLOW_ERROR = 0.05  # The error of a flow vector grows by this fraction of its length.
+_CELL = 2  # Frames are warped pixel by pixel, but compared in cells of 2 x 2 pixels.
+_MIN_AREA = 1 / 800  # The smallest object as a fraction of the frame, about 5 x 5 cells.
+_EDGE_CELLS = 3  # A region within this distance of the frame's edge touches it.
+_SAME_DIRECTION_COSINE = 0.95
+_EXPOSURE_CHANGE = 16.0  # A larger change of the median grey level is a change of exposure.
+_OVEREXPOSED = 235.0  # Pixels from this grey level on are overexposed.
+# A larger squared difference of grey levels, over 3 x 3 cells, means new content. An edge that is
+# merely displaced differs less.
+_MIN_CHANGE = 120.0
+# In squared grey levels, for a residual at the tolerance. Compression only displaces fainter
+# details.
+_MIN_EVIDENCE = 125.0
+# Planar motion is only used if it reduces the similarity transform's cost to this fraction.
+_PLANAR_COST_RATIO = 0.8
 
 
 @dataclass(frozen=True)
 class Camera:
     """The camera motion in an optical flow."""
 
-    parameters: tuple[float, ...]  # 4 of `_similarity` or 8 of `_plane`, for `_normalised` points
-    tolerance: float  # pixels; a smaller residual is an error of the flow
-    inliers: float  # share of the frame whose residual is within the tolerance
-    flow: FlowField  # [h, w, 2] in pixels, of the camera alone
-    residual: FlowField  # [h, w, 2] in pixels, the rest
+    # The 4 coefficients of `_similarity_basis` or the 8 of `_planar_basis`, for `_normalised`
+    # points.
+    parameters: tuple[float, ...]
+    tolerance: float  # A residual of at most this many pixels is only an error of the flow.
+    inliers: float  # The fraction of the frame whose residual is within the tolerance.
+    flow: FlowField  # The flow [h, w, 2] that the camera alone causes, in pixels.
+    residual: FlowField  # The measured flow minus the camera's flow.
 
 
 @dataclass(frozen=True)
 class MovingRegions:
     """Regions that move on their own."""
 
-    share: float  # of the frame
-    length: float  # mean residual in pixels; 0 if there are no such regions
-    changed: float  # share of the frame that camera motion does not explain, moving or not
+    fraction: float  # The fraction of the frame that the regions cover.
+    length: float  # Their mean residual in pixels, or 0 if there are no regions.
+    # The fraction of the frame that camera motion does not explain, whether it moves or not.
+    changed: float
 
 
 def fit_camera(flow: FlowField, mask: NDArray[np.bool_] | None = None) -> Camera:
-    """Estimate the camera motion, which is the motion of most of the frame; deterministic.
+    """Estimate the camera motion in a flow [h, w, 2], as the motion of most of the frame.
 
-    An object that covers more than half the frame is therefore taken for the camera. With
-    ``mask`` [h, w], only these pixels are used, unless none of them is sampled.
+    An object that covers more than half the frame is therefore taken for the camera. With ``mask``
+    [h, w], only these pixels are used, unless none of them is sampled. The result is deterministic.
     """
     height, width = flow.shape[:2]
-    start = min(_STEP, height, width) // 2
-    sampled = flow[start::_STEP, start::_STEP].reshape(-1, 2).astype(np.float64)
-    rows, columns = np.mgrid[start:height:_STEP, start:width:_STEP]
+    start = min(_SAMPLE_STEP, height, width) // 2
+    sampled = flow[start::_SAMPLE_STEP, start::_SAMPLE_STEP].reshape(-1, 2).astype(np.float64)
+    rows, columns = np.mgrid[start:height:_SAMPLE_STEP, start:width:_SAMPLE_STEP]
     points = _normalised(columns.ravel(), rows.ravel(), flow.shape)
-    if mask is not None and (is_used := mask[rows, columns].ravel()).any():
-        points, sampled = points[is_used], sampled[is_used]
-    length = float(np.median(np.hypot(sampled[:, 0], sampled[:, 1])))
-    tolerance = _FLOOR + _FRACTION * length
+    if mask is not None:
+        is_used = mask[rows, columns].ravel()
+        if is_used.any():
+            points = points[is_used]
+            sampled = sampled[is_used]
+    median_length = float(np.median(np.hypot(sampled[:, 0], sampled[:, 1])))
+    tolerance = _MIN_FLOW_ERROR + _RELATIVE_FLOW_ERROR * median_length
 
     initial = _sample_similarity(points, sampled, tolerance)
-    similar, cost = _refine(_similarity(points), sampled, initial, tolerance)
-    # The first four parameters of a plane are those of a similarity.
-    flat, flat_cost = _refine(_plane(points), sampled, np.append(similar, np.zeros(4)), tolerance)
-    parameters = flat if flat_cost < _BETTER * cost else similar
+    similarity, cost = _refine(_similarity_basis(points), sampled, initial, tolerance)
+    # The first four parameters of planar motion are a similarity transform.
+    initial_planar = np.append(similarity, np.zeros(4))
+    planar, planar_cost = _refine(_planar_basis(points), sampled, initial_planar, tolerance)
+    parameters = planar if planar_cost < _PLANAR_COST_RATIO * cost else similarity
 
-    camera = _camera_flow(parameters, height, width)
-    residual = flow - camera
+    camera_flow = _camera_flow(parameters, height, width)
+    residual = flow - camera_flow
     return Camera(
         parameters=tuple(parameters.tolist()),
         tolerance=tolerance,
         inliers=float((lengths(residual) <= tolerance).mean()),
-        flow=camera,
+        flow=camera_flow,
         residual=residual,
     )
 
@@ -94,80 +108,120 @@ def find_moving(first: Pixels, second: Pixels, flow: FlowField, camera: Camera) 
 
     Regions below 0.125% of the frame are ignored as noise, and so are faint details of a moving
     view. Regions at the edge that move in the camera's direction at another speed are parallax.
+
+    Args:
+        first: The first RGB frame [h, w, 3].
+        second: The second RGB frame [h, w, 3].
+        flow: The optical flow [h, w, 2] from the first frame to the second.
+        camera: The result of `fit_camera` for this flow.
     """
-    one, two = grey(first), grey(second)
-    by_camera, inside = warp(two, camera.flow)
+    first_grey = grey(first)
+    second_grey = grey(second)
+    warped_by_camera, is_valid = warp(second_grey, camera.flow)
     # Flicker and exposure change the whole frame and are not motion. Every fourth row is enough.
-    lighter = float(np.median(one[::4]) - np.median(by_camera[::4]))
-    if abs(lighter) > _OTHER_LIGHT:  # overexposed areas lose their detail
-        inside &= np.maximum(one, by_camera) < _OVEREXPOSED
-    wrong = _difference(one, by_camera + lighter)
-    left = _difference(one, warp(two, flow)[0] + lighter)
-    noise = max(float(np.median(wrong)), 2.0)
-    flow, residual = flow[::_CELL, ::_CELL], camera.residual[::_CELL, ::_CELL]
-    by_view, inside = camera.flow[::_CELL, ::_CELL], inside[::_CELL, ::_CELL]
-    length = lengths(residual)
+    brightness_offset = float(np.median(first_grey[::4]) - np.median(warped_by_camera[::4]))
+    if abs(brightness_offset) > _EXPOSURE_CHANGE:  # Overexposed areas lose their detail.
+        is_valid &= np.maximum(first_grey, warped_by_camera) < _OVEREXPOSED
+
+    # Measure per cell how much better the full flow aligns the frames than the camera alone.
+    camera_error = _difference(first_grey, warped_by_camera + brightness_offset)
+    flow_error = _difference(first_grey, warp(second_grey, flow)[0] + brightness_offset)
+    improvement = camera_error - flow_error
+    noise = max(float(np.median(camera_error)), 2.0)
+
+    flow = flow[::_CELL, ::_CELL]
+    camera_flow = camera.flow[::_CELL, ::_CELL]
+    is_valid = is_valid[::_CELL, ::_CELL]
+    residual_length = lengths(camera.residual[::_CELL, ::_CELL])
     # The error of flow grows with its length, and some frames have a high error everywhere.
-    expected = np.maximum(1.5 * (_FLOOR + _FRACTION * lengths(by_view)), 3 * np.median(length))
-    own = (length > expected) & (wrong - left > 3 * noise) & inside
-    clear = (wrong - left) * length / expected
-    objects = _without_errors(_regions(own, 3, _MIN_AREA), flow, by_view, clear)
-    changed = (wrong > max(8 * noise, _OTHER)) & inside
+    expected_error = _MIN_FLOW_ERROR + _RELATIVE_FLOW_ERROR * lengths(camera_flow)
+    tolerance = np.maximum(1.5 * expected_error, 3 * np.median(residual_length))
+
+    is_moving = (residual_length > tolerance) & (improvement > 3 * noise) & is_valid
+    evidence = improvement * residual_length / tolerance
+    objects = _regions(is_moving, width=3, min_area=_MIN_AREA)
+    objects = _drop_false_objects(objects, flow, camera_flow, evidence)
+
+    has_changed = (camera_error > max(8 * noise, _MIN_CHANGE)) & is_valid
+    changed_regions = _regions(has_changed, width=4, min_area=2 * _MIN_AREA)
     return MovingRegions(
-        share=float((objects > 0).mean()),
-        length=float(length[objects > 0].mean()) if objects.any() else 0.0,
-        changed=float((_regions(changed, 4, 2 * _MIN_AREA) > 0).mean()),
+        fraction=float((objects > 0).mean()),
+        length=float(residual_length[objects > 0].mean()) if objects.any() else 0.0,
+        changed=float((changed_regions > 0).mean()),
     )
 
 
-def _difference(one: Grey, two: Grey) -> Grey:
-    """Return the mean squared difference around each cell, without that of another light.
+def _difference(first: Grey, second: Grey) -> Grey:
+    """Return the mean squared difference of two frames around each cell, ignoring lighting.
 
     Lamps, clouds and shadows change the brightness and the contrast of an area, but its details
     remain at their places.
     """
-    mean, other_mean = average(one, _CELL, 3), average(two, _CELL, 3)
-    variance = np.maximum(average(one * one, _CELL, 3) - mean * mean, 0)
-    other = np.maximum(average(two * two, _CELL, 3) - other_mean * other_mean, 0)
-    common = np.maximum(average(one * two, _CELL, 3) - mean * other_mean, 0)
-    # The error of the best linear prediction of the frame with more contrast
-    smaller = np.maximum(np.minimum(variance, other), 1e-3)
-    unexplained = np.maximum(variance, other) - common * common / smaller
-    return np.asarray(np.minimum(average((one - two) ** 2, _CELL, 3), unexplained))
+
+    def local_mean(values: Grey) -> Grey:
+        return average(values, _CELL, width=3)
+
+    first_mean = local_mean(first)
+    second_mean = local_mean(second)
+    first_variance = np.maximum(local_mean(first * first) - first_mean * first_mean, 0)
+    second_variance = np.maximum(local_mean(second * second) - second_mean * second_mean, 0)
+    covariance = np.maximum(local_mean(first * second) - first_mean * second_mean, 0)
+
+    # Predict the frame with more contrast linearly from the other, and take the remaining error.
+    smaller_variance = np.maximum(np.minimum(first_variance, second_variance), 1e-3)
+    larger_variance = np.maximum(first_variance, second_variance)
+    unexplained = larger_variance - covariance * covariance / smaller_variance
+    return np.asarray(np.minimum(local_mean((first - second) ** 2), unexplained))
 
 
 def _regions(mask: NDArray[np.bool_], width: int, min_area: float) -> NDArray[np.int32]:
-    """Number the connected regions, starting at 1, with 0 for the rest.
+    """Give each connected region of a mask a positive number, and all other cells 0.
 
-    Regions are at least ``width`` cells wide and cover at least the share ``min_area``.
+    A region must be at least ``width`` cells wide, and cover the fraction ``min_area`` of the mask.
     """
     kernel = np.ones((width, width), np.uint8)
     closed = cv2.morphologyEx(mask.astype(np.uint8), cv2.MORPH_CLOSE, np.ones((3, 3), np.uint8))
     opened = cv2.morphologyEx(closed, cv2.MORPH_OPEN, kernel)
     _, regions, statistics, _ = cv2.connectedComponentsWithStats(opened, connectivity=8)
     areas = statistics[:, cv2.CC_STAT_AREA]
-    large = areas >= min_area * mask.size
-    large[0] = False  # the background
-    return np.asarray(np.where(large[regions], regions, 0), np.int32)
+    is_large = areas >= min_area * mask.size
+    is_large[0] = False  # Region 0 is the background.
+    return np.asarray(np.where(is_large[regions], regions, 0), np.int32)
 
 
-def _without_errors(
-    regions: NDArray[np.int32], flow: FlowField, by_view: FlowField, clear: Grey
+def _drop_false_objects(
+    regions: NDArray[np.int32], flow: FlowField, camera_flow: FlowField, evidence: Grey
 ) -> NDArray[np.int32]:
+    """Set the regions to 0 whose motion is only parallax or a compression artefact.
+
+    Args:
+        regions: The region number of each cell [h, w], or 0.
+        flow: The measured flow of each cell [h, w, 2].
+        camera_flow: The flow that the camera alone causes [h, w, 2].
+        evidence: How clearly each cell [h, w] moves on its own.
+    """
     height, width = regions.shape
-    farthest = np.abs(by_view).max((0, 1))
-    reach = farthest / _CELL + _EDGE  # what leaves the frame is not compared
+    max_camera_shift = np.abs(camera_flow).max((0, 1))
+    # Content that leaves the frame is not compared.
+    margin = max_camera_shift / _CELL + _EDGE_CELLS
     for number in np.unique(regions[regions > 0]):
         rows, columns = np.nonzero(regions == number)
         at_edge = (
-            min(columns.min(), width - 1 - columns.max()) <= reach[0]
-            or min(rows.min(), height - 1 - rows.max()) <= reach[1]
+            min(columns.min(), width - 1 - columns.max()) <= margin[0]
+            or min(rows.min(), height - 1 - rows.max()) <= margin[1]
         )
-        own, by_camera = flow[rows, columns].mean(0), by_view[rows, columns].mean(0)
-        along = float(own @ by_camera) / max(float(np.hypot(*own) * np.hypot(*by_camera)), 1e-6)
-        is_parallax = at_edge and along > _SAME_WAY and np.hypot(*by_camera) > _FLOOR
-        moves_like_view = np.hypot(*(own - by_camera)) < 4 * farthest.max()
-        if is_parallax or (moves_like_view and clear[rows, columns].mean() < _CLEAR):
+        region_shift = flow[rows, columns].mean(axis=0)
+        camera_shift = camera_flow[rows, columns].mean(axis=0)
+        camera_length = np.hypot(*camera_shift)
+        length_product = float(np.hypot(*region_shift) * camera_length)
+        cosine = float(region_shift @ camera_shift) / max(length_product, 1e-6)
+        is_parallax = (
+            at_edge and cosine > _SAME_DIRECTION_COSINE and camera_length > _MIN_FLOW_ERROR
+        )
+
+        moves_like_view = np.hypot(*(region_shift - camera_shift)) < 4 * max_camera_shift.max()
+        is_artefact = moves_like_view and evidence[rows, columns].mean() < _MIN_EVIDENCE
+        if is_parallax or is_artefact:
             regions = np.where(regions == number, 0, regions).astype(np.int32)
     return regions
 
@@ -179,20 +233,23 @@ def grey(rgb: Pixels) -> Grey:
 
 
 def average(values: Grey, cell: int, width: int) -> Grey:
-    """Return the mean over ``width`` x ``width`` cells around each cell of ``cell`` pixels."""
-    size = -(-values.shape[1] // cell), -(-values.shape[0] // cell)
+    """Downscale an image by the factor ``cell``, and apply a ``width`` x ``width`` box filter."""
+    size = (ceil_div(values.shape[1], cell), ceil_div(values.shape[0], cell))
     cells = cv2.resize(values, size, interpolation=cv2.INTER_AREA)
     return np.asarray(cv2.blur(cells, (width, width)), np.float32)
 
 
 def warp(second: Grey, flow: FlowField) -> tuple[Grey, NDArray[np.bool_]]:
-    """Warp the second frame back along the flow; also return a mask of the valid pixels."""
+    """Warp the second frame back along the flow, so that it aligns with the first frame.
+
+    Also returns a mask [h, w] of the pixels whose flow stays inside the frame.
+    """
     height, width = flow.shape[:2]
     x = flow[..., 0] + np.arange(width, dtype=np.float32)
     y = flow[..., 1] + np.arange(height, dtype=np.float32)[:, None]
-    back = cv2.remap(second, x, y, cv2.INTER_LINEAR, borderMode=cv2.BORDER_REPLICATE)
+    warped = cv2.remap(second, x, y, cv2.INTER_LINEAR, borderMode=cv2.BORDER_REPLICATE)
     inside = (x >= 0) & (x <= width - 1) & (y >= 0) & (y <= height - 1)
-    return np.asarray(back, np.float32), inside
+    return np.asarray(warped, np.float32), inside
 
 
 def lengths(flow: FlowField) -> NDArray[np.float32]:
@@ -203,14 +260,18 @@ def lengths(flow: FlowField) -> NDArray[np.float32]:
 
 
 def _camera_flow(parameters: NDArray[np.float64], height: int, width: int) -> FlowField:
-    """Return the flow [h, w, 2] of a `_similarity` or `_plane`, without their basis per pixel."""
+    """Return the flow [h, w, 2] of a camera motion with 4 (similarity) or 8 (planar) parameters.
+
+    This equals ``basis @ parameters``, but avoids building the basis for every pixel.
+    """
     shape = (height, width)
     x = _normalised(np.arange(width), np.zeros(width), shape)[:, 0]
     y = _normalised(np.zeros(height), np.arange(height), shape)[:, 1][:, None]
-    right, down, zoom, turn, *more = parameters
+
+    right, down, zoom, turn = parameters[:4]
     flow = np.empty((height, width, 2), np.float32)
-    if more:
-        stretch, shear, tilt, pan = more
+    if len(parameters) > 4:
+        stretch, shear, tilt, pan = parameters[4:]
         flow[..., 0] = right + x * (zoom + stretch + tilt * x) + y * (shear - turn + pan * x)
         flow[..., 1] = down + x * (turn + shear) + y * (zoom - stretch + tilt * x + pan * y)
     else:
@@ -220,46 +281,72 @@ def _camera_flow(parameters: NDArray[np.float64], height: int, width: int) -> Fl
 
 
 def _normalised(x: NDArray[Any], y: NDArray[Any], shape: tuple[int, ...]) -> NDArray[np.float64]:
-    """Return coordinates [n, 2] from the centre in units of half the long side."""
+    """Convert pixel coordinates to points [n, 2] around the centre, in half long sides."""
     centre = np.array([shape[1] - 1, shape[0] - 1]) / 2
     return np.asarray((np.stack([x, y], 1) - centre) / (max(shape[:2]) / 2))
 
 
-def _similarity(points: NDArray[np.float64]) -> NDArray[np.float64]:
-    """Return the basis [n, 2, 4] of a shift (2), a zoom and a rotation at points [n, 2]."""
+def _similarity_basis(points: NDArray[np.float64]) -> NDArray[np.float64]:
+    """Return the flow [n, 2, 4] at points [n, 2] per unit of x shift, y shift, zoom, rotation."""
     x, y = points.T
-    one, zero = np.ones_like(x), np.zeros_like(x)
-    return np.stack([np.stack([one, zero, x, -y], 1), np.stack([zero, one, y, x], 1)], 1)
+    one = np.ones_like(x)
+    zero = np.zeros_like(x)
+    horizontal = np.stack([one, zero, x, -y], axis=1)
+    vertical = np.stack([zero, one, y, x], axis=1)
+    return np.stack([horizontal, vertical], axis=1)
 
 
-def _plane(points: NDArray[np.float64]) -> NDArray[np.float64]:
-    """Return the basis [n, 2, 8] of `_similarity`, two shears and two perspective terms."""
+def _planar_basis(points: NDArray[np.float64]) -> NDArray[np.float64]:
+    """Extend `_similarity_basis` by two shears and two perspective terms, to [n, 2, 8]."""
     x, y = points.T
-    more = [np.stack([x, y, x * x, x * y], 1), np.stack([-y, x, x * y, y * y], 1)]
-    return np.concatenate([_similarity(points), np.stack(more, 1)], 2)
+    horizontal = np.stack([x, y, x * x, x * y], axis=1)
+    vertical = np.stack([-y, x, x * y, y * y], axis=1)
+    extra_terms = np.stack([horizontal, vertical], axis=1)
+    return np.concatenate([_similarity_basis(points), extra_terms], axis=2)
 
 
 def _sample_similarity(
     points: NDArray[np.float64], vectors: NDArray[np.float64], tolerance: float
 ) -> NDArray[np.float64]:
-    """Sample similarities through two vectors each; return the best one, or a static camera."""
-    rng = np.random.default_rng(0)  # deterministic
-    pairs = rng.integers(0, len(points), (2, _DRAWS))
+    """Fit a similarity transform to flow ``vectors`` [n, 2] at ``points`` [n, 2] with RANSAC.
+
+    With complex numbers, the transform's flow at the point z is w = slope * z + shift, so two
+    points determine it. The hypothesis with the lowest squared error wins, where each point's
+    error is capped at ``tolerance`` pixels. Returns (x shift, y shift, zoom, rotation).
+    """
+    rng = np.random.default_rng(0)
+    first, second = rng.integers(0, len(points), (2, _RANSAC_DRAWS))
     z = points[:, 0] + 1j * points[:, 1]
     w = vectors[:, 0] + 1j * vectors[:, 1]
-    gap = z[pairs[1]] - z[pairs[0]]
-    slope = np.divide(w[pairs[1]] - w[pairs[0]], gap, where=abs(gap) > 0.1, out=0 * gap)
-    shift = w[pairs[0]] - slope * z[pairs[0]]
-    slope, shift = np.append(slope, 0), np.append(shift, 0)  # the static camera
-    # |slope z + shift - w|² as one matrix product, which is much faster than complex numbers.
-    joint, turned = slope * shift.conj(), z * w.conj()
-    of_draws = [abs(slope) ** 2, abs(shift) ** 2, np.ones(len(slope))]
-    of_draws += [2 * joint.real, -2 * joint.imag, -2 * slope.real, 2 * slope.imag]
-    of_draws += [-2 * shift.real, -2 * shift.imag]
-    of_points = [abs(z) ** 2, np.ones(len(z)), abs(w) ** 2, z.real, z.imag]
-    of_points += [turned.real, turned.imag, w.real, w.imag]
-    misses = np.stack(of_draws, 1) @ np.stack(of_points)
-    best = int(np.minimum(misses, tolerance**2, out=misses).sum(1).argmin())
+    gap = z[second] - z[first]
+    # Two points that are close together only determine a shift.
+    slope = np.divide(w[second] - w[first], gap, where=abs(gap) > 0.1, out=0 * gap)
+    shift = w[first] - slope * z[first]
+
+    # A static camera is always among the hypotheses.
+    slope = np.append(slope, 0)
+    shift = np.append(shift, 0)
+
+    # Expand |slope * z + shift - w|² into terms (factor of the hypothesis, factor of the point).
+    # One real matrix product is much faster than complex arithmetic.
+    slope_shift = slope * shift.conj()
+    z_w = z * w.conj()
+    terms = [
+        (abs(slope) ** 2, abs(z) ** 2),
+        (abs(shift) ** 2, np.ones(len(z))),
+        (np.ones(len(slope)), abs(w) ** 2),
+        (2 * slope_shift.real, z.real),
+        (-2 * slope_shift.imag, z.imag),
+        (-2 * slope.real, z_w.real),
+        (2 * slope.imag, z_w.imag),
+        (-2 * shift.real, w.real),
+        (-2 * shift.imag, w.imag),
+    ]
+    hypothesis_factors, point_factors = zip(*terms, strict=True)
+    squared_errors = np.stack(hypothesis_factors, axis=1) @ np.stack(point_factors)
+
+    np.minimum(squared_errors, tolerance**2, out=squared_errors)
+    best = int(squared_errors.sum(axis=1).argmin())
     return np.array([shift[best].real, shift[best].imag, slope[best].real, slope[best].imag])
 
 
@@ -269,17 +356,27 @@ def _refine(
     parameters: NDArray[np.float64],
     tolerance: float,
 ) -> tuple[NDArray[np.float64], float]:
-    """Refine ``parameters`` by re-weighted least squares; return them and their cost.
+    """Fit ``basis @ parameters`` to flow vectors by iteratively re-weighted least squares.
 
-    Weights are those of Geman and McClure: a quarter at the tolerance, close to 0 for outliers. The
-    ridge keeps parameters at 0 that a few collinear points cannot determine.
+    The Geman-McClure weights are a quarter at the tolerance, and close to 0 for outliers. If a few
+    collinear points cannot determine a parameter, a ridge term keeps it at 0.
+
+    Args:
+        basis: The flow [n, 2, k] that each parameter causes at each point.
+        vectors: The measured flow [n, 2].
+        parameters: The initial estimate [k].
+        tolerance: The expected error of the flow, in pixels.
+
+    Returns:
+        The refined parameters, and their sum of squared errors, each capped at the tolerance.
     """
-    flat = basis.reshape(-1, basis.shape[-1])
-    ridge = 1e-6 * len(flat) * np.eye(flat.shape[1])
+    design = basis.reshape(-1, basis.shape[-1])
+    ridge = 1e-6 * len(design) * np.eye(design.shape[1])
     for _ in range(_REFINEMENTS):
-        misses = ((basis @ parameters - vectors) ** 2).sum(1)
-        weights = np.repeat(1 / (1 + misses / tolerance**2) ** 2, 2)
-        weighted = flat * weights[:, None]
-        parameters = np.linalg.solve(flat.T @ weighted + ridge, weighted.T @ vectors.ravel())
-    misses = ((basis @ parameters - vectors) ** 2).sum(1)
-    return parameters, float(np.minimum(misses, tolerance**2).sum())
+        squared_errors = ((basis @ parameters - vectors) ** 2).sum(1)
+        weights = np.repeat(1 / (1 + squared_errors / tolerance**2) ** 2, 2)
+        weighted = design * weights[:, None]
+        parameters = np.linalg.solve(design.T @ weighted + ridge, weighted.T @ vectors.ravel())
+
+    squared_errors = ((basis @ parameters - vectors) ** 2).sum(1)
+    return parameters, float(np.minimum(squared_errors, tolerance**2).sum())

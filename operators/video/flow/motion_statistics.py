@@ -20,33 +20,70 @@ Statistics = dict[str, float | None]
 """Values by name, see `STATISTICS`."""
 
 STATISTICS: tuple[tuple[str, str, str], ...] = (
-    ("short_s", "s", "time from this frame to its partner, for all `short_` statistics"),
-    ("short_speed", "px/s", "mean length of the flow"),
-    ("short_direction_variance", "0..1", "circular variance of its directions, by length"),
-    ("short_camera_speed", "px/s", "mean length of the flow that the camera causes"),
-    ("short_camera_fraction", "0..1", "share of the texture that moves with the camera"),
-    ("short_object_speed", "px/s", "mean speed of moving objects, relative to the camera"),
-    ("short_object_fraction", "0..1", "share of the frame covered by moving objects"),
-    ("short_unlike", "0..1", "share of the detail that the partner does not show"),
-    ("short_contrast", "ratio", "contrast of the matching detail, relative to this frame"),
-    ("short_detail_fraction", "0..1", "share of this frame that has detail"),
-    ("across_s", "s", "time from the previous candidate to this one, for all `across_` statistics"),
-    ("across_shift", "px", "mean length of the flow"),
-    ("across_direction_variance", "0..1", "circular variance of its directions, by length"),
-    ("across_camera_shift", "px", "mean length of the flow that the camera causes"),
-    ("across_camera_fraction", "0..1", "share of the texture that moves with the camera"),
-    ("across_object_shift", "px", "mean shift of moving objects, relative to the camera"),
-    ("across_object_fraction", "0..1", "share of the frame covered by moving objects"),
-    ("across_changed_fraction", "0..1", "share of the frame that camera motion does not explain"),
-    ("across_unlike", "0..1", "share of the previous detail that is no longer visible"),
-    ("across_contrast", "ratio", "contrast of the matching detail, relative to before"),
-    ("across_colours", "0..1", "total variation between the colour histograms"),
-    ("across_points", "count", "SIFT points that agree on one similarity; null if not computed"),
+    (
+        "short_s",
+        "s",
+        "The time from this frame to its partner. All `short_` statistics compare these two "
+        "frames.",
+    ),
+    ("short_speed", "px/s", "The mean speed of the optical flow."),
+    (
+        "short_direction_variance",
+        "0..1",
+        "The circular variance of the flow's direction, weighted by length.",
+    ),
+    ("short_camera_speed", "px/s", "The mean speed of the flow that the camera causes."),
+    ("short_camera_fraction", "0..1", "The fraction of the texture that moves with the camera."),
+    ("short_object_speed", "px/s", "The mean speed of moving objects, relative to the camera."),
+    ("short_object_fraction", "0..1", "The fraction of the frame that moving objects cover."),
+    ("short_unlike", "0..1", "The fraction of the detail that the partner does not show."),
+    (
+        "short_contrast",
+        "ratio",
+        "The contrast of matching detail in the partner, relative to this frame.",
+    ),
+    ("short_detail_fraction", "0..1", "The fraction of this frame that has detail."),
+    (
+        "across_s",
+        "s",
+        "The time from the previous candidate to this one. All `across_` statistics compare "
+        "these two frames.",
+    ),
+    ("across_shift", "px", "The mean length of the optical flow."),
+    (
+        "across_direction_variance",
+        "0..1",
+        "The circular variance of the flow's direction, weighted by length.",
+    ),
+    ("across_camera_shift", "px", "The mean length of the flow that the camera causes."),
+    ("across_camera_fraction", "0..1", "The fraction of the texture that moves with the camera."),
+    ("across_object_shift", "px", "The mean shift of moving objects, relative to the camera."),
+    ("across_object_fraction", "0..1", "The fraction of the frame that moving objects cover."),
+    (
+        "across_changed_fraction",
+        "0..1",
+        "The fraction of the frame that camera motion does not explain.",
+    ),
+    ("across_unlike", "0..1", "The fraction of the previous detail that is no longer visible."),
+    (
+        "across_contrast",
+        "ratio",
+        "The contrast of matching detail, relative to the previous candidate.",
+    ),
+    ("across_colours", "0..1", "The total variation distance between the colour histograms."),
+    (
+        "across_points",
+        "count",
+        "The number of SIFT keypoints that agree on one similarity transform. Null if not "
+        "computed.",
+    ),
 )
 """Name, unit and meaning of each statistic; null if its pair of frames is missing."""
 
-SIDE = 256
-FOLLOWED = 0.3  # `unlike` above this may be an error of the flow, so SIFT points are matched
+SIDE = 256  # Lengths are scaled to frames with this short side, in pixels.
+# If a larger fraction of the detail seems lost, the flow may have failed to track the motion. SIFT
+# keypoints are then matched as well.
+MAX_UNLIKE_IF_TRACKED = 0.3
 
 
 @dataclass(frozen=True)
@@ -55,52 +92,65 @@ class Pair:
 
     first: Pixels
     second: Pixels
-    flow: FlowField  # from the first to the second
-    baseline_s: float  # seconds between them
+    flow: FlowField  # The flow leads from the first frame to the second.
+    baseline_s: float  # The time between the two frames.
 
 
 def measure(short: Pair | None, across: Pair | None) -> Statistics:
-    """Compute the `STATISTICS`; those of a missing pair are None."""
+    """Compute the motion `STATISTICS` of a candidate frame.
+
+    ``short`` pairs the candidate with its partner shortly after it, and ``across`` pairs the
+    previous candidate with it. The statistics of a missing pair are None.
+    """
     statistics: Statistics = dict.fromkeys(name for name, *_ in STATISTICS)
     for name, pair in (("short", short), ("across", across)):
         if pair is None:
             continue
+
         camera = fit_camera(pair.flow)
         objects = find_moving(pair.first, pair.second, pair.flow, camera)
-        still = np.zeros_like(pair.flow)
-        alike = compare_frames(pair.first, pair.second, still, pair.flow, camera.flow)
+        no_motion = np.zeros_like(pair.flow)
+        comparison = compare_frames(pair.first, pair.second, no_motion, pair.flow, camera.flow)
+
         scale = SIDE / min(pair.flow.shape[:2])
         if name == "short":
             scale /= pair.baseline_s
         distances = lengths(pair.flow)
-        # Plain areas always move with the camera.
-        follows = lengths(camera.residual)[find_texture(pair.first)] <= camera.tolerance
-        total = float(distances.sum(dtype=np.float64))
-        toward = math.hypot(*cv2.sumElems(pair.flow))
-        away = "speed" if name == "short" else "shift"
+        # Count only textured pixels, because plain areas always seem to move with the camera.
+        follows_camera = lengths(camera.residual)[find_texture(pair.first)] <= camera.tolerance
+        camera_fraction = float(follows_camera.mean()) if follows_camera.size else camera.inliers
+        total_length = float(distances.sum(dtype=np.float64))
+        resultant_length = math.hypot(*cv2.sumElems(pair.flow))
+        direction_variance = 1 - resultant_length / total_length if total_length else 0.0
+
+        quantity = "speed" if name == "short" else "shift"
         statistics |= {
             f"{name}_s": pair.baseline_s,
-            f"{name}_{away}": total / distances.size * scale,
-            f"{name}_direction_variance": 1 - toward / total if total else 0.0,
-            f"{name}_camera_{away}": float(lengths(camera.flow).mean()) * scale,
-            f"{name}_camera_fraction": float(follows.mean()) if follows.size else camera.inliers,
-            f"{name}_object_{away}": objects.length * scale,
-            f"{name}_object_fraction": objects.share,
-            f"{name}_unlike": alike.unlike,
+            f"{name}_{quantity}": total_length / distances.size * scale,
+            f"{name}_direction_variance": direction_variance,
+            f"{name}_camera_{quantity}": float(lengths(camera.flow).mean()) * scale,
+            f"{name}_camera_fraction": camera_fraction,
+            f"{name}_object_{quantity}": objects.length * scale,
+            f"{name}_object_fraction": objects.fraction,
+            f"{name}_unlike": comparison.unlike,
         }
+
         if name == "short":
-            statistics |= {"short_contrast": alike.contrast, "short_detail_fraction": alike.detail}
+            statistics |= {
+                "short_contrast": comparison.contrast,
+                "short_detail_fraction": comparison.detail,
+            }
         else:
-            if alike.unlike > FOLLOWED:
-                points, along = match_points(pair.first, pair.second)
-                statistics["across_points"] = float(points)
-                if along is not None:
-                    by_points = compare_frames(pair.first, pair.second, along)
-                    alike = min(alike, by_points, key=lambda change: change.unlike)
+            if comparison.unlike > MAX_UNLIKE_IF_TRACKED:
+                num_points, keypoint_flow = match_points(pair.first, pair.second)
+                statistics["across_points"] = float(num_points)
+                if keypoint_flow is not None:
+                    by_points = compare_frames(pair.first, pair.second, keypoint_flow)
+                    comparison = min(comparison, by_points, key=lambda change: change.unlike)
             statistics |= {
                 "across_changed_fraction": objects.changed,
-                "across_unlike": alike.unlike,
-                "across_contrast": alike.contrast,
-                "across_colours": alike.colours,
+                "across_unlike": comparison.unlike,
+                "across_contrast": comparison.contrast,
+                "across_colours": comparison.colours,
             }
     return statistics

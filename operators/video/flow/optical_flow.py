@@ -33,9 +33,11 @@ Pair = tuple[Pixels, Pixels]
 FlowField = NDArray[np.float32]
 """[h, w, 2]: how far each pixel of the first frame moves, (x right, y down) in pixels."""
 
-MAX_ASPECT = 4  # as in the schedules (Table 14); longer frames are squeezed to it
-_MIN_SIDE = 128  # pixels; RAFT has a pyramid of four levels over an eighth of the size
+# More elongated frames are squeezed to this ratio, the limit of the paper's schedules (Table 14).
+MAX_ASPECT = 4
+_MIN_SIDE = 128  # RAFT needs this many pixels for its four pyramid levels at an eighth of the size.
 _MULTIPLE = 8
+_DEFAULT_BATCH_PAIRS = (1, 16)  # On a CPU, and on a GPU.
 _DTYPES = {"fp32": "float32", "bf16": "bfloat16", "fp16": "float16"}
 
 
@@ -49,20 +51,27 @@ class Flow:
     """
 
     version: ClassVar[int] = 3
-    # The identity has the hash of the weights.
+    # `identity` covers the content of the weights, so their path does not matter.
     not_in_output: ClassVar[tuple[str, ...]] = ("weights", "batch_pairs", "device")
 
+    # The optical flow method. RAFT is a neural network. OpenCV's `dis` and `farneback` are cheaper.
     method: Literal["raft_small", "raft_large", "dis", "farneback"] = "raft_small"
-    # Of RAFT: a path, `torchvision` to download them, or "" for the bundled ones of raft_small.
+    # RAFT's weights: a path, `torchvision` to download them, or "" for the bundled weights of
+    # raft_small.
     weights: FilePath = ""
-    # Pixels. Frames are resized to it, and their long side to the nearest multiple of 8.
+    # Flow is computed on frames with this short side, in pixels. The long side is rounded to a
+    # multiple of 8.
     short_side: int = 256
-    # Refinements of RAFT. On frames 1/8 s apart, the error to raft_large is 1.02 pixels after 4,
-    # 0.78 after 6, 0.68 after 8, 0.63 after 12 and 0.61 after 20; the time grows linearly.
+    # The number of RAFT's refinement iterations. The time grows linearly with it. On frames 1/8 s
+    # apart, the difference from raft_large is 1.02 pixels after 4 iterations, 0.78 after 6, 0.68
+    # after 8, 0.63 after 12 and 0.61 after 20.
     updates: int = 8
-    batch_pairs: int | None = None  # per forward pass of RAFT; null: 1 on a CPU, 16 on a GPU
-    device: str = "auto"  # of RAFT: cpu, cuda or cuda:N; auto: a GPU if the worker has one
-    precision: Literal["fp32", "bf16", "fp16"] = "fp32"  # of RAFT on a GPU
+    # The number of frame pairs per forward pass of RAFT. Null means 1 on a CPU and 16 on a GPU.
+    batch_pairs: int | None = None
+    # The device for RAFT: cpu, cuda or cuda:N. `auto` uses a GPU if the worker has one.
+    device: str = "auto"
+    # The floating-point precision of RAFT on a GPU.
+    precision: Literal["fp32", "bf16", "fp16"] = "fp32"
 
     def __post_init__(self) -> None:
         if self.short_side % _MULTIPLE or self.short_side < _MIN_SIDE:
@@ -90,7 +99,7 @@ class Flow:
         """Hash or published name of RAFT's weights; "" for the other methods."""
         if not self.is_raft:
             return ""
-        if self.method == "raft_small" and not self.weights:  # without importing PyTorch
+        if self.method == "raft_small" and not self.weights:  # This case avoids importing PyTorch.
             return hash_file(RAFT_SMALL)
         from nextscale.operators.video.flow import raft
 
@@ -105,7 +114,7 @@ class Flow:
     def resize(self, rgb: Pixels, size: tuple[int, int] | None = None) -> Pixels:
         """Resize a frame [h, w, 3] to ``size`` (height, width), by default its working size."""
         height, width = size or self.working_size(*rgb.shape[:2])
-        # The whole frame: a crop to whole pixels would shift it against frames of other sizes.
+        # Do not crop, because rounding a crop would shift the frame against frames of other sizes.
         return resize(rgb, height, width)
 
     def flow(self, pairs: Sequence[Pair | None]) -> list[FlowField | None]:
@@ -114,31 +123,47 @@ class Flow:
         Frames are [h, w, 3] uint8 RGB of any size. The flow has the working size of the first.
         Areas without texture move with the camera or with their outline (see `plain_areas`).
         """
-        ready: list[Pair | None] = []
+        resized_pairs: list[Pair | None] = []
         for pair in pairs:
             if pair is None:
-                ready.append(None)
+                resized_pairs.append(None)
             else:
-                size = self.working_size(*pair[0].shape[:2])
-                ready.append((self.resize(pair[0], size), self.resize(pair[1], size)))
+                first, second = pair
+                size = self.working_size(*first.shape[:2])
+                resized_pairs.append((self.resize(first, size), self.resize(second, size)))
+
         return [
             None if pair is None or flow is None else correct_plain_areas(*pair, flow)
-            for pair, flow in zip(ready, self._estimate(ready), strict=True)
+            for pair, flow in zip(resized_pairs, self._estimate(resized_pairs), strict=True)
         ]
 
-    def _estimate(self, ready: Sequence[Pair | None]) -> list[FlowField | None]:
+    def _estimate(self, resized_pairs: Sequence[Pair | None]) -> list[FlowField | None]:
+        """Return the uncorrected flow of each pair at its working size. None gives None."""
         if not self.is_raft:
             compute = _dis() if self.method == "dis" else _farneback
-            return [None if pair is None else compute(*map(_grey, pair)) for pair in ready]
-        flows: list[FlowField | None] = [None] * len(ready)
-        for shape in dict.fromkeys(pair[0].shape for pair in ready if pair):
-            here = [np.stack(pair) if pair and pair[0].shape == shape else None for pair in ready]
-            found = run_fixed(here, self._load_raft, self.batch_pairs, self.device, (1, 16))
-            for i, field in enumerate(found):
-                flows[i] = flows[i] if field is None else field
+            return [
+                None if pair is None else compute(_grey(pair[0]), _grey(pair[1]))
+                for pair in resized_pairs
+            ]
+
+        # A batch of RAFT can only contain frames of one shape.
+        flows: list[FlowField | None] = [None] * len(resized_pairs)
+        shapes = dict.fromkeys(pair[0].shape for pair in resized_pairs if pair)
+        for shape in shapes:
+            inputs = [
+                np.stack(pair) if pair and pair[0].shape == shape else None
+                for pair in resized_pairs
+            ]
+            outputs = run_fixed(
+                inputs, self._load_raft, self.batch_pairs, self.device, _DEFAULT_BATCH_PAIRS
+            )
+            for i, flow in enumerate(outputs):
+                if flow is not None:
+                    flows[i] = flow
         return flows
 
     def _load_raft(self, device: str) -> Network:
+        """Load RAFT on a device, and return a function from frame pairs to their flow."""
         import torch
 
         from nextscale.operators.video.flow import raft
@@ -150,7 +175,8 @@ class Flow:
             precision = torch.autocast(torch.device(device).type, dtype)
 
         def estimate(frames: "Tensor") -> "Tensor":
-            """[n, 2, h, w, 3] uint8 -> [n, h, w, 2]."""
+            """Compute the flow [n, h, w, 2] of uint8 frame pairs [n, 2, h, w, 3]."""
+            # RAFT expects two tensors [n, 3, h, w] with values from -1 to 1.
             first, second = (frames.permute(1, 0, 4, 2, 3).float() / 127.5 - 1.0).contiguous()
             with precision:
                 fields: list[Tensor] = network(first, second, num_flow_updates=self.updates)
@@ -164,17 +190,30 @@ def _grey(rgb: Pixels) -> Pixels:
 
 
 def _dis() -> Callable[[Pixels, Pixels], FlowField]:
+    """Return a function that computes the flow of two grey frames by Dense Inverse Search."""
     method = cv2.DISOpticalFlow.create(cv2.DISOPTICAL_FLOW_PRESET_MEDIUM)
 
     def compute(first: Pixels, second: Pixels) -> FlowField:
         # Without an initial flow, OpenCV may start from uninitialised memory.
-        start = np.zeros((*first.shape, 2), np.float32)
-        return np.asarray(method.calc(first, second, start), np.float32)
+        initial_flow = np.zeros((*first.shape, 2), np.float32)
+        return np.asarray(method.calc(first, second, initial_flow), np.float32)
 
     return compute
 
 
 def _farneback(first: Pixels, second: Pixels) -> FlowField:
-    start = np.zeros((*first.shape, 2), np.float32)
-    field = cv2.calcOpticalFlowFarneback(first, second, start, 0.5, 5, 15, 3, 5, 1.2, 0)
+    """Compute the flow between two grey frames with Farnebäck's method."""
+    initial_flow = np.zeros((*first.shape, 2), np.float32)
+    field = cv2.calcOpticalFlowFarneback(
+        first,
+        second,
+        initial_flow,
+        pyr_scale=0.5,
+        levels=5,
+        winsize=15,
+        iterations=3,
+        poly_n=5,
+        poly_sigma=1.2,
+        flags=0,
+    )
     return np.asarray(field, np.float32)

@@ -1,6 +1,9 @@
 """Correct optical flow in areas without texture, such as walls, skies and slides.
 
 Their motion cannot be seen, and all methods invent some from the noise of the sensor and the codec.
+
+The measured flow is therefore only kept where the frames confirm it. Elsewhere, it is inferred from
+the camera motion or from the area's outline.
 """
 
 from typing import Any
@@ -21,75 +24,107 @@ from nextscale.operators.video.flow.camera_motion import (
 
 Mask = NDArray[np.bool_]
 
-_CELL, _WIDTH = 4, 3  # pixels, and cells: squares of 12 x 12 pixels are compared
-_TEXTURE = 16.0  # variance in (grey levels)²; strong noise has 5 after smoothing
-_CORNER = 0.04  # about the ratio of the squared gradients along an edge and across it
-_BETTER = 2.0  # a motion is visible if it reduces the error by this factor
-_NOISE = 1.5  # times the median error; flow that is fitted to noise gains less
-_MIN_ERROR = 1.0  # (grey levels)²; compression causes smaller differences
-_MIN_TEXTURE = 0.02  # share of the frame; less does not show the camera motion
-# Texture is the background if it extends over this share of one side of the frame, or of both.
-_ONE_SIDE, _BOTH_SIDES = 0.85, 0.6
-_MOVING_OUTLINE = 0.4  # share; half of the outline of a square is parallel to its motion
+_CELL = 4  # The side of a cell in pixels.
+_WINDOW_CELLS = 3  # Windows of 3 x 3 cells, or 12 x 12 pixels, are compared.
+# A higher variance of grey levels is texture. Strong noise has 5 after smoothing.
+_TEXTURE_VARIANCE = 16.0
+_CORNER = 0.04  # This is roughly the ratio of the squared gradients along an edge and across it.
+_MIN_ERROR_RATIO = 2.0  # A motion is visible if it reduces the error by this factor.
+_NOISE_FACTOR = 1.5  # Flow that only fits noise gains less than this multiple of the median error.
+_MIN_ERROR = 1.0  # Compression causes smaller differences, in squared grey levels.
+_MIN_TEXTURE_FRACTION = 0.02  # If less of the frame has texture, camera motion is not visible.
+# Texture is the background if it spans these fractions of one side of the frame, or of both sides.
+_ONE_SIDE = 0.85
+_BOTH_SIDES = 0.6
+# An area moves if this fraction of its outline does. Half of a square's outline is parallel to its
+# motion, and seems to rest.
+_MOVING_OUTLINE = 0.4
 
 
 def correct_plain_areas(first: Pixels, second: Pixels, flow: FlowField) -> FlowField:
-    """Replace the flow [h, w, 2] between frames [h, w, 3] where they do not show it.
+    """Replace the flow [h, w, 2] of two frames [h, w, 3] where they lack the texture to show it.
 
-    A plain area moves with its outline if much of that moves, and otherwise with the camera. The
-    sides of the frames must be multiples of 4.
+    A plain area moves with its outline if much of the outline moves, and otherwise with the camera.
+    The sides of the frames must be multiples of 4.
     """
-    one, two = _halve(first), _halve(second)
+    first_half = _halve(first)
+    second_half = _halve(second)
 
     def error_of(field: FlowField) -> Grey:
-        warped, _ = warp(two, np.asarray(field[::2, ::2] / 2, np.float32))
-        return _variance(one - warped)
+        """Return how much the frames differ around each cell when this flow aligns them."""
+        warped, _ = warp(second_half, np.asarray(field[::2, ::2] / 2, np.float32))
+        return _variance(first_half - warped)
 
-    has_texture = _variance(one) > _TEXTURE
-    background, error = np.zeros_like(flow), _variance(one - two)
-    if (camera := _camera_flow(flow, has_texture)) is not None:
+    # The background rests, unless camera motion aligns the textured cells better.
+    has_texture = _variance(first_half) > _TEXTURE_VARIANCE
+    background = np.zeros_like(flow)
+    error = _variance(first_half - second_half)
+    camera = _camera_flow(flow, has_texture)
+    if camera is not None:
         camera_error = error_of(camera)
         if np.median(camera_error[has_texture]) < np.median(error[has_texture]):
-            background, error = camera, camera_error
-    remaining = error_of(flow)
-    noise = _NOISE * float(np.median(np.minimum(error, remaining)))
-    is_moving = error > _BETTER * remaining + max(noise, _MIN_ERROR)
-    own = (flow - background)[_CELL // 2 :: _CELL, _CELL // 2 :: _CELL]
-    inferred = background + _to_pixels(_outline_flow(~has_texture & ~is_moving, is_moving, own))
+            background = camera
+            error = camera_error
+
+    flow_error = error_of(flow)
+    noise = _NOISE_FACTOR * float(np.median(np.minimum(error, flow_error)))
+    is_moving = error > _MIN_ERROR_RATIO * flow_error + max(noise, _MIN_ERROR)
+
+    cell_residual = (flow - background)[_CELL // 2 :: _CELL, _CELL // 2 :: _CELL]
+    is_plain = ~has_texture & ~is_moving
+    inferred = background + _to_pixels(_outline_flow(is_plain, is_moving, cell_residual))
+
     # Motion along a straight edge that stays in place cannot be seen either (aperture problem).
-    is_visible = is_moving | (has_texture & (_varies_both_ways(one) | (error > _TEXTURE)))
+    is_visible = is_moving | (
+        has_texture & (_varies_both_ways(first_half) | (error > _TEXTURE_VARIANCE))
+    )
     return np.where(_to_pixels(is_visible)[..., None], flow, inferred)
 
 
 def find_texture(rgb: Pixels) -> Mask:
     """Return which pixels [h, w] of a frame have texture or an edge near them."""
-    return _to_pixels(_variance(_halve(rgb)) > _TEXTURE)[: rgb.shape[0], : rgb.shape[1]]
+    has_texture = _variance(_halve(rgb)) > _TEXTURE_VARIANCE
+    height, width = rgb.shape[:2]
+    return _to_pixels(has_texture)[:height, :width]
 
 
 def _camera_flow(flow: FlowField, has_texture: Mask) -> FlowField | None:
-    """Return the common motion of the texture, or None if that is only an object."""
-    if has_texture.mean() < _MIN_TEXTURE:
+    """Fit the camera's flow to the textured cells.
+
+    Returns None if there is too little texture, or if the cells that move together span so little
+    of the frame that they are probably an object.
+    """
+    if has_texture.mean() < _MIN_TEXTURE_FRACTION:
         return None
     camera = fit_camera(flow, _to_pixels(has_texture))
-    follows = has_texture & (lengths(camera.residual) <= camera.tolerance)[::_CELL, ::_CELL]
-    _, _, width, height = cv2.boundingRect(follows.astype(np.uint8))
-    extents = height / follows.shape[0], width / follows.shape[1]
+    follows_camera = has_texture & (lengths(camera.residual) <= camera.tolerance)[::_CELL, ::_CELL]
+    _, _, width, height = cv2.boundingRect(follows_camera.astype(np.uint8))
+    extents = height / follows_camera.shape[0], width / follows_camera.shape[1]
     return camera.flow if max(extents) >= _ONE_SIDE or min(extents) >= _BOTH_SIDES else None
 
 
 def _outline_flow(is_plain: Mask, is_moving: Mask, flow: FlowField) -> FlowField:
-    """Return for each plain cell the mean flow of its area's moving outline, or 0."""
+    """Give each connected plain area the mean flow of the moving cells on its outline.
+
+    The masks [h, w] and the flow [h, w, 2] have one entry per cell. An area gets 0 if too little of
+    its outline moves, or if it covers more than half of the frame.
+    """
     # The edge of the frame is a part of the outline that does not move.
-    count, areas = cv2.connectedComponents(np.pad(is_plain, 1).astype(np.uint8), connectivity=4)
+    num_areas, areas = cv2.connectedComponents(np.pad(is_plain, 1).astype(np.uint8), connectivity=4)
     outlines = cv2.dilate(areas.astype(np.float32), np.ones((3, 3), np.uint8)).astype(np.int32)
     outlines[areas > 0] = 0
-    moving = outlines[1:-1, 1:-1][is_moving]
-    num_moving = np.bincount(moving, minlength=count)
-    sums = np.zeros((count, 2), np.float32)
-    np.add.at(sums, moving, flow[is_moving])
-    sums[num_moving < _MOVING_OUTLINE * np.bincount(outlines.ravel(), minlength=count)] = 0
-    sums[np.bincount(areas.ravel()) > is_plain.size / 2] = 0  # the background
-    return np.asarray(sums / np.maximum(num_moving, 1)[:, None], np.float32)[areas[1:-1, 1:-1]]
+
+    area_of_moving_cell = outlines[1:-1, 1:-1][is_moving]
+    num_moving = np.bincount(area_of_moving_cell, minlength=num_areas)
+    flow_sums = np.zeros((num_areas, 2), np.float32)
+    np.add.at(flow_sums, area_of_moving_cell, flow[is_moving])
+
+    outline_lengths = np.bincount(outlines.ravel(), minlength=num_areas)
+    flow_sums[num_moving < _MOVING_OUTLINE * outline_lengths] = 0
+    is_background = np.bincount(areas.ravel()) > is_plain.size / 2
+    flow_sums[is_background] = 0
+    mean_flows = np.asarray(flow_sums / np.maximum(num_moving, 1)[:, None], np.float32)
+    return mean_flows[areas[1:-1, 1:-1]]
 
 
 def _halve(rgb: Pixels) -> Grey:
@@ -98,7 +133,8 @@ def _halve(rgb: Pixels) -> Grey:
 
 
 def _cell_means(halved: Grey) -> Grey:
-    return average(halved, _CELL // 2, _WIDTH)
+    """Return the mean of the window around each cell, for an image at half size."""
+    return average(halved, _CELL // 2, _WINDOW_CELLS)
 
 
 def _variance(halved: Grey) -> Grey:
@@ -107,12 +143,22 @@ def _variance(halved: Grey) -> Grey:
 
 
 def _varies_both_ways(halved: Grey) -> Mask:
-    """Compare the eigenvalues of the structure tensor (C. Harris and M. Stephens, 1988)."""
+    """Return which cells have gradients in two directions, unlike a straight edge.
+
+    This is the corner test on the structure tensor (C. Harris and M. Stephens, 1988).
+    """
     luma = cv2.cvtColor(halved, cv2.COLOR_RGB2GRAY)
-    x, y = cv2.Sobel(luma, -1, 1, 0), cv2.Sobel(luma, -1, 0, 1)
-    xx, yy, xy = _cell_means(x * x), _cell_means(y * y), _cell_means(x * y)
-    return np.asarray(xx * yy - xy * xy > _CORNER * (xx + yy) ** 2)
+    gradient_x = cv2.Sobel(luma, ddepth=-1, dx=1, dy=0)
+    gradient_y = cv2.Sobel(luma, ddepth=-1, dx=0, dy=1)
+    xx = _cell_means(gradient_x * gradient_x)
+    yy = _cell_means(gradient_y * gradient_y)
+    xy = _cell_means(gradient_x * gradient_y)
+
+    determinant = xx * yy - xy * xy
+    trace = xx + yy
+    return np.asarray(determinant > _CORNER * trace**2)
 
 
 def _to_pixels(cells: NDArray[Any]) -> NDArray[Any]:
-    return cells.repeat(_CELL, 0).repeat(_CELL, 1)
+    """Enlarge an array with one entry per cell to one entry per pixel."""
+    return cells.repeat(_CELL, axis=0).repeat(_CELL, axis=1)

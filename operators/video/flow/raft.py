@@ -26,7 +26,7 @@ def identity(method: str, weights: str) -> str:
     if weights == DOWNLOAD:
         return _published_url(method).rpartition("/")[2]
     path = weights or str(RAFT_SMALL)
-    _read(method, path)
+    _load_from_file(method, path)  # Fail early if the file does not fit.
     return hash_file(path)
 
 
@@ -34,8 +34,8 @@ def identity(method: str, weights: str) -> str:
 def load_raft(method: str, weights: str, device: str) -> nn.Module:
     """Load ``raft_small`` or ``raft_large`` in fp32, once per process."""
     if weights != DOWNLOAD:
-        return _read(method, weights or str(RAFT_SMALL)).to(device)
-    network = _empty(method)
+        return _load_from_file(method, weights or str(RAFT_SMALL)).to(device)
+    network = _create_network(method)
     url = _published_url(method)
     state = load_state_dict_from_url(url, map_location="cpu", check_hash=True, weights_only=True)
     network.load_state_dict(state)
@@ -50,18 +50,20 @@ def _published_url(method: str) -> str:
     return str(kinds[method].DEFAULT.url)
 
 
-def _empty(method: str) -> nn.Module:
+def _create_network(method: str) -> nn.Module:
+    """Create a frozen ``raft_small`` or ``raft_large`` with random weights."""
     from torchvision.models.optical_flow import raft_large, raft_small
 
-    with torch.random.fork_rng(devices=[]):  # random initialisation must not affect the caller
+    with torch.random.fork_rng(devices=[]):  # Keep the caller's random state unchanged.
         network: nn.Module = {"raft_small": raft_small, "raft_large": raft_large}[method]()
     return network.eval().requires_grad_(False)
 
 
-def _read(method: str, path: str) -> nn.Module:
-    network = _empty(method)
+def _load_from_file(method: str, path: str) -> nn.Module:
+    """Create RAFT with the weights of a file. Raises ValueError if they do not fit."""
+    network = _create_network(method)
     try:
-        network.load_state_dict(read_weights(path))  # widens the stored fp16
+        network.load_state_dict(read_weights(path))  # This converts stored fp16 to fp32.
     except (ConfigError, RuntimeError, TypeError) as error:
         reason = " ".join(str(error).split())[:200]
         raise ValueError(

@@ -120,7 +120,7 @@ def compose(photo: Pixels, thing: Pixels) -> Composer:
 def test_what_moves_by_itself_is_measured(compose: Composer) -> None:
     first, second, flow = compose(100, -6)
     found = find_moving(first, second, flow, fit_camera(flow))
-    assert found.share == pytest.approx(40 * 40 / (HEIGHT * WIDTH), rel=0.25)
+    assert found.fraction == pytest.approx(40 * 40 / (HEIGHT * WIDTH), rel=0.25)
     assert found.length == pytest.approx(np.hypot(11, 2), rel=0.1)
 
 
@@ -128,7 +128,7 @@ def test_flow_that_the_images_do_not_bear_out_is_noise(photo: Pixels) -> None:
     flow = np.zeros((HEIGHT, WIDTH, 2), np.float32)
     flow[box(50, 50, 40, 40)] = (6, 0)  # says the flow; nothing moves
     found = find_moving(photo, photo, flow, fit_camera(flow))
-    assert (found.share, found.length, found.changed) == (0, 0, 0)
+    assert (found.fraction, found.length, found.changed) == (0, 0, 0)
 
 
 def test_compression_displaces_faint_details_of_a_moving_view(photo: Pixels) -> None:
@@ -140,7 +140,7 @@ def test_compression_displaces_faint_details_of_a_moving_view(photo: Pixels) -> 
         view = (128 + contrast * (photo - 128.0)).astype(np.uint8)
         second = np.where(there[..., None], view, shifted(view, 3, 0))
         found = find_moving(view, second, flow, fit_camera(flow))
-        assert found.share == pytest.approx(share, rel=0.25)
+        assert found.fraction == pytest.approx(share, rel=0.25)
 
 
 def test_what_jumped_farther_than_flow_sees_has_changed(photo: Pixels, thing: Pixels) -> None:
@@ -148,7 +148,7 @@ def test_what_jumped_farther_than_flow_sees_has_changed(photo: Pixels, thing: Pi
     second = np.where(box(120, 180, 40, 40)[..., None], thing, photo)
     still = np.zeros((HEIGHT, WIDTH, 2), np.float32)
     found = find_moving(first, second, still, fit_camera(still))
-    assert found.share == 0
+    assert found.fraction == 0
     assert found.changed > 0.02
 
 
@@ -157,7 +157,7 @@ def test_flicker_and_noise_move_nothing(photo: Pixels) -> None:
     second = np.clip(photo * 1.06 + rng.normal(0, 6, photo.shape), 0, 255).astype(np.uint8)
     flow = rng.normal(0, 0.2, (HEIGHT, WIDTH, 2)).astype(np.float32)
     found = find_moving(photo, second, flow, fit_camera(flow))
-    assert (found.share, found.changed) == (0, 0)
+    assert (found.fraction, found.changed) == (0, 0)
 
 
 def test_parallax_at_the_edge_is_the_camera_s(compose: Composer) -> None:
@@ -166,8 +166,8 @@ def test_parallax_at_the_edge_is_the_camera_s(compose: Composer) -> None:
     inside = compose(100, 10)
     flow = at_edge[2]
     flow[..., 1][flow[..., 0] == 10] = 0
-    assert find_moving(at_edge[0], at_edge[1], flow, fit_camera(flow)).share == 0
-    assert find_moving(inside[0], inside[1], inside[2], fit_camera(inside[2])).share > 0.01
+    assert find_moving(at_edge[0], at_edge[1], flow, fit_camera(flow)).fraction == 0
+    assert find_moving(inside[0], inside[1], inside[2], fit_camera(inside[2])).fraction > 0.01
 
 
 def test_flow_of_a_real_pair() -> None:
