@@ -1,4 +1,4 @@
-"""The numbers that convert the latents of an autoencoder to bits. Does not import PyTorch."""
+"""The calibration, which converts an autoencoder's latents to bits. Does not import PyTorch."""
 
 import hashlib
 import os
@@ -13,61 +13,73 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage, client_errors
 
 Floats = NDArray[np.float32]
-_VECTORS = "vectors."  # followed by the number of scales
-_RESIDUALS = "residuals."  # The level follows.
+_VECTORS_PREFIX = "vectors."  # Array names continue with the number of scales.
+_RESIDUALS_PREFIX = "residuals."  # Array names continue with the level.
 
 
 @dataclass(frozen=True, eq=False)
 class Calibration:
-    """A cell has D numbers: C channels of ``patch_size`` x ``patch_size`` latents."""
+    """How the latents of one autoencoder are normalised and quantized to bits.
 
-    model: str  # hub id or folder of the autoencoder
-    weights_hash: str  # of its files
-    mean: Floats  # [C], which is subtracted from the latents
-    deviation: Floats  # [1], by which they are then divided
-    # For a level with K scales: [K, bits, D]. A bit 1 adds its vector, and a bit 0 subtracts it.
-    # The longest vector of a scale comes first.
+    A grid cell is a vector of D numbers: the C channels of ``patch_size`` x ``patch_size`` latents.
+    """
+
+    model: str  # The autoencoder's hub id or folder.
+    weights_hash: str  # The hash of the autoencoder's weight files.
+    mean: Floats  # The channel means [C], which are subtracted from the latents.
+    deviation: Floats  # The standard deviation [1], by which the centred latents are divided.
+    # Maps a level's number of scales K to one vector per scale and bit, [K, bits, D], longest
+    # first. A set bit adds its vector, and a cleared bit subtracts it.
     vectors: dict[int, Floats]
-    # The mean squared error that the codes leave in the latents of its hardest images, by level.
-    # The bundled files lack it, because they are fitted to varied images.
+    # Maps a level to the mean squared quantization error of the hardest calibration images.
+    # The bundled files lack this, because they are fitted to varied images.
     residuals: dict[int, float] = field(default_factory=dict)
 
     @property
     def num_bits(self) -> int:
-        return int(next(iter(self.vectors.values())).shape[1])
+        any_level = next(iter(self.vectors.values()))
+        return int(any_level.shape[1])
 
     @property
     def patch_size(self) -> int:
-        return round((next(iter(self.vectors.values())).shape[2] / len(self.mean)) ** 0.5)
+        """How many latents along each axis form one grid cell."""
+        any_level = next(iter(self.vectors.values()))
+        latents_per_cell = any_level.shape[2] / len(self.mean)
+        return round(latents_per_cell**0.5)
 
     @property
     def identity(self) -> str:
-        """A hash of all that determines the codes. It does not depend on the model's location."""
-        arrays = self.mean, self.deviation, *(self.vectors[key] for key in sorted(self.vectors))
-        content = b"".join([self.weights_hash.encode(), *(array.tobytes() for array in arrays)])
-        return hashlib.sha256(content).hexdigest()
+        """A hash of everything that determines the codes, independent of the model's location."""
+        hasher = hashlib.sha256(self.weights_hash.encode())
+        hasher.update(self.mean.tobytes())
+        hasher.update(self.deviation.tobytes())
+        for num_scales in sorted(self.vectors):
+            hasher.update(self.vectors[num_scales].tobytes())
+        return hasher.hexdigest()
 
     def to_bytes(self, metadata: dict[str, str] | None = None) -> bytes:
         """Return a safetensors file. Equal calibrations give equal bytes."""
-        arrays = {f"{_VECTORS}{key}": vectors for key, vectors in self.vectors.items()}
+        arrays = {f"{_VECTORS_PREFIX}{key}": vectors for key, vectors in self.vectors.items()}
         for level, residual in self.residuals.items():
-            arrays[f"{_RESIDUALS}{level}"] = np.array([residual], np.float32)
-        # Not metadata, because safetensors writes several entries in a random order.
+            arrays[f"{_RESIDUALS_PREFIX}{level}"] = np.array([residual], np.float32)
+
+        # Strings are stored as byte arrays, because safetensors writes metadata in a random order.
         texts = {"model": self.model, "weights_hash": self.weights_hash}
         encoded = {name: np.frombuffer(text.encode(), np.uint8) for name, text in texts.items()}
         return save({"mean": self.mean, "deviation": self.deviation} | arrays | encoded, metadata)
 
 
 def parse_calibration(data: bytes) -> Calibration:
-    """Return the inverse of `Calibration.to_bytes`. Raises SafetensorError or KeyError."""
+    """Parse a file written by `Calibration.to_bytes`. Raises SafetensorError or KeyError."""
     arrays = load(data)
-    model, weights_hash = (arrays[name].tobytes().decode() for name in ("model", "weights_hash"))
-    names = [name for name in arrays if name.startswith(_VECTORS)]
-    vectors = {int(name.removeprefix(_VECTORS)): arrays[name] for name in names}
+    model = arrays["model"].tobytes().decode()
+    weights_hash = arrays["weights_hash"].tobytes().decode()
+    names = [name for name in arrays if name.startswith(_VECTORS_PREFIX)]
+    vectors = {int(name.removeprefix(_VECTORS_PREFIX)): arrays[name] for name in names}
     residuals = {
-        int(name.removeprefix(_RESIDUALS)): float(array[0])
+        int(name.removeprefix(_RESIDUALS_PREFIX)): float(array[0])
         for name, array in arrays.items()
-        if name.startswith(_RESIDUALS)
+        if name.startswith(_RESIDUALS_PREFIX)
     }
     return Calibration(model, weights_hash, arrays["mean"], arrays["deviation"], vectors, residuals)
 

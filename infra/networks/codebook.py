@@ -2,6 +2,9 @@
 
 The vectors of each scale are upsampled to the last grid, and added up (VAR, arXiv:2404.02905,
 algorithms 1 and 2). Packs contain their codebook, so a trainer does not need the tokenizer.
+
+In shapes, B counts images and D channels. (h, w) is the grid of one scale, (H, W) is the last grid,
+and N is the number of cells in all grids. Scales are counted from 0.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -25,14 +28,17 @@ Choose = Callable[[int, Tensor], Tensor]
 class Codebook:
     """The vectors of the codes, and how a scale is upsampled. All tensors are float32."""
 
-    vectors: Tensor  # [codes, D]; or [bits, D], which a bit 1 adds and a bit 0 subtracts
+    # One vector per code, [codes, D]. A bitwise codebook has one per bit instead, [bits, D]: a set
+    # bit adds its vector, and a cleared bit subtracts it.
+    vectors: Tensor
     bitwise: bool = False
     interpolation: Literal["bicubic", "bilinear"] = "bicubic"
-    gains: Tensor | None = None  # [scales, D]: factors of the vectors at each scale
-    # C convolutions, of which one follows the upsampling (phi of VAR): [C, D, D, 3, 3] and [C, D].
+    gains: Tensor | None = None  # Factors [scales, D] that multiply the vectors at each scale.
+    # The weights [C, D, D, 3, 3] and biases [C, D] of C convolutions (phi in VAR). Each scale
+    # applies one of them after upsampling.
     kernels: Tensor | None = None
     biases: Tensor | None = None
-    # [codes, E], from which a trainer initialises its embeddings; null: `vectors`.
+    # A trainer initialises its code embeddings from these rows [codes, E], or else from `vectors`.
     embeddings: Tensor | None = None
 
     @property
@@ -40,8 +46,11 @@ class Codebook:
         return self.vectors.device
 
     def to(self, device: str | torch.device) -> Self:
+        """Return a codebook with all tensors on ``device``."""
         values = {field.name: getattr(self, field.name) for field in fields(self)}
-        moved = {name: v.to(device) for name, v in values.items() if isinstance(v, Tensor)}
+        moved = {
+            name: value.to(device) for name, value in values.items() if isinstance(value, Tensor)
+        }
         return replace(self, **moved)  # type: ignore[arg-type]
 
     def embed(self, codes: Tensor, scale: int) -> Tensor:
@@ -50,46 +59,54 @@ class Codebook:
         return vectors if self.gains is None else vectors * self.gains[scale]
 
     def upsample(self, codes: Tensor, scale: int, grids: Sequence[Grid]) -> Tensor:
-        """Return what the codes [B, h*w] of a scale add to the features: [B, D, H, W]."""
+        """Embed one scale's codes [B, h*w], and upsample them to the last grid: [B, D, H, W]."""
         cells = self.embed(codes, scale).transpose(1, 2).reshape(len(codes), -1, *grids[scale])
         if grids[scale] != grids[-1]:
             cells = F.interpolate(cells, grids[-1], mode=self.interpolation, align_corners=False)
         if self.kernels is None or self.biases is None:
             return cells
-        shared = _shared_convolution(scale, len(grids), len(self.kernels))
-        kernel, bias = self.kernels[shared], self.biases[shared]
+
+        convolution = _convolution_index(scale, len(grids), len(self.kernels))
+        kernel = self.kernels[convolution]
+        bias = self.biases[convolution]
         return map_images(lambda x: F.conv2d(x, kernel, bias, padding=1), cells)
 
     def downsample(self, features: Tensor, grid: Grid) -> Tensor:
-        """Return the cells [B, h*w, D] of features [B, D, H, W] on a grid."""
+        """Downsample features [B, D, H, W] to ``grid``, and flatten its cells: [B, h*w, D]."""
         return average_cells(features, grid)
 
     def nearest_bits(self, rows: Tensor, scale: int, grids: Sequence[Grid]) -> Tensor:
-        """Return the bits [B, n, bits] of a bitwise scale for its residual cells [B, n, D]."""
+        """Return the bits [B, n, bits] of the nearest bitwise code for each residual [B, n, D]."""
         return rows @ self.vectors.T > 0
 
     def flip_factors(self, scale: int, grids: Sequence[Grid]) -> NDArray[np.float32]:
-        """Return how often self-correction flips each bit [bits], from 0 to 1."""
+        """Return a factor from 0 to 1 for each bit's flip probability in self-correction."""
         return np.ones(len(self.vectors), np.float32)
 
     def accumulate(self, codes: Tensor, grids: Sequence[Grid]) -> list[Tensor]:
-        """Return the features [B, D, H, W] of codes [B, N] after each scale.
+        """Decode codes [B, N], and return the running sum of features [B, D, H, W] at each scale.
 
         VAR and Infinity resize them to the next grid, and use them as its input.
         """
+        cells_per_scale = [height * width for height, width in grids]
         sums: list[Tensor] = []
         with exact_float32(codes.device):
-            for scale, part in enumerate(torch.split(codes, [h * w for h, w in grids], dim=1)):
-                features = self.upsample(part, scale, grids)
+            for scale, scale_codes in enumerate(torch.split(codes, cells_per_scale, dim=1)):
+                features = self.upsample(scale_codes, scale, grids)
                 sums.append(sums[-1] + features if sums else features)
         return sums
 
     @torch.no_grad()
     def subtract_codes(self, features: Tensor, grids: Sequence[Grid], choose: Choose) -> Tensor:
-        """Subtract the codes that ``choose`` returns for each scale; return the final residual.
+        """Run residual quantization from coarse to fine, and return the final residual.
 
-        ``features`` are [B, D, H, W] with (H, W) = ``grids[-1]``. Later scales correct the errors
-        of earlier codes.
+        Each scale encodes what the earlier scales have left, and thereby corrects their errors.
+
+        Args:
+            features: The encoder's output [B, D, H, W].
+            grids: Height and width of each scale, ending with (H, W).
+            choose: Picks a scale's codes for its downsampled residual. To keep the codes, the
+                caller records them in this function.
         """
         with exact_float32(features.device):
             residual = features.float()
@@ -99,29 +116,41 @@ class Codebook:
         return residual
 
 
-def _shared_convolution(scale: int, num_scales: int, count: int) -> int:
-    """Return the convolution of a scale: that whose position between 0 and 1 is nearest."""
-    # The positions are those of VAR's code. A scale may be halfway between two, so that their
-    # rounding decides.
+def _convolution_index(scale: int, num_scales: int, count: int) -> int:
+    """Return which of VAR's ``count`` shared convolutions a scale uses.
+
+    Scales and convolutions are both spread evenly between 0 and 1, and the nearest one is chosen.
+    """
+    # This arithmetic follows VAR's code exactly, because rounding decides when a scale lies
+    # halfway between two convolutions.
     margin = 1 / (3 if count == 4 else 2) / count
     positions = np.linspace(margin, 1 - margin, count)
-    return int(np.abs(positions - scale / max(num_scales - 1, 1)).argmin())
+    scale_position = scale / max(num_scales - 1, 1)
+    return int(np.abs(positions - scale_position).argmin())
 
 
 def map_images(function: Callable[[Tensor], Tensor], batch: Tensor) -> Tensor:
-    """Apply a function that accepts one image, and a batch of them.
+    """Apply ``function`` to each image on a CPU, or to the whole batch on a GPU.
 
-    The size of a batch affects the last bits of the result, so a CPU computes the images one by
-    one. A GPU would wait for the launches of so many kernels. Extraction pads its batches instead.
+    The batch size affects the last bits of a result, which single images avoid. On a GPU, they
+    would launch too many kernels, so extraction pads its batches to a fixed size instead.
+    ``function`` must accept tensors with and without the batch dimension.
     """
-    return torch.stack([function(image) for image in batch]) if batch.is_cpu else function(batch)
+    if batch.is_cpu:
+        return torch.stack([function(image) for image in batch])
+    return function(batch)
 
 
 def embed_codes(codes: Tensor, vectors: Tensor, bitwise: bool) -> Tensor:
-    """Return the vectors [..., D] of codes [...]. See `Codebook.vectors`."""
+    """Return the vectors [..., D] of codes [...].
+
+    An ordinary code selects one row of ``vectors``. A ``bitwise`` code adds the rows of its set
+    bits, and subtracts the rows of its cleared bits.
+    """
     if not bitwise:
         return F.embedding(codes, vectors)
-    return (2 * to_bits(codes, len(vectors)).to(vectors.dtype) - 1) @ vectors
+    signs = 2 * to_bits(codes, len(vectors)).to(vectors.dtype) - 1
+    return signs @ vectors
 
 
 def to_bits(codes: Tensor, num_bits: int) -> Tensor:
@@ -131,7 +160,7 @@ def to_bits(codes: Tensor, num_bits: int) -> Tensor:
 
 
 def from_bits(bits: Tensor) -> Tensor:
-    """Return the inverse of `to_bits`. The first of 64 bits is the sign of the code."""
+    """Pack bits [..., num_bits] into int64 codes [...]. The first of 64 bits becomes the sign."""
     shifts = torch.arange(bits.shape[-1] - 1, -1, -1, device=bits.device)
     return (bits.long() << shifts).sum(dim=-1)
 
@@ -146,7 +175,7 @@ def average_cells(residual: Tensor, grid: Grid) -> Tensor:
 @contextmanager
 def exact_float32(device: torch.device) -> Iterator[None]:
     """Disable autocast, TF32 and nondeterministic sums, all of which change nearest codes."""
-    before = torch.get_float32_matmul_precision()
+    previous_precision = torch.get_float32_matmul_precision()
     torch.set_float32_matmul_precision("highest")
     try:
         # The setting for matrix products does not apply to convolutions on a GPU.
@@ -156,4 +185,4 @@ def exact_float32(device: torch.device) -> Iterator[None]:
         with exact, torch.autocast(device.type, enabled=False):
             yield
     finally:
-        torch.set_float32_matmul_precision(before)
+        torch.set_float32_matmul_precision(previous_precision)

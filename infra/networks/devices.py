@@ -1,4 +1,8 @@
-"""Choose the device and the precision of a network. Imports PyTorch only to choose them."""
+"""Choose the device and the precision of a network.
+
+All code that runs a network chooses its device here. PyTorch is only imported when a choice is
+made, so that recipes can be validated without it.
+"""
 
 import os
 import re
@@ -11,7 +15,7 @@ if TYPE_CHECKING:
 
 
 def check_device(name: str) -> None:
-    """Raise ConfigError unless this is the name of a device, on any machine."""
+    """Raise ConfigError if ``name`` is not a valid device name. The device need not exist here."""
     if not re.fullmatch(r"auto|cpu|cuda(:\d+)?", name):
         raise ConfigError(f"device is {name!r}: use cpu, cuda, cuda:N or auto")
 
@@ -27,7 +31,9 @@ def choose_device(name: str = "auto") -> "torch.device":
     check_device(name)
     if name == "cpu" or (name == "auto" and not torch.cuda.is_available()):
         return torch.device("cpu")
-    index = int(name.partition(":")[2] or 0)
+
+    _, _, index_text = name.partition(":")
+    index = int(index_text) if index_text else 0
     if int(os.environ.get("WORLD_SIZE", "1")) > 1:
         index = int(os.environ.get("LOCAL_RANK", index))
     if index >= torch.cuda.device_count():
@@ -39,12 +45,13 @@ def choose_device(name: str = "auto") -> "torch.device":
 
 
 def choose_dtype(precision: str, device: str) -> "torch.dtype":
-    """Return fp32 or bf16. `auto` selects bf16 if the device has instructions for it."""
+    """Return the dtype for "fp32", "bf16" or "auto", which is bf16 if the device supports it."""
     import torch
 
-    is_half = precision == "bf16"
-    if precision == "auto" and device == "cpu":
-        is_half = bool(torch.cpu.get_capabilities().get("avx512_bf16"))
-    elif precision == "auto":
-        is_half = torch.cuda.is_bf16_supported(including_emulation=False)
-    return torch.bfloat16 if is_half else torch.float32
+    if precision != "auto":
+        use_bf16 = precision == "bf16"
+    elif device == "cpu":
+        use_bf16 = bool(torch.cpu.get_capabilities().get("avx512_bf16"))
+    else:
+        use_bf16 = torch.cuda.is_bf16_supported(including_emulation=False)
+    return torch.bfloat16 if use_bf16 else torch.float32

@@ -7,7 +7,7 @@ normalisation folded into the convolutions.
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-# Channels, kernel, stride of the first block, expansion, number of blocks
+# Each row has the channels, kernel size, first block's stride, expansion and number of blocks.
 _STAGES = (
     (16, 3, 1, 1, 1),
     (24, 3, 2, 6, 2),
@@ -27,15 +27,20 @@ class SameConv(nn.Conv2d):
     ) -> None:
         padding = kernel // 2 if stride == 1 else 0
         super().__init__(inputs, outputs, kernel, stride, padding, groups=groups)
+        # With a stride of 2, TensorFlow pads more after the image than before it, which Conv2d
+        # cannot do. The order is left, right, top, bottom.
         before = (kernel - 2) // 2
-        self.uneven = (before, kernel - 2 - before) * 2 if stride == 2 else None
+        after = kernel - 2 - before
+        self.uneven_padding = (before, after, before, after) if stride == 2 else None
 
     def forward(self, input: Tensor) -> Tensor:
-        return super().forward(F.pad(input, self.uneven) if self.uneven else input)
+        if self.uneven_padding:
+            input = F.pad(input, self.uneven_padding)
+        return super().forward(input)
 
 
 class InvertedResidual(nn.Module):
-    """Expand, convolve each channel, project; with a shortcut if the shapes are equal."""
+    """An MBConv block: expansion, depthwise convolution, projection, and a shortcut if it fits."""
 
     def __init__(self, inputs: int, outputs: int, kernel: int, stride: int, expansion: int) -> None:
         super().__init__()
@@ -53,10 +58,11 @@ class InvertedResidual(nn.Module):
 
 def lite0_blocks() -> nn.Sequential:
     """Return the 16 blocks, from 32 to 320 channels. The first 11 end at 1/16 of the image size."""
-    blocks, inputs = [], 32
-    for outputs, kernel, stride, expansion, repeats in _STAGES:
-        for repeat in range(repeats):
-            first = stride if repeat == 0 else 1
-            blocks.append(InvertedResidual(inputs, outputs, kernel, first, expansion))
+    blocks = []
+    inputs = 32
+    for outputs, kernel, first_stride, expansion, num_blocks in _STAGES:
+        for index in range(num_blocks):
+            stride = first_stride if index == 0 else 1
+            blocks.append(InvertedResidual(inputs, outputs, kernel, stride, expansion))
             inputs = outputs
     return nn.Sequential(*blocks)

@@ -1,7 +1,8 @@
 """Find, download and identify models. Does not import PyTorch.
 
 The name of a model is a folder, or an id of the Hugging Face Hub. An id may end with a branch, tag
-or commit: ``organisation/name@revision``.
+or commit: ``organisation/name@revision``. All code finds and downloads its models through this
+module.
 """
 
 import errno
@@ -20,10 +21,12 @@ from safetensors import SafetensorError, safe_open
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.networks.memory import file_stamp
 
-CONFIGS = ("config.json", "open_clip_config.json")  # of transformers, and of open_clip
+CONFIGS = ("config.json", "open_clip_config.json")  # The names in transformers and in open_clip.
 SETTINGS = ("*.json", "*.jinja", "*.model", "merges.txt", "vocab.txt")
 WEIGHTS = ("model*.safetensors", "open_clip_model.safetensors", "pytorch_model*.bin", "*.bin")
-_HUB_NAME = re.compile(r"((?:\w[\w.-]*/)?\w[\w.-]*)(?:@(\S+))?")  # old ids have no organisation
+_HUB_NAME = re.compile(r"((?:\w[\w.-]*/)?\w[\w.-]*)(?:@(\S+))?")  # Old ids have no organisation.
+_COMMIT_HASH = re.compile("[0-9a-f]{40}")
+_SHA256_HASH = re.compile("[0-9a-f]{64}")
 _DISK_ERRORS = (errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EACCES)
 
 
@@ -39,11 +42,11 @@ class Checkpoint:
     """
 
     model: str
-    commit: str | None = None  # None for a folder
+    commit: str | None = None  # A local folder has no commit.
 
     @property
     def identity(self) -> str:
-        """The commit, or the hashes of the folder's files."""
+        """A text that identifies this version: hub id and commit, or a folder's file hashes."""
         if self.commit is not None:
             return f"{self.model}@{self.commit}"
         return hash_folder(Path(self.model), *SETTINGS, *WEIGHTS)
@@ -51,13 +54,18 @@ class Checkpoint:
     @property
     def size_gb(self) -> float:
         """The size of the weights, which are downloaded if necessary."""
-        return sum(file.stat().st_size for file in _matches(self.download(), *WEIGHTS)) / 1e9
+        return sum(file.stat().st_size for file in _matching_files(self.download(), *WEIGHTS)) / 1e9
 
     def download(self, any_of: tuple[str, ...] = WEIGHTS, also: tuple[str, ...] = SETTINGS) -> Path:
-        """Return the folder, after a download if the cache lacks files. Raises ConfigError.
+        """Return the model's local folder, and download any files that the cache lacks.
 
-        Of the glob patterns ``any_of``, only the first with files is downloaded, because a
-        repository may have its weights in several formats. The files of ``also`` are optional.
+        Args:
+            any_of: Glob patterns in order of preference. Only the first one that matches is
+                downloaded, because a repository may have its weights in several formats.
+            also: Glob patterns of optional files, which are downloaded if they exist.
+
+        Raises:
+            ConfigError: If the download fails, or no file on the hub matches ``any_of``.
         """
         if self.commit is None:
             return Path(self.model)
@@ -67,9 +75,10 @@ class Checkpoint:
         """Download a model of transformers or open_clip. Raises ConfigError if it is damaged."""
         folder = self.download()
         for patterns in (CONFIGS, WEIGHTS):
-            if not _matches(folder, *patterns):
-                raise _missing_files(self.model, patterns)
-        for file in _matches(folder, *WEIGHTS):
+            if not _matching_files(folder, *patterns):
+                raise _missing_files_error(self.model, patterns)
+
+        for file in _matching_files(folder, *WEIGHTS):
             if _is_damaged(file):
                 fix = "copy it again" if self.commit is None else "run the command again"
                 raise ConfigError(
@@ -78,28 +87,32 @@ class Checkpoint:
 
 
 def find_checkpoint(name: str, revision: str | None = None) -> Checkpoint:
-    """Return a folder, or the commit of a hub id's branch or tag. Raises ConfigError.
+    """Resolve a model's name to a local folder or to a hub commit. Raises ConfigError.
 
     The commit that this machine has downloaded before is used without a request. A new commit on
     the hub therefore only changes the model on other machines, unless the revision is a commit.
     """
     if Path(name).is_dir():
         return Checkpoint(name)
-    if not (match := _HUB_NAME.fullmatch(name)):
+
+    match = _HUB_NAME.fullmatch(name)
+    if not match:
         raise ConfigError(f"model {name!r} is neither a folder nor a hub id (organisation/name)")
-    if match[2] and revision:
+    hub_id, revision_in_name = match.groups()
+    if revision_in_name and revision:
         raise ConfigError(f"model {name!r} has a second revision, {revision}: remove `revision`")
-    hub_id, revision = match[1], match[2] or revision
-    if revision is not None and re.fullmatch("[0-9a-f]{40}", revision):
+    revision = revision_in_name or revision
+    if revision is not None and _COMMIT_HASH.fullmatch(revision):
         return Checkpoint(hub_id, revision)
+
     from huggingface_hub import errors, resolve_revision
 
     with explain_download(f"{hub_id}@{revision}" if revision else hub_id):
         try:
-            found = resolve_revision(hub_id, revision=revision, local_files_only=True)
+            resolution = resolve_revision(hub_id, revision=revision, local_files_only=True)
         except errors.RevisionResolutionError:
-            found = resolve_revision(hub_id, revision=revision)
-    return Checkpoint(hub_id, found.resolved)
+            resolution = resolve_revision(hub_id, revision=revision)
+    return Checkpoint(hub_id, resolution.resolved)
 
 
 def without_revision(name: str) -> str:
@@ -109,35 +122,47 @@ def without_revision(name: str) -> str:
 
 @lru_cache
 def _download(hub_id: str, commit: str, any_of: tuple[str, ...], also: tuple[str, ...]) -> Path:
+    """Return a snapshot folder with the first pattern of ``any_of`` that exists, plus ``also``.
+
+    The local cache is tried first, so that a complete download needs no further request.
+    """
     from huggingface_hub import model_info, snapshot_download
 
     # In the patterns of the hub, `*` also matches the files of subfolders.
     ignored = None if "/" in any_of[0] else "*/*"
     with explain_download(f"{hub_id}@{commit}"):
-        for is_offline in (True, False):  # a complete copy needs no request
+        for is_offline in (True, False):
+            cache_misses = (FileNotFoundError,) if is_offline else ()
             for pattern in any_of:
-                files: Any = {"allow_patterns": [*also, pattern], "ignore_patterns": ignored}
-                with suppress(*((FileNotFoundError,) if is_offline else ())):
+                with suppress(*cache_misses):
                     path = snapshot_download(
-                        hub_id, revision=commit, local_files_only=is_offline, **files
+                        hub_id,
+                        revision=commit,
+                        local_files_only=is_offline,
+                        allow_patterns=[*also, pattern],
+                        ignore_patterns=ignored,
                     )
-                    if _matches(Path(path), pattern):
+                    if _matching_files(Path(path), pattern):
                         return Path(path)
-        model_info(hub_id, revision=commit)  # without the hub, the above returns a partial copy
-    raise _missing_files(hub_id, any_of)
+
+        # If the hub is unreachable, `snapshot_download` silently returns a partial snapshot. This
+        # request then fails, so that an outage is not reported as missing files.
+        model_info(hub_id, revision=commit)
+    raise _missing_files_error(hub_id, any_of)
 
 
-def _missing_files(model: str, patterns: tuple[str, ...]) -> ConfigError:
+def _missing_files_error(model: str, patterns: tuple[str, ...]) -> ConfigError:
     return ConfigError(f"model {model!r} has no {' or '.join(patterns)}: choose another one")
 
 
 def _is_damaged(file: Path) -> bool:
+    """Return whether a weight file has a wrong hash, or else an invalid safetensors header."""
     name = file.resolve().name
-    if re.fullmatch("[0-9a-f]{64}", name):  # the hub's cache names large files by their SHA-256
+    if _SHA256_HASH.fullmatch(name):  # The hub's cache names large files by their SHA-256.
         return hash_file(file) != name
     try:
         if file.suffix == ".safetensors":
-            with safe_open(file, "np"):  # compares the header with the size
+            with safe_open(file, "np"):  # Opening compares the header with the file size.
                 pass
     except SafetensorError:
         return True
@@ -146,18 +171,19 @@ def _is_damaged(file: Path) -> bool:
 
 @contextmanager
 def explain_download(name: str) -> Iterator[None]:
-    """Raise ConfigError with the fix instead of the errors of a download."""
+    """Convert any error in the download of model ``name`` to a ConfigError that suggests a fix."""
     from huggingface_hub import constants, errors
 
     try:
         yield
-    except Exception as error:  # the HTTP client and the transfer library have their own trees
+    except Exception as error:  # The HTTP client and the transfer library share no base class.
         causes = [cause for cause in (error, error.__cause__) if cause is not None]
-        status = next(
-            (c.response.status_code for c in causes if isinstance(c, errors.HfHubHTTPError)), 0
-        )
-        reason, page = shorten(str(causes[-1]), 150).rstrip("."), f"hf.co/{without_revision(name)}"
-        kind = ConfigError
+        http_errors = [cause for cause in causes if isinstance(cause, errors.HfHubHTTPError)]
+        status = http_errors[0].response.status_code if http_errors else 0
+        reason = shorten(str(causes[-1]), 150).rstrip(".")
+        page = f"hf.co/{without_revision(name)}"
+
+        error_type = ConfigError
         if isinstance(error, errors.GatedRepoError):
             fix = f"it is gated. Accept its terms at {page}, and run `hf auth login`"
         elif isinstance(error, errors.RevisionNotFoundError):
@@ -170,14 +196,17 @@ def explain_download(name: str) -> Iterator[None]:
         elif getattr(error, "errno", None) in _DISK_ERRORS:
             fix = f"{reason}. Free space in {constants.HF_HUB_CACHE}, or set HF_HOME"
         else:
-            kind = HubOfflineError
+            error_type = HubOfflineError
             fix = f"the hub is not reachable ({reason}). Try again, or name a folder with the model"
-        raise kind(f"cannot download the model {name}: {fix}") from error
+        raise error_type(f"cannot download the model {name}: {fix}") from error
 
 
 @contextmanager
 def explain_loading(name: str, kind: str) -> Iterator[None]:
-    """Raise ConfigError if a library cannot load a model of this ``kind`` from its files."""
+    """Convert a library's error in loading the model ``name`` to a ConfigError with advice.
+
+    ``kind`` describes the expected model for the message, such as "a text tokenizer".
+    """
     try:
         yield
     except ConfigError:
@@ -195,7 +224,8 @@ def quiet_transformers() -> Iterator[None]:
     import transformers
 
     logging: Any = transformers.logging
-    level, has_bars = logging.get_verbosity(), logging.is_progress_bar_enabled()
+    level = logging.get_verbosity()
+    has_bars = logging.is_progress_bar_enabled()
     logging.set_verbosity_error()
     logging.disable_progress_bar()
     try:
@@ -207,29 +237,30 @@ def quiet_transformers() -> Iterator[None]:
 
 
 def hash_folder(folder: Path, *patterns: str) -> str:
-    """Names and hashes of a folder's files that match any of the glob ``patterns``."""
-    return " ".join(f"{file.name}:{hash_file(file)}" for file in _matches(folder, *patterns))
+    """Return the names and hashes of a folder's files that match any of the glob ``patterns``."""
+    return " ".join(f"{file.name}:{hash_file(file)}" for file in _matching_files(folder, *patterns))
 
 
-def _matches(folder: Path, *patterns: str) -> list[Path]:
+def _matching_files(folder: Path, *patterns: str) -> list[Path]:
     return sorted({file for pattern in patterns for file in folder.glob(pattern)})
 
 
 def hash_weights(path: Path) -> str:
-    """Return `hash_file`, without reading a file that the hub's cache has named by this hash."""
+    """Return a file's SHA-256. Files in the hub's cache are named by it, and are not read."""
     name = path.resolve().name
-    return name if re.fullmatch("[0-9a-f]{64}", name) else hash_file(path)
+    return name if _SHA256_HASH.fullmatch(name) else hash_file(path)
 
 
 def hash_file(path: str | Path) -> str:
-    """SHA-256 of a file as hex, which identifies the weights in it.
+    """Return the SHA-256 of a file as hex, which identifies the weights in it.
 
     The result is cached, because fingerprints ask for it repeatedly and weights are gigabytes.
     """
-    return _hash_version(Path(path).absolute(), file_stamp(path))
+    return _hash_file_cached(Path(path).absolute(), file_stamp(path))
 
 
 @lru_cache(maxsize=256)
-def _hash_version(path: Path, _stamp: tuple[int, ...]) -> str:
+def _hash_file_cached(path: Path, _stamp: tuple[int, ...]) -> str:
+    """Hash a file. ``_stamp`` is only part of the cache key, so that changes are noticed."""
     with path.open("rb") as file:
         return hashlib.file_digest(file, "sha256").hexdigest()

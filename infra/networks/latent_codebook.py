@@ -19,23 +19,29 @@ from nextscale.infra.networks.calibration import Calibration
 from nextscale.infra.networks.codebook import Codebook, embed_codes, exact_float32, map_images
 from nextscale.infra.sequence.schedules import MAX_SCALES, Grid
 
-_NOISE = 0.5  # of Infinity's. Models have learned more slowly from more (BENCHMARKS.md).
+# Bits flip at most half as often as in Infinity, because models have learned more slowly from more
+# noise (BENCHMARKS.md).
+_MAX_FLIP_FACTOR = 0.5
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)
 class LatentCodebook(Codebook):
-    """Create it with `from_calibration`. ``vectors`` only provides the shape and the device."""
+    """A bitwise codebook with separate vectors for each level and scale, which are in `table`.
+
+    Create it with `from_calibration`. The inherited ``vectors`` only provide shape and device.
+    """
 
     calibration: Calibration
 
     @classmethod
     def from_calibration(cls, calibration: Calibration) -> "LatentCodebook":
-        first = calibration.vectors[min(calibration.vectors)][0]
-        return cls(torch.tensor(first), bitwise=True, calibration=calibration)
+        """Create the codebook on the CPU. One scale's vectors fill the inherited ``vectors``."""
+        lowest_level = calibration.vectors[min(calibration.vectors)]
+        return cls(torch.tensor(lowest_level[0]), bitwise=True, calibration=calibration)
 
     @cached_property
     def table(self) -> Tensor:
-        """The vectors [bits, D] at ``table[number of scales, scale]``, with scales from 0."""
+        """All bit vectors, padded into one tensor: ``table[num_scales, scale]`` is [bits, D]."""
         table = np.zeros((MAX_SCALES + 1, MAX_SCALES, *self.vectors.shape), np.float32)
         for num_scales, vectors in self.calibration.vectors.items():
             table[num_scales, :num_scales] = vectors
@@ -45,8 +51,9 @@ class LatentCodebook(Codebook):
         raise TypeError("these vectors also depend on the level: use `upsample` or `model_inputs`")
 
     def upsample(self, codes: Tensor, scale: int, grids: Sequence[Grid]) -> Tensor:
+        """Embed one scale's codes [B, h*w], and upsample them to the last grid: [B, D, H, W]."""
         vectors = self.table[len(grids), scale]
-        rows = map_images(lambda x: embed_codes(x, vectors, True), codes)
+        rows = map_images(lambda x: embed_codes(x, vectors, bitwise=True), codes)
         return enlarge_cells(rows, grids[scale], grids[-1], self.calibration.patch_size)
 
     def downsample(self, features: Tensor, grid: Grid) -> Tensor:
@@ -56,69 +63,97 @@ class LatentCodebook(Codebook):
         return approximate(rows, self.table[len(grids), scale])
 
     def flip_factors(self, scale: int, grids: Sequence[Grid]) -> NDArray[np.float32]:
-        """Bits with long vectors flip rarely, because later scales could not correct them."""
+        """Return a factor for each bit's flip probability in self-correction.
+
+        Bits with long vectors flip rarely, because later scales could not correct such errors.
+        """
         lengths: NDArray[np.float32]
         lengths = np.linalg.norm(self.calibration.vectors[len(grids)][scale], axis=1)
-        return _NOISE * lengths[-1] / lengths
+        shortest = lengths[-1]
+        return _MAX_FLIP_FACTOR * shortest / lengths
 
     def model_inputs(self, codes: Tensor, grids: Sequence[Grid], is_target: bool) -> Tensor:
-        """Return the inputs [n, D] of a model for the codes [N] of an image's first scales.
+        """Return the vectors [n, D] that the transformer reads at the positions of one image.
 
-        A scale of a target image reads exactly what the quantizer has subtracted before it chose
-        this scale's codes. A scale of a condition image also includes its own codes.
+        Args:
+            codes: The image's codes from coarse to fine. They may end after any scale.
+            grids: Height and width of all scales of the schedule.
+            is_target: Whether the model predicts this image. Each scale then reads the sum of all
+                earlier scales, which is exactly what the quantizer subtracted before it chose this
+                scale's codes. In a condition image, the sum also includes the scale itself.
         """
-        inputs = [self.vectors[:0]]
+        inputs = [self.vectors[:0]]  # `torch.cat` needs a tensor even if there are no inputs.
         total = torch.zeros(1, self.vectors.shape[1], *grids[-1], device=self.device)
         with exact_float32(self.device):
             for scale, grid in enumerate(grids):
-                own, codes = codes[: grid[0] * grid[1]], codes[grid[0] * grid[1] :]
-                if not len(own):
+                if len(codes) == 0:
                     break
-                earlier, total = total, total + self.upsample(own[None], scale, grids)
-                if scale or not is_target:  # <boi> predicts the first scale
-                    inputs.append(self.downsample(earlier if is_target else total, grid)[0])
+                num_cells = grid[0] * grid[1]
+                scale_codes = codes[:num_cells]
+                codes = codes[num_cells:]
+
+                earlier = total
+                total = total + self.upsample(scale_codes[None], scale, grids)
+                if not is_target:
+                    inputs.append(self.downsample(total, grid)[0])
+                elif scale > 0:  # The first scale has no input, because <boi> predicts it.
+                    inputs.append(self.downsample(earlier, grid)[0])
         return torch.cat(inputs)
 
 
 def approximate(rows: Tensor, vectors: Tensor) -> Tensor:
     """Return the bits [..., bits] whose vectors [bits, D] add up to about ``rows`` [..., D].
 
-    Each bit is the sign of what the earlier ones have left. For vectors that halve along
-    orthogonal axes, this finds the nearest code (successive approximation).
+    Each vector in turn is added (bit 1) or subtracted (bit 0), whichever reduces the remaining
+    error. If the vectors halve in length along orthogonal axes, this greedy choice finds the
+    nearest code (successive approximation).
     """
     bits = []
     for vector in vectors:
-        bits.append((rows * vector).sum(dim=-1, keepdim=True) > 0)
-        rows = torch.where(bits[-1], rows - vector, rows + vector)
+        bit = (rows * vector).sum(dim=-1, keepdim=True) > 0
+        rows = torch.where(bit, rows - vector, rows + vector)
+        bits.append(bit)
     return torch.cat(bits, dim=-1)
 
 
 def enlarge_cells(rows: Tensor, grid: Grid, last: Grid, patch_size: int) -> Tensor:
-    """Enlarge the cells [B, h*w, D] of ``grid`` bicubically to features [B, D, *last]."""
-    height, width = (
-        _resizing(small * patch_size, large * patch_size, rows.device)[0]
-        for small, large in zip(grid, last, strict=True)
-    )
-    return _resize(torch.unflatten(rows.mT, 2, grid), height, width, patch_size)
+    """Upsample the cells of one scale bicubically to features [B, D, H, W].
+
+    Args:
+        rows: The cells [B, h*w, D] in row-major order.
+        grid: The scale's grid (h, w).
+        last: The finest grid (H, W).
+        patch_size: How many latents along each axis form one cell.
+    """
+    vertical, _ = _resize_matrices(grid[0] * patch_size, last[0] * patch_size, rows.device)
+    horizontal, _ = _resize_matrices(grid[1] * patch_size, last[1] * patch_size, rows.device)
+    cells = torch.unflatten(rows.mT, 2, grid)
+    return _resize(cells, vertical, horizontal, patch_size)
 
 
 def reduce_cells(features: Tensor, grid: Grid, patch_size: int) -> Tensor:
-    """Return the cells [B, h*w, D] whose `enlarge_cells` is nearest to features [B, D, H, W]."""
-    height, width = (
-        _resizing(small * patch_size, large * patch_size, features.device)[1]
-        for small, large in zip(grid, features.shape[2:], strict=True)
-    )
-    return _resize(features, height, width, patch_size).flatten(2).mT.contiguous()
+    """Downsample features [B, D, H, W] to the cells [B, h*w, D] of ``grid``, by least squares.
+
+    Upsampling the result with `enlarge_cells` reproduces the features as closely as possible.
+    """
+    height, width = features.shape[2:]
+    _, vertical = _resize_matrices(grid[0] * patch_size, height * patch_size, features.device)
+    _, horizontal = _resize_matrices(grid[1] * patch_size, width * patch_size, features.device)
+    cells = _resize(features, vertical, horizontal, patch_size)
+    return cells.flatten(2).mT.contiguous()
 
 
-def _resize(features: Tensor, height: Tensor, width: Tensor, patch_size: int) -> Tensor:
+def _resize(features: Tensor, vertical: Tensor, horizontal: Tensor, patch_size: int) -> Tensor:
+    """Unpack cells to latents, resize them with one matrix per axis, and pack them again."""
     latents = F.pixel_shuffle(features, patch_size)
-    return F.pixel_unshuffle(map_images(lambda x: height @ x @ width.T, latents), patch_size)
+    resized = map_images(lambda x: vertical @ x @ horizontal.T, latents)
+    return F.pixel_unshuffle(resized, patch_size)
 
 
 @lru_cache(maxsize=4096)
-def _resizing(small: int, large: int, device: torch.device) -> tuple[Tensor, Tensor]:
+def _resize_matrices(small: int, large: int, device: torch.device) -> tuple[Tensor, Tensor]:
     """Return the matrix [large, small] of bicubic upsampling, and its pseudo-inverse."""
+    # Interpolation is linear, so applying it to the identity gives its matrix.
     identity = torch.eye(small, dtype=torch.float64, device="cpu")[None, None]
     matrix = F.interpolate(identity, (large, small), mode="bicubic", align_corners=False)[0, 0]
     return matrix.float().to(device), torch.linalg.pinv(matrix).float().to(device)

@@ -1,4 +1,8 @@
-"""Keep models in memory, copy batches to a GPU, and compute smaller ones if memory runs out."""
+"""Cache loaded models, copy batches to a GPU, and shrink batches when memory runs out.
+
+Always load weights with `cache_models`, which notices changed files. A cache that only knows the
+path would keep running old weights under the fingerprint of the new ones.
+"""
 
 import os
 import sys
@@ -12,7 +16,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-_max_rows = [sys.maxsize]
+_max_rows = sys.maxsize
 _model_caches: list[Any] = []
 
 
@@ -23,8 +27,8 @@ def file_stamp(path: str | os.PathLike[str]) -> tuple[int, ...]:
     return status.st_size, status.st_mtime_ns, status.st_ctime_ns
 
 
-def _stamps_of(argument: object) -> tuple[tuple[int, ...], ...]:
-    """Return the stamp of the file that an argument names, or of each file in its folder."""
+def _file_stamps(argument: object) -> tuple[tuple[int, ...], ...]:
+    """Return the `file_stamp` of a file, or of each file in a folder. Other values have none."""
     if not isinstance(argument, str | os.PathLike):
         return ()
     paths = sorted(Path(argument).iterdir()) if os.path.isdir(argument) else [Path(argument)]
@@ -32,24 +36,30 @@ def _stamps_of(argument: object) -> tuple[tuple[int, ...], ...]:
 
 
 class ModelCache(Generic[T]):
-    """A function that `cache_models` has decorated."""
+    """An LRU cache around a model loader, whose key includes the stamps of the model's files."""
 
     __wrapped__: Callable[..., T]
 
     def __init__(self, load: Callable[..., T], count: int) -> None:
         update_wrapper(self, load)
         self._count = count
-        self._cached = lru_cache(count)(lambda _stamps, *args, **kwargs: load(*args, **kwargs))
+
+        def load_version(_stamps: object, *args: Any, **kwargs: Any) -> T:
+            return load(*args, **kwargs)
+
+        self._cached = lru_cache(maxsize=count)(load_version)
         self.cache_clear = self._cached.cache_clear
         self.cache_info = self._cached.cache_info
         _model_caches.append(self)
 
     def __call__(self, *args: Any, **kwargs: Any) -> T:
-        stamps = tuple(map(_stamps_of, (*args, *kwargs.values())))
+        """Return the cached model, or load it if the arguments or the files they name are new."""
+        arguments = [*args, *kwargs.values()]
+        stamps = tuple(_file_stamps(argument) for argument in arguments)
         return self._cached(stamps, *args, **kwargs)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Send the loader of a notebook to workers without its models."""
+        """Pickle the loader without its models, so that a notebook can send it to workers."""
         return ModelCache, (self.__wrapped__, self._count)
 
 
@@ -63,7 +73,13 @@ def cache_models(count: int) -> Callable[[Callable[..., T]], ModelCache[T]]:
 
 
 def drop_outdated(owner: object, name: str, identity: str) -> None:
-    """Reset a `cached_property` if the ``identity`` of its files differs from the last call's."""
+    """Invalidate a `cached_property` if the model from which it was computed has changed.
+
+    Args:
+        owner: The object that has the property.
+        name: The name of the property.
+        identity: The model's current hash. It is stored, and compared in the next call.
+    """
     key = f"{name}_identity"
     if vars(owner).get(key) != identity:
         vars(owner).pop(name, None)
@@ -78,26 +94,30 @@ def release_models() -> None:
 
 def max_batch_rows() -> int:
     """Return how many rows an operator may compute at once."""
-    return _max_rows[0]
+    return _max_rows
 
 
 def limit_batch_rows(rows: int) -> None:
     """Limit the batches of all operators in this process, and release unused GPU memory."""
-    _max_rows[0] = max(1, rows)
-    module = sys.modules.get("torch")
-    if module is not None and module.cuda.is_available():
-        module.cuda.empty_cache()
+    global _max_rows
+    _max_rows = max(1, rows)
+
+    torch_module = sys.modules.get("torch")  # A process without PyTorch should not import it.
+    if torch_module is not None and torch_module.cuda.is_available():
+        torch_module.cuda.empty_cache()
 
 
 def is_out_of_memory(error: BaseException) -> bool:
     """Return whether an error, or its cause, means that memory has run out."""
-    module = sys.modules.get("torch")
-    types = (MemoryError, *((module.OutOfMemoryError,) if module else ()))
-    return isinstance(error, types) or isinstance(error.__cause__, types)
+    error_types: tuple[type[BaseException], ...] = (MemoryError,)
+    torch_module = sys.modules.get("torch")  # A process without PyTorch should not import it.
+    if torch_module is not None:
+        error_types += (torch_module.OutOfMemoryError,)
+    return isinstance(error, error_types) or isinstance(error.__cause__, error_types)
 
 
 def to_device(batch: "torch.Tensor", device: "str | torch.device") -> "torch.Tensor":
-    """Start to copy a tensor to a device. From pinned memory, the CPU does not wait for it."""
+    """Copy a tensor to a device. A copy to a GPU is asynchronous, through pinned memory."""
     if not str(device).startswith("cuda"):
         return batch.to(device)
     return batch.pin_memory().to(device, non_blocking=True)

@@ -1,4 +1,4 @@
-"""Read files of weights, and identify networks by their weights."""
+"""Read weight files, and identify networks by their weights."""
 
 import argparse
 import hashlib
@@ -15,13 +15,14 @@ from nextscale.infra.errors import ConfigError
 
 
 def read_weights(path: str | Path) -> Any:
-    """Return the content of a file of safetensors or `torch.save`, on the CPU.
+    """Load a safetensors file or a `torch.save` file onto the CPU.
 
     Code in the file is not run. Raises ConfigError if the file is missing or damaged.
     """
     try:
         with open(path, "rb") as file:
-            is_safetensors = file.read(9)[8:] == b"{"  # follows the length of the header
+            file.read(8)  # Safetensors files start with the length of their JSON header.
+            is_safetensors = file.read(1) == b"{"
         if is_safetensors:
             return load_file(path)
         # Training scripts store their options next to the weights.
@@ -32,8 +33,8 @@ def read_weights(path: str | Path) -> Any:
         raise ConfigError(f"{path} cannot be loaded: {reason}") from None
 
 
-def content(network: nn.Module | None) -> str:
-    """Return a hash of the names, types and values of a network's weights; "none" for None."""
+def hash_network(network: nn.Module | None) -> str:
+    """Return a hash of the names, types and values of a network's weights, or "none" for None."""
     if network is None:
         return "none"
     digest = hashlib.sha256()

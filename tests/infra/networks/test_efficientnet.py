@@ -14,4 +14,4 @@ def test_same_padding_is_that_of_tensorflow() -> None:
     expected = [[image[0, 0, :3, :3].sum(), image[0, 0, :3, 2:].sum()]]
     expected += [[image[0, 0, 2:, :3].sum(), image[0, 0, 2:, 2:].sum()]]
     assert convolution(image)[0, 0].tolist() == [[float(v) for v in row] for row in expected]
-    assert SameConv(1, 1, 5, stride=2).uneven == (1, 2, 1, 2)
+    assert SameConv(1, 1, 5, stride=2).uneven_padding == (1, 2, 1, 2)

@@ -4,7 +4,7 @@ import pytest
 import torch
 from torch import nn
 
-from nextscale.infra.networks.weight_files import content, read_weights
+from nextscale.infra.networks.weight_files import hash_network, read_weights
 
 
 def test_read_what_torch_saved(tmp_path: Path) -> None:
@@ -31,12 +31,12 @@ def test_text_is_rejected(tmp_path: Path) -> None:
 
 
 def test_content_depends_on_names_and_values() -> None:
-    assert content(None) == "none"
+    assert hash_network(None) == "none"
     torch.manual_seed(0)
     first, second = nn.Conv2d(3, 4, 2), nn.Conv2d(3, 4, 2)
     second.load_state_dict(first.state_dict())
-    assert content(first) == content(second.to(memory_format=torch.channels_last))
-    assert content(first) != content(nn.Sequential(first))
+    assert hash_network(first) == hash_network(second.to(memory_format=torch.channels_last))
+    assert hash_network(first) != hash_network(nn.Sequential(first))
     with torch.no_grad():
         second.bias[0] += 1e-6
-    assert content(first) != content(second)
+    assert hash_network(first) != hash_network(second)
