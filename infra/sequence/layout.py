@@ -1,6 +1,7 @@
 """Convert the segments of documents to a sequence: positions, targets and attention.
 
-The tokenizer, the packer and the trainer all use this definition (paper, sections 2 and 3):
+The tokenizer, the packer and the trainer all use this definition (paper, sections 2 and 3). T is a
+number of positions, and the special tokens ``<boi>`` and ``<eoi>`` begin and end an image.
 
 - A **target** image of K scales and N codes consists of ``<boi>``, the inputs of scales 2 .. K, and
   ``<eoi>``: T = N + 1. The input of a scale is computed from the input codes of the previous scale.
@@ -17,8 +18,8 @@ The tokenizer, the packer and the trainer all use this definition (paper, sectio
 from collections import abc
 from dataclasses import dataclass
 from functools import cached_property, lru_cache
-from itertools import pairwise
-from typing import Any, NamedTuple
+from itertools import chain, pairwise
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -47,6 +48,12 @@ Int8 = NDArray[np.int8]
 
 NO_TARGET = -100
 
+# The rows of `image_template`.
+_CELL_ROWS = slice(0, 4)
+_KEY_END_ROW = 4
+_SCALE_ROW = 5
+_NUM_SCALES_ROW = 6
+
 
 class ImageSpan(NamedTuple):
     """An image of a pack, at the positions [start, stop), including ``<boi>`` and ``<eoi>``."""
@@ -57,25 +64,33 @@ class ImageSpan(NamedTuple):
     loss: bool
     start: int
     stop: int
-    first_code: int  # start of its codes in `Sequence.input_codes`
-    whole_schedule: Schedule | None = None  # during sampling, `schedule` has only its first scales
+    first_code: int  # The index at which this image starts in `Sequence.input_codes`.
+    # The complete schedule during sampling, when `schedule` contains only the first scales.
+    whole_schedule: Schedule | None = None
 
 
 @dataclass(frozen=True, eq=False)
 class Sequence:
-    """A pack as arrays over its T positions, and its images. All indices refer to the pack."""
+    """A pack as arrays over its T positions, and its images. All indices refer to the pack.
 
-    token_ids: Int32  # text id, <boi> or <eoi>; -1 for vision positions
-    targets: Int32  # vocabulary id to predict, `first_code` for all bitwise codes; or NO_TARGET
-    target_scale: Int8  # 0: a text id, <boi> included; s >= 1: a code of scale s; -1: no target
-    document: Int32  # index of the document
-    image: Int32  # index into `images`, for <boi>, vision and <eoi>; -1 for text
-    scale: Int8  # s of a vision position; 0 for text, <boi> and <eoi>
-    num_scales: Int8  # K of the image on <boi> (it predicts the 1 x 1 code) and vision; else 0
-    text_position: Int32  # t: text-like positions before this one in its document; vision: <boi>'s
-    key_start: Int32  # a query attends to the keys [key_start, key_end)
+    A *vision position* is a grid cell of an image, as opposed to a text id, <boi> or <eoi>.
+    """
+
+    token_ids: Int32  # The text id, <boi> or <eoi>. Vision positions have -1.
+    # The vocabulary id to predict, or NO_TARGET. All bitwise codes have `Vocabulary.first_code`.
+    targets: Int32
+    target_scale: Int8  # The scale of a target code, from 1. Text and <boi> have 0, no target -1.
+    document: Int32  # The index of the position's document.
+    image: Int32  # The index into `images`, also for <boi> and <eoi>. Text has -1.
+    scale: Int8  # The scale of a vision position, from 1. Other positions have 0.
+    # The image's number of scales at vision positions and at <boi>, which predicts the 1 x 1 code.
+    # Other positions have 0.
+    num_scales: Int8
+    # The position in the document, not counting vision positions, which share the value of <boi>.
+    text_position: Int32
+    key_start: Int32  # Each position attends to the positions [key_start, key_end).
     key_end: Int32
-    input_codes: Codes  # flat input codes of all images, without offset
+    input_codes: Codes  # The codes of all images, concatenated, without the vocabulary's offset.
     target_codes: Codes
     images: tuple[ImageSpan, ...]
 
@@ -85,104 +100,166 @@ class Sequence:
 
     @cached_property
     def cells(self) -> Int32:
-        """Return [4, T]: row, column, grid height and grid width of vision positions; else 0."""
+        """Row, column, grid height and grid width [4, T] of vision positions. Others have 0."""
         cells = np.zeros((4, self.num_tokens), np.int32)
         for image in self.images:
             template = image_template(image.schedule, image.role)
-            cells[:, image.start : image.stop] = template[:4]
+            cells[:, image.start : image.stop] = template[_CELL_ROWS]
         return cells
 
     @property
     def counts(self) -> Counts:
-        """T, positions with a target and attended pairs, summed over the pack."""
+        """The pack's numbers of positions, of targets, and of query-key pairs in attention."""
         pairs = (self.key_end.astype(np.int64) - self.key_start).sum()
-        return Counts(self.num_tokens, int((self.targets != NO_TARGET).sum()), int(pairs))
+        num_targets = (self.targets != NO_TARGET).sum()
+        return Counts(self.num_tokens, int(num_targets), int(pairs))
 
     def dense_mask(self) -> NDArray[np.bool_]:
-        """Return [T, T], whether a query (row) attends to a key (column). Only for small packs."""
+        """Return the attention mask [T, T], with a row per query. Use it only for small packs."""
         keys = np.arange(self.num_tokens)
         return (keys >= self.key_start[:, None]) & (keys < self.key_end[:, None])
 
 
 def layout(documents: abc.Sequence[abc.Sequence[Segment]], vocabulary: Vocabulary) -> Sequence:
-    """Concatenate the documents of a pack; documents do not attend to each other.
+    """Concatenate a pack's documents, and compute each position's input, target and attention.
 
-    Raises ValueError for a document without tokens and for ids outside the vocabulary.
+    Documents do not attend to each other. Raises ValueError for a document without tokens, and
+    for ids outside the vocabulary.
     """
     pack = documents if isinstance(documents, PackSegments) else join_segments(documents)
     _check_range(pack.text_ids, vocabulary.text_size, "text ids")
     _check_range(pack.input_codes, vocabulary.num_codes, "input codes")
     _check_range(pack.target_codes, vocabulary.num_codes, "target codes")
-    images: list[ImageSpan] = []
-    bounds, first_code = [0], 0  # of the documents
-    for index, segments in enumerate(pack.records):
-        stop = bounds[-1]
-        for segment in segments:
-            start, stop = stop, stop + segment.length
-            if segment.kind == "image":
-                is_target = segment.role == "target"
-                stop += 1 if is_target else 2
-                kind = schedule_of(segment), segment.role
-                has_loss = segment.loss and is_target
-                images.append(ImageSpan(index, *kind, has_loss, start, stop, first_code))
-                first_code += segment.length
-        if stop == bounds[-1]:
-            raise ValueError(f"document {index} of the pack does not have any tokens: remove it")
-        bounds.append(stop)
+    images, bounds = _locate_images(pack)
 
+    # The initial values describe text without loss and with causal attention.
     num_tokens = bounds[-1]
     scale, num_scales, target_scale = np.zeros((3, num_tokens), np.int8)
     token_ids, targets, image, document, key_start = np.empty((5, num_tokens), np.int32)
     key_end = np.arange(1, num_tokens + 1, dtype=np.int32)
-    for values, empty in (token_ids, -1), (targets, NO_TARGET), (image, -1), (target_scale, -1):
-        values.fill(empty)
+    token_ids.fill(-1)
+    targets.fill(NO_TARGET)
+    image.fill(-1)
+    target_scale.fill(-1)
 
-    inputs, outputs = pack.input_codes.astype(np.int64), pack.target_codes.astype(np.int64)
-    code_ids = (np.zeros_like(outputs) if vocabulary.bitwise else outputs) + vocabulary.first_code
+    input_codes = pack.input_codes.astype(np.int64)
+    target_codes = pack.target_codes.astype(np.int64)
+    if vocabulary.bitwise:
+        code_ids = np.full_like(target_codes, vocabulary.first_code)
+    else:
+        code_ids = target_codes + vocabulary.first_code
+
     for number, span in enumerate(images):
-        here, predictors = slice(span.start, span.stop), slice(span.start, span.stop - 1)
+        positions = slice(span.start, span.stop)
         template = image_template(span.schedule, span.role)
-        key_end[here] = template[4] + span.start
-        scale[here], num_scales[here] = template[5:]
-        image[here] = number
-        token_ids[span.start], token_ids[span.stop - 1] = vocabulary.boi, vocabulary.eoi
+        key_end[positions] = template[_KEY_END_ROW] + span.start
+        scale[positions] = template[_SCALE_ROW]
+        num_scales[positions] = template[_NUM_SCALES_ROW]
+        image[positions] = number
+        token_ids[span.start] = vocabulary.boi
+        token_ids[span.stop - 1] = vocabulary.eoi
         if span.loss:
-            # The positions before <eoi> correspond to the codes; <boi> replaces the 1 x 1 input.
-            targets[predictors] = code_ids[span.first_code :][: span.stop - 1 - span.start]
+            # Each position before <eoi> predicts one code. <boi> predicts the 1 x 1 scale.
+            predictors = slice(span.start, span.stop - 1)
+            num_codes = span.stop - 1 - span.start
+            targets[predictors] = code_ids[span.first_code : span.first_code + num_codes]
             target_scale[predictors] = scale[predictors]
             target_scale[span.start] = 1
             if span.start > bounds[span.document]:
-                targets[span.start - 1], target_scale[span.start - 1] = vocabulary.boi, 0
+                targets[span.start - 1] = vocabulary.boi
+                target_scale[span.start - 1] = 0
 
-    # The position of <boi> is also that of its vision positions.
+    # Vision positions do not advance the text position, so they share the value of <boi>.
     text_position = np.cumsum(scale == 0, dtype=np.int32)
     for number, (start, stop) in enumerate(pairwise(bounds)):
-        document[start:stop], key_start[start:stop] = number, start
+        document[start:stop] = number
+        key_start[start:stop] = start
         text_position[start:stop] -= text_position[start]
 
-    text = np.flatnonzero(image < 0)
-    token_ids[text] = pack.text_ids
-    texts = [(s.length, s.loss) for segments in pack.records for s in segments if s.kind == "text"]
-    lengths, has_loss = np.array(texts, np.int64).reshape(-1, 2).T
-    predicted = np.repeat(has_loss > 0, lengths)
-    predicted &= text > key_start[text]  # the first token of a document is not predicted
-    targets[text[predicted] - 1] = pack.text_ids[predicted]
-    target_scale[text[predicted] - 1] = 0
-    arrays = token_ids, targets, target_scale, document, image, scale, num_scales, text_position
-    return Sequence(*arrays, key_start, key_end, inputs, outputs, tuple(images))
+    # A text id is the target of the previous position, unless it starts its document.
+    text_indices = np.flatnonzero(image < 0)
+    token_ids[text_indices] = pack.text_ids
+    is_predicted = _text_loss_mask(pack) & (text_indices > key_start[text_indices])
+    previous_indices = text_indices[is_predicted] - 1
+    targets[previous_indices] = pack.text_ids[is_predicted]
+    target_scale[previous_indices] = 0
+
+    return Sequence(
+        token_ids=token_ids,
+        targets=targets,
+        target_scale=target_scale,
+        document=document,
+        image=image,
+        scale=scale,
+        num_scales=num_scales,
+        text_position=text_position,
+        key_start=key_start,
+        key_end=key_end,
+        input_codes=input_codes,
+        target_codes=target_codes,
+        images=tuple(images),
+    )
+
+
+def _locate_images(pack: PackSegments) -> tuple[list[ImageSpan], list[int]]:
+    """Return the positions of a pack's images, and the boundaries of its documents.
+
+    Document i covers the positions ``bounds[i]:bounds[i + 1]``. Raises ValueError if it is empty.
+    """
+    images = []
+    bounds = [0]
+    first_code = 0
+    for index, segments in enumerate(pack.records):
+        stop = bounds[-1]
+        for segment in segments:
+            start = stop
+            stop += segment.length
+            if segment.kind == "image":
+                # <boi> and <eoi> add two positions, but in a target, <boi> replaces the first code.
+                is_target = segment.role == "target"
+                stop += 1 if is_target else 2
+                has_loss = segment.loss and is_target
+                schedule = schedule_of(segment)
+                span = ImageSpan(index, schedule, segment.role, has_loss, start, stop, first_code)
+                images.append(span)
+                first_code += segment.length
+        if stop == bounds[-1]:
+            raise ValueError(f"document {index} of the pack does not have any tokens: remove it")
+        bounds.append(stop)
+    return images, bounds
+
+
+def _text_loss_mask(pack: PackSegments) -> NDArray[np.bool_]:
+    """Return for each of ``pack.text_ids`` whether its segment counts towards the loss."""
+    texts = [segment for segment in chain.from_iterable(pack.records) if segment.kind == "text"]
+    lengths = np.array([text.length for text in texts], np.int64)
+    has_loss = np.array([text.loss for text in texts], np.bool_)
+    return np.repeat(has_loss, lengths)
 
 
 @lru_cache(maxsize=256)
 def image_template(schedule: Schedule, role: Role) -> Int32:
-    """Return [7, T] row, column, height, width, key_end, scale and num_scales of an image."""
-    end, num_scales = 1, schedule.num_scales
-    parts: list[Any] = [[[0], [0], [0], [0], [end], [0], [num_scales]]]  # <boi>
-    for scale, (height, width) in enumerate(schedule.grids, 1):
-        if scale > 1 or role == "condition":
-            end += height * width
-            same = np.array([height, width, end, scale, num_scales]).repeat(height * width)
-            parts.append([*np.divmod(np.arange(height * width), width), *same.reshape(5, -1)])
-    parts.append([[0], [0], [0], [0], [end + 1], [0], [0]])  # <eoi>
+    """Return the values [7, T] at an image's positions that do not depend on its codes.
+
+    The seven rows are the cell's row and column, the grid's height and width, the end of the
+    attended keys (counted from <boi>), the scale (from 1), and the number of scales.
+    """
+    num_scales = schedule.num_scales
+    key_end = 1
+    boi = np.array([0, 0, 0, 0, key_end, 0, num_scales])
+    parts = [boi[:, None]]
+
+    for scale, (height, width) in enumerate(schedule.grids, start=1):
+        if scale == 1 and role != "condition":
+            continue  # <boi> takes the place of a target's first scale.
+        num_cells = height * width
+        key_end += num_cells
+        rows, columns = np.divmod(np.arange(num_cells), width)
+        constants = np.array([height, width, key_end, scale, num_scales])
+        parts.append(np.vstack([rows, columns, constants[:, None].repeat(num_cells, axis=1)]))
+
+    eoi = np.array([0, 0, 0, 0, key_end + 1, 0, 0])
+    parts.append(eoi[:, None])
     return np.concatenate(parts, axis=1, dtype=np.int32)
 
 

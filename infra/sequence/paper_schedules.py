@@ -36,7 +36,7 @@ class ScheduleRow:
 
     @property
     def ratio(self) -> Fraction:
-        """Height / width of the last grid, which is matched with that of an image."""
+        """The aspect ratio (height / width) of the last grid."""
         return Fraction(*self.grids[-1])
 
     def at(self, level: int) -> Schedule:
@@ -49,25 +49,34 @@ class ScheduleRow:
         return height * PIXELS_PER_CELL, width * PIXELS_PER_CELL
 
 
-def _read() -> tuple[ScheduleRow, ...]:
+def _read_table() -> tuple[ScheduleRow, ...]:
+    """Parse Table 14 of the paper from the bundled CSV file."""
     text = Path(__file__).with_name("scale_schedules.csv").read_text(encoding="utf-8")
-    rows = csv.DictReader(line for line in text.splitlines() if not line.startswith("#"))
-    texts = (" ".join(row[f"scale_{s}"] for s in range(1, MAX_SCALES + 1)) for row in rows)
-    return tuple(ScheduleRow(parse_schedule(text).grids) for text in texts)
+    lines = [line for line in text.splitlines() if not line.startswith("#")]
+
+    rows = []
+    for row in csv.DictReader(lines):
+        grids = " ".join(row[f"scale_{scale}"] for scale in range(1, MAX_SCALES + 1))
+        rows.append(ScheduleRow(parse_schedule(grids).grids))
+    return tuple(rows)
 
 
-ROWS = _read()
+ROWS = _read_table()
 """The 41 rows of Table 14, in its order."""
 _ROW_OF_GRID = {row.grids[-1]: row for row in ROWS}
 
 
 def nearest_row(height: int, width: int) -> ScheduleRow:
-    """Return the row for an image of this size. See `nearest_size`."""
+    """Return the row of the paper's schedule table with the nearest aspect ratio to an image."""
     return _ROW_OF_GRID[nearest_size(height, width, tuple(_ROW_OF_GRID))]
 
 
 def _schedules_at(level: int) -> tuple[Schedule, ...]:
-    # Several rows have the same size at the levels 64 and 128. That with the nearest ratio is used.
+    """Return one schedule for each image size of a level.
+
+    At the levels 64 and 128, several rows have the same size. The row with the nearest aspect ratio
+    to this size is then preferred.
+    """
     by_size: dict[Size, Schedule] = {}
     for row in ROWS:
         size = row.image_size(level)

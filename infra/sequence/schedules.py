@@ -19,19 +19,22 @@ Size = tuple[int, int]
 """Height and width, in pixels."""
 
 PIXELS_PER_CELL = 16
-MAX_SCALES = 18  # rows of a model's embedding of the scale
-MAX_SIDE = 1024  # cells
-_TEXT = re.compile(r"[0-9]{1,4}x[0-9]{1,4}( [0-9]{1,4}x[0-9]{1,4})*")
+MAX_SCALES = 18  # The model's scale embedding has this many rows.
+MAX_SIDE = 1024  # A grid has at most this many cells per side.
+_SCHEDULE_PATTERN = re.compile(r"[0-9]{1,4}x[0-9]{1,4}( [0-9]{1,4}x[0-9]{1,4})*")
 
 
 @dataclass(frozen=True)
 class Schedule:
     """The grids of all scales of an image. Raises ValueError if a model cannot predict them."""
 
-    grids: tuple[Grid, ...]  # coarse to fine
+    grids: tuple[Grid, ...]  # The order is from coarse to fine.
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "grids", tuple((int(h), int(w)) for h, w in self.grids))
+        # Lists and NumPy integers are converted, so that a schedule is plain and hashable.
+        grids = tuple((int(height), int(width)) for height, width in self.grids)
+        object.__setattr__(self, "grids", grids)
+
         if not 1 <= self.num_scales <= MAX_SCALES:
             raise ValueError(
                 f"schedule `{self}` has {self.num_scales} grids: use 1 to {MAX_SCALES}"
@@ -50,7 +53,7 @@ class Schedule:
 
     @cached_property
     def num_codes(self) -> int:
-        """N, the number of codes of all scales."""
+        """The total number of codes over all scales, which shapes call N."""
         return self.code_ends[-1]
 
     @cached_property
@@ -59,7 +62,7 @@ class Schedule:
         return tuple(accumulate(height * width for height, width in self.grids))
 
     def first(self, num_scales: int) -> "Schedule":
-        """Return the schedule of the first scales."""
+        """Return this schedule, truncated to its first ``num_scales`` grids."""
         return Schedule(self.grids[:num_scales])
 
 
@@ -71,20 +74,24 @@ def square(*sides: int) -> Schedule:
 @lru_cache(maxsize=1024)
 def parse_schedule(text: str | None) -> Schedule:
     """Return the schedule of a text such as ``1x1 2x2 3x4``. Raises ValueError."""
-    if text is None or not _TEXT.fullmatch(text):
+    if text is None or not _SCHEDULE_PATTERN.fullmatch(text):
         raise ValueError(f"schedule is {text!r:.100}: expected grids such as `1x1 2x2 3x4`")
-    sides = [int(side) for side in re.split("[x ]", text)]
-    return Schedule(tuple(zip(sides[::2], sides[1::2], strict=True)))
+
+    grids = []
+    for grid in text.split(" "):
+        height, width = grid.split("x")
+        grids.append((int(height), int(width)))
+    return Schedule(tuple(grids))
 
 
 @dataclass(frozen=True)
 class Schedules:
-    """The schedules of a tokenizer. Raises ValueError if two of a level have the same ratio."""
+    """All schedules of a tokenizer. Raises ValueError if a level has an aspect ratio twice."""
 
     # For each level, a schedule per aspect ratio. A level is about the side of its square images,
-    # in pixels. Its schedules need not be the first scales of those of a higher level.
+    # in pixels. Its schedules need not be prefixes of a higher level's schedules.
     levels: Mapping[int, Sequence[Schedule]]
-    pixels_per_cell: float = PIXELS_PER_CELL  # of the last grid
+    pixels_per_cell: float = PIXELS_PER_CELL  # The side of one cell in the last grid.
 
     def __post_init__(self) -> None:
         for level in self.levels:
@@ -100,23 +107,28 @@ class Schedules:
         return self.levels[level]
 
     def image_size(self, schedule: Schedule) -> Size:
-        """Return the size of the images of a schedule."""
+        """Return the height and width, in pixels, of the images that have this schedule."""
         height, width = schedule.grids[-1]
         return round(height * self.pixels_per_cell), round(width * self.pixels_per_cell)
 
     def sizes(self, level: int) -> tuple[Size, ...]:
-        """Return the sizes of the images of a level. Raises ConfigError like `at`."""
+        """Return a level's image sizes in pixels. Raises ConfigError for an unknown level."""
         return tuple(map(self.image_size, self.at(level)))
 
     @cached_property
     def level_of_size(self) -> dict[Size, int]:
-        """The highest level that has each size."""
-        return {size: level for level in sorted(self.levels) for size in self.sizes(level)}
+        """Maps each image size to the highest level that uses it."""
+        levels = {}
+        for level in sorted(self.levels):
+            for size in self.sizes(level):
+                levels[size] = level
+        return levels
 
     def nearest(self, height: int, width: int, level: int) -> Schedule:
-        """Return the schedule of a level for an image of this size. See `nearest_size`."""
+        """Return the level's schedule whose aspect ratio is nearest to ``height / width``."""
         sizes = self.sizes(level)
-        return self.at(level)[sizes.index(nearest_size(height, width, sizes))]
+        best_size = nearest_size(height, width, sizes)
+        return self.at(level)[sizes.index(best_size)]
 
 
 @lru_cache(maxsize=65_536)
@@ -128,7 +140,8 @@ def nearest_size(height: int, width: int, sizes: Iterable[Size]) -> Size:
     if height <= 0 or width <= 0:
         raise ValueError(f"image size is {height} x {width}: both sides must be at least 1")
 
-    def distance(size: Size) -> Fraction:  # exp |log a - log b|, computed exactly
+    def distance(size: Size) -> Fraction:
+        """Return the larger aspect ratio divided by the smaller one, without rounding."""
         quotient = Fraction(height * size[1], width * size[0])
         return max(quotient, 1 / quotient)
 
