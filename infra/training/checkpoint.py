@@ -27,9 +27,10 @@ from nextscale.infra.training.distributed import Ranks
 STATE = "state.json"
 _Folder = TypeVar("_Folder", Path, str)
 _LOCK = ".lock"
-_CHUNK = 1 << 22  # values that `checksum` processes at once
-_CPU_CHUNK = 1 << 16  # these stay in the cache of a core, which is 10 times as fast
-_ODD_FACTOR = 0x2545F4914F6CDD1D
+_GPU_CHUNK = 1 << 22  # On a GPU, `checksum` processes this many values at once.
+_CPU_CHUNK = 1 << 16  # A chunk of this size stays in a core's cache, which is 10 times as fast.
+_HASH_MULTIPLIER = 0x2545F4914F6CDD1D
+_LOCKS_UNSUPPORTED = (errno.ENOSYS, errno.ENOTSUP, errno.ENOLCK)
 
 
 @contextmanager
@@ -43,12 +44,14 @@ def lock_folder(folder: Path, ranks: Ranks) -> Iterator[None]:
     with ranks.raise_on_all_ranks():
         if ranks.is_first:
             file = _open_locked(folder)
+
     with ranks.raise_on_all_ranks():
         if not (folder / _LOCK).exists():
             raise ConfigError(
                 f"output {folder} of the first machine does not exist on {socket.gethostname()}: "
                 "choose a folder that all machines share"
             )
+
     try:
         yield
     finally:
@@ -57,6 +60,10 @@ def lock_folder(folder: Path, ranks: Ranks) -> Iterator[None]:
 
 
 def _open_locked(folder: Path) -> IO[str]:
+    """Open and lock the folder's lock file. The lock lasts until the returned file is closed.
+
+    On a file system without locks, the file is returned unlocked.
+    """
     try:
         folder.mkdir(parents=True, exist_ok=True)
         file = (folder / _LOCK).open("w")
@@ -64,6 +71,7 @@ def _open_locked(folder: Path) -> IO[str]:
         raise ConfigError(
             f"output {folder} cannot be written ({error.strerror}): choose another folder"
         ) from None
+
     try:
         # Unlike flock, this lock is not inherited by data loaders, which may outlive a killed run.
         fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -73,7 +81,7 @@ def _open_locked(folder: Path) -> IO[str]:
             f"another training run writes to {folder}: wait for it, or choose another output"
         ) from None
     except OSError as error:
-        if error.errno not in (errno.ENOSYS, errno.ENOTSUP, errno.ENOLCK):  # no lock support
+        if error.errno not in _LOCKS_UNSUPPORTED:
             raise
     return file
 
@@ -82,18 +90,19 @@ def _open_locked(folder: Path) -> IO[str]:
 def watch_sigterm() -> Iterator[Callable[[], bool]]:
     """Yield a function that returns whether this process has received SIGTERM.
 
-    The signal, which Slurm sends 30 s before it kills a job, no longer ends the process.
+    Slurm sends this signal 30 s before it kills a job. Inside the block, it does not end the
+    process, so that a loop can save a checkpoint. KeyboardInterrupt is raised after the block.
     """
     signals: list[int] = []
     previous = signal.getsignal(signal.SIGTERM)
-    with suppress(ValueError):  # in another thread, which cannot handle signals
+    with suppress(ValueError):  # Only the main thread can install signal handlers.
         signal.signal(signal.SIGTERM, lambda number, _: signals.append(number))
     try:
         yield lambda: bool(signals)
     finally:
         with suppress(ValueError):
             signal.signal(signal.SIGTERM, previous)
-    if signals:  # received after the last call
+    if signals:  # The signal may have arrived after the caller's last check.
         raise KeyboardInterrupt
 
 
@@ -105,9 +114,15 @@ def save_checkpoint(
     ranks: Ranks,
     keep: int = 1,
 ) -> None:
-    """Write the checkpoint of ``step`` and keep only the newest ``keep``. All ranks must call this.
+    """Write a checkpoint atomically, and delete old ones. All ranks must call this.
 
-    ``state`` must contain ``settings``. Every rank calls ``write_files`` with the temporary folder.
+    Args:
+        folder: The local folder with the run's checkpoints, which all ranks share.
+        step: The number of finished steps, which names the checkpoint.
+        state: The content of ``state.json``. It must have the key ``settings``.
+        write_files: Writes a rank's files into a temporary folder, which is renamed at the end.
+        ranks: The processes of the run.
+        keep: How many of the newest checkpoints to keep.
     """
     final = folder / checkpoint_name(step)
     temporary = folder / f".{final.name}.writing"
@@ -116,14 +131,16 @@ def save_checkpoint(
             shutil.rmtree(unfinished)
         temporary.mkdir(parents=True)
     ranks.barrier()
+
     write_files(temporary)
     ranks.barrier()
+
     if ranks.is_first:
         (temporary / STATE).write_text(json.dumps(state) + "\n", encoding="utf-8")
         for path in temporary.rglob("*"):
             if path.is_file():
                 with path.open("rb") as file:
-                    os.fsync(file.fileno())  # or a power failure could leave empty files
+                    os.fsync(file.fileno())  # Otherwise, a power failure could leave empty files.
         temporary.rename(final)
         for old in list_checkpoints(folder)[:-keep]:
             shutil.rmtree(old)
@@ -138,9 +155,15 @@ def list_checkpoints(folder: _Folder) -> list[_Folder]:
     """Return the complete checkpoints in a local folder or at a URL, oldest first."""
     if isinstance(folder, Path):
         return sorted(folder.glob("step-*"))
+
+    # In an object store, a checkpoint is complete once it has its state file.
     storage = Storage(folder)
-    files = (path.partition("/") for path, _, _ in storage.find())
-    return [storage.path(step) for step, _, name in files if name == STATE]
+    checkpoints = []
+    for path, _, _ in storage.find():
+        checkpoint, _, file_name = path.partition("/")
+        if file_name == STATE:
+            checkpoints.append(storage.path(checkpoint))
+    return checkpoints
 
 
 def newest_checkpoint(output: Location) -> Location | None:
@@ -154,35 +177,42 @@ def read_state(checkpoint: Location, settings: Mapping[str, Any] | None = None) 
 
     Raises ConfigError if the file is damaged, or if its settings differ from ``settings``.
     """
-    unreadable = FileNotFoundError if is_url(checkpoint) else OSError  # an outage is no damage
+    # An outage of an object store must not be reported as a damaged checkpoint.
+    unreadable = FileNotFoundError if is_url(checkpoint) else OSError
     try:
         state: dict[str, Any] = Storage(str(checkpoint)).read_json(STATE)
         stored = _flatten(state["settings"])
     except (unreadable, ValueError, LookupError, TypeError, AttributeError) as error:
         raise damaged_checkpoint(checkpoint, f"state.json: {error}") from None
+
     if settings is not None:
-        ours = _flatten(json.loads(json.dumps(settings)))  # as stored: tuples become lists
-        for name in {**ours, **stored}:
-            if stored.get(name) != ours.get(name):
+        # The round trip through JSON turns tuples into lists, as in the stored settings.
+        current = _flatten(json.loads(json.dumps(settings)))
+        for name in {**current, **stored}:
+            if stored.get(name) != current.get(name):
                 raise ConfigError(
                     f"checkpoint {checkpoint} has {name} {stored.get(name)}, this run has "
-                    f"{ours.get(name)}: restore the old setting, or choose another output"
+                    f"{current.get(name)}: restore the old setting, or choose another output"
                 )
     return state
 
 
 def checksum(values: Tensor) -> int:
-    """Return 64 bits that depend on every value in fp32 and on its position.
+    """Return a 64-bit checksum of a tensor, which depends on each fp32 value and its position.
 
     It is computed on the tensor's device, because large models take minutes to copy and hash.
     """
-    total, size = 0, _CPU_CHUNK if values.is_cpu else _CHUNK
-    for number, chunk in enumerate(torch.split(values.detach().flatten(), size)):
-        # Adding 0 replaces -0 by 0, as the sums that gather partitions do.
+    chunk_size = _CPU_CHUNK if values.is_cpu else _GPU_CHUNK
+    total = 0
+    for number, chunk in enumerate(torch.split(values.detach().flatten(), chunk_size)):
+        # Adding 0.0 turns -0.0 into 0.0, as the all-reduce that gathers partitioned weights does.
         bits = (chunk.float() + 0.0).view(torch.int32).long()
-        positions = torch.arange(len(bits), device=bits.device) + number * size
-        mixed = (bits + (positions << 32)) * _ODD_FACTOR
-        total += int(((mixed ^ (mixed >> 29)) * _ODD_FACTOR).sum())
+        positions = torch.arange(len(bits), device=bits.device) + number * chunk_size
+
+        # A multiply-xorshift hash mixes each value with its position.
+        hashes = (bits + (positions << 32)) * _HASH_MULTIPLIER
+        hashes = (hashes ^ (hashes >> 29)) * _HASH_MULTIPLIER
+        total += int(hashes.sum())
     return total % 2**64
 
 
@@ -190,7 +220,8 @@ def verify_checksums(
     checkpoint: Location, stored: Mapping[str, Any], restored: Mapping[str, Any]
 ) -> None:
     """Raise ConfigError unless the restored weights have the checksums of the checkpoint."""
-    if names := [name for name in {**stored, **restored} if stored.get(name) != restored.get(name)]:
+    names = [name for name in {**stored, **restored} if stored.get(name) != restored.get(name)]
+    if names:
         others = f" and {len(names) - 1} other tensors" if len(names) > 1 else ""
         raise damaged_checkpoint(checkpoint, f"wrong checksum of {names[0]}{others}")
 
@@ -205,7 +236,7 @@ def damaged_checkpoint(checkpoint: Location, reason: object) -> ConfigError:
 
 
 def _flatten(tree: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
-    """Return nested sections as dotted names."""
+    """Flatten nested dicts into one with dotted keys, such as ``model.width``."""
     flat: dict[str, Any] = {}
     for key, value in tree.items():
         if isinstance(value, Mapping):

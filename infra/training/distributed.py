@@ -2,6 +2,13 @@
 
 torchrun, srun (see `slurm`) and the deepspeed launcher start several processes. Without a launcher,
 a run has only this one. NCCL connects GPUs and gloo connects CPUs.
+
+All kinds of training share this package, and follow two rules so that no rank waits forever:
+
+- An error that only some ranks can have is raised inside `Ranks.raise_on_all_ranks`.
+- A loop names its work with `Ranks.watch`, and a timer ends the process if this work hangs. Work
+  of unbounded duration, such as computing rewards, begins with ``watch(None)`` and ends with a
+  collective operation.
 """
 
 import os
@@ -22,12 +29,12 @@ TIMEOUT = timedelta(hours=12)
 
 
 class Ranks(NamedTuple):
-    """This process among all processes. With a single process, nothing is exchanged."""
+    """This process's rank, and collective operations that also work with a single process."""
 
     rank: int
     size: int
     device: torch.device
-    watchdog: Watchdog | None = None  # only with several ranks
+    watchdog: Watchdog | None = None  # A single process has no watchdog.
 
     @property
     def is_first(self) -> bool:
@@ -35,10 +42,12 @@ class Ranks(NamedTuple):
         return self.rank == 0
 
     def watch(self, work: str | None) -> None:
-        """Begin ``work``, such as "a step", which ends the process if it hangs (see `Watchdog`).
+        """Announce the next work, so that a timer ends this process if it hangs (see `Watchdog`).
 
-        It lasts until the next call. None has no limit, and must end with a collective: otherwise,
-        the wait for a slow rank would count as the next work of the others.
+        Args:
+            work: A name such as "a step". The work lasts until the next call. None disables the
+                timer. Such untimed work must end with a collective operation, or else the wait
+                for a slow rank would count towards the next time limit of the other ranks.
         """
         if self.watchdog is not None:
             self.watchdog.watch(work)
@@ -61,7 +70,8 @@ class Ranks(NamedTuple):
 
     def all_gather(self, values: Tensor) -> Tensor:
         """Concatenate the ``values`` [B, ...] of all ranks, where B may differ between ranks."""
-        return torch.cat([part.to(self.device) for part in self.all_gather_objects(values.cpu())])
+        parts = self.all_gather_objects(values.cpu())
+        return torch.cat([part.to(self.device) for part in parts])
 
     def all_gather_objects(self, value: Any) -> list[Any]:
         """Return the ``value`` of every rank, in the order of the ranks; it must be picklable."""
@@ -84,20 +94,20 @@ class Ranks(NamedTuple):
         if self.size == 1:
             return
         gradients = [parameter.grad for parameter in parameters if parameter.grad is not None]
-        # Asynchronously, so that the latencies of many small tensors do not add up.
-        exchanges = [distributed.all_reduce(gradient, async_op=True) for gradient in gradients]
-        for gradient, exchange in zip(gradients, exchanges, strict=True):
-            exchange.wait()
+        # The all-reduces are asynchronous, so that the latencies of small tensors do not add up.
+        handles = [distributed.all_reduce(gradient, async_op=True) for gradient in gradients]
+        for gradient, handle in zip(gradients, handles, strict=True):
+            handle.wait()
             gradient /= self.size
 
     @torch.no_grad()
     def broadcast_module(self, module: nn.Module) -> None:
-        """Overwrite parameters and buffers with those of the first rank, bit for bit."""
+        """Broadcast the first rank's parameters and buffers to all other ranks, bit for bit."""
         if self.size > 1:
             for values in module.state_dict().values():
-                exact = values.contiguous()
-                distributed.broadcast(exact, 0)
-                values.copy_(exact)
+                buffer = values.contiguous()
+                distributed.broadcast(buffer, src=0)
+                values.copy_(buffer)
 
     @contextmanager
     def raise_on_all_ranks(self, kind: type[Exception] = ConfigError) -> Iterator[None]:
@@ -111,6 +121,7 @@ class Ranks(NamedTuple):
             yield
         except kind as error:
             message = str(error)
+
         for reported in self.all_gather_objects(message):
             if reported is not None:
                 raise kind(reported)
@@ -118,7 +129,7 @@ class Ranks(NamedTuple):
 
 @contextmanager
 def join_ranks(device: str = "auto") -> Iterator[Ranks]:
-    """Join the launcher's processes or form a group of one, on ``device``.
+    """Initialize the process group on ``device``. Without a launcher, it has only this process.
 
     A process group that already exists is used and left open. Raises ConfigError for a device that
     this machine does not have.
@@ -126,20 +137,23 @@ def join_ranks(device: str = "auto") -> Iterator[Ranks]:
     chosen = choose_device(device)
     if chosen.type == "cuda":
         torch.cuda.set_device(chosen)
+
     is_new = not distributed.is_initialized()
     backend = "nccl" if chosen.type == "cuda" else "gloo"
     if is_new and "RANK" in os.environ:
         distributed.init_process_group(backend, timeout=TIMEOUT)
-    elif is_new:  # a store in memory does not need a free port
+    elif is_new:  # An in-memory store does not need a free port.
         store = torch._C._distributed_c10d.HashStore()
         distributed.init_process_group(backend, store=store, rank=0, world_size=1)
-    rank, size = distributed.get_rank(), distributed.get_world_size()
+
+    rank = distributed.get_rank()
+    size = distributed.get_world_size()
     ranks = Ranks(rank, size, chosen, Watchdog(rank) if size > 1 else None)
     try:
         yield ranks
     finally:
         ranks.watch(None)
-        if is_new and distributed.is_initialized():  # DeepSpeed closes the group itself
+        if is_new and distributed.is_initialized():  # DeepSpeed may have closed the group.
             distributed.destroy_process_group()
 
 

@@ -1,4 +1,6 @@
-"""The log of a training run, which only the first rank writes. A resume cuts it to the checkpoint.
+"""The log of a training run, which only the first rank writes.
+
+When a run resumes, all entries after its checkpoint are removed.
 
 OUTPUT/log.jsonl        one JSON object per line, for programs
 OUTPUT/tensorboard/     the same values as curves, and samples
@@ -21,7 +23,7 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.training.trackers import Sample, TensorBoard, WeightsAndBiases, check_wandb
 from nextscale.infra.user_errors import require_packages
 
-if TYPE_CHECKING:  # reading a log does not need PyTorch
+if TYPE_CHECKING:  # Reading a log does not need PyTorch.
     from nextscale.infra.training.distributed import Ranks
 
 logger = logging.getLogger(__name__)
@@ -43,15 +45,18 @@ class LogSettings(Protocol):
 
 
 class TrainingLog:
-    """The log of a run, with its trackers. Other ranks than the first write nothing."""
+    """A run's log file and experiment trackers. Only the first rank writes to them."""
 
     def __init__(self, output: Path, settings: LogSettings, ranks: "Ranks") -> None:
-        """All ranks must call this. Raises ConfigError if Weights & Biases cannot be used."""
-        self.path, self._settings, self._ranks = output / LOG, settings, ranks
-        # If the folder is a copy, `open_output` sets the URL of the original, and how to update it.
+        """Set up the log on every rank. Raises ConfigError if Weights & Biases cannot be used."""
+        self.path = output / LOG
+        self._settings = settings
+        self._ranks = ranks
+        # For an output in an object store, `open_output` sets its URL and a real upload function.
         self.output = str(output)
         self.upload: Callable[[], None] = lambda: None
         self._trackers: dict[str, TensorBoard | WeightsAndBiases] = {}
+
         require_packages("tensorboard")
         with ranks.raise_on_all_ranks():
             if ranks.is_first and settings.wandb_project:
@@ -66,21 +71,28 @@ class TrainingLog:
                 tracker.close(has_failed=error_type is not None)
 
     def start(self, step: int, step_of: Callable[[LogEntry], int] = itemgetter("step")) -> None:
-        """Remove all that follows the ``step`` of the checkpoint, which is 0 in a new run.
+        """Remove the entries after a checkpoint, and open the trackers. All ranks must call this.
 
-        All ranks must call this before they write. ``step_of`` returns the steps of the whole run
-        up to an entry. Raises ConfigError if the file contains other lines.
+        Args:
+            step: The step from which the run resumes, or 0 for a new run.
+            step_of: Returns the step of a log entry, counted from the start of the whole run.
+
+        Raises:
+            ConfigError: If the file contains a line that is not an entry of this log.
         """
-        output, self._step_of = self.path.parent, step_of
+        self._step_of = step_of
         with self._ranks.raise_on_all_ranks():
             if self._ranks.is_first:
                 truncate_log(self.path, lambda entry: step_of(entry) <= step)
         if not self._ranks.is_first:
             return
+
+        output = self.path.parent
         logger.info(f"curves and samples: tensorboard --logdir {shlex.quote(self.output)}")
         with self._tolerate_failure("TensorBoard"):
             self._trackers["TensorBoard"] = TensorBoard(output, step)
-        if project := self._settings.wandb_project:
+        project = self._settings.wandb_project
+        if project:
             settings = config.as_dict(self._settings)
             self._trackers["Weights & Biases"] = WeightsAndBiases(output, step, project, settings)
 
@@ -91,26 +103,31 @@ class TrainingLog:
             self.track(self._step_of(entry), dict(_flatten(curves)))
 
     def track(self, step: int, values: Mapping[str, float | Sample]) -> None:
-        """Send numbers, images and texts by their tags to the trackers."""
-        for name, tracker in list(self._trackers.items()) if values else ():
+        """Send numbers, images and texts to the trackers. The keys of ``values`` are their tags."""
+        if not values:
+            return
+        for name, tracker in list(self._trackers.items()):
             with self._tolerate_failure(name):
                 tracker.write(step, values)
 
     @contextmanager
     def _tolerate_failure(self, name: str) -> Iterator[None]:
+        """If the block fails, warn and disable the tracker ``name``, so that training continues."""
         try:
             yield
-        except Exception as error:  # noqa: BLE001 - a chart is not worth the end of a long run
+        except Exception as error:  # noqa: BLE001 - A failing chart must not end a long run.
             logger.warning(
                 f"warning: {name} has failed ({error!r}), and receives nothing until the run is "
                 f"resumed. All values are in {self.output}/{LOG}"
             )
-            if tracker := self._trackers.pop(name, None):
+            tracker = self._trackers.pop(name, None)
+            if tracker:
                 with suppress(Exception):
                     tracker.close(has_failed=True)
 
 
 def _flatten(curves: Curves) -> Iterator[tuple[str, float]]:
+    """Yield ("group/name", value) for each value but None. List items are named 01, 02, etc."""
     for group, values in curves.items():
         if not isinstance(values, Mapping):
             values = {f"{scale:02d}": value for scale, value in enumerate(values, start=1)}
@@ -120,7 +137,7 @@ def _flatten(curves: Curves) -> Iterator[tuple[str, float]]:
 
 
 def append_entry(path: Path, entry: Mapping[str, Any]) -> None:
-    """Append one line."""
+    """Append ``entry`` to a JSON Lines file."""
     with path.open("a", encoding="utf-8") as file:
         file.write(json.dumps(dict(entry)) + "\n")
 
@@ -129,12 +146,13 @@ def read_log(log: str) -> list[dict[str, Any]]:
     """Return the steps of a training log. Raises ConfigError if it is missing or invalid."""
     folder, name = os.path.split(log)
     try:
-        lines = Storage(folder or ".").read(name).decode("utf-8", "replace").splitlines(True)
+        text = Storage(folder or ".").read(name).decode("utf-8", "replace")
     except FileNotFoundError:
         raise ConfigError(f"training log {log} does not exist: check the path") from None
+
     steps = []
-    for number, line in enumerate(lines, start=1):
-        if not line.endswith("\n"):  # the trainer is writing it
+    for number, line in enumerate(text.splitlines(keepends=True), start=1):
+        if not line.endswith("\n"):  # The trainer is still writing this line.
             continue
         try:
             step = json.loads(line)
@@ -147,14 +165,21 @@ def read_log(log: str) -> list[dict[str, Any]]:
 
 
 def truncate_log(path: Path, is_done: Callable[[Mapping[str, Any]], bool]) -> None:
-    """Keep the entries for which ``is_done`` is true; a resumed run writes the others again.
+    """Atomically remove the log entries that a resumed run will write again.
 
-    An incomplete last line, which a killed run leaves, is removed. Raises ConfigError for a line
-    that is not an entry of this log, for which ``is_done`` raises one of ValueError, TypeError and
-    LookupError.
+    An incomplete last line, which a killed run can leave, is removed too.
+
+    Args:
+        path: The JSON Lines file. Nothing happens if it does not exist.
+        is_done: Returns whether an entry is covered by the checkpoint, and therefore stays.
+
+    Raises:
+        ConfigError: If a line is not JSON, or makes ``is_done`` raise ValueError, TypeError or
+            LookupError.
     """
     if not path.exists():
         return
+
     kept = []
     for number, line in enumerate(path.read_bytes().splitlines(keepends=True), start=1):
         if not line.endswith(b"\n"):
@@ -166,6 +191,7 @@ def truncate_log(path: Path, is_done: Callable[[Mapping[str, Any]], bool]) -> No
             raise ConfigError(
                 f"{path}, line {number}: not an entry of this training log. Remove the line"
             ) from None
+
     temporary = path.with_name(f".{path.name}.writing")
     temporary.write_bytes(b"".join(kept))
     os.replace(temporary, path)

@@ -1,7 +1,10 @@
 """The output of a training run in an object store, without a disk that the machines share.
 
-The layout is that of a local output. Files are written to temporary folders, and then uploaded.
-A store cannot rename a folder, so a checkpoint is complete when it has its ``state.json``.
+The layout is the same as for a local output. DeepSpeed and the logs only see temporary local
+folders, whose files are then uploaded. A lease keeps other runs from writing to the same output.
+
+An object store cannot rename a folder, so a checkpoint is complete when it has its ``state.json``.
+This file is written last, and removed first.
 """
 
 import json
@@ -46,6 +49,7 @@ def open_output(output: str, settings: LogSettings, ranks: Ranks) -> Iterator[Tr
         with lock_folder(Path(output), ranks), TrainingLog(Path(output), settings, ranks) as log:
             yield log
         return
+
     storage = Storage(output)
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="nextscale-")))
@@ -55,17 +59,24 @@ def open_output(output: str, settings: LogSettings, ranks: Ranks) -> Iterator[Tr
             storage.check(writable=ranks.is_first)
             if ranks.is_first:
                 refuse = partial(_refuse_live_owner, storage)
-                confirm = stack.enter_context(leases.hold(storage, _LEASE, "", refuse))
-                log.upload = stack.enter_context(_mirror_logs(storage, folder, confirm))
+                lease = leases.hold(storage, _LEASE, row_spec="", wait=refuse)
+                confirm_lease = stack.enter_context(lease)
+                log.upload = stack.enter_context(_mirror_logs(storage, folder, confirm_lease))
         with log:
             yield log
 
 
 def _refuse_live_owner(storage: Storage, lease: leases.Lease) -> None:
-    """Raise ConfigError if the owner renews its lease. A run that was killed does not."""
+    """Wait until another run's lock on the output has expired or is released.
+
+    Raises ConfigError if the lease is renewed meanwhile, because its owner is then still running.
+    """
     logger.info(f"  waiting up to a minute: {storage.root} was locked by {lease}")
     deadline_s = time.monotonic() + leases.EXPIRY_S
-    while time.monotonic() < deadline_s and (current := leases.list_leases(storage)):
+    while time.monotonic() < deadline_s:
+        current = leases.list_leases(storage)
+        if not current:
+            return
         if any(other.table == _LEASE and other != lease for other in current):
             raise ConfigError(
                 f"another training run writes to {storage.root}: wait for it, or choose another "
@@ -78,11 +89,17 @@ def _refuse_live_owner(storage: Storage, lease: leases.Lease) -> None:
 def _mirror_logs(
     storage: Storage, folder: Path, confirm_lease: Callable[[], None]
 ) -> Iterator[Callable[[], None]]:
-    """Download the logs, and yield a function that uploads their changes, as the end does."""
+    """Download a run's logs to ``folder``, and yield a function that uploads their changes.
 
-    def find_logs(place: Storage) -> dict[str, tuple[int, str]]:
-        files = [file for file in place.find(is_deep=False) if file[0] in (LOG, WANDB_ID)]
-        return {name: (size, version) for name, size, version in files + place.find(EVENTS)}
+    Changes are also uploaded when the block ends. Each upload first calls ``confirm_lease``, which
+    raises if this run no longer owns the output.
+    """
+
+    def find_logs(location: Storage) -> dict[str, tuple[int, str]]:
+        """Return the size and version of each log file, by name."""
+        files = [file for file in location.find(is_deep=False) if file[0] in (LOG, WANDB_ID)]
+        files += location.find(EVENTS)
+        return {name: (size, version) for name, size, version in files}
 
     local = Storage(str(folder))
     for name in find_logs(storage):
@@ -93,15 +110,17 @@ def _mirror_logs(
         nonlocal uploaded
         confirm_lease()
         current = find_logs(local)
-        upload_files(folder, storage, [n for n in current if current[n] != uploaded.get(n)])
-        for name in uploaded.keys() - current.keys():  # events after the checkpoint of a resume
+        changed = [name for name in current if current[name] != uploaded.get(name)]
+        upload_files(folder, storage, changed)
+        # A resumed run deletes the event files that were written after its checkpoint.
+        for name in uploaded.keys() - current.keys():
             storage.remove(name)
         uploaded = current
 
     try:
         yield upload
     except BaseException:
-        with suppress(*client_errors(storage.root)):  # must not hide the other error
+        with suppress(*client_errors(storage.root)):  # A failed upload must not hide the error.
             upload()
         raise
     upload()
@@ -116,29 +135,44 @@ def upload_checkpoint(
     keep: int,
     log: TrainingLog,
 ) -> None:
-    """Do what `save_checkpoint` does, in a store. Each rank uploads the files that it writes.
+    """Write a checkpoint to an object store, and delete old ones. All ranks must call this.
 
-    Raises StorageError on all ranks if the store fails, or if this run has lost its lease.
+    Args:
+        folder: The URL under which the run's checkpoints are stored.
+        step: The number of finished steps, which names the checkpoint.
+        state: The content of ``state.json``, whose upload completes the checkpoint.
+        write_files: Writes a rank's files into a temporary folder, which this rank then uploads.
+        ranks: The processes of the run.
+        keep: How many of the newest checkpoints to keep.
+        log: The run's log, which is uploaded too.
+
+    Raises:
+        StorageError: On all ranks, if the store fails or this run has lost its lease.
     """
-    storage, name = Storage(folder), checkpoint_name(step)
+    storage = Storage(folder)
+    name = checkpoint_name(step)
     complete: list[str] = []
     with _raise_together(ranks):
         if ranks.is_first:
-            log.upload()  # confirms the lease
+            log.upload()  # This also confirms the lease.
             complete = [os.path.basename(url) for url in list_checkpoints(folder)]
+            # A killed run may have left an incomplete checkpoint.
             for other in storage.names():
-                if other.startswith("step-") and other not in complete:  # of a killed run
+                if other.startswith("step-") and other not in complete:
                     storage.remove(other)
-    with tempfile.TemporaryDirectory(prefix="nextscale-") as own:
-        write_files(Path(own))
+
+    with tempfile.TemporaryDirectory(prefix="nextscale-") as temporary:
+        write_files(Path(temporary))
         with _raise_together(ranks):
-            upload_files(Path(own), Storage(storage.path(name)), list_files(Path(own)))
+            upload_files(Path(temporary), Storage(storage.path(name)), list_files(Path(temporary)))
+
     with _raise_together(ranks):
         if ranks.is_first:
-            log.upload()  # again, because the files may have taken long
+            log.upload()  # The lease may have been lost during a long upload.
             storage.write(f"{name}/{STATE}", json.dumps(state).encode() + b"\n")
             for old in [*complete, name][:-keep]:
-                storage.remove(f"{old}/{STATE}")  # first, so that the rest is not a checkpoint
+                # Without its state file, a partly deleted checkpoint does not look complete.
+                storage.remove(f"{old}/{STATE}")
                 storage.remove(old)
 
 
@@ -146,19 +180,22 @@ def upload_checkpoint(
 def machine_folder(ranks: Ranks, fill: Callable[[Path, list[int]], None]) -> Iterator[Path]:
     """Yield a temporary folder that the ranks of a machine share. All ranks must call this.
 
-    One of them calls ``fill`` with the folder and their numbers. All ranks raise its errors.
+    The first rank of each machine calls ``fill`` with the folder and the machine's rank numbers.
+    A ConfigError or StorageError of ``fill`` is raised on all ranks.
     """
     machines = ranks.all_gather_objects((socket.gethostname(), tempfile.gettempdir()))
-    neighbours = [rank for rank, other in enumerate(machines) if other == machines[ranks.rank]]
-    with tempfile.TemporaryDirectory(prefix="nextscale-") as own:
+    local_ranks = [rank for rank, other in enumerate(machines) if other == machines[ranks.rank]]
+    with tempfile.TemporaryDirectory(prefix="nextscale-") as temporary:
         with _raise_together(ranks):
-            if ranks.rank == neighbours[0]:
-                fill(Path(own), neighbours)
-        yield Path(ranks.all_gather_objects(own)[neighbours[0]])
-        ranks.barrier()
+            if ranks.rank == local_ranks[0]:
+                fill(Path(temporary), local_ranks)
+        folders = ranks.all_gather_objects(temporary)
+        yield Path(folders[local_ranks[0]])
+        ranks.barrier()  # The folder must exist until all ranks are done with it.
 
 
 @contextmanager
 def _raise_together(ranks: Ranks) -> Iterator[None]:
+    """Raise any rank's ConfigError or StorageError on all ranks, so that none is left waiting."""
     with ranks.raise_on_all_ranks(), ranks.raise_on_all_ranks(StorageError), explain_errors():
         yield

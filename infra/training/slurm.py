@@ -1,4 +1,6 @@
-"""Give the tasks of ``srun`` the variables of torchrun, which PyTorch and DeepSpeed read.
+"""Convert the environment variables of Slurm's ``srun`` to the ones that torchrun would set.
+
+``nextscale train`` does this, so PyTorch, DeepSpeed and our own code only read torchrun's names.
 
 Source: "Output environment variables" in https://slurm.schedmd.com/srun.html
 """
@@ -8,43 +10,51 @@ import re
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 
-_PORTS = range(20_000, 30_000)  # below those that Linux gives to outgoing connections
+_PORTS = range(20_000, 30_000)  # Linux gives higher ports to outgoing connections.
 
 
 @contextmanager
 def tasks_as_ranks() -> Iterator[None]:
-    """Make this task of ``srun`` a rank of a training while the block runs.
+    """Set torchrun's environment variables during the block, if ``srun`` started this process.
 
-    Only commands may do this: a worker of Ray is also a task of ``srun``, but trains alone.
+    Only commands may call this, because a Ray worker can also be an ``srun`` task but trains alone.
     """
-    # With a terminal, this is a command in the shell of `srun --pty`, which only one task has.
+    # A terminal means an interactive `srun --pty` shell, in which only one task runs the command.
     added = {} if os.isatty(0) else rank_variables(os.environ)
-    before = {name: os.environ[name] for name in added if name in os.environ}
+    previous_values = {name: os.environ[name] for name in added if name in os.environ}
     os.environ.update(added)
     try:
         yield
     finally:
         for name in added:
             del os.environ[name]
-        os.environ.update(before)
+        os.environ.update(previous_values)
 
 
-def rank_variables(given: Mapping[str, str]) -> dict[str, str]:
-    """Return torchrun's variables for one of several tasks, and nothing for other processes."""
-    # Not SLURM_NTASKS, which the script of `sbatch` and the shell of `salloc` also have.
-    num_tasks = int(given.get("SLURM_STEP_NUM_TASKS", 1))
-    if num_tasks == 1 or "RANK" in given:  # `srun torchrun` has set them
+def rank_variables(environment: Mapping[str, str]) -> dict[str, str]:
+    """Derive torchrun's variables from Slurm's. Returns {} unless ``srun`` has several tasks."""
+    # SLURM_NTASKS would be wrong, because `sbatch` scripts and `salloc` shells also have it.
+    num_tasks = int(environment.get("SLURM_STEP_NUM_TASKS", 1))
+    if (
+        num_tasks == 1 or "RANK" in environment
+    ):  # With `srun torchrun`, the variables are already set.
         return {}
-    # The first of a list such as gpu[007-009,012],gpu-b1. Containers do not have `scontrol`.
-    first_node = re.sub(r"\[(\d+)[^]]*]", r"\1", given["SLURM_STEP_NODELIST"]).partition(",")[0]
+
+    # Containers lack `scontrol`, so a node list such as gpu[007-009,012],gpu-b1 is parsed here.
+    # Each bracket is replaced by its first number.
+    nodes = re.sub(r"\[(\d+)[^]]*]", r"\1", environment["SLURM_STEP_NODELIST"])
+    first_node = nodes.partition(",")[0]
+
     # Jobs and steps that share a node need different ports.
-    port = _PORTS[(int(given["SLURM_JOB_ID"]) * 101 + int(given["SLURM_STEP_ID"])) % len(_PORTS)]
+    step_hash = int(environment["SLURM_JOB_ID"]) * 101 + int(environment["SLURM_STEP_ID"])
+    port = _PORTS[step_hash % len(_PORTS)]
+
     # With --gpus-per-task, a task sees only its own GPU.
-    has_one_gpu = re.fullmatch("[^,]+", given.get("CUDA_VISIBLE_DEVICES", ""))
+    has_one_gpu = re.fullmatch("[^,]+", environment.get("CUDA_VISIBLE_DEVICES", ""))
     return {
-        "RANK": given["SLURM_PROCID"],
+        "RANK": environment["SLURM_PROCID"],
         "WORLD_SIZE": str(num_tasks),
-        "LOCAL_RANK": "0" if has_one_gpu else given["SLURM_LOCALID"],
-        "MASTER_ADDR": given.get("MASTER_ADDR", first_node),
-        "MASTER_PORT": given.get("MASTER_PORT", str(port)),
+        "LOCAL_RANK": "0" if has_one_gpu else environment["SLURM_LOCALID"],
+        "MASTER_ADDR": environment.get("MASTER_ADDR", first_node),
+        "MASTER_PORT": environment.get("MASTER_PORT", str(port)),
     }

@@ -24,10 +24,13 @@ from nextscale.infra.errors import ConfigError
 Sample = NDArray[np.uint8] | str
 """An image [height, width, 3] or a text."""
 
-EVENTS = "tensorboard"  # folder in the output of a run
+EVENTS = "tensorboard"  # The subfolder of a run's output that contains the event files.
 WANDB_ID = "wandb_id.txt"
-_HEADER_BYTES, _CHECKSUM_BYTES = 12, 4  # before and after each event of a file
-_FINISH_TIMEOUT_S = 300  # or a run whose network has failed would never end
+# In a file, each event has a header that starts with its length, and is followed by a checksum.
+_HEADER_BYTES = 12
+_LENGTH_BYTES = 8
+_CHECKSUM_BYTES = 4
+_FINISH_TIMEOUT_S = 300  # Without a limit, a run that has lost its connection would never end.
 
 
 def sample_tag(number: int, prompt: str, group: str = "samples") -> str:
@@ -37,16 +40,18 @@ def sample_tag(number: int, prompt: str, group: str = "samples") -> str:
 
 
 class TensorBoard:
-    """Appends to a new event file of a run that continues after ``step``, and removes later events.
+    """Writes curves and samples to a new TensorBoard event file.
 
-    Unlike PyTorch's SummaryWriter, it writes a step at once, so that a killed run has all steps up
-    to its checkpoint. Its ``purge_step`` is not enough either: it only hides some of the events.
+    Unlike PyTorch's SummaryWriter, it flushes every step, so that a killed run has all steps up to
+    its checkpoint. SummaryWriter's ``purge_step`` would also hide only some of the later events.
     """
 
     def __init__(self, output: Path, step: int) -> None:
+        """Remove the events after the resumed ``step`` from older files, or all for step 0."""
         self._path = output / EVENTS / f"events.out.tfevents.{time.time_ns()}"
         for path in self._path.parent.glob("events.out.tfevents.*"):
-            if not step or not _truncate_events(path, step):
+            remaining_bytes = _truncate_events(path, step) if step else 0
+            if remaining_bytes == 0:
                 path.unlink()
 
     @cached_property
@@ -55,6 +60,7 @@ class TensorBoard:
         return self._path.open("wb")
 
     def write(self, step: int, values: Mapping[str, float | Sample]) -> None:
+        """Append one event with numbers, images and texts by tag, and flush it."""
         from tensorboard.compat.proto.event_pb2 import Event
         from tensorboard.summary.writer.record_writer import RecordWriter
 
@@ -65,35 +71,46 @@ class TensorBoard:
         self._file.flush()
 
     def close(self, has_failed: bool) -> None:
-        if "_file" in vars(self):
+        if "_file" in vars(self):  # The first write opens the file.
             self._file.close()
 
 
 def _summary_fields(value: float | Sample) -> dict[str, Any]:
+    """Return the fields of TensorBoard's `Summary.Value` for a text, an image or a number."""
     if isinstance(value, str):
-        text = textwrap.indent(textwrap.fill(value, 80, replace_whitespace=False), "    ")
+        # TensorBoard renders Markdown, which shows indented text verbatim.
+        wrapped = textwrap.fill(value, width=80, replace_whitespace=False)
+        text = textwrap.indent(wrapped, "    ")
         tensor = {"dtype": "DT_STRING", "string_val": [text.encode("utf-8", "replace")]}
         return {"tensor": tensor, "metadata": {"plugin_data": {"plugin_name": "text"}}}
+
     if isinstance(value, np.ndarray):
         from PIL import Image
 
-        Image.fromarray(value).save(file := io.BytesIO(), "JPEG", quality=95, subsampling=0)
+        file = io.BytesIO()
+        Image.fromarray(value).save(file, "JPEG", quality=95, subsampling=0)
         height, width, _ = value.shape
         return {
             "image": {"height": height, "width": width, "encoded_image_string": file.getvalue()}
         }
+
     return {"simple_value": value}
 
 
 def _truncate_events(path: Path, step: int) -> int:
-    """Remove the events after ``step`` and an incomplete last one. Return the remaining bytes."""
+    """Cut a TensorBoard file after ``step``, or at a damaged event. Returns its new byte size."""
     from google.protobuf.message import DecodeError
     from tensorboard.compat.proto.event_pb2 import Event
 
-    end, size = 0, path.stat().st_size
+    size = path.stat().st_size
+    end = 0
     # A power failure may leave zeros, in an event or in place of its length.
     with path.open("rb") as file, suppress(DecodeError):
-        while length := int.from_bytes(file.read(_HEADER_BYTES)[:8], "little"):
+        while True:
+            header = file.read(_HEADER_BYTES)
+            length = int.from_bytes(header[:_LENGTH_BYTES], "little")
+            if length == 0:
+                break
             is_complete = file.tell() + length + _CHECKSUM_BYTES <= size
             if not is_complete or Event.FromString(file.read(length)).step > step:
                 break
@@ -111,9 +128,10 @@ def check_wandb(project: str) -> None:
             f"wandb_project is {project}, but wandb is not installed: "
             "pip install 'nextscale[wandb]', or remove wandb_project"
         ) from None
+
     try:
         is_online = wandb.setup().settings.mode in ("online", "shared")
-        wandb.Settings(project=project)
+        wandb.Settings(project=project)  # This validates the project's name.
         is_ready = not is_online or wandb.run or wandb.login(prompt=False, verify=False)
     except (wandb.Error, ValueError) as error:
         raise ConfigError(f"wandb_project is {project}: {' '.join(str(error).split())}") from None
@@ -128,33 +146,39 @@ class WeightsAndBiases:
     """Writes to the run whose id is stored in ``output``, or to a new one if ``step`` is 0."""
 
     def __init__(self, output: Path, step: int, project: str, settings: Mapping[str, Any]) -> None:
-        self._output, self._project, self._settings = output, project, dict(settings)
+        self._output = output
+        self._project = project
+        self._settings = dict(settings)
         self._is_resumed = step > 0
 
     @cached_property
     def _run(self) -> Any:
+        """The wandb run, which starts on first use. Its id is stored, so that it can resume."""
         import wandb
 
         id_file = self._output / WANDB_ID
         if not (self._is_resumed and id_file.exists()):
             id_file.write_text(uuid.uuid4().hex[:16])
+
         run = wandb.init(
             project=self._project,
             id=id_file.read_text().strip(),
             resume="allow",
-            reinit="create_new",  # the calling program may have a run of its own
+            reinit="create_new",  # The calling program may have a run of its own.
             dir=self._output,
             config=self._settings,
             settings=wandb.Settings(quiet=True, finish_timeout=_FINISH_TIMEOUT_S),
         )
-        # Its own step cannot decrease, so it would drop the steps that a resumed run repeats.
+        # wandb's built-in step cannot decrease, so it would drop steps that a resumed run repeats.
         run.define_metric("*", step_metric="step")
         return run
 
     def write(self, step: int, values: Mapping[str, float | Sample]) -> None:
+        """Log numbers, images and texts by tag."""
         import wandb
 
-        run, row = self._run, dict[str, Any](values, step=step)
+        run = self._run
+        row: dict[str, Any] = {**values, "step": step}
         for tag, value in values.items():
             if isinstance(value, str):
                 row[tag] = wandb.Html(f"<pre>{html.escape(value)}</pre>", data_is_not_path=True)
@@ -163,5 +187,5 @@ class WeightsAndBiases:
         run.log(row)
 
     def close(self, has_failed: bool) -> None:
-        if "_run" in vars(self):
+        if "_run" in vars(self):  # The first write starts the run.
             self._run.finish(exit_code=int(has_failed))
