@@ -22,8 +22,8 @@ logger = logging.getLogger(__name__)
 
 NUM_IMAGES = 48
 MIN_IMAGES = 16
-# With sd-vae-ft-mse, photographs had up to 1.3 after a calibration on other photographs, and at
-# least 2.6 after one on texts or drawings.
+# With sd-vae-ft-mse, the error ratio of photographs was up to 1.3 after a calibration on other
+# photographs, and at least 2.6 after a calibration on texts or drawings.
 MAX_RESIDUAL_RATIO = 2.0
 
 
@@ -33,9 +33,10 @@ def needs_calibration(recipe: Recipe) -> bool:
 
 
 def calibrate_tokenizer(recipe: Recipe, *documents: TableRecord) -> None:
-    """Write the calibration of the recipe's tokenizer if it needs one. Call this before its use.
+    """Fit and store the calibration of a `latent` tokenizer, unless it has one already.
 
-    Each table of ``documents`` contributes equally many images, as far as it has them.
+    Call this before the recipe's tokenizer is used. The tables in ``documents`` contribute images
+    in turn, so that all datasets of a mixture are represented.
 
     The file is never replaced, so codes keep their meaning if the dataset changes. It contains only
     means and variances. Raises ConfigError if there are too few images.
@@ -43,11 +44,12 @@ def calibrate_tokenizer(recipe: Recipe, *documents: TableRecord) -> None:
     tokenizer = recipe.tokenizer
     if not isinstance(tokenizer, Latent) or not tokenizer.needs_calibration:
         return
-    from nextscale.tokenize_offline.latent.calibrate import calibrate  # imports PyTorch
+
+    from nextscale.tokenize_offline.latent.calibrate import calibrate  # This imports PyTorch.
 
     samples = [_sample_images(recipe.storage, table) for table in documents]
-    in_turns = filter(None, chain.from_iterable(zip_longest(*samples)))
-    files = list(dict.fromkeys(in_turns))[:NUM_IMAGES]
+    interleaved = [data for data in chain.from_iterable(zip_longest(*samples)) if data]
+    files = list(dict.fromkeys(interleaved))[:NUM_IMAGES]
     if len(files) < MIN_IMAGES:
         tables = " with ".join(record.table for record in documents)
         raise ConfigError(
@@ -55,37 +57,41 @@ def calibrate_tokenizer(recipe: Recipe, *documents: TableRecord) -> None:
             f"{tables} has {len(files)}: add images (for `estimate`: --rows), or set "
             "`tokenizer.calibration` to the codebook.safetensors of other packs"
         )
+
     logger.info(f"  calibrating {tokenizer.model} with {len(files)} images, only this once")
     images = [decode(data).rgb for data in files]
     calibration = calibrate(
         tokenizer.files, tokenizer.schedules, images, tokenizer.bits, choose_device()
     )
     folder, name = os.path.split(tokenizer.calibration_path)
-    if tokenizer.needs_calibration:  # another run may have been faster
+    if tokenizer.needs_calibration:  # Another run may have written the file in the meantime.
         Storage(folder).write(name, calibration.to_bytes())
 
 
 def check_calibration(recipe: Recipe, documents: TableRecord) -> None:
-    """Warn if an existing calibration loses much more of these images than of its own.
+    """Warn if the tokenizer quantizes these documents much worse than its calibration images.
 
-    This encodes some images. It therefore only runs before new tokens tables, and whenever the
-    number of documents passes a power of two.
+    The check has to encode some images. It therefore only runs before a new tokens table is
+    computed, and whenever the number of documents passes a power of two.
     """
     tokenizer = recipe.tokenizer
     if not isinstance(tokenizer, Latent) or tokenizer.needs_calibration or recipe.level is None:
         return
+
     phase = token_phases(recipe, documents)[0]
-    old = stored(recipe.storage, phase)
-    num_tokenized = old.num_rows if old and old.row_spec == phase.row_spec else 0
+    tokens = stored(recipe.storage, phase)
+    num_tokenized = tokens.num_rows if tokens and tokens.row_spec == phase.row_spec else 0
     if documents.num_rows.bit_length() <= num_tokenized.bit_length():
         return
+
     calibration = read_calibration(tokenizer.calibration_path)
     if recipe.level not in calibration.residuals:
         return
     files = _sample_images(recipe.storage, documents)
     if not files:
         return
-    from nextscale.tokenize_offline.latent.calibrate import residual_ratio  # imports PyTorch
+
+    from nextscale.tokenize_offline.latent.calibrate import residual_ratio  # This imports PyTorch.
 
     images = [decode(data).rgb for data in files]
     ratio = residual_ratio(
@@ -102,8 +108,12 @@ def check_calibration(recipe: Recipe, documents: TableRecord) -> None:
 
 
 def _sample_images(storage: Storage, documents: TableRecord) -> list[bytes]:
-    """Return different images of random documents: the first of each, and then further ones."""
-    table, order = scan(storage, documents), f"{uniform_sql('doc_id', 0)}, doc_id"
+    """Return up to `NUM_IMAGES` distinct image files from a reproducible sample of documents.
+
+    For variety, the first image of every document is taken before any second image.
+    """
+    table = scan(storage, documents)
+    order = f"{uniform_sql('doc_id', 0)}, doc_id"
     with catalog.connect(storage, views=False) as con:
         ids = con.sql(
             f"SELECT doc_id FROM {table} WHERE error IS NULL AND task <> 'text' "
@@ -115,6 +125,10 @@ def _sample_images(storage: Storage, documents: TableRecord) -> list[bytes]:
             "SELECT list_transform(list_filter(segments, lambda s: s.kind = 'image'), "
             f"lambda s: s.image) FROM {table} WHERE doc_id IN ({chosen}) ORDER BY {order}"
         ).fetchall()
-    numbered = [(number, data) for (images,) in rows for number, data in enumerate(images)]
+
+    numbered: list[tuple[int, bytes]] = []
+    for (images,) in rows:
+        numbered.extend(enumerate(images))
     numbered.sort(key=lambda pair: pair[0])
-    return list(dict.fromkeys(data for _, data in numbered))[:NUM_IMAGES]
+    distinct = list(dict.fromkeys(data for _, data in numbered))
+    return distinct[:NUM_IMAGES]

@@ -1,4 +1,4 @@
-"""Documents -> text tokens and multi-scale visual codes."""
+"""The phases that convert documents to text tokens and multi-scale visual codes."""
 
 import logging
 from collections.abc import Iterable, Sequence
@@ -21,11 +21,14 @@ logger = logging.getLogger(__name__)
 def token_phases(recipe: Recipe, documents: TableRecord) -> list[Phase]:
     """Return the phases that tokenize the documents: one for each of ``tokenize.noise_variants``.
 
-    They write ``tokens/<dataset>-<level>``, which differ only in the noise of self-correction.
+    The first one writes ``tokens/<dataset>-<level>``. The other tables differ from it only in the
+    noise of self-correction.
     """
     section = recipe.tokenize
     assert section is not None
-    pool, phases = _choose_pool(recipe, section), []
+    pool = _choose_pool(recipe, section)
+
+    phases = []
     for number in range(section.noise_variants):
         operator = replace(section.operator, noise_variant=section.operator.noise_variant + number)
         phase = Phase(
@@ -44,16 +47,20 @@ def token_phases(recipe: Recipe, documents: TableRecord) -> list[Phase]:
 
 
 def _choose_pool(recipe: Recipe, section: Tokenize) -> Pool:
-    """Return a pool whose GPUs receive enough documents to fill the batches of most shapes."""
+    """Return the worker pool for tokenizing.
+
+    Images are batched by aspect ratio. By default, a GPU therefore receives enough documents at
+    once to fill most of these batches.
+    """
     pool = section.pool
-    if not recipe.level:  # texts
+    if not recipe.level:  # A text dataset has no images to encode.
         return replace(pool, num_gpus=0)
     rows = max(pool.batch_rows, section.operator.gpu_images // recipe.images_per_document)
     return replace(pool, gpu_batch_rows=pool.gpu_batch_rows or rows)
 
 
 def note_demonstration_codes(recipes: Iterable[Recipe]) -> None:
-    """Log one line if any of these recipes converts images with the bundled tokenizer."""
+    """Warn once if any recipe encodes images with the bundled tokenizer, which is for demos."""
     if any(recipe.level and recipe.tokenizer == Nextscale() for recipe in recipes):
         logger.warning(
             "note: the codes of the bundled tokenizer are only for demonstrations, because they "
@@ -62,9 +69,13 @@ def note_demonstration_codes(recipes: Iterable[Recipe]) -> None:
 
 
 def chat_recipe(recipe: Recipe) -> Recipe:
-    """Return the recipe whose tokens are ``tokens/<dataset>-chat-<level>``. Raises ConfigError."""
+    """Derive a recipe that tokenizes documents as chats, into ``tokens/<dataset>-chat-<level>``.
+
+    Raises ConfigError if the text vocabulary lacks the special tokens of ChatML.
+    """
     assert recipe.tokenize is not None
-    section = replace(recipe.tokenize, operator=replace(recipe.tokenize.operator, chat=True))
+    operator = replace(recipe.tokenize.operator, chat=True)
+    section = replace(recipe.tokenize, operator=operator)
     chats = replace(recipe, dataset=f"{recipe.dataset}-chat", tokenize=section)
     if text.load(section.operator.vocabulary).marks is None:
         raise ConfigError(
@@ -77,15 +88,14 @@ def chat_recipe(recipe: Recipe) -> Recipe:
 def chat_phases(
     recipe: Recipe, documents: TableRecord, tokens: Sequence[TableRecord]
 ) -> list[Phase]:
-    """Return the phases that write the documents as chats, with the codes of the current tokens.
+    """Return the phases that tokenize the documents as chats, reusing existing image codes.
 
-    ``tokens`` are the tables of `token_phases`. No image is encoded again.
+    ``tokens`` are the tables that `token_phases` has written. No image is encoded, so the phases
+    need no GPU.
     """
-    return [
-        replace(
-            phase,
-            input=KnownCodesInput(documents, ((documents, known),)),
-            pool=replace(phase.pool, num_gpus=0),
-        )
-        for phase, known in zip(token_phases(chat_recipe(recipe), documents), tokens, strict=True)
-    ]
+    phases = []
+    for phase, known in zip(token_phases(chat_recipe(recipe), documents), tokens, strict=True):
+        with_codes = KnownCodesInput(documents, ((documents, known),))
+        cpu_pool = replace(phase.pool, num_gpus=0)
+        phases.append(replace(phase, input=with_codes, pool=cpu_pool))
+    return phases

@@ -33,14 +33,16 @@ from nextscale.pipelines.recipes.kinds import check_kind
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.trainer.config import TrainConfig
 
-if TYPE_CHECKING:  # torch takes seconds to import
+if TYPE_CHECKING:  # PyTorch takes seconds to import.
     import torch
 
     from nextscale.trainer.batch import PackTensors
 
 _MAX_INDEX_FILES = 256
-WARM_UP = 2  # rounds over all pieces that are not counted
-Piece = tuple[tuple[Segment, ...], ...]  # documents
+WARM_UP_ROUNDS = 2  # The first rounds over all pieces are not counted.
+_PIECE_KINDS = ("whole", "fewer_targets", "prefix", "joined_prefix")
+Piece = tuple[tuple[Segment, ...], ...]
+"""The documents of one timed training step, derived from a pack."""
 Floats = NDArray[np.float64]
 
 
@@ -53,10 +55,19 @@ def calibrate_packs(
     repeats: int = 5,
     output: str | None = None,
 ) -> list[str]:
-    """Measure the packs ``name`` of the workspace ``place``, write the costs, and describe them.
+    """Time training steps on packs, write the fitted cost model, and return lines to print.
 
-    ``name`` may also be a folder of packs. See `read_config` for ``recipe`` and ``overrides``.
-    Raises ConfigError before any work.
+    Args:
+        name: The name of packs in the workspace, or a folder of packs.
+        place: The path or URL of the workspace.
+        recipe: The recipe whose model and training settings are timed. None uses the defaults.
+        overrides: Changes to the recipe, as ``key=value``.
+        pieces: How many different sequences are timed, at least 8.
+        repeats: How often each sequence is timed. The median counts.
+        output: The JSON file to write. The default is calibration.json in the workspace.
+
+    Raises:
+        ConfigError: If an argument is invalid, which is checked first, or if `calibrate` fails.
     """
     if overrides and not recipe:
         raise ConfigError(f"{overrides[0]} changes a recipe: add --recipe")
@@ -67,6 +78,7 @@ def calibrate_packs(
     folder, file = os.path.split(output)
     if not file.endswith(".json"):
         raise ConfigError(f"output is {output}: use a name that ends in .json")
+
     table = Tables.PACKS.of(Tables.PACKS.name_in(name))
     path = workspace.path(table) if workspace.exists(table) else name
     try:
@@ -77,6 +89,7 @@ def calibrate_packs(
         ) from None
     config = read_config(path, recipe, overrides)
     Storage(folder or ".").check(writable=True)
+
     calibration = calibrate(packs, config, pieces, repeats)
     write_calibration(output, calibration)
     return [
@@ -87,15 +100,18 @@ def calibrate_packs(
 
 
 def read_config(packs: str, recipe: str | None, overrides: Sequence[str] = ()) -> TrainConfig:
-    """Return the settings of a trainer's recipe, or of the ``train`` section of a dataset's recipe.
+    """Return the training settings with which to time the packs at the path ``packs``.
 
-    Without a recipe, these are the defaults. Raises ConfigError.
+    They come from a training recipe, or from the ``train`` section of a dataset's recipe. Without
+    a recipe, the defaults are used. Raises ConfigError for an invalid recipe.
     """
-    given: dict[str, Any] = {"packs": packs, "output": "calibration"}  # nothing is written there
+    # `TrainConfig` requires an output, but nothing is written there.
+    given: dict[str, Any] = {"packs": packs, "output": "calibration"}
     if recipe is None:
         return build(TrainConfig, {**given, "steps": 1})
     if check_kind(recipe, "dataset", "decoder_training") == "decoder_training":
         return replace(load(TrainConfig, recipe_path(recipe), overrides), **given)
+
     section = load_recipe(recipe, overrides).train
     if section is None:
         raise ConfigError(f"recipe {recipe} does not have a `train` section: add it")
@@ -103,9 +119,16 @@ def read_config(packs: str, recipe: str | None, overrides: Sequence[str] = ()) -
 
 
 def calibrate(packs: Packs, config: TrainConfig, num_pieces: int, repeats: int) -> Calibration:
-    """Measure training steps on this machine and fit their costs.
+    """Time training steps on this machine, and fit seconds per token, attention pair and target.
 
-    Raises ConfigError if the packs are damaged or too similar, or do not fit into memory.
+    Args:
+        packs: The packs from which the timed sequences are cut.
+        config: The model and the training settings.
+        num_pieces: How many different sequences are timed.
+        repeats: How often each sequence is timed. The median counts.
+
+    Raises:
+        ConfigError: If the packs are damaged or too similar, or do not fit into memory.
     """
     import torch
 
@@ -122,12 +145,14 @@ def calibrate(packs: Packs, config: TrainConfig, num_pieces: int, repeats: int) 
     from nextscale.trainer.model import Decoder
     from nextscale.trainer.pretrained import with_initial_shape
 
-    config, vocabulary = with_initial_shape(config), packs.metadata.vocabulary
+    config = with_initial_shape(config)
+    vocabulary = packs.metadata.vocabulary
     try:
         sequences = [layout(piece, vocabulary) for piece in cut_pieces(packs, num_pieces)]
     except PackError as error:
         raise ConfigError(f"{packs.storage.root}: {error}") from None
     tensors = [pack_tensors(sequence, config.model, config.scale_alpha) for sequence in sequences]
+
     if config.num_threads:
         torch.set_num_threads(config.num_threads)
     with process_group() as ranks:
@@ -137,19 +162,25 @@ def calibrate(packs: Packs, config: TrainConfig, num_pieces: int, repeats: int) 
             model = Decoder(config.model, vocabulary, config.code_dim, text_ids)
         prepare_model(model, {}, config, device)
         engine = build_engine(model, replace(config, micro_batches=1), device)
+
         if config.recompute == "auto":
             longest = max(tensors, key=lambda pack: pack.num_tokens)
-            with _report_lack_of_memory(longest):
+            with _explain_out_of_memory(longest):
                 needed = layers_to_recompute(engine, longest.to(device), has_moments=False)
             model.num_recomputed = ranks.all_reduce_max(needed)
-        set_learning_rate(engine, 0.0)  # the same weights in every step
-        passes_s, update_s = _measure(engine, tensors, repeats, device)
+
+        set_learning_rate(engine, 0.0)  # Every step then has the same weights.
+        passes_s, update_s = _time_steps(engine, tensors, repeats, device)
         engine.destroy()
+
     tokens, loss, pairs = np.array([sequence.counts for sequence in sequences]).T
+    # In training, all micro-batches of a step share one optimizer update.
+    seconds = passes_s + update_s / config.micro_batches
     try:
-        fitted = fit_coefficients(tokens, loss, pairs, passes_s + update_s / config.micro_batches)
+        fitted = fit_coefficients(tokens, loss, pairs, seconds)
     except ValueError as error:
         raise ConfigError(f"{packs.storage.root}: {error}") from None
+
     is_cuda = device.type == "cuda"
     return Calibration(
         fitted=fitted,
@@ -164,32 +195,43 @@ def calibrate(packs: Packs, config: TrainConfig, num_pieces: int, repeats: int) 
 
 
 def cut_pieces(packs: Packs, num_pieces: int) -> Iterator[Piece]:
-    """Yield pieces of packs with few to many pairs. None is larger than a whole pack."""
+    """Yield sequences for timing, with varied ratios of tokens, targets and attention pairs.
+
+    The source packs are spread evenly from the most to the fewest pairs. Four kinds of pieces
+    alternate: the whole pack, the pack with fewer targets, its first documents, and its first
+    documents joined into one, which adds pairs but no tokens. No piece is larger than a whole pack.
+    """
     # The first packs of a large table are a random sample.
-    pairs = pa.concat_tables(islice(packs.read_index(), _MAX_INDEX_FILES))["num_pairs"].to_numpy()
+    index_files = islice(packs.read_index(), _MAX_INDEX_FILES)
+    pairs = pa.concat_tables(index_files)["num_pairs"].to_numpy()
     by_pairs = np.argsort(pairs, kind="stable")
-    ranks = np.linspace(len(pairs) - 1, 0, num_pieces).round().astype(int)
-    for number, rank in enumerate(ranks):
-        documents = tuple(read_pack(packs, int(by_pairs[rank])).segments)
-        # In turn: the whole pack, the pack with fewer targets, its first documents, and these
-        # joined into one document, which has the same number of tokens but more pairs.
-        kind = number % 4
-        if kind == 1:
+    positions = np.linspace(len(pairs) - 1, 0, num_pieces).round().astype(int)
+
+    for number, position in enumerate(positions):
+        documents = tuple(read_pack(packs, int(by_pairs[position])).segments)
+        cycle, kind_index = divmod(number, len(_PIECE_KINDS))
+        kind = _PIECE_KINDS[kind_index]
+        if kind == "fewer_targets":
             documents = _predict_first_document(documents)
-        elif kind > 1:
-            documents = documents[: 1 << (number // 4 % len(documents).bit_length())]
-        if kind == 3:
-            documents = _join(documents, int(pairs.max()))
+        elif kind in ("prefix", "joined_prefix"):
+            # The prefix has 1, 2, 4, ... documents, and starts over when the pack is too short.
+            exponent = cycle % len(documents).bit_length()
+            documents = documents[: 2**exponent]
+        if kind == "joined_prefix":
+            documents = _join_documents(documents, int(pairs.max()))
         yield documents
 
 
 def _predict_first_document(documents: Piece) -> Piece:
-    first, *others = documents
-    return first, *(tuple(replace(segment, loss=False) for segment in rest) for rest in others)
+    """Disable the loss in all documents but the first, which removes targets but no tokens."""
+    piece = [documents[0]]
+    for document in documents[1:]:
+        piece.append(tuple(replace(segment, loss=False) for segment in document))
+    return tuple(piece)
 
 
-def _join(documents: Piece, max_pairs: int) -> Piece:
-    """Join documents into one. Leave out the last ones if it would have too many pairs."""
+def _join_documents(documents: Piece, max_pairs: int) -> Piece:
+    """Join documents into one. Their number is halved while it has too many attention pairs."""
     while len(documents) > 1:
         joined = tuple(chain.from_iterable(documents))
         if count(joined).num_pairs <= max_pairs:
@@ -198,10 +240,15 @@ def _join(documents: Piece, max_pairs: int) -> Piece:
     return documents
 
 
-def _measure(
+def _time_steps(
     engine: Any, tensors: Sequence["PackTensors"], repeats: int, device: "torch.device"
 ) -> tuple[Floats, float]:
-    """Return the median seconds of both passes for each piece, and of the optimizer's step."""
+    """Time ``repeats`` training steps on each piece, after a warm-up.
+
+    Returns:
+        The median seconds of each piece's forward and backward pass together, and the median
+        seconds of an optimizer update.
+    """
     import torch
 
     from nextscale.trainer.engine import finish_pass
@@ -211,26 +258,31 @@ def _measure(
             torch.cuda.synchronize(device)
         return time.perf_counter()
 
-    passes, updates = np.zeros((2, WARM_UP + repeats, len(tensors)))
-    # The order changes in every round, equally on all ranks. The first piece is the largest.
+    num_rounds = WARM_UP_ROUNDS + repeats
+    passes = np.zeros((num_rounds, len(tensors)))
+    updates = np.zeros((num_rounds, len(tensors)))
+
+    # The first round starts with the largest piece. Later rounds are shuffled alike on all ranks.
     rng = np.random.default_rng(0)
     order = np.arange(len(tensors))
-    for turn in range(WARM_UP + repeats):
+    for round_index in range(num_rounds):
         for number in order.tolist():
             torch.distributed.barrier()
             start = now()
             pack = tensors[number].to(device)
-            with _report_lack_of_memory(pack):
+            with _explain_out_of_memory(pack):
                 engine.backward(engine(pack).loss / pack.num_tokens)
                 middle = now()
                 finish_pass(engine)
-            passes[turn, number], updates[turn, number] = middle - start, now() - middle
+            updates[round_index, number] = now() - middle
+            passes[round_index, number] = middle - start
         order = rng.permutation(len(tensors))
-    return np.median(passes[WARM_UP:], axis=0), float(np.median(updates[WARM_UP:]))
+    return np.median(passes[WARM_UP_ROUNDS:], axis=0), float(np.median(updates[WARM_UP_ROUNDS:]))
 
 
 @contextmanager
-def _report_lack_of_memory(pack: "PackTensors") -> Iterator[None]:
+def _explain_out_of_memory(pack: "PackTensors") -> Iterator[None]:
+    """Convert an out-of-memory error of the device to a ConfigError with advice."""
     import torch
 
     try:
@@ -243,8 +295,9 @@ def _report_lack_of_memory(pack: "PackTensors") -> Iterator[None]:
 
 
 def describe_calibration(calibration: Calibration, packs: Packs) -> Iterator[str]:
-    """Yield lines of text: the coefficients, and their shares of the time of all packs."""
-    fitted, costs = calibration.fitted, calibration.fitted.coefficients
+    """Yield a printable table of the fitted costs, each with its fraction of the training time."""
+    fitted = calibration.fitted
+    costs = fitted.coefficients
     yield (
         f"{calibration.device}, {calibration.dtype}, {calibration.num_threads} threads, "
         f"ranks: {calibration.num_ranks}"
@@ -253,14 +306,14 @@ def describe_calibration(calibration: Calibration, packs: Packs) -> Iterator[str
         f"{fitted.num_packs} pieces of packs; median error {fitted.residual:.1%}, "
         f"condition {fitted.condition:.0f}"
     )
-    tokens, pairs, loss = map(packs.total, ("num_tokens", "num_pairs", "num_loss"))
+
     rows = (
-        ("token", costs.per_token, tokens),
-        ("pair", costs.per_pair, pairs),
-        ("target", costs.per_loss, loss),
+        ("token", costs.per_token, packs.total("num_tokens")),
+        ("pair", costs.per_pair, packs.total("num_pairs")),
+        ("target", costs.per_loss, packs.total("num_loss")),
         ("pack", costs.per_pack, packs.num_packs),
     )
     total_s = sum(seconds * number for _, seconds, number in rows)
-    yield f"\nper          seconds   share of the time of {packs.num_packs:,} packs"
+    yield f"\nper          seconds   fraction of the time of {packs.num_packs:,} packs"
     for name, seconds, number in rows:
         yield f"{name:<8} {seconds:>11.3g} {seconds * number / total_s:>8.1%}"

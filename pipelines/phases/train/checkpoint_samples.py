@@ -18,9 +18,17 @@ from nextscale.trainer.export import export
 def prepare_samples(
     config: TrainConfig, tokenizer: VisualTokenizer | None, vocabulary: str
 ) -> Callable[[Location], dict[str, Sample]]:
-    """Return a function that samples the prompts and text prompts from a checkpoint.
+    """Return a function that generates samples from a checkpoint, keyed by their tags in the log.
 
-    It loads a second copy of the model. Raises ConfigError if the packs have other tokenizers.
+    That function exports the checkpoint, and loads it as a second model next to the trained one.
+
+    Args:
+        config: The training settings, with the ``prompts`` and ``text_prompts`` to sample.
+        tokenizer: The visual tokenizer. None uses the packs' calibration, or the bundled tokenizer.
+        vocabulary: Folder or hub id of the text tokenizer, or "" for the bundled one.
+
+    Raises:
+        ConfigError: If the packs were created with different tokenizers.
     """
     packs = open_packs(config.packs)
     tokenizer = tokenizer or calibrated_tokenizer(packs) or Nextscale()
@@ -38,6 +46,7 @@ def prepare_samples(
             model = TrainedModel(exported, tokenizer, vocabulary)
             images = model.draw(config.prompts)
             texts = model.generate(config.text_prompts, mode="text")
+
         samples: dict[str, Sample] = {}
         for number, prompt in enumerate(config.prompts):
             samples[sample_tag(number, prompt)] = images[number]

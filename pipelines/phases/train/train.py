@@ -1,4 +1,9 @@
-"""``nextscale train RECIPE``: train the decoder on the packs of a dataset, or on any packs."""
+"""``nextscale train RECIPE``: train the decoder on the packs of a dataset, or on any packs.
+
+Each version of a dataset's packs has its own run folder. Before its first step, the trainer *pins*
+its packs: it copies their record to the folder ``_pins``, so that this version never expires.
+After the dataset is packed again, ``train.packs`` can name the pin to resume the earlier run.
+"""
 
 import logging
 import os
@@ -20,7 +25,7 @@ from nextscale.pipelines.recipes.built_in import recipe_path
 from nextscale.pipelines.recipes.kinds import check_kind
 
 if TYPE_CHECKING:
-    # Most commands import this module, but only few need the trainer's settings, and training on
+    # Most commands import this module, but only a few need the trainer's settings, and training on
     # given packs does not need the packages of recipes.
     from nextscale.pipelines.recipes.recipe import Recipe
     from nextscale.tokenize_offline.protocol import VisualTokenizer
@@ -32,7 +37,7 @@ logger = logging.getLogger(__name__)
 def train_decoder(name: str, overrides: Overrides = ()) -> str:
     """Train the decoder, and return the folder of the run. Raises ConfigError.
 
-    The recipe ``name`` is that of a packed dataset, or has the kind ``decoder_training``.
+    ``name`` is the recipe of a packed dataset, or a recipe of the kind ``decoder_training``.
     """
     from nextscale.trainer.config import TrainConfig
 
@@ -40,50 +45,63 @@ def train_decoder(name: str, overrides: Overrides = ()) -> str:
         config = load(TrainConfig, recipe_path(name), overrides)
         _train(config, f"train {config.packs}")
         return config.output
-    from nextscale.pipelines.recipes.load import load_recipe  # needs the extra `query`
+
+    from nextscale.pipelines.recipes.load import load_recipe  # This needs the extra `query`.
 
     recipe = load_recipe(name, overrides)
     for section in ("tokenize", "train"):
         if getattr(recipe, section) is None:
             raise ConfigError(f"recipe {name} does not have a `{section}` section: add it")
+
     advice = f"run `nextscale pack {name}` first"
-    return train_packs(
-        recipe, load_existing(recipe.storage, Tables.PACKS.of(recipe.tokens_name), advice)
-    )
+    packs = load_existing(recipe.storage, Tables.PACKS.of(recipe.tokens_name), advice)
+    return train_packs(recipe, packs)
 
 
 def train_config(recipe: "Recipe", packs: TableRecord | None = None) -> "TrainConfig | None":
     """Return the trainer's settings, or None if the recipe has no ``train`` section.
 
-    Each version of the packs has its own output folder. Without ``packs``, only the section is
-    checked. Raises ConfigError.
+    Each version of the packs has its own output folder. Without ``packs``, the folder's name is a
+    placeholder, which is enough to validate the section. Raises ConfigError if it is invalid.
     """
     if recipe.train is None:
         return None
     from nextscale.trainer.config import TrainConfig
 
-    tree = dict(recipe.train)
-    if "codebook" in tree:
+    settings = dict(recipe.train)
+    if "codebook" in settings:
         raise ConfigError(
             "train.codebook is set by the recipe's own packs and tokenizer: remove it"
         )
+
     packs = _load_pinned(recipe) or packs
-    version = packs.parts[0].file.partition("/")[0] if packs else "v"
-    output = tree.pop("output", None) or recipe.storage.path(f"train/{recipe.tokens_name}")
-    # The table instead of its first folder, because later folders contain appended packs.
-    table = recipe.storage.path(Tables.PACKS.of(recipe.tokens_name))
-    tree |= {"output": f"{output}/{version}", "packs": tree.get("packs", table)}
+    version = _first_folder(packs) if packs else "v"
+    output = settings.pop("output", None) or recipe.storage.path(f"train/{recipe.tokens_name}")
+    settings["output"] = f"{output}/{version}"
+
+    # The trainer gets the whole table, because later folders contain appended packs.
+    settings.setdefault("packs", recipe.storage.path(Tables.PACKS.of(recipe.tokens_name)))
     if recipe.hold_out:
-        tree.setdefault(
+        settings.setdefault(
             "validation_packs", recipe.storage.path(Tables.PACKS.of(recipe.validation_name))
         )
-    return build(TrainConfig, tree, "train")
+    return build(TrainConfig, settings, "train")
+
+
+def _first_folder(packs: TableRecord) -> str:
+    """Return the folder of the first packs. It names their version, and survives appending."""
+    return packs.parts[0].file.partition("/")[0]
 
 
 def _load_pinned(recipe: "Recipe") -> TableRecord | None:
-    """Return the earlier packs that ``train.packs`` names. Raises ConfigError for other packs."""
+    """Return the older version of the packs that ``train.packs`` selects, or None if it is unset.
+
+    Raises ConfigError unless the setting is the path of a pin, which an earlier run has written to
+    keep its version of this recipe's packs.
+    """
     if recipe.train is None or "packs" not in recipe.train:
         return None
+
     storage = recipe.storage
     table = Tables.PACKS.of(recipe.tokens_name)
     given = recipe.train["packs"]
@@ -100,10 +118,12 @@ def _note_earlier_runs(storage: Storage, packs: TableRecord) -> None:
     """Log how to resume the runs of a recipe whose packs were since replaced."""
     runs = list_pins(storage, packs.table)
     records = load_versions(storage, packs.table)
-    # A run that has resumed on appended packs has several pins, of which the largest is the last.
-    latest = {runs[path]: path for path in sorted(runs, key=lambda path: records[path].num_rows)}
-    for run, path in latest.items():
-        version = records[path].parts[0].file.partition("/")[0]
+
+    # A run that has resumed on appended packs has several pins. The one with most packs is newest.
+    paths_by_size = sorted(runs, key=lambda path: records[path].num_rows)
+    latest_pin_of_run = {runs[path]: path for path in paths_by_size}
+    for run, path in latest_pin_of_run.items():
+        version = _first_folder(records[path])
         if run.endswith(version) and not packs.parts[0].file.startswith(version):
             logger.warning(
                 f"  note: these packs have their own run. To resume {run} instead, add "
@@ -112,7 +132,7 @@ def _note_earlier_runs(storage: Storage, packs: TableRecord) -> None:
 
 
 def train_packs(recipe: "Recipe", packs: TableRecord) -> str:
-    """Train on the packs of the recipe or resume, and return the folder of the run.
+    """Start or resume training on the recipe's packs, and return the folder of the run.
 
     Raises ConfigError if the packs have other codes or text ids than the recipe's tokenizer.
     """
@@ -120,6 +140,7 @@ def train_packs(recipe: "Recipe", packs: TableRecord) -> str:
     assert config is not None
     assert recipe.tokenize is not None
     forgotten.require_finished(recipe.storage)
+
     packs = _load_pinned(recipe) or packs
     for name, value in recipe.tokenize.operator.metadata.items():
         if packs.metadata.get(name, value) != value:
@@ -129,8 +150,11 @@ def train_packs(recipe: "Recipe", packs: TableRecord) -> str:
             )
     if os.environ.get("RANK", "0") == "0":
         _note_earlier_runs(recipe.storage, packs)
-    name, own = leases.trainers_of(packs.table), uuid.uuid4().hex
-    with leases.hold(recipe.storage, name, own, lambda _: None, latest_line):
+
+    # The random key lets several runs hold a lease on the same packs, without waiting.
+    name = leases.trainers_of(packs.table)
+    lease_key = uuid.uuid4().hex
+    with leases.hold(recipe.storage, name, lease_key, wait=lambda _: None, progress=latest_line):
         operator = recipe.tokenize.operator
         _train(config, name, operator.tokenizer, operator.vocabulary)
     return config.output
@@ -142,25 +166,32 @@ def _train(
     tokenizer: "VisualTokenizer | None" = None,
     vocabulary: str = "",
 ) -> None:
+    """Run the trainer with a progress line titled ``name``.
+
+    ``tokenizer`` and ``vocabulary`` are only used to generate samples from checkpoints. Damaged
+    packs and values that are not finite are reported as ConfigError.
+    """
     from nextscale.trainer.log import StepLog
     from nextscale.trainer.train import train
 
     progress = Progress(name, config.steps, "steps")
 
-    def show(entry: StepLog, steps: int) -> None:
-        progress.total, progress.note = steps, f"  loss {entry.loss:.4f}"
+    def show_progress(entry: StepLog, steps: int) -> None:
+        progress.total = steps
+        progress.note = f"  loss {entry.loss:.4f}"
         progress.add(entry.step - progress.done)
 
     try:
-        draw = None
-        if config.prompts or config.text_prompts:  # only these need the tokenizers' packages
+        generate_samples = None
+        if config.prompts or config.text_prompts:  # Only samples need the tokenizers' packages.
             from nextscale.pipelines.phases.train.checkpoint_samples import prepare_samples
 
-            draw = prepare_samples(config, tokenizer, vocabulary)
-        result = train(config, show, logger.info, draw)
+            generate_samples = prepare_samples(config, tokenizer, vocabulary)
+        result = train(config, show_progress, logger.info, generate_samples)
     except (PackError, FloatingPointError) as error:
         raise ConfigError(str(error)) from None
-    if os.environ.get("RANK", "0") != "0":  # only the first rank of a launcher prints and writes
+
+    if os.environ.get("RANK", "0") != "0":  # Only the first rank prints.
         return
     if result.last is None:
         progress.close("up to date")
@@ -170,7 +201,7 @@ def _train(
 
 
 def train_state(recipe: "Recipe", packs: TableRecord) -> State:
-    """Return how many steps the run on these packs has taken."""
+    """Return whether the run on these packs is missing, partial or done, according to its log."""
     config = train_config(recipe, packs)
     assert config is not None
     packs = _load_pinned(recipe) or packs
@@ -178,25 +209,31 @@ def train_state(recipe: "Recipe", packs: TableRecord) -> State:
     output = Storage(config.output)
     if not output.exists(LOG):
         return State(name, "missing", "never run")
+
     steps = read_log(output.path(LOG))
     packs_per_step = steps[0]["packs_consumed"] if steps else config.micro_batches
-    total = min(config.steps, config.epochs * (packs.num_rows // packs_per_step))
+    steps_per_epoch = packs.num_rows // packs_per_step
+    total = min(config.steps, config.epochs * steps_per_epoch)
     progress = f"{len(steps):,} of {total:,} steps"
     return State(name, "done" if len(steps) >= total else "partial", progress)
 
 
 def losses(recipe: "Recipe", packs: TableRecord) -> list[str]:
-    """Return lines that compare the first and the last step of the run on these packs."""
+    """Return printable lines that compare the losses in the first and last step of a run."""
     config = train_config(recipe, packs)
     steps = read_log(f"{config.output}/{LOG}") if config else []
     if not steps:
         return []
-    first, last = steps[0], steps[-1]
+
+    first = steps[0]
+    last = steps[-1]
     pairs = {"loss": (first["loss"], last["loss"])}
     pairs[" text"] = first["text_loss"], last["text_loss"]
     scales = zip(first["scale_losses"], last["scale_losses"], strict=True)
     pairs |= {f" scale {scale}": pair for scale, pair in enumerate(scales, start=1)}
-    return [
-        f"trained   {last['step']} steps, {last['tokens_per_s']:,.0f} tokens/s",
-        *(f"{name:<10}{a:.3f} -> {b:.3f}" for name, (a, b) in pairs.items() if None not in (a, b)),
-    ]
+
+    lines = [f"trained   {last['step']} steps, {last['tokens_per_s']:,.0f} tokens/s"]
+    for name, (first_loss, last_loss) in pairs.items():
+        if first_loss is not None and last_loss is not None:
+            lines.append(f"{name:<10}{first_loss:.3f} -> {last_loss:.3f}")
+    return lines

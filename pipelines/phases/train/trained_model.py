@@ -1,4 +1,4 @@
-"""An exported model with its tokenizers, which continues prompts of texts and images."""
+"""An exported model with its tokenizers, which generates images and texts from prompts."""
 
 import logging
 import os
@@ -45,15 +45,19 @@ Mode = Literal["image", "text", "reason", "interleaved"]
 class Generation(Sampling):
     """What follows a prompt, and how it is sampled."""
 
-    # "image": one image. "text": a caption, an answer or a continuation. "reason": a text, and then
-    # an image. "interleaved": texts and images, until the model ends the document.
+    # What to generate. "image" is one image, and "text" a caption, an answer or a continuation.
+    # "reason" is a text followed by an image. "interleaved" alternates texts and images until the
+    # model ends the document.
     mode: Mode = "image"
-    # Whether a prompt, with its images, is a message of the user in ChatML; null: as in training.
+    # Whether to format a prompt and its images as a ChatML user message. If null, prompts have the
+    # same format as in training.
     chat: bool | None = None
-    level: int | None = None  # null: that of the model's training
-    aspect: str = ""  # width:height; "": that of the last image of the prompt, or 1:1
-    max_images: int = 8  # of an interleaved document
-    batch_size: int = 16  # prompts that are sampled together
+    level: int | None = None  # Image resolution, such as 256. If null, the training level is used.
+    # Aspect ratio of generated images, as width:height. If empty, the prompt's last image sets the
+    # ratio, or else it is 1:1.
+    aspect: str = ""
+    max_images: int = 8  # Maximum number of images in an interleaved document.
+    batch_size: int = 16  # Number of prompts that are sampled together.
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -68,9 +72,9 @@ class _Document:
     """A prompt and what the model has added so far."""
 
     segments: list[Segment]
-    schedule: Schedule  # of new images
+    schedule: Schedule  # Generated images use this schedule.
     generator: torch.Generator
-    parts: list[str | Pixels] = field(default_factory=list)
+    parts: list[str | Pixels] = field(default_factory=list)  # The decoded outputs so far.
 
 
 class PromptEncoder:
@@ -83,71 +87,106 @@ class PromptEncoder:
         vocabulary: str = "",
         device: str = "auto",
     ) -> None:
-        self.device, self.folder = choose_device(device), local_model(os.fspath(folder))
-        self.described = match_tokenizers(str(self.folder), tokenizer, vocabulary)
+        self.device = choose_device(device)
+        self.folder = local_model(os.fspath(folder))
+        self.tokenizer_spec = match_tokenizers(str(self.folder), tokenizer, vocabulary)
         self.metadata = read_model_metadata(self.folder)
-        self.tokenizer, self.schedules = self.described.load(self.device), self.described.schedules
+        self.tokenizer = self.tokenizer_spec.load(self.device)
+        self.schedules = self.tokenizer_spec.schedules
         self.text = text.load(vocabulary)
-        self._reported: set[int] = set()  # ids that the model does not know
+        self._reported_unknown_ids: set[int] = set()
 
     def encode_prompt(
         self, parts: Sequence[Part | bytes], level: int, is_chat: bool
     ) -> list[Segment]:
-        """Return the segments of a prompt, in the format of the packs. Raises ConfigError."""
-        contents = [p if isinstance(p, str) else self.encode_image(p, level) for p in parts]
+        """Tokenize a prompt to segments, in the same format as the training data.
+
+        Args:
+            parts: Texts and images in order. An image is an array, a path, or a file's bytes.
+            level: The resolution at which images are encoded.
+            is_chat: Whether to wrap the prompt in a user message, and open the assistant's answer.
+
+        Raises:
+            ConfigError: If an image is unusable, or the vocabulary does not support chats.
+        """
+        contents: list[str | Image] = []
+        for part in parts:
+            if not isinstance(part, str):
+                contents.append(self.encode_image(part, level))
+            elif part:
+                contents.append(part)
+
         try:
-            return self._encode([content for content in contents if content != ""], is_chat)
+            return self._to_segments(contents, is_chat=is_chat)
         except DecodeError as error:
             raise ConfigError(f"{error}: sample without `chat`") from None
 
-    def _encode(self, contents: Sequence[str | Image], is_chat: bool) -> list[Segment]:
-        transcript, role = chats.Transcript(self.text), "user" if is_chat else None
+    def _to_segments(self, contents: Sequence[str | Image], *, is_chat: bool) -> list[Segment]:
+        """Tokenize the texts between encoded images, and add the ChatML tokens if ``is_chat``."""
+        transcript = chats.Transcript(self.text)
+        role = "user" if is_chat else None
         for content in contents:
             if isinstance(content, str):
-                transcript.add_text(content, role, False, None)
+                transcript.add_text(content, role, loss=False, sample_id=None)
             else:
                 image = {"kind": "image", "loss": False, "sample_id": None, "image": content}
                 transcript.add_image(image, role)
         if is_chat and contents:
             transcript.start_answer()
-        return [s.get("image") or self._to_text(s["text_ids"]) for s in transcript.segments]
+
+        return [
+            segment["image"] if segment["kind"] == "image" else self._to_text(segment["text_ids"])
+            for segment in transcript.segments
+        ]
 
     def _to_text(self, ids: list[int]) -> Text:
-        if unknown := {*ids} - {*(self.metadata.text_ids or ids)} - self._reported:
-            self._reported |= unknown
+        """Wrap ids in a segment. Warns once per id that a restricted vocabulary lacks."""
+        unknown: set[int] = set()
+        if self.metadata.text_ids:
+            unknown = set(ids) - set(self.metadata.text_ids) - self._reported_unknown_ids
+        if unknown:
+            self._reported_unknown_ids |= unknown
             words = ", ".join(repr(self.text.decode([id_])) for id_ in sorted(unknown))
             logger.warning(f"note: the model's restricted vocabulary does not contain {words}")
         return Text(np.array(ids, np.int32), loss=False)
 
     def encode_image(self, image: Pixels | Path | bytes, level: int | None = None) -> Image:
-        """Return an image as a condition, cropped as in training documents. Raises ConfigError."""
+        """Crop an image as in training, and encode it as a condition for the model, without noise.
+
+        ``level`` defaults to the training resolution. Raises ConfigError for an unusable image.
+        """
         level = level or self.metadata.level
-        cropper = LevelImage(level, 95, 0.5, self.schedules.sizes(level))
+        cropper = LevelImage(
+            level, jpeg_quality=95, max_cropped=0.5, sizes=self.schedules.sizes(level)
+        )
         try:
             file = image.read_bytes() if isinstance(image, Path) else image
-            data = file if isinstance(file, bytes) else encode_jpeg(file, 100)
-            if decode_file(data).rgb.shape[:2] not in self.schedules.level_of_size:
+            data = file if isinstance(file, bytes) else encode_jpeg(file, quality=100)
+            size = decode_file(data).rgb.shape[:2]
+            if size not in self.schedules.level_of_size:
                 data = cropper.of_file(data)["image"]
             schedule, rgb = read_stored(data, self.schedules, level)
         except (OSError, DecodeError) as error:
             name = image if isinstance(image, Path) else "of a prompt"
             raise ConfigError(f"image {name}: {error}") from None
+
         [codes] = extract(self.tokenizer, [rgb], [""], schedule, Correction(rate=0.0)).target_codes
         return Image(schedule, codes, codes, "condition", loss=False)
 
 
 class TrainedModel(PromptEncoder):
-    """A folder of ``nextscale model export``, ready for sampling.
+    """A model that ``nextscale model export`` has written, loaded for sampling.
 
     Args:
-        folder: the exported model, which may be on S3.
-        tokenizer: its visual tokenizer, see `parse_tokenizer`; "": the built-in one that it names.
-        vocabulary: folder or hub id of its text tokenizer; "": Qwen2.5's.
-        decoder: folder of a diffusion decoder; "": the decoder of the tokenizer.
-        device: cpu, cuda or cuda:N; auto: a GPU if one is available.
+        folder: The folder of the exported model, which may be on S3.
+        tokenizer: The visual tokenizer, as for `parse_tokenizer`. If empty, the built-in tokenizer
+            that the model names is used.
+        vocabulary: Folder or hub id of the text tokenizer. If empty, Qwen2.5's is used.
+        decoder: Folder of a diffusion decoder. If empty, the tokenizer decodes the images.
+        device: cpu, cuda, cuda:N, or auto to use a GPU if one is available.
 
     Raises:
-        ConfigError: if a file is missing, or the model was trained with other tokenizers.
+        ConfigError: If a file is missing, or the model was trained with other tokenizers.
     """
 
     def __init__(
@@ -159,9 +198,11 @@ class TrainedModel(PromptEncoder):
         device: str = "auto",
     ) -> None:
         super().__init__(folder, tokenizer, vocabulary, device)
-        self.network, self._later = load_for_sampling(self.folder, self.device)
+        self.network, self._later_decoders = load_for_sampling(self.folder, self.device)
         self._diffusion = (
-            load_decoder(decoder, own_weights(self.described), self.device) if decoder else None
+            load_decoder(decoder, own_weights(self.tokenizer_spec), self.device)
+            if decoder
+            else None
         )
         self._folders = [Path(path).absolute() for path in (self.folder, decoder) if path]
 
@@ -183,32 +224,46 @@ class TrainedModel(PromptEncoder):
         return list(self.stream(prompts, Generation(**settings)))
 
     def draw(self, prompts: Sequence[Part | Sequence[Part]], **settings: Any) -> list[Pixels]:
-        """Return an image for each prompt: the result of `generate` without the texts."""
-        results = self.generate(prompts, **settings)
-        return [part for parts in results for part in parts if not isinstance(part, str)]
+        """Return the images that `generate` creates for the prompts, as one list without texts."""
+        images: list[Pixels] = []
+        for parts in self.generate(prompts, **settings):
+            images += [part for part in parts if not isinstance(part, str)]
+        return images
 
     def complete(self, settings: Generation) -> Generation:
-        """Return the settings with the level and the form of prompts of the training as default."""
+        """Fill in ``level`` and ``chat`` with the values from training, where they are unset."""
         chat = self.metadata.chat if settings.chat is None else settings.chat
         return replace(settings, level=settings.level or self.metadata.level, chat=chat)
 
     def stream(
         self, prompts: Sequence[Part | Sequence[Part]], settings: Generation
     ) -> Iterator[list[str | Pixels]]:
-        """Yield the results of `generate`, batch by batch."""
+        """Yield the generated texts and images of each prompt, as soon as its batch is finished."""
         settings = self.complete(settings)
-        documents = (self._start(prompt, settings, i) for i, prompt in enumerate(prompts))
-        while batch := list(islice(documents, settings.batch_size)):
-            self._continue(batch, settings)
+        documents = (
+            self._start_document(prompt, settings, number) for number, prompt in enumerate(prompts)
+        )
+        while True:
+            batch = list(islice(documents, settings.batch_size))
+            if not batch:
+                return
+            self._continue_documents(batch, settings)
             yield from (document.parts for document in batch)
 
-    def _start(self, prompt: Part | Sequence[Part], settings: Generation, number: int) -> _Document:
+    def _start_document(
+        self, prompt: Part | Sequence[Part], settings: Generation, number: int
+    ) -> _Document:
+        """Tokenize the prompt with index ``number``, and choose its image shape and random seed."""
         level = settings.level or self.metadata.level
         parts = [prompt] if isinstance(prompt, str | np.ndarray | Path) else prompt
-        segments = self.encode_prompt(parts, level, bool(settings.chat))
+        segments = self.encode_prompt(parts, level, is_chat=bool(settings.chat))
+
         images = [segment for segment in segments if isinstance(segment, Image)]
-        schedule = self.schedules.nearest(*parse_aspect(settings.aspect or "1:1"), level)
-        schedule = images[-1].schedule if images and not settings.aspect else schedule
+        height, width = parse_aspect(settings.aspect or "1:1")
+        schedule = self.schedules.nearest(height, width, level)
+        if images and not settings.aspect:
+            schedule = images[-1].schedule
+
         if not segments and settings.mode != "image":
             raise ConfigError(
                 f"prompt {number + 1} is empty: a text needs a word or an image first"
@@ -217,69 +272,108 @@ class TrainedModel(PromptEncoder):
         return _Document(segments, schedule, generator)
 
     def decode_image(self, image: Image, caption: str = "", seed: int = 0) -> Pixels:
-        """Return the pixels of an image's codes. Only a diffusion decoder uses the caption."""
-        codes, schedule = image.input_codes, image.schedule
+        """Decode an image's codes to pixels. Only a diffusion decoder uses caption and seed."""
+        codes = image.input_codes
+        schedule = image.schedule
         if self._diffusion is not None:
             return self._diffusion.draw(codes, schedule, caption, seed=seed)
         pixels: Pixels = decode(self.tokenizer, codes[None], schedule)[0]
         return pixels
 
-    def _continue(self, documents: list[_Document], settings: Generation) -> None:
-        for _ in range(settings.max_images if settings.mode == "interleaved" else 1):
-            if documents and settings.mode != "image":
-                documents = self._write(documents, settings)
-            for schedule in {document.schedule for document in documents}:
-                self._draw([d for d in documents if d.schedule == schedule], settings)
+    def _continue_documents(self, documents: list[_Document], settings: Generation) -> None:
+        """Extend the documents in place, in rounds of a text and an image as the mode allows.
 
-    def _write(self, documents: list[_Document], settings: Generation) -> list[_Document]:
-        """Add a text to each document, and return those in which an image follows."""
-        boi, ends = self.network.vocabulary.boi, {self.text.end_of_text}
+        A document drops out when its text is not followed by an image.
+        """
+        num_rounds = settings.max_images if settings.mode == "interleaved" else 1
+        for _ in range(num_rounds):
+            if documents and settings.mode != "image":
+                documents = self._generate_texts(documents, settings)
+            for schedule in {document.schedule for document in documents}:
+                same_shape = [document for document in documents if document.schedule == schedule]
+                self._generate_images(same_shape, settings)
+
+    def _generate_texts(self, documents: list[_Document], settings: Generation) -> list[_Document]:
+        """Sample a text for each document, and return the documents that continue with an image."""
+        boi = self.network.vocabulary.boi
+        ends = {self.text.end_of_text}
         if settings.chat and self.text.marks is not None:
             ends.add(self.text.marks.end)
-        banned = {"text": {boi}, "reason": ends}.get(settings.mode, set())
-        banned = banned | {*range(self.text.size, boi)}  # rows without a token
-        prompts, generators = [d.segments for d in documents], [d.generator for d in documents]
-        texts = sample_texts(self.network, prompts, {boi, *ends}, settings, banned, generators)
+
+        banned = set(range(self.text.size, boi))  # These embedding rows have no text token.
+        if settings.mode == "text":
+            banned.add(boi)  # The model must not begin an image.
+        elif settings.mode == "reason":
+            banned |= ends  # The model must not end before the image.
+
+        prompts = [document.segments for document in documents]
+        generators = [document.generator for document in documents]
+        stop_ids = {boi, *ends}
+        texts = sample_texts(self.network, prompts, stop_ids, settings, banned, generators)
+
         with_image = []
         for document, ids in zip(documents, texts, strict=True):
-            if words := [id_ for id_ in ids if id_ != boi and id_ not in ends]:
-                document.segments.append(Text(np.array(words, np.int32)))
-                document.parts.append(self.text.decode(words))
+            text_ids = [id_ for id_ in ids if id_ not in stop_ids]
+            if text_ids:
+                document.segments.append(Text(np.array(text_ids, np.int32)))
+                document.parts.append(self.text.decode(text_ids))
             if ids[-1] == boi or settings.mode == "reason":
                 with_image.append(document)
         return with_image
 
-    def _draw(self, documents: list[_Document], settings: Generation) -> None:
-        """Add an image to each document. All have the same schedule."""
+    def _generate_images(self, documents: list[_Document], settings: Generation) -> None:
+        """Sample and decode one image for each document. All must have the same schedule."""
         schedule = documents[0].schedule
-        prompts, generators = [d.segments for d in documents], [d.generator for d in documents]
-        images = sample_images(self.network, prompts, schedule, settings, self._later, generators)
+        prompts = [document.segments for document in documents]
+        generators = [document.generator for document in documents]
+        images = sample_images(
+            self.network, prompts, schedule, settings, self._later_decoders, generators
+        )
+
         for document, codes in zip(documents, images, strict=True):
-            ids = [i for s in document.segments if isinstance(s, Text) for i in s.ids.tolist()]
-            document.segments.append(image := Image(schedule, codes, codes))
+            image = Image(schedule, codes, codes)
+            document.segments.append(image)
+
+            # A diffusion decoder receives all the text so far as the caption.
+            caption_ids: list[int] = []
+            for segment in document.segments:
+                if isinstance(segment, Text):
+                    caption_ids += segment.ids.tolist()
             seed = document.generator.initial_seed()
-            document.parts.append(self.decode_image(image, self.text.decode(ids), seed))
+            document.parts.append(self.decode_image(image, self.text.decode(caption_ids), seed))
 
 
 def parse_aspect(aspect: str) -> tuple[int, int]:
-    """Return height and width of a text ``width:height``. Raises ConfigError for other texts."""
+    """Parse ``width:height``, such as 4:3, to (height, width). Raises ConfigError if invalid."""
     sides = re.fullmatch(r"0*([1-9]\d{0,5})[:x]0*([1-9]\d{0,5})", aspect)
     if sides is None:
         raise ConfigError(f"aspect is {aspect!r}: write width:height, for example 4:3")
-    width, height = map(int, sides.groups())
+    width = int(sides[1])
+    height = int(sides[2])
     return height, width
 
 
 def match_tokenizers(
     model: str, tokenizer: VisualTokenizer | str | None, vocabulary: str
 ) -> VisualTokenizer:
-    """Return the visual tokenizer. Raises ConfigError if the model has other tokenizers."""
+    """Check that both tokenizers match an exported model, and return the visual one.
+
+    Args:
+        model: The folder of the exported model.
+        tokenizer: The user's visual tokenizer. If empty, the model's metadata selects it.
+        vocabulary: Folder or hub id of the text tokenizer, or "" for the bundled one.
+
+    Raises:
+        ConfigError: If the model was trained with different tokenizers.
+    """
     metadata = read_model_metadata(model)
-    if (given := text.identity(vocabulary)) != metadata.vocabulary_id:
+    given = text.identity(vocabulary)
+    if given != metadata.vocabulary_id:
         raise ConfigError(
             f"{model} was trained with the text vocabulary {metadata.vocabulary_id}, not with "
             f"{given}: set --vocabulary"
         )
+
     if metadata.has_calibration:
         named = parse_tokenizer(tokenizer) if tokenizer else None
         tokenizer = with_codebook(named, str(Path(model) / CODEBOOK))
@@ -287,9 +381,15 @@ def match_tokenizers(
 
 
 def calibrated_tokenizer(packs: Packs, named: str | None = None) -> VisualTokenizer | None:
-    """Return the tokenizer `latent` of packs that contain its calibration. Raises ConfigError.
+    """Recreate the `latent` tokenizer from the calibration in packs. Other packs return None.
 
-    ``named`` is a text for `parse_tokenizer`, for another location of the autoencoder.
+    ``named`` is an optional ``--tokenizer`` value, which overrides the autoencoder's location.
+    Raises ConfigError if it is invalid, or if the calibration cannot be used.
     """
-    path = of_packs(packs) if packs.metadata.tokenizer_id.startswith("latent-") else None
-    return with_codebook(parse_tokenizer(named) if named else None, path) if path else None
+    if not packs.metadata.tokenizer_id.startswith("latent-"):
+        return None
+    calibration_path = of_packs(packs)
+    if not calibration_path:
+        return None
+    tokenizer = parse_tokenizer(named) if named else None
+    return with_codebook(tokenizer, calibration_path)
