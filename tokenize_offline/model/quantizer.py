@@ -32,17 +32,21 @@ from nextscale.tokenize_offline.search import MEMORY_BYTES, largest_products
 class Quantized(NamedTuple):
     """The result of a training pass."""
 
-    features: Tensor  # [B, D, H, W], with a straight-through gradient to the encoder
-    commit_loss: Tensor  # pulls features to their codes
-    codebook_loss: Tensor  # pulls codes to the features
-    codes: Tensor  # [B, N]; -1 for dropped scales
+    features: Tensor  # The quantized features [B, D, H, W], with a straight-through gradient.
+    commit_loss: Tensor  # This pulls the encoder's features towards their codes.
+    codebook_loss: Tensor  # This pulls the codes towards the encoder's features.
+    codes: Tensor  # The codes [B, N]. Dropped scales have -1.
 
 
 class Quantizer(nn.Module):
-    """Codebooks of V = ``num_codes`` pairs of vectors, [V, semantic_dim] and [V, pixel_dim].
+    """A semantic and a pixel codebook, whose vectors share one index.
 
-    ``pixel_weight`` is w in the module's docstring. ``memory_bytes`` limits the size of the
-    distance matrix.
+    Args:
+        num_codes: The number of vectors in each codebook, which shapes call V.
+        semantic_dim: The channels of a semantic vector.
+        pixel_dim: The channels of a pixel vector.
+        pixel_weight: The weight of the pixel distance, relative to the semantic distance.
+        memory_bytes: The size limit of the distance matrix that is computed at once.
     """
 
     def __init__(
@@ -54,20 +58,22 @@ class Quantizer(nn.Module):
         memory_bytes: int = MEMORY_BYTES,
     ) -> None:
         super().__init__()
-        self.num_codes, self.dims = num_codes, (semantic_dim, pixel_dim)
-        self.pixel_weight, self.memory_bytes = pixel_weight, memory_bytes
+        self.num_codes = num_codes
+        self.dims = (semantic_dim, pixel_dim)
+        self.pixel_weight = pixel_weight
+        self.memory_bytes = memory_bytes
         self.semantic = nn.Parameter(torch.randn(num_codes, semantic_dim) / semantic_dim**0.5)
         self.pixel = nn.Parameter(torch.randn(num_codes, pixel_dim) / pixel_dim**0.5)
         self.log_magnitude = nn.Parameter(torch.zeros(MAX_SCALES, 2))
 
     def magnitude(self, scale: int) -> Tensor:
-        """Return the unit of length of each coordinate at this scale (index from 0), [D]."""
+        """Return the learned factors [D] that multiply the code vectors at a scale (from 0)."""
         semantic, pixel = self.log_magnitude[scale].exp()
         return torch.cat([semantic.expand(self.dims[0]), pixel.expand(self.dims[1])])
 
     @property
     def codebook(self) -> Codebook:
-        """The vectors and their magnitudes, with gradients."""
+        """Both branches as one differentiable `Codebook`, with each scale's magnitude as gain."""
         dims = to_device(torch.tensor(self.dims), self.semantic.device)
         gains = self.log_magnitude.exp().repeat_interleave(dims, dim=1, output_size=sum(self.dims))
         return Codebook(torch.cat([self.semantic, self.pixel], dim=1), gains=gains)
@@ -83,22 +89,35 @@ class Quantizer(nn.Module):
     ) -> tuple[Tensor, Tensor]:
         """Return the indices and squared distances of the k nearest codes, [B, n, k] each.
 
-        ``rows`` are residuals [B, n, D]. The nearest code comes first. Equal distances are sorted
-        by index. ``keys`` are the result of `search_keys`, which is computed if missing.
+        The nearest code comes first, and ties go to the lower index.
+
+        Args:
+            rows: The residuals [B, n, D].
+            scale: The index of their scale, from 0.
+            k: The number of codes per residual.
+            keys: The result of `search_keys`. Passing it avoids recomputing it at each scale.
         """
         keys = self.search_keys() if keys is None else keys
         scaled = rows / self.magnitude(scale)
-        queries = self._normalize(*scaled.tensor_split([self.dims[0]], dim=-1))
+        semantic, pixel = scaled.tensor_split([self.dims[0]], dim=-1)
+        queries = self._normalize(semantic, pixel)
         index, similarity = largest_products(queries, keys, k, self.memory_bytes)
+
+        # For unit vectors, |a - b|^2 = 2 - 2 a.b. This is the weighted sum over both branches.
         distance = 2 * (1 + self.pixel_weight) - 2 * similarity
         return index, distance.clamp_min(0)
 
-    def _normalize(self, *branches: Tensor) -> Tensor:
-        """Append 1 to each branch, then normalize, weight and concatenate them: [..., D + 2]."""
+    def _normalize(self, semantic: Tensor, pixel: Tensor) -> Tensor:
+        """Return vectors [..., D + 2] whose inner product is a weighted sum of two cosines.
+
+        Each branch gets an extra coordinate 1 before it is normalized, so that its direction still
+        encodes its original length.
+        """
         parts = []
-        for branch, weight in zip(branches, (1.0, self.pixel_weight), strict=True):
-            scale = weight**0.5 * (branch.square().sum(dim=-1, keepdim=True) + 1).rsqrt()
-            parts += [branch * scale, scale]
+        for branch, weight in ((semantic, 1.0), (pixel, self.pixel_weight)):
+            squared_length = branch.square().sum(dim=-1, keepdim=True) + 1
+            factor = weight**0.5 * squared_length.rsqrt()
+            parts += [branch * factor, factor]
         return torch.cat(parts, dim=-1)
 
     def encode(self, features: Tensor, grids: Sequence[Grid]) -> Tensor:
@@ -107,15 +126,17 @@ class Quantizer(nn.Module):
         keys = self.search_keys()
 
         def choose(scale: int, rows: Tensor) -> Tensor:
-            codes.append(self.nearest(rows, scale, keys=keys)[0][..., 0])
+            index, _ = self.nearest(rows, scale, keys=keys)
+            codes.append(index[..., 0])
             return codes[-1]
 
         self.codebook.subtract_codes(features, grids, choose)
         return torch.cat(codes, dim=1)
 
     def decode(self, codes: Tensor, grids: Sequence[Grid], num_scales: int | None = None) -> Tensor:
-        """Return the features [B, D, H, W] of codes [B, N], of all or the first ``num_scales``."""
-        return self.codebook.accumulate(codes, grids)[:num_scales][-1]
+        """Decode codes [B, N] to features [B, D, H, W], with all or the first ``num_scales``."""
+        running_sums = self.codebook.accumulate(codes, grids)[:num_scales]
+        return running_sums[-1]
 
     def forward(
         self, features: Tensor, grids: Sequence[Grid], keep: Sequence[bool] | None = None
@@ -127,18 +148,31 @@ class Quantizer(nn.Module):
         """
         with exact_float32(features.device):
             features = features.float()
-            target, total = features.detach(), torch.zeros_like(features)
-            zero, keys, vectors = features.new_zeros(()), self.search_keys(), self.codebook
-            commit, codebook, codes, kept = zero, zero, [], 0
+            target = features.detach()
+            total = torch.zeros_like(features)
+            keys = self.search_keys()
+            codebook = self.codebook
+
+            commit_loss = features.new_zeros(())
+            codebook_loss = features.new_zeros(())
+            codes = []
+            num_kept = 0
             for scale, grid in enumerate(grids):
                 if keep is not None and not keep[scale]:
                     codes.append(features.new_full((len(features), grid[0] * grid[1]), -1).long())
                     continue
                 rows = average_cells(target - total.detach(), grid)
-                codes.append(self.nearest(rows, scale, keys=keys)[0][..., 0])
-                total = total + vectors.upsample(codes[-1], scale, grids)
-                commit = commit + F.mse_loss(features, total.detach())
-                codebook = codebook + F.mse_loss(total, target)
-                kept += 1
-            through = features + (total - features).detach()
-        return Quantized(through, commit / kept, codebook / kept, torch.cat(codes, dim=1))
+                index, _ = self.nearest(rows, scale, keys=keys)
+                codes.append(index[..., 0])
+                total = total + codebook.upsample(codes[-1], scale, grids)
+                commit_loss = commit_loss + F.mse_loss(features, total.detach())
+                codebook_loss = codebook_loss + F.mse_loss(total, target)
+                num_kept += 1
+
+            straight_through = features + (total - features).detach()
+        return Quantized(
+            straight_through,
+            commit_loss / num_kept,
+            codebook_loss / num_kept,
+            torch.cat(codes, dim=1),
+        )

@@ -26,43 +26,19 @@ from nextscale.tokenize_offline.model.vision_transformer import VisionTransforme
 
 
 class Tokenizer(nn.Module):
-    """Encoders, quantizer and decoders."""
+    """Our visual tokenizer, which converts between pixels, features and multi-scale codes."""
 
     def __init__(self, settings: TokenizerSettings) -> None:
         super().__init__()
         self.settings = settings
-        dim = settings.semantic_dim + settings.pixel_dim
-        fine, middle, coarse = settings.encoder_channels
-        one, two, three = settings.encoder_blocks
-        self.pixel_encoder = nn.Sequential(
-            nn.PixelUnshuffle(4),
-            nn.Conv2d(48, fine, 3, padding=1),
-            *(ResidualBlock(fine) for _ in range(one)),
-            _down(fine, middle),
-            *(ResidualBlock(middle) for _ in range(two)),
-            _down(middle, coarse),
-            *(ResidualBlock(coarse) for _ in range(three)),
-            nn.SiLU(),
-            nn.Conv2d(coarse, settings.pixel_dim, 1),
-        )
+        self.pixel_encoder = _pixel_encoder(settings)
         self.semantic_encoder = _semantic_encoder(settings)
         self.quantizer = Quantizer(
             settings.num_codes, settings.semantic_dim, settings.pixel_dim, settings.pixel_weight
         )
-        coarse, middle, fine = settings.decoder_channels
-        three, two, one = settings.decoder_blocks
-        self.pixel_decoder = nn.Sequential(
-            nn.Conv2d(dim, coarse, 3, padding=1),
-            *(ResidualBlock(coarse) for _ in range(three)),
-            _up(coarse, middle),
-            *(ResidualBlock(middle) for _ in range(two)),
-            _up(middle, fine),
-            *(ResidualBlock(fine) for _ in range(one)),
-            nn.SiLU(),
-            nn.Conv2d(fine, 48, 3, padding=1),
-            nn.PixelShuffle(4),
-        )
+        self.pixel_decoder = _pixel_decoder(settings)
         self.semantic_decoder = _semantic_decoder(settings)
+
         self.teacher_mean: Tensor
         self.teacher_deviation: Tensor
         self.register_buffer("teacher_mean", torch.zeros(settings.teacher_dim))
@@ -73,21 +49,24 @@ class Tokenizer(nn.Module):
         return self.quantizer.semantic.device
 
     def pretrained(self) -> Iterator[nn.Parameter]:
-        """Return the weights that `siglip2.initialise` sets; none in the small tokenizer."""
-        return iter(()) if self.settings.siglip2 is None else self.semantic_encoder[0].parameters()
+        """Return the parameters of the pretrained SigLIP 2 encoder, if the tokenizer has one."""
+        if self.settings.siglip2 is None:
+            return iter(())
+        return self.semantic_encoder[0].parameters()
 
     @property
     def codebook(self) -> Codebook:
-        """The codebook. A trainer's embedding of a code consists of its vector and its search key.
+        """The codebook, with initial code embeddings for a trainer.
 
-        The inputs of a model are linear in the former, and its logits in the latter.
+        An embedding concatenates the code's vector and its search key, because a model's inputs
+        are linear in the vector, and its logits are linear in the key.
         """
         codebook = self.quantizer.codebook
         embeddings = torch.cat([codebook.vectors, self.quantizer.search_keys().T], dim=1)
         return dataclasses.replace(codebook, embeddings=embeddings)
 
     def nearest(self, rows: Tensor, scale: int, k: int) -> tuple[Tensor, Tensor]:
-        """See `Quantizer.nearest`."""
+        """Return the indices and squared distances of the k codes nearest to ``rows`` [B, n, D]."""
         return self.quantizer.nearest(rows, scale, k)
 
     def encode(self, pixels: Tensor) -> Tensor:
@@ -104,7 +83,8 @@ class Tokenizer(nn.Module):
 
     def standardize(self, teacher_features: Tensor) -> Tensor:
         """Scale the teacher's features [B, T, h, w] to mean 0 and deviation 1 per channel."""
-        mean, deviation = self.teacher_mean[:, None, None], self.teacher_deviation[:, None, None]
+        mean = self.teacher_mean[:, None, None]
+        deviation = self.teacher_deviation[:, None, None]
         return (teacher_features.float() - mean) / deviation
 
 
@@ -114,26 +94,68 @@ def double_decoder(tokenizer: Tokenizer) -> Tokenizer:
     The last training stage has a decoder of twice the capacity (paper, section 3.1). The new blocks
     start as identities, so the reconstructions are the same until training continues.
     """
-    one, two, three = tokenizer.settings.decoder_blocks
-    settings = dataclasses.replace(tokenizer.settings, decoder_blocks=(2 * one, 2 * two, 2 * three))
+    coarse, middle, fine = tokenizer.settings.decoder_blocks
+    doubled_blocks = (2 * coarse, 2 * middle, 2 * fine)
+    settings = dataclasses.replace(tokenizer.settings, decoder_blocks=doubled_blocks)
     larger = Tokenizer(settings)
+
     weights = tokenizer.state_dict()
-    rest = {name: value for name, value in weights.items() if not name.startswith("pixel_decoder.")}
-    larger.load_state_dict(larger.state_dict() | rest)
-    runs = zip(_runs(larger.pixel_decoder), _runs(tokenizer.pixel_decoder), strict=True)
-    for new_layers, trained_layers in runs:
+    unchanged = {
+        name: value for name, value in weights.items() if not name.startswith("pixel_decoder.")
+    }
+    larger.load_state_dict(larger.state_dict() | unchanged)
+
+    # The trained blocks fill the first half of each group of residual blocks.
+    new_groups = _group_layers(larger.pixel_decoder)
+    trained_groups = _group_layers(tokenizer.pixel_decoder)
+    for new_layers, trained_layers in zip(new_groups, trained_groups, strict=True):
         for new, trained in zip(new_layers, trained_layers, strict=False):
             new.load_state_dict(trained.state_dict())
     return larger
 
 
-def _runs(layers: nn.Sequential) -> list[list[nn.Module]]:
-    """Split the layers into runs of blocks and runs of other layers."""
-    return [list(run) for _, run in groupby(layers, lambda layer: isinstance(layer, ResidualBlock))]
+def _group_layers(layers: nn.Sequential) -> list[list[nn.Module]]:
+    """Split layers into alternating groups of consecutive residual blocks and of other layers."""
+    groups = groupby(layers, key=lambda layer: isinstance(layer, ResidualBlock))
+    return [list(group) for _, group in groups]
+
+
+def _pixel_encoder(settings: TokenizerSettings) -> nn.Sequential:
+    """Create the network that maps pixels [B, 3, H, W] to [B, pixel_dim, H/16, W/16]."""
+    fine, middle, coarse = settings.encoder_channels
+    fine_blocks, middle_blocks, coarse_blocks = settings.encoder_blocks
+    return nn.Sequential(
+        nn.PixelUnshuffle(4),
+        nn.Conv2d(3 * 4**2, fine, 3, padding=1),
+        *_residual_blocks(fine, fine_blocks),
+        _downsampling_layer(fine, middle),
+        *_residual_blocks(middle, middle_blocks),
+        _downsampling_layer(middle, coarse),
+        *_residual_blocks(coarse, coarse_blocks),
+        nn.SiLU(),
+        nn.Conv2d(coarse, settings.pixel_dim, 1),
+    )
+
+
+def _pixel_decoder(settings: TokenizerSettings) -> nn.Sequential:
+    """Create the network that maps the features [B, D, H/16, W/16] of both branches to pixels."""
+    coarse, middle, fine = settings.decoder_channels
+    coarse_blocks, middle_blocks, fine_blocks = settings.decoder_blocks
+    return nn.Sequential(
+        nn.Conv2d(settings.semantic_dim + settings.pixel_dim, coarse, 3, padding=1),
+        *_residual_blocks(coarse, coarse_blocks),
+        _upsampling_layer(coarse, middle),
+        *_residual_blocks(middle, middle_blocks),
+        _upsampling_layer(middle, fine),
+        *_residual_blocks(fine, fine_blocks),
+        nn.SiLU(),
+        nn.Conv2d(fine, 3 * 4**2, 3, padding=1),
+        nn.PixelShuffle(4),
+    )
 
 
 def _semantic_encoder(settings: TokenizerSettings) -> nn.Sequential:
-    """Create the network from pixels [B, 3, H, W] to [B, semantic_dim, H/16, W/16]."""
+    """Create the network that maps pixels [B, 3, H, W] to [B, semantic_dim, H/16, W/16]."""
     if settings.siglip2 is not None:
         width = settings.siglip2.hidden_size
         return nn.Sequential(
@@ -142,20 +164,21 @@ def _semantic_encoder(settings: TokenizerSettings) -> nn.Sequential:
             nn.Tanh(),
             nn.Conv2d(width, settings.semantic_dim, 1),
         )
-    wide, deep = settings.semantic_channels
+
+    fine, coarse = settings.semantic_channels
     return nn.Sequential(
         nn.PixelUnshuffle(8),
-        nn.Conv2d(192, wide, 1),
-        ResidualBlock(wide),
-        _down(wide, deep),
-        ResidualBlock(deep),
+        nn.Conv2d(3 * 8**2, fine, 1),
+        ResidualBlock(fine),
+        _downsampling_layer(fine, coarse),
+        ResidualBlock(coarse),
         nn.SiLU(),
-        nn.Conv2d(deep, settings.semantic_dim, 1),
+        nn.Conv2d(coarse, settings.semantic_dim, 1),
     )
 
 
 def _semantic_decoder(settings: TokenizerSettings) -> nn.Sequential:
-    """Create the network from [B, semantic_dim, h, w] to [B, teacher_dim, h, w]."""
+    """Create the network that maps [B, semantic_dim, h, w] to [B, teacher_dim, h, w]."""
     width = settings.teacher_dim
     if settings.semantic_decoder_layers:
         return nn.Sequential(
@@ -166,18 +189,19 @@ def _semantic_decoder(settings: TokenizerSettings) -> nn.Sequential:
                 intermediate=4 * width,
                 num_heads=settings.semantic_decoder_heads,
                 num_layers=settings.semantic_decoder_layers,
-                num_positions=256,  # 16 x 16: a square image at level 256
+                num_positions=256,  # A square image at level 256 has 16 x 16 cells.
             ),
             nn.Conv2d(width, width, 1),
             nn.Tanh(),
             nn.Conv2d(width, width, 1),
         )
-    first, last = nn.Conv2d(settings.semantic_dim, width, 1), nn.Conv2d(width, width, 1)
-    return nn.Sequential(first, nn.SiLU(), last)
+    return nn.Sequential(
+        nn.Conv2d(settings.semantic_dim, width, 1), nn.SiLU(), nn.Conv2d(width, width, 1)
+    )
 
 
 class ResidualBlock(nn.Module):
-    """x + conv(act(conv(act(x)))). The second convolution starts at zero: an identity."""
+    """Two convolutions with a shortcut. The second starts at zero, making the block an identity."""
 
     def __init__(self, channels: int) -> None:
         super().__init__()
@@ -190,9 +214,13 @@ class ResidualBlock(nn.Module):
         return x + self.second(F.silu(self.first(F.silu(x))))
 
 
-def _down(channels: int, out: int) -> nn.Module:
-    return nn.Sequential(nn.PixelUnshuffle(2), nn.Conv2d(4 * channels, out, 1))
+def _residual_blocks(channels: int, count: int) -> list[ResidualBlock]:
+    return [ResidualBlock(channels) for _ in range(count)]
 
 
-def _up(channels: int, out: int) -> nn.Module:
-    return nn.Sequential(nn.Conv2d(channels, 4 * out, 1), nn.PixelShuffle(2))
+def _downsampling_layer(channels: int, out_channels: int) -> nn.Module:
+    return nn.Sequential(nn.PixelUnshuffle(2), nn.Conv2d(4 * channels, out_channels, 1))
+
+
+def _upsampling_layer(channels: int, out_channels: int) -> nn.Module:
+    return nn.Sequential(nn.Conv2d(channels, 4 * out_channels, 1), nn.PixelShuffle(2))

@@ -14,7 +14,17 @@ from torch import Tensor, nn
 
 
 class VisionTransformer(nn.Module):
-    """Maps [B, channels, H, W] to [B, width, H / patch_size, W / patch_size]; no final norm."""
+    """Maps [B, channels, H, W] to [B, width, H / patch_size, W / patch_size], with no final norm.
+
+    Args:
+        channels: The input channels.
+        patch_size: The side of a patch, in input pixels.
+        width: The size of the hidden states.
+        intermediate: The size of the feed-forward layers.
+        num_heads: The attention heads per layer.
+        num_layers: The number of transformer layers.
+        num_positions: The rows of the position table, which must be a square number.
+    """
 
     def __init__(
         self,
@@ -37,12 +47,16 @@ class VisionTransformer(nn.Module):
     def forward(self, x: Tensor) -> Tensor:
         patches = self.patches(x)
         height, width = patches.shape[2:]
-        # [n, B, width], as the attention has them. It would otherwise project each position alone.
+
+        # The attention expects contiguous tokens [n, B, channels]. With another memory layout, it
+        # would project each position separately.
         tokens = patches.flatten(2).permute(2, 0, 1) + self._positions((height, width))[:, None]
         tokens = tokens.contiguous()
         for layer in self.layers:
             tokens = layer(tokens)
-        return tokens.transpose(0, 1).contiguous().mT.reshape(len(x), -1, height, width)
+
+        batch_first = tokens.transpose(0, 1).contiguous()
+        return batch_first.mT.reshape(len(x), -1, height, width)
 
     def _positions(self, grid: tuple[int, int]) -> Tensor:
         """Resize the position table to a grid: [h * w, width]."""
