@@ -13,10 +13,11 @@ from torch import Tensor, nn
 
 from nextscale.tokenize_offline.published.tensors import Renames, Tensors
 
-_GROUPS = 32  # of the normalization
-_MIN_WINOGRAD_CELLS = 32 * 32  # for fewer, transforming the kernels costs more than it saves
+_NORM_GROUPS = 32  # Every width must be a multiple of the number of GroupNorm groups.
+_MIN_WINOGRAD_CELLS = 32 * 32  # On smaller maps, transforming the kernels costs more than it saves.
 
-_IN_BLOCKS: Renames = (
+# These patterns translate the parameter names of diffusers to the names in the published files.
+_LAYER_NAMES: Renames = (
     ("conv_norm_out", "norm_out"),
     ("conv_shortcut", "nin_shortcut"),
     ("group_norm", "norm"),
@@ -37,30 +38,37 @@ LATENT_DIFFUSION_NAMES: Renames = (
 
 @dataclass(frozen=True)
 class Architecture:
-    """What the published networks do not share. Their width is that of the stored tensors."""
+    """The settings in which the published networks differ. The base width is read from the file."""
 
-    multipliers: Sequence[int]  # of the width, at each of the five resolutions
+    multipliers: Sequence[int]  # The factor of the base width at each of the five resolutions.
     latent_channels: int
-    has_attention: bool  # at the lowest resolution
-    names: Renames  # of the blocks, from those of `diffusers`
+    has_attention: bool  # Whether the lowest resolution has attention layers.
+    names: Renames  # These translate the block names of diffusers to the names in the file.
 
     def load_encoder(self, tensors: Tensors) -> nn.Module:
-        width = tensors.width("encoder.conv_in.weight", _GROUPS)
+        """Build the encoder, and move its weights out of ``tensors``. Raises ConfigError."""
+        width = tensors.width("encoder.conv_in.weight", _NORM_GROUPS)
         last = "AttnDownEncoderBlock2D" if self.has_attention else "DownEncoderBlock2D"
-        blocks = (*["DownEncoderBlock2D"] * 4, last)
+        blocks = ("DownEncoderBlock2D",) * 4 + (last,)
         with torch.device("meta"):
-            encoder = Encoder(3, self.latent_channels, blocks, double_z=False, **self._sizes(width))
-        return speed_up(tensors.fill(encoder, "encoder.", (*self.names, *_IN_BLOCKS)))
+            encoder = Encoder(
+                3, self.latent_channels, blocks, double_z=False, **self._shared_options(width)
+            )
+        return speed_up(tensors.fill(encoder, "encoder.", (*self.names, *_LAYER_NAMES)))
 
     def load_decoder(self, tensors: Tensors, num_blocks: int = 2) -> nn.Module:
-        width = tensors.width("decoder.norm_out.weight", _GROUPS)
+        """Build the decoder, and move its weights out of ``tensors``. Raises ConfigError."""
+        width = tensors.width("decoder.norm_out.weight", _NORM_GROUPS)
         first = "AttnUpDecoderBlock2D" if self.has_attention else "UpDecoderBlock2D"
-        blocks = (first, *["UpDecoderBlock2D"] * 4)
+        blocks = (first,) + ("UpDecoderBlock2D",) * 4
         with torch.device("meta"):
-            decoder = Decoder(self.latent_channels, 3, blocks, **self._sizes(width, num_blocks))
-        return speed_up(tensors.fill(decoder, "decoder.", (*self.names, *_IN_BLOCKS)))
+            decoder = Decoder(
+                self.latent_channels, 3, blocks, **self._shared_options(width, num_blocks)
+            )
+        return speed_up(tensors.fill(decoder, "decoder.", (*self.names, *_LAYER_NAMES)))
 
-    def _sizes(self, width: int, num_blocks: int = 2) -> dict[str, Any]:
+    def _shared_options(self, width: int, num_blocks: int = 2) -> dict[str, Any]:
+        """Return the arguments that the `Encoder` and the `Decoder` of diffusers have in common."""
         return {
             "block_out_channels": tuple(width * factor for factor in self.multipliers),
             "layers_per_block": num_blocks,
@@ -71,7 +79,15 @@ class Architecture:
 def load_convolution(
     tensors: Tensors, name: str, inputs: int, outputs: int, size: int
 ) -> nn.Module:
-    """Return a convolution that keeps the size of the grid."""
+    """Load a convolution whose padding keeps the size of the grid.
+
+    Args:
+        tensors: The file's tensors, from which the weight and the bias are taken.
+        name: The layer's name in the file.
+        inputs: The input channels.
+        outputs: The output channels.
+        size: The side of the kernel.
+    """
     layer = nn.Conv2d(inputs, outputs, size, padding=size // 2, device="meta")
     return tensors.fill(layer, f"{name}.")
 
@@ -84,18 +100,21 @@ class _Winograd(nn.Module):
         self.convolution = convolution
 
     def forward(self, x: Tensor) -> Tensor:
+        """Convolve with NNPACK's Winograd algorithm where it is available and faster."""
         is_supported = (
             x.is_cpu and torch._nnpack_available() and not torch.is_autocast_enabled("cpu")
         )
         if not is_supported or x[0, 0].numel() < _MIN_WINOGRAD_CELLS:
             return self.convolution(x)
+
         # PyTorch prefers oneDNN, and has no public function that selects NNPACK for one image.
-        weight, bias = self.convolution.weight, self.convolution.bias
+        weight = self.convolution.weight
+        bias = self.convolution.bias
         return torch._nnpack_spatial_convolution(x, weight, bias, padding=(1, 1))
 
 
 def speed_up(network: nn.Module) -> nn.Module:
-    """Replace the 3 x 3 convolutions, which must have a padding of 1, by faster ones."""
+    """Switch 3 x 3 convolutions to a faster CPU algorithm, in place. Their padding must be 1."""
     for name, layer in list(network.named_modules()):
         if isinstance(layer, nn.Conv2d) and (layer.kernel_size, layer.stride) == ((3, 3), (1, 1)):
             network.set_submodule(name, _Winograd(layer))

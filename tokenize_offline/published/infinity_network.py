@@ -9,7 +9,7 @@ from nextscale.infra.networks.codebook import Codebook
 from nextscale.tokenize_offline.published.autoencoder import LATENT_DIFFUSION_NAMES, Architecture
 from nextscale.tokenize_offline.published.tensors import Tensors, rename
 
-# Infinity wraps its layers in modules, and loads files with and without their names.
+# Infinity wraps its layers in modules. Files exist with and without these wrappers in their names.
 _WRAPPERS = (
     (r"\.(conv|conv[12]|conv_in|conv_out|nin_shortcut)\.conv\.", r".\1."),
     (r"\.(norm[12]|norm_out)\.norm\.", r".\1."),
@@ -20,15 +20,24 @@ class InfinityNetwork:
     """Implements `Network`. Raises ConfigError if the file contains another network."""
 
     def __init__(self, path: Path, bits: int, device: torch.device) -> None:
-        tensors = Tensors(path, f"Infinity with {bits} bits", ("vae",))
-        tensors.by_name = {rename(str(k), _WRAPPERS): v for k, v in tensors.by_name.items()}
-        architecture = Architecture((1, 2, 4, 4, 4), bits, False, LATENT_DIFFUSION_NAMES)
+        tensors = Tensors(path, f"Infinity with {bits} bits", sections=("vae",))
+        tensors.by_name = {
+            rename(str(name), _WRAPPERS): tensor for name, tensor in tensors.by_name.items()
+        }
+
+        architecture = Architecture(
+            multipliers=(1, 2, 4, 4, 4),
+            latent_channels=bits,
+            has_attention=False,
+            names=LATENT_DIFFUSION_NAMES,
+        )
         self._encoder = architecture.load_encoder(tensors)
         self._decoder = architecture.load_decoder(tensors)
-        tensors.check_rest(r"quantizer?\.lfq\.mask")  # the powers of two
+        tensors.check_rest(unused=r"quantizer?\.lfq\.mask")  # This only holds the powers of two.
         for network in self._encoder, self._decoder:
             network.to(device).eval().requires_grad_(False)
-        # Binary spherical quantization: the codes are the corners of a cube with length 1.
+
+        # In binary spherical quantization, the codes are a cube's corners on the unit sphere.
         vectors = torch.eye(bits, device=device) / bits**0.5
         self.codebook = Codebook(vectors, bitwise=True, interpolation="bilinear")
 

@@ -1,7 +1,7 @@
 """The network of TokenFlow (arXiv:2412.03069), as in ByteFlow-AI/TokenFlow at 9812da0.
 
-The features consist of 32 channels of a vision transformer and 8 of a convolutional encoder. Only
-the latter are decoded to pixels, so that the semantic decoder is not loaded.
+The features have 32 semantic channels from a vision transformer, and 8 pixel channels from a
+convolutional encoder. Only the pixel channels are decoded, so the semantic decoder is not loaded.
 """
 
 from pathlib import Path
@@ -17,7 +17,10 @@ from nextscale.tokenize_offline.published.autoencoder import Architecture, load_
 from nextscale.tokenize_offline.published.tensors import Tensors
 from nextscale.tokenize_offline.search import largest_products
 
-_SEMANTIC_DIM, _PIXEL_DIM, _LATENT_CHANNELS = 32, 8, 256
+_SEMANTIC_DIM = 32
+_PIXEL_DIM = 8
+_LATENT_CHANNELS = 256
+_SIGLIP_GRID_SIDE = 27
 _NAMES = (
     (r"mid_block\.resnets\.0", "mid.0"),
     (r"mid_block\.attentions\.0", "mid.1"),
@@ -26,7 +29,9 @@ _NAMES = (
     ("resnets", "res"),
     ("attentions", "attn"),
 )
-_ARCHITECTURE = Architecture((1, 1, 2, 2, 4), _LATENT_CHANNELS, True, _NAMES)
+_ARCHITECTURE = Architecture(
+    multipliers=(1, 1, 2, 2, 4), latent_channels=_LATENT_CHANNELS, has_attention=True, names=_NAMES
+)
 _UNUSED = (
     r"decoder_vqkd\.|decode_task_layer\.|scaling_layer\.|quantize\.codebook_used"
     r"|encoder_vqkd\.vision_model\.(head|post_layernorm|encoder\.layers\.26)\."
@@ -42,36 +47,49 @@ class _Clip(nn.Module):
         from open_clip.transformer import QuickGELU, VisionTransformer
 
         super().__init__()
-        self.width = width = tensors.width("encoder_vqkd.conv1.weight", 64)
+        head_dim = 64
+        self.width = tensors.width("encoder_vqkd.conv1.weight", multiple_of=head_dim)
         with torch.device("meta"):
-            model = VisionTransformer(224, 16, width, 12, width // 64, 4, act_layer=QuickGELU)
+            model = VisionTransformer(
+                image_size=224,
+                patch_size=16,
+                width=self.width,
+                layers=12,
+                heads=self.width // head_dim,
+                mlp_ratio=4,
+                act_layer=QuickGELU,
+            )
         model.proj = None
         self.model: Any = tensors.fill(model, "encoder_vqkd.")
 
     def forward(self, pixels: Tensor) -> Tensor:
-        model, patches = self.model, self.model.conv1(pixels)
-        first, others = model.positional_embedding[0], model.positional_embedding[1:]
-        table = others.T.reshape(1, -1, *model.grid_size)
+        """Return the patch features, with the position embeddings resized to the image."""
+        model = self.model
+        patches = model.conv1(pixels)
+        class_position = model.positional_embedding[0]
+        table = model.positional_embedding[1:].T.reshape(1, -1, *model.grid_size)
         if patches.shape[2:] != table.shape[2:]:
             # TokenFlow adds 0.1 to the side, as DINO does, which slightly moves the positions.
             factor = (patches.shape[2] + 0.1) / table.shape[2]
             table = F.interpolate(table, scale_factor=factor, mode="bicubic")
-        first = (model.class_embedding + first).expand(len(pixels), 1, -1)
-        tokens = torch.cat([first, (patches + table).flatten(2).mT], dim=1)
-        return model.ln_post(model.transformer(model.ln_pre(tokens)))[:, 1:]
+
+        class_token = (model.class_embedding + class_position).expand(len(pixels), 1, -1)
+        tokens = torch.cat([class_token, (patches + table).flatten(2).mT], dim=1)
+        tokens = model.ln_post(model.transformer(model.ln_pre(tokens)))
+        return tokens[:, 1:]  # The class token is dropped.
 
 
 class _Siglip(nn.Module):
     """SigLIP so400m: pixels [B, 3, 384, 384] to its second-to-last hidden state [B, 729, width]."""
 
-    patch_size = 384 / 27  # the last 6 pixels are not part of a patch of 14
+    patch_size = 384 / _SIGLIP_GRID_SIDE  # The real patches have 14 pixels, and leave 6 uncovered.
 
     def __init__(self, tensors: Tensors) -> None:
         from transformers import SiglipVisionConfig, SiglipVisionModel
 
         super().__init__()
         prefix = "encoder_vqkd.vision_model."
-        self.width = tensors.width(f"{prefix}embeddings.patch_embedding.weight", 16)
+        self.width = tensors.width(f"{prefix}embeddings.patch_embedding.weight", multiple_of=16)
         sizes: dict[str, Any] = {
             "hidden_size": self.width,
             "intermediate_size": tensors.width(f"{prefix}encoder.layers.0.mlp.fc1.weight"),
@@ -83,7 +101,9 @@ class _Siglip(nn.Module):
         }
         with torch.device("meta"):
             model: Any = SiglipVisionModel(SiglipVisionConfig(**sizes))
-        model.post_layernorm, model.embeddings.position_ids = nn.Identity(), torch.arange(729)[None]
+        model.post_layernorm = nn.Identity()
+        # This buffer is not in the state dict, so it would stay on the device `meta`.
+        model.embeddings.position_ids = torch.arange(_SIGLIP_GRID_SIDE**2)[None]
         self.model = tensors.fill(model, prefix)
 
     def forward(self, pixels: Tensor) -> Tensor:
@@ -94,14 +114,17 @@ class TokenFlowNetwork:
     """Implements `SearchingNetwork`. Raises ConfigError if the file contains another network."""
 
     def __init__(self, path: Path, encoder: str, num_codes: int, device: torch.device) -> None:
+        """Load both encoders, the pixel decoder and the codebook from a published file."""
         tensors = Tensors(path, f"TokenFlow with {encoder}", ("ema", "model", "state_dict"))
         transformer = _Clip(tensors) if encoder == "clip" else _Siglip(tensors)
-        width, self._patch_size = transformer.width, transformer.patch_size
+        width = transformer.width
+        self._patch_size = transformer.patch_size
         with torch.device("meta"):
             head = nn.Sequential(
                 nn.Linear(width, width), nn.Tanh(), nn.Linear(width, _SEMANTIC_DIM)
             )
         self._semantic = nn.Sequential(transformer, tensors.fill(head, "encode_task_layer."))
+
         self._encoder = nn.Sequential(
             _ARCHITECTURE.load_encoder(tensors),
             load_convolution(tensors, "quant_conv", _LATENT_CHANNELS, _PIXEL_DIM, 1),
@@ -111,6 +134,7 @@ class TokenFlowNetwork:
             load_convolution(tensors, "post_quant_conv", _PIXEL_DIM, _LATENT_CHANNELS, 1),
             _ARCHITECTURE.load_decoder(tensors, num_blocks=4 if is_enhanced else 2),
         )
+
         semantic = tensors.take("quantize.embedding_vqkd.weight", num_codes, _SEMANTIC_DIM)
         pixel = tensors.take("quantize.embedding_vqgan.weight", num_codes, _PIXEL_DIM)
         self.codebook = Codebook(_normalize(torch.cat([semantic, pixel], dim=1))).to(device)
@@ -119,16 +143,21 @@ class TokenFlowNetwork:
             network.to(device).eval().requires_grad_(False)
 
     def encode(self, pixels: Tensor) -> Tensor:
+        """Encode square images to semantic and pixel features on one grid, [B, 40, h, h]."""
         side = round(pixels.shape[2] / self._patch_size)
         semantic = self._semantic(pixels).mT.unflatten(2, (side, side))
+        # The pixel encoder needs 16 pixels per cell to produce the same grid as the transformer.
         resized = _resize(pixels.contiguous(), side * PIXELS_PER_CELL)
         return torch.cat([semantic, self._encoder(resized)], dim=1)
 
     def nearest(self, rows: Tensor, scale: int, k: int) -> tuple[Tensor, Tensor]:
+        """Return the indices and squared distances of the k codes nearest to ``rows`` [B, n, D]."""
         index, products = largest_products(_normalize(rows), self.codebook.vectors.T, k)
-        return index, (4 - 2 * products).clamp_min(0)  # the sum for two pairs of unit vectors
+        # Both branches have unit vectors, so each contributes 2 - 2 a.b to the squared distance.
+        return index, (4 - 2 * products).clamp_min(0)
 
     def decode(self, features: Tensor) -> Tensor:
+        """Decode the pixel channels of the features, and restore the original image size."""
         pixels = self._decoder(features[:, _SEMANTIC_DIM:].contiguous())
         return _resize(pixels, round(features.shape[2] * self._patch_size))
 

@@ -15,14 +15,21 @@ from nextscale.tokenize_offline.published.autoencoder import (
 from nextscale.tokenize_offline.published.tensors import Tensors
 from nextscale.tokenize_offline.search import largest_products
 
-_DIM, _NUM_SHARED = 32, 4
-_ARCHITECTURE = Architecture((1, 1, 2, 2, 4), _DIM, True, LATENT_DIFFUSION_NAMES)
+_DIM = 32
+_NUM_CONVOLUTIONS = 4  # All scales share this many convolutions after their upsampling.
+_ARCHITECTURE = Architecture(
+    multipliers=(1, 1, 2, 2, 4),
+    latent_channels=_DIM,
+    has_attention=True,
+    names=LATENT_DIFFUSION_NAMES,
+)
 
 
 class VarNetwork:
     """Implements `SearchingNetwork`. Raises ConfigError if the file contains another network."""
 
     def __init__(self, path: Path, num_codes: int, device: torch.device) -> None:
+        """Load the encoder, the decoder and the codebook from a published file."""
         tensors = Tensors(path, "VAR")
         _split_attention(tensors)
         self._encoder = nn.Sequential(
@@ -34,19 +41,24 @@ class VarNetwork:
             _ARCHITECTURE.load_decoder(tensors),
         )
         self.codebook = _load_codebook(tensors, num_codes).to(device)
-        tensors.check_rest(r"quantize\.ema_vocab_hit_SV")  # statistics of the training
+        tensors.check_rest(unused=r"quantize\.ema_vocab_hit_SV")  # Only training needs this.
         for network in self._encoder, self._decoder:
             network.to(device).eval().requires_grad_(False)
+
         vectors = self.codebook.vectors
-        squares = vectors.square().sum(dim=1, keepdim=True)
+        squared_lengths = vectors.square().sum(dim=1, keepdim=True)
+        # These keys turn the search for the nearest code into one for the largest inner product:
         # |row - code|^2 = |row|^2 - [row, 1] @ [2 code, -|code|^2]
-        self._keys, self._mean_square = torch.cat([2 * vectors, -squares], dim=1).T, squares.mean()
+        self._keys = torch.cat([2 * vectors, -squared_lengths], dim=1).T
+        self._mean_square = squared_lengths.mean()
 
     def encode(self, pixels: Tensor) -> Tensor:
         return self._encoder(pixels.contiguous())
 
     def nearest(self, rows: Tensor, scale: int, k: int) -> tuple[Tensor, Tensor]:
-        index, products = largest_products(F.pad(rows, (0, 1), value=1.0), self._keys, k)
+        """Return the k nearest codes, and their squared distances relative to a typical code."""
+        queries = F.pad(rows, (0, 1), value=1.0)  # The extra 1 multiplies -|code|^2 in the keys.
+        index, products = largest_products(queries, self._keys, k)
         distance = rows.square().sum(dim=-1, keepdim=True) - products
         return index, distance.clamp_min(0) / self._mean_square
 
@@ -55,21 +67,25 @@ class VarNetwork:
 
 
 def _split_attention(tensors: Tensors) -> None:
-    """Replace each joint projection by those of the queries, keys and values."""
-    for name in [name for name in tensors.by_name if ".qkv." in str(name)]:
-        tensors.width(name, 3)
+    """Split VAR's fused qkv tensors into queries, keys and values, as diffusers expects them."""
+    fused_names = [name for name in tensors.by_name if ".qkv." in str(name)]
+    for name in fused_names:
+        tensors.width(name, multiple_of=3)  # This raises if the tensor cannot be split.
         for part, tensor in zip("qkv", tensors.by_name.pop(name).chunk(3), strict=True):
             tensors.by_name[name.replace(".qkv.", f".{part}.")] = tensor
 
 
 def _load_codebook(tensors: Tensors, num_codes: int) -> Codebook:
+    """Load VAR's code vectors, and the convolutions that follow the upsampling of a scale."""
     vectors = tensors.take("quantize.embedding.weight", num_codes, _DIM)
-    names = [f"quantize.quant_resi.qresi_ls.{number}" for number in range(_NUM_SHARED)]
+    names = [f"quantize.quant_resi.qresi_ls.{number}" for number in range(_NUM_CONVOLUTIONS)]
     kernels = torch.stack([tensors.take(f"{name}.weight", _DIM, _DIM, 3, 3) for name in names])
     biases = torch.stack([tensors.take(f"{name}.bias", _DIM) for name in names])
-    # VAR takes the mean of a convolution and its input, which is a convolution again.
+
+    # VAR computes (conv(x) + x) / 2. Adding the identity and halving folds this into the kernels.
     kernels[..., 1, 1] += torch.eye(_DIM, device=kernels.device)
-    # With the squared length, the distance to a predicted vector is linear in the embedding.
-    squares = vectors.square().sum(dim=1, keepdim=True)
-    embeddings = torch.cat([vectors, squares / squares.mean().sqrt()], dim=1)
+
+    # Appending the squared length makes the distance to a predicted vector linear in the embedding.
+    squared_lengths = vectors.square().sum(dim=1, keepdim=True)
+    embeddings = torch.cat([vectors, squared_lengths / squared_lengths.mean().sqrt()], dim=1)
     return Codebook(vectors, kernels=kernels / 2, biases=biases / 2, embeddings=embeddings)

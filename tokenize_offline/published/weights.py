@@ -19,18 +19,22 @@ class PublishedWeights:
     memory_gb: ClassVar[float] = 2.0
     bitwise: ClassVar[bool] = False
 
-    weights: PathOrName  # a hub id, a folder, or the file itself
-    file: str = ""  # in the repository or folder; "": the name under which it is published
-    revision: str | None = None  # the same as `weights: HUB_ID@REVISION`
+    weights: PathOrName  # Location of the weights: a hub id, a folder, or the weight file itself.
+    # Name of the weight file in the hub repository or folder. If empty, the published name is used.
+    file: str = ""
+    # Branch, tag or commit of the hub repository. This is the same as `weights: HUB_ID@REVISION`.
+    revision: str | None = None
 
     @property
     def published_file(self) -> str:
+        """The name under which the authors have published the weight file."""
         raise NotImplementedError
 
     @property
     def path(self) -> Path:
         """The local file, which is downloaded if necessary. Raises ConfigError."""
-        path, name = Path(self.weights).expanduser(), self.file or self.published_file
+        path = Path(self.weights).expanduser()
+        name = self.file or self.published_file
         if path.is_file():
             return path
         if (path / name).is_file():
@@ -40,9 +44,11 @@ class PublishedWeights:
                 f"tokenizer {path / name if path.is_dir() else path} does not exist: set `weights` "
                 "to a file or a hub id"
             )
-        return find_checkpoint(self.weights, self.revision).download((name,), also=()) / name
+
+        checkpoint = find_checkpoint(self.weights, self.revision)
+        return checkpoint.download(any_of=(name,), also=()) / name
 
     @property
     def identity(self) -> str:
-        """The SHA-256 of the file, wherever it is."""
+        """The SHA-256 of the weight file, which does not depend on its location."""
         return hash_weights(self.path)
