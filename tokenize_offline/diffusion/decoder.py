@@ -1,7 +1,7 @@
-"""The optional diffusion decoder: draws an image from codes with more detail (paper, section 2.3).
+"""The optional diffusion decoder, which decodes codes to more detailed images (paper, section 2.3).
 
-It is a flow-matching model (Lipman et al. 2022, arXiv:2210.02747). The condition consists of the
-codes' semantic and pixel embeddings and the decoded semantic features, in one linear layer. The
+It is a flow-matching model (Lipman et al. 2022, arXiv:2210.02747). One linear layer projects its
+condition: the codes' semantic and pixel embeddings, and the decoded semantic features. The
 small network starts from the tokenizer's image with noise, so that it only learns what that image
 lacks, and also reads the last features of the tokenizer's decoder. A pretrained network starts from
 noise alone, as in its own training.
@@ -28,28 +28,37 @@ from nextscale.infra.sequence.paper_schedules import PAPER
 from nextscale.infra.sequence.schedules import PIXELS_PER_CELL, Grid, Schedule
 from nextscale.tokenize_offline import checkpoint
 from nextscale.tokenize_offline.codes import to_pixels
-from nextscale.tokenize_offline.diffusion.networks import SmallUnet, StableDiffusion3
+from nextscale.tokenize_offline.diffusion.networks import NUM_TIMESTEPS, SmallUnet, StableDiffusion3
 from nextscale.tokenize_offline.model.tokenizer import Tokenizer
 from nextscale.tokenize_offline.protocol import VisualTokenizer, tokenizer_name
 from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
 
-_WEIGHTS, _SETTINGS = "decoder.safetensors", "decoder.json"
+_WEIGHTS = "decoder.safetensors"
+_SETTINGS = "decoder.json"
 
 
 @dataclass(frozen=True, kw_only=True)
 class DecoderSettings:
     """The network: a small UNet that is trained in full, or a pretrained one with LoRA."""
 
-    pretrained: PathOrName = ""  # folder or hub id of a Stable Diffusion 3 pipeline; "": the UNet
-    lora_rank: int = 64  # of the pretrained network
-    channels: tuple[int, ...] = (64, 128, 192)  # of the UNet at 1/4, 1/8 and 1/16 of the size
-    num_layers: int = 2  # of the UNet at each size
-    start_noise: float = 0.1  # standard deviation in the UNet's first image, whose range is [-1, 1]
-    one_step: bool = False  # train and draw in a single step, as `perceptual` needs
-    condition_channels: int = 16  # for each latent
+    # Folder or hub id of a Stable Diffusion 3 pipeline to fine-tune. If empty, a small UNet is
+    # trained from scratch.
+    pretrained: PathOrName = ""
+    lora_rank: int = 64  # Rank of the LoRA adapters in the pretrained network.
+    # Channels of the small UNet at 1/4, 1/8 and 1/16 of the image size.
+    channels: tuple[int, ...] = (64, 128, 192)
+    num_layers: int = 2  # Number of layers in the small UNet at each resolution.
+    # Standard deviation of the noise that is added to the tokenizer's reconstruction, from which
+    # the small UNet starts. Pixel values range from -1 to 1.
+    start_noise: float = 0.1
+    # Whether to train and decode with a single denoising step, which the `perceptual` loss needs.
+    one_step: bool = False
+    # Number of extra input channels through which the network receives the image's codes.
+    condition_channels: int = 16
 
     def __post_init__(self) -> None:
-        if not 1 <= len(self.channels) <= 3 or any(c < 16 or c % 16 for c in self.channels):
+        has_invalid_width = any(width < 16 or width % 16 for width in self.channels)
+        if not 1 <= len(self.channels) <= 3 or has_invalid_width:
             raise ValueError(f"channels is {list(self.channels)}: use 1 to 3 multiples of 16")
         if min(self.lora_rank, self.num_layers, self.condition_channels) < 1:
             raise ValueError("lora_rank, num_layers and condition_channels must be at least 1")
@@ -58,59 +67,71 @@ class DecoderSettings:
 
 
 class DecoderCondition(NamedTuple):
-    """What the decoder knows of B images."""
+    """The inputs that the decoder derives from the codes of B images with grids of h x w cells."""
 
-    features: Tensor  # [B, C, h, w]: embeddings of the codes, and decoded semantic features
-    fine: Tensor  # [B, D, 4 h, 4 w]: the last features of the tokenizer's decoder
-    drawn: Tensor  # [B, 3, 16 h, 16 w]: the image of the tokenizer's decoder, in [-1, 1]
+    features: Tensor  # The code embeddings and decoded semantic features, [B, C, h, w].
+    fine: Tensor  # The last hidden features of the tokenizer's decoder, [B, D, 4 h, 4 w].
+    drawn: Tensor  # The tokenizer's own reconstruction in [-1, 1], [B, 3, 16 h, 16 w].
 
 
 class DiffusionDecoder(nn.Module):
-    """Draws images of ``factor`` times the tokenizer's size."""
+    """Decodes codes to images with ``factor`` times the tokenizer's resolution."""
 
     def __init__(self, settings: DecoderSettings, tokenizer: Tokenizer, factor: int = 1) -> None:
         super().__init__()
-        self.settings, self.factor = settings, factor
+        self.settings = settings
+        self.factor = factor
         self.tokenizer = tokenizer.requires_grad_(False)
-        channels, sizes = settings.condition_channels, tokenizer.settings
+
+        channels = settings.condition_channels
+        sizes = tokenizer.settings
         self.network: SmallUnet | StableDiffusion3
         if settings.pretrained:
             self.network = StableDiffusion3(settings.pretrained, settings.lora_rank, channels)
         else:
             inputs = channels + sizes.decoder_channels[-1]
             self.network = SmallUnet(settings.channels, settings.num_layers, inputs)
+
         num_features = sizes.semantic_dim + sizes.pixel_dim + sizes.teacher_dim
         self._latents_per_cell = PIXELS_PER_CELL // self.network.pixels_per_latent
         self.projection = nn.Conv2d(num_features, channels * self._latents_per_cell**2, 1)
-        self._trained = [name for name, p in self.named_parameters() if p.requires_grad]
+        self._trained_names = [
+            name for name, parameter in self.named_parameters() if parameter.requires_grad
+        ]
 
     def trained(self) -> dict[str, nn.Parameter]:
         """Return the weights that are trained and stored."""
         parameters = dict(self.named_parameters())
-        return {name: parameters[name] for name in self._trained}
+        return {name: parameters[name] for name in self._trained_names}
 
     def load_trained(self, weights: dict[str, Tensor]) -> None:
-        """Set the weights of `trained`. Raises RuntimeError if names or shapes differ."""
-        if weights.keys() != set(self._trained):
+        """Load the trainable weights. Raises RuntimeError if their names or shapes do not match."""
+        if weights.keys() != set(self._trained_names):
             raise RuntimeError("it contains the weights of another network")
         self.load_state_dict(weights, strict=False)
 
     @torch.no_grad()
     def read(self, codes: Tensor, grids: Sequence[Grid]) -> DecoderCondition:
-        """Return the condition of codes [B, N]."""
+        """Decode codes [B, N] with the frozen tokenizer, to the features that guide the flow."""
         quantized = self.tokenizer.quantizer.decode(codes, grids)
         semantics = self.tokenizer.decode_semantics(quantized)
+        # The last two layers of the pixel decoder convert its hidden features to pixels.
         fine = self.tokenizer.pixel_decoder[:-2](quantized)
         drawn = self.tokenizer.pixel_decoder[-2:](fine).clamp(-1, 1)
         return DecoderCondition(torch.cat([quantized, semantics], dim=1), fine, drawn)
 
     def start(self, condition: DecoderCondition, noise: Tensor) -> Tensor:
-        """Return the latents at which the flow starts, from normal noise of their shape."""
+        """Return the latents at which the flow starts, given standard normal ``noise``.
+
+        A pretrained network starts from pure noise. The small UNet starts from the tokenizer's
+        reconstruction with a little noise added.
+        """
         if self.settings.pretrained:
             return noise
-        return self._encode_drawn(condition) + self.settings.start_noise * noise
+        return self._encode_reconstruction(condition) + self.settings.start_noise * noise
 
-    def _encode_drawn(self, condition: DecoderCondition) -> Tensor:
+    def _encode_reconstruction(self, condition: DecoderCondition) -> Tensor:
+        """Upsample the tokenizer's reconstruction to the output size, and convert it to latents."""
         drawn = condition.drawn
         if self.factor > 1:
             drawn = F.interpolate(drawn, scale_factor=self.factor, mode="bicubic")
@@ -119,12 +140,19 @@ class DiffusionDecoder(nn.Module):
     def velocity(
         self, latents: Tensor, sigma: Tensor, condition: DecoderCondition, captions: Sequence[str]
     ) -> Tensor:
-        """Return the direction from image to start at the noise levels ``sigma``, [B] in [0, 1]."""
+        """Predict the flow's velocity: the noisy starting latents minus the clean latents.
+
+        Args:
+            latents: The current, partly denoised latents [B, C, h, w].
+            sigma: The noise levels [B], from 0 (clean) to 1 (the start of the flow).
+            condition: The result of `read` for the images' codes.
+            captions: One text per image. Only a pretrained network reads them.
+        """
         features = F.interpolate(condition.features, scale_factor=self.factor)
         projected = F.pixel_shuffle(self.projection(features), self._latents_per_cell)
         if not self.settings.pretrained:
             fine = F.interpolate(condition.fine, scale_factor=self.factor)
-            projected = torch.cat([projected, fine, self._encode_drawn(condition)], dim=1)
+            projected = torch.cat([projected, fine, self._encode_reconstruction(condition)], dim=1)
         return self.network(latents, projected, sigma, captions)
 
     @torch.inference_mode()
@@ -136,31 +164,41 @@ class DiffusionDecoder(nn.Module):
         steps: int = 8,
         seed: int = 0,
     ) -> Pixels:
-        """Return the image [H, W, 3] of codes [N]. The same seed gives the same image."""
+        """Decode the codes of one image to pixels [H, W, 3], by integrating the flow.
+
+        Args:
+            codes: The codes [N] of all scales.
+            schedule: The grids of the scales.
+            caption: A description of the image. Only a pretrained network reads it.
+            steps: The number of Euler steps. A ``one_step`` decoder ignores it.
+            seed: The seed of the initial noise. The same seed gives the same image.
+        """
         import diffusers
 
         device = self.tokenizer.device
         indices = torch.from_numpy(codes.astype(np.int64))[None].to(device)
         condition = self.read(indices, schedule.grids)
-        height, width = (
-            side * self.factor // self.network.pixels_per_latent
-            for side in PAPER.image_size(schedule)
-        )
+
+        image_height, image_width = PAPER.image_size(schedule)
+        height = image_height * self.factor // self.network.pixels_per_latent
+        width = image_width * self.factor // self.network.pixels_per_latent
         generator = torch.Generator().manual_seed(seed)
         shape = (1, self.network.latent_channels, height, width)
         latents = self.start(condition, torch.randn(shape, generator=generator).to(device))
+
         euler: Any = diffusers.FlowMatchEulerDiscreteScheduler
         scheduler = euler()
         steps = 1 if self.settings.one_step else steps
         scheduler.set_timesteps(sigmas=np.linspace(1, 1 / steps, steps), device=device)
         for timestep in scheduler.timesteps:
-            velocity = self.velocity(latents, timestep[None] / 1000, condition, [caption])
+            sigma = timestep[None] / NUM_TIMESTEPS
+            velocity = self.velocity(latents, sigma, condition, [caption])
             latents = scheduler.step(velocity, timestep, latents).prev_sample
         return to_pixels(self.network.decode(latents))[0]
 
 
 def own_weights(tokenizer: VisualTokenizer) -> str:
-    """Return the path of one of our tokenizers. Raises ConfigError for others."""
+    """Return the checkpoint path of a `Nextscale` tokenizer. Raises ConfigError for other kinds."""
     if not isinstance(tokenizer, Nextscale):
         raise ConfigError(
             f"the tokenizer is {tokenizer_name(tokenizer)}, but a diffusion decoder reads the "
@@ -173,7 +211,9 @@ def save(decoder: DiffusionDecoder, folder: Path, tokenizer: str) -> None:
     """Write the trained weights and the settings; ``tokenizer`` is the tokenizer's identity."""
     from safetensors.torch import save_file
 
-    weights = {name: p.detach().cpu().contiguous() for name, p in decoder.trained().items()}
+    weights = {
+        name: parameter.detach().cpu().contiguous() for name, parameter in decoder.trained().items()
+    }
     save_file(weights, folder / _WEIGHTS)
     settings = {
         "network": dataclasses.asdict(decoder.settings),
@@ -186,9 +226,15 @@ def save(decoder: DiffusionDecoder, folder: Path, tokenizer: str) -> None:
 def load(
     folder: str | Path, tokenizer: str = "", device: str | torch.device = "cpu"
 ) -> DiffusionDecoder:
-    """Load a decoder for inference, with the tokenizer at a path ("": the bundled one).
+    """Load a diffusion decoder for inference.
 
-    Raises ConfigError if the decoder is missing, damaged, or was trained for another tokenizer.
+    Args:
+        folder: The folder that `save` has written.
+        tokenizer: The path of the tokenizer's checkpoint, or "" for the bundled one.
+        device: The device for both networks.
+
+    Raises:
+        ConfigError: If the decoder is missing or damaged, or was trained for another tokenizer.
     """
     from safetensors import SafetensorError
     from safetensors.torch import load_file
@@ -196,17 +242,21 @@ def load(
     folder = Path(folder)
     try:
         stored = json.loads((folder / _SETTINGS).read_text(encoding="utf-8"))
-        expected, factor = stored["tokenizer_id"], int(stored["factor"])
+        expected = stored["tokenizer_id"]
+        factor = int(stored["factor"])
         settings = config.build(DecoderSettings, stored["network"])
         weights = load_file(folder / _WEIGHTS)
     except (OSError, ValueError, LookupError, TypeError, SafetensorError) as error:
         reason = " ".join(str(error).split())
         raise ConfigError(f"{folder} is not a diffusion decoder: {reason}") from None
-    if (given := checkpoint.identity(tokenizer)) != expected:
+
+    given = checkpoint.identity(tokenizer)
+    if given != expected:
         raise ConfigError(
             f"{folder} was trained for the visual tokenizer {expected}, not for {given}: use a "
             "decoder of the same tokenizer"
         )
+
     decoder = DiffusionDecoder(settings, checkpoint.load(tokenizer), factor)
     try:
         decoder.load_trained(weights)

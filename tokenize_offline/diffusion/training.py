@@ -1,8 +1,8 @@
 """Train a diffusion decoder, in the training loop of the tokenizer: ``nextscale train``.
 
-The first stage draws images of the tokenizer's size, and the second stage of twice the size (paper,
-section 3.3). All random choices are functions of the seed, the step and the image's number in the
-step, so that training resumes exactly.
+The first stage decodes at the tokenizer's resolution, and the second stage at twice this resolution
+(paper, section 3.3). All random choices are functions of the seed, the step and the image's number
+in the step, so that training resumes exactly.
 """
 
 import logging
@@ -20,7 +20,7 @@ from torch import Tensor
 from nextscale.infra import config
 from nextscale.infra.config import check_range
 from nextscale.infra.image.pixels import Pixels
-from nextscale.infra.networks.weight_files import content
+from nextscale.infra.networks.weight_files import hash_network
 from nextscale.infra.recipe_paths import FilePath, PathOrName
 from nextscale.infra.schema import digest
 from nextscale.infra.sequence.paper_schedules import ROWS
@@ -49,12 +49,21 @@ from nextscale.tokenize_offline.training.stages import Log
 
 logger = logging.getLogger(__name__)
 
-_STEPS_PER_GROUP = 256  # steps whose images come from the same row group of tokens
-_NUM_SAMPLES = 2  # images in the log
+_STEPS_PER_GROUP = 256  # This many consecutive steps sample from the same row group of tokens.
+_NUM_SAMPLES = 2  # The log shows this many images.
+# These settings may change when a run resumes.
 _NOT_IN_IDENTITY = (
-    *("tokenized_dataset", "output", "device", "num_threads", "read_ahead"),
-    *("batch_size", "gradient_accumulation", "log_every", "save_every"),
-    *("sample_every", "wandb_project"),
+    "tokenized_dataset",
+    "output",
+    "device",
+    "num_threads",
+    "read_ahead",
+    "batch_size",
+    "gradient_accumulation",
+    "log_every",
+    "save_every",
+    "sample_every",
+    "wandb_project",
 )
 
 
@@ -62,30 +71,37 @@ _NOT_IN_IDENTITY = (
 class TrainDecoder:
     """A recipe with ``kind: diffusion_training``."""
 
-    tokenized_dataset: PathOrName  # its recipe: images after `nextscale run --until tokenize`
-    output: FilePath  # a folder for the decoder, its log and its checkpoints
-    steps: int = 50_000  # at the images' size
-    double_steps: int = 0  # after that, at twice the size; 0: the decoder keeps the size
-    batch_size: int = 8  # parts of images per process and pass
-    part_size: int = 0  # side of the parts at the images' size, in pixels; 0: as large as possible
-    parts_per_image: int = 4  # in a batch; more are faster, because each image is decoded once
-    gradient_accumulation: int = 1  # passes per process and step
-    learning_rate: float = 2e-4
-    warmup_steps: int = 100  # in each stage
-    seed: int = 0
-    num_threads: int = 1  # per process, on the CPU
-    device: str = "auto"  # cpu, cuda or cuda:N; auto: a GPU if one is available
-    read_ahead: int = 2  # threads per process that read images
-    log_every: int = 100  # steps
-    save_every: int = 500  # steps
-    sample_every: int = 0  # steps between sample images in the log; 0: none
-    wandb_project: str | None = None  # also log to this project of Weights & Biases
+    # Recipe of the image dataset to train on. Run `nextscale run --until tokenize` for it first.
+    tokenized_dataset: PathOrName
+    output: FilePath  # Local folder for the trained decoder, its log and its checkpoints.
+    steps: int = 50_000  # Number of training steps at the resolution of the tokenized images.
+    # Number of further steps at twice the resolution. With 0, the decoder does not upscale.
+    double_steps: int = 0
+    batch_size: int = 8  # Number of image crops per process and forward pass.
+    # Side of the square training crops, in pixels of the tokenized images. With 0, the crops are
+    # as large as possible.
+    part_size: int = 0
+    # Number of crops taken from each image. More are faster, because each image is decoded once.
+    parts_per_image: int = 4
+    gradient_accumulation: int = 1  # Number of forward passes per process in each optimizer step.
+    learning_rate: float = 2e-4  # Peak learning rate, followed by a cosine decay.
+    warmup_steps: int = 100  # Steps of learning-rate warm-up at the start of each training stage.
+    seed: int = 0  # Random seed for the initial weights, the crops and the noise.
+    num_threads: int = 1  # Number of PyTorch CPU threads per process.
+    device: str = "auto"  # Device for training: cpu, cuda, cuda:N, or auto to prefer a GPU.
+    read_ahead: int = 2  # Number of threads per process that prefetch batches.
+    log_every: int = 100  # Number of steps between log entries.
+    save_every: int = 500  # Number of steps between checkpoints.
+    sample_every: int = 0  # Number of steps between sample images in the log. 0 disables them.
+    wandb_project: str | None = None  # If set, the run also logs to this Weights & Biases project.
+    # Architecture of the diffusion decoder.
     decoder: DecoderSettings = field(default_factory=DecoderSettings)
-    perceptual: PerceptualSettings = field(default_factory=PerceptualSettings)  # a second loss
+    # Optional perceptual loss, which is added to the mean squared error.
+    perceptual: PerceptualSettings = field(default_factory=PerceptualSettings)
 
     def __post_init__(self) -> None:
-        names = ("steps", "batch_size", "gradient_accumulation", "num_threads", "read_ahead")
-        check_range(self, (*names, "log_every", "save_every", "parts_per_image"), 1)
+        check_range(self, ("steps", "batch_size", "gradient_accumulation", "num_threads"), 1)
+        check_range(self, ("read_ahead", "log_every", "save_every", "parts_per_image"), 1)
         check_range(self, ("double_steps", "learning_rate", "warmup_steps", "part_size"), 0)
         check_range(self, ("sample_every",), 0)
         if "://" in self.output:
@@ -99,8 +115,15 @@ class TrainDecoder:
         return step % self.save_every == 0
 
     def identity(self, images: str, tokenizer: str) -> dict[str, Any]:
-        """Return the settings that must not change when training resumes."""
-        tree = {k: v for k, v in config.as_dict(self).items() if k not in _NOT_IN_IDENTITY}
+        """Return the settings that must not change when training resumes.
+
+        ``images`` and ``tokenizer`` identify the training data and the tokenizer's weights.
+        """
+        tree = {
+            name: value
+            for name, value in config.as_dict(self).items()
+            if name not in _NOT_IN_IDENTITY
+        }
         per_step = self.batch_size * self.gradient_accumulation * num_processes()
         return tree | {"images_per_step": per_step, "images": images, "tokenizer": tokenizer}
 
@@ -109,24 +132,24 @@ class TrainingImage(NamedTuple):
     """An image and its codes."""
 
     schedule: Schedule
-    codes: NDArray[np.integer]  # [N]
-    rgb: Pixels  # [H, W, 3] of one or two times the size of the codes
+    codes: NDArray[np.integer]  # The codes [N] of all scales.
+    rgb: Pixels  # The pixels [H, W, 3], at the tokenized resolution or at twice this resolution.
     caption: str
 
 
 Draw = Callable[[np.random.Generator, np.random.Generator, int], TrainingImage]
-"""Samples an image by (a generator, that of the row group, the factor of the size)."""
+"""Samples an image, given a generator for the image, one for its row group, and the size factor."""
 
 
 @dataclass(frozen=True, eq=False)
 class DecoderBatch:
-    """Square parts of images, so that images of all shapes fit into one batch."""
+    """Square crops of images, so that images of all shapes fit into one batch."""
 
-    images: Sequence[TrainingImage]
-    corners: Sequence[tuple[int, int]]  # top and left cell of each part
-    pixels: Tensor  # [B, 3, S, S] in [-1, 1]
-    rngs: Sequence[np.random.Generator]  # for the noise of each image
-    shift: tuple[int, int]  # pixels at the top and the left that the perceptual loss leaves out
+    images: Sequence[TrainingImage]  # The source image of each crop.
+    corners: Sequence[tuple[int, int]]  # The row and column of each crop's top-left grid cell.
+    pixels: Tensor  # The crops [B, 3, S, S] in [-1, 1].
+    rngs: Sequence[np.random.Generator]  # Each crop has its own generator for noise.
+    shift: tuple[int, int]  # The perceptual loss skips this many pixels at the top and the left.
 
     def __len__(self) -> int:
         return len(self.images)
@@ -137,7 +160,7 @@ class DecoderBatch:
 
 @dataclass(frozen=True, eq=False)
 class DecoderTask:
-    """The training of a diffusion decoder for the `Loop`."""
+    """The stages, batches and losses of a diffusion decoder, as a `Task` for the `Loop`."""
 
     recipe: TrainDecoder
     decoder: DiffusionDecoder
@@ -147,6 +170,7 @@ class DecoderTask:
 
     @property
     def steps(self) -> Mapping[str, int]:
+        """The number of steps in each stage that has any."""
         stages = {"base": self.recipe.steps, "double": self.recipe.double_steps}
         return {stage: steps for stage, steps in stages.items() if steps}
 
@@ -159,6 +183,7 @@ class DecoderTask:
         return self.decoder
 
     def prepare(self, stage: str) -> None:
+        """Set the decoder's upscaling factor for the stage."""
         self.decoder.factor = 2 if stage == "double" else 1
 
     def parameter_groups(self, stage: str) -> list[dict[str, Any]]:
@@ -169,92 +194,115 @@ class DecoderTask:
         return warm_cosine(recipe.learning_rate, recipe.warmup_steps, step, self.steps[stage])
 
     def batch(self, stage: str, step: int, part: int) -> DecoderBatch:
-        learning, factor = Learning(seed=self.recipe.seed), 2 if stage == "double" else 1
+        """Sample random square crops, aligned to grid cells, for micro-batch ``part`` of a step."""
+        learning = Learning(seed=self.recipe.seed)
+        factor = 2 if stage == "double" else 1
         draws = StepDraws(learning, stage, step)
         groups = StepDraws(learning, stage, step // _STEPS_PER_GROUP)
         first = part * self.recipe.batch_size
         numbers = range(first, first + self.recipe.batch_size)
         rngs = [draws.rng("part", number) for number in numbers]
-        # By the number in the step, so that the images do not depend on the size of a batch.
-        owners = [number // self.recipe.parts_per_image for number in numbers]
-        drawn = {
-            owner: self.draw(draws.rng("image", owner), groups.rng("row group"), factor)
-            for owner in dict.fromkeys(owners)
+
+        # Crops are numbered within the whole step, so their images do not depend on the batch size.
+        image_numbers = [number // self.recipe.parts_per_image for number in numbers]
+        image_by_number = {
+            number: self.draw(draws.rng("image", number), groups.rng("row group"), factor)
+            for number in dict.fromkeys(image_numbers)
         }
-        images = [drawn[owner] for owner in owners]
-        side = self._side(images[0].schedule.num_scales)
-        corners, parts = [], []
+        images = [image_by_number[number] for number in image_numbers]
+
+        side = self._crop_side(images[0].schedule.num_scales)
+        cell_pixels = PIXELS_PER_CELL * factor
+        corners = []
+        crops = []
         for image, rng in zip(images, rngs, strict=True):
             height, width = image.schedule.grids[-1]
-            top, left = (int(rng.integers(n - side + 1)) for n in (height, width))
+            top = int(rng.integers(height - side + 1))
+            left = int(rng.integers(width - side + 1))
             corners.append((top, left))
-            scale = PIXELS_PER_CELL * factor
-            rows, columns = (slice(scale * i, scale * (i + side)) for i in (top, left))
-            parts.append(image.rgb[rows, columns])
-        top, left = draws.rng("shift").integers(PIXELS_PER_CELL, size=2).tolist()
-        return DecoderBatch(images, corners, to_unit(parts), rngs, (top, left))
+            rows = slice(cell_pixels * top, cell_pixels * (top + side))
+            columns = slice(cell_pixels * left, cell_pixels * (left + side))
+            crops.append(image.rgb[rows, columns])
 
-    def _side(self, num_scales: int) -> int:
-        """Return the side of the parts in cells, at most of the smallest side of all schedules."""
-        largest = min(min(row.grids[num_scales - 1]) for row in ROWS)
-        return min(self.recipe.part_size // PIXELS_PER_CELL or largest, largest)
+        shift_y, shift_x = draws.rng("shift").integers(PIXELS_PER_CELL, size=2).tolist()
+        return DecoderBatch(images, corners, to_unit(crops), rngs, (shift_y, shift_x))
+
+    def _crop_side(self, num_scales: int) -> int:
+        """Return the side of the crops in grid cells, limited to fit every aspect ratio."""
+        max_side = min(min(row.grids[num_scales - 1]) for row in ROWS)
+        requested = self.recipe.part_size // PIXELS_PER_CELL
+        return min(requested, max_side) if requested else max_side
 
     def losses(self, stage: str, batch: DecoderBatch) -> dict[str, Tensor]:
-        decoder, device = self.decoder, self.ranks.device
-        condition = self._condition(batch)
+        """Add noise to the crops, and return the error of the decoder's denoised prediction."""
+        decoder = self.decoder
+        device = self.ranks.device
+        condition = self._crop_conditions(batch)
         target = decoder.network.encode(batch.pixels)
+
         shape = target.shape[1:]
         noise = np.stack([rng.standard_normal(shape, np.float32) for rng in batch.rngs])
-        levels = np.array([rng.standard_normal() for rng in batch.rngs], np.float32)
+        sigma_logits = np.array([rng.standard_normal() for rng in batch.rngs], np.float32)
         # Most steps train the middle of the flow, which is hardest (Esser et al. 2024).
-        sigma = torch.from_numpy(levels).to(device).sigmoid()
+        sigma = torch.from_numpy(sigma_logits).to(device).sigmoid()
         if decoder.settings.one_step:
             sigma = torch.ones_like(sigma)
         start = decoder.start(condition, torch.from_numpy(noise).to(device))
         latents = torch.lerp(target, start, sigma[:, None, None, None])
+
         captions = [image.caption for image in batch.images]
         velocity = decoder.velocity(latents, sigma, condition, captions)
         predicted = latents - sigma[:, None, None, None] * velocity
         losses = {"image": F.mse_loss(predicted, target)}
+
         if self.perceptual:
-            # At a fixed position, the decoder learns artefacts that the network's strides skip.
+            # Without a random shift, the decoder learns artefacts that the strides of the
+            # perceptual network skip.
             top, left = batch.shift
-            drawn = decoder.network.decode(predicted)[..., top:, left:]
-            distances = self.perceptual(drawn, batch.pixels[..., top:, left:])
+            decoded = decoder.network.decode(predicted)[..., top:, left:]
+            distances = self.perceptual(decoded, batch.pixels[..., top:, left:])
             losses["perceptual"] = self.recipe.perceptual.weight * distances.mean()
         return losses
 
-    def _condition(self, batch: DecoderBatch) -> DecoderCondition:
-        """Return the condition of the images' parts."""
-        parts, previous = [], None
+    def _crop_conditions(self, batch: DecoderBatch) -> DecoderCondition:
+        """Decode each whole image with the tokenizer, and cut out the condition of each crop."""
+        crops = []
+        previous = None
         for image, (top, left) in zip(batch.images, batch.corners, strict=True):
-            if image is not previous:
+            if image is not previous:  # The crops of one image are adjacent in the batch.
                 codes = torch.from_numpy(image.codes.astype(np.int64))[None].to(self.ranks.device)
                 whole = self.decoder.read(codes, image.schedule.grids)
                 previous = image
-            bottom, right = (start + self._side(image.schedule.num_scales) for start in (top, left))
-            parts.append(
-                [
-                    maps[:, :, scale * top : scale * bottom, scale * left : scale * right]
-                    for scale, maps in zip((1, 4, PIXELS_PER_CELL), whole, strict=True)
-                ]
-            )
-        return DecoderCondition(*map(torch.cat, zip(*parts, strict=True)))
+
+            side = self._crop_side(image.schedule.num_scales)
+            cropped_maps = []
+            # The three maps of a condition have 1, 4 and 16 values along each side of a grid cell.
+            for per_cell, feature_map in zip((1, 4, PIXELS_PER_CELL), whole, strict=True):
+                rows = slice(per_cell * top, per_cell * (top + side))
+                columns = slice(per_cell * left, per_cell * (left + side))
+                cropped_maps.append(feature_map[:, :, rows, columns])
+            crops.append(cropped_maps)
+
+        features, fine, reconstructions = zip(*crops, strict=True)
+        return DecoderCondition(torch.cat(features), torch.cat(fine), torch.cat(reconstructions))
 
     def after_update(self, stage: str, step: int, batch: DecoderBatch) -> None:
-        """Nothing else depends on the weights."""
+        """Do nothing, because this task has no other state to update after an optimizer step."""
 
     def on_step(self, stage: str, step: int) -> None:
-        """The log contains everything."""
+        """Do nothing, because this task has no periodic evaluation."""
 
     def samples(self, stage: str, step: int) -> dict[str, Sample]:
-        """Return the same training images at every call, each next to the decoder's version."""
+        """Return fixed training images next to their reconstructions, if samples are due."""
         if not self.recipe.sample_every or step % self.recipe.sample_every:
             return {}
-        draws, samples = StepDraws(Learning(seed=self.recipe.seed), stage, 0), dict[str, Sample]()
+
+        draws = StepDraws(Learning(seed=self.recipe.seed), stage, step=0)
+        samples: dict[str, Sample] = {}
         for number in range(_NUM_SAMPLES):
-            rngs = draws.rng("image", number), draws.rng("row group")
-            image = self.draw(*rngs, self.decoder.factor)
+            image = self.draw(
+                draws.rng("image", number), draws.rng("row group"), self.decoder.factor
+            )
             decoded = self.decoder.draw(image.codes, image.schedule, image.caption)
             samples[f"samples/{stage}_{number + 1}"] = np.hstack([image.rgb, decoded])
         return samples
@@ -263,7 +311,7 @@ class DecoderTask:
         return {}
 
     def state_dict(self) -> dict[str, Any]:
-        return {name: p.detach() for name, p in self.decoder.trained().items()}
+        return {name: parameter.detach() for name, parameter in self.decoder.trained().items()}
 
     def load_state_dict(self, stage: str, state: Mapping[str, Any]) -> None:
         self.prepare(stage)
@@ -273,10 +321,17 @@ class DecoderTask:
 def train_decoder(
     recipe: TrainDecoder, tokenizer: str, draw: Draw, images: str, log: Log = logger.info
 ) -> None:
-    """Train or resume, and write the decoder to the output folder.
+    """Train a diffusion decoder or resume its training, and write it to the output folder.
 
-    ``tokenizer`` is the path of the one that created the codes, and ``images`` identifies their
-    table. Raises ConfigError if the network or the checkpoint to resume from is invalid.
+    Args:
+        recipe: The training settings.
+        tokenizer: The checkpoint path of the tokenizer that created the codes.
+        draw: Samples a training image with its codes.
+        images: Identifies the training data, so that a run cannot resume on different images.
+        log: Receives progress messages, on the first rank only.
+
+    Raises:
+        ConfigError: If the network or the checkpoint to resume from is invalid.
     """
     torch.set_num_threads(recipe.num_threads)
     with (
@@ -284,19 +339,25 @@ def train_decoder(
         lock_folder(recipe.folder, ranks),
         TrainingLog(recipe.folder, recipe, ranks) as training_log,
     ):
-        torch.manual_seed(recipe.seed)  # of the initial weights
+        torch.manual_seed(recipe.seed)  # This determines the initial weights.
         with ranks.raise_on_all_ranks():
             decoder = DiffusionDecoder(recipe.decoder, checkpoint.load(tokenizer))
             settings = recipe.perceptual
             perceptual = load_perceptual(settings, ranks.device) if settings.weight else None
         decoder.to(ranks.device)
-        say = log if ranks.is_first else lambda line: None
+
+        log_on_first_rank = log if ranks.is_first else lambda line: None
         tokenizer_id = checkpoint.identity(tokenizer)
         task = DecoderTask(recipe, decoder, draw, ranks, perceptual)
+
         # A checkpoint does not contain the frozen networks, whose files may have been replaced.
-        frozen = [str(checksum(p)) for p in decoder.parameters() if not p.requires_grad]
-        weights = {"frozen": digest(*frozen), "perceptual": content(perceptual)}
-        loop = Loop(recipe, task, training_log, say)
+        frozen = [
+            str(checksum(parameter))
+            for parameter in decoder.parameters()
+            if not parameter.requires_grad
+        ]
+        weights = {"frozen": digest(*frozen), "perceptual": hash_network(perceptual)}
+        loop = Loop(recipe, task, training_log, log_on_first_rank)
         loop.train(recipe.identity(images, tokenizer_id) | {"weights": weights})
         if ranks.is_first:
             save(decoder, recipe.folder, tokenizer_id)
