@@ -20,34 +20,43 @@ class AutoencoderNetwork:
     """Converts between pixels and latents. Raises ConfigError if the files are damaged."""
 
     def __init__(self, files: Autoencoder, device: torch.device) -> None:
-        name, model = files.config["_class_name"], files.checkpoint.model
-        with explain_loading(f"model {model!r}", f"an {name}"):
-            network, loaded = getattr(diffusers, name).from_pretrained(
+        class_name = files.config["_class_name"]
+        model = files.checkpoint.model
+        with explain_loading(f"model {model!r}", f"an {class_name}"):
+            network, loading_info = getattr(diffusers, class_name).from_pretrained(
                 files.folder,
                 dtype=torch.float32,
                 use_safetensors=True,
                 output_loading_info=True,
-                low_cpu_mem_usage=False,  # the default needs `accelerate`, and warns without it
+                low_cpu_mem_usage=False,  # The default needs `accelerate`, and warns without it.
             )
-        if missing := sorted(loaded["missing_keys"]):
+        missing = sorted(loading_info["missing_keys"])
+        if missing:
             raise ConfigError(f"model {model!r} lacks {missing[0]}: copy or download it again")
+
         self.network: Any = network.to(device).eval().requires_grad_(False)
-        self.device, self.has_time = device, name in VIDEO_CLASSES
-        if name == "AutoencoderKL":  # the others also have grouped and causal convolutions
+        self.device = device
+        self.has_time_axis = class_name in VIDEO_CLASSES
+        # The other classes have grouped and causal convolutions, which `speed_up` cannot replace.
+        if class_name == "AutoencoderKL":
             speed_up(self.network)
 
     def encode(self, pixels: Tensor) -> Tensor:
         """Return the most likely latents [B, C, h, w] of pixels [B, 3, H, W] in [-1, 1]."""
         pixels = pixels.contiguous()
-        [encoded] = self.network.encode(pixels[:, :, None] if self.has_time else pixels, False)
+        if self.has_time_axis:
+            pixels = pixels[:, :, None]  # An image is a video with one frame.
+        [encoded] = self.network.encode(pixels, return_dict=False)
         latents: Tensor = encoded if isinstance(encoded, Tensor) else encoded.mode()
-        return latents[:, :, 0] if self.has_time else latents
+        return latents[:, :, 0] if self.has_time_axis else latents
 
     def decode(self, latents: Tensor) -> Tensor:
         """Return the pixels [B, 3, H, W] of latents [B, C, h, w]."""
+        if self.has_time_axis:
+            latents = latents[:, :, None]
         pixels: Tensor
-        [pixels] = self.network.decode(latents[:, :, None] if self.has_time else latents, False)
-        return pixels[:, :, 0] if self.has_time else pixels
+        [pixels] = self.network.decode(latents, return_dict=False)
+        return pixels[:, :, 0] if self.has_time_axis else pixels
 
 
 @dataclass(frozen=True)
@@ -58,16 +67,21 @@ class LatentNetwork:
     codebook: LatentCodebook
 
     def encode(self, pixels: Tensor) -> Tensor:
+        """Encode pixels [B, 3, H, W] to normalised latents, stacked into one vector per cell."""
         mean, deviation = self._statistics
         latents = (self.autoencoder.encode(pixels) - mean) / deviation
         return F.pixel_unshuffle(latents, self.codebook.calibration.patch_size)
 
     def decode(self, features: Tensor) -> Tensor:
+        """Undo the stacking and normalisation of `encode`, and decode to pixels [B, 3, H, W]."""
         mean, deviation = self._statistics
         latents = F.pixel_shuffle(features, self.codebook.calibration.patch_size)
         return self.autoencoder.decode(latents * deviation + mean)
 
     @cached_property
     def _statistics(self) -> tuple[Tensor, Tensor]:
-        calibration, new = self.codebook.calibration, self.codebook.vectors.new_tensor
-        return new(calibration.mean)[:, None, None], new(calibration.deviation)
+        """The mean [C, 1, 1] and standard deviation [1] of the latents, on the device."""
+        calibration = self.codebook.calibration
+        mean = self.codebook.vectors.new_tensor(calibration.mean)
+        deviation = self.codebook.vectors.new_tensor(calibration.deviation)
+        return mean[:, None, None], deviation
