@@ -27,20 +27,28 @@ _NUM_SCALES = {256: 7, 512: 10, 768: 12, 1024: 13}
 
 
 def _create_schedules() -> Schedules:
-    tall = [parse_schedule(text) for text in _SQUARE_AND_TALL]
-    wide = [Schedule(tuple((w, h) for h, w in schedule.grids)) for schedule in tall[1:]]
-    return Schedules({level: [s.first(n) for s in tall + wide] for level, n in _NUM_SCALES.items()})
+    """Return Infinity's schedules. Wide ones are transposed, and lower levels use fewer scales."""
+    square, *tall = [parse_schedule(text) for text in _SQUARE_AND_TALL]
+    schedules = [square, *tall]
+    for schedule in tall:
+        transposed = tuple((width, height) for height, width in schedule.grids)
+        schedules.append(Schedule(transposed))
+
+    levels = {}
+    for level, num_scales in _NUM_SCALES.items():
+        levels[level] = [schedule.first(num_scales) for schedule in schedules]
+    return Schedules(levels)
 
 
 @dataclass(frozen=True, kw_only=True)
 class Infinity(PublishedWeights):
-    """Bits instead of a codebook, for 15 aspect ratios."""
+    """Infinity's tokenizer, which uses bits instead of a codebook and has 15 aspect ratios."""
 
     schedules: ClassVar[Schedules] = _create_schedules()
     bitwise: ClassVar[bool] = True
 
     weights: PathOrName = "FoundationVision/Infinity"
-    bits: int = 32  # per cell; the published files have 16, 24, 32 and 64
+    bits: int = 32  # Bits per code. Weights are published for 16, 24, 32 and 64 bits.
 
     def __post_init__(self) -> None:
         check_range(self, ("bits",), 1, 64)
@@ -51,8 +59,9 @@ class Infinity(PublishedWeights):
 
     @property
     def published_file(self) -> str:
-        """Of the two files with 32 bits, this is the one of the model Infinity-2B."""
-        return f"infinity_vae_d{self.bits}{'reg' if self.bits == 32 else ''}.pth"
+        """The name of the weight file. Two files have 32 bits, and Infinity-2B uses "reg"."""
+        suffix = "reg" if self.bits == 32 else ""
+        return f"infinity_vae_d{self.bits}{suffix}.pth"
 
     def load(self, device: "torch.device") -> "Network":
         from nextscale.tokenize_offline.published.infinity_network import InfinityNetwork

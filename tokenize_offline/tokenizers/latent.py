@@ -1,4 +1,9 @@
-"""Next-scale codes for a published autoencoder, without any training."""
+"""Next-scale codes for a published autoencoder, without any training.
+
+A *calibration* is a small file that defines how the autoencoder's continuous latents are quantized
+to bits. It is bundled for the default model, and otherwise fitted once per workspace. Its hash is
+the tokenizer's identity.
+"""
 
 import os
 from dataclasses import dataclass, replace
@@ -22,38 +27,41 @@ if TYPE_CHECKING:
     import torch
 
 DEFAULT_MODEL = "stabilityai/sd-vae-ft-mse"
-DEFAULT_COMMIT = "31f26fdeee1355a5c34592e401dd41e45d25a493"  # that the calibrations are for
-CPU_SECONDS = 2.3  # that it needs for an image at level 256 (BENCHMARKS.md)
+DEFAULT_COMMIT = "31f26fdeee1355a5c34592e401dd41e45d25a493"  # The bundled calibrations need it.
+CPU_SECONDS = 2.3  # Measured for one image at level 256 (BENCHMARKS.md).
 
 
 def bundled_calibration(bits: int) -> Path:
-    """Return the path for the default model. It exists for 32 and 64 bits."""
+    """Return the path of the default model's calibration, which exists for 32 and 64 bits."""
     return Path(__file__).parents[1] / f"weights/sd-vae-ft-mse-{bits}.safetensors"
 
 
 @dataclass(frozen=True, kw_only=True)
 class Latent:
-    """Residual bits over the latents of an autoencoder of diffusers, on the grids of the paper."""
+    """Quantizes the latents of a diffusers autoencoder to residual bits, on the paper's grids."""
 
     packages: ClassVar[tuple[str, ...]] = ("diffusers",)
     memory_gb: ClassVar[float] = 3.0
     bitwise: ClassVar[bool] = True
-    not_in_output: ClassVar[tuple[str, ...]] = ("calibration", "workspace")  # see `identity`
+    # `identity` covers the calibration's content, so its location does not matter.
+    not_in_output: ClassVar[tuple[str, ...]] = ("calibration", "workspace")
 
-    # A hub id or a folder, with the autoencoder itself or in `vae/`. Its class is AutoencoderKL,
-    # AutoencoderDC, AutoencoderKLQwenImage or AutoencoderKLWan.
+    # Hub id or folder of the autoencoder, or of a pipeline that has it in `vae/`. Its class must be
+    # AutoencoderKL, AutoencoderDC, AutoencoderKLQwenImage or AutoencoderKLWan.
     model: PathOrName = DEFAULT_MODEL
-    bits: int = 32  # per cell, 1 to 64
-    # The codebook.safetensors of packs or of a model, whose codes to reproduce. "": the bundled
-    # file for the default model with 32 or 64 bits, and else one that the first run computes.
+    bits: int = 32  # Bits per code, from 1 to 64.
+    # Path of the codebook.safetensors of existing packs or of a model, to reproduce their codes.
+    # If empty, the default model with 32 or 64 bits uses a bundled calibration, and any other
+    # choice is calibrated during the first run.
     calibration: FilePath = ""
-    workspace: str = ""  # stores the computed calibration; recipes set it
+    workspace: str = ""  # Workspace that stores the computed calibration. The recipe sets it.
 
     def __post_init__(self) -> None:
         check_range(self, ("bits",), 1, 64)
 
     @cached_property
     def files(self) -> Autoencoder:
+        """The autoencoder's files. The default model is pinned to one commit."""
         revision = DEFAULT_COMMIT if self.model == DEFAULT_MODEL else None
         return Autoencoder(find_checkpoint(self.model, revision))
 
@@ -63,9 +71,9 @@ class Latent:
 
     @property
     def schedules(self) -> Schedules:
-        """Those of the paper. If a latent is larger than 16 pixels, it is a cell by itself."""
+        """The paper's schedules, with larger cells if one latent spans more than 16 pixels."""
         # The default model needs no download for this, so that `curate` does not need the hub.
-        return PAPER if self.is_default_model else _schedules(self.files.factor)
+        return PAPER if self.is_default_model else _schedules_for_factor(self.files.factor)
 
     @property
     def num_codes(self) -> int:
@@ -73,30 +81,36 @@ class Latent:
 
     @property
     def calibration_path(self) -> str:
-        """The file that it reads; "" if it has none. That in the workspace may not exist yet."""
+        """The calibration file: the given one, else a bundled one, else one in the workspace.
+
+        The workspace's file may not exist yet. Without a workspace, its path is empty.
+        """
         if self.calibration:
             return self.calibration
         if self.is_default_model and bundled_calibration(self.bits).exists():
             return str(bundled_calibration(self.bits))
+
         model = os.path.normpath(without_revision(as_written(self.model)))
         name = f"calibrations/{Path(model).name}-{self.bits}-{digest(model)[:8]}.safetensors"
         return Storage(self.workspace).path(name) if self.workspace else ""
 
     @property
     def needs_calibration(self) -> bool:
-        if self.calibration or "_stored" in vars(self):
+        """Whether a calibration must be computed, because none is given, loaded or stored."""
+        if self.calibration or "_calibration" in vars(self):
             return False
         folder, name = os.path.split(self.calibration_path)
         return not name or not Storage(folder).exists(name)
 
     @cached_property
-    def _stored(self) -> Calibration:
-        """Once it is read, it travels to the workers with this object."""
+    def _calibration(self) -> Calibration:
+        """The calibration, read from its file. Once cached, it is pickled for the workers too."""
         if self.needs_calibration:
             raise ConfigError(
                 f"tokenizer {self.model} with {self.bits} bits has no calibration yet: run "
                 "`nextscale pack` with it, or set `calibration` to the codebook of such packs"
             )
+
         stored = read_calibration(self.calibration_path)
         if stored.num_bits != self.bits:
             raise ConfigError(
@@ -107,30 +121,36 @@ class Latent:
 
     @property
     def identity(self) -> str:
-        """That of the calibration, which contains the hash of the weights."""
-        return f"uncalibrated {self.model}" if self.needs_calibration else self._stored.identity
+        """The calibration's hash, which also covers the autoencoder's weights."""
+        if self.needs_calibration:
+            return f"uncalibrated {self.model}"
+        return self._calibration.identity
 
     def prepare(self) -> None:
-        """Download the weights. Raises ConfigError if the calibration is for other ones."""
+        """Download the weights. Raises ConfigError if they do not match the calibration."""
         weights_hash = self.files.weights_hash
-        if not self.needs_calibration and weights_hash != self._stored.weights_hash:
+        if not self.needs_calibration and weights_hash != self._calibration.weights_hash:
             raise ConfigError(
                 f"model {self.model!r} has other weights than its calibration "
-                f"{self.calibration_path}: restore those of {self._stored.model}, or put the new "
-                "ones into a folder with another name and leave `calibration` out"
+                f"{self.calibration_path}: restore those of {self._calibration.model}, or put the "
+                "new ones into a folder with another name and leave `calibration` out"
             )
 
     def load(self, device: "torch.device") -> Network:
         from nextscale.infra.networks.latent_codebook import LatentCodebook
         from nextscale.tokenize_offline.latent.network import AutoencoderNetwork, LatentNetwork
 
-        codebook = LatentCodebook.from_calibration(self._stored).to(device)
+        codebook = LatentCodebook.from_calibration(self._calibration).to(device)
         self.prepare()
         return LatentNetwork(AutoencoderNetwork(self.files, device), codebook)
 
 
 @lru_cache
-def _schedules(factor: int) -> Schedules:
+def _schedules_for_factor(factor: int) -> Schedules:
+    """Return the schedules for an autoencoder that downsamples images by ``factor``.
+
+    A cell contains at least one latent. Above a factor of 16, the same grids cover larger images.
+    """
     if factor <= PIXELS_PER_CELL:
         return PAPER
     ratio = factor // PIXELS_PER_CELL
@@ -138,21 +158,33 @@ def _schedules(factor: int) -> Schedules:
 
 
 def in_workspace(tokenizer: VisualTokenizer, workspace: str) -> VisualTokenizer:
-    """Return the tokenizer of a recipe. An earlier workspace stays, for copies of the recipe."""
+    """Set the workspace in which a `Latent` tokenizer stores its calibration.
+
+    A workspace that is already set stays, so that derived recipes share the calibration. Other
+    tokenizers are returned unchanged.
+    """
     if isinstance(tokenizer, Latent) and not tokenizer.workspace:
         return replace(tokenizer, workspace=workspace)
     return tokenizer
 
 
 def with_codebook(tokenizer: VisualTokenizer | None, codebook: str) -> VisualTokenizer:
-    """Return the tokenizer of packs or a model whose ``codebook`` is a calibration.
+    """Return the `Latent` tokenizer that reproduces the codes of existing packs or of a model.
 
-    A given ``tokenizer`` can name another location of the autoencoder. Raises ConfigError.
+    Args:
+        tokenizer: The user's choice, if any. A `Latent` overrides the autoencoder's location, and
+            any other tokenizer is returned unchanged.
+        codebook: The path of the calibration that is stored with the packs or the model.
+
+    Raises:
+        ConfigError: If the calibration is unreadable, or its autoencoder's folder is missing.
     """
     if tokenizer is not None and not isinstance(tokenizer, Latent):
         return tokenizer
+
     stored = read_calibration(codebook)
-    if tokenizer is None and "@" not in stored.model and not Path(stored.model).is_dir():
+    is_hub_id = "@" in stored.model
+    if tokenizer is None and not is_hub_id and not Path(stored.model).is_dir():
         raise ConfigError(
             f"{codebook} is for the autoencoder in the folder {stored.model}, which does not exist "
             "here: add --tokenizer '{use: latent, model: FOLDER}'"

@@ -21,7 +21,9 @@ class Nextscale:
     schedules: ClassVar[Schedules] = PAPER
     bitwise: ClassVar[bool] = False
 
-    weights: FilePath = ""  # NAME.safetensors, next to NAME.json; "": the bundled ones
+    # Path of a trained tokenizer, NAME.safetensors, with its settings NAME.json next to it. If
+    # empty, the bundled weights are used.
+    weights: FilePath = ""
 
     @property
     def num_codes(self) -> int:

@@ -16,4 +16,4 @@ class Switti(Var):
     def published_file(self) -> str:
         return "model.safetensors"
 
-    load = Var.load  # a recipe finds the classes that define this method
+    load = Var.load  # Recipes only find tokenizer classes that define `load` themselves.

@@ -23,13 +23,14 @@ _FILES = {"clip": "tokenflow_clipb_32k_enhanced.pt", "siglip": "tokenflow_siglip
 
 @dataclass(frozen=True, kw_only=True)
 class TokenFlow(PublishedWeights):
-    """32,768 pairs of a semantic and a pixel code, for square images."""
+    """TokenFlow's tokenizer for square images, with 32,768 pairs of semantic and pixel codes."""
 
     num_codes: ClassVar[int] = 32_768
     memory_gb: ClassVar[float] = 5.0
 
     weights: PathOrName = "ByteFlow-AI/TokenFlow"
-    encoder: Literal["clip", "siglip"] = "clip"  # clip: levels 224 and 256; siglip: level 384
+    # The semantic encoder. `clip` supports the levels 224 and 256, and `siglip` the level 384.
+    encoder: Literal["clip", "siglip"] = "clip"
 
     @property
     def schedules(self) -> Schedules:

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, kw_only=True)
 class Var(PublishedWeights):
-    """4,096 codes of 32 dimensions, for square images. It was trained at level 256."""
+    """VAR's tokenizer for square images: 4,096 codes of 32 dimensions, trained at level 256."""
 
     schedules: ClassVar[Schedules] = Schedules(
         {
