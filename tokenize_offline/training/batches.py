@@ -24,24 +24,24 @@ from nextscale.tokenize_offline.codes import to_unit
 from nextscale.tokenize_offline.training.images import ImageDataset, draw_crop
 from nextscale.tokenize_offline.training.recipe import Learning
 
-_STEPS_PER_GROUP = 16  # consecutive steps that sample from the same row groups of documents
+_STEPS_PER_GROUP = 16  # This many consecutive steps sample from the same row groups of documents.
 
 
 @dataclass(frozen=True, eq=False)
 class Batch:
     """The images of one process in one pass, with their random choices."""
 
-    pixels: Tensor  # [B, 3, H, W] in [-1, 1]
-    grids: Sequence[Grid]  # of the level's scales; the last one is [H/16, W/16]
-    keep: list[bool] | None  # whether to keep each scale; None: keep all
+    pixels: Tensor  # The images [B, 3, H, W] in [-1, 1].
+    grids: Sequence[Grid]  # The grid of each scale, ending with (H/16, W/16).
+    keep: list[bool] | None  # Whether scale dropout keeps each scale. None keeps all.
     draws: "StepDraws"
-    numbers: range  # of the images in the step
+    numbers: range  # The indices of these images within the whole step.
 
     def __len__(self) -> int:
         return len(self.numbers)
 
     def noise(self, channels: int) -> Tensor:
-        """Return normal noise for features, [B, channels, H/16, W/16]."""
+        """Return reproducible Gaussian noise for the features, [B, channels, H/16, W/16]."""
         shape = (channels, *self.grids[-1])
         rows = [
             self.draws.rng("noise", number).standard_normal(shape, np.float32)
@@ -66,49 +66,63 @@ class StepDraws:
     step: int
 
     def rng(self, purpose: str, number: int = 0) -> np.random.Generator:
-        """Return a generator for one purpose and image."""
+        """Return a generator that depends only on seed, stage, step, purpose and image number."""
         parts = (str(self.learning.seed), self.stage, str(self.step), purpose, str(number))
         return np.random.default_rng(int(digest("tokenizer-step", *parts), 16))
 
     def group_rng(self, number: int) -> np.random.Generator:
-        """Return the generator for the row group of image ``number``; it is equal for 16 steps.
+        """Return the generator that picks the Parquet row group for image ``number`` of a step.
 
-        The numbers change their row groups in different steps, which spreads the reads.
+        It stays the same for 16 steps, so that cached row groups are reused. The images of a batch
+        switch to a new row group in different steps, which spreads the reads.
         """
         window = (self.step + number) // _STEPS_PER_GROUP
         return StepDraws(self.learning, self.stage, window).rng("row group", number)
 
     def torch_generator(self, purpose: str) -> torch.Generator:
         """Return a torch generator for one purpose, on the CPU."""
-        return torch.Generator().manual_seed(int(self.rng(purpose).integers(2**63)))
+        seed = int(self.rng(purpose).integers(2**63))
+        return torch.Generator().manual_seed(seed)
 
     def level(self) -> int:
-        """Sample the level: 256, 512 or 1024."""
-        u = self.rng("level").random()
-        if u < self.learning.level_1024_share:
+        """Sample this step's image resolution: 256, 512 or 1024."""
+        uniform = self.rng("level").random()
+        if uniform < self.learning.level_1024_share:
             return 1024
-        return 512 if u < self.learning.level_1024_share + self.learning.level_512_share else 256
+        if uniform < self.learning.level_1024_share + self.learning.level_512_share:
+            return 512
+        return 256
 
     def batch(
-        self, images: ImageDataset, part: int, dropout: bool = False, level: int | None = None
+        self, images: ImageDataset, part: int, *, dropout: bool = False, level: int | None = None
     ) -> Batch:
-        """Sample the images of one part of the step: m * num_ranks + rank for pass m.
+        """Sample the random crops of one micro-batch.
 
-        All parts have the same level, schedule and dropped scales, so their mean gradient is that
-        of one large batch.
+        All micro-batches of a step have the same level, schedule and dropped scales, so their mean
+        gradient equals the gradient of one large batch.
+
+        Args:
+            images: The training images.
+            part: The index of the micro-batch in the step, ``pass_index * num_ranks + rank``.
+            dropout: Whether this step may drop scales.
+            level: The image resolution. If None, it is sampled.
         """
         level = level or self.level()
         row = ROWS[int(self.rng("schedule").integers(len(ROWS)))]
+
         size = self.learning.images_at(level)
         numbers = range(part * size, (part + 1) * size)
         crops = [
-            draw_crop(images, self.rng("image", n), row, level, self.group_rng(n)) for n in numbers
+            draw_crop(images, self.rng("image", number), row, level, self.group_rng(number))
+            for number in numbers
         ]
+
         grids = row.at(level).grids
-        keep = self._keep(len(grids)) if dropout else None
+        keep = self._sample_kept_scales(len(grids)) if dropout else None
         return Batch(to_unit(crops), grids, keep, self, numbers)
 
-    def _keep(self, num_scales: int) -> list[bool] | None:
+    def _sample_kept_scales(self, num_scales: int) -> list[bool] | None:
+        """Return which scales survive dropout, or None in a step without it. The first one does."""
         rng = self.rng("scales")
         if rng.random() >= self.learning.scale_dropout_share:
             return None
@@ -122,15 +136,20 @@ T = TypeVar("T")
 def prefetch(
     create: Callable[[int], T], start: int, stop: int, num_threads: int
 ) -> Generator[T, None, None]:
-    """Yield create(start), … create(stop - 1) in order, computed in advance by threads.
+    """Yield ``create(start)`` to ``create(stop - 1)`` in order, computed in advance by threads.
 
-    At most two results per thread are computed in advance. An exception of ``create`` is raised in
-    its turn. Closing the iterator (`contextlib.closing`) ends the threads. With 0 threads, results
-    are computed on demand.
+    Closing the iterator (`contextlib.closing`) ends the threads.
+
+    Args:
+        create: Computes one result. Its exception is raised when this result is due.
+        start: The first argument for ``create``.
+        stop: The end of the range, which is excluded.
+        num_threads: Each thread is at most two results ahead. With 0, nothing is prefetched.
     """
     if num_threads == 0:
         yield from map(create, range(start, stop))
         return
+
     waiting = deque[Future[T]]()
     with ThreadPoolExecutor(num_threads, thread_name_prefix="prefetch") as pool:
         try:

@@ -39,6 +39,7 @@ class Discriminator(nn.Module):
                 nn.LeakyReLU(0.2),
             ]
         self.layers = nn.Sequential(*layers, nn.Conv2d(widths[-1], 1, 4, padding=1))
+
         for module in self.layers:
             if isinstance(module, nn.Conv2d):
                 nn.init.normal_(module.weight, std=0.02)
@@ -53,11 +54,14 @@ def generator_loss(logits: Tensor) -> Tensor:
 
 
 def discriminator_loss(real: Tensor, reconstructed: Tensor) -> Tensor:
-    """Return the hinge loss (Lim and Ye 2017, arXiv:1705.02894) of the logits of both kinds.
+    """Return the hinge loss (Lim and Ye 2017, arXiv:1705.02894) of real and reconstructed logits.
 
-    The reconstructions must be detached. A discriminator that cannot distinguish has a loss of 1.
+    The reconstructions must be detached. A discriminator that cannot distinguish them from real
+    images has a loss of 1.
     """
-    return (F.relu(1 - real.float()).mean() + F.relu(1 + reconstructed.float()).mean()) / 2
+    real_loss = F.relu(1 - real.float()).mean()
+    reconstructed_loss = F.relu(1 + reconstructed.float()).mean()
+    return (real_loss + reconstructed_loss) / 2
 
 
 def adaptive_weight(
@@ -66,17 +70,24 @@ def adaptive_weight(
     last_layer: Tensor,
     mean: Callable[[Tensor], Tensor] = lambda gradient: gradient,
 ) -> Tensor:
-    """Return the factor that makes the gradients of both losses equally long, at most 10,000.
+    """Return the adversarial loss weight that gives both losses equal gradient norms, up to 10,000.
 
-    The gradients are compared at the decoder's last weights (Esser et al. 2021, arXiv:2012.09841,
-    equation 7; the constant 1e-4 is from the authors' code). ``mean`` averages a gradient over the
-    processes. Both graphs are retained.
+    This follows Esser et al. 2021 (arXiv:2012.09841, equation 7), and the constant 1e-4 is from the
+    authors' code. The graphs of both losses are retained.
+
+    Args:
+        reconstruction_loss: The scalar loss whose gradient norm is the reference.
+        adversarial_loss: The decoder's scalar adversarial loss.
+        last_layer: The weights of the decoder's last layer, at which the gradients are compared.
+        mean: Averages a gradient over the ranks.
     """
-    lengths = []
-    for loss in (reconstruction_loss, adversarial_loss):
+
+    def gradient_norm(loss: Tensor) -> Tensor:
         (gradient,) = torch.autograd.grad(loss, last_layer, retain_graph=True)
-        lengths.append(mean(gradient).float().norm())
-    return (lengths[0] / (lengths[1] + 1e-4)).clamp(0, _MAX_WEIGHT).detach()
+        return mean(gradient).float().norm()
+
+    ratio = gradient_norm(reconstruction_loss) / (gradient_norm(adversarial_loss) + 1e-4)
+    return ratio.clamp(0, _MAX_WEIGHT).detach()
 
 
 class AdversarialTraining:
@@ -84,9 +95,13 @@ class AdversarialTraining:
 
     def __init__(self, learning: Learning, ranks: Ranks) -> None:
         settings = learning.adversarial
-        self.settings, self.ranks = settings, ranks
-        self.passes, self.bfloat16 = learning.gradient_accumulation, learning.bfloat16
+        self.settings = settings
+        self.ranks = ranks
+        self.passes = learning.gradient_accumulation
+        self.bfloat16 = learning.bfloat16
+        # `start_step` counts from the start of the joint stage, and on through the next stage.
         self.first_step = {"joint": 0, "decoders": learning.joint_steps}
+
         self.discriminator = Discriminator(settings).to(ranks.device)
         ranks.broadcast_module(self.discriminator)
         self.optimizer = torch.optim.AdamW(
@@ -97,24 +112,30 @@ class AdversarialTraining:
         )
 
     def is_active(self, draws: StepDraws) -> bool:
-        """Whether the discriminator is used in this step."""
+        """Return whether training has reached the step at which the discriminator starts."""
         return self.first_step[draws.stage] + draws.step >= self.settings.start_step
 
     def losses(
-        self, pixels: Tensor, drawn: Tensor, reconstruction: Tensor, last_layer: Tensor
+        self, pixels: Tensor, decoded: Tensor, reconstruction: Tensor, last_layer: Tensor
     ) -> dict[str, Tensor]:
-        """Return the decoder's loss, and the discriminator's loss without gradient.
+        """Return the decoder's weighted adversarial loss, and the discriminator's detached loss.
 
-        ``drawn`` are the reconstructions of ``pixels``, and ``reconstruction`` is their loss. The
-        gradient of the discriminator's loss is added to its weights here.
+        The discriminator's backward pass runs here, and `step` applies its gradients later.
+
+        Args:
+            pixels: The real images [B, 3, H, W].
+            decoded: The decoder's reconstructions of these images.
+            reconstruction: The reconstruction loss, against which the adversarial loss is balanced.
+            last_layer: The weights of the decoder's last layer (see `adaptive_weight`).
         """
         self.discriminator.requires_grad_(False)
-        adversarial = generator_loss(self._logits(drawn))
+        adversarial = generator_loss(self._logits(decoded))
         balance = adaptive_weight(
             reconstruction, adversarial, last_layer, self.ranks.all_reduce_mean
         )
+
         self.discriminator.requires_grad_(True)
-        loss = discriminator_loss(self._logits(pixels), self._logits(drawn.detach()))
+        loss = discriminator_loss(self._logits(pixels), self._logits(decoded.detach()))
         torch.autograd.backward(loss / self.passes)
         return {
             "adversarial": self.settings.weight * balance * adversarial,

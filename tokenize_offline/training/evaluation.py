@@ -23,25 +23,30 @@ from nextscale.tokenize_offline.training.frechet import FeatureNetwork
 from nextscale.tokenize_offline.training.images import NamedImage, resize_to_schedule
 from nextscale.tokenize_offline.training.teacher import Teacher
 
+_LUMA_WEIGHTS = (0.299, 0.587, 0.114)
+_SSIM_BORDER = 5  # The window of SSIM has 11 pixels.
+_FIRST_ERROR_COLUMN = 4  # In `evaluate`, four metrics precede the squared errors of an image.
+
 
 @dataclass(frozen=True, eq=False)
 class Quality:
-    """Means over images at one level with K scales."""
+    """A tokenizer's metrics, averaged over images at one level with K scales."""
 
     level: int
     num_images: int
     psnr_db: float
     ssim: float
-    thumbnail16_db: float  # baseline: PSNR of a thumbnail of 16 x 16 pixels, upsampled
+    # As baselines, the PSNR of upsampled thumbnails with 16 x 16 and 32 x 32 pixels at level 256.
+    thumbnail16_db: float
     thumbnail32_db: float
-    psnr_by_scale_db: tuple[float, ...] | None  # [K]: of the mean error after 1 to K scales
-    usage: tuple[float, ...]  # [K]: fraction of the codebook that each scale used
-    usage_all: float  # fraction used by any scale
-    perplexity_by_scale: tuple[float, ...]  # [K]: exponential of the entropy of the codes
-    perplexity: float  # of the codes of all scales
-    semantic_cosine: float | None  # to the teacher's standardized features; 0 is chance
-    frechet_distance: float | None  # also None if there are not more images than features
-    frechet_features: str | None  # the name of the distance's network
+    psnr_by_scale_db: tuple[float, ...] | None  # The PSNR of the mean error after 1 to K scales.
+    usage: tuple[float, ...]  # The fraction of the codebook that each scale used.
+    usage_all: float  # The fraction of the codebook that any scale used.
+    perplexity_by_scale: tuple[float, ...]  # The exponential of each scale's code entropy.
+    perplexity: float  # The perplexity over the codes of all scales.
+    semantic_cosine: float | None  # Similarity to the teacher's standardized features. Chance is 0.
+    frechet_distance: float | None  # This needs a feature network, and more images than features.
+    frechet_features: str | None  # The name of the feature network.
 
 
 @torch.inference_mode()
@@ -55,14 +60,23 @@ def evaluate(
     by_scale: bool = False,
     ranks: Ranks | None = None,
 ) -> Quality:
-    """Encode and decode whole images at ``level``, one at a time.
+    """Encode and decode whole images one at a time, and measure the quality.
 
-    ``teacher`` adds the semantic cosine and ``features`` the Fréchet distance; both must be on the
-    tokenizer's device. ``by_scale`` decodes every image K times. With ``ranks``, each rank
-    evaluates its own images and returns the result over all. Raises ValueError without images.
+    Args:
+        tokenizer: The tokenizer to evaluate. The other networks must be on its device.
+        images: The images of this rank.
+        level: The resolution to which the images are resized.
+        teacher: If given, its features are compared with the output of the semantic decoder.
+        features: If given, the Fréchet distance is computed on this network's features.
+        by_scale: Whether to measure the PSNR after each scale, which decodes once per scale.
+        ranks: If given, every rank returns the result over the images of all ranks.
+
+    Raises:
+        ValueError: If no rank has any images.
     """
-    device, num_scales = tokenizer.device, NUM_SCALES[level]
-    ranks = ranks or Ranks(0, 1, device)
+    device = tokenizer.device
+    num_scales = NUM_SCALES[level]
+    ranks = ranks or Ranks(rank=0, size=1, device=device)
     counts = torch.zeros((num_scales, tokenizer.settings.num_codes), dtype=torch.long)
     num_decoded = num_scales if by_scale else 1
     # Per image: SSIM, the PSNR of both thumbnails, the cosine, and the error after each scale.
@@ -74,18 +88,21 @@ def evaluate(
         frechet = FrechetInceptionDistance(
             features, normalize=True, sync_on_compute=ranks.size > 1
         ).to(device)
+
     for image in images:
         schedule, rgb = resize_to_schedule(image, level)
         grids = schedule.grids
         pixels = to_unit([rgb]).to(device)
-        with exact_float32(device):  # as in extraction
+        with exact_float32(device):  # This gives the same codes as extraction.
             codes = tokenizer.quantizer.encode(tokenizer.encode(pixels), grids)
         count_codes(counts, codes.cpu(), grids)
+
         errors = []
         for last_scale in range(num_scales - num_decoded + 1, num_scales + 1):
             quantized = tokenizer.quantizer.decode(codes, grids, last_scale)
-            drawn = to_pixels(tokenizer.decode(quantized))[0]
-            errors.append(mse(rgb, drawn))
+            decoded = to_pixels(tokenizer.decode(quantized))[0]
+            errors.append(mse(rgb, decoded))
+
         cosine = math.nan
         if teacher is not None:
             target = tokenizer.standardize(teacher(pixels))
@@ -93,28 +110,33 @@ def evaluate(
             cosine = float(F.cosine_similarity(predicted, target, dim=1).mean())
         if frechet is not None:
             frechet.update(pixels, real=True)
-            frechet.update(to_unit([drawn]).to(device), real=False)
+            frechet.update(to_unit([decoded]).to(device), real=False)
         thumbnails = [_thumbnail_db(pixels, rgb, side * (level // 256)) for side in (16, 32)]
-        rows.append([ssim(rgb, drawn), *thumbnails, cosine, *errors])
-    table = torch.tensor(rows, dtype=torch.float64, device=device).reshape(-1, 4 + num_decoded)
+        rows.append([ssim(rgb, decoded), *thumbnails, cosine, *errors])
+
+    table = torch.tensor(rows, dtype=torch.float64, device=device)
+    table = table.reshape(-1, _FIRST_ERROR_COLUMN + num_decoded)  # This rank may have no rows.
     per_image = ranks.all_gather(table).cpu().numpy()
     if not len(per_image):
         raise ValueError("no images to evaluate the tokenizer on")
     counts = ranks.all_reduce_sum(counts.to(device)).cpu()
-    similarity, small, medium, cosine = per_image[:, :4].mean(axis=0).tolist()
-    squared = per_image[:, 4:]
+    means = per_image[:, :_FIRST_ERROR_COLUMN].mean(axis=0)
+    similarity, thumbnail16_db, thumbnail32_db, cosine = means.tolist()
+    squared_errors = per_image[:, _FIRST_ERROR_COLUMN:]
+
     distance = None
     # With fewer images, the covariance is singular and the distance is mostly chance.
     if features is not None and frechet is not None and len(per_image) > features.num_features:
         distance = float(frechet.compute())
+
     return Quality(
         level=level,
         num_images=len(per_image),
-        psnr_db=float(np.mean([psnr_db(error) for error in squared[:, -1]])),
+        psnr_db=float(np.mean([psnr_db(error) for error in squared_errors[:, -1]])),
         ssim=similarity,
-        thumbnail16_db=small,
-        thumbnail32_db=medium,
-        psnr_by_scale_db=tuple(map(psnr_db, squared.mean(axis=0))) if by_scale else None,
+        thumbnail16_db=thumbnail16_db,
+        thumbnail32_db=thumbnail32_db,
+        psnr_by_scale_db=tuple(map(psnr_db, squared_errors.mean(axis=0))) if by_scale else None,
         usage=tuple((counts > 0).double().mean(1).tolist()),
         usage_all=float((counts.sum(0) > 0).double().mean()),
         perplexity_by_scale=tuple(perplexity(counts).tolist()),
@@ -131,7 +153,7 @@ def mse(a: Pixels, b: Pixels) -> float:
 
 
 def psnr_db(error: float) -> float:
-    """Return the peak signal-to-noise ratio of a mean squared error of bytes."""
+    """Convert a mean squared error of 8-bit pixels to the peak signal-to-noise ratio in dB."""
     return float(10 * np.log10(255**2 / max(error, 1e-10)))
 
 
@@ -140,51 +162,61 @@ def ssim(a: Pixels, b: Pixels) -> float:
     # torchmetrics imports `transformers`, so it is only imported where it is used.
     from torchmetrics.functional.image import structural_similarity_index_measure
 
-    weights = torch.tensor([0.299, 0.587, 0.114], dtype=torch.float64)
-    x, y = (torch.from_numpy(p.astype(np.float64)) @ weights for p in (a, b))
+    weights = torch.tensor(_LUMA_WEIGHTS, dtype=torch.float64)
+    luma_a = torch.from_numpy(a.astype(np.float64)) @ weights
+    luma_b = torch.from_numpy(b.astype(np.float64)) @ weights
     _, similarity = structural_similarity_index_measure(
-        x[None, None], y[None, None], data_range=255.0, return_full_image=True
+        luma_a[None, None], luma_b[None, None], data_range=255.0, return_full_image=True
     )
-    return float(similarity[..., 5:-5, 5:-5].mean())  # the window has 11 pixels
+    interior = slice(_SSIM_BORDER, -_SSIM_BORDER)
+    return float(similarity[..., interior, interior].mean())
 
 
 def count_codes(counts: Tensor, codes: Tensor, grids: Sequence[Grid]) -> None:
-    """Add the occurrences of each code at each scale to ``counts`` [K, V], int64.
+    """Add codes to a histogram with one row per scale, in place.
 
-    ``codes`` [B, N] belong to at most K ``grids``, coarse to fine; -1 (a dropped scale) is ignored.
+    Args:
+        counts: The int64 histogram [scales, codebook size].
+        codes: The codes [B, N] from coarse to fine. Dropped scales have -1, and are not counted.
+        grids: The grid of each scale. ``counts`` may have more rows than there are grids.
     """
     num_codes = counts.shape[1]
     areas = torch.tensor([height * width for height, width in grids], device=codes.device)
     scales = torch.arange(len(grids), device=codes.device).repeat_interleave(areas)
-    cells = scales * num_codes + codes.clamp_min(0)
-    counts.view(-1).index_add_(0, cells.flatten(), (codes >= 0).flatten().to(counts.dtype))
+    bins = scales * num_codes + codes.clamp_min(0)
+    increments = (codes >= 0).to(counts.dtype)
+    counts.view(-1).index_add_(0, bins.flatten(), increments.flatten())
 
 
 def codebook_usage(counts: Tensor) -> dict[str, list[float | None]]:
     """Return the used fraction of the codebook ("usage") and the "perplexity" of each scale.
 
-    ``counts`` are [K, V]. The values of a scale without counts are None.
+    ``counts`` is a histogram [scales, codebook size]. A scale without any counts gets None.
     """
     usage = (counts > 0).double().mean(dim=1).tolist()
     pairs = zip(usage, perplexity(counts).tolist(), strict=True)
     return {
-        "usage": [share or None for share in usage],
-        "perplexity": [value if share else None for share, value in pairs],
+        "usage": [fraction or None for fraction in usage],
+        "perplexity": [value if fraction else None for fraction, value in pairs],
     }
 
 
 def perplexity(counts: Tensor) -> Tensor:
-    """Return the exponential of the entropy of counts [..., V]: 1 to V, and 1 without counts."""
+    """Return exp(entropy) of histograms [..., V], from 1 to V. An empty histogram gives 1."""
     counts = counts.double()
     frequency = counts / counts.sum(dim=-1, keepdim=True).clamp_min(1)
     return torch.special.entr(frequency).sum(dim=-1).exp()
 
 
 def _thumbnail_db(pixels: Tensor, rgb: Pixels, side: int) -> float:
-    """Return the PSNR after reduction to ``side``^2 pixels, as bytes, and bicubic upsampling."""
+    """Return a baseline PSNR: shrink the image to about ``side``^2 pixels, and upsample it again.
+
+    ``pixels`` [1, 3, H, W] in [-1, 1] and ``rgb`` [H, W, 3] are the same image.
+    """
     height, width = pixels.shape[2:]
     factor = (height * width) ** 0.5 / side
     size = (max(1, round(height / factor)), max(1, round(width / factor)))
-    thumbnail = F.interpolate(pixels, size=size, mode="area").mul(127.5).round().div(127.5)
+    thumbnail = F.interpolate(pixels, size=size, mode="area")
+    thumbnail = thumbnail.mul(127.5).round().div(127.5)  # This rounds to the precision of bytes.
     restored = F.interpolate(thumbnail, size=(height, width), mode="bicubic", align_corners=False)
     return psnr_db(mse(rgb, to_pixels(restored)[0]))

@@ -23,14 +23,17 @@ class FeatureNetwork(nn.Module):
 
     def __init__(self, name: str, num_features: int, extract: Callable[[Tensor], Tensor]) -> None:
         super().__init__()
-        self.name, self.num_features, self.extract = name, num_features, extract
+        self.name = name
+        self.num_features = num_features
+        self.extract = extract
 
     def forward(self, pixels: Tensor) -> Tensor:
-        return self.extract(pixels).double()  # the distance has the precision of the features
+        # The Fréchet distance is returned with the precision of the features.
+        return self.extract(pixels).double()
 
 
 def efficientnet_features(teacher: EfficientNetTeacher) -> FeatureNetwork:
-    """Return the teacher's 112 features, averaged over the image at its own size."""
+    """Return a network that averages the teacher's 112 features over an image, without resizing."""
     return FeatureNetwork(
         "efficientnet_lite0", teacher.dim, lambda pixels: teacher(pixels).mean(dim=(2, 3))
     )

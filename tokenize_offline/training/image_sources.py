@@ -32,17 +32,17 @@ from nextscale.infra.tables.held_out import read_held_out
 from nextscale.infra.tables.names import Tables, parse_table
 
 SUFFIXES = frozenset((".jpg", ".jpeg", ".png", ".webp", ".tif", ".tiff"))
-_SEGMENT = "segments.list.element."
+_SEGMENT = "segments.list.element."  # The Parquet path of a segment's field starts like this.
 
 
 @dataclass(frozen=True, eq=False)
 class ImageFiles:
-    """n image files."""
+    """A list of n image files."""
 
-    names: pa.Array  # large_string [n]: file names
-    paths: pa.Array  # large_binary [n], because a path may be invalid UTF-8
-    sizes: NDArray[np.int32]  # [n, 2]: height and width; 0, because they are not known yet
-    groups: NDArray[np.int32]  # [n]: 0, because files have no row groups
+    names: pa.Array  # The file names, as large_string.
+    paths: pa.Array  # The paths, as large_binary because they may be invalid UTF-8.
+    sizes: NDArray[np.int32]  # The heights and widths [n, 2] are 0, because they are not known yet.
+    groups: NDArray[np.int32]  # All n values are 0, because plain files have no row groups.
     group_bytes: int = 0
 
     def read(self, number: int) -> bytes:
@@ -53,40 +53,49 @@ class ImageFiles:
             raise DecodeError("unreadable", str(error.strerror)) from error
 
     def place(self, number: int) -> str:
-        """Return the path for messages."""
+        """Return the path of image ``number``."""
         return os.fsdecode(self.paths[number].as_py())
 
 
 def open_files(sources: Sequence[str | Path], exclude: Sequence[str]) -> ImageFiles:
-    """List the images in folders and files, by suffix, sorted by name, without duplicate files.
+    """List the image files in ``sources`` recursively, sorted by name and without duplicates.
 
-    ``exclude`` contains file name patterns. Raises ConfigError if a path is missing.
+    Images are recognized by their suffix. File names that match a pattern in ``exclude`` are
+    skipped. Raises ConfigError if a source is missing.
     """
     paths: list[Path] = []
     for source in map(Path, sources):
         if not source.exists():
             raise ConfigError(f"images: {source} does not exist: use image files or folders")
-        paths += [source] if source.is_file() else [p for p in source.rglob("*") if p.is_file()]
-    paths = [
-        path
-        for path in sorted(paths, key=lambda p: (p.name, str(p)))
-        if path.suffix.lower() in SUFFIXES and not any(fnmatch(path.name, e) for e in exclude)
-    ]
-    paths = _deduplicate(paths)
+        if source.is_file():
+            paths.append(source)
+        else:
+            paths += [path for path in source.rglob("*") if path.is_file()]
+
+    def is_wanted(path: Path) -> bool:
+        is_image = path.suffix.lower() in SUFFIXES
+        return is_image and not any(fnmatch(path.name, pattern) for pattern in exclude)
+
+    paths.sort(key=lambda path: (path.name, str(path)))
+    paths = _deduplicate([path for path in paths if is_wanted(path)])
+
     names = [os.fsencode(path.name).decode(errors="backslashreplace") for path in paths]
     encoded = [os.fsencode(path) for path in paths]
     return ImageFiles(
-        pa.array(names, pa.large_string()),
-        pa.array(encoded, pa.large_binary()),
-        np.zeros((len(names), 2), np.int32),
-        np.zeros(len(names), np.int32),
+        names=pa.array(names, pa.large_string()),
+        paths=pa.array(encoded, pa.large_binary()),
+        sizes=np.zeros((len(names), 2), np.int32),
+        groups=np.zeros(len(names), np.int32),
     )
 
 
 def _deduplicate(paths: Sequence[Path]) -> list[Path]:
-    """Return the first file of each content. Only files of equal size are read."""
+    """Drop files with the same bytes as an earlier one. Only files of equal size are hashed."""
     sizes = [path.stat().st_size for path in paths]
-    counts, seen, unique = Counter(sizes), set[bytes](), []
+    counts = Counter(sizes)
+
+    seen: set[bytes] = set()
+    unique = []
     for path, size in zip(paths, sizes, strict=True):
         if counts[size] > 1:
             try:
@@ -103,23 +112,26 @@ def _deduplicate(paths: Sequence[Path]) -> list[Path]:
 
 @dataclass(eq=False)
 class DocumentImages:
-    """n image segments of documents tables. Row groups are numbered across all files."""
+    """The n images in tables of documents. Parquet row groups are numbered across all files."""
 
-    names: pa.Array  # large_string [n]: sample_ids
-    sizes: NDArray[np.int32]  # [n, 2]: height and width
-    groups: NDArray[np.int32]  # [n]: the row group of each image
-    positions: NDArray[np.int32]  # [n]: the index of its segment in the row group
+    names: pa.Array  # The sample id of each image, as large_string.
+    sizes: NDArray[np.int32]  # The heights and widths, [n, 2].
+    groups: NDArray[np.int32]  # The row group of each image.
+    positions: NDArray[np.int32]  # Each image's index among all segments of its row group.
     files: tuple[tuple[Storage, str], ...]
-    first_groups: NDArray[np.int64]  # [files]: the first row group of each file
-    group_bytes: int  # average size of the encoded images in a row group
-    cache_bytes: int  # of row groups and file footers kept in memory
+    first_groups: NDArray[np.int64]  # The number of each file's first row group.
+    group_bytes: int  # The average size of all encoded images in one row group.
+    cache_bytes: int  # The size limit of the cache for row groups and file footers.
 
     def __post_init__(self) -> None:
+        """Put one shared LRU cache in front of the reads of row groups and Parquet footers."""
+        cache = LRUCache[Any, Any](self.cache_bytes, getsizeof=_num_bytes)
         # While one thread reads a row group, others that need it wait for the result.
-        cache = LRUCache[Any, Any](self.cache_bytes, _num_bytes)
-        remember = partial(cached, cache, condition=Condition())
-        self._group = remember(partial(hashkey, "group"))(self._read_group)
-        self._footer = remember(partial(hashkey, "footer"))(self._read_footer)
+        condition = Condition()
+        cache_groups = cached(cache, key=partial(hashkey, "group"), condition=condition)
+        cache_footers = cached(cache, key=partial(hashkey, "footer"), condition=condition)
+        self._cached_group = cache_groups(self._read_group)
+        self._cached_footer = cache_footers(self._read_footer)
 
     def read(self, number: int) -> bytes:
         """Return the encoded image, and cache its row group of 64 documents.
@@ -127,22 +139,24 @@ class DocumentImages:
         Sequential access reads each row group once. For random access, sample several images from
         each row group (see `ImageDataset.draw`).
         """
-        images = self._group(int(self.groups[number]))
+        images = self._cached_group(int(self.groups[number]))
         return images[int(self.positions[number])].as_py()
 
     def place(self, number: int) -> str:
-        """Return the file and the sample for messages."""
-        storage, path = self.files[self._file(int(self.groups[number]))]
+        """Describe where an image is stored, by its file and sample id, for messages."""
+        storage, path = self.files[self._file_index(int(self.groups[number]))]
         return f"{storage.path(path)}: sample {self.names[number]}"
 
-    def _file(self, group: int) -> int:
+    def _file_index(self, group: int) -> int:
+        """Return the index of the file that contains a row group."""
         return int(np.searchsorted(self.first_groups, group, side="right")) - 1
 
     def _read_group(self, group: int) -> pa.Array:
-        file = self._file(group)
+        """Read the ``image`` field of every segment in a row group, as one flat array."""
+        file = self._file_index(group)
         storage, path = self.files[file]
         with storage.open(path) as stream:
-            parquet = pq.ParquetFile(stream, metadata=self._footer(file))
+            parquet = pq.ParquetFile(stream, metadata=self._cached_footer(file))
             row_group = group - int(self.first_groups[file])
             column = parquet.read_row_group(row_group, columns=[_SEGMENT + "image"])["segments"]
         return pc.struct_field(pc.list_flatten(column), "image").combine_chunks()
@@ -154,6 +168,7 @@ class DocumentImages:
 
 
 def _num_bytes(value: pa.Array | pq.FileMetaData) -> int:
+    """Estimate the memory that a cached row group or Parquet footer uses."""
     # A parsed footer takes several times its size in the file.
     return value.nbytes if isinstance(value, pa.Array) else 4 * value.serialized_size
 
@@ -165,7 +180,8 @@ def open_documents(tables: Sequence[str], cache_bytes: int = 2**30) -> DocumentI
     their dataset holds out are left out. Raises ConfigError if a table is missing or has another
     type.
     """
-    files, held_out = [], []
+    files = []
+    held_out = []
     for table in tables:
         storage, record, paths = table_files(table, "documents")
         if not Tables.DOCUMENTS.includes(record.table):
@@ -174,37 +190,44 @@ def open_documents(tables: Sequence[str], cache_bytes: int = 2**30) -> DocumentI
         kind, dataset, _ = parse_table(record.table)
         workspace = storage.root.removesuffix(f"/{kind}")
         held_out.append(read_held_out(Storage(workspace), dataset))
-    with ThreadPoolExecutor(8) as pool:  # most time is spent waiting for remote storage
-        scans = list(pool.map(_scan, files))
+
+    with ThreadPoolExecutor(8) as pool:  # Most of the time is spent waiting for remote storage.
+        scans = list(pool.map(_scan_images, files))
+
+    # Rows and row groups are renumbered, so that they are unique across all files.
     num_rows, num_groups, num_bytes = np.array([counts for _, counts in scans]).T
-    first_rows, first_groups = (np.cumsum(counts) - counts for counts in (num_rows, num_groups))
+    first_rows = np.cumsum(num_rows) - num_rows
+    first_groups = np.cumsum(num_groups) - num_groups
     images = pa.concat_tables([table for table, _ in scans])
     file_index = np.repeat(np.arange(len(scans)), [len(table) for table, _ in scans])
     rows = images["row"].to_numpy() + first_rows[file_index]
     groups = images["group"].to_numpy() + first_groups[file_index]
+
     samples = images["sample_id"].combine_chunks()
     sample_index = samples.dictionary_encode().indices.to_numpy()
-    first = np.full(sample_index.max(initial=-1) + 1, np.iinfo(np.int64).max)
-    np.minimum.at(first, sample_index, rows)
+    first_row_of_sample = np.full(sample_index.max(initial=-1) + 1, np.iinfo(np.int64).max)
+    np.minimum.at(first_row_of_sample, sample_index, rows)
+    is_in_first_document = first_row_of_sample[sample_index] == rows
     is_held_out = pc.is_in(samples, pa.concat_arrays(held_out).cast(samples.type))
-    kept = np.flatnonzero((first[sample_index] == rows) & ~np.asarray(is_held_out))
+    kept = np.flatnonzero(is_in_first_document & ~np.asarray(is_held_out))
+
     sizes = np.stack([images[side].to_numpy() for side in ("height", "width")], axis=1)
     return DocumentImages(
-        samples.take(pa.array(kept)),
-        sizes[kept],
-        groups[kept].astype(np.int32),
-        images["position"].to_numpy()[kept].astype(np.int32),
-        tuple(files),
-        first_groups,
-        int(num_bytes.sum()) // max(1, int(num_groups.sum())),
-        cache_bytes,
+        names=samples.take(pa.array(kept)),
+        sizes=sizes[kept],
+        groups=groups[kept].astype(np.int32),
+        positions=images["position"].to_numpy()[kept].astype(np.int32),
+        files=tuple(files),
+        first_groups=first_groups,
+        group_bytes=int(num_bytes.sum()) // max(1, int(num_groups.sum())),
+        cache_bytes=cache_bytes,
     )
 
 
 def table_files(table: str, option: str) -> tuple[Storage, records.TableRecord, list[str]]:
     """Return the storage, the record and the files of a table, such as WORKSPACE/documents/NAME.
 
-    ``option`` is the setting for the message. Raises ConfigError if the table is missing or empty.
+    Raises a ConfigError that names the recipe key ``option`` if the table is missing or empty.
     """
     root, _, name = table.rstrip("/").rpartition("/")
     storage = Storage(root or ".")
@@ -215,10 +238,12 @@ def table_files(table: str, option: str) -> tuple[Storage, records.TableRecord, 
     return storage, record, [f"{name}/{part.file}" for part in record.parts]
 
 
-def _scan(file: tuple[Storage, str]) -> tuple[pa.Table, tuple[int, int, int]]:
-    """Read the columns of the image segments in one file, without the images.
+def _scan_images(file: tuple[Storage, str]) -> tuple[pa.Table, tuple[int, int, int]]:
+    """Locate the images in one Parquet file of documents, without reading their bytes.
 
-    Also returns the numbers of rows, of row groups and of bytes in the image column.
+    Returns:
+        A table with each image's sample id, size, row, row group and position in this group.
+        Second, the file's numbers of rows, of row groups and of bytes in the image column.
     """
     storage, path = file
     leaves = [_SEGMENT + name for name in ("kind", "sample_id", "height", "width")]
@@ -226,10 +251,14 @@ def _scan(file: tuple[Storage, str]) -> tuple[pa.Table, tuple[int, int, int]]:
         parquet = pq.ParquetFile(stream, pre_buffer=True)
         metadata = parquet.metadata
         lists = parquet.read(columns=leaves)["segments"].combine_chunks()
-    ends = np.cumsum([metadata.row_group(g).num_rows for g in range(metadata.num_row_groups)])
-    segments, rows = lists.flatten(), pc.list_parent_indices(lists).to_numpy()
-    groups = np.searchsorted(ends, rows, side="right")
-    positions = np.arange(len(rows)) - np.searchsorted(groups, groups)
+
+    group_sizes = [metadata.row_group(group).num_rows for group in range(metadata.num_row_groups)]
+    segments = lists.flatten()
+    rows = pc.list_parent_indices(lists).to_numpy()
+    groups = np.searchsorted(np.cumsum(group_sizes), rows, side="right")
+    first_segment_of_group = np.searchsorted(groups, groups)
+    positions = np.arange(len(rows)) - first_segment_of_group
+
     table = pa.table(
         {
             "sample_id": segments.field("sample_id").cast(pa.large_string()),
@@ -246,7 +275,12 @@ def _scan(file: tuple[Storage, str]) -> tuple[pa.Table, tuple[int, int, int]]:
 
 
 def _image_bytes(metadata: "pq.FileMetaData") -> int:
-    groups = map(metadata.row_group, range(metadata.num_row_groups))
-    columns = (group.column(index) for group in groups for index in range(group.num_columns))
-    images = (column for column in columns if column.path_in_schema == _SEGMENT + "image")
-    return sum(column.total_uncompressed_size for column in images)
+    """Return the uncompressed size of the image column, according to a Parquet footer."""
+    total = 0
+    for group_index in range(metadata.num_row_groups):
+        group = metadata.row_group(group_index)
+        for column_index in range(group.num_columns):
+            column = group.column(column_index)
+            if column.path_in_schema == _SEGMENT + "image":
+                total += column.total_uncompressed_size
+    return total

@@ -35,8 +35,8 @@ from nextscale.tokenize_offline.training.image_sources import (
 
 logger = logging.getLogger(__name__)
 
-_MAX_SMALL = 16  # images that are smaller than a crop, before one of them is used
-_MAX_FAILED = 1_000  # images that cannot be decoded, before sampling fails
+_MAX_SMALL = 16  # After this many images that are smaller than a crop, one is used anyway.
+_MAX_FAILED = 1_000  # Sampling gives up after this many images that cannot be decoded.
 
 
 @dataclass(frozen=True, eq=False)
@@ -56,8 +56,10 @@ class ImageDataset(Sequence[NamedImage]):
     def __init__(
         self, decoded: DecodedImages, numbers: NDArray[np.int64], weights: NDArray[np.float64]
     ) -> None:
-        """Select images of ``decoded`` by number, [n], with their sampling weights, [n]."""
-        self._decoded, self._numbers, self.weights = decoded, numbers, weights
+        """Create a view of the images with indices ``numbers``, with one sampling weight each."""
+        self._decoded = decoded
+        self._numbers = numbers
+        self.weights = weights
         self._sampler = oversampling.WeightedSampler(weights, decoded.groups[numbers])
 
     def __len__(self) -> int:
@@ -107,8 +109,8 @@ class ImageDataset(Sequence[NamedImage]):
                 continue
             yield image
 
-    def some(self, count: int, seed: int) -> "ImageDataset":
-        """Return at most ``count`` images, in order, selected by hashes of their names."""
+    def random_subset(self, count: int, seed: int) -> "ImageDataset":
+        """Select at most ``count`` images by seeded hashes of their names, keeping their order."""
         names = (name.as_py() for name in self.names)
         hashes = np.array([schema.uniform(f"some {name}", seed) for name in names])
         mask = np.zeros(len(self), bool)
@@ -121,15 +123,16 @@ class ImageDataset(Sequence[NamedImage]):
         size: tuple[int, int] | None = None,
         group_rng: np.random.Generator | None = None,
     ) -> NamedImage:
-        """Sample an image by weight. The result depends on the generators' states only.
+        """Sample a decodable image by weight. The result depends only on the generators' states.
 
-        Reading an image of a document means reading its row group. Therefore, ``group_rng`` samples
-        the row group and ``rng`` the image in it, so that calls with equal states of ``group_rng``
-        share a row group. Without ``group_rng``, ``rng`` samples from all images.
+        Args:
+            rng: Picks the image.
+            size: The minimum height and width. After 16 smaller images, the first is used anyway.
+            group_rng: If given, it picks a Parquet row group, and ``rng`` an image inside it.
+                Reading an image reads its whole row group, which calls with equal states can share.
 
-        Images that cannot be decoded or that are smaller than ``size`` (height, width) are skipped.
-        After 16 small images, the first of them is returned. Raises ConfigError after 1,000 images
-        that cannot be decoded.
+        Raises:
+            ConfigError: After 1,000 images that cannot be decoded.
         """
         small: list[int] = []
         for _ in range(_MAX_FAILED + _MAX_SMALL):
@@ -161,10 +164,17 @@ def open_images(
 ) -> ImageDataset:
     """Open the images of folders, files and documents tables, without decoding them.
 
-    ``short_side``: larger images are reduced to it, in pixels. ``exclude``: file name patterns.
-    ``log`` is called from any thread for images that cannot be decoded. ``cache_bytes`` limits the
-    decoded images in memory, and separately the encoded row groups. Raises ConfigError for a
-    missing path or table, for an invalid ``oversample``, and if no images exist.
+    Args:
+        images: Image files, and folders that are searched recursively.
+        documents: Paths of tables, as ``WORKSPACE/documents/NAME``.
+        short_side: Images with a longer short side are downsampled to this many pixels.
+        exclude: Patterns of file names to skip.
+        oversample: Rules that change the sampling weights of some images.
+        log: Receives messages about images that cannot be decoded, from any thread.
+        cache_bytes: The size of each of two caches, for decoded images and for encoded row groups.
+
+    Raises:
+        ConfigError: If a path or table is missing, ``oversample`` is invalid, or no images exist.
     """
     sources: list[ImageFiles | DocumentImages] = [open_files(images, exclude)]
     if documents:
@@ -180,15 +190,21 @@ def open_images(
 
 
 def split(
-    images: ImageDataset, pattern: str, share: float, seed: int
+    images: ImageDataset, pattern: str, fraction: float, seed: int
 ) -> tuple[ImageDataset, ImageDataset]:
-    """Return (training, held out), with a ``share`` of the names that match ``pattern`` held out.
+    """Split images into a training set and a held-out set, which are returned in this order.
 
     The split depends on a hash of the name, so it does not change when other images are added.
+
+    Args:
+        images: All images.
+        pattern: Only names that match this glob pattern can be held out.
+        fraction: The probability that a matching image is held out.
+        seed: The seed of the hash.
     """
     names = (name.as_py() for name in images.names)
     held_out = np.array(
-        [fnmatch(name, pattern) and schema.uniform(name, seed) < share for name in names], bool
+        [fnmatch(name, pattern) and schema.uniform(name, seed) < fraction for name in names], bool
     )
     return images.where(~held_out), images.where(held_out)
 
@@ -200,13 +216,21 @@ def draw_crop(
     level: int,
     group_rng: np.random.Generator | None = None,
 ) -> Pixels:
-    """Return a random crop of a random image, with the size of a ``row`` of schedules at ``level``.
+    """Return a random crop [H, W, 3] of a random image.
 
     Above level 256, small images are avoided, because extraction never upsamples. At level 256, few
-    images are too small. See `ImageDataset.draw` for ``group_rng``.
+    images are too small.
+
+    Args:
+        images: The images to sample from.
+        rng: Picks the image and the crop.
+        row: The row of the paper's schedule table, which sets the aspect ratio.
+        level: The resolution of the crop.
+        group_rng: If given, it picks the Parquet row group (see `ImageDataset.draw`).
     """
     size = row.image_size(level)
-    image = images.draw(rng, size if level > 256 else None, group_rng)
+    min_size = size if level > 256 else None
+    image = images.draw(rng, min_size, group_rng)
     return random_crop(image, size, rng)
 
 
@@ -217,16 +241,21 @@ def random_crop(image: NamedImage, size: tuple[int, int], rng: np.random.Generat
     """
     height, width = image.rgb.shape[:2]
     max_zoom = min(height / size[0], width / size[1])
-    zoom = float(np.exp(rng.uniform(0, np.log(max_zoom)))) if max_zoom > 1 else max_zoom
-    h, w = max(1, int(size[0] * zoom)), max(1, int(size[1] * zoom))
-    top, left = rng.integers(height - h + 1), rng.integers(width - w + 1)
-    crop = image.rgb[top : top + h, left : left + w]
+    zoom = max_zoom
+    if max_zoom > 1:
+        zoom = float(np.exp(rng.uniform(0, np.log(max_zoom))))  # The zoom is log-uniform.
+
+    crop_height = max(1, int(size[0] * zoom))
+    crop_width = max(1, int(size[1] * zoom))
+    top = rng.integers(height - crop_height + 1)
+    left = rng.integers(width - crop_width + 1)
+    crop = image.rgb[top : top + crop_height, left : left + crop_width]
     if rng.random() < 0.5:
         crop = crop[:, ::-1]
     return pixels.resize_crop(np.ascontiguousarray(crop), *size)[0]
 
 
 def resize_to_schedule(image: NamedImage, level: int) -> tuple[Schedule, Pixels]:
-    """Return the nearest schedule, and the whole image at ``level`` as in extraction."""
+    """Resize and center-crop an image to the level's nearest schedule, and return both."""
     schedule = PAPER.nearest(image.rgb.shape[0], image.rgb.shape[1], level)
     return schedule, pixels.resize_crop(image.rgb, *PAPER.image_size(schedule))[0]

@@ -32,22 +32,27 @@ from nextscale.infra.training.trackers import Sample
 from nextscale.tokenize_offline.training.batches import prefetch
 from nextscale.tokenize_offline.training.stages import Log
 
-_NETWORKS = "networks.pt"  # weights in float32 and optimizer states
+_NETWORKS = "networks.pt"  # This file contains the float32 weights and the optimizer states.
+_MAX_GRADIENT_NORM = 1.0
 
 
 class RunRecipe(Protocol):
     """What the loop reads from a recipe."""
 
     @property
-    def folder(self) -> Path: ...  # for checkpoints
+    def folder(self) -> Path:
+        """The run's folder, in which the loop stores its checkpoints."""
 
     @property
-    def log_every(self) -> int: ...  # steps
+    def log_every(self) -> int:
+        """The number of steps between log entries."""
 
     @property
-    def read_ahead(self) -> int: ...  # threads that create batches
+    def read_ahead(self) -> int:
+        """The number of threads that prefetch batches."""
 
-    def is_save_step(self, stage: str, step: int) -> bool: ...
+    def is_save_step(self, stage: str, step: int) -> bool:
+        """Return whether to save a checkpoint after this many steps of the stage."""
 
 
 class Task(Protocol):
@@ -57,46 +62,48 @@ class Task(Protocol):
     def ranks(self) -> Ranks: ...
 
     @property
-    def steps(self) -> Mapping[str, int]: ...  # of each stage, in order
+    def steps(self) -> Mapping[str, int]:
+        """The number of steps in each stage, in the order of training."""
 
     @property
-    def passes(self) -> int: ...  # per step and process
+    def passes(self) -> int:
+        """The number of micro-batches per step and process (gradient accumulation)."""
 
     @property
     def network(self) -> nn.Module:
-        """The result of the training."""
+        """The network that is being trained."""
         ...
 
     def prepare(self, stage: str) -> None:
         """Prepare the networks for the first step of the stage."""
 
     def parameter_groups(self, stage: str) -> list[dict[str, Any]]:
-        """Return the weights to train. The ``scale`` of a group is a factor of the rate."""
+        """Return the optimizer's groups. Each group's ``scale`` multiplies the learning rate."""
         ...
 
     def learning_rate(self, stage: str, step: int) -> float:
-        """Return the rate of a 0-based step, usually by `warm_cosine`."""
+        """Return the learning rate of a step, counted from 0. Most tasks use `warm_cosine`."""
         ...
 
     def batch(self, stage: str, step: int, part: int) -> Any:
-        """Create one part of the step's batch. Threads call this."""
+        """Create micro-batch number ``part`` of a step. Prefetching threads call this."""
 
     def losses(self, stage: str, batch: Any) -> dict[str, Tensor]:
         """Return the losses of one pass, whose sum is minimized."""
         ...
 
     def after_update(self, stage: str, step: int, batch: Any) -> None:
-        """Called after the weights have changed, with the last batch; the first step is 1."""
+        """Run right after each optimizer step (counted from 1), with its last micro-batch."""
 
     def on_step(self, stage: str, step: int) -> None:
-        """Called on every rank after every step, when it is logged and saved."""
+        """Run on every rank at the end of each step, after any log entry and checkpoint."""
 
     def samples(self, stage: str, step: int) -> Mapping[str, Sample]:
         """Return images for the log by their tags, if any are due. The first rank calls this."""
         ...
 
     def log_values(self, stage: str) -> dict[str, Any]:
-        """Return lists of values by scale since the last call. Every rank calls this."""
+        """Return metrics since the last call, with one value per scale. Every rank calls this."""
         ...
 
     def state_dict(self) -> dict[str, Any]: ...
@@ -105,11 +112,12 @@ class Task(Protocol):
 
 
 class StepMeans:
-    """Values since the last report. They stay on the device, so that no step waits for them."""
+    """Scalars collected between log entries. They stay on the device, to avoid synchronizing."""
 
     def __init__(self) -> None:
         self.start = time.monotonic()
-        self.num_steps = self.num_images = 0  # images of all ranks
+        self.num_steps = 0
+        self.num_images = 0  # This counts the images of all ranks.
         self._values: dict[str, list[Tensor]] = {}
 
     def add(self, values: Mapping[str, Tensor]) -> None:
@@ -118,19 +126,30 @@ class StepMeans:
             self._values.setdefault(name, []).append(value.detach().double())
 
     def over_ranks(self, ranks: Ranks) -> dict[str, float]:
-        """Return the mean of every name over its values and the ranks."""
+        """Average each named scalar over its collected values, and then over all ranks."""
         means = torch.stack([torch.stack(values).mean() for values in self._values.values()])
         return dict(zip(self._values, ranks.all_reduce_mean(means).tolist(), strict=True))
 
 
 class Loop:
-    """All training stages of a task."""
+    """Runs all training stages of a task.
 
-    def __init__(self, recipe: RunRecipe, task: Task, log: TrainingLog, say: Log) -> None:
-        self.recipe, self.task, self.log, self.say = recipe, task, log, say
+    Args:
+        recipe: The output folder, and how often to log and save.
+        task: The networks, batches and losses.
+        log: The run's log file and trackers.
+        print_line: Receives progress messages for the user.
+    """
+
+    def __init__(self, recipe: RunRecipe, task: Task, log: TrainingLog, print_line: Log) -> None:
+        self.recipe = recipe
+        self.task = task
+        self.log = log
+        self.print_line = print_line
         self.ranks = task.ranks
         self._checkpoints = recipe.folder / "checkpoints"
-        self._start, self._seconds_before = time.monotonic(), 0.0
+        self._start = time.monotonic()
+        self._seconds_before = 0.0
 
     @property
     def seconds(self) -> float:
@@ -143,76 +162,98 @@ class Loop:
         Raises ConfigError for a checkpoint with other ``settings`` or wrong checksums, and if a
         loss is not finite.
         """
-        self._settings, stages = settings, list(self.task.steps)
-        checkpoint = next(reversed(list_checkpoints(self._checkpoints)), None)
+        self._settings = settings
+        stages = list(self.task.steps)
+        checkpoints = list_checkpoints(self._checkpoints)
+        checkpoint = checkpoints[-1] if checkpoints else None
         with self.ranks.raise_on_all_ranks():
             state = read_state(checkpoint, settings) if checkpoint else None
             networks = _read_networks(checkpoint) if checkpoint else None
-        stage, step = (state["stage"], state["step"]) if state else (stages[0], 0)
-        self.log.start(self._run_step(stage, step), self._step_of)
+
+        stage = state["stage"] if state else stages[0]
+        step = state["step"] if state else 0
+        self.log.start(self._global_step(stage, step), self._step_of)
         if state:
             self._seconds_before = state["seconds"]
-            self.say(f"resuming after step {step} of {stage}")
+            self.print_line(f"resuming after step {step} of {stage}")
+
         for name in stages[stages.index(stage) :]:
-            self._optimizer = self._begin(name, networks)
+            self._optimizer = self._begin_stage(name, networks)
             if checkpoint and state and networks:
                 with self.ranks.raise_on_all_ranks():
                     verify_checksums(checkpoint, state.get("checksums", {}), self._checksums())
-            networks = None  # free its memory, which is large
-            self._stage(name, step)
+            networks = None  # This frees their memory, and later stages start from their beginning.
+            self._train_stage(name, step)
             step = 0
         return self.task.network.requires_grad_(False).eval()
 
-    def _run_step(self, stage: str, step: int) -> int:
-        """Return the number of a step from the start of the first stage."""
+    def _global_step(self, stage: str, step: int) -> int:
+        """Convert a step within a stage to a step counted from the start of the first stage."""
         steps = self.task.steps
-        return sum(list(steps.values())[: list(steps).index(stage)]) + step
+        stages = list(steps)
+        earlier_stages = stages[: stages.index(stage)]
+        return sum(steps[name] for name in earlier_stages) + step
 
     def _step_of(self, entry: LogEntry) -> int:
-        return self._run_step(entry["stage"], int(entry["step"]))
+        return self._global_step(entry["stage"], int(entry["step"]))
 
-    def _begin(self, stage: str, networks: Mapping[str, Any] | None) -> torch.optim.Optimizer:
-        """Prepare the stage, or restore it; return its optimizer."""
+    def _begin_stage(self, stage: str, networks: Mapping[str, Any] | None) -> torch.optim.Optimizer:
+        """Prepare a new stage, or restore it from saved ``networks``. Returns its optimizer."""
         if networks is None:
             self.task.prepare(stage)
         else:
             self.task.load_state_dict(stage, networks["networks"])
+
         groups = self.task.parameter_groups(stage)
         optimizer = torch.optim.AdamW(groups, betas=(0.9, 0.98), weight_decay=0.0)
         if networks is not None:
             optimizer.load_state_dict(networks["optimizer"])
         return optimizer
 
-    def _stage(self, stage: str, start: int) -> None:
-        recipe, steps = self.recipe, self.task.steps[stage]
-        if start:  # the run may have been killed between the checkpoint and this call
+    def _train_stage(self, stage: str, start: int) -> None:
+        """Run a stage from step ``start`` to its end, with logs and checkpoints.
+
+        If any rank receives SIGTERM, all ranks save a checkpoint and raise KeyboardInterrupt.
+        """
+        num_steps = self.task.steps[stage]
+        if start:  # The run may have been killed between its checkpoint and this hook.
             self.task.on_step(stage, start)
-        self.ranks.barrier()  # some may prepare the stage for longer
-        means, batches = StepMeans(), self._batches(stage, start, steps)
+        self.ranks.barrier()  # Some ranks may need longer to prepare the stage.
+
+        means = StepMeans()
+        batches = self._batches(stage, start, num_steps)
         with closing(batches), watch_sigterm() as has_signal:
-            for step in range(start, steps):
+            for step in range(start, num_steps):
                 self.ranks.watch(f"a step of {stage}")
-                self._step(stage, step, batches, means)
-                taken, stop = step + 1, self.ranks.all_reduce_max(int(has_signal())) > 0
-                save = stop or taken == steps or recipe.is_save_step(stage, taken)
-                report = save or taken % recipe.log_every == 0
-                if report:
-                    self._report(stage, taken, means)
-                if self.ranks.is_first:  # before the checkpoint, so that no resume repeats them
-                    self.log.track(self._run_step(stage, taken), self.task.samples(stage, taken))
-                if save:
-                    self._save(stage, taken)
-                self.task.on_step(stage, taken)
-                if stop:
+                self._train_step(stage, step, batches, means)
+
+                num_done = step + 1
+                should_stop = self.ranks.all_reduce_max(int(has_signal())) > 0
+                is_last = should_stop or num_done == num_steps
+                should_save = is_last or self.recipe.is_save_step(stage, num_done)
+                should_report = should_save or num_done % self.recipe.log_every == 0
+
+                if should_report:
+                    self._report(stage, num_done, means)
+                # Samples precede the checkpoint, so that a resumed run need not repeat them.
+                if self.ranks.is_first:
+                    global_step = self._global_step(stage, num_done)
+                    self.log.track(global_step, self.task.samples(stage, num_done))
+                if should_save:
+                    self._save_checkpoint(stage, num_done)
+                self.task.on_step(stage, num_done)
+
+                if should_stop:
                     raise KeyboardInterrupt
-                if report:
-                    means = StepMeans()  # after `on_step`, whose time does not count
+                if should_report:
+                    means = StepMeans()  # Resetting here keeps `on_step` out of the throughput.
         self.ranks.watch(None)
 
     def _checksums(self) -> dict[str, int]:
         return {name: checksum(values) for name, values in self.task.network.state_dict().items()}
 
-    def _save(self, stage: str, step: int) -> None:
+    def _save_checkpoint(self, stage: str, step: int) -> None:
+        """Save the networks, the optimizer and the progress. All ranks must call this."""
         self.ranks.watch("a checkpoint")
         state = {"settings": self._settings, "stage": stage, "step": step, "seconds": self.seconds}
         networks = self.task.state_dict()
@@ -223,54 +264,64 @@ class Loop:
                 stored = {"networks": networks, "optimizer": self._optimizer.state_dict()}
                 torch.save(stored, folder / _NETWORKS)
 
-        number = self._run_step(stage, step)
+        number = self._global_step(stage, step)
         save_checkpoint(self._checkpoints, number, state, write_networks, self.ranks)
 
-    def _step(self, stage: str, step: int, batches: Iterator[Any], means: StepMeans) -> None:
-        task, optimizer = self.task, self._optimizer
+    def _train_step(self, stage: str, step: int, batches: Iterator[Any], means: StepMeans) -> None:
+        """Accumulate gradients over micro-batches and ranks, and update the weights once."""
+        task = self.task
+        optimizer = self._optimizer
         rate = task.learning_rate(stage, step)
+        parameters: list[nn.Parameter] = []
         for group in optimizer.param_groups:
             group["lr"] = rate * group["scale"]
-        parameters = [p for group in optimizer.param_groups for p in group["params"]]
+            parameters += group["params"]
+
         for _ in range(task.passes):
             batch = next(batches).to(self.ranks.device)
             losses = task.losses(stage, batch)
-            torch.autograd.backward(torch.stack(list(losses.values())).sum() / task.passes)
+            total_loss = torch.stack(list(losses.values())).sum()
+            torch.autograd.backward(total_loss / task.passes)
             means.add(losses)
             means.num_images += len(batch) * self.ranks.size
+
         self.ranks.average_gradients(parameters)
-        means.add({"gradient_norm": torch.nn.utils.clip_grad_norm_(parameters, 1.0)})
+        gradient_norm = torch.nn.utils.clip_grad_norm_(parameters, _MAX_GRADIENT_NORM)
+        means.add({"gradient_norm": gradient_norm})
         means.num_steps += 1
         optimizer.step()
         optimizer.zero_grad()
         task.after_update(stage, step + 1, batch)
 
     def _batches(self, stage: str, start: int, stop: int) -> Generator[Any, None, None]:
-        """Yield the batches of this process. Threads read them ahead."""
-        ranks, passes = self.ranks, self.task.passes
+        """Yield this rank's micro-batches for the steps [start, stop), prefetched by threads."""
+        ranks = self.ranks
+        passes = self.task.passes
 
-        def make(number: int) -> Any:
-            step, turn = divmod(number, passes)
-            return self.task.batch(stage, step, turn * ranks.size + ranks.rank)
+        def create_batch(number: int) -> Any:
+            step, pass_index = divmod(number, passes)
+            return self.task.batch(stage, step, pass_index * ranks.size + ranks.rank)
 
-        yield from prefetch(make, start * passes, stop * passes, self.recipe.read_ahead)
+        yield from prefetch(create_batch, start * passes, stop * passes, self.recipe.read_ahead)
 
     def _report(self, stage: str, step: int, means: StepMeans) -> None:
         """Log the steps since the last report, and print a summary.
 
         Raises ConfigError if a loss is not finite.
         """
-        ranks, recipe, task = self.ranks, self.recipe, self.task
+        ranks = self.ranks
+        task = self.task
         seconds = time.monotonic() - means.start
         losses = means.over_ranks(ranks)
         if not all(map(math.isfinite, losses.values())):
             raise ConfigError(
                 f"the losses of {stage} are not finite at step {step}: lower "
-                f"learning.learning_rate and remove {recipe.folder}"
+                f"learning.learning_rate and remove {self.recipe.folder}"
             )
-        others = task.log_values(stage)
+        scale_metrics = task.log_values(stage)
         if not ranks.is_first:
             return
+
         entry = {
             "stage": stage,
             "step": step,
@@ -283,16 +334,18 @@ class Loop:
             f"loss_{stage}": losses,
             "optimizer": {name: entry[name] for name in ("learning_rate", "gradient_norm")},
             "throughput": {"images_per_s": entry["images_per_s"]},
-            **{f"{name}_by_scale": values for name, values in others.items()},
+            **{f"{name}_by_scale": values for name, values in scale_metrics.items()},
         }
-        self.log.write(entry | others, curves)
+        self.log.write(entry | scale_metrics, curves)
+
         summary = ", ".join(f"{name} {value:.3f}" for name, value in losses.items())
         steps = task.steps[stage]
         rate = means.num_steps / seconds
-        self.say(f"{stage} {step}/{steps}: {summary} ({rate:.1f} steps/s)")
+        self.print_line(f"{stage} {step}/{steps}: {summary} ({rate:.1f} steps/s)")
 
 
 def _read_networks(checkpoint: Path) -> dict[str, Any]:
+    """Load a checkpoint's weights and optimizer states. Raises ConfigError if they are damaged."""
     try:
         networks: dict[str, Any] = read_weights(checkpoint / _NETWORKS)
     except ConfigError as error:
@@ -301,6 +354,14 @@ def _read_networks(checkpoint: Path) -> dict[str, Any]:
 
 
 def warm_cosine(peak: float, warmup_steps: int, step: int, steps: int) -> float:
-    """Return the rate of a 0-based step: linear warm-up times a cosine from 1 to 0.02."""
-    warm = min(1.0, (step + 1) / max(1, warmup_steps))
-    return peak * warm * (0.51 + 0.49 * math.cos(math.pi * step / steps))
+    """Return the learning rate with a linear warm-up and a cosine decay to 2% of ``peak``.
+
+    Args:
+        peak: The learning rate before warm-up and decay are applied.
+        warmup_steps: The length of the warm-up.
+        step: The current step, counted from 0.
+        steps: The total number of steps, over which the cosine decays.
+    """
+    warmup_factor = min(1.0, (step + 1) / max(1, warmup_steps))
+    decay_factor = 0.51 + 0.49 * math.cos(math.pi * step / steps)
+    return peak * warmup_factor * decay_factor

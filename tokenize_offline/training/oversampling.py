@@ -21,17 +21,20 @@ from nextscale.infra.recipe_paths import FilePath
 from nextscale.infra.store.storage import Storage
 from nextscale.tokenize_offline.training.image_sources import table_files
 
-_WILD = frozenset("*?[")
+_WILDCARDS = frozenset("*?[")
 
 
 @dataclass(frozen=True, kw_only=True)
 class Oversample:
     """Images whose row in ``table`` matches ``where`` are sampled ``factor`` times as often."""
 
-    table: FilePath  # such as WORKSPACE/scores/SOURCE/GROUP, or FILES.parquet with * and ?
-    where: str  # SQL condition on the columns
-    factor: float  # above 0; less than 1: less often
-    key: str = "sample_id"  # column with the names of the images
+    # Table with a row per image: a workspace table such as WORKSPACE/scores/SOURCE/GROUP, or a path
+    # that ends in .parquet and may contain * and ?.
+    table: FilePath
+    where: str  # SQL condition on the table's columns, which selects the images to oversample.
+    # Multiplier for the sampling weight of the selected images. Between 0 and 1, they get rarer.
+    factor: float
+    key: str = "sample_id"  # Column that identifies each image, by its sample id or file name.
 
     def __post_init__(self) -> None:
         check_positive(self, "factor")
@@ -61,22 +64,24 @@ def _matching_images(names: pa.ChunkedArray, entry: Oversample) -> NDArray[np.in
     from nextscale.infra.sql.catalog import connect
     from nextscale.infra.sql.queries import literal, quote
 
-    place = f"oversample: {entry.table}"
-    storage, files = _files(entry.table)
+    prefix = f"oversample: {entry.table}"
+    storage, files = _parquet_files(entry.table)
     paths = ", ".join(literal(storage.path(file)) for file in files)
     rows = f"read_parquet([{paths}], union_by_name = true)"
     images = pa.table({"name": names, "number": np.arange(len(names))})
+
     with connect(storage, views=False) as con:
         try:
             columns = con.sql(f"SELECT column_name, column_type FROM (DESCRIBE FROM {rows})")
             types = dict(columns.fetchall())
         except duckdb.Error as error:
-            raise ConfigError(f"{place} cannot be read: {_one_line(error)}") from None
+            raise ConfigError(f"{prefix} cannot be read: {_one_line(error)}") from None
         if types.get(entry.key) != "VARCHAR":
             raise ConfigError(
-                f"{place}: {entry.key} is not a text column: set `key` to the column with the "
+                f"{prefix}: {entry.key} is not a text column: set `key` to the column with the "
                 f"sample_id or file name, one of {', '.join(sorted(types))}"
             )
+
         con.register("images", images)
         # The line break ends a comment in the condition.
         matching = f"SELECT {quote(entry.key)} FROM {rows} WHERE ({entry.where}\n)"
@@ -84,22 +89,25 @@ def _matching_images(names: pa.ChunkedArray, entry: Oversample) -> NDArray[np.in
             selected = con.sql(f"SELECT number FROM images WHERE name IN ({matching})")
             numbers = selected.to_arrow_table()["number"].to_numpy()
         except duckdb.Error as error:
-            raise ConfigError(f"{place}: where `{entry.where}`: {_one_line(error)}") from None
+            raise ConfigError(f"{prefix}: where `{entry.where}`: {_one_line(error)}") from None
+
     if not len(numbers):
         raise ConfigError(
-            f"{place}: where `{entry.where}` does not match any image: check the condition, and "
+            f"{prefix}: where `{entry.where}` does not match any image: check the condition, and "
             f"that {entry.key} contains names such as {names[0]}"
         )
     return np.sort(numbers)
 
 
-def _files(table: str) -> tuple[Storage, list[str]]:
-    """List the Parquet files of a table in a workspace, or return the path or pattern."""
+def _parquet_files(table: str) -> tuple[Storage, list[str]]:
+    """Return a storage and paths inside it, for a workspace table or a Parquet file pattern."""
     if not table.endswith(".parquet"):
         storage, _, files = table_files(table, "oversample")
         return storage, files
+
+    # The storage starts at the deepest folder whose path has no wildcards.
     root, _, name = table.rpartition("/")
-    while _WILD & set(root):
+    while _WILDCARDS & set(root):
         root, _, parent = root.rpartition("/")
         name = f"{parent}/{name}"
     storage = Storage(root or ".")
@@ -108,26 +116,29 @@ def _files(table: str) -> tuple[Storage, list[str]]:
 
 
 def _one_line(error: Exception) -> str:
-    # DuckDB appends an excerpt of the query.
-    return " ".join(str(error).partition("\n\nLINE")[0].split())
+    """Return a DuckDB error as one line, without the excerpt of the query at its end."""
+    message = str(error).partition("\n\nLINE")[0]
+    return " ".join(message.split())
 
 
 class WeightedSampler:
-    """Samples indices by weight, from all of them or from one group of neighbours."""
+    """Samples indices by weight, either directly or by first picking a group of indices."""
 
     def __init__(self, weights: NDArray[np.float64], groups: NDArray[np.int32]) -> None:
-        """``weights`` [n] are 0 or more; neighbours with equal ``groups`` [n] are a group."""
+        """Take n non-negative weights. Consecutive indices with equal ``groups`` form a group."""
         self._count = len(weights)
-        is_weighted = self._count > 0 and bool(np.ptp(weights))
+        is_weighted = self._count > 0 and bool(weights.max() - weights.min())
         self._cumulative = np.cumsum(weights) if is_weighted else None
+
+        # Group i covers the indices from `_starts[i]` to `_starts[i + 1]`. One group needs none.
         starts = np.flatnonzero(np.diff(groups, prepend=-1))
         self._starts = np.append(starts, self._count) if len(starts) > 1 else None
 
     def sample(self, rng: np.random.Generator, group_rng: np.random.Generator | None = None) -> int:
         """Return an index, in O(log n). The result depends on the generators' states only.
 
-        With ``group_rng``, it samples the group and ``rng`` an index in the group. Each index still
-        has the probability of its weight.
+        If ``group_rng`` is given, it picks a group, and ``rng`` picks an index inside this group.
+        The probability of each index is still proportional to its weight.
         """
         if self._starts is None or group_rng is None:
             return self._sample_range(rng, 0, self._count)
@@ -136,9 +147,12 @@ class WeightedSampler:
         return self._sample_range(rng, int(self._starts[group]), int(self._starts[group + 1]))
 
     def _sample_range(self, rng: np.random.Generator, start: int, stop: int) -> int:
+        """Sample an index in [start, stop) by weight, with a search in the cumulative weights."""
         if self._cumulative is None:
             return start + int(rng.integers(stop - start))
-        below = float(self._cumulative[start - 1]) if start else 0.0
-        position = below + rng.random() * (float(self._cumulative[stop - 1]) - below)
-        # Rounding may move the position to the end of the range.
-        return min(int(np.searchsorted(self._cumulative, position, side="right")), stop - 1)
+
+        low = float(self._cumulative[start - 1]) if start else 0.0
+        high = float(self._cumulative[stop - 1])
+        position = low + rng.random() * (high - low)
+        index = int(np.searchsorted(self._cumulative, position, side="right"))
+        return min(index, stop - 1)  # Rounding may move the position to the end of the range.

@@ -18,13 +18,16 @@ from nextscale.tokenize_offline.training.teacher import load_efficientnet
 PerceptualDistance = nn.Module
 """Called with two batches [B, 3, H, W] in [-1, 1]; returns the distance of each pair of images."""
 
-_STAGE_ENDS = (0, 2, 4, 7, 10)  # EfficientNet's last blocks at 1/2, 1/4, 1/8 and, twice, 1/16
-_IMAGENET = [-0.03, -0.088, -0.188], [0.458, 0.448, 0.45]  # mean and deviation in [-1, 1]
+# The last block of each EfficientNet stage, at 1/2, 1/4, 1/8, 1/16 and 1/16 of the image size.
+_STAGE_ENDS = (0, 2, 4, 7, 10)
+# The channel statistics of ImageNet, for pixels in [-1, 1].
+_IMAGENET_MEAN = [-0.03, -0.088, -0.188]
+_IMAGENET_DEVIATION = [0.458, 0.448, 0.45]
 
 
 @dataclass(frozen=True, kw_only=True)
 class PerceptualSettings:
-    """The network whose features are compared.
+    """The perceptual loss, which compares images by the features of a frozen network.
 
     ``vgg16`` is LPIPS 0.1 (Zhang et al. 2018, arXiv:1801.03924). torchvision downloads VGG-16 once;
     without a network connection, put ``vgg16-397923af.pth`` into ``$TORCH_HOME/hub/checkpoints``.
@@ -33,13 +36,16 @@ class PerceptualSettings:
     at full size, so it also notices small artefacts (``hf download timm/resnet50.a1_in1k``).
     """
 
+    # Frozen network whose features the perceptual loss compares. `vgg16` is LPIPS.
     network: Literal["vgg16", "efficientnet_lite0", "resnet50"] = "vgg16"
-    weights: FilePath = ""  # path of the safetensors file of EfficientNet-Lite0 or ResNet-50
-    weight: float = 0.0  # of the loss; 0: none, and no network is loaded
+    # Path of the safetensors file for EfficientNet-Lite0 or ResNet-50. Leave it empty for `vgg16`.
+    weights: FilePath = ""
+    weight: float = 0.0  # Weight of the perceptual loss. With 0, no network is loaded.
 
     def __post_init__(self) -> None:
         check_range(self, ("weight",), 0)
-        if (self.network == "vgg16") == bool(self.weights):
+        needs_file = self.network != "vgg16"
+        if needs_file != bool(self.weights):
             raise ValueError(
                 "weights must be the path of a file, except with vgg16, which has none"
             )
@@ -50,14 +56,16 @@ class FeatureDistance(nn.Module):
 
     def __init__(self, network: nn.Module, features: Callable[[Tensor], Iterable[Tensor]]) -> None:
         super().__init__()
-        self.network, self.features = network, features
+        self.network = network
+        self.features = features
 
-    def forward(self, drawn: Tensor, pixels: Tensor) -> Tensor:
+    def forward(self, decoded: Tensor, pixels: Tensor) -> Tensor:
         """Return distances [B] in float32. Gradients reach the images, never the network."""
-        total = torch.zeros(len(drawn), device=drawn.device)
-        for pair in zip(self.features(drawn), self.features(pixels), strict=True):
-            a, b = (F.normalize(features.float(), dim=1, eps=1e-10) for features in pair)
-            total = total + (a - b).square().sum(dim=1).mean(dim=(1, 2))
+        total = torch.zeros(len(decoded), device=decoded.device)
+        for actual, target in zip(self.features(decoded), self.features(pixels), strict=True):
+            unit_actual = F.normalize(actual.float(), dim=1, eps=1e-10)
+            unit_target = F.normalize(target.float(), dim=1, eps=1e-10)
+            total = total + (unit_actual - unit_target).square().sum(dim=1).mean(dim=(1, 2))
         return total
 
 
@@ -79,28 +87,37 @@ def _load_resnet50(path: str) -> nn.Module:
 def load_perceptual(
     settings: PerceptualSettings, device: str | torch.device = "cpu"
 ) -> PerceptualDistance:
-    """Load the network. Raises ConfigError if its weights are missing or have another format."""
+    """Load the perceptual loss. Raises ConfigError if its weights are missing or invalid."""
     network: nn.Module
     if settings.network == "efficientnet_lite0":
         teacher = load_efficientnet(settings.weights)
-        network = FeatureDistance(
-            teacher, lambda x: (f for i, f in enumerate(teacher.outputs(x)) if i in _STAGE_ENDS)
-        )
+
+        def stage_outputs(pixels: Tensor) -> Iterable[Tensor]:
+            for block, output in enumerate(teacher.outputs(pixels)):
+                if block in _STAGE_ENDS:
+                    yield output
+
+        network = FeatureDistance(teacher, stage_outputs)
     elif settings.network == "resnet50":
         from torchvision.transforms.functional import normalize
 
         resnet = _load_resnet50(settings.weights)
-        network = FeatureDistance(resnet, lambda x: resnet(normalize(x, *_IMAGENET)).values())
+
+        def layer_outputs(pixels: Tensor) -> Iterable[Tensor]:
+            return resnet(normalize(pixels, _IMAGENET_MEAN, _IMAGENET_DEVIATION)).values()
+
+        network = FeatureDistance(resnet, layer_outputs)
     else:
         # torchmetrics takes a second to import, and few trainings use LPIPS.
         from torchmetrics.image.lpip import LearnedPerceptualImagePatchSimilarity
 
         try:
             network = LearnedPerceptualImagePatchSimilarity("vgg").net
-        except OSError as error:  # includes those of urllib
+        except OSError as error:  # This includes the errors of urllib.
             raise ConfigError(
                 f"VGG-16 cannot be downloaded ({error}): put vgg16-397923af.pth into "
                 "$TORCH_HOME/hub/checkpoints"
             ) from None
+
     # Convolutions are fastest with channels last.
     return network.to(device).to(memory_format=torch.channels_last)

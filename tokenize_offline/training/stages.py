@@ -5,7 +5,7 @@
    features only. A pretrained semantic encoder is frozen.
 2. *joint* fits the codebooks to the features with Lloyd's algorithm, then trains everything, with
    scale dropout in some steps and restarts of unused codes.
-3. *decoders* doubles the pixel decoder and trains the decoders on the codes of extraction.
+3. *decoders* doubles the pixel decoder, and trains only the decoders on the final, frozen codes.
 
 The reconstruction loss is the logarithm of the squared error, as in PSNR. A relative improvement
 then counts the same in a smooth image and in a detailed one.
@@ -39,7 +39,8 @@ from nextscale.tokenize_offline.training.teacher import Teacher
 Log = Callable[[str], None]
 Network = TypeVar("Network", bound=nn.Module)
 STAGES = ("branches", "joint", "decoders")
-_TEACHER_STEPS = 16  # steps of images from which the teacher's statistics are computed
+_TEACHER_STEPS = 16  # The teacher's statistics are computed from the images of this many steps.
+_ENERGY_WEIGHT = 0.1
 
 
 class StageLosses:
@@ -53,12 +54,16 @@ class StageLosses:
         ranks: Ranks,
         perceptual: PerceptualDistance | None = None,
     ) -> None:
-        self.learning, self.ranks = learning, ranks
+        self.learning = learning
+        self.ranks = ranks
         self._set_tokenizer(tokenizer)
         self.teacher = self._to_device(teacher)
+
+        # `used` covers the steps since the last restart, and `counts` since the last log entry.
         num_codes = tokenizer.settings.num_codes
         self.used = torch.zeros(num_codes, dtype=torch.bool, device=ranks.device)
         self.counts = torch.zeros(MAX_SCALES, num_codes, dtype=torch.long, device=ranks.device)
+
         self.perceptual = perceptual
         has_adversarial = learning.adversarial.weight > 0
         self.adversarial = AdversarialTraining(learning, ranks) if has_adversarial else None
@@ -66,7 +71,7 @@ class StageLosses:
     def parameter_groups(self, stage: str) -> list[dict[str, Any]]:
         """Freeze all weights that the stage does not train; return the others for the optimizer.
 
-        The ``scale`` of a group is a factor of the learning rate.
+        Each group has a ``scale``, which multiplies its learning rate.
         """
         tokenizer = self.tokenizer
         pretrained = list(tokenizer.pretrained())
@@ -77,9 +82,14 @@ class StageLosses:
         elif stage == "branches":
             for parameter in pretrained:
                 parameter.requires_grad_(False)
-        ids = {id(parameter) for parameter in pretrained}
-        rest = [p for p in tokenizer.parameters() if p.requires_grad and id(p) not in ids]
-        groups = [{"params": rest, "scale": 1.0}]
+
+        pretrained_ids = {id(parameter) for parameter in pretrained}
+        from_scratch = [
+            parameter
+            for parameter in tokenizer.parameters()
+            if parameter.requires_grad and id(parameter) not in pretrained_ids
+        ]
+        groups = [{"params": from_scratch, "scale": 1.0}]
         if pretrained and stage == "joint":
             scale = self.learning.semantic_learning_rate_scale
             groups.append({"params": pretrained, "scale": scale})
@@ -91,13 +101,16 @@ class StageLosses:
         The discriminator's loss is included without a gradient. The codes are added to ``counts``.
         """
         if stage == "branches":
-            return self._branches(batch)
-        return self._joint(batch) if stage == "joint" else self._decoders(batch)
+            return self._branch_stage_losses(batch)
+        if stage == "joint":
+            return self._joint_stage_losses(batch)
+        return self._decoder_stage_losses(batch)
 
     def restart_codes(self, batch: Batch, log: Log) -> None:
-        """Set codes that no rank used since the last restart to residuals of this batch."""
+        """Replace the codes that no rank has used since the last call by residuals of ``batch``."""
         self.sync_used_codes()
-        quantizer, num_codes = self.tokenizer.quantizer, len(self.used)
+        quantizer = self.tokenizer.quantizer
+        num_codes = len(self.used)
         generator = batch.draws.torch_generator("restart")
         restarted = codebook_fit.restart_unused_codes(
             quantizer, self.used, self.latents(batch), generator
@@ -107,17 +120,18 @@ class StageLosses:
         log(f"  restarted {restarted} of {num_codes} codes")
 
     def sync_used_codes(self) -> None:
-        """Combine the used codes of all ranks."""
+        """All-reduce ``used``, so that it is true for each code that any rank has used."""
         self.used = self.ranks.all_reduce_sum(self.used.int()) > 0
 
     @torch.no_grad()
     def latents(self, batch: Batch) -> codebook_fit.Latents:
-        """Return the features of the images of all ranks."""
-        return self.ranks.all_gather(self.tokenizer.encode(batch.pixels).float()), batch.grids
+        """Encode this rank's batch, and return the features of all ranks with their grids."""
+        features = self.tokenizer.encode(batch.pixels).float()
+        return self.ranks.all_gather(features), batch.grids
 
     def double_decoder(self) -> None:
         """Double the blocks of the pixel decoder for the last stage."""
-        torch.manual_seed(self.learning.seed)  # the new blocks have random weights
+        torch.manual_seed(self.learning.seed)  # The new blocks have random weights.
         self._set_tokenizer(double_decoder(self.tokenizer))
 
     def state_dict(self) -> dict[str, Any]:
@@ -136,80 +150,99 @@ class StageLosses:
         if self.adversarial:
             self.adversarial.load_state_dict(state["adversarial"])
 
-    def _branches(self, batch: Batch) -> dict[str, Tensor]:
-        settings, noise = self.tokenizer.settings, self.learning.feature_noise
+    def _branch_stage_losses(self, batch: Batch) -> dict[str, Tensor]:
+        """Return the losses of stage 1, in which noise on the features imitates quantization."""
+        settings = self.tokenizer.settings
         with self._autocast():
             features = self.tokenizer.encode(batch.pixels).float()
             semantic, pixel = features.tensor_split([settings.semantic_dim], dim=1)
             energy = self._energy_loss(semantic) + self._energy_loss(pixel)
-            noisy = features + noise * batch.noise(features.shape[1])
-            semantic, pixel = noisy.tensor_split([settings.semantic_dim], dim=1)
-            drawn = self.tokenizer.decode(torch.cat([semantic.detach(), pixel], dim=1))
-            predicted = self.tokenizer.decode_semantics(noisy)
-        return self._reconstruction(batch, drawn, predicted) | {"energy": 0.1 * energy}
 
-    def _joint(self, batch: Batch) -> dict[str, Tensor]:
-        learning, tokenizer = self.learning, self.tokenizer
+            noisy = features + self.learning.feature_noise * batch.noise(features.shape[1])
+            semantic, pixel = noisy.tensor_split([settings.semantic_dim], dim=1)
+            # The semantic branch is detached, so that it learns only from the teacher.
+            decoded = self.tokenizer.decode(torch.cat([semantic.detach(), pixel], dim=1))
+            semantics = self.tokenizer.decode_semantics(noisy)
+
+        losses = self._reconstruction_losses(batch, decoded, semantics)
+        losses["energy"] = _ENERGY_WEIGHT * energy
+        return losses
+
+    def _joint_stage_losses(self, batch: Batch) -> dict[str, Tensor]:
+        """Return the losses of stage 2, which trains all networks through the quantizer."""
+        learning = self.learning
+        tokenizer = self.tokenizer
         with self._autocast():
             features = tokenizer.encode(batch.pixels)
         quantized = tokenizer.quantizer(features, batch.grids, batch.keep)
-        losses = self._decoded(batch, quantized.features)
+
+        losses = self._decoding_losses(batch, quantized.features)
         losses["codebook"] = learning.codebook_weight * quantized.codebook_loss
         losses["commit"] = learning.commit_weight * quantized.commit_loss
-        self._count(quantized.codes, batch)
+        self._record_code_usage(quantized.codes, batch)
         return losses
 
-    def _decoders(self, batch: Batch) -> dict[str, Tensor]:
+    def _decoder_stage_losses(self, batch: Batch) -> dict[str, Tensor]:
+        """Return the losses of stage 3, which trains only the decoders, on frozen codes."""
         tokenizer = self.tokenizer
         with torch.no_grad(), exact_float32(self.ranks.device):
-            # Under autocast, the codes would differ from those of extraction.
+            # Autocast would give other codes than the float32 encoding of extraction.
             codes = tokenizer.quantizer.encode(tokenizer.encode(batch.pixels), batch.grids)
             features = tokenizer.quantizer.decode(codes, batch.grids)
-        self._count(codes, batch)
-        return self._decoded(batch, features)
+        self._record_code_usage(codes, batch)
+        return self._decoding_losses(batch, features)
 
-    def _decoded(self, batch: Batch, features: Tensor) -> dict[str, Tensor]:
-        """Return the losses of both decoders, from quantized features."""
+    def _decoding_losses(self, batch: Batch, features: Tensor) -> dict[str, Tensor]:
+        """Decode quantized features, and return all enabled losses on the decoders' outputs."""
         with self._autocast():
-            drawn = self.tokenizer.decode(features)
-            predicted = self.tokenizer.decode_semantics(features)
-        losses = self._reconstruction(batch, drawn, predicted)
-        drawn, reconstruction = drawn.float(), losses["reconstruction"]
+            decoded = self.tokenizer.decode(features)
+            semantics = self.tokenizer.decode_semantics(features)
+        losses = self._reconstruction_losses(batch, decoded, semantics)
+
+        decoded = decoded.float()
+        reconstruction = losses["reconstruction"]
         if self.perceptual is not None:
             with self._autocast():
-                distance = self.perceptual(drawn, batch.pixels).float().mean()
+                distance = self.perceptual(decoded, batch.pixels).float().mean()
             losses["perceptual"] = self.learning.perceptual.weight * distance
             reconstruction = reconstruction + losses["perceptual"]
+
         if self.adversarial is not None and self.adversarial.is_active(batch.draws):
             decoder = self.tokenizer.pixel_decoder
-            last_layer = [m for m in decoder.modules() if isinstance(m, nn.Conv2d)][-1].weight
-            losses |= self.adversarial.losses(batch.pixels, drawn, reconstruction, last_layer)
+            convolutions = [module for module in decoder.modules() if isinstance(module, nn.Conv2d)]
+            last_layer = convolutions[-1].weight
+            losses |= self.adversarial.losses(batch.pixels, decoded, reconstruction, last_layer)
         return losses
 
-    def _reconstruction(self, batch: Batch, drawn: Tensor, predicted: Tensor) -> dict[str, Tensor]:
-        error = (drawn.float() - batch.pixels).square().mean(dim=(1, 2, 3))
+    def _reconstruction_losses(
+        self, batch: Batch, decoded: Tensor, semantics: Tensor
+    ) -> dict[str, Tensor]:
+        """Return the log MSE of the pixels, and the cosine loss against the teacher's features."""
+        error = (decoded.float() - batch.pixels).square().mean(dim=(1, 2, 3))
         with self._autocast():
             target = self.tokenizer.standardize(self.teacher(batch.pixels))
-        similarity = F.cosine_similarity(predicted.float(), target, dim=1)
+        similarity = F.cosine_similarity(semantics.float(), target, dim=1)
         return {
             "reconstruction": (error + 1e-4).log().mean(),
             "semantic": self.learning.semantic_weight * (1 - similarity).mean(),
         }
 
     def _energy_loss(self, branch: Tensor) -> Tensor:
-        """Return (mean square - 1)^2 over the features of all ranks."""
+        """Return (mean square - 1)^2 over all ranks' features, which keeps their scale near 1."""
         mean = branch.square().mean()
         difference = self.ranks.all_reduce_mean(mean.detach()) - 1
-        # The second term is 0, but has the gradient with respect to this rank's features.
+        # An all-reduce has no gradient. The second term is 0, but supplies this rank's gradient.
         return difference.square() + 2 * difference * (mean - mean.detach())
 
-    def _count(self, codes: Tensor, batch: Batch) -> None:
+    def _record_code_usage(self, codes: Tensor, batch: Batch) -> None:
+        """Add codes to the histogram for the log, and flag them as used to prevent a restart."""
         counts = torch.zeros_like(self.counts)
         count_codes(counts, codes, batch.grids)
         self.counts += counts
         self.used |= counts.any(dim=0)
 
     def _set_tokenizer(self, tokenizer: Tokenizer) -> None:
+        """Move the tokenizer to the device, with activation checkpointing if it is enabled."""
         if self.learning.gradient_checkpointing:
             apply_activation_checkpointing(
                 tokenizer.semantic_encoder,
@@ -230,11 +263,20 @@ class StageLosses:
 def prepare(
     stages: StageLosses, stage: str, images: ImageDataset, log: Log, num_threads: int = 0
 ) -> None:
-    """Prepare the networks for the first step of ``stage``; ``num_threads`` decode images."""
+    """Prepare the networks for the first step of a stage. All ranks must call this.
+
+    Args:
+        stages: The networks, which are changed in place.
+        stage: "branches" measures the teacher's statistics, "joint" fits the codebooks, and
+            "decoders" doubles the pixel decoder.
+        images: The training images.
+        log: Receives progress messages.
+        num_threads: The number of threads that prefetch images.
+    """
     if stage == "branches":
         measure_teacher(stages, images, num_threads)
     elif stage == "joint":
-        _fit(stages, images, log, num_threads)
+        _fit_codebooks(stages, images, log, num_threads)
     else:
         stages.double_decoder()
     stages.ranks.broadcast_module(stages.tokenizer)
@@ -243,36 +285,42 @@ def prepare(
 @torch.no_grad()
 def measure_teacher(stages: StageLosses, images: ImageDataset, num_threads: int) -> None:
     """Store the mean and deviation of the teacher's channels, for `Tokenizer.standardize`."""
-    tokenizer, ranks = stages.tokenizer, stages.ranks
+    tokenizer = stages.tokenizer
+    ranks = stages.ranks
     sums = torch.zeros(2, tokenizer.settings.teacher_dim, dtype=torch.float64, device=ranks.device)
     count = 0
-    for passes in _batches(stages, "branches", images, 256, _TEACHER_STEPS, num_threads):
+    for passes in _preparation_batches(
+        stages, "branches", images, 256, _TEACHER_STEPS, num_threads
+    ):
         for batch in passes:
             features = stages.teacher(batch.pixels).double()
             sums += torch.stack([features.sum((0, 2, 3)), features.square().sum((0, 2, 3))])
             count += features[:, 0].numel() * ranks.size
-    mean, square = ranks.all_reduce_sum(sums) / count
-    variance = (square - mean.square()) * count / max(1, count - 1)
+
+    mean, mean_square = ranks.all_reduce_sum(sums) / count
+    variance = (mean_square - mean.square()) * count / max(1, count - 1)
     tokenizer.teacher_mean.copy_(mean)
     tokenizer.teacher_deviation.copy_(variance.clamp_min(0).sqrt().clamp_min(1e-3))
 
 
 @torch.no_grad()
-def _fit(stages: StageLosses, images: ImageDataset, log: Log, num_threads: int) -> None:
-    """Fit the codebooks to crops of all levels, so that every scale has a unit of length."""
-    learning, latents = stages.learning, list[codebook_fit.Latents]()
+def _fit_codebooks(stages: StageLosses, images: ImageDataset, log: Log, num_threads: int) -> None:
+    """Initialize the codebooks by k-means. Crops of all levels give every scale a magnitude."""
+    learning = stages.learning
+    latents: list[codebook_fit.Latents] = []
     for level, count in zip(PAPER_LEVELS, learning.fit_batches, strict=True):
-        for passes in _batches(stages, "joint", images, level, count, num_threads):
-            features, grids = zip(*map(stages.latents, passes), strict=True)
-            latents.append((torch.cat(features), grids[0]))
-    generator = StepDraws(learning, "joint", -1).torch_generator("codebooks")
+        for passes in _preparation_batches(stages, "joint", images, level, count, num_threads):
+            features = [stages.latents(batch)[0] for batch in passes]
+            latents.append((torch.cat(features), passes[0].grids))
+
+    generator = StepDraws(learning, "joint", step=-1).torch_generator("codebooks")
     errors = codebook_fit.fit_codebooks(
         stages.tokenizer.quantizer, latents, learning.lloyd_rounds, generator
     )
     log(f"codebooks: error {errors[0]:.3f} to {min(errors):.3f} in {len(errors) - 1} rounds")
 
 
-def _batches(
+def _preparation_batches(
     stages: StageLosses,
     stage: str,
     images: ImageDataset,
@@ -280,8 +328,12 @@ def _batches(
     num_steps: int,
     num_threads: int,
 ) -> Iterator[list[Batch]]:
-    """Yield this rank's batches of each step, all at one level."""
-    learning, ranks = stages.learning, stages.ranks
+    """Yield this rank's micro-batches for ``num_steps`` steps at one level, to prepare a stage.
+
+    Their seeds differ from the seeds of the stage's training batches.
+    """
+    learning = stages.learning
+    ranks = stages.ranks
     passes = learning.gradient_accumulation
 
     def create(number: int) -> Batch:

@@ -18,7 +18,6 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.networks.efficientnet import SameConv, lite0_blocks
 from nextscale.infra.networks.weight_files import read_weights
 from nextscale.tokenize_offline.model import siglip2
-from nextscale.tokenize_offline.model.siglip2 import read
 from nextscale.tokenize_offline.model.tokenizer import Tokenizer
 
 
@@ -35,11 +34,12 @@ class EfficientNetTeacher(nn.Module):
 
     @torch.no_grad()
     def forward(self, pixels: Tensor) -> Tensor:
+        """Return the last block's features [B, 112, H/16, W/16], without keeping earlier ones."""
         return deque(self.outputs(pixels), maxlen=1).pop()
 
     def outputs(self, pixels: Tensor) -> Iterator[Tensor]:
         """Yield the output of each block, with gradients for the pixels."""
-        # The network was trained on (byte - 127) / 128, which differs by half a byte at most.
+        # The network was trained on (byte - 127) / 128, which is nearly our range of [-1, 1].
         features = F.relu6(self.stem(pixels))
         for block in self.blocks:
             features = block(features)
@@ -98,7 +98,8 @@ def initialise(tokenizer: "Tokenizer", source: str | Path) -> None:
     expected = tokenizer.settings.siglip2
     if expected is None:
         raise ConfigError("semantic_encoder is not siglip2: set it to initialize from SigLIP2")
-    settings, encoder = read(source)
+
+    settings, encoder = siglip2.read(source)
     for name, size in asdict(settings).items():
         if getattr(expected, name) != size:
             raise ConfigError(

@@ -19,13 +19,14 @@ from nextscale.tokenize_offline.training.stages import STAGES, Log, StageLosses,
 
 @dataclass(frozen=True, eq=False)
 class TokenizerTask:
-    """All stages over one set of images."""
+    """The three training stages of a tokenizer. `Task` documents the methods."""
 
     stages: StageLosses
     images: ImageDataset
-    evaluate: Callable[[Tokenizer, str, int], None]  # called after every step
-    draw: Callable[[Tokenizer, str, int], Mapping[str, Sample]]  # likewise
-    read_ahead: int
+    # Both functions receive tokenizer, stage and step after every step, and decide if they are due.
+    evaluate: Callable[[Tokenizer, str, int], None]
+    draw: Callable[[Tokenizer, str, int], Mapping[str, Sample]]  # This returns images for the log.
+    read_ahead: int  # The number of threads that prefetch batches.
     log: Log
 
     @property
@@ -55,10 +56,12 @@ class TokenizerTask:
         return self.stages.parameter_groups(stage)
 
     def learning_rate(self, stage: str, step: int) -> float:
+        """Return the learning rate of a step. Stages after the first have half the peak rate."""
         peak = self.learning.learning_rate * (1.0 if stage == "branches" else 0.5)
         return warm_cosine(peak, self.learning.warmup_steps, step, self.steps[stage])
 
     def batch(self, stage: str, step: int, part: int) -> Batch:
+        """Sample micro-batch number ``part`` of a step. Only the joint stage drops scales."""
         draws = StepDraws(self.learning, stage, step)
         return draws.batch(self.images, part, dropout=stage == "joint")
 
@@ -66,9 +69,11 @@ class TokenizerTask:
         return self.stages.losses(stage, batch)
 
     def after_update(self, stage: str, step: int, batch: Batch) -> None:
+        """Update the discriminator, and periodically restart unused codes in the joint stage."""
         if self.stages.adversarial:
             self.stages.adversarial.step()
-        # Not after the last step, because the restarted codes would never be trained.
+
+        # Codes are not restarted after the last step, because they would never be trained.
         is_due = step % self.learning.restart_every == 0
         if stage == "joint" and is_due and step < self.steps[stage]:
             self.stages.restart_codes(batch, self.log)
@@ -80,12 +85,13 @@ class TokenizerTask:
         return self.draw(self.network, stage, step)
 
     def log_values(self, stage: str) -> dict[str, Any]:
-        """Return the shares and perplexities by scale; null without codes of a scale."""
+        """Return each scale's codebook usage and perplexity since the last call, over all ranks."""
         counts = self.ranks.all_reduce_sum(self.stages.counts)
         self.stages.counts.zero_()
         return {} if stage == "branches" else codebook_usage(counts)
 
     def state_dict(self) -> dict[str, Any]:
+        """Return the state for a checkpoint. All ranks must call this, because they communicate."""
         self.stages.sync_used_codes()
         return self.stages.state_dict()
 

@@ -23,7 +23,7 @@ import torch
 
 from nextscale.infra import config
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.networks.weight_files import content
+from nextscale.infra.networks.weight_files import hash_network
 from nextscale.infra.training.checkpoint import lock_folder
 from nextscale.infra.training.distributed import Ranks, join_ranks
 from nextscale.infra.training.log import TrainingLog
@@ -48,8 +48,8 @@ from nextscale.tokenize_offline.training.tokenizer_task import TokenizerTask
 
 logger = logging.getLogger(__name__)
 
-_NUM_SAMPLES = 6  # images in a sample grid
-_MAX_NAMES = 10_000  # training images that the record lists
+_NUM_SAMPLES = 6  # A sample grid shows this many images.
+_MAX_NAMES = 10_000  # NAME.training.json lists at most this many training images.
 
 
 def train_tokenizer(
@@ -65,24 +65,27 @@ def train_tokenizer(
     with ExitStack() as stack:
         ranks = stack.enter_context(join_ranks(recipe.device))
         training_log = stack.enter_context(TrainingLog(recipe.folder, recipe, ranks))
-        with ranks.raise_on_all_ranks():  # fast checks first
+        with ranks.raise_on_all_ranks():  # The fast checks come before the listing of images.
             teacher = load_teacher(recipe.teacher, ranks.device)
             tokenizer = _new_tokenizer(recipe, teacher)
-            features = _features(recipe, teacher, ranks)
+            features = _frechet_network(recipe, teacher, ranks)
             settings = recipe.learning.perceptual
             perceptual = load_perceptual(settings, ranks.device) if settings.weight else None
             training, held_out = _open_datasets(recipe, ranks, log)
         stack.enter_context(lock_folder(recipe.folder, ranks))
-        contents = {"teacher": content(teacher), "perceptual": content(perceptual)}
+
+        weight_hashes = {"teacher": hash_network(teacher), "perceptual": hash_network(perceptual)}
         stages = StageLosses(tokenizer, recipe.learning, teacher, ranks, perceptual)
-        say = log if ranks.is_first else lambda line: None
-        say(f"{len(training)} training images, {len(held_out)} held out for evaluation")
-        measure = partial(_measure, recipe, held_out, stages, features, say)
+        print_line = log if ranks.is_first else lambda line: None
+        print_line(f"{len(training)} training images, {len(held_out)} held out for evaluation")
+
+        measure = partial(_measure_quality, held_out, stages, features, print_line)
         on_step = partial(_evaluate_step, recipe, held_out, ranks, training_log, measure)
         draw = partial(_draw_samples, recipe, held_out)
-        task = TokenizerTask(stages, training, on_step, draw, recipe.read_ahead, say)
-        loop = Loop(recipe, task, training_log, say)
-        loop.train(recipe.identity(training, contents))
+        task = TokenizerTask(stages, training, on_step, draw, recipe.read_ahead, print_line)
+        loop = Loop(recipe, task, training_log, print_line)
+        loop.train(recipe.identity(training, weight_hashes))
+
         tokenizer = task.network
         if ranks.is_first:
             checkpoint.save(tokenizer, recipe.output)
@@ -92,6 +95,7 @@ def train_tokenizer(
         qualities = measure(tokenizer, recipe.levels, by_scale=True)
     if not ranks.is_first:
         return []
+
     record = {
         "recipe": config.as_dict(recipe),
         "num_trained_on": len(training),
@@ -121,14 +125,16 @@ def _open_datasets(
     training, held_out = split(images, recipe.held_out, recipe.held_out_share, recipe.learning.seed)
     if not len(training):
         raise ConfigError("held_out_share leaves no training images: lower it")
-    needed = images.group_bytes * recipe.learning.images_at(256) // 2**20
-    needed *= recipe.learning.gradient_accumulation
-    if needed > recipe.cache_mib and ranks.is_first:
+
+    needed_mib = images.group_bytes * recipe.learning.images_at(256) // 2**20
+    needed_mib *= recipe.learning.gradient_accumulation
+    if needed_mib > recipe.cache_mib and ranks.is_first:
         log(
-            f"cache_mib is {recipe.cache_mib}, but the row groups of a step need {needed:,} MiB: "
-            "every image reads its row group again. Set it to that or more"
+            f"cache_mib is {recipe.cache_mib}, but the row groups of a step need {needed_mib:,} "
+            "MiB: every image reads its row group again. Set it to that or more"
         )
-    measured = held_out.some(recipe.max_evaluation_images, recipe.learning.seed)
+
+    measured = held_out.random_subset(recipe.max_evaluation_images, recipe.learning.seed)
     if not recipe.held_out_share:
         if ranks.is_first:
             log("held_out_share is 0: the run measures no quality and writes no sample images")
@@ -142,11 +148,13 @@ def _open_datasets(
 
 
 def _new_tokenizer(recipe: TrainTokenizer, teacher: Teacher) -> Tokenizer:
+    """Create an untrained tokenizer. A SigLIP 2 encoder starts with the teacher's weights."""
     settings = recipe.tokenizer
     if settings.teacher_dim != teacher.dim:
         raise ConfigError(
             f"tokenizer.teacher_dim is {settings.teacher_dim}: set it to {teacher.dim}"
         )
+
     torch.manual_seed(recipe.learning.seed)
     tokenizer = Tokenizer(settings)
     if settings.siglip2 is not None:
@@ -154,12 +162,14 @@ def _new_tokenizer(recipe: TrainTokenizer, teacher: Teacher) -> Tokenizer:
     return tokenizer
 
 
-def _features(
+def _frechet_network(
     recipe: TrainTokenizer, teacher: Teacher, ranks: Ranks
 ) -> frechet.FeatureNetwork | None:
     """Return the feature extractor of the Fréchet distance, if the recipe has one."""
+    if not recipe.frechet:
+        return None
     if recipe.frechet != "teacher":
-        return frechet.load_inception(recipe.frechet, ranks.device) if recipe.frechet else None
+        return frechet.load_inception(recipe.frechet, ranks.device)
     if not isinstance(teacher, EfficientNetTeacher):
         raise ConfigError(
             "frechet is teacher, but the teacher is not an EfficientNet: use a TorchScript file"
@@ -173,10 +183,12 @@ def _draw_samples(
     """Write reconstructions of held-out images if they are due, and return them for the log."""
     if not (recipe.is_sample_step(stage, step) and held_out):
         return {}
+
     path = recipe.folder / "samples" / f"{stage}-{step:07d}.png"
     path.parent.mkdir(exist_ok=True)
     shown = list(islice(held_out.decodable(), _NUM_SAMPLES))
-    return {"samples/reconstructions": write_sample_grid(tokenizer, shown, 256, path)}
+    grid = write_sample_grid(tokenizer, shown, level=256, path=path)
+    return {"samples/reconstructions": grid}
 
 
 def _evaluate_step(
@@ -189,17 +201,22 @@ def _evaluate_step(
     stage: str,
     step: int,
 ) -> None:
-    """Measure the quality if it is due, unless an earlier run has done so."""
-    if recipe.is_evaluation_step(stage, step) and held_out:
-        ranks.watch(None)
-        measured = _measured_levels(log.path, stage, step) if ranks.is_first else set()
-        measured = ranks.all_gather_objects(measured)[0]  # only the first rank writes the log
-        for level in recipe.levels:
-            for quality in measure(tokenizer, [level]) if level not in measured else ():
-                values = dataclasses.asdict(quality)
-                means = {name: value for name, value in values.items() if isinstance(value, float)}
-                entry = {"stage": stage, "step": step, "quality": values}
-                log.write(entry, {f"validation_{level}": means})
+    """Evaluate and log the tokenizer if it is due. A resumed run skips levels already logged."""
+    if not (recipe.is_evaluation_step(stage, step) and held_out):
+        return
+
+    ranks.watch(None)  # An evaluation has no time limit.
+    measured = _measured_levels(log.path, stage, step) if ranks.is_first else set()
+    measured = ranks.all_gather_objects(measured)[0]  # Only the first rank has the log.
+
+    for level in recipe.levels:
+        if level in measured:
+            continue
+        for quality in measure(tokenizer, [level]):
+            values = dataclasses.asdict(quality)
+            means = {name: value for name, value in values.items() if isinstance(value, float)}
+            entry = {"stage": stage, "step": step, "quality": values}
+            log.write(entry, {f"validation_{level}": means})
 
 
 def _measured_levels(path: Path, stage: str, step: int) -> set[int]:
@@ -214,29 +231,37 @@ def _measured_levels(path: Path, stage: str, step: int) -> set[int]:
     }
 
 
-def _measure(
-    recipe: TrainTokenizer,
+def _measure_quality(
     held_out: ImageDataset,
     stages: StageLosses,
     features: frechet.FeatureNetwork | None,
-    say: Log,
+    print_line: Log,
     tokenizer: Tokenizer,
     levels: Sequence[int],
+    *,
     by_scale: bool = False,
 ) -> list[Quality]:
-    """Return the quality at each level. Every rank measures its share of the images."""
-    qualities, ranks = [], stages.ranks
-    for level in levels if held_out else ():
-        share = held_out[ranks.rank :: ranks.size].decodable()
-        q = evaluate(
-            tokenizer, share, level, stages.teacher, features, by_scale=by_scale, ranks=ranks
+    """Evaluate and print the quality at each level. The ranks divide the held-out images."""
+    if not held_out:
+        return []
+
+    ranks = stages.ranks
+    qualities = []
+    for level in levels:
+        images = held_out[ranks.rank :: ranks.size].decodable()
+        quality = evaluate(
+            tokenizer, images, level, stages.teacher, features, by_scale=by_scale, ranks=ranks
         )
-        qualities.append(q)
-        distance = f", Fréchet {q.frechet_distance:.2f}" if q.frechet_distance is not None else ""
-        if features is not None and q.frechet_distance is None:
-            distance = f", too few images ({q.num_images}) for the Fréchet distance"
-        say(
-            f"level {q.level}: {q.psnr_db:.2f} dB, SSIM {q.ssim:.3f}{distance} (thumbnails "
-            f"{q.thumbnail16_db:.2f}, {q.thumbnail32_db:.2f} dB), {q.usage_all:.0%} of codes used"
+        qualities.append(quality)
+
+        distance = ""
+        if quality.frechet_distance is not None:
+            distance = f", Fréchet {quality.frechet_distance:.2f}"
+        elif features is not None:
+            distance = f", too few images ({quality.num_images}) for the Fréchet distance"
+        print_line(
+            f"level {quality.level}: {quality.psnr_db:.2f} dB, SSIM {quality.ssim:.3f}{distance} "
+            f"(thumbnails {quality.thumbnail16_db:.2f}, {quality.thumbnail32_db:.2f} dB), "
+            f"{quality.usage_all:.0%} of codes used"
         )
     return qualities

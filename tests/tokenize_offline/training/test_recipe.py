@@ -40,5 +40,5 @@ def test_an_impossible_batch_size_is_rejected(name: str) -> None:
 
 def test_shares_of_the_levels_are_the_whole() -> None:
     learning = Learning(level_512_share=0.3, level_1024_share=0.1)
-    shares = [learning.share_of(level) for level in (256, 512, 1024)]
+    shares = [learning.fraction_at(level) for level in (256, 512, 1024)]
     assert shares == pytest.approx([0.6, 0.3, 0.1])
