@@ -1,4 +1,4 @@
-"""Convert the texts of a document to token segments: plain text, chat messages, document end."""
+"""Convert the texts of a document to token segments, as plain text or as ChatML messages."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -6,8 +6,9 @@ from typing import Any
 from nextscale.infra.image.pixels import DecodeError
 from nextscale.tokenize_offline.text import TextTokenizer
 
-ROLES = (None, "system", "user", "assistant")  # None: plain text
-SPEAKERS = {"condition": "user", "target": "assistant"}  # of the images of a conversation
+ROLES = (None, "system", "user", "assistant")  # A text with the role None is not a message.
+SPEAKERS = {"condition": "user", "target": "assistant"}
+"""Maps the role of an image to the role of the chat message that contains it."""
 
 
 def text_segment(ids: list[int], loss: bool, sample_id: str | None) -> dict[str, Any]:
@@ -21,15 +22,16 @@ def text_segment(ids: list[int], loss: bool, sample_id: str | None) -> dict[str,
 
 
 def as_messages(segments: Sequence[dict[str, Any]], task: str) -> list[dict[str, Any]]:
-    """Return the segments of an image's or edit's document, with a role for each text.
+    """Turn the document of an image or an edit into a chat, by giving each text a role.
 
-    Texts with loss, such as captions and reasoning, are the assistant's. The prompt of a generated
-    image is the user's, and loses its loss.
+    Texts that the model is trained on, such as captions and reasoning, become assistant messages.
+    The prompt of a generated image becomes a user message, and is excluded from the loss.
     """
     messages = []
     for index, segment in enumerate(segments):
         if segment["kind"] == "text":
-            is_response = segment["loss"] and (task, index) != ("t2i", 0)
+            is_image_prompt = task == "t2i" and index == 0
+            is_response = segment["loss"] and not is_image_prompt
             segment = segment | {
                 "role": "assistant" if is_response else "user",
                 "loss": is_response,
@@ -43,56 +45,69 @@ class Transcript:
 
     A message is ``<|im_start|>role\\n``, its texts and images, ``<|im_end|>`` and ``\\n``, as in
     the templates of Qwen2.5 and Qwen2.5-VL. The parts are encoded separately, as during inference.
-    Only the content and the end mark may have loss. Methods raise DecodeError for a message if the
-    vocabulary does not support chats.
+    Only the content and ``<|im_end|>`` can count towards the loss. Adding a message raises
+    DecodeError if the vocabulary lacks the special tokens of ChatML.
     """
 
     def __init__(self, tokenizer: TextTokenizer) -> None:
         self.tokenizer = tokenizer
         self.segments: list[dict[str, Any]] = []
-        self._role: str | None = None  # of the open message
-        self._last: dict[str, Any] = {}  # the latest text or image
+        self._open_role: str | None = None  # None means that no message is open.
+        self._last_content: dict[str, Any] = {}  # The text or image that was added last.
 
     def add_text(self, text: str, role: str | None, loss: bool, sample_id: str | None) -> None:
-        """Append plain text, or the text of a message. A text after a text starts a new message."""
+        """Append a text. Two texts in a row are separate messages, even with the same role.
+
+        Args:
+            text: The text to tokenize.
+            role: The speaker of the chat message, or None for plain text.
+            loss: Whether the model is trained to predict this text.
+            sample_id: The sample that the text comes from, if any.
+        """
         segment = text_segment(self.tokenizer.encode(text), loss, sample_id)
-        self._enter(role, segment)
+        self._switch_message(role, segment)
         if role is None:
             self.segments.append(segment)
         else:
-            self._extend(segment["text_ids"], loss)
+            self._append_ids(segment["text_ids"], loss=loss)
 
     def add_image(self, segment: dict[str, Any], role: str | None) -> None:
-        """Append an image, which is a part of a message if it has the ``role`` of one."""
-        self._enter(role, segment)
+        """Append an image segment, inside a message of the speaker ``role`` unless that is None."""
+        self._switch_message(role, segment)
         self.segments.append(segment)
 
     def end_message(self) -> bool:
         """Close the open message, and return whether there was one."""
-        is_open, marks = self._role is not None, self.tokenizer.marks
-        if is_open and marks is not None:
-            self._extend([marks.end], self._last["loss"])
-            self._extend(self.tokenizer.encode("\n"), False)
-        self._role = None
+        is_open = self._open_role is not None
+        turn_tokens = self.tokenizer.marks
+        if is_open and turn_tokens is not None:
+            self._append_ids([turn_tokens.end], loss=self._last_content["loss"])
+            self._append_ids(self.tokenizer.encode("\n"), loss=False)
+        self._open_role = None
         return is_open
 
     def start_answer(self) -> None:
         """Append the header of the assistant's message, which a model continues."""
-        self._enter("assistant", text_segment([], False, None))
+        self._switch_message("assistant", text_segment([], loss=False, sample_id=None))
 
-    def _enter(self, role: str | None, segment: dict[str, Any]) -> None:
-        if role != self._role or segment["kind"] == self._last.get("kind") == "text":
+    def _switch_message(self, role: str | None, segment: dict[str, Any]) -> None:
+        """Close and open messages as needed, to put ``segment`` into a message of ``role``."""
+        is_text_after_text = segment["kind"] == "text" and self._last_content.get("kind") == "text"
+        if role != self._open_role or is_text_after_text:
             self.end_message()
-        self._last = segment
-        if role is not None and self._role is None:
+        self._last_content = segment
+
+        if role is not None and self._open_role is None:
             if self.tokenizer.marks is None:
                 raise DecodeError("no_turn_marks", "the vocabulary does not support chats")
-            self._extend([self.tokenizer.marks.start, *self.tokenizer.encode(f"{role}\n")], False)
-        self._role = role
+            header = [self.tokenizer.marks.start, *self.tokenizer.encode(f"{role}\n")]
+            self._append_ids(header, loss=False)
+        self._open_role = role
 
-    def _extend(self, ids: list[int], loss: bool) -> None:
-        """Append ids. Adjacent texts of one sample with equal loss are one segment."""
-        last, sample_id = self.segments[-1] if self.segments else None, self._last["sample_id"]
+    def _append_ids(self, ids: list[int], *, loss: bool) -> None:
+        """Append token ids. They join the last text segment if it has the same sample and loss."""
+        last = self.segments[-1] if self.segments else None
+        sample_id = self._last_content["sample_id"]
         if last and (last["kind"], last["loss"], last["sample_id"]) == ("text", loss, sample_id):
             last["text_ids"] += ids
         else:
@@ -100,12 +115,13 @@ class Transcript:
 
 
 def add_end(segments: list[dict[str, Any]], tokenizer: TextTokenizer, is_chat: bool) -> None:
-    """Append the end-of-text token to the last segment of a chat or with loss, else as a new one.
+    """Append the end-of-text token to the segments of a document, in place.
 
-    The ``<eoi>`` of a final image then has a token to predict.
+    The token joins a final text that counts towards the loss or ends a chat. Otherwise it becomes
+    a new segment with loss, so that the ``<eoi>`` of a final image has a token to predict.
     """
     last = segments[-1]
     if last["kind"] == "text" and (last["loss"] or is_chat):
         last["text_ids"].append(tokenizer.end_of_text)
     else:
-        segments.append(text_segment([tokenizer.end_of_text], True, None))
+        segments.append(text_segment([tokenizer.end_of_text], loss=True, sample_id=None))

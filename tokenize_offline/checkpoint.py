@@ -39,42 +39,52 @@ def save(tokenizer: "Tokenizer", path: str | Path) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
     stored = {name: narrow(value.cpu()) for name, value in tokenizer.state_dict().items()}
     settings = json.dumps(dataclasses.asdict(tokenizer.settings), indent=2) + "\n"
+
     # Both files are renamed when they are complete, so a reader never sees half a file.
     files = {path.with_suffix(".json"): settings.encode(), path: torch.save(stored)}
-    partial = {file: file.with_name(f".{file.name}.partial") for file in files}
+    temporary_paths = {file: file.with_name(f".{file.name}.partial") for file in files}
     for file, data in files.items():
-        partial[file].write_bytes(data)
+        temporary_paths[file].write_bytes(data)
     for file in files:
-        os.replace(partial[file], file)
+        os.replace(temporary_paths[file], file)
 
 
 def narrow(value: "torch.Tensor") -> "torch.Tensor":
     """Convert to float16 or bfloat16, whichever has the smaller squared error."""
     import torch
 
-    def error(dtype: torch.dtype) -> float:
+    def rounding_error(dtype: torch.dtype) -> float:
         return float((value.to(dtype).double() - value).square().sum())
 
-    return value.to(min((torch.float16, torch.bfloat16), key=error)).contiguous()
+    best_dtype = min((torch.float16, torch.bfloat16), key=rounding_error)
+    return value.to(best_dtype).contiguous()
 
 
 def load(path: str | Path = "", device: "str | torch.device" = "cpu") -> "Tokenizer":
-    """Load a tokenizer for inference, in float32; "" is the bundled one. Raises ConfigError."""
+    """Load a tokenizer for inference, in float32. An empty ``path`` selects the bundled one.
+
+    Raises:
+        ConfigError: If the weights or the settings are missing or damaged.
+    """
     import torch
     from safetensors import SafetensorError
     from safetensors.torch import load_file
 
     from nextscale.tokenize_offline.model.tokenizer import Tokenizer
 
-    path = _existing(path)
-    with torch.device("meta"):  # allocates no memory for the initial weights
+    path = _resolve_checkpoint(path)
+    with torch.device("meta"):  # This allocates no memory for the initial weights.
         tokenizer = Tokenizer(read_settings(path))
+
     try:
         weights = load_file(path)
-        tokenizer.load_state_dict({k: v.float() for k, v in weights.items()}, assign=True)
+        tokenizer.load_state_dict(
+            {name: value.float() for name, value in weights.items()}, assign=True
+        )
     except (SafetensorError, RuntimeError) as error:
         reason = " ".join(str(error).split())[:500]
         raise ConfigError(f"tokenizer {path} cannot be loaded: {reason}") from None
+
     # Convolutions are fastest with channels last.
     tokenizer = tokenizer.to(device, memory_format=torch.channels_last)  # type: ignore[call-overload]
     return tokenizer.eval().requires_grad_(False)
@@ -82,34 +92,39 @@ def load(path: str | Path = "", device: "str | torch.device" = "cpu") -> "Tokeni
 
 def read_settings(path: str | Path = "") -> TokenizerSettings:
     """Read the settings of the tokenizer at ``path``, without its weights. Raises ConfigError."""
-    path = _existing(path).with_suffix(".json")
+    path = _resolve_checkpoint(path).with_suffix(".json")
     try:
         tree = json.loads(path.read_text(encoding="utf-8"))
         if not isinstance(tree, dict):
             raise ValueError(f"expected an object, not {type(tree).__name__}")
         return config.build(TokenizerSettings, tree)
-    except ValueError as error:  # also raised for invalid UTF-8 or JSON
+    except ValueError as error:  # This includes invalid UTF-8 and invalid JSON.
         raise ConfigError(f"tokenizer settings {path}: {' '.join(str(error).split())}") from None
 
 
 def identity(path: str | Path = "") -> str:
     """Return the blake2b-128 hash of weights and settings as hex, without loading the network."""
-    path = _existing(path)
+    path = _resolve_checkpoint(path)
     paths = path, path.with_suffix(".json")
-    return _hash_versions(paths, tuple(map(file_stamp, paths)))
+    stamps = tuple(file_stamp(file) for file in paths)
+    return _hash_files_cached(paths, stamps)
 
 
 @lru_cache(maxsize=16)
-def _hash_versions(paths: tuple[Path, ...], _stamps: tuple[object, ...]) -> str:
-    """Hash files. The result is cached, because fingerprints ask for it repeatedly."""
-    h = hashlib.blake2b(digest_size=16)
+def _hash_files_cached(paths: tuple[Path, ...], _stamps: tuple[object, ...]) -> str:
+    """Hash the contents of files. The result is cached, because fingerprints need it repeatedly.
+
+    ``_stamps`` is only part of the cache key, so that a changed file is hashed again.
+    """
+    hasher = hashlib.blake2b(digest_size=16)
     for path in paths:
         with path.open("rb") as file:
-            hashlib.file_digest(file, lambda: h)  # updates h
-    return h.hexdigest()
+            hashlib.file_digest(file, lambda: hasher)  # All files update the same hasher.
+    return hasher.hexdigest()
 
 
-def _existing(path: str | Path) -> Path:
+def _resolve_checkpoint(path: str | Path) -> Path:
+    """Return ``path``, or the bundled checkpoint for "". Raises ConfigError for a missing file."""
     path = Path(path) if str(path) else bundled()
     for file in (path, path.with_suffix(".json")):
         if not file.is_file():

@@ -1,7 +1,9 @@
-"""Encode images to codes and decode codes to images, for arrays of one schedule.
+"""Encode images to codes and decode codes to images. The images of a call share one schedule.
 
 The encoder runs on batches of a fixed size, padded with zeros. The features and the codes of an
-image then do not depend on the other images of its batch.
+image then do not depend on the other images of its batch. The batch size may depend on the device
+and the settings, but never on the images. Another device, batch size or precision may change the
+last digits of the features, and with them some codes.
 """
 
 from collections.abc import Iterator, Sequence
@@ -12,6 +14,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from nextscale.infra.arithmetic import ceil_div
 from nextscale.infra.image.pixels import DecodeError, Pixels, resize_crop
 from nextscale.infra.image.pixels import decode as decode_image
 from nextscale.infra.networks.codebook import exact_float32
@@ -22,7 +25,9 @@ from nextscale.infra.tables.accounting import count_padding
 from nextscale.tokenize_offline.correction import Correction, Encoded, encode
 from nextscale.tokenize_offline.protocol import Network
 
-_DECODED_CELLS = 2048  # of the images that a GPU decodes at once: 8 at level 256
+_MAX_DECODED_CELLS = 2048  # A GPU decodes this many grid cells at once: 8 images at level 256.
+_QUANTIZED_IMAGES_ON_CPU = 16
+_QUANTIZED_BATCHES_ON_GPU = 4
 
 
 @torch.inference_mode()
@@ -36,36 +41,64 @@ def extract(
     rates: Sequence[float] | None = None,
     precision: str = "auto",
 ) -> Encoded:
-    """Return the codes of images [H, W, 3] that have the size of ``schedule``.
+    """Encode images to multi-scale codes, with the noise of self-correction.
 
-    ``sample_ids`` seed the noise of each image. ``rates`` replace ``correction.rate`` per image.
-    The encoder has the ``precision`` of `_compute_in`, and the quantizer always runs in float32.
-    Raises ValueError if the features do not have the last grid of the schedule.
+    Args:
+        network: The loaded visual tokenizer.
+        images: B images [H, W, 3] of bytes, each with the image size of ``schedule``.
+        sample_ids: One id per image, which seeds its noise.
+        schedule: The grids of all scales, with N cells in total.
+        correction: The settings of the noise.
+        batch_rows: Images per forward pass of the encoder. The last batch is padded.
+        rates: One noise rate per image, which replaces ``correction.rate``.
+        precision: "fp32", "bf16" or "auto" for the encoder. The quantizer always uses float32.
+
+    Returns:
+        The input codes and the target codes, [B, N] each.
+
+    Raises:
+        ValueError: If the encoder's output does not match the last grid of the schedule.
     """
-    rates = [correction.rate] * len(images) if rates is None else rates
+    num_images = len(images)
+    if rates is None:
+        rates = [correction.rate] * num_images
     batch_rows = min(batch_rows, max_batch_rows())
-    grids, device = schedule.grids, network.codebook.device
-    pixels = [*images, *[np.zeros_like(images[0])] * (-len(images) % batch_rows)]
-    with _compute_in(precision, device):
-        batches = (to_unit(pixels[rows], device) for rows in _slices(len(pixels), batch_rows))
-        features = torch.cat([network.encode(batch) for batch in batches])[: len(images)]
+    grids = schedule.grids
+    device = network.codebook.device
+
+    num_blank = ceil_div(num_images, batch_rows) * batch_rows - num_images
+    pixels = list(images) + [np.zeros_like(images[0])] * num_blank
+    with _use_precision(precision, device):
+        batches = (to_unit(pixels[rows], device) for rows in _batch_slices(len(pixels), batch_rows))
+        features = torch.cat([network.encode(batch) for batch in batches])[:num_images]
     if features.shape[2:] != grids[-1]:
         raise ValueError(
             f"an image of {images[0].shape[0]} x {images[0].shape[1]} pixels has features "
             f"{list(features.shape[1:])}, which do not fit the schedule {schedule}"
         )
-    # The quantizer has thousands of small operations, which several batches share. On a CPU, its
-    # results do not depend on the size of such a group.
-    group_rows = 16 if features.is_cpu else 4 * batch_rows
-    padding = 0 if features.is_cpu else -len(images) % group_rows
+
+    # The quantizer launches thousands of small operations, so it takes several batches at once.
+    # On a CPU, its results do not depend on the size of such a group, which needs no padding.
+    if features.is_cpu:
+        group_rows = _QUANTIZED_IMAGES_ON_CPU
+        padding = 0
+    else:
+        group_rows = _QUANTIZED_BATCHES_ON_GPU * batch_rows
+        padding = ceil_div(num_images, group_rows) * group_rows - num_images
     features = torch.cat([features, features.new_zeros(padding, *features.shape[1:])])
-    ids, rates = [*sample_ids, *[""] * padding], [*rates, *[0.0] * padding]
+    padded_ids = list(sample_ids) + [""] * padding
+    padded_rates = list(rates) + [0.0] * padding
+
     groups = [
-        vars(encode(network, features[rows], grids, ids[rows], correction, rates[rows])).values()
-        for rows in _slices(len(features), group_rows)
+        encode(network, features[rows], grids, padded_ids[rows], correction, padded_rates[rows])
+        for rows in _batch_slices(len(features), group_rows)
     ]
-    count_padding(len(images), batch_rows)
-    return Encoded(*(np.concatenate(arrays)[: len(images)] for arrays in zip(*groups, strict=True)))
+    count_padding(num_images, batch_rows)
+    return Encoded(
+        input_codes=np.concatenate([group.input_codes for group in groups])[:num_images],
+        target_codes=np.concatenate([group.target_codes for group in groups])[:num_images],
+        sampled=np.concatenate([group.sampled for group in groups])[:num_images],
+    )
 
 
 @torch.inference_mode()
@@ -75,56 +108,74 @@ def decode(
     schedule: Schedule,
     first_scales: int | None = None,
 ) -> Pixels:
-    """Return the images [B, H, W, 3] of codes [B, N].
+    """Decode codes to images [B, H, W, 3] of bytes. A GPU decodes several at once, in bf16.
 
-    With ``first_scales``, only that many scales are decoded, at the full image size. A GPU decodes
-    several images at once, in bf16. Raises ValueError if N does not fit the schedule.
+    Args:
+        network: The loaded visual tokenizer.
+        codes: The codes [B, N] of all scales, from coarse to fine.
+        schedule: The grids of the scales.
+        first_scales: If set, only this many coarse scales are used. The image size stays the same.
+
+    Raises:
+        ValueError: If N is not the schedule's number of codes.
     """
     if codes.ndim != 2 or codes.shape[1] != schedule.num_codes:
         raise ValueError(
             f"codes of shape {codes.shape} do not fit schedule {schedule}: expected "
             f"[B, {schedule.num_codes}]"
         )
-    codebook, images = network.codebook, []
+
+    codebook = network.codebook
     height, width = schedule.grids[-1]
     on_device = to_device(torch.from_numpy(codes.astype(np.int64)), codebook.device)
-    batch_rows = 1 if on_device.is_cpu else max(1, _DECODED_CELLS // (height * width))
-    for rows in _slices(len(codes), batch_rows):
+    batch_rows = 1 if on_device.is_cpu else max(1, _MAX_DECODED_CELLS // (height * width))
+
+    images = []
+    for rows in _batch_slices(len(codes), batch_rows):
+        # `accumulate` returns a running sum per scale, of which only the last one is needed.
         features = codebook.accumulate(on_device[rows], schedule.grids)[:first_scales][-1]
-        with _compute_in("auto", codebook.device):
+        with _use_precision("auto", codebook.device):
             images.append(to_pixels(network.decode(features)))
     return np.concatenate(images)
 
 
 @contextmanager
-def _compute_in(precision: str, device: torch.device) -> Iterator[None]:
+def _use_precision(precision: str, device: torch.device) -> Iterator[None]:
     """Run an encoder or a decoder in fp32 or bf16. `auto` is bf16 on GPUs that support it."""
     if precision == "auto" and device.type == "cpu":
-        precision = "fp32"  # so that all processors give nearly the same codes
-    is_half = choose_dtype(precision, str(device)) == torch.bfloat16
-    with exact_float32(device), torch.autocast(device.type, torch.bfloat16, enabled=is_half):
+        precision = "fp32"  # All processors then give nearly the same codes.
+    use_bf16 = choose_dtype(precision, str(device)) == torch.bfloat16
+    with exact_float32(device), torch.autocast(device.type, torch.bfloat16, enabled=use_bf16):
         yield
 
 
-def _slices(length: int, step: int) -> list[slice]:
+def _batch_slices(length: int, step: int) -> list[slice]:
     return [slice(start, start + step) for start in range(0, length, step)]
 
 
 def reduce_by_area(rgb: Pixels, factor: int) -> Pixels:
-    """Average blocks of pixels: [H, W, 3] to [H / factor, W / factor, 3], halves rounded up."""
+    """Shrink [H, W, 3] to [H / factor, W / factor, 3] by the rounded mean of each pixel block."""
     height, width, channels = rgb.shape
     if factor == 1:
         return rgb
+
     # Summing rows before columns is several times as fast as one sum over two axes.
     rows = rgb.reshape(height // factor, factor, width, channels)
-    sums = sum((rows[:, i] for i in range(1, factor)), rows[:, 0].astype(np.uint32))
+    sums = rows[:, 0].astype(np.uint32)
+    for row in range(1, factor):
+        sums = sums + rows[:, row]
+
     cells = sums.reshape(height // factor, width // factor, factor, channels)
-    sums = sum((cells[:, :, i] for i in range(1, factor)), cells[:, :, 0])
-    return ((sums + factor * factor // 2) // (factor * factor)).astype(np.uint8)
+    sums = cells[:, :, 0]
+    for column in range(1, factor):
+        sums = sums + cells[:, :, column]
+
+    block_area = factor * factor
+    return ((sums + block_area // 2) // block_area).astype(np.uint8)  # Halves are rounded up.
 
 
 def read_stored(data: bytes, schedules: Schedules, level: int) -> tuple[Schedule, Pixels]:
-    """Decode an image of a document and reduce it to ``level``; return it with its schedule.
+    """Decode a document's image file, shrink it to ``level``, and return its schedule and pixels.
 
     Raises DecodeError if the image does not have the size of a schedule (``wrong_size``) or is
     stored at a lower level (``too_small_for_level``), because images are never upsampled.
@@ -134,29 +185,32 @@ def read_stored(data: bytes, schedules: Schedules, level: int) -> tuple[Schedule
     stored_level = schedules.level_of_size.get((height, width))
     if stored_level is None:
         raise DecodeError("wrong_size", f"{width}x{height} is not a size of the tokenizer")
+
     schedule = schedules.nearest(height, width, level)
-    size = schedules.image_size(schedule)
-    if height < size[0] or width < size[1]:
+    new_height, new_width = schedules.image_size(schedule)
+    if height < new_height or width < new_width:
         raise DecodeError(
             "too_small_for_level",
-            f"{width}x{height} of level {stored_level} is smaller than {size[1]}x{size[0]}",
+            f"{width}x{height} of level {stored_level} is smaller than {new_width}x{new_height}",
         )
-    factor = height // size[0]
-    if (factor * size[0], factor * size[1]) != (height, width):  # small grids have rounded ratios
-        return schedule, resize_crop(rgb, *size)[0]
+
+    factor = height // new_height
+    if (factor * new_height, factor * new_width) != (height, width):
+        # Small grids have rounded aspect ratios, so the sizes are not always multiples.
+        return schedule, resize_crop(rgb, new_height, new_width)[0]
     return schedule, reduce_by_area(rgb, factor)
 
 
-def per_scale(marks: NDArray[np.bool_], schedule: Schedule) -> NDArray[np.int32]:
-    """Count the true values of ``marks`` [B, N] at each scale: [B, num_scales]."""
+def per_scale(mask: NDArray[np.bool_], schedule: Schedule) -> NDArray[np.int32]:
+    """Count the true values of ``mask`` [B, N] at each scale: [B, num_scales]."""
     starts = [0, *schedule.code_ends[:-1]]
-    return np.add.reduceat(marks, starts, axis=1, dtype=np.int32)
+    return np.add.reduceat(mask, starts, axis=1, dtype=np.int32)
 
 
 def to_unit(images: Sequence[Pixels], device: str | torch.device = "cpu") -> Tensor:
     """Convert images [H, W, 3] of one size to a tensor [B, 3, H, W] in [-1, 1]."""
     stacked = to_device(torch.from_numpy(np.stack(images)), device).permute(0, 3, 1, 2)
-    return stacked.float() / 127.5 - 1  # channels last in memory, which convolutions prefer
+    return stacked.float() / 127.5 - 1  # The memory stays channels-last, which convolutions prefer.
 
 
 def to_pixels(images: Tensor) -> Pixels:

@@ -6,9 +6,9 @@ code, so the targets of later scales correct its error. A model that is trained 
 to correct its own mistakes (paper, section 3.2; Infinity). The last scale is sampled as well: its
 input codes are not used for generation, but a condition image contains them.
 
-A sampled code of a bitwise tokenizer has random bits flipped instead. Their share is drawn for each
-scale, as in Infinity (arXiv:2412.04431, section 3.4), which has the rate 1. A codebook may reduce
-this share for its more significant bits.
+A bitwise tokenizer flips random bits of a sampled code instead. The fraction of flipped bits is
+drawn for each scale, as in Infinity (arXiv:2412.04431, section 3.4), which samples every token
+(rate 1). A codebook may reduce this fraction for its more significant bits.
 
 The noise of an image depends on its id and the seed only, not on its batch or worker.
 """
@@ -36,12 +36,12 @@ if TYPE_CHECKING:
 class Correction:
     """How input codes are sampled. The paper specifies only the rate."""
 
-    rate: float = 0.6  # probability that a token is sampled; the sample may be the nearest code
-    top_k: int = 8  # number of nearest codes to sample from
-    temperature: float = 0.1  # probabilities are softmax(-squared distance / temperature)
+    rate: float = 0.6  # Probability that a token is sampled. It may still get its nearest code.
+    top_k: int = 8  # Number of nearest codes to sample from.
+    temperature: float = 0.1  # The probabilities are softmax(-squared distance / temperature).
     seed: int = 0
-    noise_variant: int = 0  # distinguishes several noisy copies of an image
-    max_flipped: float = 0.3  # bitwise: a scale flips a share of the bits between 0 and this
+    noise_variant: int = 0  # Each number gives different noise for the same image and seed.
+    max_flipped: float = 0.3  # With bitwise codes, a scale flips up to this fraction of the bits.
 
     def __post_init__(self) -> None:
         if not 0 <= self.rate <= 1:
@@ -60,7 +60,7 @@ class Encoded:
 
     input_codes: Codes
     target_codes: Codes
-    sampled: NDArray[np.bool_]  # whether the input code was sampled, even if it equals the target
+    sampled: NDArray[np.bool_]  # Whether the input code was sampled, even if it equals the target.
 
 
 def encode(
@@ -71,16 +71,25 @@ def encode(
     correction: Correction,
     rates: Sequence[float] | None = None,
 ) -> Encoded:
-    """Encode features [B, D, H, W] of the images ``sample_ids`` with self-correction.
+    """Quantize features scale by scale, with noisy input codes that later targets correct.
 
-    ``rates`` replace ``correction.rate`` per image. With rate 0, inputs and targets are equal to
-    the plain encoding.
+    Args:
+        network: The tokenizer, which provides the codebook and the search for nearest codes.
+        features: The encoder's output [B, D, H, W].
+        grids: Height and width of each scale, ending with (H, W).
+        sample_ids: One id per image, which seeds its noise.
+        correction: The settings of the noise.
+        rates: One rate per image, which replaces ``correction.rate``. With rate 0, both inputs and
+            targets equal the encoding without noise.
     """
     import torch
 
     rates = [correction.rate] * len(sample_ids) if rates is None else rates
-    codebook, ends = network.codebook, np.cumsum([height * width for height, width in grids])
-    # For each token: whether it is sampled, and then its rank, or a share and each of its bits.
+    codebook = network.codebook
+    ends = np.cumsum([height * width for height, width in grids])
+
+    # Row 0 of the noise decides whether a token is sampled, and row 1 picks one of its candidates.
+    # For bitwise codes, row 1 sets the fraction of flipped bits, and one row per bit follows.
     num_rows = 2 + len(codebook.vectors) if codebook.bitwise else 2
     noise = np.stack([uniforms(id_, correction, int(ends[-1]), num_rows) for id_ in sample_ids])
     sampled = noise[:, 0] < np.array(rates)[:, None]
@@ -88,31 +97,43 @@ def encode(
     targets: list[Tensor] = []
 
     def choose(scale: int, rows: "Tensor") -> "Tensor":
+        """Record the input and target codes of a scale, and return the inputs to subtract."""
         tokens = slice(ends[scale] - rows.shape[1], ends[scale])
-        arguments = sampled[:, tokens], noise[:, 1:, tokens], correction
+        is_sampled = sampled[:, tokens]
+        scale_noise = noise[:, 1:, tokens]
         if codebook.bitwise:
             bits = codebook.nearest_bits(rows, scale, grids)
-            chosen, target = _flip_bits(bits, codebook.flip_factors(scale, grids), *arguments)
+            factors = codebook.flip_factors(scale, grids)
+            chosen, target = _flip_bits(bits, factors, is_sampled, scale_noise, correction)
         else:
             k = min(correction.top_k, len(codebook.vectors)) if max(rates) > 0 else 1
             index, distance = cast("SearchingNetwork", network).nearest(rows, scale, k)
-            chosen, target = _sample_codes(index, distance, *arguments)
+            chosen, target = _sample_codes(index, distance, is_sampled, scale_noise, correction)
         inputs.append(chosen)
         targets.append(target)
         return chosen
 
     codebook.subtract_codes(features, grids, choose)
-    arrays = torch.stack([torch.cat(codes, dim=1) for codes in (inputs, targets)]).cpu().numpy()
-    return Encoded(arrays[0], arrays[1], sampled)
+    stacked = torch.stack([torch.cat(inputs, dim=1), torch.cat(targets, dim=1)])
+    input_codes, target_codes = stacked.cpu().numpy()
+    return Encoded(input_codes, target_codes, sampled)
 
 
 def uniforms(
     sample_id: str, correction: Correction, count: int, num_rows: int = 2
 ) -> NDArray[np.float64]:
-    """Return the random numbers of an image in [0, 1), [num_rows, count]."""
+    """Return an image's reproducible random numbers in [0, 1), with the shape [num_rows, count].
+
+    Args:
+        sample_id: The image's id, which is part of the random generator's key.
+        correction: Its ``seed`` and ``noise_variant`` complete the key.
+        count: The number of tokens in the image.
+        num_rows: How many random numbers each token needs.
+    """
     key = digest("self-correction", str(correction.seed), str(correction.noise_variant), sample_id)
     raw = np.random.Philox(key=int(key, 16)).random_raw(num_rows * count)
-    # NumPy guarantees the stream of raw bits across versions, but not that of Generator.random.
+    # NumPy keeps the raw bits stable across versions, unlike the output of Generator.random.
+    # The top 53 of the 64 bits fill the mantissa of a float64.
     return (raw >> np.uint64(11)).astype(np.float64).reshape(num_rows, count) * 2.0**-53
 
 
@@ -123,15 +144,23 @@ def _sample_codes(
     noise: NDArray[np.float64],
     correction: Correction,
 ) -> tuple["Tensor", "Tensor"]:
-    """Return input and target codes [B, n] from the candidates [B, n, k] of a scale."""
+    """Return noisy input codes and nearest target codes for one scale, [B, n] each.
+
+    ``index`` and ``distance`` [B, n, k] list each token's candidate codes, nearest first. Where
+    ``sampled`` [B, n] is true, the uniform ``noise`` [B, 1, n] draws the input code from
+    softmax(-distance / temperature), by inverting the cumulative distribution.
+    """
     import torch
 
     # This stays on the device, so that the host does not wait for it at each scale.
     distances = distance.double()
-    cumulative = ((distances[..., :1] - distances) / correction.temperature).exp().cumsum(dim=-1)
-    # The number 0 selects the nearest code.
+    logits = (distances[..., :1] - distances) / correction.temperature
+    cumulative = logits.exp().cumsum(dim=-1)
+
+    # Tokens that are not sampled get the random number 0, which selects the nearest code.
     uniform = to_device(torch.from_numpy(noise[:, 0] * sampled), index.device)
-    rank = (uniform[..., None] * cumulative[..., -1:] >= cumulative[..., :-1]).sum(-1, keepdim=True)
+    threshold = uniform[..., None] * cumulative[..., -1:]
+    rank = (threshold >= cumulative[..., :-1]).sum(dim=-1, keepdim=True)
     return index.gather(2, rank)[..., 0], index[..., 0]
 
 
@@ -142,12 +171,21 @@ def _flip_bits(
     noise: NDArray[np.float64],
     correction: Correction,
 ) -> tuple["Tensor", "Tensor"]:
-    """Return input and target codes [B, n] from the bits [B, n, bits] of a scale."""
+    """Return input codes with random bit flips and clean target codes for one scale, [B, n] each.
+
+    Args:
+        bits: The nearest code of each token, [B, n, bits].
+        factors: The relative flip probability of each bit, [bits].
+        sampled: The tokens that receive noise, [B, n].
+        noise: Uniform numbers [B, 1 + bits, n]. An image's first number sets the noise strength of
+            this scale, and the rows after the first decide about single bits.
+        correction: Its ``max_flipped`` is the highest noise strength.
+    """
     import torch
 
     from nextscale.infra.networks.codebook import from_bits
 
-    share = correction.max_flipped * noise[:, :1, :1] * factors[:, None]
-    is_flipped = (noise[:, 1:] < share) & sampled[:, None]
+    flip_probability = correction.max_flipped * noise[:, :1, :1] * factors[:, None]
+    is_flipped = (noise[:, 1:] < flip_probability) & sampled[:, None]
     flips = to_device(torch.from_numpy(is_flipped), bits.device).mT
     return from_bits(bits ^ flips), from_bits(bits)

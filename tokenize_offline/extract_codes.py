@@ -1,4 +1,9 @@
-"""The operator that converts documents to tokens: images to codes, text to ids."""
+"""The operator that converts documents to tokens: images to codes, text to ids.
+
+`ExtractCodes.preprocess` tokenizes the texts and decodes the images on a CPU. `ExtractCodes.infer`
+then encodes the images in batches that are padded to a fixed size. To keep the padding small, the
+GPU stage receives many units at once (``gpu_batch_rows``), and groups their images by schedule.
+"""
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
@@ -27,11 +32,12 @@ if TYPE_CHECKING:
 
 STAGE = "codes"
 KNOWN_IMAGES = "known_images"
-"""Optional column: the token segments of a document's images, which are then not encoded."""
-_MAX_WAITING = 64  # decoded images that wait for others of their schedule, unless batches are large
-# Photographs have about 25 schedules, and the last batch of each is half empty. Among the images of
-# this many batches, that is 10% of padding.
+"""An optional input column with existing codes for a document's images, which skips encoding."""
+_MAX_WAITING = 64  # With batches of one image, this many decoded images may wait to be encoded.
+# Photographs have about 25 schedules, and the last batch of each is half empty on average.
+# Collecting images for this many batches therefore keeps the padding at 10%.
 _BATCHES_TOGETHER = 128
+_GPU_BATCH_PIXELS = 8 * 256**2
 
 
 class _PendingImage(NamedTuple):
@@ -39,7 +45,7 @@ class _PendingImage(NamedTuple):
 
     segment: dict[str, Any]
     rgb: Pixels
-    sample_id: str  # seeds the noise
+    sample_id: str  # This seeds the noise.
     role: str
 
 
@@ -54,14 +60,14 @@ class _Converted(NamedTuple):
 class ExtractCodes:
     """Replace the segments of documents by token segments, and count their tokens.
 
-    A stored image is reduced to ``level`` by area means. If it is smaller, the document fails
-    with type ``too_small_for_level``. The images of one schedule are encoded together.
+    A stored image is downsampled to ``level`` by averaging. If it is smaller, the document fails
+    with type ``too_small_for_level``. Images with the same schedule are encoded together.
 
     Every document ends with ``<|endoftext|>`` (see `chats.add_end`). A text with a role is a chat
-    message. Its loss covers the content and the end mark, but not the header. The images of a
-    conversation are in its messages (see `chats.Transcript`). With ``chat``, so are those of all
-    other documents (see `chats.as_messages`). All ``choices`` of a text are converted, but the
-    images only once.
+    message. Its loss covers the content and the end token, but not the header. The images of a
+    conversation are placed inside its messages (see `chats.Transcript`). With ``chat``, all other
+    documents become conversations too (see `chats.as_messages`). If a text has alternative
+    captions (``choices``), all of them are tokenized, but the images are encoded only once.
     """
 
     reads: ClassVar[tuple[str, ...]] = ("doc_id", "task", "source", "segments", "error")
@@ -72,35 +78,51 @@ class ExtractCodes:
     needs_device: ClassVar[bool] = True
     not_in_output: ClassVar[tuple[str, ...]] = ("batch_rows", "device")
 
-    level: int = 256
-    tokenizer: NamedTokenizer = field(default_factory=Nextscale)  # set by the recipe's `tokenizer`
-    vocabulary: PathOrName = ""  # folder or hub id of a text tokenizer; "": Qwen2.5's vocabulary
-    text_size: int | None = None  # rows of the embedding table before <boi>; null: `text.num_rows`
-    rate: float = 0.6  # of self-correction in target images; see `Correction`
-    condition_rate: float = 0.0  # the same in condition images, which have no noise at inference
-    top_k: int = 8
+    level: int = 256  # Image resolution: about the side of a square image, in pixels.
+    # The visual tokenizer. The recipe's top-level `tokenizer` key sets it.
+    tokenizer: NamedTokenizer = field(default_factory=Nextscale)
+    # Folder or hub id of the text tokenizer. If empty, the bundled Qwen2.5 vocabulary is used.
+    vocabulary: PathOrName = ""
+    # Number of text rows in the model's embedding table, before the image tokens. If null, it is
+    # the vocabulary size of the model that `vocabulary` belongs to.
+    text_size: int | None = None
+    # Probability that an input code of a predicted image receives noise, from which the model
+    # learns to correct its own mistakes (self-correction).
+    rate: float = 0.6
+    # Probability that a code of a condition image, which the model only reads, receives noise.
+    # Such images have no noise at inference.
+    condition_rate: float = 0.0
+    top_k: int = 8  # A noisy input code is sampled from this many nearest codes.
+    # Softmax temperature for sampling a noisy input code. Higher values pick more distant codes.
     temperature: float = 0.1
-    max_flipped: float = 0.3  # replaces `top_k` and `temperature` for a bitwise tokenizer
-    seed: int = 0
-    noise_variant: int = 0
-    # Whether prompts are messages of the user, and only the responses have loss (paper, 3.2.4).
+    # Largest fraction of a code's bits that the noise flips. Bitwise tokenizers use this instead
+    # of `top_k` and `temperature`.
+    max_flipped: float = 0.3
+    seed: int = 0  # Random seed for the noise in the input codes.
+    noise_variant: int = 0  # Each number gives different noise for the same images and seed.
+    # Whether to format documents as chats: prompts become user messages, and only the responses
+    # count towards the loss (paper, section 3.2.4).
     chat: bool = False
-    # Of the encoder; auto: bf16 on a GPU, fp32 on a CPU. The quantizer always has fp32.
+    # Precision of the image encoder. `auto` uses bf16 on a GPU and fp32 on a CPU. The quantizer
+    # always uses fp32.
     precision: Literal["auto", "fp32", "bf16"] = "auto"
-    # Images per forward pass; null: 1 on a CPU. On a GPU, 8 up to level 256, 2 at 512, 1 at 1024.
+    # Images per forward pass. If null, a CPU uses 1. A GPU then uses 8 up to level 256, 2 at level
+    # 512, and 1 at level 1024.
     batch_rows: int | None = None
-    device: str = "auto"  # cpu, cuda or cuda:N; auto: a GPU if one is available
+    device: str = "auto"  # Device of the encoder: cpu, cuda, cuda:N, or auto to prefer a GPU.
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "tokenizer", convert(self.tokenizer, NamedTokenizer, "tokenizer"))
-        check_attributes(self.tokenizer, ("schedules", "bitwise"))  # the others need its weights
+        # The other attributes are checked later, because they need the tokenizer's weights.
+        check_attributes(self.tokenizer, ("schedules", "bitwise"))
         check_range(self, ("batch_rows",), 1)
         check_device(self.device)
         for rate in self._rates.values():
-            replace(self.correction, rate=rate)  # validates the rate
+            replace(self.correction, rate=rate)  # `Correction` raises for an invalid rate.
 
     @property
     def correction(self) -> Correction:
+        """The noise settings, collected from this operator's fields with the same names."""
         return Correction(**{field.name: getattr(self, field.name) for field in fields(Correction)})
 
     @property
@@ -110,7 +132,7 @@ class ExtractCodes:
 
     @property
     def tokenizer_id(self) -> str:
-        """Identifies the meaning of the codes. Raises ConfigError if weights are missing."""
+        """The visual tokenizer's name and hash. Raises ConfigError if its weights are missing."""
         check_attributes(self.tokenizer)
         return tokenizer_id(self.tokenizer)
 
@@ -124,17 +146,19 @@ class ExtractCodes:
 
     @property
     def vocabulary_id(self) -> str:
-        """Identifies the text vocabulary."""
+        """A hash that identifies the text vocabulary."""
         return text.identity(self.vocabulary)
 
     @property
     def identity(self) -> str:
+        """A hash of both tokenizers, so that tokens are recomputed when either one changes."""
         return digest(self.tokenizer_id, self.vocabulary_id)
 
     @property
     def metadata(self) -> dict[str, Any]:
         """Metadata that readers of the tokens need."""
-        identity, tokenizer = self.tokenizer_id, self.tokenizer
+        identity = self.tokenizer_id
+        tokenizer = self.tokenizer
         # This raises if the ids exceed int32.
         vocabulary = layout.Vocabulary(tokenizer.num_codes, self._text_size, tokenizer.bitwise)
         return {
@@ -150,11 +174,14 @@ class ExtractCodes:
 
     @property
     def _text_size(self) -> int:
+        """The number of text rows in the model's embedding table."""
         return text.num_rows(self.vocabulary) if self.text_size is None else self.text_size
 
     @cached_property
     def _network(self) -> "Network":
-        if (expected := vars(self).get("_id_on_driver", self.tokenizer_id)) != self.tokenizer_id:
+        """The loaded visual tokenizer. Raises ConfigError if the driver has different weights."""
+        expected = vars(self).get("_id_on_driver", self.tokenizer_id)
+        if expected != self.tokenizer_id:
             raise ConfigError(
                 f"this worker has the tokenizer {self.tokenizer_id}, the driver has {expected}: "
                 "copy the same weights to all nodes, or append @COMMIT to the tokenizer's hub id"
@@ -168,15 +195,22 @@ class ExtractCodes:
 
     @property
     def _gpu_batch_rows(self) -> int:
-        return self.batch_rows or max(1, 8 * 256**2 // max(self.level, 256) ** 2)
+        """The images per forward pass on a GPU. The default shrinks with the image area."""
+        if self.batch_rows:
+            return self.batch_rows
+        pixels_per_image = max(self.level, 256) ** 2
+        return max(1, _GPU_BATCH_PIXELS // pixels_per_image)
 
     @cached_property
     def _batch_rows(self) -> int:
-        is_cpu = self._network.codebook.device.type == "cpu"
-        return (self.batch_rows or 1) if is_cpu else self._gpu_batch_rows
+        """The images per forward pass on this worker's device."""
+        if self._network.codebook.device.type == "cpu":
+            return self.batch_rows or 1
+        return self._gpu_batch_rows
 
     @cached_property
     def _text(self) -> text.TextTokenizer:
+        """The loaded text tokenizer. Raises ConfigError if its ids exceed ``text_size``."""
         tokenizer = text.load(self.vocabulary)
         if self.text_size is not None and tokenizer.size > self.text_size:
             raise ConfigError(
@@ -185,6 +219,7 @@ class ExtractCodes:
         return tokenizer
 
     def __getstate__(self) -> dict[str, Any]:
+        """Pickle the fields without loaded models, plus the tokenizer id that workers verify."""
         state = {field.name: getattr(self, field.name) for field in fields(self)}
         return state | {"_id_on_driver": vars(self).get("_id_on_driver") or self.tokenizer_id}
 
@@ -192,26 +227,42 @@ class ExtractCodes:
         return self.infer(batch, self.preprocess(batch))
 
     def preprocess(self, batch: pa.Table) -> Iterator[_Converted | dict[str, str] | None]:
-        """Yield each document with its text ids and decoded images, or its new error."""
+        """Tokenize the texts and decode the images, which needs no GPU.
+
+        Yields:
+            For each row, the converted document, or an error dict if the conversion fails, or None
+            if the row has failed in an earlier step.
+        """
         for row, doc_id in enumerate(batch["doc_id"].to_pylist()):
             if batch["error"][row].is_valid:
                 yield None
                 continue
+
             try:
-                stored, task = batch["segments"][row].as_py(), batch["task"][row].as_py()
-                segments, pending = self._convert(stored, doc_id, task)
+                stored = batch["segments"][row].as_py()
+                task = batch["task"][row].as_py()
+                segments, pending = self._convert_document(stored, doc_id, task)
             except DecodeError as error:
                 yield {"stage": STAGE, "type": error.type, "message": str(error)}
                 continue
-            if KNOWN_IMAGES in batch.column_names and (known := batch[KNOWN_IMAGES][row].as_py()):
-                for (_, image), coded in zip(pending, known, strict=True):
-                    image.segment.update(coded)
+
+            known_images = None
+            if KNOWN_IMAGES in batch.column_names:
+                known_images = batch[KNOWN_IMAGES][row].as_py()
+            if known_images:
+                for (_, image), token_segment in zip(pending, known_images, strict=True):
+                    image.segment.update(token_segment)
                 pending = []
             yield _Converted(segments, pending)
 
     def infer(
         self, batch: pa.Table, inputs: Iterable[_Converted | dict[str, str] | None]
     ) -> pa.Table:
+        """Encode the images, and return ``batch`` with token segments, token counts and errors.
+
+        ``inputs`` are the results of `preprocess` for this batch. Images queue up by schedule.
+        When too many are waiting, the longest queue is encoded, which bounds the memory.
+        """
         errors = batch["error"].to_pylist()
         documents: list[list[dict[str, Any]] | None] = [None] * len(batch)
         images: dict[Schedule, list[_PendingImage]] = defaultdict(list)
@@ -222,59 +273,84 @@ class ExtractCodes:
             documents[row] = converted.segments
             for schedule, image in converted.images:
                 images[schedule].append(image)
-                if sum(map(len, images.values())) == _count_together(self._batch_rows):
-                    most = max(images, key=lambda schedule: len(images[schedule]))
-                    self._encode(most, images.pop(most))
+                num_waiting = sum(map(len, images.values()))
+                if num_waiting == _count_together(self._batch_rows):
+                    most_common = max(images, key=lambda schedule: len(images[schedule]))
+                    self._encode_images(most_common, images.pop(most_common))
         for schedule, waiting in images.items():
-            self._encode(schedule, waiting)
-        counts = [None if d is None else layout.count(map(_as_layout, d)) for d in documents]
+            self._encode_images(schedule, waiting)
+
+        counts = [
+            None if segments is None else layout.count(map(_as_layout, segments))
+            for segments in documents
+        ]
         columns: dict[str, list[Any]] = {"segments": documents, "error": errors}
         for name in layout.Counts._fields:
-            columns[name] = [None if c is None else getattr(c, name) for c in counts]
+            columns[name] = [None if count is None else getattr(count, name) for count in counts]
+
         batch = batch.drop_columns(["segments", "error"])
         for name, values in columns.items():
             field = TOKENS.field(name)
             batch = batch.append_column(field, pa.array(values, field.type))
         return batch
 
-    def _convert(
+    def _convert_document(
         self, stored: Sequence[dict[str, Any]] | None, doc_id: str, task: str
     ) -> _Converted:
-        """Convert the segments of a document. Raises DecodeError."""
+        """Tokenize a document's texts, and decode its images for later encoding.
+
+        Raises DecodeError if the document is empty, or has an invalid segment or image.
+        """
         from nextscale.tokenize_offline.codes import read_stored
 
         if not stored:
             raise DecodeError("empty", "the document has no segments")
+
         segments = self._transcribe_choices(stored, task)
-        images = [(index, s) for index, s in enumerate(stored) if s["kind"] == "image"]
+        image_indices = [
+            index for index, segment in enumerate(stored) if segment["kind"] == "image"
+        ]
+        image_segments = [segment for segment in segments if segment["kind"] == "image"]
+
         pending: list[tuple[Schedule, _PendingImage]] = []
-        for (index, segment), coded in zip(
-            images, (s for s in segments if s["kind"] == "image"), strict=True
-        ):
+        for index, token_segment in zip(image_indices, image_segments, strict=True):
+            segment = stored[index]
             schedule, rgb = read_stored(
                 segment["image"] or b"", self.tokenizer.schedules, self.level
             )
-            name, role = segment["sample_id"] or doc_id, segment["role"]
-            if any(image.sample_id == name and image.role == role for _, image in pending):
-                name = f"{name}/{index}"  # the frames of a clip have different noise
-            coded["schedule"] = str(schedule)
-            pending.append((schedule, _PendingImage(coded, rgb, name, role)))
+            noise_id = segment["sample_id"] or doc_id
+            role = segment["role"]
+            if any(image.sample_id == noise_id and image.role == role for _, image in pending):
+                # The frames of a clip share a sample id, but need different noise.
+                noise_id = f"{noise_id}/{index}"
+            token_segment["schedule"] = str(schedule)
+            pending.append((schedule, _PendingImage(token_segment, rgb, noise_id, role)))
         return _Converted(segments, pending)
 
     def _transcribe_choices(
         self, stored: Sequence[dict[str, Any]], task: str
     ) -> list[dict[str, Any]]:
-        """Return `_transcribe` of a document, with the ids of all choices of its texts."""
-        choices = next(filter(None, (segment.get(CHOICES) for segment in stored)), None)
+        """Tokenize a document whose texts may have weighted alternatives (``choices``).
+
+        Returns the token segments of the longest version. Each segment that differs between the
+        versions also lists the ids and weights of all its alternatives.
+        """
+        choices = next((segment[CHOICES] for segment in stored if segment.get(CHOICES)), None)
         if choices is None:
             return self._transcribe(stored, task)
-        # The whole document, because chats join a text with the marks around it.
-        versions = [
-            self._transcribe([s | s[CHOICES][i] if s.get(CHOICES) else s for s in stored], task)
-            for i in range(len(choices))
-        ]
-        # The budget of a pack is raised to the highest cost of a row, so that all copies fit.
-        longest = max(versions, key=lambda some: sum(len(s.get("text_ids", ())) for s in some))
+
+        # Each version is a whole document, because chats merge a text with adjacent special tokens.
+        versions = []
+        for index in range(len(choices)):
+            with_choice = [
+                segment | segment[CHOICES][index] if segment.get(CHOICES) else segment
+                for segment in stored
+            ]
+            versions.append(self._transcribe(with_choice, task))
+
+        # The pack budget is raised to the highest cost of any row. Counting the longest version
+        # therefore makes every repeat of the document fit.
+        longest = max(versions, key=_count_text_ids)
         for segment, *others in zip(longest, *versions, strict=True):
             if any(other != segment for other in others):
                 segment[CHOICES] = [
@@ -284,34 +360,42 @@ class ExtractCodes:
         return longest
 
     def _transcribe(self, stored: Sequence[dict[str, Any]], task: str) -> list[dict[str, Any]]:
-        """Return the token segments of a document, without schedules and codes."""
+        """Tokenize a document's texts. Its images become segments that still lack their codes."""
         has_messages = task == "conversation" or self.chat
         stored = chats.as_messages(stored, task) if self.chat else stored
         transcript = chats.Transcript(self._text)
         for index, segment in enumerate(stored):
-            loss, role = segment["loss"] is not False, segment["role"]
+            loss = segment["loss"] is not False  # A null counts as true.
+            role = segment["role"]
             if segment["kind"] == "text":
                 if role not in chats.ROLES:
                     raise DecodeError("bad_segment", f"text {index} has the role {role!r}")
                 transcript.add_text(segment["text"] or "", role, loss, segment["sample_id"])
                 continue
+
             if segment["kind"] != "image":
                 raise DecodeError(
                     "bad_segment", f"segment {index} has the kind {segment['kind']!r}"
                 )
             if role not in self._rates:
                 raise DecodeError("bad_segment", f"image {index} has the role {role!r}")
-            coded = {"kind": "image", "role": role, "loss": loss, "sample_id": segment["sample_id"]}
-            transcript.add_image(coded, chats.SPEAKERS[role] if has_messages else None)
+            token_segment = {
+                "kind": "image",
+                "role": role,
+                "loss": loss,
+                "sample_id": segment["sample_id"],
+            }
+            transcript.add_image(token_segment, chats.SPEAKERS[role] if has_messages else None)
+
         is_chat = transcript.end_message()
         chats.add_end(transcript.segments, self._text, is_chat)
         return transcript.segments
 
-    def _encode(self, schedule: Schedule, images: Sequence[_PendingImage]) -> None:
+    def _encode_images(self, schedule: Schedule, images: Sequence[_PendingImage]) -> None:
         """Add the codes of all images of one schedule to their segments."""
         from nextscale.tokenize_offline.codes import extract, per_scale
 
-        # Sorted, because a batch of condition images without noise is cheaper.
+        # Sorting puts images without noise into the same batches, which are then cheaper.
         images = sorted(images, key=lambda image: self._rates[image.role])
         encoded = extract(
             self._network,
@@ -323,6 +407,7 @@ class ExtractCodes:
             [self._rates[image.role] for image in images],
             self.precision,
         )
+
         flips = encoded.input_codes != encoded.target_codes
         columns: dict[str, Any] = {
             "input_codes": encoded.input_codes.astype(np.uint64),
@@ -335,11 +420,19 @@ class ExtractCodes:
 
 
 def _count_together(batch_rows: int) -> int:
-    """Return how many images are grouped by schedule. Batches of one image need no padding."""
+    """Return how many images to collect before encoding, so that batches need little padding.
+
+    Batches of one image are never padded, so a small number is enough for them.
+    """
     return _MAX_WAITING if batch_rows == 1 else _BATCHES_TOGETHER * batch_rows
 
 
+def _count_text_ids(segments: Sequence[dict[str, Any]]) -> int:
+    return sum(len(segment.get("text_ids", ())) for segment in segments)
+
+
 def _as_layout(segment: dict[str, Any]) -> layout.Segment:
+    """Convert a token segment from its Arrow form to the dataclass that `layout.count` needs."""
     if segment["kind"] == "text":
         return layout.Text(np.array(segment["text_ids"], np.int32), segment["loss"])
     return layout.Image(

@@ -43,13 +43,13 @@ class Network(Protocol):
 
 
 class SearchingNetwork(Network, Protocol):
-    """The network of a tokenizer that is not bitwise. Bits are signs, and need no search."""
+    """A network that searches a codebook. Bitwise tokenizers take signs, and need no search."""
 
     def nearest(self, rows: "Tensor", scale: int, k: int) -> tuple["Tensor", "Tensor"]:
         """Return the k nearest codes of residuals [B, n, D], and their squared distances.
 
         Both are [B, n, k], with the nearest code first. ``scale`` counts from 0. Self-correction
-        assumes that a code has about the length 1 in the unit of the distances.
+        assumes that the distances are scaled so that a typical code vector has length 1.
         """
 
 
@@ -101,8 +101,10 @@ def tokenizer_id(tokenizer: VisualTokenizer) -> str:
     return f"{tokenizer_name(tokenizer)}-{digest(tokenizer.identity, codes, *grids)[:16]}"
 
 
-def check_attributes(tokenizer: VisualTokenizer, names: tuple[str, ...] = (*_ATTRIBUTES,)) -> None:
-    """Raise ConfigError if one of these attributes of the protocol is missing or invalid."""
+def check_attributes(
+    tokenizer: VisualTokenizer, names: tuple[str, ...] = tuple(_ATTRIBUTES)
+) -> None:
+    """Raise ConfigError if one of the tokenizer's attributes ``names`` is missing or invalid."""
     class_name = type(tokenizer).__name__
     for name in names:
         if not isinstance(getattr(tokenizer, name, None), _ATTRIBUTES[name]):
@@ -110,18 +112,26 @@ def check_attributes(tokenizer: VisualTokenizer, names: tuple[str, ...] = (*_ATT
                 f"tokenizer {class_name} needs the attribute `{name}` of type "
                 f"{_ATTRIBUTES[name].__name__}: define it as in tokenize_offline/protocol.py"
             )
+
     if "num_codes" in names:
         try:
+            # The constructor checks the number of codes.
             Vocabulary(tokenizer.num_codes, bitwise=tokenizer.bitwise)
         except ValueError as error:
             raise ConfigError(f"tokenizer {class_name}: {error}") from None
 
 
 def parse_tokenizer(value: Any, where: str = "--tokenizer") -> VisualTokenizer:
-    """Return the tokenizer of an option. Raises ConfigError.
+    """Create the tokenizer that a command-line option or an argument describes.
 
-    ``value`` is a name, an import path, a section such as ``{use: var, weights: vae.pth}``, a file
-    of a tokenizer's training, or a tokenizer. "" is the bundled one.
+    Args:
+        value: A built-in name, an import path, a YAML mapping such as
+            ``{use: var, weights: vae.pth}``, the .safetensors file of a trained tokenizer, or a
+            tokenizer object. An empty string selects the bundled tokenizer.
+        where: The option's name, for error messages.
+
+    Raises:
+        ConfigError: If ``value`` does not describe a valid tokenizer.
     """
     if isinstance(value, str) and value.startswith("{"):
         try:
@@ -130,28 +140,39 @@ def parse_tokenizer(value: Any, where: str = "--tokenizer") -> VisualTokenizer:
             raise ConfigError(f"{where} is {value}: write {{use: NAME, weights: PATH}}") from None
     elif isinstance(value, str) and (not value or value.endswith(".safetensors")):
         value = {"use": "nextscale", "weights": value}
+
     tokenizer: VisualTokenizer = config.convert(value, NamedTokenizer, where)
     check_attributes(tokenizer)
     return tokenizer
 
 
 def find_tokenizer(value: Any, expected_id: str, owner: str) -> VisualTokenizer:
-    """Return the tokenizer of the model or packs ``owner``. Raises ConfigError for another one.
+    """Return the tokenizer with which a model or packs were created.
 
-    Without a ``value`` for `parse_tokenizer`, it is the built-in one that the id names. Custom code
-    is never imported because a file names it.
+    Args:
+        value: The user's choice, as for `parse_tokenizer`. If empty, the built-in tokenizer named
+            in ``expected_id`` is used. Custom code is never imported just because a file names it.
+        expected_id: The `tokenizer_id` that the model or the packs store.
+        owner: The name of the model or the packs, for error messages.
+
+    Raises:
+        ConfigError: If the tokenizer cannot be created, or has a different id.
     """
     name = expected_id.rpartition("-")[0]
     is_built_in = name in BUILT_IN.names()
     key = "model" if name == "latent" else "weights"
     example = f"'{{use: {name}, {key}: PATH}}'" if is_built_in else "MODULE:CLASS"
     fix = f"set --tokenizer as in its recipe, such as {example}"
+
+    default = name if is_built_in else ""
     try:
-        tokenizer = parse_tokenizer(value or (name if is_built_in else ""))
+        tokenizer = parse_tokenizer(value or default)
     except ConfigError as error:
         if value:
             raise
         raise ConfigError(f"{owner} has the tokenizer {expected_id}: {fix} ({error})") from None
-    if (given := tokenizer_id(tokenizer)) != expected_id:
+
+    given = tokenizer_id(tokenizer)
+    if given != expected_id:
         raise ConfigError(f"{owner} has the tokenizer {expected_id}, not {given}: {fix}")
     return tokenizer

@@ -33,14 +33,14 @@ class TokenizerTests:
 
     tokenizer: VisualTokenizer
     device = "cpu"
-    is_trained = True  # false skips the check of the reconstruction
+    is_trained = True  # Set this to False for random weights, which cannot reconstruct images.
 
     @property
     def network(self) -> Network:
         return _load(cast(Hashable, self.tokenizer), self.device)
 
     def examples(self) -> Iterator[tuple[Schedule, Pixels]]:
-        """Yield an image for the first and for the last schedule."""
+        """Yield a synthetic image for the first and for the last schedule of the lowest level."""
         schedules = self.tokenizer.schedules
         lowest = schedules.at(min(schedules.levels))
         for schedule in dict.fromkeys([lowest[0], lowest[-1]]):
@@ -54,14 +54,17 @@ class TokenizerTests:
         assert tokenizer_id(received) == tokenizer_id(self.tokenizer), "`identity` is not stable"
 
     def test_codebook_is_the_declared_one(self) -> None:
-        tokenizer, codebook = self.tokenizer, self.network.codebook
+        tokenizer = self.tokenizer
+        codebook = self.network.codebook
         assert codebook.bitwise == tokenizer.bitwise, "`bitwise` differs in the codebook"
         num_codes = 2 ** len(codebook.vectors) if codebook.bitwise else len(codebook.vectors)
         assert num_codes == tokenizer.num_codes, f"the codebook has {num_codes} codes"
         assert codebook.vectors.dtype == torch.float32, "the vectors must be float32"
         assert codebook.device.type == torch.device(self.device).type, "use the given device"
-        most = max(s.num_scales for level in tokenizer.schedules.levels.values() for s in level)
-        assert codebook.gains is None or len(codebook.gains) >= most, "a scale has no gain"
+        if codebook.gains is not None:
+            for schedules in tokenizer.schedules.levels.values():
+                max_scales = max(schedule.num_scales for schedule in schedules)
+                assert len(codebook.gains) >= max_scales, "a scale has no gain"
 
     @torch.inference_mode()
     def test_features_and_pixels_fit_the_schedules(self) -> None:
@@ -80,7 +83,8 @@ class TokenizerTests:
             return
         schedule, image = next(self.examples())
         features = self.network.encode(to_unit([image], self.device))
-        rows, k = average_cells(features, schedule.grids[-1]), min(4, self.tokenizer.num_codes)
+        rows = average_cells(features, schedule.grids[-1])
+        k = min(4, self.tokenizer.num_codes)
         search = self.network.nearest  # type: ignore[attr-defined]
         index, distance = search(rows, 0, k)
         assert index.shape == distance.shape == (*rows.shape[:2], k), "return [B, n, k] twice"
@@ -90,10 +94,10 @@ class TokenizerTests:
 
     def test_codes_do_not_depend_on_other_images(self) -> None:
         schedule, image = next(self.examples())
-        alone, together = (
-            extract(self.network, images, ["a", "b"][: len(images)], schedule, Correction(), 2)
-            for images in ([image], [image, 255 - image])
-        )
+        alone = extract(self.network, [image], ["a"], schedule, Correction(), batch_rows=2)
+        pair = [image, 255 - image]
+        together = extract(self.network, pair, ["a", "b"], schedule, Correction(), batch_rows=2)
+
         is_equal = np.array_equal(alone.input_codes[0], together.input_codes[0])
         assert is_equal, "codes are random or depend on the batch: call `eval()` in `load`"
         assert is_in_range(together.input_codes, self.tokenizer.num_codes), "a code is too large"
@@ -101,7 +105,9 @@ class TokenizerTests:
         assert has_noise, "self-correction changes no code: divide the distances by their unit"
 
     def test_images_are_reconstructed(self) -> None:
-        for schedule, image in self.examples() if self.is_trained else ():
+        if not self.is_trained:
+            return
+        for schedule, image in self.examples():
             codes = extract(self.network, [image], ["a"], schedule, _NO_NOISE).target_codes
             error = np.square(decode(self.network, codes, schedule)[0] - image.astype(float))
             assert error.mean() < image.var() / 2, "the decoded image is not similar to its input"
@@ -109,4 +115,5 @@ class TokenizerTests:
 
 @lru_cache(maxsize=1)
 def _load(tokenizer: Any, device: str) -> Network:
+    """Load a tokenizer's network once for all its tests."""
     return tokenizer.load(torch.device(device))

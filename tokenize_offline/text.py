@@ -24,8 +24,9 @@ from nextscale.infra.networks.hub import explain_loading, find_checkpoint
 from nextscale.infra.schema import digest, vocabulary_id
 
 END_OF_TEXT = "<|endoftext|>"
-TURN_START, TURN_END = "<|im_start|>", "<|im_end|>"
-_OTHER_FILES = ("config.json", "vocab.*", "merges.txt", "*.model")  # that a tokenizer may read
+TURN_START = "<|im_start|>"
+TURN_END = "<|im_end|>"
+_OTHER_FILES = ("config.json", "vocab.*", "merges.txt", "*.model")  # A tokenizer may read these.
 
 # tiktoken panics on a million spaces in a row. Splitting such a run adds a few tokens.
 _MAX_SPACES = 250_000
@@ -37,16 +38,16 @@ _PATTERN = (
     r"| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+"
 )
 _NUM_RANKS = 151_643
-_QWEN_ROWS = 152_064  # of the largest Qwen2.5
+_QWEN_ROWS = 152_064  # The embedding table of the largest Qwen2.5 model has this many rows.
 _SPECIAL = """
     <|endoftext|> <|im_start|> <|im_end|> <|object_ref_start|> <|object_ref_end|> <|box_start|>
     <|box_end|> <|quad_start|> <|quad_end|> <|vision_start|> <|vision_end|> <|vision_pad|>
     <|image_pad|> <|video_pad|> <tool_call> </tool_call> <|fim_prefix|> <|fim_middle|>
     <|fim_suffix|> <|fim_pad|> <|repo_name|> <|file_sep|>
-""".split()  # in the order of their ids
+""".split()  # The tokens are listed in the order of their ids.
 
 
-class TurnMarks(NamedTuple):
+class TurnTokens(NamedTuple):
     """Ids of the tokens that start and end a chat message in ChatML."""
 
     start: int
@@ -57,11 +58,11 @@ class TurnMarks(NamedTuple):
 class TextTokenizer:
     """Converts text to ids and ids to text."""
 
-    size: int  # every id is smaller
+    size: int  # Every id is below this number.
     end_of_text: int
     encode: Callable[[str], list[int]]
     decode: Callable[[Sequence[int]], str]
-    marks: TurnMarks | None  # None: the vocabulary does not support chats
+    marks: TurnTokens | None  # The special tokens of ChatML, or None if the vocabulary lacks them.
 
 
 def load(source: str = "") -> TextTokenizer:
@@ -81,11 +82,12 @@ def num_rows(source: str = "") -> int:
         return _QWEN_ROWS
     from transformers import AutoConfig
 
-    size, folder = load(source).size, _download(source)
+    size = load(source).size
+    folder = _download(source)
     try:
         config = AutoConfig.from_pretrained(folder, trust_remote_code=False)
         return max(size, int(config.get_text_config().vocab_size))
-    except (OSError, ValueError):  # a tokenizer without a model
+    except (OSError, ValueError):  # The folder contains a tokenizer without a model.
         return size
 
 
@@ -106,6 +108,7 @@ def _bundled_path() -> Path:
 
 @cache
 def _load_bundled() -> TextTokenizer:
+    """Build Qwen2.5's tokenizer with tiktoken, from the bundled byte-pair ranks."""
     import tiktoken
 
     lines = lzma.decompress(_bundled_path().read_bytes()).splitlines()
@@ -119,19 +122,27 @@ def _load_bundled() -> TextTokenizer:
         text = unicodedata.normalize("NFC", text)
         if len(text) < _MAX_SPACES:
             return encoding.encode_ordinary(text)
-        cuts = [0, *(match.end() for match in _SPACES.finditer(text)), len(text)]
-        pieces = (text[start:stop] for start, stop in itertools.pairwise(cuts))
-        return [id_ for piece in pieces for id_ in encoding.encode_ordinary(piece)]
 
-    marks = TurnMarks(special[TURN_START], special[TURN_END])
-    return TextTokenizer(encoding.n_vocab, special[END_OF_TEXT], encode, encoding.decode, marks)
+        # tiktoken panics on very long runs of whitespace, so the text is cut inside them.
+        cuts = [match.end() for match in _SPACES.finditer(text)]
+        ids: list[int] = []
+        for start, stop in itertools.pairwise([0, *cuts, len(text)]):
+            ids += encoding.encode_ordinary(text[start:stop])
+        return ids
+
+    turn_tokens = TurnTokens(special[TURN_START], special[TURN_END])
+    return TextTokenizer(
+        encoding.n_vocab, special[END_OF_TEXT], encode, encoding.decode, turn_tokens
+    )
 
 
 def _download(source: str) -> Path:
+    """Return the local folder with a text tokenizer's files, without downloading model weights."""
     return find_checkpoint(source).download(("*token*.json", "vocab.*"), also=_OTHER_FILES)
 
 
 def _load_transformers(source: str) -> TextTokenizer:
+    """Wrap a tokenizer of `transformers`. Raises ConfigError if it has no end-of-text token."""
     from transformers import AutoTokenizer
 
     with explain_loading(source, "a text tokenizer"):
@@ -147,7 +158,7 @@ def _load_transformers(source: str) -> TextTokenizer:
     def decode(ids: Sequence[int]) -> str:
         return str(tokenizer.decode(list(ids)))
 
-    marks = None
+    turn_tokens = None
     if TURN_START in vocabulary and TURN_END in vocabulary:
-        marks = TurnMarks(vocabulary[TURN_START], vocabulary[TURN_END])
-    return TextTokenizer(len(tokenizer), int(end), encode, decode, marks)
+        turn_tokens = TurnTokens(vocabulary[TURN_START], vocabulary[TURN_END])
+    return TextTokenizer(len(tokenizer), int(end), encode, decode, turn_tokens)

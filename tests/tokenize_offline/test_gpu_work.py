@@ -149,7 +149,8 @@ def default_network(device, num_channels=128):
     blocks = ["DownEncoderBlock2D"] * 4, ["UpDecoderBlock2D"] * 4
     widths = [num_channels * factor for factor in (1, 2, 4, 4)]
     with torch.device(device):
-        autoencoder.network, autoencoder.has_time = AutoencoderKL(3, 3, *blocks, widths, 2), False
+        autoencoder.network = AutoencoderKL(3, 3, *blocks, widths, 2)
+        autoencoder.has_time_axis = False
     calibration = read_calibration(str(bundled_calibration(32)))
     return LatentNetwork(autoencoder, LatentCodebook.from_calibration(calibration).to(device))
 
