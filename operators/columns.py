@@ -17,15 +17,20 @@ Value = TypeVar("Value")
 Result = TypeVar("Result")
 
 DOCUMENT = pa.schema([DOCUMENTS.field(name) for name in ("sample_ids", "segments")])
-"""The columns that operators for documents write."""
+"""The columns that every document-building operator writes."""
 
 
 def compute_rows(
     errors: list[Any], stage: str, values: Iterable[Value], compute: Callable[[Value], Result]
 ) -> list[Result | None]:
-    """Return ``compute(value)`` for each row. Rows with an error are skipped and get None.
+    """Return ``compute(value)`` for each row, or None for a failed row.
 
-    If it raises a DecodeError, the row's item of ``errors`` is set, with this ``stage``.
+    Args:
+        errors: The error of each row, or None. Rows that already have an error are skipped. New
+            errors are written into this list.
+        stage: The ``stage`` to report in new errors, such as "probe".
+        values: The input of ``compute`` for each row.
+        compute: Computes one row's result. If it raises a DecodeError, only this row fails.
     """
     results: list[Result | None] = []
     for row, value in enumerate(values):
@@ -45,13 +50,18 @@ def append_results(
     columns: Mapping[str, Sequence[Any]],
     errors: Sequence[Mapping[str, str] | None],
 ) -> pa.Table:
-    """Return ``batch`` with the columns of ``schema`` and the errors {stage, type, message}.
+    """Return ``batch`` with an operator's new columns and an updated ``error`` column.
 
-    ``columns`` contains the values of each column of ``schema``, one per row.
+    Args:
+        batch: The operator's input.
+        schema: The columns to append.
+        columns: Maps each name in ``schema`` to the column's values, one per row.
+        errors: The error {stage, type, message} of each row, or None. It replaces the old error.
     """
-    index = batch.column_names.index("error")
-    error = batch.schema.field(index)
-    batch = batch.set_column(index, error, pa.array(errors, error.type))
+    error_index = batch.column_names.index("error")
+    error_field = batch.schema.field(error_index)
+    batch = batch.set_column(error_index, error_field, pa.array(errors, error_field.type))
+
     for field in schema:
         batch = batch.append_column(field, pa.array(columns[field.name], field.type))
     return batch
@@ -63,9 +73,20 @@ def append_rows(
     rows: Sequence[Mapping[str, Any] | None],
     errors: Sequence[Mapping[str, str] | None] | None = None,
 ) -> pa.Table:
-    """Do the same as `append_results`, given the values of each row. Missing ones become null."""
-    errors = batch["error"].to_pylist() if errors is None else errors
-    columns = {name: [row.get(name) if row else None for row in rows] for name in schema.names}
+    """Return ``batch`` with an operator's new columns, given one dictionary per row.
+
+    Args:
+        batch: The operator's input.
+        schema: The columns to append.
+        rows: The values of each row by column name. Missing values and None rows become null.
+        errors: The error of each row. By default, the batch keeps its errors.
+    """
+    if errors is None:
+        errors = batch["error"].to_pylist()
+
+    columns = {}
+    for name in schema.names:
+        columns[name] = [row.get(name) if row else None for row in rows]
     return append_results(batch, schema, columns, errors)
 
 
@@ -74,39 +95,58 @@ def append_documents(
     documents: Sequence[Sequence[Mapping[str, Any]] | None],
     errors: Sequence[Mapping[str, str] | None],
 ) -> pa.Table:
-    """Do the same as `append_results` for the segments of documents with one sample each."""
-    samples = [[sample] for sample in batch["sample_id"].to_pylist()]
-    return append_results(batch, DOCUMENT, {"sample_ids": samples, "segments": documents}, errors)
+    """Append ``sample_ids`` and ``segments`` to a batch in which each sample is one document.
+
+    ``documents`` has the segments of each row, or None if the row failed. ``errors`` replaces the
+    batch's ``error`` column.
+    """
+    sample_ids = [[sample_id] for sample_id in batch["sample_id"].to_pylist()]
+    columns: dict[str, Sequence[Any]] = {"sample_ids": sample_ids, "segments": documents}
+    return append_results(batch, DOCUMENT, columns, errors)
 
 
 def append_all_images(
     batch: pa.Table, files_of_row: Callable[[int], Iterable[bytes]], short_side: int
 ) -> pa.Table:
-    """Decode the image files of each row into ``all_images``. A DecodeError fails its row."""
+    """Decode the image files of each row, and append the pixels as the column ``all_images``.
+
+    Args:
+        batch: Samples with several images each.
+        files_of_row: Returns the encoded images for a row index. A DecodeError from this function
+            or from decoding fails the row.
+        short_side: Larger images are downscaled to this short side, in pixels.
+    """
 
     def decode_row(row: int) -> list[Frame]:
         return [Frame(None, decode(data, short_side).rgb) for data in files_of_row(row)]
 
     errors = batch["error"].to_pylist()
     images = to_frames(compute_rows(errors, "probe", range(len(batch)), decode_row))
-    return append_results(batch, pa.schema([]), {}, errors).append_column(ALL_IMAGES, images)
+    batch = append_results(batch, schema=pa.schema([]), columns={}, errors=errors)
+    return batch.append_column(ALL_IMAGES, images)
 
 
 def given_numbers(batch: pa.Table, key: str) -> list[float | None]:
-    """Read the number under ``key`` in ``metadata``; CSV sources store numbers as text.
+    """Return the number that each row's ``metadata`` stores under ``key``.
 
-    None for rows that failed and for values that are missing, not numbers, or not finite.
+    Numeric strings are accepted, because CSV sources store numbers as text. The result is None for
+    failed rows, and for values that are missing, not numbers, or not finite.
     """
     failed = batch["error"].is_valid().to_pylist()
     texts = batch["metadata"].to_pylist()
-    return [None if bad else _number(text, key) for bad, text in zip(failed, texts, strict=True)]
+    return [
+        None if has_failed else _parse_number(text, key)
+        for has_failed, text in zip(failed, texts, strict=True)
+    ]
 
 
-def _number(metadata: str | None, key: str) -> float | None:
+def _parse_number(metadata: str | None, key: str) -> float | None:
+    """Return the finite number under ``key`` in a JSON object, or None if there is none."""
     values = json.loads(metadata) if metadata else {}
     value = values.get(key) if isinstance(values, dict) else None
     if isinstance(value, bool) or not isinstance(value, int | float | str):
         return None
+
     try:
         number = float(value)
     except (ValueError, OverflowError):
@@ -118,34 +158,37 @@ def _number(metadata: str | None, key: str) -> float | None:
 class KeptFrame:
     """A frame that `frame_selection` kept."""
 
-    timestamp_s: float  # seconds in the file
-    image: bytes  # JPEG
-    width: int  # pixels
-    height: int  # pixels
-    cropped: float  # share of the frame that was cropped away
+    timestamp_s: float  # Seconds from the start of the video file.
+    image: bytes  # The frame, encoded as JPEG.
+    width: int  # Width in pixels.
+    height: int  # Height in pixels.
+    cropped: float  # Fraction of the frame that was cropped away.
 
 
 _KEPT_FIELDS = tuple(KeptFrame.__dataclass_fields__)
 
 
 def kept_frames(batch: pa.Table) -> list[list[KeptFrame] | None]:
-    """Return the kept frames of each row in time order; None for rows with an ``error``.
+    """Return each clip's kept frames in time order, or None for a failed row.
 
-    Flow and statistics are not read, because long clips have many of them.
+    Only the fields of `KeptFrame` are read from the column ``candidates``, because its optical flow
+    and statistics are large for long clips.
     """
     failed = batch["error"].is_valid().to_pylist()
-    clips: list[list[KeptFrame] | None] = [None if fails else [] for fails in failed]
-    first = 0
+    clips: list[list[KeptFrame] | None] = [None if has_failed else [] for has_failed in failed]
+
+    chunk_start = 0
     for chunk in batch["candidates"].chunks:
-        candidates = chunk.flatten()  # skips null lists
-        kept = pc.indices_nonzero(pc.fill_null(pc.struct_field(candidates, "kept"), False))
+        candidates = chunk.flatten()  # Null lists are skipped.
+        is_kept = pc.fill_null(pc.struct_field(candidates, "kept"), fill_value=False)
+        kept = pc.indices_nonzero(is_kept)
         rows = pc.list_parent_indices(chunk).take(kept).to_pylist()
         columns = [
             pc.struct_field(candidates, name).take(kept).to_pylist() for name in _KEPT_FIELDS
         ]
         for row, *values in zip(rows, *columns, strict=True):
-            frames = clips[first + row]
+            frames = clips[chunk_start + row]
             if frames is not None:
                 frames.append(KeptFrame(*values))
-        first += len(chunk)
+        chunk_start += len(chunk)
     return clips

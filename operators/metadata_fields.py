@@ -16,11 +16,15 @@ def parse_metadata(text: str | None) -> Any:
 
 
 def text_at(value: Any, path: list[str]) -> str:
-    """Return a field of a JSON value as text; "" if it is missing."""
+    """Return a nested field of a JSON value as text, or "" if it is missing.
+
+    ``path`` has one object key or list index per nesting level, such as ["tags", "0"].
+    """
     return _to_text(_look_up(value, path))
 
 
 def _look_up(value: Any, path: list[str]) -> Any:
+    """Follow a path of object keys and list indices. Return None if it does not exist."""
     for name in path:
         if isinstance(value, dict):
             value = value.get(name)
@@ -32,10 +36,11 @@ def _look_up(value: Any, path: list[str]) -> Any:
 
 
 def _to_text(value: Any) -> str:
+    """Convert a JSON value to valid text without control characters. Empty values become ""."""
     if value is None or value in ({}, []):
         return ""
     if not isinstance(value, str):
         value = json.dumps(value, ensure_ascii=False)
-    # JSON can contain halves of surrogate pairs, which a request cannot.
+    # JSON may contain lone surrogates, which cannot be encoded in a UTF-8 request.
     value = value.encode("utf-8", "replace").decode("utf-8")
     return _CONTROL.sub(" ", value).strip()

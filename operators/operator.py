@@ -1,4 +1,19 @@
-"""What an operator is, and how a phase calls one: Arrow table in, Arrow table out."""
+"""The operator protocol, and the functions with which a phase checks and calls operators.
+
+An operator receives a batch of rows as an Arrow table, and returns it with additional columns. All
+built-in operators follow these rules:
+
+- Importing an operator loads neither PyTorch nor OpenCV, because every recipe imports operators,
+  and `status`, `stats` and `sql` must work without these packages.
+- A table's fingerprint covers each operator's class name, ``version``, ``identity``, and the
+  parameters that differ from their defaults. Adding a parameter with a default therefore recomputes
+  nothing, but changing a default needs a new ``version``. Renaming a class or a field recomputes
+  the tables of all users, and belongs in the changelog.
+- Weights are loaded with `cache_models`, which notices changed files. A cache that is keyed by the
+  path alone would store results of old weights under the fingerprint of new ones.
+- A row's result does not depend on the other rows. Random choices hash the seed and the row's id
+  (`infra.schema.uniform`), and networks run on padded batches (`models.fixed_batches`).
+"""
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, fields, is_dataclass, replace
@@ -17,11 +32,11 @@ T = TypeVar("T")
 
 
 class Operator(Protocol):
-    """Annotates the rows of a table. Keeps every row in its place and never raises for a bad row.
+    """Adds columns to a batch. It keeps all rows in their order, and never raises for a bad row.
 
-    Implement it as a frozen dataclass of the parameters. ``writes`` lists the new columns. A row
-    that cannot be processed gets nulls, and optionally an ``error``. An operator may also define
-    any of the `OptionalAttributes`.
+    Implement it as a frozen dataclass whose fields are the parameters. ``reads`` names the input
+    columns, and ``writes`` is the schema of the new columns. A row that cannot be processed gets
+    nulls, and optionally an ``error``. An operator may also define any of the `OptionalAttributes`.
     """
 
     @property
@@ -32,50 +47,58 @@ class Operator(Protocol):
 
 
 class OptionalAttributes(Operator, Protocol):
-    """What an operator may define in addition, as class variables, fields or properties."""
+    """Attributes that an operator may define as class variables, fields or properties."""
 
-    # Increase it when results change, also with the default of a parameter. Without it, a custom
-    # operator runs again whenever the source of its module changes.
+    # Increase the version whenever results change, including through a new default. A custom
+    # operator without a version is recomputed whenever its module's source code changes.
     version: int
-    # Digest of what else determines the results, such as weights. Default: none.
+    # Hash of anything besides the fields that determines results, such as weights. Default: none.
     identity: str
-    # Parameters that do not change the results, such as time limits. Default: none.
+    # Parameters that do not change the results, such as timeouts. Default: none.
     not_in_output: tuple[str, ...]
-    # Runs before this one, once for all with an equal encoder. Default: none.
+    # The image encoder whose features the operator reads. It runs first, and only once for all
+    # operators with an equal encoder. Default: none.
     encoder: ImageFeatures | None
-    # Whether a field `encoder` that is None receives the encoder of the recipe. Default: True.
+    # Whether an `encoder` field that is None receives the recipe's encoder. Default: True.
     takes_encoder: bool
-    # The short side in pixels that images need, so that they are decoded faster. Default: all.
+    # The smallest short side, in pixels, that the operator needs. Smaller images decode faster.
+    # Default: no additional downscaling.
     enough_pixels: int
-    # Whether it looks for something that must not be in any image of a clip, pair or page, so that
-    # the highest score of all images counts. Default: True for custom ones that write a number.
+    # Whether the operator detects something that must not be in any image of a clip, pair or page.
+    # The highest score then counts. Default: True for custom operators that write a number.
     is_detector: bool
-    # Whether a model answers its questions, so that the answers are stored. Default: False.
+    # Whether the operator queries a model whose answers should be stored. Default: False.
     asks_model: bool
-    # Packages of optional extras that it imports later, checked before a run. Default: none.
+    # Optional packages that the operator imports lazily. A run checks them first. Default: none.
     packages: tuple[str, ...]
-    # True: it gets a GPU if the session has one. False: it never runs in a worker with a GPU.
-    # Default: it runs there if its pool sets `num_gpus`.
+    # If True, the operator gets a GPU if the session has one. If False, it never runs in a GPU
+    # worker. By default, it runs in a GPU worker if its pool sets `num_gpus`.
     needs_device: bool
-    # Whether it calls a server, so that its pool has one worker by default. Default: False.
+    # Whether the operator calls a server. Its pool then has one worker by default. Default: False.
     sends_requests: bool
-    # Of its weights in a worker without a GPU, which limits the number of workers. Default: 0.
+    # GB that the weights take in a CPU worker, which limits the number of workers. Default: 0.
     memory_gb: float
 
     def preprocess(self, batch: pa.Table) -> Iterable[Any]:
-        """Return the model's input for each row, such as bytes at its size. Runs on CPU workers."""
+        """Return the model's input for each row, such as resized pixels. Runs on CPU workers."""
 
     def infer(self, batch: pa.Table, inputs: Iterable[Any]) -> pa.Table:
-        """Do the rest of ``__call__``. The batch has no media, and failed rows no input (None)."""
+        """Run the model on the ``inputs`` from `preprocess`, and append the new columns.
+
+        The batch no longer contains media. The input of a failed row is None.
+        """
 
     def prepare(self) -> None:
-        """Download and check its models. Runs on each node before a run that needs the operator."""
+        """Download and check the operator's models. Runs on each node before the operator does."""
 
 
 def prepare_operators(operators: Iterable[Operator]) -> None:
-    """Call ``prepare`` of operators, after that of the operators in their fields, once for each.
+    """Call each distinct operator's ``prepare`` once, to download and check its models.
 
-    Raises ConfigError, which names the operator.
+    Operators that are nested in another operator's fields, such as encoders, are prepared first.
+
+    Raises:
+        ConfigError: An operator cannot be prepared. The message names it.
     """
     prepared: list[Any] = []
 
@@ -83,11 +106,16 @@ def prepare_operators(operators: Iterable[Operator]) -> None:
         if operator in prepared:
             return
         prepared.append(operator)
-        for field in fields(operator) if is_dataclass(operator) else ():
-            if is_dataclass(type(value := getattr(operator, field.name))):
-                prepare(value)
+
+        if is_dataclass(operator):
+            for field in fields(operator):
+                value = getattr(operator, field.name)
+                if is_dataclass(type(value)):
+                    prepare(value)
+
         try:
-            getattr(operator, "prepare", lambda: None)()
+            if hasattr(operator, "prepare"):
+                operator.prepare()
         except ConfigError as error:
             raise type(error)(f"operator {type(operator).__name__}: {error}") from None
 
@@ -96,7 +124,7 @@ def prepare_operators(operators: Iterable[Operator]) -> None:
 
 
 def use_encoder(operator: T, encoder: ImageFeatures | None) -> T:
-    """Return the operator with this encoder, unless it has its own or does not take one."""
+    """Return the operator with the recipe's ``encoder``, unless it has its own or takes none."""
     has_field = is_dataclass(operator) and "encoder" in {field.name for field in fields(operator)}
     if encoder and has_field and getattr(operator, "takes_encoder", True):
         return replace(operator, encoder=encoder_of(operator) or encoder)  # type: ignore[type-var, arg-type]
@@ -104,19 +132,22 @@ def use_encoder(operator: T, encoder: ImageFeatures | None) -> T:
 
 
 def encoder_of(operator: Operator) -> ImageFeatures | None:
+    """Return the image encoder whose features the operator reads, if it has one."""
     return getattr(operator, "encoder", None)
 
 
 def asks_model(operator: Operator) -> bool:
+    """Return whether the operator queries a model whose answers are stored in the workspace."""
     return getattr(operator, "asks_model", False)
 
 
 def is_custom(operator: Operator) -> bool:
+    """Return whether the operator runs a user's class or function instead of built-in code."""
     return not is_built_in(type(operator)) or isinstance(operator, FunctionOperator)
 
 
 def code_of(operators: Iterable[Operator]) -> Iterator[Any]:
-    """Yield the classes and functions that operators run, including those of their tokenizers."""
+    """Yield the class or function that implements each operator, and its tokenizer's class."""
     for operator in operators:
         yield load(operator.function) if isinstance(operator, FunctionOperator) else type(operator)
         if not is_custom(operator) and hasattr(operator, "tokenizer"):
@@ -124,37 +155,49 @@ def code_of(operators: Iterable[Operator]) -> Iterator[Any]:
 
 
 def needs_device(operator: Operator) -> bool | None:
-    """Return whether an operator can use a GPU; None if a custom one does not declare it."""
-    needs = getattr(operator, "needs_device", None if is_custom(operator) else False)
-    return None if needs and getattr(operator, "device", "") == "cpu" else needs
+    """Return whether an operator should get a GPU, or None to leave this to its pool's settings.
+
+    The result is None for a custom operator that declares nothing, and for a model whose ``device``
+    is "cpu".
+    """
+    default = None if is_custom(operator) else False
+    declared = getattr(operator, "needs_device", default)
+    if declared and getattr(operator, "device", "") == "cpu":
+        return None
+    return declared
 
 
 def encoders_of(operators: Iterable[Operator]) -> tuple[ImageFeatures, ...]:
-    """Return each image encoder that operators need, with its first device and batch size."""
+    """Return the distinct image encoders that the operators need.
+
+    If encoders differ only in device or batch size, the first one is used.
+    """
     encoders: dict[str, ImageFeatures] = {}
-    for encoder in filter(None, map(encoder_of, operators)):
-        encoders.setdefault(encoder.column, encoder)
+    for operator in operators:
+        encoder = encoder_of(operator)
+        if encoder:
+            encoders.setdefault(encoder.column, encoder)
     return tuple(encoders.values())
 
 
 def with_encoders(operators: Iterable[Operator]) -> tuple[Operator, ...]:
-    """Return the operators, preceded by each image encoder that they need, once."""
+    """Return the operators, preceded by the distinct image encoders whose features they read."""
     operators = tuple(operators)
     return (*encoders_of(operators), *operators)
 
 
 @dataclass(frozen=True)
 class FunctionOperator:
-    """A plain function ``pa.Table -> pa.Table`` as an operator.
+    """Wrap a plain function ``pa.Table -> pa.Table`` as an operator. In a recipe, write:
 
     {use: my_lab.faces:count_faces, reads: [image], columns: {num_faces: int32}}
     """
 
     version: ClassVar[int] = 1
 
-    function: str  # import path, module:function
-    columns: dict[str, str]  # the new columns and their Arrow types
-    reads: tuple[str, ...] = ("image",)
+    function: str  # Import path of the function, as `module:function`.
+    columns: dict[str, str]  # Names and Arrow types of the columns that the function adds.
+    reads: tuple[str, ...] = ("image",)  # Columns that the function reads.
 
     def __post_init__(self) -> None:
         if not self.columns:
@@ -170,14 +213,17 @@ class FunctionOperator:
 
     @property
     def identity(self) -> str:
-        """Digest of the function's module, so that an edited function computes its scores again."""
+        """Hash of the function's source file, so that editing the file recomputes the scores."""
         return digest(source_of(load(self.function)))
 
     @property
     def writes(self) -> pa.Schema:
         meaning = f"computed by {self.function}"
         return pa.schema(
-            [column(name, pa.type_for_alias(t), "", meaning) for name, t in self.columns.items()]
+            [
+                column(name, pa.type_for_alias(type_name), "", meaning)
+                for name, type_name in self.columns.items()
+            ]
         )
 
     def __call__(self, batch: pa.Table) -> pa.Table:
@@ -194,11 +240,11 @@ _OTHER_SCORES = (
 NamedOperator = Annotated[
     Operator, Plugin("operator", "nextscale.operators", "__call__", FunctionOperator, _OTHER_SCORES)
 ]
-"""The type of a recipe's field that contains an operator."""
+"""The type of a recipe field that selects an operator by name or import path."""
 
 
 def name_of(operator: Operator) -> str:
-    """Return how messages call an operator: its class, with the module unless it is built in."""
+    """Return an operator's name for messages: its class name, or an import path if it is custom."""
     if isinstance(operator, FunctionOperator):
         return operator.function
     class_ = type(operator)
@@ -207,7 +253,8 @@ def name_of(operator: Operator) -> str:
 
 def check_declaration(operator: Operator) -> None:
     """Raise ConfigError unless an operator declares its columns in ``reads`` and ``writes``."""
-    reads, writes = getattr(operator, "reads", None), getattr(operator, "writes", None)
+    reads = getattr(operator, "reads", None)
+    writes = getattr(operator, "writes", None)
     if not isinstance(reads, tuple | list):
         raise ConfigError(
             f"operator {name_of(operator)}: `reads` is {reads!r}, expected a tuple of column names"
@@ -217,8 +264,9 @@ def check_declaration(operator: Operator) -> None:
             f"operator {name_of(operator)}: `writes` is {writes!r}, expected a pyarrow.Schema of "
             "its new columns"
         )
+
     for field in writes:
-        # DuckDB 2.0 cannot read this type from Arrow, and misses its values in Parquet files.
+        # DuckDB 2.0 cannot read float16 from Arrow, and misses such values in Parquet files.
         if "halffloat" in str(field.type) and field.name not in ("embedding", "embeddings"):
             raise ConfigError(
                 f"operator {name_of(operator)}: `{field.name}` has the type float16, which rules "
@@ -229,32 +277,52 @@ def check_declaration(operator: Operator) -> None:
 def apply(operator: Operator, batch: pa.Table, inputs: Iterable[Any] | None = None) -> pa.Table:
     """Run an operator on a batch and check its result. NaN and infinities become null.
 
-    With ``inputs``, which are the results of its ``preprocess``, only its ``infer`` runs.
+    Args:
+        operator: A built-in or custom operator. A custom one only sees its declared columns.
+        batch: The rows to process.
+        inputs: The results of the operator's ``preprocess``. If given, only its ``infer`` runs.
 
-    Raises PluginError, with the name of the operator, if code from outside the project fails or
-    returns a table that contradicts its declaration. Errors of built-in operators are our bugs and
-    are raised unchanged.
+    Raises:
+        PluginError: A custom operator failed, or returned a table that contradicts its declaration.
+            Exceptions from built-in operators are our bugs, and propagate unchanged.
     """
 
     def call(rows: pa.Table) -> pa.Table:
-        return operator(rows) if inputs is None else operator.infer(rows, inputs)  # type: ignore[attr-defined]
+        if inputs is None:
+            return operator(rows)
+        return operator.infer(rows, inputs)  # type: ignore[attr-defined]
 
     if not is_custom(operator):
         return _remove_nan(call(batch), operator.writes)
-    given, name = _declared(operator, batch), name_of(operator)
+
+    name = name_of(operator)
+    visible_batch = _select_declared_columns(operator, batch)
     try:
-        result = call(given)
+        result = call(visible_batch)
     except Exception as error:
-        advice = ": add the column to `reads`" if "exist in schema" in str(error) else ""
-        if "NoneType" in str(error) and "error" in given.column_names:
-            for failure in given["error"].drop_null().to_pylist()[:1]:
-                advice = f": the values of failed rows are null, here because {failure['message']}"
-        raise PluginError(f"{wrap_error(f'operator {name}', error)}{advice}") from error
-    if problem := _problem(operator, given, result):
+        advice = _suggest_fix(error, visible_batch)
+        wrapped_error = wrap_error(f"operator {name}", error)
+        raise PluginError(f"{wrapped_error}{advice}") from error
+
+    problem = _find_result_problem(operator, visible_batch, result)
+    if problem:
         raise PluginError(f"operator {name} {problem}")
+
+    # Restore the columns that the operator was not allowed to see.
     columns = dict(zip(batch.column_names, batch.columns, strict=True))
     columns |= dict(zip(result.column_names, result.columns, strict=True))
     return _remove_nan(pa.table(columns), operator.writes)
+
+
+def _suggest_fix(error: Exception, batch: pa.Table) -> str:
+    """Return advice to append to a custom operator's error, or "" if it is not a common mistake."""
+    if "NoneType" in str(error) and "error" in batch.column_names:
+        failures = batch["error"].drop_null().to_pylist()
+        if failures:
+            return f": the values of failed rows are null, here because {failures[0]['message']}"
+    if "exist in schema" in str(error):
+        return ": add the column to `reads`"
+    return ""
 
 
 def has_two_steps(operator: Operator) -> bool:
@@ -263,30 +331,37 @@ def has_two_steps(operator: Operator) -> bool:
 
 
 def preprocess(operator: Any, batch: pa.Table) -> list[Any]:
-    """Return the input of an operator's ``infer`` for each row. Raises as `apply` does."""
+    """Run an operator's ``preprocess``, and return the model input for each row.
+
+    Raises PluginError if a custom operator fails.
+    """
     if not is_custom(operator):
         return list(operator.preprocess(batch))
     try:
-        return list(operator.preprocess(_declared(operator, batch)))
+        return list(operator.preprocess(_select_declared_columns(operator, batch)))
     except Exception as error:
         raise wrap_error(f"operator {name_of(operator)}", error) from error
 
 
-def _declared(operator: Operator, batch: pa.Table) -> pa.Table:
-    """Return the columns that an operator reads. It would not run again if another one changed."""
+def _select_declared_columns(operator: Operator, batch: pa.Table) -> pa.Table:
+    """Return only the columns that an operator declares in ``reads``, plus the id and the error.
+
+    Other columns are hidden, because a change in them would not recompute the operator's results.
+    """
     declared = {"sample_id", "error", *operator.reads}
     return batch.select([name for name in batch.column_names if name in declared])
 
 
 def _remove_nan(table: pa.Table, written: pa.Schema) -> pa.Table:
-    """Replace NaN and infinities in new columns by null, which a rule treats in the same way.
+    """Replace NaN and infinities in the ``written`` columns by null, so that rules are reliable.
 
     Parquet's minimum and maximum leave NaN out, and DuckDB 2.0 trusts them: `isnan(score)` finds
     no row, and whether `score > 0.5` finds a NaN depends on the other rows of the file.
     """
     for name, type_ in zip(written.names, written.types, strict=True):
         if pa.types.is_floating(type_):
-            index, column = table.column_names.index(name), table[name]
+            index = table.column_names.index(name)
+            column = table[name]
             is_finite = pc.is_finite(column)
             if not pc.all(is_finite).as_py():
                 valid = pc.if_else(is_finite, column, None)
@@ -294,18 +369,20 @@ def _remove_nan(table: pa.Table, written: pa.Schema) -> pa.Table:
     return table
 
 
-def _problem(operator: Operator, batch: pa.Table, result: Any) -> str | None:
-    """Return how a result contradicts the operator's declaration, or None."""
+def _find_result_problem(operator: Operator, batch: pa.Table, result: Any) -> str | None:
+    """Describe how a custom operator's result breaks the protocol. Return None if it is valid."""
     if not isinstance(result, pa.Table):
         return f"returned {type(result).__name__}: return a pyarrow.Table"
     if len(result) != len(batch):
         return f"returned {len(result)} rows for {len(batch)}: keep every row, in its order"
+
     for field in operator.writes:
         if field.name not in result.column_names:
             return f"did not write its column `{field.name}`: add it with append_column"
         type_ = result.schema.field(field.name).type
         if type_ != field.type:
             return f"wrote `{field.name}` as {type_}, but declares {field.type}: cast it"
+
     for name in batch.column_names:
         if name not in result.column_names:
             return f"removed the column `{name}`: operators only add columns"

@@ -18,15 +18,22 @@ _BLOCK_ROWS = 256
 
 
 def to_matrix(column: pa.ChunkedArray | pa.Array) -> tuple[Matrix, Mask]:
-    """Return the vectors [n, d] of the rows that have one, and which rows these are.
+    """Convert an Arrow column of vectors to a matrix, leaving out the null rows.
 
-    Raises ValueError if their lengths differ.
+    Returns:
+        The non-null vectors [n, d], and a mask [rows] of the rows that they come from.
+
+    Raises:
+        ValueError: The vectors differ in length.
     """
     has_vector = column.is_valid().to_numpy(zero_copy_only=False)
     if not has_vector.any():
         return np.zeros((0, 0), np.float32), has_vector
-    if (count := pc.count_distinct(pc.list_value_length(column)).as_py()) > 1:
-        raise ValueError(f"lists of {count} lengths: compute them all with one operator")
+
+    num_lengths = pc.count_distinct(pc.list_value_length(column)).as_py()
+    if num_lengths > 1:
+        raise ValueError(f"lists of {num_lengths} lengths: compute them all with one operator")
+
     values = pc.list_flatten(column).to_numpy()
     if values.dtype == np.float16:
         values = _to_float32(values)
@@ -34,59 +41,76 @@ def to_matrix(column: pa.ChunkedArray | pa.Array) -> tuple[Matrix, Mask]:
 
 
 def _to_float32(halves: NDArray[np.float16]) -> Matrix:
-    """Convert by a table, which is twice as fast as `astype` of NumPy 2."""
-    return _all_halves().take(halves.view(np.uint16))
+    """Convert float16 to float32 by table lookup, which is twice as fast as NumPy 2's `astype`."""
+    return _float16_lookup_table().take(halves.view(np.uint16))
 
 
 @lru_cache(maxsize=1)
-def _all_halves() -> Matrix:
+def _float16_lookup_table() -> Matrix:
+    """Return the float32 value of every float16 bit pattern, indexed by that pattern."""
     return np.arange(2**16, dtype=np.uint16).view(np.float16).astype(np.float32)
 
 
 def products(vectors: Matrix, others: Matrix) -> Matrix:
-    """Return ``vectors @ others.T``. A row's result does not depend on the number of rows."""
+    """Return the dot products [n, m] between ``vectors`` [n, d] and ``others`` [m, d].
+
+    Rows are multiplied in zero-padded blocks of a fixed size, so that a row's rounding errors do
+    not depend on the batch size.
+    """
     result = np.empty((len(vectors), len(others)), np.float32)
     for start in range(0, len(vectors), _BLOCK_ROWS):
         block = vectors[start : start + _BLOCK_ROWS]
-        padded = block if len(block) == _BLOCK_ROWS else _pad(block)
+        padded = block if len(block) == _BLOCK_ROWS else _pad_block(block)
         result[start : start + _BLOCK_ROWS] = (padded @ others.T)[: len(block)]
     return result
 
 
-def _pad(block: Matrix) -> Matrix:
+def _pad_block(block: Matrix) -> Matrix:
+    """Append rows of zeros until the block has `_BLOCK_ROWS` rows."""
     return np.pad(block, ((0, _BLOCK_ROWS - len(block)), (0, 0)))
 
 
 def best_matches(vectors: Matrix, others: Matrix) -> tuple[NDArray[np.int64], Matrix]:
-    """Return for each vector the other one with the largest product, and this product."""
-    index, best = np.zeros(len(vectors), np.int64), np.zeros(len(vectors), np.float32)
+    """Find each vector's nearest neighbour among ``others``, by dot product.
+
+    Args:
+        vectors: The queries [n, d].
+        others: The candidates [m, d].
+
+    Returns:
+        The index [n] of each query's best candidate, and their dot product [n].
+    """
+    best_indices = np.zeros(len(vectors), np.int64)
+    best_cosines = np.zeros(len(vectors), np.float32)
     for start in range(0, len(vectors), _BLOCK_ROWS):
         block = slice(start, start + _BLOCK_ROWS)
         cosines = products(vectors[block], others)
-        index[block], best[block] = cosines.argmax(axis=1), cosines.max(axis=1)
-    return index, best
+        best_indices[block] = cosines.argmax(axis=1)
+        best_cosines[block] = cosines.max(axis=1)
+    return best_indices, best_cosines
 
 
 def with_nulls(values: Any, has_value: Mask, type_: pa.DataType) -> pa.Array:
-    """Return a column with ``values`` in the rows of the mask, and nulls in the others."""
+    """Scatter ``values`` into the rows where ``has_value`` is True. The other rows are null."""
     positions = pa.array(np.cumsum(has_value) - 1, mask=~has_value)
     return pa.array(values, type_).take(positions)
 
 
 @dataclass(frozen=True)
 class FittedFile:
-    """A table of the workspace that a pipeline has computed for an operator."""
+    """A file that the pipeline computes before an operator runs, such as its cluster centres."""
 
     not_in_output: ClassVar[tuple[str, ...]] = ("workspace", "path")
 
-    workspace: str
-    path: str
-    content: str  # its digest
+    workspace: str  # Folder or S3 prefix of the workspace.
+    path: str  # Path of the Parquet file within the workspace.
+    content: str  # Hash of the file's content.
 
     def read(self) -> pa.Table:
-        return _read(self)
+        """Return the file's rows, which are cached in this process."""
+        return _read_cached(self)
 
 
 @lru_cache(maxsize=4)
-def _read(file: FittedFile) -> pa.Table:
+def _read_cached(file: FittedFile) -> pa.Table:
     return Storage(file.workspace).read_table(file.path)
