@@ -35,16 +35,16 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Aesthetics:
-    """Write ``aesthetic``, the mean rating that the model expects.
+    """Write ``aesthetic``, the predicted mean rating of an image from 1 to 10.
 
-    Without an ``encoder``, this is the bundled MobileNet trained on the ratings of AVA (NIMA). It
-    gives most images 3.5 to 6.5. It was trained on images reduced by nearest-pixel sampling and
-    gives blurred images a lower rating, so images are reduced in the same way here.
+    Without an ``encoder``, the model is the bundled NIMA MobileNet, which was trained on the AVA
+    ratings. It gives most images 3.5 to 6.5. Images are downscaled by nearest-neighbour sampling as
+    in its training, because smoother images would get lower ratings.
 
-    With an ``encoder``, a LAION ``head`` rates its features: the linear one of
-    LAION-AI/aesthetic-predictor or the multi-layer one of
-    christophschuhmann/improved-aesthetic-predictor. Both exist for ViT-L-14-quickgelu of OpenAI,
-    the linear one also for ViT-B-32 and ViT-B-16.
+    With an ``encoder``, a LAION ``head`` rates the encoder's features. Use the linear head from
+    LAION-AI/aesthetic-predictor or the multi-layer head from
+    christophschuhmann/improved-aesthetic-predictor. Both exist for OpenAI's ViT-L-14-quickgelu, and
+    the linear head also for ViT-B-32 and ViT-B-16.
 
     Raises ConfigError (from ``prepare``) if the head is not found or does not fit the encoder.
     """
@@ -57,11 +57,13 @@ class Aesthetics:
     needs_device: ClassVar[bool] = True
     packages: ClassVar[tuple[str, ...]] = ("torch",)
 
-    encoder: ImageFeatures | None = None  # default with a `head`: that of the recipe
-    head: FilePath = ""  # path of the head's weights, for an encoder
-    # Images per forward pass, without an encoder; null: 16 on a CPU, 32 on a GPU
+    # Image encoder whose features the `head` rates. Default with a head: the recipe's `encoder`.
+    encoder: ImageFeatures | None = None
+    head: FilePath = ""  # Path of a LAION aesthetic head. Default: use the bundled model instead.
+    # Images per forward pass of the bundled model. Default: 16 on a CPU and 32 on a GPU.
     batch_rows: int | None = None
-    device: str = "auto"  # without an encoder: cpu, cuda or cuda:N; auto: a GPU if there is one
+    # Device of the bundled model: cpu, cuda, cuda:N, or auto (a GPU if available).
+    device: str = "auto"
 
     def __post_init__(self) -> None:
         if self.encoder is not None and not self.head:
@@ -84,30 +86,35 @@ class Aesthetics:
         return hash_file(self.head or NIMA)
 
     def prepare(self) -> None:
-        """Raise ConfigError if the head does not fit the encoder."""
+        """Rate one grey test image, which raises ConfigError if the head and encoder do not fit."""
         if self.head:
             encoder = require_encoder(self.encoder)
             grey = to_struct([np.full((64, 64, 3), 128, np.uint8)])
-            self(encoder(pa.table({"image": grey, "error": pa.nulls(1, ERROR_TYPE)})))
+            batch = pa.table({"image": grey, "error": pa.nulls(1, ERROR_TYPE)})
+            self(encoder(batch))
 
     def __call__(self, batch: pa.Table) -> pa.Table:
         return self.infer(batch, self.preprocess(batch))
 
     def preprocess(self, batch: pa.Table) -> Inputs:
+        """Return resized images for the bundled model, or the encoder's features for a head."""
         if self.encoder is None:
             return prepare_rows(_prepare_nima, images_of(batch))
         return features_of(batch, self.encoder)
 
     def infer(self, batch: pa.Table, inputs: Inputs) -> pa.Table:
+        """Rate the preprocessed inputs, and append the column ``aesthetic``."""
         if self.encoder is None:
             ratings = run_fixed(inputs, _load_nima, self.batch_rows, self.device)
         else:
-            rows, device = self.encoder.batch_rows, self.encoder.device
-            ratings = run_fixed(inputs, self._load_head, rows, device)
+            ratings = run_fixed(
+                inputs, self._load_head, self.encoder.batch_rows, self.encoder.device
+            )
         scores = [None if rating is None else float(rating) for rating in ratings]
         return batch.append_column(self.writes.field("aesthetic"), pa.array(scores, pa.float32()))
 
     def _load_head(self, device: str) -> Network:
+        """Return a function that maps image features [n, d] to aesthetic ratings [n]."""
         head = load_head(self.head, device)
 
         def rate(features: "Tensor") -> "Tensor":
@@ -118,11 +125,13 @@ class Aesthetics:
 
 
 def _load_nima(device: str) -> Network:
+    """Return a function that maps images to the mean [n] of NIMA's distribution over ratings."""
     import torch
 
     from nextscale.operators.models.mobilenets import load_nima
 
-    network, ratings = load_nima(device), torch.arange(1.0, 11.0, device=device)
+    network = load_nima(device)
+    ratings = torch.arange(1.0, 11.0, device=device)
     return lambda images: network(images) @ ratings
 
 
@@ -132,28 +141,33 @@ def load_head(path: str, device: str = "cpu") -> "nn.Sequential":
 
     The file contains ``weight`` and ``bias`` (the linear head) or ``layers.<i>.weight`` and
     ``layers.<i>.bias`` (the multi-layer head, whose dropouts have no effect after training).
-    Raises ValueError for any other file.
+    Raises ConfigError for any other file.
     """
     from torch import nn
 
     from nextscale.infra.networks.weight_files import read_weights
 
     tensors = read_weights(path)
-    weights = [name for name in tensors if re.fullmatch(r"(layers\.\d+\.)?weight", name)]
-    weights.sort(key=lambda name: [int(digits) for digits in re.findall(r"\d+", name)])
+    weight_names = [name for name in tensors if re.fullmatch(r"(layers\.\d+\.)?weight", name)]
+    # Sort by number, so that layer 10 comes after layer 2.
+    weight_names.sort(key=lambda name: [int(digits) for digits in re.findall(r"\d+", name)])
+
     layers = []
-    for name in weights:
+    for name in weight_names:
         weight = tensors[name].float()
-        layer = nn.Linear(weight.shape[1], weight.shape[0])
+        out_features, in_features = weight.shape[0], weight.shape[1]
+        layer = nn.Linear(in_features, out_features)
         bias = tensors[f"{name.removesuffix('weight')}bias"].float()
         layer.load_state_dict({"weight": weight, "bias": bias})
         layers.append(layer)
+
     if not layers or layers[-1].out_features != 1:
         raise ConfigError(f"{path} is not a LAION aesthetic head: it contains {', '.join(tensors)}")
     return nn.Sequential(*layers).eval().requires_grad_(False).to(device)
 
 
 def _check_size(head: "nn.Sequential", path: str, num_features: int) -> None:
+    """Raise ConfigError unless the head's input size equals the encoder's feature size."""
     expected = next(head.parameters()).shape[1]
     if num_features != expected:
         raise ConfigError(
@@ -163,5 +177,5 @@ def _check_size(head: "nn.Sequential", path: str, num_features: int) -> None:
 
 
 def _prepare_nima(rgb: Pixels) -> Pixels:
-    # As in the network's training (the image loader of Keras): nearest pixel, squeezed to a square.
+    """Resize an image to a square by nearest-neighbour sampling, as Keras did to train NIMA."""
     return np.asarray(cv2.resize(rgb, (224, 224), interpolation=cv2.INTER_NEAREST_EXACT))

@@ -1,4 +1,8 @@
-"""Match images against lists of domains, URLs and hashes."""
+"""Match images against blocklists of domains, URLs and hashes.
+
+A recipe's blocklist runs as a score group before all others. It fails the listed samples, so that
+no later phase reads them. Downloads and previews use the same operator.
+"""
 
 import hashlib
 import json
@@ -18,21 +22,22 @@ from nextscale.operators.columns import append_results
 from nextscale.operators.image import prepared_lists
 from nextscale.operators.image.prepared_lists import KINDS, contains, key_of
 
-STAGE = "blocklist"  # of the errors of listed samples
-PDQ_SIDE = 256  # pixels of the short side; PDQ reduces each image to 64 x 64
+STAGE = "blocklist"  # The `stage` in the error of a blocked sample.
+PDQ_SIDE = 256  # Images are decoded at this short side, in pixels. PDQ reduces them to 64 x 64.
+_MAX_DNS_LABELS = 127  # DNS allows at most this many dot-separated parts in a host name.
 
 
 @dataclass(frozen=True, kw_only=True)
 class Blocklist:
-    """Fail the samples with an image that is on a list. It is the section `blocklist` of a recipe.
+    """Fail every sample that has a listed image. This is the `blocklist` section of a recipe.
 
-    Each list is a text file, or several, with one entry per line. The fields ``url``, ``md5`` and
-    ``sha256`` of a sample's metadata also count, with which img2dataset describes the original of a
-    resized image. Errors have the stage ``blocklist``, and the kind of the list as their type.
+    Each list consists of one or more text files with one entry per line. The metadata fields
+    ``url``, ``md5`` and ``sha256`` are checked too, because img2dataset uses them to describe the
+    original of a resized image. Errors have the stage ``blocklist``, and the kind of list as type.
 
-    PDQ is Meta's perceptual hash, and both limits are those that it recommends
-    (github.com/facebook/ThreatExchange, pdq/README.md). Mirrored copies and those that are turned
-    by right angles also match. Raises ConfigError for a missing file or an invalid line.
+    PDQ is Meta's perceptual hash, and the default limits follow Meta's recommendation
+    (github.com/facebook/ThreatExchange, pdq/README.md). Copies that are mirrored or rotated by
+    right angles also match. Raises ConfigError for a missing file or an invalid line.
     """
 
     reads: ClassVar[tuple[str, ...]] = ("image_files", "image_urls", "metadata", "error")
@@ -40,15 +45,21 @@ class Blocklist:
         column("blocked", pa.string(), "", "the kind of list that a readable image is on, or null")
     )
     version: ClassVar[int] = 1
-    not_in_output: ClassVar[tuple[str, ...]] = KINDS  # the identity has their versions
+    not_in_output: ClassVar[tuple[str, ...]] = KINDS  # The lists are covered by `identity`.
 
-    domains: FilePath | tuple[FilePath, ...] = ()  # each includes its subdomains
-    urls: FilePath | tuple[FilePath, ...] = ()  # scheme, port and fragment do not count
-    md5: FilePath | tuple[FilePath, ...] = ()  # of image files, as hex
-    sha256: FilePath | tuple[FilePath, ...] = ()  # of image files, as hex
-    pdq: FilePath | tuple[FilePath, ...] = ()  # as hex; needs the extra `pdq`
-    max_distance: int = 31  # bits of 256 in which a PDQ hash may differ from an entry, at most 31
-    min_quality: int = 50  # 0 to 100; plainer images have no reliable PDQ hash, and never match
+    # Files with blocked domains. Their subdomains are blocked too.
+    domains: FilePath | tuple[FilePath, ...] = ()
+    # Files with blocked URLs. The scheme, port and fragment of a URL are ignored.
+    urls: FilePath | tuple[FilePath, ...] = ()
+    md5: FilePath | tuple[FilePath, ...] = ()  # Files with hex MD5 hashes of blocked images.
+    sha256: FilePath | tuple[FilePath, ...] = ()  # Files with hex SHA-256 hashes of blocked images.
+    # Files with hex PDQ hashes of blocked images. They need the extra `pdq`.
+    pdq: FilePath | tuple[FilePath, ...] = ()
+    # Maximum Hamming distance between two matching 256-bit PDQ hashes, from 0 to 31.
+    max_distance: int = 31
+    # Minimum PDQ quality, from 0 to 100. Images with less detail have an unreliable PDQ hash, and
+    # never match a PDQ list.
+    min_quality: int = 50
 
     def __post_init__(self) -> None:
         check_range(self, ("max_distance",), 0, prepared_lists.MAX_DISTANCE)
@@ -56,12 +67,13 @@ class Blocklist:
 
     @property
     def _files(self) -> list[tuple[str, str]]:
-        """The kind and the path of each list."""
-        values = {kind: getattr(self, kind) for kind in KINDS}
-        paths = {
-            kind: [value] if isinstance(value, str) else value for kind, value in values.items()
-        }
-        return [(kind, path) for kind in KINDS for path in paths[kind]]
+        """The kind (such as "domains") and the path of each blocklist file."""
+        files: list[tuple[str, str]] = []
+        for kind in KINDS:
+            value = getattr(self, kind)
+            paths = [value] if isinstance(value, str) else value
+            files.extend((kind, path) for path in paths)
+        return files
 
     @property
     def paths(self) -> list[str]:
@@ -74,76 +86,97 @@ class Blocklist:
     @property
     def identity(self) -> str:
         """Digest of the size and date of each list, so that a run does not have to read them."""
-        return digest(
-            *(kind + prepared_lists.file_version(kind, path) for kind, path in self._files)
-        )
+        versions = [kind + prepared_lists.file_version(kind, path) for kind, path in self._files]
+        return digest(*versions)
 
     def prepare(self) -> None:
-        """Convert the lists that this machine has not used yet. Raises ConfigError."""
+        """Index the lists that this machine has not cached. Raises ConfigError for a bad list."""
         self.open()
 
     def open(self) -> "Matcher":
-        """Return the current content of the lists. Raises ConfigError."""
+        """Return a matcher for the lists' current content. Raises ConfigError for a bad list."""
         lists: dict[str, list[prepared_lists.Arrays]] = {kind: [] for kind in KINDS}
         for kind, path in self._files:
             lists[kind].append(prepared_lists.open_list(kind, path))
         return Matcher(lists, self.max_distance, self.min_quality)
 
     def __call__(self, batch: pa.Table) -> pa.Table:
-        matcher, errors, kinds = self.open(), batch["error"].to_pylist(), []
-        columns = (batch[name] for name in ("image_files", "image_urls", "metadata"))
-        for row, (files, urls, metadata) in enumerate(zip(*columns, strict=True)):
+        matcher = self.open()
+        errors = batch["error"].to_pylist()
+        kinds = []
+        samples = zip(batch["image_files"], batch["image_urls"], batch["metadata"], strict=True)
+        for row, (files, urls, metadata) in enumerate(samples):
             kind = (
                 matcher.match_metadata(metadata.as_py())
-                or _first(map(matcher.match_url, urls.as_py()))
-                or _first(map(matcher.match_file, files.as_py()))
+                or _first_match(matcher.match_url(url) for url in urls.as_py())
+                or _first_match(matcher.match_file(file) for file in files.as_py())
             )
             kinds.append(kind)
-            errors[row] = listed_error(kind) if kind else errors[row]
+            if kind:
+                errors[row] = listed_error(kind)
         return append_results(batch, self.writes, {"blocked": kinds}, errors)
 
 
 @dataclass(frozen=True)
 class Matcher:
-    """The opened lists of a `Blocklist`. Each method returns the kind of a match, or None."""
+    """Looks up URLs, files and metadata in the opened lists of a `Blocklist`."""
 
-    lists: dict[str, list[prepared_lists.Arrays]]  # by kind
+    lists: dict[str, list[prepared_lists.Arrays]]  # The indexed files for each kind of list.
     max_distance: int
     min_quality: int
 
     def match_url(self, url: str) -> str | None:
-        labels = prepared_lists.split_url(url)[0].split(".")[-127:]  # the limit of DNS
-        if any(self._has("domains", ".".join(labels[n:])) for n in range(len(labels))):
-            return "domains"
-        return "urls" if self._has("urls", url) else None
+        """Return "domains" or "urls" if that kind of list blocks the URL, or else None."""
+        host, _ = prepared_lists.split_url(url)
+        host_parts = host.split(".")[-_MAX_DNS_LABELS:]
+        for start in range(len(host_parts)):
+            parent_domain = ".".join(host_parts[start:])
+            if self._is_listed("domains", parent_domain):
+                return "domains"
+        return "urls" if self._is_listed("urls", url) else None
 
     def match_file(self, data: bytes) -> str | None:
-        for kind in filter(self.lists.get, ("md5", "sha256")):
-            if self._has(kind, hashlib.new(kind, data, usedforsecurity=False).hexdigest()):
+        """Return "md5", "sha256" or "pdq" if that kind of list blocks the image, or else None."""
+        for kind in ("md5", "sha256"):
+            if not self.lists.get(kind):
+                continue
+            file_hash = hashlib.new(kind, data, usedforsecurity=False).hexdigest()
+            if self._is_listed(kind, file_hash):
                 return kind
-        return "pdq" if self.lists["pdq"] and self._is_near(data) else None
+        return "pdq" if self.lists["pdq"] and self._matches_pdq(data) else None
 
     def match_metadata(self, metadata: str | None) -> str | None:
+        """Return the kind of list that blocks the url, md5 or sha256 in JSON metadata, or None."""
         values: Any = json.loads(metadata or "{}")
-        for name, value in values.items() if isinstance(values, dict) else ():
-            kind = name.lower() if isinstance(value, str) else ""
-            if kind == "url" and (found := self.match_url(value)):
-                return found
-            is_hash = kind in ("md5", "sha256") and re.fullmatch("[0-9a-fA-F]{32,64}", value)
-            if is_hash and self._has(kind, value):
-                return kind
+        if not isinstance(values, dict):
+            return None
+
+        for key, value in values.items():
+            if not isinstance(value, str):
+                continue
+            name = key.lower()
+            if name == "url":
+                kind = self.match_url(value)
+                if kind:
+                    return kind
+            is_hash = name in ("md5", "sha256") and re.fullmatch("[0-9a-fA-F]{32,64}", value)
+            if is_hash and self._is_listed(name, value):
+                return name
         return None
 
-    def _has(self, kind: str, entry: str) -> bool:
+    def _is_listed(self, kind: str, entry: str) -> bool:
+        """Return whether any list of this kind contains the domain, URL or exact hash."""
         return any(contains(arrays, key_of(kind, entry)) for arrays in self.lists[kind])
 
-    def _is_near(self, data: bytes) -> bool:
+    def _matches_pdq(self, data: bytes) -> bool:
+        """Return whether any rotation or mirror image of a file is close to a listed PDQ hash."""
         import pdqhash
 
         try:
             rgb = decode(data, PDQ_SIDE).rgb
-        except DecodeError:  # later operators report it
+        except DecodeError:  # Later operators report the damaged file.
             return False
+
         bits, quality = pdqhash.compute_dihedral(np.ascontiguousarray(rgb))
         hashes = np.packbits(np.array(bits, np.uint8), axis=1)
         return quality >= self.min_quality and any(
@@ -157,5 +190,6 @@ def listed_error(kind: str) -> dict[str, str]:
     return {"stage": STAGE, "type": kind, "message": f"an image is on the list `blocklist.{kind}`"}
 
 
-def _first(kinds: Iterable[str | None]) -> str | None:
-    return next(filter(None, kinds), None)
+def _first_match(kinds: Iterable[str | None]) -> str | None:
+    """Return the first look-up result that is a match, without evaluating the remaining ones."""
+    return next((kind for kind in kinds if kind), None)

@@ -1,4 +1,4 @@
-"""Blur the boxes that the metadata of a sample contains, such as the faces of DataComp."""
+"""Blur the bounding boxes in a sample's metadata, such as DataComp's face boxes."""
 
 from collections.abc import Iterator
 from typing import Any, NamedTuple
@@ -10,48 +10,67 @@ from nextscale.infra.image.arrays import Decoded, DecodeError, Pixels, resize
 from nextscale.operators.metadata_fields import parse_metadata
 
 FACES = "face_bboxes"
-"""The field of DataComp's tables."""
+"""The metadata field in which DataComp stores the bounding boxes of faces."""
 
-_CELLS = 4  # of a box along each side, whatever its size
-_MARGIN = 0.15  # of a box's side, added on each side, because detectors omit ears and hair
-_MAX_OUTSIDE = 0.5  # of an image's side; detectors extend faces past the edge
+_CELLS = 4  # A box of any size is reduced to this many cells per side.
+_MARGIN = 0.15  # Boxes grow by this fraction on each side, because detectors omit ears and hair.
+_MAX_OUTSIDE = 0.5  # Detectors may extend a face past the edge by this fraction of the image.
+_FIRST_TRANSPOSED = 5  # EXIF orientations from this value on swap width and height.
 
 
 class Boxes(NamedTuple):
     """The boxes of one image."""
 
-    corners: NDArray[np.float64]  # [n, 4]: x0, y0, x1, y1, in pixels or from 0 to 1
-    original: tuple[int, int] | None  # width and height before img2dataset resized the image
+    corners: NDArray[np.float64]  # [n, 4] as x0, y0, x1, y1, in pixels or from 0 to 1.
+    original: tuple[int, int] | None  # Width and height before img2dataset resized the image.
 
     def blur(self, decoded: Decoded) -> Pixels:
-        """Return the pixels with blurred boxes. Raises DecodeError ``bad_boxes``.
+        """Return a copy of the image in which the boxes are blurred.
 
-        Boxes do not state whether they were found before or after an image was turned upright,
-        padded or cropped. They are therefore blurred at each of the possible places.
+        The metadata does not state whether the boxes were detected before or after the image was
+        turned upright, padded or cropped. Every possible position is therefore blurred.
+
+        Raises DecodeError ``bad_boxes`` if no interpretation puts the boxes inside the image.
         """
-        rgb, width, height = decoded.rgb.copy(), decoded.width, decoded.height
+        rgb = decoded.rgb.copy()
+        width, height = decoded.width, decoded.height
         views = [(rgb, (width, height))]
         if decoded.orientation > 1:
-            size = (height, width) if decoded.orientation >= 5 else (width, height)
+            size = (height, width) if decoded.orientation >= _FIRST_TRANSPOSED else (width, height)
             views.append((_as_stored(rgb, decoded.orientation), size))
-        places = [(view, boxes) for view, size in views for boxes in self._places(size)]
-        if not places:
+
+        candidates = []
+        for view, size in views:
+            for boxes in self._possible_positions(size):
+                candidates.append((view, boxes))
+        if not candidates:
             raise DecodeError("bad_boxes", f"a box is outside of the image of {width}x{height}")
-        for view, boxes in places:
+
+        for view, boxes in candidates:
             for box in boxes:
                 _blur_box(view, box)
         return rgb
 
-    def _places(self, size: tuple[int, int]) -> Iterator[NDArray[np.float64]]:
-        """Yield each possible meaning of the boxes, from 0 to 1 in an image of (width, height)."""
+    def _possible_positions(self, size: tuple[int, int]) -> Iterator[NDArray[np.float64]]:
+        """Yield the boxes [n, 4] for each interpretation of their coordinates.
+
+        Coordinates may refer to the image's current ``size`` (width, height), or to its original
+        size before it was padded or centre-cropped. The results are fractions of the current image.
+        """
         is_normalized = self.corners.max() <= 1 + _MAX_OUTSIDE
-        for reference in dict.fromkeys((size, self.original or size)):
+        reference_sizes = [size]
+        if self.original and self.original != size:
+            reference_sizes.append(self.original)
+
+        for reference in reference_sizes:
             boxes = self.corners if is_normalized else self.corners / np.tile(reference, 2)
-            is_inside = (boxes[:, :2] < 1).all() and (boxes[:, 2:] > 0).all()
-            if is_inside and np.abs(boxes - 0.5).max() <= 0.5 + _MAX_OUTSIDE:
+            overlaps_image = (boxes[:, :2] < 1).all() and (boxes[:, 2:] > 0).all()
+            centred = boxes - 0.5
+            if overlaps_image and np.abs(centred).max() <= 0.5 + _MAX_OUTSIDE:
                 ratios = np.tile(np.divide(reference, size), 2)
-                for ratio in sorted({ratios.max(), ratios.min()}):  # padded, or cropped
-                    yield (boxes - 0.5) * ratios / ratio + 0.5
+                # A padded image was scaled by the larger ratio, and a cropped one by the smaller.
+                for ratio in sorted({ratios.max(), ratios.min()}):
+                    yield centred * ratios / ratio + 0.5
 
 
 def read_boxes(metadata: str | None, field: str) -> Boxes | None:
@@ -66,26 +85,36 @@ def read_boxes(metadata: str | None, field: str) -> Boxes | None:
     if field not in values and ("sidecar_error" in values or field in values.get("omitted", ())):
         problem = values.get("sidecar_error", "it is too large")
         raise DecodeError("bad_boxes", f"`{field}` was not read: {problem}")
+
     boxes = values.get(field)
-    if isinstance(boxes, str) and (parsed := parse_metadata(boxes)) is not None:
-        boxes = parsed
+    if isinstance(boxes, str):
+        parsed = parse_metadata(boxes)
+        if parsed is not None:
+            boxes = parsed
     if boxes in (None, [], "", "null"):
         return None
-    boxes = [boxes] if _is_box(boxes) else boxes
-    if not (isinstance(boxes, list) and all(map(_is_box, boxes))):
+    if _is_box(boxes):
+        boxes = [boxes]
+    if not (isinstance(boxes, list) and all(_is_box(box) for box in boxes)):
         problem = f"{values[field]!r:.100}, expected a list of [x0, y0, x1, y1]"
         raise DecodeError("bad_boxes", f"`{field}` is {problem}")
-    width, height = values.get("original_width", 0), values.get("original_height", 0)
+
+    width = values.get("original_width", 0)
+    height = values.get("original_height", 0)
     has_size = all(_is_number(side) and side >= 1 for side in (width, height))
     return Boxes(np.array(boxes, np.float64), (width, height) if has_size else None)
 
 
 def _is_number(value: Any) -> bool:
+    """Return whether a JSON value can be a coordinate: not a boolean, NaN or a huge number."""
     return type(value) in (int, float) and abs(value) < 1e9
 
 
 def _is_box(value: Any) -> bool:
-    has_numbers = isinstance(value, list) and len(value) == 4 and all(map(_is_number, value))
+    """Return whether a JSON value is a box [x0, y0, x1, y1] with a positive width and height."""
+    if not isinstance(value, list) or len(value) != 4:
+        return False
+    has_numbers = all(_is_number(item) for item in value)
     return has_numbers and value[0] < value[2] and value[1] < value[3]
 
 
@@ -95,15 +124,21 @@ def _as_stored(rgb: Pixels, orientation: int) -> Pixels:
         rgb = rgb[::-1]
     if orientation in (2, 3, 6, 7):
         rgb = rgb[:, ::-1]
-    return rgb.transpose(1, 0, 2) if orientation >= 5 else rgb
+    return rgb.transpose(1, 0, 2) if orientation >= _FIRST_TRANSPOSED else rgb
 
 
 def _blur_box(rgb: Pixels, box: NDArray[np.float64]) -> None:
-    """Replace a box by a few mean colours. Unlike a Gaussian blur, this cannot be inverted."""
-    size, margin = np.array(rgb.shape[1::-1]), _MARGIN * (box[2:] - box[:2])
+    """Blur a box in place, by reducing it to a few mean colours and enlarging it again.
+
+    ``box`` is x0, y0, x1, y1 from 0 to 1. Unlike a Gaussian blur, this cannot be inverted.
+    """
+    size = np.array([rgb.shape[1], rgb.shape[0]])
+    margin = _MARGIN * (box[2:] - box[:2])
     left, top = np.floor((box[:2] - margin).clip(0, 1) * size).astype(int)
     right, bottom = np.ceil((box[2:] + margin).clip(0, 1) * size).astype(int)
-    if (region := rgb[top:bottom, left:right]).size:
+
+    region = rgb[top:bottom, left:right]
+    if region.size:
         height, width = region.shape[:2]
         cells = resize(np.ascontiguousarray(region), min(_CELLS, height), min(_CELLS, width))
         region[:] = resize(cells, height, width)

@@ -1,4 +1,9 @@
-"""Run image operators on samples with several images: clips, pairs, pages and conversations."""
+"""Run image operators on samples with several images: clips, pairs, pages and conversations.
+
+The images of all samples are flattened into a table with one row per image. The unchanged operator
+scores this table, and its results are aggregated per sample. This works for any modality whose
+recipe names an operator that decodes a sample's images into the column ``all_images``.
+"""
 
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
@@ -33,7 +38,7 @@ _EXTREMES = {"min": "lowest", "max": "highest"}
 
 @dataclass(frozen=True)
 class FrameEncoder:
-    """Write the image features of each image of a sample, a list of vectors.
+    """Encode every image of a sample, and write the features as a list of vectors.
 
     It runs once, before all `FrameScores` whose operators use the same encoder.
     """
@@ -41,8 +46,8 @@ class FrameEncoder:
     version: ClassVar[int] = 1
     needs_device: ClassVar[bool] = True
 
-    encoder: ImageFeatures
-    images: str = "frames"  # the column with the images
+    encoder: ImageFeatures  # The image encoder to run.
+    images: str = "frames"  # Column with each sample's images: `frames` or `all_images`.
 
     @property
     def reads(self) -> tuple[str, ...]:
@@ -54,36 +59,39 @@ class FrameEncoder:
 
     @property
     def column(self) -> str:
-        """Name of the column, whose prefix marks it as not stored."""
+        """The name of the feature column. Columns with the prefix "features:" are not stored."""
         return f"features:{self.images}:{self.encoder.column.removeprefix('features:')}"
 
     @property
     def writes(self) -> pa.Schema:
         (vector,) = self.encoder.writes
-        meaning = f"for each frame: {unit_and_meaning(vector)[1]}"
+        _, vector_meaning = unit_and_meaning(vector)
+        meaning = f"for each frame: {vector_meaning}"
         return pa.schema([column(self.column, pa.list_(vector.type), "", meaning)])
 
     def __call__(self, batch: pa.Table) -> pa.Table:
-        flat, rows = _flattened(batch, self.images, [False] * len(batch))
-        vectors = self.encoder(flat)[self.encoder.column].combine_chunks()
-        counts = Counter(rows)
-        ends = accumulate((counts[row] for row in range(len(batch))), initial=0)
-        lists = pa.ListArray.from_arrays(pa.array(ends, pa.int32()), vectors)
+        images, sample_rows = _flatten_images(batch, self.images, skipped=[False] * len(batch))
+        vectors = self.encoder(images)[self.encoder.column].combine_chunks()
+
+        # Group the vectors by sample again.
+        counts = Counter(sample_rows)
+        offsets = accumulate((counts[row] for row in range(len(batch))), initial=0)
+        lists = pa.ListArray.from_arrays(pa.array(offsets, pa.int32()), vectors)
         return batch.append_column(self.writes.field(0), lists)
 
 
 @dataclass(frozen=True)
 class FrameScores:
-    """Write the columns of an image operator for clips with ``frames``, or for ``all_images``.
+    """Run an image operator on the ``frames`` or ``all_images`` of a sample, and combine results.
 
     Numbers are averaged over the frames. For a text with a score (such as a topic and the first
     number), the text with the highest sum of scores is chosen, and the score is averaged over the
-    frames with this text. Other values (hashes, counts, embeddings) are those of the middle frame.
+    frames with this text. Other values (hashes, counts, embeddings) come from the middle frame.
     Frames that could not be decoded are ignored; clips without any frame get null.
 
     With ``all_images``, each number NAME also has the columns NAME_min and NAME_max. They are null
     if an image has no score, so that no image passes a rule unchecked. For a detector, NAME is the
-    highest score too, or 0 without images, and other values are those of the image with this score.
+    highest score too, or 0 without images. Its other values come from the highest-scoring image.
 
     Raises ValueError for an operator that reads more than an image, and for ``given`` with an
     operator that does not write exactly one number.
@@ -91,21 +99,27 @@ class FrameScores:
 
     version: ClassVar[int] = 1
 
-    operator: Operator
-    given: str | None = None  # key in `metadata`; its number is used instead of a computed score
-    all_images: bool = False  # whether to read this column instead of `frames`
+    operator: Operator  # The image operator to run on each image.
+    # Metadata key with a precomputed score. Samples that have this score are not scored again.
+    given: str | None = None
+    all_images: bool = False  # Whether to score the column `all_images` instead of `frames`.
 
     def __post_init__(self) -> None:
         name = name_of(self.operator)
-        if unknown := _other_reads(self.operator):
+        unknown = _other_reads(self.operator)
+        if unknown:
             raise ConfigError(
                 f"{name} reads `{unknown[0]}`: choose an operator that reads only images"
             )
         if self.given == "":
             raise ConfigError("`given` is empty: set a key of the metadata, or remove it")
-        if self.given and [pa.types.is_floating(f.type) for f in self.operator.writes] != [True]:
-            written = ", ".join(self.operator.writes.names)
-            raise ConfigError(f"{name} writes {written}: `given` can only replace a single number")
+        if self.given:
+            types = self.operator.writes.types
+            if len(types) != 1 or not pa.types.is_floating(types[0]):
+                written = ", ".join(self.operator.writes.names)
+                raise ConfigError(
+                    f"{name} writes {written}: `given` can only replace a single number"
+                )
 
     @property
     def encoder(self) -> FrameEncoder | None:
@@ -123,19 +137,26 @@ class FrameScores:
 
     @property
     def _images(self) -> str:
+        """The name of the column with each sample's images."""
         return ALL_IMAGES.name if self.all_images else "frames"
 
     @property
     def _takes_highest(self) -> bool:
+        """Whether a sample gets the highest score of its images, instead of their mean."""
         return self.all_images and _is_detector(self.operator)
 
     @property
     def reads(self) -> tuple[str, ...]:
-        needed = (self._images, *((self.encoder.column,) if self.encoder else ()))
-        return (*needed, *(("metadata",) if self.given else ()), "error")
+        columns = [self._images]
+        if self.encoder:
+            columns.append(self.encoder.column)
+        if self.given:
+            columns.append("metadata")
+        return (*columns, "error")
 
     @property
     def writes(self) -> pa.Schema:
+        """The wrapped operator's columns, plus NAME_min and NAME_max if all images are scored."""
         fields = []
         for field in self.operator.writes:
             unit, meaning = unit_and_meaning(field)
@@ -143,78 +164,107 @@ class FrameScores:
                 field.name: "over all images" if self.all_images else "over the clip's frames"
             }
             if self.all_images and _is_number(field):
-                scopes |= {
-                    f"{field.name}_{end}": f"{word} of all images"
-                    for end, word in _EXTREMES.items()
-                }
+                for suffix, adjective in _EXTREMES.items():
+                    scopes[f"{field.name}_{suffix}"] = f"{adjective} of all images"
                 if self._takes_highest:
                     scopes[field.name] = "highest of all images"
             for name, scope in scopes.items():
-                fields.append(
-                    column(name, field.type, unit, f"{meaning}; {scope}" if meaning else scope)
-                )
+                description = f"{meaning}; {scope}" if meaning else scope
+                fields.append(column(name, field.type, unit, description))
         return pa.schema(fields)
 
     def __call__(self, batch: pa.Table) -> pa.Table:
-        given = given_numbers(batch, self.given) if self.given else [None] * len(batch)
-        flat, rows = _flattened(batch, self._images, [number is not None for number in given])
+        """Score all images of the batch at once, and aggregate the scores per sample."""
+        given_scores = given_numbers(batch, self.given) if self.given else [None] * len(batch)
+        has_given_score = [score is not None for score in given_scores]
+        images, sample_rows = _flatten_images(batch, self._images, skipped=has_given_score)
         if self.encoder is not None:
             features = pa.chunked_array(
                 [chunk.flatten() for chunk in batch[self.encoder.column].chunks],
                 self.encoder.writes.field(0).type.value_type,
             )
-            flat = flat.append_column(self.encoder.encoder.column, features)
-        scored = apply(self.operator, flat)
+            images = images.append_column(self.encoder.encoder.column, features)
+        scored = apply(self.operator, images)
         values = {name: scored[name].to_pylist() for name in self.operator.writes.names}
-        frames: dict[int, list[int]] = defaultdict(list)
-        for i in pc.indices_nonzero(flat["error"].is_null().combine_chunks()).to_pylist():
-            frames[rows[i]].append(i)
+
+        frames_by_row: dict[int, list[int]] = defaultdict(list)
+        is_usable = images["error"].is_null().combine_chunks()
+        for frame in pc.indices_nonzero(is_usable).to_pylist():
+            frames_by_row[sample_rows[frame]].append(frame)
+
         samples: list[dict[str, Any] | None] = []
-        with_images = set(rows)
-        for row, number in enumerate(given):
-            if number is not None:
-                samples.append(dict.fromkeys(self.writes.names, number))
-            elif batch["error"][row].is_valid or (row in with_images and not frames[row]):
+        rows_with_images = set(sample_rows)
+        for row, given_score in enumerate(given_scores):
+            frames = frames_by_row[row]
+            all_frames_failed = row in rows_with_images and not frames
+            if given_score is not None:
+                samples.append(dict.fromkeys(self.writes.names, given_score))
+            elif batch["error"][row].is_valid or all_frames_failed:
                 samples.append(None)
             else:
-                extremes = self._extremes(values, frames[row]) if self.all_images else {}
-                samples.append(self._aggregate(values, frames[row]) | extremes)
+                extremes = self._extremes(values, frames) if self.all_images else {}
+                samples.append(self._aggregate(values, frames) | extremes)
         return append_rows(batch, self.writes, samples)
 
     def _extremes(self, values: Mapping[str, list[Any]], frames: Sequence[int]) -> dict[str, Any]:
-        """Return the lowest and highest numbers of a sample, and the values of a detector."""
-        numbers = list(filter(_is_number, self.operator.writes))
+        """Return NAME_min and NAME_max over one sample's images, for each numeric column NAME.
+
+        For a detector (such as an NSFW classifier), NAME is the maximum too, and the other columns
+        come from the highest-scoring image that has a value.
+
+        Args:
+            values: The operator's results by column name, with one value per image of the batch.
+            frames: The indices of this sample's images within each column.
+        """
+        numeric_fields = [field for field in self.operator.writes if _is_number(field)]
         combined: dict[str, Any] = {}
-        if self._takes_highest and numbers:
-            first = values[numbers[0].name]
-            ranked = sorted(frames, key=lambda i: -(first[i] or 0))
-            for name, column_ in values.items():
-                combined[name] = next((column_[i] for i in ranked if column_[i] is not None), None)
-        for field in numbers:
-            scores = [values[field.name][i] for i in frames]
+        if self._takes_highest and numeric_fields:
+            main_scores = values[numeric_fields[0].name]
+            ranked = sorted(frames, key=lambda frame: -(main_scores[frame] or 0))
+            for name, per_frame in values.items():
+                ranked_values = (per_frame[frame] for frame in ranked)
+                combined[name] = next((value for value in ranked_values if value is not None), None)
+
+        for field in numeric_fields:
+            scores = [values[field.name][frame] for frame in frames]
             if self._takes_highest and not frames:
+                # Nothing can be detected in a sample without images.
                 scores = [pa.scalar(0).cast(field.type).as_py()]
             is_known = bool(scores) and None not in scores
-            low, high = (min(scores), max(scores)) if is_known else (None, None)
+            low = min(scores) if is_known else None
+            high = max(scores) if is_known else None
             combined |= {f"{field.name}_min": low, f"{field.name}_max": high}
             if self._takes_highest:
                 combined[field.name] = high
         return combined
 
     def _aggregate(self, values: Mapping[str, list[Any]], frames: Sequence[int]) -> dict[str, Any]:
-        """Combine the values of a clip's frames into one per column."""
-        numbers = [f.name for f in self.operator.writes if pa.types.is_floating(f.type)]
-        texts = [f.name for f in self.operator.writes if pa.types.is_string(f.type)]
-        chosen = dict.fromkeys(values, frames)
-        if len(texts) == 1 and numbers:
-            best = _frames_with_best_text(values[texts[0]], values[numbers[0]], frames)
-            chosen |= {texts[0]: best, numbers[0]: best}
+        """Combine one sample's frames: average floats, and take other values from the middle frame.
+
+        Args:
+            values: The operator's results by column name, with one value per frame of the batch.
+            frames: The indices of this sample's frames within each column.
+        """
+        schema = self.operator.writes
+        float_columns = [field.name for field in schema if pa.types.is_floating(field.type)]
+        text_columns = [field.name for field in schema if pa.types.is_string(field.type)]
+
+        # For a text with a score, such as a topic, only the frames with the winning text count.
+        frames_by_column = dict.fromkeys(values, frames)
+        if len(text_columns) == 1 and float_columns:
+            text_column = text_columns[0]
+            score_column = float_columns[0]
+            winners = _frames_with_best_text(values[text_column], values[score_column], frames)
+            frames_by_column |= {text_column: winners, score_column: winners}
+
         combined: dict[str, Any] = {}
-        for name, column_ in values.items():
-            known = [column_[i] for i in chosen[name] if column_[i] is not None]
+        for name, per_frame in values.items():
+            known = [
+                per_frame[frame] for frame in frames_by_column[name] if per_frame[frame] is not None
+            ]
             if not known:
                 combined[name] = None
-            elif name in numbers:
+            elif name in float_columns:
                 combined[name] = sum(known) / len(known)
             else:
                 combined[name] = known[len(known) // 2]
@@ -227,7 +277,11 @@ def is_for_images(operator: Operator) -> bool:
 
 
 def needs_all_images(operator: Operator, all_images: bool | None) -> bool:
-    """Return whether an operator scores all images of a sample, given the setting of its group."""
+    """Return whether an operator should score every image of a sample.
+
+    ``all_images`` is the setting of the operator's score group. If it is None, only detectors (such
+    as NSFW classifiers) score every image. Operators that compare a pair's images never do.
+    """
     if not is_for_images(operator) or "input_image" in operator.reads:
         return False
     if all_images is not None:
@@ -236,32 +290,39 @@ def needs_all_images(operator: Operator, all_images: bool | None) -> bool:
 
 
 def with_decoder(decoder: Operator, operators: Sequence[Operator]) -> tuple[Operator, ...]:
-    """Return the operators with their encoders, and with the decoder if they read its column.
+    """Return the operators with their encoders, and with ``decoder`` if one reads ``all_images``.
 
-    The decoder follows the operator whose result it reads, if there is one.
+    The decoder writes ``all_images``. It is inserted after the last operator whose output it needs.
     """
     if not any(ALL_IMAGES.name in operator.reads for operator in operators):
         return with_encoders(operators)
+
     needed = set(decoder.reads) - {"error"}
-    start = max((n for n, op in enumerate(operators, 1) if needed & {*op.writes.names}), default=0)
+    start = 0
+    for index, operator in enumerate(operators):
+        if needed.intersection(operator.writes.names):
+            start = index + 1
     return (*operators[:start], decoder, *with_encoders(operators[start:]))
 
 
 def _is_detector(operator: Operator) -> bool:
+    """Return whether an operator looks for unwanted content, so that the highest score counts."""
     # The meaning of a custom score is unknown, and a missed unsafe image is the worse mistake.
-    default = is_custom(operator) and any(map(_is_number, operator.writes))
+    default = is_custom(operator) and any(_is_number(field) for field in operator.writes)
     return getattr(operator, "is_detector", default)
 
 
 def _other_reads(operator: Operator) -> list[str]:
     """Return the columns that an operator reads besides an image and its features."""
     encoder = encoder_of(operator)
-    known = {"sample_id", "image", "error", *((encoder.column,) if encoder else ())}
+    known = {"sample_id", "image", "error"}
+    if encoder:
+        known.add(encoder.column)
     return [name for name in operator.reads if name not in known]
 
 
 def _is_number(field: pa.Field) -> bool:
-    """Return whether the values of a column have an order; unsigned 64-bit integers are hashes."""
+    """Return whether a column is a numeric or boolean score. Columns of uint64 are hashes."""
     kinds = (pa.types.is_floating, pa.types.is_integer, pa.types.is_boolean)
     return any(is_kind(field.type) for is_kind in kinds) and field.type != pa.uint64()
 
@@ -269,41 +330,57 @@ def _is_number(field: pa.Field) -> bool:
 def _frames_with_best_text(
     texts: Sequence[str | None], numbers: Sequence[float | None], frames: Sequence[int]
 ) -> list[int]:
-    """Return the frames with the text of the highest sum; ties go to the more frequent text."""
+    """Let frames vote for their text (such as a topic), and return the frames of the winner.
+
+    ``frames`` are indices into ``texts`` and into the scores in ``numbers``. The text with the
+    highest total score wins, and ties go to the more frequent text.
+    """
     frames_by_text: dict[str, list[int]] = defaultdict(list)
-    for i in frames:
-        if (text := texts[i]) is not None:
-            frames_by_text[text].append(i)
+    for frame in frames:
+        text = texts[frame]
+        if text is not None:
+            frames_by_text[text].append(frame)
 
     def weight(text: str) -> tuple[float, int]:
         # Negative scores must not count against a text that many frames have.
-        scores = [max(numbers[i] or 0.0, 0.0) for i in frames_by_text[text]]
+        scores = [max(numbers[frame] or 0.0, 0.0) for frame in frames_by_text[text]]
         return sum(scores), len(scores)
 
-    return frames_by_text[max(frames_by_text, key=weight)] if frames_by_text else []
+    if not frames_by_text:
+        return []
+    best_text = max(frames_by_text, key=weight)
+    return frames_by_text[best_text]
 
 
-def _flattened(batch: pa.Table, name: str, skipped: Sequence[bool]) -> tuple[pa.Table, list[int]]:
-    """Return the frames in a column as rows with ``image`` and ``error``, and their samples' rows.
+def _flatten_images(
+    batch: pa.Table, name: str, skipped: Sequence[bool]
+) -> tuple[pa.Table, list[int]]:
+    """Explode the list column ``name`` into a table with one row per image, without copying pixels.
 
-    Pixels are not copied. Frames of failed and ``skipped`` clips have an error.
+    Images of failed and ``skipped`` samples get an error, so that operators ignore them.
+
+    Returns:
+        The table with ``image`` and ``error``, and for each image its sample's row in ``batch``.
     """
     is_skipped = [
         failed or skips
         for failed, skips in zip(batch["error"].is_valid().to_pylist(), skipped, strict=True)
     ]
-    rows: list[int] = []
-    first = 0
-    images, errors = [], []
+
+    sample_rows: list[int] = []
+    chunk_start = 0
+    images = []
+    errors = []
     for chunk in batch[name].chunks:
         frames = chunk.flatten()
-        clips = [first + i for i in pc.list_parent_indices(chunk).to_pylist()]
+        parent_rows = [chunk_start + row for row in pc.list_parent_indices(chunk).to_pylist()]
         images.append(frames.field("image"))
-        frame_errors = zip(frames.field("error").to_pylist(), clips, strict=True)
+        frame_errors = zip(frames.field("error").to_pylist(), parent_rows, strict=True)
         errors += [_SKIPPED if is_skipped[row] else error for error, row in frame_errors]
-        rows += clips
-        first += len(chunk)
+        sample_rows += parent_rows
+        chunk_start += len(chunk)
+
     columns = {"image": pa.chunked_array(images, IMAGE_TYPE), "error": pa.array(errors, ERROR_TYPE)}
-    if "sample_id" in batch.column_names:  # custom operators may read it without declaring it
-        columns["sample_id"] = batch["sample_id"].take(pa.array(rows, pa.int64()))
-    return pa.table(columns), rows
+    if "sample_id" in batch.column_names:  # Custom operators may read it without declaring it.
+        columns["sample_id"] = batch["sample_id"].take(pa.array(sample_rows, pa.int64()))
+    return pa.table(columns), sample_rows

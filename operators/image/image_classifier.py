@@ -1,4 +1,4 @@
-"""Probabilities by any image classifier of Hugging Face transformers."""
+"""Score images with any image classifier from Hugging Face transformers."""
 
 from dataclasses import dataclass
 from functools import cached_property
@@ -31,9 +31,9 @@ class ImageClassifier:
     """Write the probability of chosen classes: one column per entry of ``columns``.
 
     Runs any model that `transformers.AutoModelForImageClassification` loads, for example a detector
-    of NSFW images or watermarks, or a classifier of style or quality. Probabilities are those of
-    the transformers pipeline ``image-classification``. For several classes in one column, they are
-    added, or for a multi-label model (see ``problem_type`` in its config) the highest is taken.
+    of NSFW images or watermarks, or a classifier of style or quality. The probabilities match the
+    transformers pipeline ``image-classification``. A column with several classes gets their sum, or
+    their maximum for a multi-label model (see ``problem_type`` in the model's config).
 
     Raises ConfigError (from ``prepare``) if the model has no trained head or lacks a class.
     """
@@ -43,15 +43,16 @@ class ImageClassifier:
     needs_device: ClassVar[bool] = True
     is_detector: ClassVar[bool] = True
     packages: ClassVar[tuple[str, ...]] = ("torch", "transformers")
-    # The identity has the hash of the model.
+    # The model and its revision are already covered by `identity`.
     not_in_output: ClassVar[tuple[str, ...]] = ("model", "revision", "batch_rows", "device")
 
-    model: PathOrName  # a local folder, or a hub id (`organisation/name`) to download
-    # Column name -> class or classes, such as {nsfw: [porn, hentai], nsfw_sexy: sexy}.
+    model: PathOrName  # Local folder of the classifier, or its hub id (`organisation/name`).
+    # Maps each new column to one or more of the model's classes, such as
+    # {nsfw: [porn, hentai], nsfw_sexy: sexy}.
     columns: dict[str, str | tuple[str, ...]]
-    revision: str | None = None  # the same as `model: HUB_ID@REVISION`
-    batch_rows: int | None = None  # images per forward pass; null: 16 on a CPU, 32 on a GPU
-    device: str = "auto"  # cpu, cuda or cuda:N; auto: a GPU if the worker has one
+    revision: str | None = None  # Hub revision of the model, as in `model: HUB_ID@REVISION`.
+    batch_rows: int | None = None  # Images per forward pass. Default: 16 on a CPU and 32 on a GPU.
+    device: str = "auto"  # Device of the model: cpu, cuda, cuda:N, or auto (a GPU if available).
 
     def __post_init__(self) -> None:
         if not self.model:
@@ -81,7 +82,7 @@ class ImageClassifier:
 
     @property
     def identity(self) -> str:
-        """The commit, or the hashes of the folder's files."""
+        """The model's hub commit, or the hashes of the files in its local folder."""
         return self.checkpoint.identity
 
     @property
@@ -94,9 +95,14 @@ class ImageClassifier:
         folder = self.checkpoint.download()
         if not any(folder.glob("model*.safetensors")):
             raise ConfigError(f"model {self.model!r} has no safetensors weights: choose another")
+
+        # Bypass the cache, so that this check does not keep the model in memory.
         network = load_classifier.__wrapped__(folder, "cpu")
         known = network.config.id2label.values()
-        if unknown := [c for some in self._classes.values() for c in some if c not in known]:
+        unknown: list[str] = []
+        for classes in self._classes.values():
+            unknown.extend(name for name in classes if name not in known)
+        if unknown:
             raise ConfigError(
                 f"model {self.model!r} does not have the class {unknown[0]!r}. Its classes are: "
                 f"{', '.join(known)[:500]}"
@@ -106,7 +112,8 @@ class ImageClassifier:
         return self.infer(batch, self.preprocess(batch))
 
     def preprocess(self, batch: pa.Table) -> Inputs:
-        # Floats instead of bytes, because processors may do more than to normalise them.
+        """Convert each image to the model's input with the model's own image processor."""
+        # The inputs are floats instead of uint8, because a processor may do more than normalise.
         return prepare_rows(lambda rgb: self._processor(rgb)["pixel_values"][0], images_of(batch))
 
     @property
@@ -114,40 +121,43 @@ class ImageClassifier:
         return _load_processor(self.checkpoint.download())
 
     def infer(self, batch: pa.Table, inputs: Inputs) -> pa.Table:
+        """Classify the preprocessed images, and append one probability column per entry."""
         rows = run_fixed(inputs, self._load, self.batch_rows, self.device)
-        for i, field in enumerate(self.writes):
-            scores = [None if row is None else float(row[i]) for row in rows]
+        for index, field in enumerate(self.writes):
+            scores = [None if row is None else float(row[index]) for row in rows]
             batch = batch.append_column(field, pa.array(scores, field.type))
         return batch
 
     @property
     def _classes(self) -> dict[str, tuple[str, ...]]:
+        """The class names for each output column, always as a tuple."""
         return {
             name: (classes,) if isinstance(classes, str) else classes
             for name, classes in self.columns.items()
         }
 
     def _load(self, device: str) -> Network:
+        """Return a function that maps preprocessed images to probabilities [n, columns]."""
         import torch
 
         network = load_classifier(self.checkpoint.download(), device)
         config = network.config
-        # As the pipeline of transformers decides it.
+        # The transformers pipeline chooses between sigmoid and softmax by the same rule.
         is_multi_label = (
             config.problem_type == "multi_label_classification" or config.num_labels == 1
         )
-        columns = [
-            [i for i, label in config.id2label.items() if label in classes]
-            for classes in self._classes.values()
-        ]
+        class_ids_per_column = []
+        for classes in self._classes.values():
+            class_ids = [index for index, name in config.id2label.items() if name in classes]
+            class_ids_per_column.append(class_ids)
 
         def classify(images: "Tensor") -> "Tensor":
             logits = network(images.to(network.dtype)).logits.float()
             if is_multi_label:
-                scores = [logits.sigmoid()[:, column].amax(1) for column in columns]
+                scores = [logits.sigmoid()[:, ids].amax(dim=1) for ids in class_ids_per_column]
             else:
-                scores = [logits.softmax(-1)[:, column].sum(1) for column in columns]
-            return torch.stack(scores, 1).clamp(max=1)  # a sum may be rounded up
+                scores = [logits.softmax(dim=-1)[:, ids].sum(dim=1) for ids in class_ids_per_column]
+            return torch.stack(scores, dim=1).clamp(max=1)  # Rounding can push a sum above 1.
 
         return classify
 

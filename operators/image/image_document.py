@@ -25,8 +25,8 @@ TASKS = ("t2i", "i2t")
 class ImageText:
     """Write one document per sample, for the ``task`` in its row.
 
-    - ``t2i``: the text, then the image as target, both with loss. With ``reasoning``, it is between
-      them, and the text has no loss (paper, 3.2.4).
+    - ``t2i``: the text, then the image as target, both with loss. A ``reasoning`` text goes between
+      them, and the first text then has no loss (paper, 3.2.4).
     - ``i2t``: the image as condition, one of ``prompts`` (if there are any), then the text. Only
       the text has loss.
 
@@ -38,31 +38,36 @@ class ImageText:
     is empty. With ``allow_no_text``, such a ``t2i`` document is the image alone, as if packing had
     dropped its prompt.
 
-    Raises ValueError for an unknown level, a quality outside 1 to 100, a share outside 0 to 1, and
-    templates whose fields are not column names.
+    Raises ValueError for an unknown level, for ``jpeg_quality`` or ``max_cropped`` out of range,
+    and for templates whose fields are not column names.
     """
 
     writes: ClassVar[pa.Schema] = DOCUMENT
     version: ClassVar[int] = 5
 
-    level: int = 256
-    jpeg_quality: int = 95
-    prompts: tuple[str, ...] = ()  # for i2t; one is sampled per document
-    # Templates, which are concatenated. `{column}` inserts a column of the row, `{metadata.name}` a
-    # field of its metadata, and `{{` a brace. A template is left out if a value is null or empty.
+    level: int = 256  # Resolution level to which images are resized and cropped.
+    jpeg_quality: int = 95  # JPEG quality of the stored images, from 1 to 100.
+    prompts: tuple[str, ...] = ()  # Questions for image-to-text documents. Each document draws one.
+    # Templates that are concatenated to the document's text. `{column}` inserts a column of the
+    # row, `{metadata.name}` a metadata field, and `{{` a brace. A template is left out if one of
+    # its values is null or empty.
     text: tuple[str, ...] = ("{text}",)
-    seed: int = 0  # of the choice among `prompts`
-    max_cropped: float = MAX_CROPPED  # share of an image that may be cropped away
-    reasoning: tuple[str, ...] = ()  # templates as in `text`
-    allow_no_text: bool = False  # for t2i
-    crop_bars: bool = False  # whether to use the column `crop` of `Probe`
-    sizes: tuple[Size, ...] = ()  # to which images are cropped; see `LevelImage`
-    coordinates: Unit = "auto"  # of boxes and points in the texts whose notation has no unit
-    blur_boxes: str | None = None  # the field of the metadata whose boxes are blurred
-    originals: bool = False  # for exports: whole images instead of those at the level
+    seed: int = 0  # Seed for drawing from `prompts`.
+    max_cropped: float = MAX_CROPPED  # Maximum fraction of an image that cropping may remove.
+    # Templates, as in `text`, for a reasoning text between the prompt and the generated image.
+    reasoning: tuple[str, ...] = ()
+    allow_no_text: bool = False  # Whether a text-to-image document may consist of the image alone.
+    crop_bars: bool = False  # Whether to remove the letterbox bars that `Probe` stored in `crop`.
+    # The tokenizer's image sizes at this level, as (height, width). Default: the paper's sizes.
+    sizes: tuple[Size, ...] = ()
+    # Unit of boxes and points in the texts, if their notation does not define one. Coordinates are
+    # adjusted to the cropped image, unless this is `ignore`.
+    coordinates: Unit = "auto"
+    blur_boxes: str | None = None  # Metadata field with bounding boxes to blur, such as faces.
+    originals: bool = False  # Whether to keep whole images at their original size, for exports.
 
     def __post_init__(self) -> None:
-        _ = self._cropper  # checks the parameters
+        _ = self._cropper  # Creating the cropper validates the parameters.
         if not all(self.prompts):
             raise ConfigError("`prompts` contains an empty prompt: remove it")
         if not self.text_columns:
@@ -70,15 +75,16 @@ class ImageText:
 
     @property
     def text_columns(self) -> tuple[str, ...]:
-        """The columns in the templates. Raises ValueError."""
+        """The distinct columns that the templates use. Raises ValueError for a bad template."""
         return tuple(dict.fromkeys(name.partition(".")[0] for name in self.text_fields))
 
     @property
     def text_fields(self) -> tuple[str, ...]:
-        """The names in the braces of the templates. Raises ValueError."""
-        return tuple(
-            name for part in (*self.text, *self.reasoning) for name in template_fields(part)
-        )
+        """The templates' placeholders, such as "metadata.title". Raises ValueError if invalid."""
+        names = []
+        for template in (*self.text, *self.reasoning):
+            names += template_fields(template)
+        return tuple(names)
 
     @property
     def reads(self) -> tuple[str, ...]:
@@ -86,51 +92,75 @@ class ImageText:
 
     @property
     def _columns(self) -> tuple[str, ...]:
-        others = ("crop",) * self.crop_bars + ("metadata",) * bool(self.blur_boxes)
-        return tuple(dict.fromkeys((*self.text_columns, *others)))
+        """The distinct columns that are needed to fill the templates, crop bars and blur boxes."""
+        columns = list(self.text_columns)
+        if self.crop_bars:
+            columns.append("crop")
+        if self.blur_boxes:
+            columns.append("metadata")
+        return tuple(dict.fromkeys(columns))
 
     def __call__(self, batch: pa.Table) -> pa.Table:
         errors = batch["error"].to_pylist()
-        choices = {CHOICES} & {*batch.column_names}
-        names = dict.fromkeys(("sample_id", "task", *self._columns, *choices))
-        rows = zip(batch.select(list(names)).to_pylist(), batch["bytes"], strict=True)
+        names = ["sample_id", "task", *self._columns]
+        if CHOICES in batch.column_names:
+            names.append(CHOICES)
+        distinct_names = list(dict.fromkeys(names))
+
+        rows = zip(batch.select(distinct_names).to_pylist(), batch["bytes"], strict=True)
         documents = compute_rows(errors, "documents", rows, lambda row: self._document(*row))
         return append_documents(batch, documents, errors)
 
     def _document(self, row: Mapping[str, Any], data: pa.Scalar) -> list[dict[str, Any]]:
+        """Return the segments for one row and its image file. A DecodeError fails the row."""
         if row["task"] not in TASKS:
             raise AssertionError(f"task {row['task']!r} is not one of {', '.join(TASKS)}")
+
         sample = {"sample_id": row["sample_id"]}
         text = {"kind": "text", "text": _fill(self.text, row), "loss": True} | sample
-        if not (text["text"] or (self.allow_no_text and row["task"] == "t2i")):
+        may_be_empty = self.allow_no_text and row["task"] == "t2i"
+        if not text["text"] and not may_be_empty:
             raise DecodeError("no_text", f"{', '.join(self.text_columns)}: no text")
         text[CHOICES] = _fill_choices(self.text, row)
+
         boxes = read_boxes(row["metadata"], self.blur_boxes) if self.blur_boxes else None
-        image = {
-            "kind": "image",
-            **self._cropper.of_file(data.as_py(), row.get("crop"), boxes),
-        } | sample
+        cropped = self._cropper.of_file(data.as_py(), row.get("crop"), boxes)
+        image = {"kind": "image"} | cropped | sample
         text = self._follow_crop(text, image)
+
         if row["task"] == "t2i":
-            thoughts = _fill(self.reasoning, row)
-            reasoning = text | {"text": thoughts, CHOICES: _fill_choices(self.reasoning, row)}
-            texts = (
-                [text | {"loss": False}, self._follow_crop(reasoning, image)]
-                if thoughts
-                else [text]
-            )
-            return [*(texts if text["text"] else ()), image | {"role": "target", "loss": True}]
-        questions = []
+            return self._text_to_image(row, text, image)
+        return self._image_to_text(row["sample_id"], text, image)
+
+    def _text_to_image(
+        self, row: Mapping[str, Any], text: dict[str, Any], image: dict[str, Any]
+    ) -> list[dict[str, Any]]:
+        """Return the segments of a t2i document: prompt, optional reasoning, and target image."""
+        texts = [text]
+        reasoning_text = _fill(self.reasoning, row)
+        if reasoning_text:
+            reasoning = text | {"text": reasoning_text, CHOICES: _fill_choices(self.reasoning, row)}
+            texts = [text | {"loss": False}, self._follow_crop(reasoning, image)]
+
+        target = image | {"role": "target", "loss": True}
+        return [*texts, target] if text["text"] else [target]
+
+    def _image_to_text(
+        self, sample_id: str, text: dict[str, Any], image: dict[str, Any]
+    ) -> list[dict[str, Any]]:
+        """Return the segments of an i2t document: input image, optional question, and answer."""
+        segments = [image | {"role": "condition", "loss": False}]
         if self.prompts:
-            # The bare id may already have decided the task.
-            u = uniform(f"{row['sample_id']}:prompt", self.seed)
-            prompt = self.prompts[int(u * len(self.prompts))]
-            questions = [{"kind": "text", "text": prompt, "loss": False} | sample]
-        return [image | {"role": "condition", "loss": False}, *questions, text]
+            # The suffix keeps this draw independent of the task, which may be drawn by the bare id.
+            draw = uniform(f"{sample_id}:prompt", self.seed)
+            prompt = self.prompts[int(draw * len(self.prompts))]
+            segments.append({"kind": "text", "text": prompt, "loss": False, "sample_id": sample_id})
+        return [*segments, text]
 
     def _follow_crop(self, segment: dict[str, Any], image: dict[str, Any]) -> dict[str, Any]:
-        """Return a text segment whose boxes and points refer to the cropped image."""
-        for text in (segment, *(segment[CHOICES] or ())):
+        """Adjust the boxes and points in a text segment to the cropped image, in place."""
+        alternatives = segment[CHOICES] or ()
+        for text in (segment, *alternatives):
             [text["text"]] = move_coordinates([text["text"]], [image], self.coordinates)
         return segment
 
@@ -142,7 +172,7 @@ class ImageText:
 
 
 def _fill(templates: tuple[str, ...], row: Mapping[str, str | None]) -> str:
-    """Return the concatenation of those templates for which the row has all values."""
+    """Fill templates with a row's values and join them. Templates that lack a value are skipped."""
 
     def value_of(name: str) -> str | None:
         column, *path = name.split(".")
@@ -150,31 +180,41 @@ def _fill(templates: tuple[str, ...], row: Mapping[str, str | None]) -> str:
 
     parts = []
     for template in templates:
-        if all(map(value_of, template_fields(template))):
-            for text, name, _, _ in string.Formatter().parse(template):
-                parts += [text, value_of(name) or ""] if name else [text]
+        if not all(value_of(name) for name in template_fields(template)):
+            continue
+        for literal, name, _, _ in string.Formatter().parse(template):
+            parts.append(literal)
+            if name:
+                parts.append(value_of(name) or "")
     return "".join(parts)
 
 
 def _fill_choices(templates: tuple[str, ...], row: Mapping[str, Any]) -> list[Any] | None:
-    """Return the text and weight for each caption of the row, or None if all texts are equal."""
-    choices = [
-        c | {"text": _fill(templates, {**row, "text": c["text"]})} for c in row.get(CHOICES) or ()
-    ]
-    return choices if len({choice["text"] for choice in choices}) > 1 else None
+    """Fill the templates once for each of the row's alternative captions.
+
+    Returns a {text, weight} per caption, or None unless at least two texts differ.
+    """
+    choices = []
+    for choice in row.get(CHOICES) or ():
+        text = _fill(templates, {**row, "text": choice["text"]})
+        choices.append(choice | {"text": text})
+    distinct_texts = {choice["text"] for choice in choices}
+    return choices if len(distinct_texts) > 1 else None
 
 
 def template_fields(template: str) -> list[str]:
-    """Return the columns of a template. Raises ValueError for fields that are not column names."""
+    """Return a template's placeholders. Raises ValueError unless they name columns or metadata."""
     try:
         parsed = list(string.Formatter().parse(template))
     except ValueError as error:
         raise ValueError(f"text {template!r}: {error}") from None
+
     columns = []
     for _, name, format_spec, conversion in parsed:
         if name is None:
             continue
-        if not (name.isidentifier() or name.startswith("metadata.")) or format_spec or conversion:
+        is_column = name.isidentifier() or name.startswith("metadata.")
+        if not is_column or format_spec or conversion:
             raise ValueError(f"text {template!r}: {{{name}}} is not a column: use `{{column}}`")
         columns.append(name)
     return columns

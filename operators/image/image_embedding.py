@@ -1,4 +1,4 @@
-"""One vector per image, close to those of its altered copies: for semantic duplicates."""
+"""Image embeddings for semantic deduplication: altered copies of an image get similar vectors."""
 
 from dataclasses import dataclass
 from typing import ClassVar
@@ -14,31 +14,33 @@ from nextscale.operators.models.fixed_batches import Inputs, Network, prepare_ro
 from nextscale.operators.models.image_features import ImageFeatures, features_of, to_lists
 from nextscale.operators.models.model_files import EFFICIENTNET
 
-_SIDE = 224  # pixels
+_SIDE = 224  # Input size of the bundled model, in pixels.
 
 
 @dataclass(frozen=True)
 class ImageEmbedding:
     """Write ``embedding``, L2-normalised and in half precision: compare by cosine (dot product).
 
-    Without an ``encoder``, the embedding is the square roots of the 1,280 pooled features of the
-    bundled EfficientNet-Lite0 (channels fire rarely and strongly: R. Arandjelović and A. Zisserman,
-    "Three things everyone should know to improve object retrieval", CVPR 2012). Copies that were
-    re-encoded, resized, cropped by up to 30%, mirrored or recoloured have a cosine above 0.85 to
-    the original, and different images 0.3 to 0.75.
+    Without an ``encoder``, the embedding comes from the 1,280 pooled features of the bundled
+    EfficientNet-Lite0. Taking their square roots keeps rare, strong activations from dominating
+    (R. Arandjelović and A. Zisserman, "Three things everyone should know to improve object
+    retrieval", CVPR 2012). Copies that were re-encoded, resized, cropped by up to 30%, mirrored or
+    recoloured have a cosine above 0.85 to the original. Different images have 0.3 to 0.75.
     """
 
     writes: ClassVar[pa.Schema] = make_schema(
-        column("embedding", pa.list_(pa.float16()), "", "L2-normalised; compare by cosine")
+        column("embedding", pa.list_(pa.float16()), "", "L2-normalised vector; compare by cosine")
     )
     version: ClassVar[int] = 2
     not_in_output: ClassVar[tuple[str, ...]] = ("batch_rows", "device")
     packages: ClassVar[tuple[str, ...]] = ("torch",)
 
-    encoder: ImageFeatures | None = None  # default: that of the recipe, if it has one
-    # Images per forward pass, without an encoder; null: 16 on a CPU, 32 on a GPU
+    # The image encoder. Default: the recipe's `encoder`, or else the bundled model.
+    encoder: ImageFeatures | None = None
+    # Images per forward pass of the bundled model. Default: 16 on a CPU and 32 on a GPU.
     batch_rows: int | None = None
-    device: str = "auto"  # without an encoder: cpu, cuda or cuda:N; auto: a GPU if there is one
+    # Device of the bundled model: cpu, cuda, cuda:N, or auto (a GPU if available).
+    device: str = "auto"
 
     def __post_init__(self) -> None:
         check_range(self, ("batch_rows",), 1)
@@ -60,17 +62,23 @@ class ImageEmbedding:
         return self.infer(batch, self.preprocess(batch))
 
     def preprocess(self, batch: pa.Table) -> Inputs:
+        """Return the encoder's features, or resized images for the bundled model."""
         if self.encoder:
             return features_of(batch, self.encoder)
-        # Squeezed instead of cropped, because copies are often cropped themselves.
+        # Squeeze the image instead of cropping it, because copies are often already cropped.
         return prepare_rows(lambda rgb: resize(rgb, _SIDE, _SIDE), images_of(batch))
 
     def infer(self, batch: pa.Table, inputs: Inputs) -> pa.Table:
-        rows = [*inputs] if self.encoder else run_fixed(inputs, _load, self.batch_rows, self.device)
+        """Append the column ``embedding``. With an encoder, the inputs already are embeddings."""
+        if self.encoder:
+            rows = list(inputs)
+        else:
+            rows = run_fixed(inputs, _load, self.batch_rows, self.device)
         return batch.append_column(self.writes.field(0), to_lists(rows, pa.float16()))
 
 
 def _load(device: str) -> Network:
+    """Return a function that embeds uint8 images with the bundled EfficientNet, as [n, 1280]."""
     from torch.nn.functional import normalize
 
     from nextscale.operators.models.mobilenets import load_efficientnet

@@ -1,7 +1,7 @@
 """Resize, crop and encode an image for a level.
 
-The image is resized to cover that size of the tokenizer which is nearest in ratio, and
-centre-cropped to it. Images are never enlarged.
+At each resolution level, the tokenizer accepts a few image sizes. An image is resized to cover the
+size with the nearest aspect ratio, and then centre-cropped to it. Images are never enlarged.
 """
 
 from dataclasses import dataclass
@@ -14,30 +14,31 @@ from nextscale.infra.sequence.schedules import Size, nearest_size
 from nextscale.operators.image.blurred_boxes import Boxes
 from nextscale.operators.image.borders import Bars
 
-# Images between 1:4 and 4:1 lose at most 7.4% from level 256, and 18% at level 64. The limit
-# rejects those beyond 1:5.7, or beyond 1:1.4 if the tokenizer only has squares.
+# Images between 1:4 and 4:1 lose at most 7.4% at levels from 256, and 18% at level 64. This limit
+# rejects aspect ratios beyond 1:5.7, or beyond 1:1.4 if the tokenizer only accepts squares.
 MAX_CROPPED = 0.3
 
 
 class Placement(NamedTuple):
-    """Which part of a file an image shows, in pixels of the upright original."""
+    """Where a crop lies in its upright original image. All values are in pixels."""
 
-    full: Size
-    box: tuple[float, float, float, float]  # top, left, height and width of the part
-    target: Size  # to which the part was resized
+    full: Size  # Height and width of the original.
+    box: tuple[float, float, float, float]  # Top, left, height and width of the crop.
+    target: Size  # Height and width to which the crop was resized.
 
 
 @dataclass(frozen=True)
 class LevelImage:
-    """Crop images to ``level``.
+    """Resizes and centre-crops images to the tokenizer's sizes at a resolution level.
 
-    Raises ValueError for an unknown level, a quality outside 1 to 100, and a share outside 0 to 1.
+    Raises ValueError for an unknown level, and for a parameter that is out of range.
     """
 
-    level: int
-    jpeg_quality: int
-    max_cropped: float  # share of the pixels that may be cropped away
-    sizes: tuple[Size, ...] = ()  # of the tokenizer at this level; empty: those of the paper
+    level: int  # Resolution level, such as 256.
+    jpeg_quality: int  # JPEG quality of the results, from 1 to 100.
+    max_cropped: float  # Maximum fraction of an image that cropping may remove.
+    # The tokenizer's image sizes at this level, as (height, width). Default: the paper's sizes.
+    sizes: tuple[Size, ...] = ()
 
     def __post_init__(self) -> None:
         if not self.sizes:
@@ -46,23 +47,32 @@ class LevelImage:
         check_range(self, ("max_cropped",), 0, 1)
 
     def target(self, height: int, width: int) -> Size:
-        """Return the size at the level for an image of this size.
+        """Return the level's (height, width) whose aspect ratio is nearest to an image's.
 
         Raises DecodeError ``too_small_for_level`` if the image would have to be enlarged.
         """
         target = nearest_size(height, width, self.sizes)
-        if height < target[0] or width < target[1]:
+        target_height, target_width = target
+        if height < target_height or width < target_width:
             raise DecodeError(
                 "too_small_for_level",
-                f"{width}x{height} is below {target[1]}x{target[0]} of level {self.level}",
+                f"{width}x{height} is below {target_width}x{target_height} of level {self.level}",
             )
         return target
 
     def cut(self, rgb: Pixels, target: Size, full: Size) -> dict[str, Any]:
-        """Return ``image`` (a JPEG of ``target``'s size), ``width``, ``height`` and ``cropped``.
+        """Resize and centre-crop an image to ``target``, and encode it as a JPEG.
 
-        ``rgb`` [h, w, 3] may already be reduced from its ``full`` size. Raises DecodeError
-        ``too_elongated`` if more than ``max_cropped`` would be cropped away.
+        Args:
+            rgb: The image, uint8 [h, w, 3]. It may already have been downscaled.
+            target: The result's height and width.
+            full: The original height and width, for the error message.
+
+        Returns:
+            The segment fields ``image``, ``width``, ``height`` and ``cropped`` (the lost fraction).
+
+        Raises:
+            DecodeError: More than ``max_cropped`` would be lost (type ``too_elongated``).
         """
         crop, cropped = resize_crop(rgb, *target)
         if cropped > self.max_cropped:
@@ -71,6 +81,7 @@ class LevelImage:
                 f"{full[1]}x{full[0]}: {cropped:.0%} would be cropped away, the maximum is "
                 f"{self.max_cropped:.0%}",
             )
+
         height, width = target
         data = encode_jpeg(crop, self.jpeg_quality)
         return {"image": data, "width": width, "height": height, "cropped": cropped}
@@ -78,22 +89,40 @@ class LevelImage:
     def of_file(
         self, data: bytes, crop: str | None = None, boxes: Boxes | None = None
     ) -> dict[str, Any]:
-        """Decode and `cut` a file, or its part ``crop`` (see `Probe`); raises DecodeError.
+        """Decode an image file, and convert it to a JPEG with one of the level's sizes.
 
-        ``boxes`` are blurred. The result also has a ``placement``, which segments do not store.
+        Args:
+            data: The encoded image.
+            crop: The content without letterbox bars, as WIDTHxHEIGHT+LEFT+TOP from `Probe`.
+            boxes: Regions to blur, such as faces.
+
+        Returns:
+            The fields from `cut`, and a ``placement`` for adjusting coordinates in texts. The
+            placement is not stored.
+
+        Raises:
+            DecodeError: The image is damaged, too small or too elongated, or its boxes are invalid.
         """
         # 1.5 times the target's short side is enough for an accurate reduction, and JPEGs can still
         # be decoded at a reduced scale.
-        decoded, bars = decode(data, self.level * 3 // 2), Bars.parse(crop)
+        decoded = decode(data, self.level * 3 // 2)
+        bars = Bars.parse(crop)
         top, left, height, width = bars.box(decoded.height, decoded.width)
-        full = height, width
-        target = self.target(*full)
-        _, _, rows, columns = bars.box(*decoded.rgb.shape[:2])
-        if rows < target[0] or columns < target[1]:
-            decoded = decode(data)  # extreme ratios: the reduced image is too small
+        target = self.target(height, width)
+        target_height, target_width = target
+
+        _, _, decoded_height, decoded_width = bars.box(*decoded.rgb.shape[:2])
+        if decoded_height < target_height or decoded_width < target_width:
+            decoded = decode(data)  # With an extreme aspect ratio, the reduced image is too small.
         rgb = bars.crop(boxes.blur(decoded) if boxes else decoded.rgb)
-        scale = min(height / target[0], width / target[1])
-        size = scale * target[0], scale * target[1]
-        box = top + (height - size[0]) / 2, left + (width - size[1]) / 2, *size
+
+        # Locate the centre crop in the original image.
+        scale = min(height / target_height, width / target_width)
+        crop_height = scale * target_height
+        crop_width = scale * target_width
+        crop_top = top + (height - crop_height) / 2
+        crop_left = left + (width - crop_width) / 2
+        box = (crop_top, crop_left, crop_height, crop_width)
         placement = Placement((decoded.height, decoded.width), box, target)
-        return self.cut(rgb, target, full) | {"placement": placement}
+
+        return self.cut(rgb, target, full=(height, width)) | {"placement": placement}

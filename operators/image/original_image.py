@@ -1,4 +1,9 @@
-"""Whole images for the documents of exports."""
+"""Whole images at their original size, for exports.
+
+An export reruns the operator that builds the documents, with ``originals`` set. Images are then
+written as *portable* files, which have no metadata, and which plain Pillow decodes to the same
+pixels as we do (see `infra.image.portable`).
+"""
 
 from typing import Any
 
@@ -14,21 +19,34 @@ class OriginalImage:
     def of_file(
         self, data: bytes, crop: str | None = None, boxes: Boxes | None = None
     ) -> dict[str, Any]:
-        """Return the same as `LevelImage.of_file`, with a file of `infra.image.portable`.
+        """Convert an image file to a portable one, without re-encoding it where possible.
 
-        Raises DecodeError.
+        Args:
+            data: The encoded image.
+            crop: The content without letterbox bars, as WIDTHxHEIGHT+LEFT+TOP from `Probe`.
+            boxes: Regions to blur, such as faces.
+
+        Returns:
+            The same segment fields as `LevelImage.of_file`.
+
+        Raises:
+            DecodeError: The image is damaged, or its boxes are invalid.
         """
-        from nextscale.infra.image import portable  # imports Pillow
+        from nextscale.infra.image import portable  # This imports Pillow.
 
-        if not (crop or boxes) and (file := portable.copy_portable(data)):
+        changes_pixels = bool(crop or boxes)
+        file = None if changes_pixels else portable.copy_portable(data)
+        if file:
             full = file.height, file.width
-            box = 0, 0, *full
+            box = (0, 0, file.height, file.width)
         else:
-            decoded, bars = decode(data), Bars.parse(crop)
+            decoded = decode(data)
+            bars = Bars.parse(crop)
             rgb = bars.crop(boxes.blur(decoded) if boxes else decoded.rgb)
             file = portable.encode_portable(rgb, data, decoded.format)
             full = decoded.height, decoded.width
             box = bars.box(*full)
+
         return {
             "image": file.data,
             "width": file.width,

@@ -1,4 +1,9 @@
-"""Zero-shot scores for what was added to a photograph: watermarks, and other photographs."""
+"""Zero-shot detection of watermarks and collages.
+
+The difference between the text features of "a watermarked image" and "a photo" is a direction in
+the encoder's space that does not depend on the subject. An image's score is the sigmoid of its
+features' projection onto this direction.
+"""
 
 from dataclasses import dataclass
 from functools import cached_property
@@ -18,8 +23,8 @@ from nextscale.operators.models.image_features import (
 )
 from nextscale.operators.vectors import Matrix, products, to_matrix, with_nulls
 
-# Pairs of prompts with and without the property. Their difference leaves out what the image shows.
-# They were chosen on a part of the photographs in benchmarks/starter_labels.csv.
+# Pairs of prompts with and without the property. They were chosen on some of the photographs in
+# benchmarks/starter_labels.csv.
 _PROMPTS = {
     "watermark": (
         ("a watermarked image", "a photo"),
@@ -40,8 +45,8 @@ class Overlays:
 
     The scores need no labels, and cost nothing if another operator uses the encoder. They are not
     probabilities, and each encoder has its own scale. With SigLIP 2 base, an image probably has a
-    watermark from 0.75, and is a collage from 0.3. Small signatures and date stamps are lost at the
-    encoder's size: `signature` finds them.
+    watermark above 0.75, and is a collage above 0.3. Small signatures and date stamps are invisible
+    at the encoder's resolution, so use `signature` to find them.
 
     Raises ConfigError (from ``prepare``) without an encoder for texts.
     """
@@ -53,7 +58,7 @@ class Overlays:
     version: ClassVar[int] = 1
     is_detector: ClassVar[bool] = True
 
-    encoder: ImageFeatures | None = None  # default: that of the recipe
+    encoder: ImageFeatures | None = None  # Image-text encoder. Default: the recipe's `encoder`.
 
     @property
     def reads(self) -> tuple[str, ...]:
@@ -68,13 +73,14 @@ class Overlays:
         rows = features_of(batch, require_encoder(self.encoder))
         features, has_features = to_matrix(to_lists(rows, pa.float32()))
         logits = LOGIT_SCALE * products(features, self._directions)
-        for field, scores in zip(self.writes, 1 / (1 + np.exp(-logits.T)), strict=True):
+        scores_per_column = 1 / (1 + np.exp(-logits.T))
+        for field, scores in zip(self.writes, scores_per_column, strict=True):
             batch = batch.append_column(field, with_nulls(scores, has_features, field.type))
         return batch
 
     @cached_property
     def _directions(self) -> Matrix:
-        """The mean difference [scores, d] of the pairs of prompts."""
+        """The mean difference between positive and negative prompt features, [scores, d]."""
         prompts = np.array([_PROMPTS[name] for name in self.writes.names])  # [scores, pairs, 2]
         features = require_encoder(self.encoder).encode_prompts(prompts.ravel().tolist())
         means = features.reshape(*prompts.shape, -1).mean(axis=1)

@@ -1,11 +1,13 @@
 """A 64-bit hash that is similar for near-duplicates: re-encoded, resized, slightly edited images.
 
-The DCT hash of C. Zauner, "Implementation and Benchmarking of Perceptual Image Hash Functions"
-(2010), as in the pHash library: 32 x 32 grey, two-dimensional DCT-II, the 8 x 8 lowest frequencies
-without the constant row and column, each compared with their median.
+This is the DCT hash of C. Zauner, "Implementation and Benchmarking of Perceptual Image Hash
+Functions" (2010), as in the pHash library. The image is reduced to 32 x 32 grey pixels and
+transformed by a two-dimensional DCT-II. The 8 x 8 lowest frequencies, without the constant row and
+column, give one bit each: whether they are above their median.
 
-Memes, dialogs and colours of a product often have equal hashes. A tiny thumbnail of the image tells them
-apart. Its limits were chosen on 60 photographs and their copies, and on such templates.
+Memes with one template, dialog boxes and colour variants of a product often have equal hashes. A
+tiny thumbnail distinguishes them. Its thresholds were chosen on 60 photographs and their copies,
+and on such templates.
 """
 
 from collections.abc import Sequence
@@ -23,13 +25,13 @@ from nextscale.infra.lazy_modules import cv2
 from nextscale.infra.schema import column, make_schema
 
 _SIDE = 32
-_MAX_GAIN = 1.4  # of the contrast
-_EDGE_FRACTION = 0.05  # of the range of a cell's neighbours, by which it may differ in addition
+_MAX_GAIN = 1.4  # Changes of contrast are compensated up to this factor.
+_EDGE_FRACTION = 0.05  # Extra tolerance at edges, as a fraction of the local range of the luma.
 _FREQUENCIES = np.arange(1, 9)
 _BASIS = np.cos(np.pi / _SIDE * np.outer(_FREQUENCIES, np.arange(_SIDE) + 0.5))
 
-# By default, copies differ in at most these bits of the hash, and by this much in the tiny thumbnail.
-DEFAULT_RADIUS, DEFAULT_MAX_DIFFERENCE = 4, 14.0
+DEFAULT_RADIUS = 4  # Maximum Hamming distance between the hashes of two copies.
+DEFAULT_MAX_DIFFERENCE = 14.0  # Maximum result of `local_differences` for two copies.
 
 
 @dataclass(frozen=True)
@@ -48,11 +50,11 @@ class PerceptualHash:
         ),
     )
     version: ClassVar[int] = 4
-    enough_pixels: ClassVar[int] = 8 * _SIDE  # of the short side, see `ImageRecipe.media_operators`
+    enough_pixels: ClassVar[int] = 8 * _SIDE  # See `ImageRecipe.media_operators`.
 
     def __call__(self, batch: pa.Table) -> pa.Table:
-        hashes = [None if p is None else perceptual_hash(p) for p in thumbnails_of(batch)]
-        tiny_thumbnails = [None if p is None else tiny_thumbnail(p) for p in images_of(batch)]
+        hashes = [None if rgb is None else perceptual_hash(rgb) for rgb in thumbnails_of(batch)]
+        tiny_thumbnails = [None if rgb is None else tiny_thumbnail(rgb) for rgb in images_of(batch)]
         batch = batch.append_column(self.writes.field("phash"), pa.array(hashes, pa.uint64()))
         return batch.append_column(
             self.writes.field("tiny_thumbnail"), pa.array(tiny_thumbnails, pa.binary())
@@ -69,33 +71,43 @@ def tiny_thumbnail(rgb: Pixels) -> bytes:
 
 
 def local_differences(one: bytes, others: Sequence[bytes]) -> NDArray[np.float32]:
-    """Return the largest difference of a cell between a tiny thumbnail and each other one, in levels.
+    """Compare one tiny thumbnail with several others, to confirm that they are duplicates.
 
-    Brightness and moderate changes of contrast do not count. Re-encoded and resized copies have
-    less than 10, and another line of text or colour gives more than 20.
+    Changes of brightness and moderate changes of contrast are ignored.
+
+    Returns:
+        For each of ``others``, the largest difference of any pixel, on a scale of 255. Re-encoded
+        and resized copies stay below 10. Another line of text or another colour gives more than 20.
     """
     cells = np.frombuffer(b"".join((one, *others)), np.uint8).reshape(len(others) + 1, -1)
     luma, chroma = np.split(cells.astype(np.float32), [_SIDE**2], axis=1)
-    # Resizing moves edges by a part of a cell.
+    # Resizing shifts edges by a fraction of a pixel, so edges may differ more.
     edges = cv2.morphologyEx(luma[0].reshape(_SIDE, _SIDE), cv2.MORPH_GRADIENT, np.ones((3, 3)))
+
+    # Match each thumbnail's brightness and contrast to the first one.
     luma -= luma.mean(axis=1, keepdims=True)
     contrast = luma.std(axis=1, keepdims=True) + 1e-3
     gain = np.clip(contrast[0] / contrast[1:], 1 / _MAX_GAIN, _MAX_GAIN)
-    in_luma = np.abs(luma[0] - gain * luma[1:]) - _EDGE_FRACTION * edges.ravel()
-    return np.maximum(in_luma.max(axis=1), np.abs(chroma[0] - chroma[1:]).max(axis=1))
+
+    luma_differences = np.abs(luma[0] - gain * luma[1:]) - _EDGE_FRACTION * edges.ravel()
+    chroma_differences = np.abs(chroma[0] - chroma[1:])
+    return np.maximum(luma_differences.max(axis=1), chroma_differences.max(axis=1))
 
 
 def perceptual_hash(rgb: Pixels) -> int:
     """Return the hash of an image [h, w, 3] uint8: bit 63 is the lowest frequency, row-major."""
-    # The odd rows that halving drops have no visible effect on 32 x 32 pixels.
+    # `thumbnail` drops an odd row when it halves an image, which is invisible at 32 x 32 pixels.
     grey = np.asarray(cv2.cvtColor(thumbnail(rgb), cv2.COLOR_RGB2GRAY), np.uint8)
     grey = thumbnail(grey, 4 * _SIDE - 1)
-    coefficients = _basis(len(grey)) @ grey @ _basis(grey.shape[1]).T
+    height, width = grey.shape
+    coefficients = _basis(height) @ grey @ _basis(width).T
+
     # With rounding, an image of one colour has exactly 0 instead of noise, and the bits do not
     # depend on how a processor rounds sums.
     coefficients = np.round(coefficients, 3)
     ordered = np.sort(coefficients, axis=None)
-    bits = coefficients > (ordered[31] + ordered[32]) / 2  # the median; np.median takes ten times
+    median = (ordered[31] + ordered[32]) / 2  # np.median takes ten times as long.
+    bits = coefficients > median
     return int.from_bytes(np.packbits(bits).tobytes(), "big")
 
 

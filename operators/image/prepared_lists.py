@@ -28,13 +28,15 @@ from nextscale.infra.store.storage import Storage, version_of
 
 Arrays = dict[str, NDArray[Any]]
 
-FORMAT = 1  # of the arrays; increase it if entries are normalised in another way
-CHUNKS = 16  # of 16 bits in a PDQ hash
-MAX_DISTANCE = 2 * CHUNKS - 1  # hashes this close differ by at most one bit in some chunk
-_FLIPS = np.array([0, *(1 << bit for bit in range(16))])
+FORMAT = 1  # Version of the cached arrays. Increase it if entries are normalised differently.
+CHUNKS = 16  # A PDQ hash is indexed as 16 chunks of 16 bits.
+MAX_DISTANCE = 2 * CHUNKS - 1  # Hashes this close differ by at most one bit in some chunk.
+_CHUNK_BITS = 16
+# XOR masks that turn a chunk into itself and into all values that differ from it by one bit.
+_FLIPS = np.array([0] + [1 << bit for bit in range(_CHUNK_BITS)])
 _URL = re.compile(r"(?:https?:)?/*(?:[^/?#]*@)?(\[[^\]]*\]|[^/?#:]*)[^/?#]*([^?#]*)([^#]*)", re.I)
-# What a line contains, and a pattern whose group is the entry. The output of md5sum, and lines of
-# a hosts file, are allowed.
+# For each kind of list: a description of a valid line, and a pattern whose group is the entry. The
+# output of md5sum and the lines of a hosts file are valid too.
 _LINES = {
     "domains": ("a domain", r"(?:(?:0\.0\.0\.0|127\.0\.0\.1)\s+)?(?:\*?\.)?([\w.-]+)\s*(?:#.*)?"),
     "urls": ("a URL", r"((?:(?i:https?:)?//|[\w-]+\.[\w.:-]+/).+)"),
@@ -46,18 +48,20 @@ KINDS = tuple(_LINES)
 
 
 def split_url(url: str) -> tuple[str, str]:
-    """Return the host and the rest of a URL, equal for all of its usual spellings.
+    """Return a URL's host and its path with the query, normalised for comparison.
 
-    Scheme, user, port and fragment are left out.
+    The scheme, user, port and fragment are left out.
     """
     text = re.sub(r"[\t\r\n]", "", url.strip()).replace("&amp;", "&").replace("\\", "/")
     match = _URL.match(text)
-    assert match is not None  # all groups may be empty
-    path = posixpath.normpath("/" + unquote(match[2]).lstrip("/"))
-    return _ascii_host(unquote(match[1])), path + unquote(match[3])
+    assert match is not None  # The pattern matches any text, because all groups may be empty.
+    host, path, query = match.groups()
+    path = posixpath.normpath("/" + unquote(path).lstrip("/"))
+    return _ascii_host(unquote(host)), path + unquote(query)
 
 
 def _ascii_host(host: str) -> str:
+    """Normalise a host name to lower-case Punycode without a trailing dot."""
     if not host.isascii():
         with suppress(UnicodeError):
             host = host.encode("idna").decode()
@@ -65,9 +69,9 @@ def _ascii_host(host: str) -> str:
 
 
 def key_of(kind: str, entry: str) -> int:
-    """Return 64 bits that stand for an entry of an exact kind.
+    """Return the 64-bit look-up key for a domain, a URL, or an MD5 or SHA-256 hash.
 
-    With 10 million entries, one of 2 * 10**12 other values has the key of an entry.
+    With a list of 10 million entries, one in 2 * 10**12 unlisted values matches by accident.
     """
     if kind in ("md5", "sha256"):
         return int(entry[:16], 16)
@@ -76,31 +80,48 @@ def key_of(kind: str, entry: str) -> int:
 
 
 def contains(arrays: Arrays, key: int) -> bool:
-    """Return whether a list of an exact kind has the entry with this `key_of`."""
+    """Return whether a list's sorted keys contain ``key`` (see `key_of`), by binary search."""
     keys = arrays["keys"]
-    index = keys.searchsorted(np.uint64(key))  # an int would convert the whole array
+    index = keys.searchsorted(np.uint64(key))  # With a Python int, NumPy would convert all keys.
     return bool(index < len(keys) and keys[index] == key)
 
 
 def contains_near(arrays: Arrays, hashes: NDArray[np.uint8], max_distance: int) -> bool:
     """Return whether a PDQ list has an entry within ``max_distance`` bits of any of the hashes.
 
-    ``hashes`` has the shape (count, 32). Multi-index hashing (M. Norouzi et al., arXiv:1307.2982)
-    compares each with 0.4% of a list of random entries, and misses none up to `MAX_DISTANCE`.
+    This is multi-index hashing (M. Norouzi et al., arXiv:1307.2982). A close entry has at least one
+    chunk that differs from the query's by at most one bit, so only these buckets are searched. They
+    contain 0.4% of a random list.
+
+    Args:
+        arrays: The list's index, from `open_list`.
+        hashes: The queries, uint8 [count, 32].
+        max_distance: The maximum Hamming distance. No match is missed up to `MAX_DISTANCE`.
     """
-    entries, rows, starts = arrays["hashes"], arrays["rows"], arrays["starts"]
+    entries = arrays["hashes"]
+    rows = arrays["rows"]
+    starts = arrays["starts"]
     for query in hashes:
-        buckets = ((query.view("<u2") + (np.arange(CHUNKS) << 16))[:, None] ^ _FLIPS).ravel()
-        first, sizes = starts[buckets], starts[buckets + 1] - starts[buckets]
-        places = np.repeat(first - (sizes.cumsum() - sizes), sizes) + np.arange(sizes.sum())
-        different = entries.take(rows[places], axis=0).view(np.uint64) ^ query.view(np.uint64)
-        if (np.bitwise_count(different).sum(axis=1) <= max_distance).any():
+        exact_buckets = query.view("<u2") + (np.arange(CHUNKS) << _CHUNK_BITS)
+        buckets = (exact_buckets[:, None] ^ _FLIPS).ravel()
+
+        # Concatenate the ranges of all these buckets in `rows`, without a Python loop.
+        bucket_starts = starts[buckets]
+        sizes = starts[buckets + 1] - bucket_starts
+        output_starts = sizes.cumsum() - sizes
+        positions = np.repeat(bucket_starts - output_starts, sizes) + np.arange(sizes.sum())
+
+        different_bits = entries.take(rows[positions], axis=0).view(np.uint64) ^ query.view(
+            np.uint64
+        )
+        distances = np.bitwise_count(different_bits).sum(axis=1)
+        if (distances <= max_distance).any():
             return True
     return False
 
 
 def file_version(kind: str, path: str) -> str:
-    """Return a text that changes with a list, without reading it. Raises ConfigError."""
+    """Return a hash of a list file's size and date. Raises ConfigError if the file is missing."""
     storage = Storage(path)
     if not storage.is_file():
         advice = f"check the path{similar_path(path)}"
@@ -110,20 +131,28 @@ def file_version(kind: str, path: str) -> str:
 
 
 def open_list(kind: str, path: str) -> Arrays:
-    """Return the arrays of a list. Raises ConfigError for a missing file or an invalid line."""
+    """Return the memory-mapped index of a blocklist file, and build it first if necessary.
+
+    Raises ConfigError for a missing file or an invalid line.
+    """
     folder = cache_root() / "blocklists" / digest(kind, Storage(path).root)
     return _open_version(kind, path, folder / file_version(kind, path))
 
 
 @lru_cache(maxsize=256)
 def _open_version(kind: str, path: str, folder: Path) -> Arrays:
-    folder.parent.mkdir(0o700, parents=True, exist_ok=True)
+    """Memory-map the index in the cache ``folder``, which is named after the list's version.
+
+    A missing index is built from the list at ``path``, and replaces all older versions.
+    """
+    folder.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     with folder.parent.with_suffix(".lock").open("w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)  # the other workers wait, and use the result
+        fcntl.flock(lock, fcntl.LOCK_EX)  # One worker builds the index while the others wait.
         if not folder.exists():
             for earlier in folder.parent.iterdir():
                 shutil.rmtree(earlier)
-            (unfinished := folder.with_name("unfinished")).mkdir()
+            unfinished = folder.with_name("unfinished")
+            unfinished.mkdir()
             for name, array in _build_arrays(kind, _read_entries(kind, path)).items():
                 np.save(unfinished / name, array)
             unfinished.rename(folder)
@@ -131,13 +160,21 @@ def _open_version(kind: str, path: str, folder: Path) -> Arrays:
 
 
 def _read_entries(kind: str, path: str) -> Iterator[str]:
+    """Yield the entries of a blocklist file, skipping blank lines and comments.
+
+    Raises ConfigError if the file cannot be read or has an invalid line.
+    """
     expected, pattern = _LINES[kind]
-    storage, parse = Storage(path), re.compile(pattern).fullmatch
+    storage = Storage(path)
+    line_pattern = re.compile(pattern)
     options = {"compression": "infer", "encoding": "utf-8-sig", "errors": "replace"}
+
     try:
         with storage.fs.open(storage.root, "rt", **options) as file:
-            for number, line in enumerate(map(str.strip, file), 1):
-                if match := parse(line):
+            for number, raw_line in enumerate(file, start=1):
+                line = raw_line.strip()
+                match = line_pattern.fullmatch(line)
+                if match:
                     yield match[1]
                 elif line and not line.startswith("#"):
                     raise ConfigError(
@@ -151,11 +188,20 @@ def _read_entries(kind: str, path: str) -> Iterator[str]:
 
 
 def _build_arrays(kind: str, entries: Iterable[str]) -> Arrays:
+    """Build the look-up index for the entries of a blocklist.
+
+    Domains, URLs and exact hashes become sorted ``keys``. A PDQ list has the ``hashes`` [n, 32],
+    their ``rows`` ordered by bucket, and the ``starts`` of the buckets (see `contains_near`).
+    """
     if kind != "pdq":
-        return {"keys": np.sort(np.fromiter((key_of(kind, entry) for entry in entries), np.uint64))}
-    hashes = np.fromiter(map(bytes.fromhex, entries), "S32").view(np.uint8).reshape(-1, 32)
+        keys = np.fromiter((key_of(kind, entry) for entry in entries), np.uint64)
+        return {"keys": np.sort(keys)}
+
+    packed_hashes = np.fromiter((bytes.fromhex(entry) for entry in entries), "S32")
+    hashes = packed_hashes.view(np.uint8).reshape(-1, 32)
     chunks = hashes.view("<u2").T
-    # Bucket 65,536 c + v contains the rows whose chunk c has the value v.
+    # Bucket 65,536 * c + v contains the rows whose chunk number c has the value v.
     rows = np.concatenate([chunk.argsort(kind="stable").astype(np.uint32) for chunk in chunks])
-    sizes = np.concatenate([[0], *(np.bincount(chunk, minlength=1 << 16) for chunk in chunks)])
-    return {"hashes": hashes, "rows": rows, "starts": sizes.cumsum()}
+    bucket_sizes = [np.bincount(chunk, minlength=1 << _CHUNK_BITS) for chunk in chunks]
+    starts = np.concatenate([[0], *bucket_sizes]).cumsum()
+    return {"hashes": hashes, "rows": rows, "starts": starts}

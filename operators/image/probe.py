@@ -19,7 +19,7 @@ _METADATA = make_schema(
     column("format", pa.string(), "", "JPEG, PNG, WEBP, GIF, BMP, TIFF, JPEG2000, HEIF or AVIF"),
     column("width", pa.int32(), "pixels", "width of the full image, upright, square pixels"),
     column("height", pa.int32(), "pixels", "height of the full image, upright, square pixels"),
-    column("aspect", pa.float32(), "height/width", "ratio, as in the schedules"),
+    column("aspect", pa.float32(), "height/width", "aspect ratio of the image"),
     column("crop", pa.string(), "pixels", "WIDTHxHEIGHT+LEFT+TOP if `crop_bars` has removed bars"),
     column("file_bytes", pa.int64(), "bytes", "size of the encoded file"),
     column("bytes_per_pixel", pa.float32(), "bytes", "file_bytes / pixels; JPEG photos 0.05..1"),
@@ -50,40 +50,49 @@ class Probe:
     writes: ClassVar[pa.Schema] = make_schema(
         *_METADATA,
         column("image", IMAGE_TYPE, "", "decoded image; dropped before storage"),
-        column("thumbnail", IMAGE_TYPE, "", "the image at up to 224 pixels; not stored either"),
+        column("thumbnail", IMAGE_TYPE, "", "the image at up to 224 pixels; not stored"),
     )
     version: ClassVar[int] = 5
 
-    short_side: int = 512  # pixels; larger images are reduced to it, smaller ones stay as they are
-    max_pixels: int = MAX_PIXELS  # larger images are errors
-    # Remove the bars of letterboxed and padded images. Sizes, scores and documents are then those
-    # of the content.
+    short_side: int = 512  # Larger images are downscaled to this short side, in pixels.
+    max_pixels: int = MAX_PIXELS  # Images with more pixels than this fail.
+    # Whether to remove the bars of letterboxed and padded images. Sizes, scores and documents then
+    # refer to the content between the bars.
     crop_bars: bool = False
 
     def __post_init__(self) -> None:
         check_range(self, ("short_side", "max_pixels"), 1)
 
     def __call__(self, batch: pa.Table) -> pa.Table:
-        from nextscale.infra.image.pillow_settings import decoding  # imports Pillow
+        from nextscale.infra.image.pillow_settings import decoding  # This imports Pillow.
 
         errors = batch.column("error").to_pylist()
-        with decoding:  # changing Pillow's settings for each image takes 2% of the time
+        with decoding:  # Changing Pillow's settings for each image would cost 2% of the time.
             rows = compute_rows(errors, "probe", _contents(batch.column("bytes")), self._open)
-        batch = append_rows(batch, _METADATA, [row and row[0] for row in rows], errors)
-        images, thumbnails = [row and row[1] for row in rows], [row and row[2] for row in rows]
+
+        metadata = [row[0] if row else None for row in rows]
+        images = [row[1] if row else None for row in rows]
+        thumbnails = [row[2] if row else None for row in rows]
+        batch = append_rows(batch, _METADATA, metadata, errors)
         batch = batch.append_column(self.writes.field("image"), to_struct(images))
         return batch.append_column(self.writes.field("thumbnail"), to_struct(thumbnails))
 
     def _open(self, data: bytes | None) -> tuple[dict[str, object], Pixels, Pixels]:
-        """Return the metadata, the image and its thumbnail."""
+        """Decode a file into its metadata columns, pixels and thumbnail. Raises DecodeError."""
         if data is None:
             raise DecodeError("missing_bytes", "the row has no bytes to decode")
         decoded = decode(data, self.short_side, self.max_pixels)
-        bars = (self.crop_bars and find_bars(decoded.rgb)) or Bars()
-        rgb, (_, _, height, width) = decoded.rgb, bars.box(decoded.height, decoded.width)
-        if any(bars):
+        rgb = decoded.rgb
+
+        bars = Bars()
+        if self.crop_bars:
+            bars = find_bars(rgb) or Bars()
+        _, _, height, width = bars.box(decoded.height, decoded.width)
+        if bars.rows or bars.columns:
+            # Decode again at a larger size, so that the content still has the wanted short side.
             side = bars.side_for(self.short_side, decoded.height, decoded.width)
             rgb = bars.crop(decode(data, side, self.max_pixels).rgb)
+
         values = {
             "format": decoded.format,
             "width": width,
@@ -104,8 +113,9 @@ class Probe:
 def _contents(column: pa.ChunkedArray) -> Iterator[bytes | None]:
     """Yield the values of a binary column. Arrow's scalars would copy each of them twice."""
     for chunk in column.cast(pa.large_binary()).chunks:
-        _, offsets, data = chunk.buffers()
-        ends = np.frombuffer(offsets, np.int64)[chunk.offset :]
-        for start, end, is_valid in zip(ends, ends[1:], chunk.is_valid().to_pylist(), strict=False):
+        _, offsets_buffer, data = chunk.buffers()
+        offsets = np.frombuffer(offsets_buffer, np.int64)[chunk.offset :]
+        validity = chunk.is_valid().to_pylist()
+        for start, end, is_valid in zip(offsets, offsets[1:], validity, strict=False):
             content = data.slice(start, end - start).to_pybytes() if start < end else b""
             yield content if is_valid else None

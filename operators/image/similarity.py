@@ -9,7 +9,7 @@ import pyarrow as pa
 from nextscale.infra.schema import column
 from nextscale.operators.models.image_features import ImageFeatures, features_of, require_encoder
 
-MAX_CHARACTERS = 4_000  # of a caption that are scored, which are about 20 pieces
+MAX_CHARACTERS = 4_000  # Only this much of a caption is scored, which is about 20 pieces.
 
 
 @dataclass(frozen=True)
@@ -24,8 +24,9 @@ class CaptionSimilarity:
     version: ClassVar[int] = 2
     needs_device: ClassVar[bool] = True
 
-    encoder: ImageFeatures | None = None  # default: that of the recipe
-    of: Literal["caption", "text"] = "caption"  # the given caption, or the generated one
+    encoder: ImageFeatures | None = None  # Image-text encoder. Default: the recipe's `encoder`.
+    # Which text to score: the `caption` that came with the image, or the generated `text`.
+    of: Literal["caption", "text"] = "caption"
 
     @property
     def reads(self) -> tuple[str, ...]:
@@ -47,15 +48,20 @@ class CaptionSimilarity:
     def __call__(self, batch: pa.Table) -> pa.Table:
         encoder = require_encoder(self.encoder)
         images = features_of(batch, encoder)
-        pieces = [
-            (row, piece)
-            for row, text in enumerate(batch.column(self.of).to_pylist())
-            if text and images[row] is not None
-            for piece in encoder.split_text(text[:MAX_CHARACTERS])
-        ]
+
+        pieces = []
+        piece_rows = []
+        for row, text in enumerate(batch.column(self.of).to_pylist()):
+            if text and images[row] is not None:
+                for piece in encoder.split_text(text[:MAX_CHARACTERS]):
+                    pieces.append(piece)
+                    piece_rows.append(row)
+
+        # A long caption gets the score of its best piece.
         scores: dict[int, float] = {}
-        texts = encoder.encode_texts([piece for _, piece in pieces])
-        for (row, _), features in zip(pieces, texts, strict=True):
-            scores[row] = max(scores.get(row, -1.0), float(np.dot(images[row], features)))  # type: ignore[arg-type]
-        values = pa.array(map(scores.get, range(len(batch))), pa.float32())
+        for row, text_features in zip(piece_rows, encoder.encode_texts(pieces), strict=True):
+            cosine = float(np.dot(images[row], text_features))  # type: ignore[arg-type]
+            scores[row] = max(scores.get(row, -1.0), cosine)
+
+        values = pa.array([scores.get(row) for row in range(len(batch))], pa.float32())
         return batch.append_column(self.writes.field(0), values)

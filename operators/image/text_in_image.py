@@ -14,17 +14,17 @@ from nextscale.infra.schema import column, make_schema
 from nextscale.operators.columns import append_rows
 from nextscale.operators.models.ocr import load_ocr, ocr_identity
 
-_MIN_SIDE = 8  # pixels; letters are not legible in smaller images
-_MIN_OBJECT_FRACTION = 0.1  # of the image area; see `is_object`
-_MAX_OBJECT_RATIO = 2.0  # long side / short side
+_MIN_SIDE = 8  # Letters are not legible in images with a shorter side, in pixels.
+_MIN_OBJECT_FRACTION = 0.1  # An object's box covers more of the image than this (see `is_object`).
+_MAX_OBJECT_RATIO = 2.0  # An object's box has a smaller ratio of its long side to its short side.
 
 
 class TextFound(NamedTuple):
     """The text boxes of an image, in reading order."""
 
-    boxes: NDArray[np.float64]  # corners [n, 4, 2] as x, y in pixels
-    texts: tuple[str, ...]  # text of each box; empty without recognition
-    scores: tuple[float, ...]  # confidence of each text, 0 to 1
+    boxes: NDArray[np.float64]  # The corners [n, 4, 2], as x and y in pixels.
+    texts: tuple[str, ...]  # The text in each box. It is empty if recognition is off.
+    scores: tuple[float, ...]  # The confidence of each text, from 0 to 1.
 
 
 @dataclass(frozen=True)
@@ -49,7 +49,8 @@ class TextInImage:
     )
     version: ClassVar[int] = 1
 
-    # Whether to read the text. Without, text and confidence are null, and it is a third faster.
+    # Whether to read the detected text. If false, `ocr_text` and `ocr_score` are null, and the
+    # operator is a third faster.
     recognize: bool = True
     # Minimum confidence of a text, 0 to 1. Most textures that look like text are below it.
     min_score: float = 0.5
@@ -61,37 +62,52 @@ class TextInImage:
     @property
     def identity(self) -> str:
         """Package version and hashes of the models. Raises ConfigError if it is not installed."""
-        return ocr_identity(self.recognize)
+        return ocr_identity(recognize=self.recognize)
 
     def __call__(self, batch: pa.Table) -> pa.Table:
-        images, names = images_of(batch), self.writes.names
-        rows = [{} if p is None else dict(zip(names, self._row(p), strict=True)) for p in images]
+        rows = [{} if rgb is None else self._measure(rgb) for rgb in images_of(batch)]
         return append_rows(batch, self.writes, rows)
 
     def find(self, rgb: Pixels) -> TextFound:
-        """Return the text of an image [h, w, 3] uint8."""
+        """Run OCR on an image [h, w, 3] uint8, and return its text boxes in reading order."""
+        height, width = rgb.shape[:2]
         no_text = TextFound(np.empty((0, 4, 2)), (), ())
-        if min(rgb.shape[:2]) < _MIN_SIDE:
+        if min(height, width) < _MIN_SIDE:
             return no_text
-        bgr = np.ascontiguousarray(rgb[..., ::-1])  # the channel order of PaddleOCR
-        output = load_ocr(self.min_score)(bgr, use_rec=self.recognize)
+
+        bgr = np.ascontiguousarray(rgb[..., ::-1])  # PaddleOCR expects BGR.
+        ocr = load_ocr(self.min_score)
+        output = ocr(bgr, use_rec=self.recognize)
         if output.boxes is None or len(output.boxes) == 0:
             return no_text
+
         boxes = np.asarray(output.boxes, np.float64)
-        kept = [i for i, box in enumerate(boxes) if not is_object(box, *rgb.shape[:2])]
-        order = [kept[i] for line in reading_order(boxes[kept]) for i in line]
+        kept = [index for index, box in enumerate(boxes) if not is_object(box, height, width)]
+        order: list[int] = []
+        for line in reading_order(boxes[kept]):
+            order.extend(kept[index] for index in line)
+
         if not self.recognize:
             return TextFound(boxes[order], (), ())
-        scores = tuple(float(output.scores[i]) for i in order)
-        return TextFound(boxes[order], tuple(output.txts[i] for i in order), scores)
+        texts = tuple(output.txts[index] for index in order)
+        scores = tuple(float(output.scores[index]) for index in order)
+        return TextFound(boxes[order], texts, scores)
 
-    def _row(self, rgb: Pixels) -> tuple[float, int, str | None, float | None]:
+    def _measure(self, rgb: Pixels) -> dict[str, float | str]:
+        """Run OCR on an image, and return its values by column name."""
         boxes, texts, scores = self.find(rgb)
-        share = covered(boxes, *rgb.shape[:2])
-        if not texts:
-            return share, len(boxes), None, None
-        lines = (" ".join(texts[i] for i in line) for line in reading_order(boxes))
-        return share, len(boxes), "\n".join(lines), float(np.mean(scores))
+        height, width = rgb.shape[:2]
+        values: dict[str, float | str] = {
+            "text_fraction": covered(boxes, height, width),
+            "num_text_boxes": len(boxes),
+        }
+        if texts:
+            lines = []
+            for line in reading_order(boxes):
+                lines.append(" ".join(texts[index] for index in line))
+            values["ocr_text"] = "\n".join(lines)
+            values["ocr_score"] = float(np.mean(scores))
+        return values
 
 
 def reading_order(boxes: NDArray[np.float64]) -> list[list[int]]:
@@ -102,19 +118,21 @@ def reading_order(boxes: NDArray[np.float64]) -> list[list[int]]:
     """
     if len(boxes) == 0:
         return []
-    tops, bottoms = boxes[..., 1].min(1), boxes[..., 1].max(1)
-    middles, lefts = (tops + bottoms) / 2, boxes[..., 0].min(1)
+    tops = boxes[..., 1].min(axis=1)
+    bottoms = boxes[..., 1].max(axis=1)
+    middles = (tops + bottoms) / 2
+    lefts = boxes[..., 0].min(axis=1)
+
     lines: list[list[int]] = []
-    for i in np.lexsort((lefts, middles)).tolist():
-        first = lines[-1][0] if lines else i
-        overlaps = tops[first] <= middles[i] <= bottoms[first] or (
-            tops[i] <= middles[first] <= bottoms[i]
-        )
-        if lines and overlaps:
-            lines[-1].append(i)
+    for box in np.lexsort((lefts, middles)).tolist():
+        first = lines[-1][0] if lines else box
+        is_within_first = tops[first] <= middles[box] <= bottoms[first]
+        contains_first = tops[box] <= middles[first] <= bottoms[box]
+        if lines and (is_within_first or contains_first):
+            lines[-1].append(box)
         else:
-            lines.append([i])
-    return [sorted(line, key=lambda i: (lefts[i], i)) for line in lines]
+            lines.append([box])
+    return [sorted(line, key=lambda box: (lefts[box], box)) for line in lines]
 
 
 def is_object(box: NDArray[np.float64], height: int, width: int) -> bool:
@@ -126,11 +144,13 @@ def is_object(box: NDArray[np.float64], height: int, width: int) -> bool:
     """
     _, sides, _ = cv2.minAreaRect(box.astype(np.float32))
     short, long = sorted(sides)
-    return short * long > _MIN_OBJECT_FRACTION * height * width and long < _MAX_OBJECT_RATIO * short
+    is_large = short * long > _MIN_OBJECT_FRACTION * height * width
+    is_nearly_square = long < _MAX_OBJECT_RATIO * short
+    return is_large and is_nearly_square
 
 
 def covered(boxes: NDArray[np.float64], height: int, width: int) -> float:
-    """Return the share of an image's pixels in any of ``boxes`` [n, 4, 2]."""
+    """Return the fraction of an image's pixels in any of ``boxes`` [n, 4, 2]."""
     mask = np.zeros((height, width), np.uint8)
     for box in boxes:
         cv2.fillConvexPoly(mask, np.round(box).astype(np.int32), 1)

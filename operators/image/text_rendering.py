@@ -1,4 +1,4 @@
-"""How well the text in an image equals the text that its caption asks for."""
+"""Score how accurately an image renders the text that its caption asks for."""
 
 import re
 from dataclasses import dataclass
@@ -14,7 +14,7 @@ _QUOTED = re.compile(r'"([^"]+)"|“([^”]+)”')
 
 @dataclass(frozen=True)
 class TextRendering:
-    """Write ``text_accuracy``, the share of characters that quoted and recognised text share.
+    """Write ``text_accuracy``, the similarity between the caption's quoted text and the OCR result.
 
     The caption contains the text in double quotes: ``A sign that says "Open"``. Without quotes, the
     image should not contain any text. Case and white space are ignored. Run `text_in_image` first.
@@ -28,12 +28,13 @@ class TextRendering:
 
     def __call__(self, batch: pa.Table) -> pa.Table:
         rows = batch.select(list(self.reads)).to_pylist()
-        scores = [
-            None
-            if row["error"] or row["caption"] is None
-            else compare_text(quoted_text(row["caption"]), row["ocr_text"] or "")
-            for row in rows
-        ]
+        scores: list[float | None] = []
+        for row in rows:
+            if row["error"] or row["caption"] is None:
+                scores.append(None)
+            else:
+                expected = quoted_text(row["caption"])
+                scores.append(compare_text(expected, row["ocr_text"] or ""))
         return batch.append_column(self.writes.field(0), pa.array(scores, pa.float32()))
 
 
@@ -42,7 +43,11 @@ def quoted_text(caption: str) -> str:
     return " ".join(straight or curly for straight, curly in _QUOTED.findall(caption))
 
 
-def compare_text(expected: str, found: str) -> float:
-    """Return 2 x equal characters in order / all characters, without case and white space."""
-    first, second = ("".join(text.casefold().split()) for text in (expected, found))
-    return SequenceMatcher(None, first, second, autojunk=False).ratio()
+def compare_text(expected: str, recognized: str) -> float:
+    """Return the similarity of two texts from 0 to 1, ignoring case and white space.
+
+    It is twice the number of characters that match in order, divided by both lengths together.
+    """
+    expected = "".join(expected.casefold().split())
+    recognized = "".join(recognized.casefold().split())
+    return SequenceMatcher(a=expected, b=recognized, autojunk=False).ratio()

@@ -33,7 +33,8 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 OTHER = "other"
-_NUM_LABELS = 10  # T of the ConSE paper, which found 10 best
+_NUM_LABELS = 10  # Number of ImageNet classes to average. The ConSE paper found T = 10 best.
+_MAKE_EMBEDDINGS = "`python -m nextscale.operators.weights.make_embeddings`"
 
 # The bundled topics, each with the prompts whose mean embedding represents it.
 _PROMPTS = {
@@ -51,7 +52,7 @@ _PROMPTS = {
 }
 TOPICS = {topic: tuple(prompts.split(", ")) for topic, prompts in _PROMPTS.items()}
 
-# The same topics for an encoder, whose prompts complete a template.
+# The prompts for the same topics if an encoder is used. They are inserted into `templates`.
 _PHRASES = {
     "landscape": "a landscape, mountains, the sea, a beach, a field, a forest, the sky",
     "human": "a person, people, a man, a woman, a child, a group of people",
@@ -94,19 +95,25 @@ class Topics:
     not_in_output: ClassVar[tuple[str, ...]] = ("batch_rows", "device")
     packages: ClassVar[tuple[str, ...]] = ("torch",)
 
-    encoder: ImageFeatures | None = None  # default: that of the recipe, if it has one
-    topics: tuple[str, ...] = ()  # default: all of `prompts`, or all that are known
-    # The topic is `other` if the best score is lower. Default: see `operators.models.thresholds`.
+    # Image-text encoder. Default: the recipe's `encoder`, or else the bundled model.
+    encoder: ImageFeatures | None = None
+    # Topics to choose from. Default: the keys of `prompts`, or else all known topics.
+    topics: tuple[str, ...] = ()
+    # If the best score is below this value, the topic is `other`. Default: the threshold that was
+    # measured for the model (see `operators.models.thresholds`).
     floor: float | None = None
-    # Without an encoder: file of operators/weights/make_embeddings.py, for topics of your own.
+    # File with your own topics for the bundled model. Create it with
+    # `python -m nextscale.operators.weights.make_embeddings`.
     embeddings: FilePath = ""
-    # With an encoder: topic -> prompts, such as {sky: [sky, clouds]}; default: the topic's name.
+    # The encoder's prompts for each topic, such as {sky: [sky, clouds]}. Default: the built-in
+    # prompts of a known topic, or else the topic's name.
     prompts: dict[str, tuple[str, ...]] = field(default_factory=dict)
-    # With an encoder: a prompt's feature is the mean over these templates.
+    # Sentences into which each prompt is inserted at `{}`. The encoder's features are averaged.
     templates: tuple[str, ...] = ("a photo of {}.", "an image showing {}.")
-    # Images per forward pass, without an encoder; null: 16 on a CPU, 32 on a GPU
+    # Images per forward pass of the bundled model. Default: 16 on a CPU and 32 on a GPU.
     batch_rows: int | None = None
-    device: str = "auto"  # without an encoder: cpu, cuda or cuda:N; auto: a GPU if there is one
+    # Device of the bundled model: cpu, cuda, cuda:N, or auto (a GPU if available).
+    device: str = "auto"
 
     def __post_init__(self) -> None:
         check_range(self, ("batch_rows",), 1)
@@ -120,19 +127,20 @@ class Topics:
                     f"prompts of topic {topic!r} are {list(prompts)}: set at least one prompt, and "
                     f"do not define `{OTHER}`"
                 )
-        if len({*self.writes.names}) < len(self.writes):
+        if len(set(self.writes.names)) < len(self.writes):
             raise ConfigError(f"the columns {', '.join(self.writes.names)} repeat: rename a topic")
 
     @property
     def writes(self) -> pa.Schema:
-        return make_schema(
+        columns = [
             column("topic", pa.string(), "", "best topic, or `other` below the floor"),
             column("topic_score", pa.float32(), "-1..1", "how well the best topic fits"),
-            *(
-                column(_column_of(name), pa.float32(), "0..1", f"how well the topic `{name}` fits")
-                for name in (self.names if self.encoder else ())
-            ),
-        )
+        ]
+        if self.encoder:
+            for name in self.names:
+                meaning = f"how well the topic `{name}` fits"
+                columns.append(column(_column_of(name), pa.float32(), "0..1", meaning))
+        return make_schema(*columns)
 
     @property
     def needs_device(self) -> bool:
@@ -153,14 +161,18 @@ class Topics:
     @property
     def names(self) -> tuple[str, ...]:
         """The topics that images are compared with."""
-        if self.topics or self.prompts or not self.embeddings or self.encoder:
-            return self.topics or tuple(self.prompts or TOPICS)
+        if self.topics:
+            return self.topics
+        if self.prompts:
+            return tuple(self.prompts)
+        if self.encoder or not self.embeddings:
+            return tuple(TOPICS)
         self._check_known()
         return tuple(_read_prompts(self._embeddings_file))
 
     def prepare(self) -> None:
         """Encode the prompts, so that workers do not load the text encoder. Raises ConfigError."""
-        self._min_score()
+        self._min_score()  # This fails early if the encoder has no default threshold.
         if self.encoder is None:
             self._check_known()
         else:
@@ -174,31 +186,46 @@ class Topics:
         return self._append(batch, self._zero_shot(features), has_features)
 
     def preprocess(self, batch: pa.Table) -> Inputs:
+        """Return 224 x 224 crops for the bundled model, or the encoder's features."""
         if self.encoder is None:
             return prepare_rows(lambda rgb: resize_crop(rgb, 224, 224)[0], images_of(batch))
         return features_of(batch, self.encoder)
 
     def infer(self, batch: pa.Table, inputs: Inputs) -> pa.Table:
+        """Score the preprocessed inputs against all topics, and append the topic columns."""
         if self.encoder is None:
             inputs = run_fixed(inputs, self._load_conse, self.batch_rows, self.device)
         rows = list(inputs)
         matrix = np.array([row for row in rows if row is not None], np.float32)
         scores = matrix if self.encoder is None else self._zero_shot(matrix)
-        return self._append(batch, scores, np.array([row is not None for row in rows], bool))
+        has_scores = np.array([row is not None for row in rows], bool)
+        return self._append(batch, scores, has_scores)
 
     def _append(self, batch: pa.Table, scores: Matrix, has_scores: Mask) -> pa.Table:
-        """Write the columns, given the scores [n, topics] of the rows in the mask."""
-        is_sound = batch["error"].is_null().to_numpy()
-        scores = scores.reshape(-1, len(self.names))[is_sound[has_scores]]
-        best = np.where(scores.max(axis=1) >= self._min_score(), scores.argmax(axis=1), -1)
-        columns = np.array([*self.names, OTHER], object)[best], scores.max(axis=1), *scores.T
-        for written, values in zip(self.writes, columns, strict=False):  # by topic with an encoder
-            batch = batch.append_column(
-                written, with_nulls(values, has_scores & is_sound, written.type)
-            )
+        """Append each row's best topic and its scores. Failed rows get nulls.
+
+        ``scores`` [n, topics] only covers the rows for which ``has_scores`` is True.
+        """
+        has_no_error = batch["error"].is_null().to_numpy()
+        scores = scores.reshape(-1, len(self.names))[has_no_error[has_scores]]
+        has_value = has_scores & has_no_error
+
+        best_scores = scores.max(axis=1)
+        names = np.array([*self.names, OTHER], object)
+        other_index = len(names) - 1
+        best_indices = np.where(
+            best_scores >= self._min_score(), scores.argmax(axis=1), other_index
+        )
+
+        columns = [names[best_indices], best_scores]
+        if self.encoder:
+            columns.extend(scores.T)  # Each topic also has a column of its own.
+        for written, values in zip(self.writes, columns, strict=True):
+            batch = batch.append_column(written, with_nulls(values, has_value, written.type))
         return batch
 
     def _min_score(self) -> float:
+        """Return the score below which an image's topic is `other`."""
         if self.floor is not None:
             return self.floor
         model = self.encoder.model if self.encoder else ""
@@ -209,21 +236,29 @@ class Topics:
         return Path(self.embeddings) if self.embeddings else TOPIC_EMBEDDINGS
 
     def _check_known(self) -> None:
+        """Raise ConfigError unless the embeddings file has all topics, so no encoder is needed."""
         if self.prompts:
             raise ConfigError(
                 "`prompts` need a text encoder: set `encoder`, or create a file for `embeddings` "
-                "with operators/weights/make_embeddings.py"
+                f"with {_MAKE_EMBEDDINGS}"
             )
         if not self._embeddings_file.is_file():
             raise ConfigError(f"embeddings {self.embeddings} does not exist: check the path")
+
         known = _read_prompts(self._embeddings_file)
-        if unknown := [topic for topic in self.topics if topic not in known]:
+        unknown = [topic for topic in self.topics if topic not in known]
+        if unknown:
             raise ConfigError(
                 f"no embedding for topic {', '.join(unknown)}. Known topics: {', '.join(known)}. "
-                "For others, set `encoder`, or use operators/weights/make_embeddings.py"
+                f"For others, set `encoder`, or use {_MAKE_EMBEDDINGS}"
             )
 
     def _load_conse(self, device: str) -> Network:
+        """Return a function that maps uint8 images to topic scores [n, topics] by ConSE.
+
+        It averages the text embeddings of an image's likeliest ImageNet classes, and compares this
+        average with each topic's embedding.
+        """
         import torch
         from torch.nn.functional import normalize
 
@@ -232,43 +267,55 @@ class Topics:
         network = load_efficientnet(device)
         known = list(_read_prompts(self._embeddings_file))
         with safe_open(self._embeddings_file, "np") as file:
-            labels, topics = (
-                torch.from_numpy(file.get_tensor(name)).float().to(device)
-                for name in ("labels", "topics")
-            )
-        topics = topics[[known.index(name) for name in self.names]]
+            class_embeddings = torch.from_numpy(file.get_tensor("labels")).float().to(device)
+            topic_embeddings = torch.from_numpy(file.get_tensor("topics")).float().to(device)
+        topic_indices = [known.index(name) for name in self.names]
+        topic_embeddings = topic_embeddings[topic_indices]
 
         def score(images: "Tensor") -> "Tensor":
-            shares, best = network(images).softmax(-1).topk(_NUM_LABELS)
-            combination = (shares[..., None] * labels[best]).sum(1)
-            return normalize(combination, dim=-1) @ topics.T * shares.sum(1, keepdim=True)
+            probabilities, classes = network(images).softmax(dim=-1).topk(_NUM_LABELS)
+            combination = (probabilities[..., None] * class_embeddings[classes]).sum(dim=1)
+            cosines = normalize(combination, dim=-1) @ topic_embeddings.T
+            return cosines * probabilities.sum(dim=1, keepdim=True)
 
         return score
 
     @cached_property
     def _prompt_features(self) -> list[Features]:
-        """The features [prompts, d] of the neutral prompts, and then those of each topic."""
+        """One matrix of text features [prompts, d] for the neutral prompts, then one per topic."""
         assert self.encoder is not None
         known = {name: tuple(text.split(", ")) for name, text in _PHRASES.items()} | self.prompts
-        groups = [_NEUTRAL, *(known.get(name, (name,)) for name in self.names)]
+        topic_prompts = [known.get(name, (name,)) for name in self.names]
+        groups = [_NEUTRAL, *topic_prompts]
         templates = self.templates or ("{}",)
-        texts = [t.format(prompt) for group in groups for prompt in group for t in templates]
+        texts: list[str] = []
+        for group in groups:
+            for prompt in group:
+                texts.extend(template.format(prompt) for template in templates)
+
+        # Average each prompt's features over the templates.
         features = self.encoder.encode_prompts(texts)
         means = features.reshape(-1, len(templates), features.shape[1]).mean(1)
         means /= np.linalg.norm(means, axis=1, keepdims=True)
-        return np.split(means, np.cumsum([len(group) for group in groups[:-1]]))
+        boundaries = np.cumsum([len(group) for group in groups[:-1]])
+        return np.split(means, boundaries)
 
     def _zero_shot(self, features: Matrix) -> Matrix:
-        """Return the scores [n, topics] of image features [n, d]."""
+        """Return topic scores [n, topics] from 0 to 1 for image features [n, d].
+
+        A score is the sigmoid of how much better the topic's best prompt fits than neutral prompts.
+        """
         groups = self._prompt_features
         cosines = products(features, np.concatenate(groups))
-        neutral, *topics = np.split(cosines, np.cumsum([len(g) for g in groups[:-1]]), axis=1)
-        best = np.stack([of_topic.max(axis=1) for of_topic in topics], axis=1)
+        boundaries = np.cumsum([len(group) for group in groups[:-1]])
+        neutral, *per_topic = np.split(cosines, boundaries, axis=1)
+        best = np.stack([topic_cosines.max(axis=1) for topic_cosines in per_topic], axis=1)
         logits = LOGIT_SCALE * (best - neutral.mean(axis=1, keepdims=True))
         return (1 / (1 + np.exp(-logits.astype(np.float64)))).astype(np.float32)
 
 
 def _column_of(topic: str) -> str:
+    """Return the name of a topic's score column, such as "topic_street_art" for "Street art"."""
     return "topic_" + re.sub(r"\W+", "_", topic.lower())
 
 
