@@ -1,8 +1,11 @@
-"""Run a network on rows in batches of one fixed shape, so that neighbours do not affect a row.
+"""Run a network in batches of one fixed shape, so that a row's result is reproducible.
 
-Kernels are chosen by shape: with a varying batch size, the last bits of a row's score would depend
-on the number of rows beside it. Here every batch has ``batch_rows`` rows; the last one is padded
-with zeros.
+PyTorch chooses kernels by shape. With a varying batch size, the last bits of a score would depend
+on how many other rows are in the batch. Here, every batch has ``batch_rows`` rows, and the last one
+is padded with zeros. The batch size may depend on the device and settings, but never on the rows.
+
+Another device or batch size can still change the last digits. Neither is part of a fingerprint, so
+that tuning them never recomputes a table.
 """
 
 from collections.abc import Callable, Iterable
@@ -15,7 +18,7 @@ from nextscale.infra.networks.devices import choose_device
 from nextscale.infra.networks.memory import max_batch_rows, to_device
 from nextscale.infra.tables.accounting import count_padding
 
-if TYPE_CHECKING:  # torch takes seconds to import, and recipes import all operators
+if TYPE_CHECKING:  # PyTorch takes seconds to import, and recipes import all operators.
     from torch import Tensor
 
 Row = TypeVar("Row")
@@ -24,11 +27,14 @@ Row = TypeVar("Row")
 Network = Callable[["Tensor"], "Tensor"]
 """Maps a batch of inputs to outputs [batch_rows, ...]."""
 Inputs = Iterable[NDArray[Any] | None]
-"""The input of a network for each row, all with one shape; None for rows without one."""
+"""One network input per row, all of the same shape. Rows without an input have None."""
 
 
 def prepare_rows(prepare: Callable[[Row], ArrayLike], rows: Iterable[Row | None]) -> Inputs:
-    """Yield the input of each row. Images should stay bytes, which are normalised on the device."""
+    """Lazily convert each row to a network input with ``prepare``. None stays None.
+
+    Images should stay uint8 here, and be normalised on the device.
+    """
     return (None if row is None else np.asarray(prepare(row)) for row in rows)
 
 
@@ -39,32 +45,46 @@ def run_fixed(
     device: str = "cpu",
     default_rows: tuple[int, int] = (16, 32),
 ) -> list[NDArray[np.float32] | None]:
-    """Return one output per row; None where the input is None.
+    """Run a network on padded batches of a fixed size, deterministically and without TF32.
 
-    ``load`` receives the device, and is called only if there are rows to compute. The network runs
-    without TF32, with deterministic algorithms. Without ``batch_rows``, a batch has the
-    ``default_rows`` of a CPU or of a GPU, which needs more rows to hide the launches of kernels.
+    Args:
+        inputs: One array per row, all of the same shape. Rows with None are skipped.
+        load: Returns the network for a device. It is only called if there are rows to compute.
+        batch_rows: Rows per forward pass, or None to use ``default_rows``.
+        device: "cpu", "cuda", "cuda:N" or "auto".
+        default_rows: The default batch sizes on a CPU and on a GPU. A GPU needs more rows to hide
+            the overhead of launching kernels.
+
+    Returns:
+        One float32 output per row, or None where the input is None.
     """
     rows = list(inputs)
-    present = [row for row in rows if row is not None]
-    if not present:
+    valid_rows = [row for row in rows if row is not None]
+    if not valid_rows:
         return [None] * len(rows)
+
     import torch
 
     device = str(choose_device(device))
-    batch_rows = min(batch_rows or default_rows[device != "cpu"], max_batch_rows())
+    if not batch_rows:
+        cpu_rows, gpu_rows = default_rows
+        batch_rows = cpu_rows if device == "cpu" else gpu_rows
+    batch_rows = min(batch_rows, max_batch_rows())
+
     network = load(device)
-    exact = torch.backends.cudnn.flags(
+    deterministic_mode = torch.backends.cudnn.flags(
         enabled=True, benchmark=False, deterministic=True, allow_tf32=False
     )
     results = []
-    with torch.inference_mode(), exact:
-        for start in range(0, len(present), batch_rows):
-            part = present[start : start + batch_rows]
-            batch = np.zeros((batch_rows, *part[0].shape), part[0].dtype)
-            np.stack(part, out=batch[: len(part)])
-            results.append(network(to_device(torch.from_numpy(batch), device))[: len(part)])
-        # Only this waits for a GPU, so each batch is sent while the one before it is computed.
+    with torch.inference_mode(), deterministic_mode:
+        for start in range(0, len(valid_rows), batch_rows):
+            chunk = valid_rows[start : start + batch_rows]
+            batch = np.zeros((batch_rows, *chunk[0].shape), chunk[0].dtype)
+            np.stack(chunk, out=batch[: len(chunk)])
+            padded_output = network(to_device(torch.from_numpy(batch), device))
+            results.append(padded_output[: len(chunk)])
+        # Only this line waits for the GPU, so each batch is sent while the previous one runs.
         outputs = iter(torch.cat(results).float().cpu().numpy())
-    count_padding(len(present), batch_rows)
+
+    count_padding(len(valid_rows), batch_rows)
     return [None if row is None else next(outputs) for row in rows]

@@ -36,13 +36,15 @@ from nextscale.operators.models.fixed_batches import (
 from nextscale.operators.models.thresholds import SIGLIP2
 
 Features = NDArray[np.float32]
-LOGIT_SCALE = 100.0  # that of CLIP (A. Radford et al., arXiv:2103.00020); SigLIP's is similar
-_DEFAULT_ROWS = (8, 32)  # on a CPU and on a GPU
+# CLIP's factor from cosines to logits (A. Radford et al., arXiv:2103.00020). SigLIP's is similar.
+LOGIT_SCALE = 100.0
+_DEFAULT_ROWS = (8, 32)  # Default batch sizes on a CPU and on a GPU.
+_TEXT_BOUNDARIES = (r"[.!?]\s|[。！？\n]", r"\s", ".")  # Sentences, words and characters.
 
 
 @dataclass(frozen=True)
 class ImageFeatures:
-    """Write L2-normalised image features; operators with equal models share the column.
+    """Encode images as L2-normalised features, which all operators with the same encoder reuse.
 
     Raises ConfigError (from ``identity`` and ``prepare``) for a model that cannot be used.
     """
@@ -51,34 +53,37 @@ class ImageFeatures:
     version: ClassVar[int] = 2
     needs_device: ClassVar[bool] = True
     packages: ClassVar[tuple[str, ...]] = ("torch", "transformers", "open_clip")
-    # The identity has the model and its revision.
+    # The model and its revision are already covered by `identity`.
     not_in_output: ClassVar[tuple[str, ...]] = ("model", "revision", "batch_rows", "device")
 
-    # A hub id or a folder, in the format of transformers or open_clip, or an architecture of the
-    # latter
+    # Hugging Face hub id or local folder of a transformers or open_clip model, or the name of an
+    # open_clip architecture.
     model: PathOrName
-    # Of an architecture: a published tag, or the path of a weights file
+    # Weights for an open_clip architecture: a published tag, or the path of a weights file.
     pretrained: PathOrName = ""
-    revision: str | None = None  # the same as `model: HUB_ID@REVISION`
-    # Images per forward pass, best a divisor of the pool's `batch_rows`; null: 8, or 32 on a GPU
+    revision: str | None = None  # Hub revision of the model, as in `model: HUB_ID@REVISION`.
+    # Images per forward pass, ideally a divisor of the pool's `batch_rows`. Default: 8 on a CPU and
+    # 32 on a GPU.
     batch_rows: int | None = None
-    device: str = "auto"  # cpu, cuda or cuda:N; auto: a GPU if the worker has one
-    # auto: bf16 on GPUs and on CPUs that have instructions for it, where it is much faster
+    device: str = "auto"  # Device of the model: cpu, cuda, cuda:N, or auto (a GPU if available).
+    # Precision of the model. `auto` selects bf16 on GPUs and on CPUs with bf16 instructions, where
+    # it is much faster.
     precision: Literal["auto", "fp32", "bf16"] = "auto"
 
     def __post_init__(self) -> None:
         if not self.model:
             raise ConfigError(f"`model` is empty: set a folder, or a hub id such as {SIGLIP2}")
         check_device(self.device)
-        # open_clip's own prefixes for hub ids and folders
+        # Remove open_clip's prefixes for hub ids and folders.
         if self.model.startswith(("hf-hub:", "local-dir:")):
             object.__setattr__(self, "model", self.model.partition(":")[2])
         check_range(self, ("batch_rows",), 1)
 
     @property
     def column(self) -> str:
-        """Name of the column, which contains every setting that the features depend on."""
-        encoder = "/".join(filter(None, as_written([self.model, self.pretrained, self.revision])))
+        """The name of the feature column. It includes every setting that affects the features."""
+        settings = as_written([self.model, self.pretrained, self.revision])
+        encoder = "/".join(setting for setting in settings if setting)
         # Fingerprints of stored tables contain this name, with the default device and batch size.
         return f"features:{encoder}:auto:{self.precision}:8"
 
@@ -89,7 +94,7 @@ class ImageFeatures:
 
     @cached_property
     def checkpoint(self) -> Checkpoint | None:
-        """The version of the model; None for an architecture of open_clip."""
+        """The model's hub revision or local folder, or None for an open_clip architecture."""
         is_architecture = "/" not in self.model and not os.path.isdir(self.model)
         return None if is_architecture else find_checkpoint(self.model, self.revision)
 
@@ -110,91 +115,114 @@ class ImageFeatures:
         """Download the model, and check that it can be loaded."""
         if self.checkpoint is not None:
             self.checkpoint.check()
-        self._load_checked(False)
+        self._load_checked(is_text=False)
 
     def __call__(self, batch: pa.Table) -> pa.Table:
         return self.infer(batch, self.preprocess(batch))
 
     def preprocess(self, batch: pa.Table) -> Inputs:
-        return self._inputs(False, images_of(batch))
+        """Resize each image to the encoder's input size."""
+        return self._prepare_inputs(images_of(batch), is_text=False)
 
     def infer(self, batch: pa.Table, inputs: Inputs) -> pa.Table:
-        features = self._run(False, inputs)
+        """Encode the preprocessed images, and append the feature column."""
+        features = self._encode(inputs, is_text=False)
         return batch.append_column(self.writes.field(0), to_lists(features, pa.float32()))
 
     def encode_texts(self, texts: Sequence[str | None]) -> list[Features | None]:
-        """Return the L2-normalised features [d] of texts, which are cut at the model's context."""
-        return self._run(True, self._inputs(True, texts))
+        """Return L2-normalised features [d] per text. Long texts are truncated; None stays None."""
+        inputs = self._prepare_inputs(texts, is_text=True)
+        return self._encode(inputs, is_text=True)
 
     def split_text(self, text: str) -> list[str]:
-        """Return pieces of a text that fit into the model's context, cut between sentences."""
-        tokenize = _load_input(self, True, self.identity)
-        # Only a text that is cut has the same tokens with another word at its end.
+        """Halve a text recursively until each piece fits into the text encoder's context."""
+        tokenize = _load_input(self, is_text=True, _identity=self.identity)
+        # The text is truncated exactly if appending a word does not change its tokens.
         if len(text) < 2 or not np.array_equal(tokenize(text), tokenize(f"{text} end")):
             return [text]
+
+        # Cut near the middle: between sentences if possible, else between words, else anywhere.
         middle = len(text) // 2
-        for gap in (r"[.!?]\s|[。！？\n]", r"\s", "."):
-            ends = [m.end() for m in re.finditer(gap, text) if abs(m.end() - middle) <= middle // 2]
-            if ends:
+        for boundary in _TEXT_BOUNDARIES:
+            positions = (match.end() for match in re.finditer(boundary, text))
+            cuts = [position for position in positions if abs(position - middle) <= middle // 2]
+            if cuts:
                 break
-        end = min(ends, key=lambda end: abs(end - middle))
-        halves = (text[:end].strip(), text[end:].strip())
-        return [piece for half in halves if half for piece in self.split_text(half)]
+        cut = min(cuts, key=lambda position: abs(position - middle))
+
+        pieces = []
+        for half in (text[:cut].strip(), text[cut:].strip()):
+            if half:
+                pieces += self.split_text(half)
+        return pieces
 
     def encode_prompts(self, prompts: Sequence[str]) -> Features:
-        """Return the features [prompts, d] of fixed texts, from a cache next to the hub's.
+        """Return the text features [prompts, d], which are cached in Hugging Face's assets folder.
 
-        Workers then need neither the time for them nor the memory of the text encoder.
+        Once the prompts are cached, workers do not have to load or run the text encoder.
         """
         from huggingface_hub import constants
 
-        name = digest(str(self.version), self.identity, *prompts)
-        cache, file = Storage(f"{constants.HF_ASSETS_CACHE}/nextscale"), f"prompts-{name}.npy"
+        cache_key = digest(str(self.version), self.identity, *prompts)
+        cache = Storage(f"{constants.HF_ASSETS_CACHE}/nextscale")
+        file = f"prompts-{cache_key}.npy"
         with suppress(OSError):
             return np.load(io.BytesIO(cache.read(file)))
-        network = self._load_checked(True)
-        rows = run_fixed(self._inputs(True, prompts), lambda _: network, 4)
+
+        network = self._load_checked(is_text=True)
+        inputs = self._prepare_inputs(prompts, is_text=True)
+        rows = run_fixed(inputs, load=lambda _: network, batch_rows=4)
         features = np.stack([row for row in rows if row is not None])
+
         content = io.BytesIO()
         np.save(content, features)
-        with suppress(OSError):  # the cache may be read-only
+        with suppress(OSError):  # The cache may be read-only.
             cache.write(file, content.getvalue())
         return features
 
-    def _inputs(self, is_text: bool, rows: Sequence[Any]) -> Inputs:
+    def _prepare_inputs(self, rows: Sequence[Any], *, is_text: bool) -> Inputs:
+        """Tokenize texts or resize images. Nothing is loaded if all rows are None."""
         if all(row is None for row in rows):
             return [None] * len(rows)
-        return prepare_rows(_load_input(self, is_text, self.identity), rows)
+        convert = _load_input(self, is_text=is_text, _identity=self.identity)
+        return prepare_rows(convert, rows)
 
-    def _run(self, is_text: bool, inputs: Inputs) -> list[Features | None]:
+    def _encode(self, inputs: Inputs, *, is_text: bool) -> list[Features | None]:
+        """Run the text or image tower on prepared inputs, and return each row's features [d]."""
         load = partial(self._network, is_text)
         return run_fixed(inputs, load, self.batch_rows, self.device, _DEFAULT_ROWS)
 
     def _network(self, is_text: bool, device: str) -> Network:
+        """Return the cached text or image tower on ``device``."""
         return _load_once(self, is_text, device, self.identity)
 
-    def _load_checked(self, is_text: bool) -> Network:
-        """Load an encoder that gives the same values on every machine. Raises ConfigError."""
+    def _load_checked(self, *, is_text: bool) -> Network:
+        """Load the text or image tower in fp32 on the CPU, so that all machines get equal values.
+
+        Raises ConfigError if the tower, or its tokenizer or image processor, cannot be loaded.
+        """
         with explain_loading(self.model, "an encoder"):
             network = self._load(is_text, "cpu", "fp32")
-            _load_input.__wrapped__(self, is_text, "")
+            _load_input.__wrapped__(self, is_text, "")  # Bypass the cache for this check.
         return network
 
     def _load(self, is_text: bool, device: str, precision: str) -> Network:
+        """Load the text or image tower with open_clip or transformers, as its format requires."""
         from nextscale.operators.models import open_clip_model, transformers_encoder
 
-        dtype, source = choose_dtype(precision, device), self._source()
+        dtype = choose_dtype(precision, device)
+        source = self._source()
         if isinstance(source, str):
-            both = open_clip_model.load_open_clip(
+            towers = open_clip_model.load_open_clip(
                 source, self.pretrained, device, dtype, self.identity
             )
-            return both.texts if is_text else both.images
+            return towers.texts if is_text else towers.images
         if is_text:
             return transformers_encoder.load_text_encoder(source, device, dtype)
         return transformers_encoder.load_image_encoder(source, device, dtype)
 
     def _source(self) -> Path | str:
-        """Return the folder of a model in the format of transformers, or else open_clip's name."""
+        """Return the folder (Path) of a transformers model, or the name (str) for open_clip."""
         from nextscale.operators.models.transformers_encoder import model_type
 
         if self.checkpoint is None:
@@ -205,13 +233,13 @@ class ImageFeatures:
 
 @cache_models(4)
 def _load_once(encoder: ImageFeatures, is_text: bool, device: str, _identity: str) -> Network:
-    """Load an encoder once per process, and again if its files have changed."""
+    """Load a tower once per process. ``_identity`` invalidates the cache if its files change."""
     return encoder._load(is_text, device, encoder.precision)
 
 
 @lru_cache(maxsize=4)
 def _load_input(encoder: ImageFeatures, is_text: bool, _identity: str) -> Callable[[Any], Any]:
-    """Load the tokenizer or the image processor, which do not need the weights."""
+    """Load an encoder's tokenizer or image processor. ``_identity`` is only a cache key."""
     from nextscale.operators.models import open_clip_model, transformers_encoder
 
     source = encoder._source()
@@ -225,22 +253,22 @@ def _load_input(encoder: ImageFeatures, is_text: bool, _identity: str) -> Callab
 
 
 def require_encoder(encoder: ImageFeatures | None) -> ImageFeatures:
-    """Return the encoder of an operator that cannot work without one. Raises ConfigError."""
+    """Return an operator's ``encoder``, or raise ConfigError if none is configured."""
     if encoder is None:
         raise ConfigError(f"it needs an encoder: add `encoder: {{model: {SIGLIP2}}}` to the recipe")
     return encoder
 
 
 def features_of(batch: pa.Table, encoder: ImageFeatures) -> list[Features | None]:
-    """Return the features [d] of each row; None for rows that failed or have no image."""
+    """Read the encoder's features [d] from a batch. Rows that failed or lack an image get None."""
     failed = batch.column("error").is_valid().to_pylist()
     rows: list[Features | None] = []
     for chunk in batch.column(encoder.column).chunks:
         values = chunk.values.to_numpy()
         offsets = chunk.offsets.to_numpy()
-        for i, valid in enumerate(chunk.is_valid().to_pylist()):
-            rows.append(values[offsets[i] : offsets[i + 1]] if valid else None)
-    return [None if bad else row for bad, row in zip(failed, rows, strict=True)]
+        for i, is_valid in enumerate(chunk.is_valid().to_pylist()):
+            rows.append(values[offsets[i] : offsets[i + 1]] if is_valid else None)
+    return [None if has_failed else row for has_failed, row in zip(failed, rows, strict=True)]
 
 
 def to_lists(rows: list[Features | None], type_: pa.DataType) -> pa.ListArray:
@@ -248,6 +276,7 @@ def to_lists(rows: list[Features | None], type_: pa.DataType) -> pa.ListArray:
     present = [row for row in rows if row is not None]
     flat = np.concatenate(present) if present else np.empty(0, np.float32)
     lengths = [0 if row is None else len(row) for row in rows]
+
     offsets = pa.array(np.concatenate([[0], np.cumsum(lengths)]), pa.int32())
     missing = pa.array([row is None for row in rows], pa.bool_())
     values = pa.array(flat.astype(type_.to_pandas_dtype()), type_)

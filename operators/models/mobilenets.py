@@ -1,8 +1,8 @@
 """Two small convolutional networks whose weights come with the project.
 
-The bundled files have the batch normalisations folded into the convolutions before them, so that a
-layer is a convolution with a bias and a ReLU6. The networks run with channels last in memory, which
-is 1.5 times as fast on a CPU.
+In the bundled weights, each batch normalisation is folded into the preceding convolution. A layer
+is therefore a convolution with a bias, followed by a ReLU6. The networks use the channels-last
+memory format, which is 1.5 times as fast on a CPU.
 """
 
 import itertools
@@ -31,8 +31,8 @@ class MobileNetNima(nn.Module):
     def __init__(self) -> None:
         super().__init__()
         self.stem = SameConv(3, 32, 3, stride=2)
-        widths = [32, 64, 128, 128, 256, 256, *[512] * 6, 1024, 1024]
-        strides = [1, 2, 1, 2, 1, 2, *[1] * 5, 2, 1]
+        widths = [32, 64, 128, 128, 256, 256, 512, 512, 512, 512, 512, 512, 1024, 1024]
+        strides = [1, 2, 1, 2, 1, 2, 1, 1, 1, 1, 1, 2, 1]
         self.depthwise = nn.ModuleList(
             SameConv(width, width, 3, stride, groups=width)
             for width, stride in zip(widths, strides, strict=False)
@@ -43,11 +43,14 @@ class MobileNetNima(nn.Module):
         self.ratings = nn.Linear(1024, 10)
 
     def forward(self, images: Tensor) -> Tensor:
-        x = F.relu6(self.stem(images.permute(0, 3, 1, 2).float() / 127.5 - 1))
+        """Return the probabilities [n, 10] of the ratings for uint8 images [n, 224, 224, 3]."""
+        x = self.stem(images.permute(0, 3, 1, 2).float() / 127.5 - 1)
+        x = F.relu6(x)
         for depthwise, pointwise in zip(self.depthwise, self.pointwise, strict=True):
-            x = F.relu6(pointwise(F.relu6(depthwise(x))))
-        ratings: Tensor = self.ratings(x.mean((2, 3)))
-        return ratings.softmax(-1)
+            x = F.relu6(depthwise(x))
+            x = F.relu6(pointwise(x))
+        logits: Tensor = self.ratings(x.mean(dim=(2, 3)))
+        return logits.softmax(dim=-1)
 
 
 class EfficientNetLite0(nn.Module):
@@ -67,7 +70,8 @@ class EfficientNetLite0(nn.Module):
     def features(self, images: Tensor) -> Tensor:
         """Return the pooled features [n, 1280] that the classification layer reads."""
         x = F.relu6(self.stem((images.permute(0, 3, 1, 2).float() - 127) / 128))
-        return F.relu6(self.head(self.blocks(x))).mean((2, 3))
+        x = F.relu6(self.head(self.blocks(x)))
+        return x.mean(dim=(2, 3))
 
     def forward(self, images: Tensor) -> Tensor:
         logits: Tensor = self.classes(self.features(images))
@@ -76,17 +80,18 @@ class EfficientNetLite0(nn.Module):
 
 @cache_models(4)
 def load_nima(device: str = "cpu") -> MobileNetNima:
-    """Load the bundled weights in fp32, once per process."""
+    """Load the bundled NIMA aesthetics model in fp32, once per process."""
     return _load(MobileNetNima(), NIMA, device)
 
 
 @cache_models(4)
 def load_efficientnet(device: str = "cpu") -> EfficientNetLite0:
-    """Load the bundled weights in fp32, once per process."""
+    """Load the bundled ImageNet classifier in fp32, once per process."""
     return _load(EfficientNetLite0(), EFFICIENTNET, device)
 
 
 def _load(network: Network, file: Path, device: str) -> Network:
-    network.load_state_dict(load_file(file))  # widens the stored fp16
+    """Load weights into a network, freeze it, and move it to ``device``."""
+    network.load_state_dict(load_file(file))  # The stored fp16 values are converted to fp32.
     network.eval().requires_grad_(False)
     return network.to(device=device, memory_format=torch.channels_last)  # type: ignore[call-overload]

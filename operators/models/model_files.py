@@ -1,4 +1,4 @@
-"""The files of the weights that come with the project."""
+"""Paths of the model weights that are bundled with nextscale."""
 
 from pathlib import Path
 

@@ -13,19 +13,23 @@ _DETECTOR = "PP-OCRv6_det_small.onnx"
 _RECOGNIZER = "PP-OCRv6_rec_small.onnx"
 
 
-def ocr_identity(recognize: bool = True) -> str:
-    """Return the package's version and the models' hashes. Raises ConfigError if it is missing."""
-    models = _models()
+def ocr_identity(*, recognize: bool = True) -> str:
+    """Return rapidocr's version and the hashes of its models, for an operator's fingerprint.
+
+    Without ``recognize``, only the detector counts. Raises ConfigError if rapidocr is missing.
+    """
+    models = _find_models_folder()
     names = (_DETECTOR, _RECOGNIZER) if recognize else (_DETECTOR,)
     hashes = " ".join(hash_file(models / name) for name in names)
     return f"rapidocr {version('rapidocr')} {hashes}"
 
 
-def _models() -> Path:
+def _find_models_folder() -> Path:
     """Return the folder of rapidocr's models. Raises ConfigError if it is not installed."""
     for package in ("rapidocr", "onnxruntime"):
         if importlib.util.find_spec(package) is None:
             raise ConfigError(f"{package} is not installed: pip install 'nextscale[ocr]'")
+
     spec = importlib.util.find_spec("rapidocr")
     assert spec is not None
     assert spec.origin is not None
@@ -38,18 +42,23 @@ def _models() -> Path:
 
 @cache_models(2)
 def load_ocr(min_score: float, min_box_score: float = 0.5) -> Any:
-    """Return a `RapidOCR`, which takes BGR images. The scores are confidences from 0 to 1."""
+    """Return a single-threaded `RapidOCR` engine, which takes BGR images.
+
+    Args:
+        min_score: Minimum confidence of a recognised text, from 0 to 1.
+        min_box_score: Minimum confidence of a detected text box, from 0 to 1.
+    """
     from rapidocr import RapidOCR
 
-    models = _models()
+    models = _find_models_folder()
     return RapidOCR(
         params={
-            "Global.log_level": "critical",  # else a warning for each image without text
+            "Global.log_level": "critical",  # Avoid a warning for each image without text.
             "Global.text_score": min_score,
-            "Global.use_cls": False,  # images are upright
-            "Global.use_preprocess_img": False,  # keep the size
-            "Global.width_height_ratio": -1,  # no padding, except below 30 pixels
-            "Det.limit_side_len": 32,  # stride of the network, so no enlargement
+            "Global.use_cls": False,  # Our images are already upright.
+            "Global.use_preprocess_img": False,  # Do not resize images.
+            "Global.width_height_ratio": -1,  # Only pad images below 30 pixels.
+            "Det.limit_side_len": 32,  # This is the network's stride, so images are not enlarged.
             "Det.box_thresh": min_box_score,
             "Det.model_path": str(models / _DETECTOR),
             "Rec.model_path": str(models / _RECOGNIZER),

@@ -35,9 +35,17 @@ class OpenClip(NamedTuple):
 def load_open_clip(
     model: str, pretrained: str, device: str, dtype: torch.dtype, _identity: str
 ) -> OpenClip:
-    """Load an architecture or ``local-dir:FOLDER``, and again if its identity has changed."""
+    """Load the frozen image and text towers of an open_clip model, once per process.
+
+    Args:
+        model: The name of an architecture, or ``local-dir:FOLDER``.
+        pretrained: A published tag or the path of a weights file, for an architecture.
+        device: The device of both towers.
+        dtype: torch.bfloat16 or torch.float32.
+        _identity: The version of the weights. As a cache key, it makes changed files reload.
+    """
     precision = "bf16" if dtype == torch.bfloat16 else "fp32"
-    network, _, transform = _create(model, pretrained, precision=precision, device=device)
+    network, _, transform = _create_model(model, pretrained, precision=precision, device=device)
     network.eval().requires_grad_(False)
     standardise = transform.transforms[-1]
 
@@ -45,38 +53,48 @@ def load_open_clip(
         values = standardise(pixels.permute(0, 3, 1, 2).contiguous().float() / 255)
         return normalize(network.encode_image(values.to(dtype)).float(), dim=-1)
 
-    return OpenClip(encode_images, lambda ids: normalize(network.encode_text(ids).float(), dim=-1))
+    def encode_texts(token_ids: torch.Tensor) -> torch.Tensor:
+        return normalize(network.encode_text(token_ids).float(), dim=-1)
+
+    return OpenClip(encode_images, encode_texts)
 
 
 def load_image_input(model: str, pretrained: str) -> Callable[[Pixels], ArrayLike]:
-    """Return a function from an image to bytes [h, w, 3] at the model's size, without weights."""
+    """Return a function that resizes an image to the model's input, uint8 [h, w, 3].
+
+    The model's weights are not loaded.
+    """
     with torch.device("meta"):
-        *_, transform = _create(model, pretrained, device="meta", load_weights=False)
-    resize = Compose(transform.transforms[:-2])  # the others convert to floats, and normalise
+        _, _, transform = _create_model(model, pretrained, device="meta", load_weights=False)
+    # The last two transforms convert to floats and normalise, which is done on the device instead.
+    resize = Compose(transform.transforms[:-2])
     return lambda rgb: resize(Image.fromarray(np.asarray(rgb)))
 
 
 def load_text_input(model: str) -> Callable[[str], ArrayLike]:
-    """Return a function from a text to its ids."""
+    """Return a function that converts a text to the model's token ids."""
     import open_clip
 
     tokenize = open_clip.get_tokenizer(model)
     return lambda text: tokenize([text])[0]
 
 
-def _create(model: str, pretrained: str, **options: Any) -> Any:
+def _create_model(model: str, pretrained: str, **options: Any) -> Any:
+    """Return an open_clip model with its training and inference transforms."""
     import open_clip
 
     options |= {f"image_{name}": value for name, value in preprocessing(model, pretrained).items()}
-    options["require_pretrained"] = options.get("load_weights", True)  # instead of random weights
+    # Fail instead of silently using random weights.
+    options["require_pretrained"] = options.get("load_weights", True)
     return open_clip.create_model_and_transforms(model, pretrained or None, **options)
 
 
 def preprocessing(model: str, pretrained: str) -> dict[str, Any]:
-    """Return the settings of `PREPROCESSING` in which open_clip 4.3 differs from the training.
+    """Return overrides that make open_clip 4.3 preprocess images as in the model's training.
 
-    For a weights file, it uses those of OpenAI's CLIP with every architecture. For SigLIP 2, it
-    resizes bicubically, but Google's processor does it bilinearly (cosine of the features: 0.988).
+    Given a weights file, open_clip uses the settings of OpenAI's CLIP for every architecture. We
+    use the values on which all published weights of the architecture agree. For SigLIP 2, open_clip
+    resizes bicubically but Google's processor bilinearly, so their features have a cosine of 0.988.
     """
     import open_clip
 
@@ -85,15 +103,19 @@ def preprocessing(model: str, pretrained: str) -> dict[str, Any]:
         tags = open_clip.list_pretrained_tags_by_model(model)
         published = [open_clip.get_pretrained_cfg(model, tag) for tag in tags]
         for name in PREPROCESSING:
-            if len(values := {config.get(name) for config in published}) == 1:
-                [settings[name]] = values
+            values = {config.get(name) for config in published}
+            if len(values) == 1:
+                settings[name] = values.pop()
     if "siglip2" in model.lower():
         settings["interpolation"] = "bilinear"
     return settings
 
 
 def identity(model: str, pretrained: str) -> str:
-    """Return the tag of an architecture's weights, or their hash. Raises ConfigError."""
+    """Return "architecture:tag" for published weights, or "architecture:hash" for a weights file.
+
+    Raises ConfigError if open_clip does not know the architecture or the tag.
+    """
     import open_clip
 
     if model not in open_clip.list_models():
@@ -103,6 +125,7 @@ def identity(model: str, pretrained: str) -> str:
         )
     if Path(pretrained).is_file():
         return f"{model}:{hash_file(Path(pretrained))}"
+
     tags = open_clip.list_pretrained_tags_by_model(model)
     if pretrained not in tags:
         raise ConfigError(

@@ -1,4 +1,4 @@
-"""Default thresholds by encoder. Each model has its own scale, so none fits all of them.
+"""Default thresholds for each encoder, because similarities have a different scale in each model.
 
 ``python -m benchmarks.encoder_thresholds`` measures them, and BENCHMARKS.md has its results.
 """
@@ -14,29 +14,41 @@ SIGLIP2 = "google/siglip2-base-patch16-224"
 
 
 class Thresholds(NamedTuple):
-    """None means that a value was not measured, or that the model cannot compute it."""
+    """An encoder's thresholds. None means that a value was not measured or does not apply."""
 
-    topic: float | None = None  # `topic_score` below which the topic is `other`
-    duplicate: float | None = None  # cosine of embeddings from which images are copies
-    subject: tuple[float, float] | None = None  # range of this cosine for `find-subjects`
-    caption: float | None = None  # `caption_similarity` above which a caption fits
+    topic: float | None = None  # Below this `topic_score`, the topic is `other`.
+    duplicate: float | None = None  # Minimum cosine between the embeddings of two duplicates.
+    subject: tuple[float, float] | None = None  # Range of embedding cosines for `find-subjects`.
+    caption: float | None = None  # Above this `caption_similarity`, a caption matches its image.
 
 
 THRESHOLDS = {
-    "": Thresholds(topic=0.2, duplicate=0.85, subject=(0.5, 0.85)),  # the bundled models
+    "": Thresholds(topic=0.2, duplicate=0.85, subject=(0.5, 0.85)),  # The bundled models.
     SIGLIP2: Thresholds(topic=0.6, duplicate=0.925, subject=(0.8, 0.95), caption=0.08),
 }
 
 
-# The SHA-256 of published weights, by which a copy in a folder is recognised.
+# Maps the SHA-256 of published weights to their hub id, to recognise a copy in a local folder.
 WEIGHTS = {"612923381c76ec5a9bed335d1c48827e3f2e506ac31b044b63b2031fadee6a0b": SIGLIP2}
 
 
 def default_threshold(model: str, name: str, setting: str) -> Any:
-    """Return a field of `Thresholds`. Raises ConfigError, which explains how to set ``setting``."""
-    if (weights := Path(model, "model.safetensors")).is_file() and model:
+    """Return a measured threshold for an encoder.
+
+    Args:
+        model: The encoder's hub id or folder, or "" for the bundled models.
+        name: A field of `Thresholds`.
+        setting: The recipe key that overrides the threshold, for the error message.
+
+    Raises:
+        ConfigError: The threshold was not measured for this encoder.
+    """
+    weights = Path(model, "model.safetensors")
+    if model and weights.is_file():
         model = WEIGHTS.get(hash_file(weights), model)
-    value = getattr(THRESHOLDS.get(without_revision(model), Thresholds()), name)
+
+    thresholds = THRESHOLDS.get(without_revision(model), Thresholds())
+    value = getattr(thresholds, name)
     if value is None:
         raise ConfigError(
             f"{setting} has no measured default for {model or 'the bundled models'}: set it. To "

@@ -1,6 +1,7 @@
 """Image and text encoders in the format of transformers: SigLIP, SigLIP 2, CLIP and DINOv2.
 
-Each is loaded on its own, because SigLIP 2's text encoder has three quarters of the weights.
+The image and text towers are loaded separately, because SigLIP 2's text tower has three quarters of
+the weights.
 """
 
 import json
@@ -21,7 +22,10 @@ from nextscale.infra.image.pixels import Pixels
 from nextscale.infra.networks.hub import quiet_transformers
 from nextscale.operators.models.fixed_batches import Network
 
-# model_type: classes of the image and the text encoder. Only NaFlex has the type siglip2.
+_IMAGE_TOWER = 0
+_TEXT_TOWER = 1
+
+# The classes of both towers by `model_type`. Only SigLIP 2's NaFlex variants have the type siglip2.
 CLASSES = {
     "siglip": ("SiglipVisionModel", "SiglipTextModel"),
     "siglip2": ("Siglip2VisionModel", "Siglip2TextModel"),
@@ -33,7 +37,9 @@ CLASSES = {
 def model_type(folder: Path) -> str | None:
     """Return the type of a model, or None if it is not in the format of transformers."""
     path = folder / "config.json"
-    return json.loads(path.read_text(encoding="utf-8")).get("model_type") if path.exists() else None
+    if not path.exists():
+        return None
+    return json.loads(path.read_text(encoding="utf-8")).get("model_type")
 
 
 def load_processor(folder: Path) -> Callable[..., Any]:
@@ -48,13 +54,13 @@ def _read_processor(folder: Path) -> Any:
 
 
 def load_image_input(folder: Path) -> Callable[[Pixels], ArrayLike]:
-    """Return a function from an image to the input of `load_image_encoder`."""
+    """Return a function that converts an image to an input for `load_image_encoder`'s network."""
     process = load_processor(folder)
     if model_type(folder) != "siglip2":
         return lambda rgb: process(rgb, do_rescale=False, do_normalize=False)["pixel_values"][0]
 
     def patches(rgb: Pixels) -> NDArray[np.float32]:
-        """Return the patches [n, size] of NaFlex, and one more row for the shape of their grid."""
+        """Return NaFlex's patches [n + 1, size]. The extra row starts with the grid's shape."""
         inputs = process(rgb)
         values = np.pad(inputs["pixel_values"][0].numpy(), ((0, 1), (0, 0)))
         values[-1, :2] = inputs["spatial_shapes"][0]
@@ -64,70 +70,103 @@ def load_image_input(folder: Path) -> Callable[[Pixels], ArrayLike]:
 
 
 def load_image_encoder(folder: Path, device: str, dtype: torch.dtype) -> Network:
-    """Return a network from inputs to L2-normalised features [n, d]. Raises ConfigError."""
-    model = _load(folder, 0, device, dtype)
+    """Load the image tower, which maps preprocessed images to L2-normalised features [n, d].
+
+    Raises ConfigError if the model type is not supported, or if weights are missing.
+    """
+    model = _load_tower(folder, _IMAGE_TOWER, device, dtype)
+
+    # Pixels arrive as uint8 and are normalised on the device, so scale mean and std to that range.
     processor = _read_processor(folder)
     scale = 1 / processor.rescale_factor if processor.do_rescale else 1.0
-    moments = (processor.image_mean, processor.image_std) if processor.do_normalize else ([0], [1])
-    mean, std = (scale * torch.tensor(values, device=device)[:, None, None] for values in moments)
+    channel_means = processor.image_mean if processor.do_normalize else [0]
+    channel_stds = processor.image_std if processor.do_normalize else [1]
+    mean = scale * torch.tensor(channel_means, device=device)[:, None, None]
+    std = scale * torch.tensor(channel_stds, device=device)[:, None, None]
+
+    def encode_pixels(pixels: Tensor) -> Tensor:
+        normalized = ((pixels.float() - mean) / std).to(dtype)
+        return _normalized_features(model(normalized))
 
     def encode_patches(values: Tensor) -> Tensor:
-        shapes = values[:, -1, :2].long().clamp(min=1)  # rows that only fill the batch are 0
-        mask = torch.arange(values.shape[1] - 1, device=device) < shapes.prod(1, keepdim=True)
-        return _features(model(values[:, :-1].to(dtype), mask.int(), shapes))
+        """Encode NaFlex inputs [n, patches + 1, size], whose last row has the grid's shape."""
+        patches = values[:, :-1]
+        shapes = values[:, -1, :2].long().clamp(min=1)  # The batch's padding has the shape 0 x 0.
+        mask = torch.arange(patches.shape[1], device=device) < shapes.prod(dim=1, keepdim=True)
+        return _normalized_features(model(patches.to(dtype), mask.int(), shapes))
 
     if model_type(folder) == "siglip2":
         return encode_patches
-    return lambda pixels: _features(model(((pixels.float() - mean) / std).to(dtype)))
+    return encode_pixels
 
 
 def load_text_input(folder: Path) -> Callable[[str], ArrayLike]:
-    """Return a function from a text to its ids, which are cut at the model's context."""
+    """Return a function that converts a text to token ids, padded or truncated to the context."""
     with quiet_transformers():
-        context = _config(folder, 1).max_position_embeddings
+        context = _tower_config(folder, _TEXT_TOWER).max_position_embeddings
         tokenizer = transformers.AutoTokenizer.from_pretrained(folder, trust_remote_code=False)
-    # SigLIP was trained on lower case, padded to the context and without a mask. transformers 5.27
-    # does not convert the case for SigLIP 2. CLIP ignores both.
+    # SigLIP was trained on padded lower-case text without a mask, but transformers 5.27 does not
+    # lower the case for SigLIP 2. Neither case nor padding affects CLIP.
     options = {"padding": "max_length", "truncation": True, "max_length": context}
     return lambda text: np.array(tokenizer(text.lower(), **options)["input_ids"])
 
 
 def load_text_encoder(folder: Path, device: str, dtype: torch.dtype) -> Network:
-    """Return a network from ids to L2-normalised features. Raises ConfigError."""
-    model = _load(folder, 1, device, dtype)
-    return lambda ids: _features(model(ids))
+    """Load the text tower, which maps token ids to L2-normalised features [n, d].
+
+    Raises ConfigError if the model has no supported text tower, or if weights are missing.
+    """
+    model = _load_tower(folder, _TEXT_TOWER, device, dtype)
+    return lambda ids: _normalized_features(model(ids))
 
 
-def _load(folder: Path, tower: int, device: str, dtype: torch.dtype) -> Any:
-    config = _config(folder, tower)
-    class_ = getattr(transformers, CLASSES[str(model_type(folder))][tower])
+def _load_tower(folder: Path, tower: int, device: str, dtype: torch.dtype) -> Any:
+    """Load only the `_IMAGE_TOWER` or the `_TEXT_TOWER` of the model in ``folder``."""
+    config = _tower_config(folder, tower)
+    class_names = CLASSES[str(model_type(folder))]
+    class_ = getattr(transformers, class_names[tower])
     return load_weights(class_, folder, dtype, config=config).to(device)
 
 
-def _config(folder: Path, tower: int) -> Any:
+def _tower_config(folder: Path, tower: int) -> Any:
+    """Return the config of a model's image or text tower. Raises ConfigError if it has none."""
     kind = model_type(folder)
     if kind not in CLASSES or not CLASSES[kind][tower]:
         known = [name for name, classes in CLASSES.items() if classes[tower]]
-        needed = ("an image", "a text")[tower]
+        needed = "an image" if tower == _IMAGE_TOWER else "a text"
         raise ConfigError(
             f"{folder} is a model of the type {kind}, but the operator needs {needed} encoder: "
             f"choose a model of the type {', '.join(known)}"
         )
+
     with quiet_transformers():
         config = transformers.AutoConfig.from_pretrained(folder, trust_remote_code=False)
-        own = getattr(config, ("vision_config", "text_config")[tower], config)
-        if kind == "clip":  # the configuration of each encoder has the default instead
-            own.projection_dim = config.projection_dim
-    return own
+        attribute = "vision_config" if tower == _IMAGE_TOWER else "text_config"
+        tower_config = getattr(config, attribute, config)
+        if kind == "clip":  # A tower's config has the default size instead of the model's size.
+            tower_config.projection_dim = config.projection_dim
+    return tower_config
 
 
 def load_weights(class_: Any, folder: Path, dtype: torch.dtype, **options: Any) -> Any:
-    """Return a frozen model. Raises ConfigError instead of using random values for some weights."""
+    """Load a transformers model in evaluation mode and without gradients.
+
+    Args:
+        class_: The model class, such as ``AutoModelForImageClassification``.
+        folder: The local folder with the config and the weights.
+        dtype: The precision of the loaded weights.
+        **options: Further arguments for ``from_pretrained``.
+
+    Raises:
+        ConfigError: Some weights are missing, which transformers would initialise randomly.
+    """
     with quiet_transformers():
         model, report = class_.from_pretrained(
             folder, dtype=dtype, output_loading_info=True, trust_remote_code=False, **options
         )
-    if missing := sorted(report["missing_keys"]):
+
+    missing = sorted(report["missing_keys"])
+    if missing:
         raise ConfigError(
             f"{folder} has no weights for {missing[0]}: choose a model that was trained as "
             f"{type(model).__name__}"
@@ -135,6 +174,7 @@ def load_weights(class_: Any, folder: Path, dtype: torch.dtype, **options: Any) 
     return model.eval().requires_grad_(False)
 
 
-def _features(output: Any) -> Tensor:
+def _normalized_features(output: Any) -> Tensor:
+    """Return a tower's L2-normalised embeddings [n, d], whose name depends on the model class."""
     name = next(name for name in ("image_embeds", "text_embeds", "pooler_output") if name in output)
     return normalize(output[name].float(), dim=-1)
