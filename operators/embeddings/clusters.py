@@ -12,12 +12,14 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import column, make_schema
 from nextscale.operators.vectors import FittedFile, best_matches, to_matrix, with_nulls
 
-MAX_CLUSTERS = 20_000  # merging them needs memory for all of their pairs, about 5 GB
+MAX_CLUSTERS = 20_000  # Merging this many clusters needs about 5 GB for all their pairs.
 
 
 @dataclass(frozen=True)
 class Clusters:
-    """Write ``cluster``, the path to the nearest of the finest clusters, such as ``3.12``.
+    """Assign each image to the nearest cluster of embeddings, in a hierarchy of clusters.
+
+    ``cluster`` is a path such as ``3.12``, which means subcluster 12 of top-level cluster 3.
 
     The first run fits the clusters (`pipelines.phases.fitted.fit_clusters`). They then keep their
     numbers until a parameter or the encoder changes. Raises ConfigError for invalid parameters.
@@ -25,18 +27,18 @@ class Clusters:
 
     reads: ClassVar[tuple[str, ...]] = ("embedding", "error")
     writes: ClassVar[pa.Schema] = make_schema(
-        column("cluster", pa.string(), "", "numbers of the clusters, from the top level down"),
-        column("cluster_top", pa.int32(), "", "the first of these numbers"),
-        column("cluster_similarity", pa.float32(), "-1..1", "cosine to the finest centre"),
+        column("cluster", pa.string(), "", "path of cluster numbers from the top level, like 3.12"),
+        column("cluster_top", pa.int32(), "", "number of the top-level cluster"),
+        column("cluster_similarity", pa.float32(), "-1..1", "cosine to the nearest cluster centre"),
     )
     version: ClassVar[int] = 1
 
-    # Clusters in total at each level, from the top down, such as [30, 1000]. Default: two levels
-    # that suit the number of images.
+    # Total number of clusters at each level of the hierarchy, from coarse to fine, such as
+    # [30, 1000]. Default: two levels that suit the number of images.
     levels: tuple[int, ...] = ()
-    sample_rows: int = 200_000  # maximum number of embeddings on which they are fitted
-    seed: int = 0  # change it to fit the clusters again, after the dataset has grown
-    centres: FittedFile | None = None  # set by the pipeline
+    sample_rows: int = 200_000  # Maximum number of embeddings on which the clusters are fitted.
+    seed: int = 0  # Clustering seed. Change it to refit the clusters after the dataset has grown.
+    centres: FittedFile | None = None  # File with the fitted cluster centres. Set by the pipeline.
 
     def __post_init__(self) -> None:
         if any(upper >= lower for upper, lower in pairwise((1, *self.levels))):
@@ -49,20 +51,25 @@ class Clusters:
     def __call__(self, batch: pa.Table) -> pa.Table:
         if self.centres is None:
             raise ConfigError("`clusters` are fitted by `nextscale curate`: use them in a recipe")
+
         vectors, has_vector = to_matrix(batch["embedding"])
         clusters = self.centres.read()
         centres, is_finest = to_matrix(clusters["centre"])
-        if not len(centres):  # `forget` has removed all of them
-            vectors, has_vector = vectors[:0], np.zeros_like(has_vector)
-        paths = clusters["cluster"].filter(is_finest).to_pylist()
-        index, cosines = best_matches(vectors, centres)
-        found = [paths[number] for number in index]
-        columns = found, [int(path.partition(".")[0]) for path in found], cosines
+        if not len(centres):  # A takedown with `forget` has removed all centres.
+            vectors = vectors[:0]
+            has_vector = np.zeros_like(has_vector)
+
+        centre_paths = clusters["cluster"].filter(is_finest).to_pylist()
+        nearest_centres, cosines = best_matches(vectors, centres)
+        paths = [centre_paths[index] for index in nearest_centres]
+        top_clusters = [int(ancestor(path, level=1)) for path in paths]
+
+        columns = (paths, top_clusters, cosines)
         for field, values in zip(self.writes, columns, strict=True):
             batch = batch.append_column(field, with_nulls(values, has_vector, field.type))
         return batch
 
 
 def ancestor(path: str, level: int) -> str:
-    """Return the cluster of this level, from 1 at the top, that contains the cluster ``path``."""
+    """Return a cluster's ancestor at ``level``, where 1 is the top: "3.12.5" at 2 is "3.12"."""
     return ".".join(path.split(".")[:level])

@@ -1,4 +1,4 @@
-"""An embedding for each frame of a clip, or for each image of a document: for search."""
+"""Embed each frame of a clip, or each image of a document, so that search can find it."""
 
 from collections.abc import Iterator
 from contextlib import suppress
@@ -13,27 +13,28 @@ from nextscale.infra.schema import ERROR_TYPE, column, make_schema
 from nextscale.operators.models.image_features import ImageFeatures, require_encoder, to_lists
 from nextscale.operators.vectors import to_matrix
 
-EMBEDDINGS, PLACES = "embeddings", "embedding_places"
-_SHORT_SIDE = 512  # pixels, as in `Probe`
+EMBEDDINGS = "embeddings"
+PLACES = "embedding_places"
+_SHORT_SIDE = 512  # Pixels of a decoded image's short side, as in `Probe`.
 
 
 @dataclass(frozen=True)
 class InnerEmbeddings:
-    """Write ``embeddings``, and where their images are. Unreadable images are left out.
+    """Write an embedding and a position for each readable image inside a clip or document.
 
     Raises ConfigError (from ``prepare``) without a model.
     """
 
     writes: ClassVar[pa.Schema] = make_schema(
-        column(EMBEDDINGS, pa.list_(pa.list_(pa.float16())), "", "of each frame or image"),
-        column(PLACES, pa.list_(pa.float64()), "", "their seconds in the file, or their places"),
+        column(EMBEDDINGS, pa.list_(pa.list_(pa.float16())), "", "one vector per frame or image"),
+        column(PLACES, pa.list_(pa.float64()), "", "seconds in the video, or index in the page"),
     )
     version: ClassVar[int] = 1
     needs_device: ClassVar[bool] = True
     packages: ClassVar[tuple[str, ...]] = ImageFeatures.packages
 
-    model: ImageFeatures | None = None  # default: the recipe's `encoder`
-    images: str = "frames"  # or page_images; set by the recipe
+    model: ImageFeatures | None = None  # The image encoder. Default: the recipe's `encoder`.
+    images: str = "frames"  # Column with the images: `frames` or `page_images`. Set by the recipe.
 
     @property
     def reads(self) -> tuple[str, ...]:
@@ -50,28 +51,35 @@ class InnerEmbeddings:
         model = require_encoder(self.model)
         vectors: list[Any] = []
         places: list[list[float]] = []
+        # Encode one sample at a time, because a single page may have a hundred images.
         for items, error in zip(batch[self.images], batch["error"], strict=True):
-            images = [] if error.is_valid or not items.is_valid else list(self._read(items.values))
+            is_readable = items.is_valid and not error.is_valid
+            images = list(self._read_images(items.values)) if is_readable else []
             places.append([place for place, _ in images])
-            if images:  # sample by sample, because a page may have a hundred images
-                pixels, errors = (
-                    to_struct([rgb for _, rgb in images]),
-                    pa.nulls(len(images), ERROR_TYPE),
-                )
-                encoded = model(pa.table({"image": pixels, "error": errors}))
-                vectors += list(to_matrix(encoded[model.column])[0])
-        offsets = pa.array(np.cumsum([0, *map(len, places)]), pa.int32())
-        nested = pa.ListArray.from_arrays(offsets, to_lists(vectors, pa.float16()))
-        batch = batch.append_column(self.writes.field(0), nested)
-        return batch.append_column(
-            self.writes.field(1), pa.array(places, self.writes.field(1).type)
-        )
+            if images:
+                pixels = to_struct([rgb for _, rgb in images])
+                no_errors = pa.nulls(len(images), ERROR_TYPE)
+                encoded = model(pa.table({"image": pixels, "error": no_errors}))
+                features, _ = to_matrix(encoded[model.column])
+                vectors.extend(features)
 
-    def _read(self, items: pa.StructArray) -> Iterator[tuple[float, Pixels]]:
+        counts = [len(sample_places) for sample_places in places]
+        offsets = pa.array(np.cumsum([0, *counts]), pa.int32())
+        embeddings = pa.ListArray.from_arrays(offsets, to_lists(vectors, pa.float16()))
+        batch = batch.append_column(self.writes.field(EMBEDDINGS), embeddings)
+        places_field = self.writes.field(PLACES)
+        return batch.append_column(places_field, pa.array(places, places_field.type))
+
+    def _read_images(self, items: pa.StructArray) -> Iterator[tuple[float, Pixels]]:
+        """Yield each readable image of a sample, with its timestamp or its index in the page."""
         if self.images == "frames":
-            frames = zip(items.field("timestamp_s"), from_struct(items.field("image")), strict=True)
-            yield from ((time.as_py(), rgb) for time, rgb in frames if rgb is not None)
+            frames = from_struct(items.field("image"))
+            for timestamp_s, rgb in zip(items.field("timestamp_s"), frames, strict=True):
+                if rgb is not None:
+                    yield timestamp_s.as_py(), rgb
             return
+
         for file in items:
             with suppress(DecodeError):
-                yield file["place"].as_py(), decode(file["data"].as_py() or b"", _SHORT_SIDE).rgb
+                decoded = decode(file["data"].as_py() or b"", _SHORT_SIDE)
+                yield file["place"].as_py(), decoded.rgb

@@ -19,20 +19,22 @@ _RESERVED = ("status", "reason", "copies", "similarity", "place", "cluster", "cl
 
 @dataclass(frozen=True)
 class Learned:
-    """Write the column ``name``, 0..1: the result of a linear head on the embedding.
+    """Write a score from 0 to 1 to the column ``name``, with a linear classifier on the embedding.
 
-    Each run fits it to the current labels (`pipelines.phases.fitted.fit_filter`). These are the
-    marks of this name from ``nextscale explore``, and else the values of ``labels``. With too few
-    labels, the score is null. Raises ConfigError for invalid parameters.
+    Each run fits the classifier to the current labels (`pipelines.phases.fitted.fit_filter`). A
+    person's label from ``nextscale explore`` takes precedence over the condition ``labels``. With
+    too few labels, the score is null. Raises ConfigError for invalid parameters.
     """
 
     reads: ClassVar[tuple[str, ...]] = ("embedding", "error")
     version: ClassVar[int] = 1
 
-    name: str
-    labels: str = ""  # an SQL condition over earlier score groups; NULL: no label
-    max_labels: int = 5_000  # of each class
-    weights: tuple[float, ...] = ()  # of the head, and its bias; set by the pipeline
+    name: str  # Name of the score column, and of the labels in `nextscale explore`.
+    # SQL condition over earlier score groups that labels samples as positive or negative. Samples
+    # for which it is NULL get no label.
+    labels: str = ""
+    max_labels: int = 5_000  # Maximum number of labelled samples per class to train on.
+    weights: tuple[float, ...] = ()  # The classifier's weights, then its bias. Set by the pipeline.
 
     def __post_init__(self) -> None:
         if not NAME.fullmatch(self.name):
@@ -54,7 +56,9 @@ class Learned:
         return batch.append_column(self.writes.field(0), scores)
 
     def rate(self, vectors: Matrix) -> Matrix:
-        """Return the scores [n] of embeddings [n, d]."""
-        weights = np.array(self.weights, np.float32)
-        logits = products(vectors, weights[None, :-1])[:, 0] + weights[-1]
+        """Return the linear classifier's probabilities [n] for embeddings [n, d]."""
+        parameters = np.array(self.weights, np.float32)
+        weights = parameters[None, :-1]
+        bias = parameters[-1]
+        logits = products(vectors, weights)[:, 0] + bias
         return (1 / (1 + np.exp(-logits.astype(np.float64)))).astype(np.float32)

@@ -1,4 +1,8 @@
-"""Find the images of a benchmark or a blocklist, and their copies."""
+"""Image decontamination: find copies of reference images, such as a benchmark's test set.
+
+An image matches a reference if it is the same file, has a similar perceptual hash, or has a similar
+embedding. The strictest method that finds a match is reported.
+"""
 
 from dataclasses import dataclass
 from typing import ClassVar, Literal
@@ -23,25 +27,30 @@ _COLUMNS = {"file": ("sha256",), "hash": ("phash", "tiny_thumbnail"), "embedding
 
 @dataclass(frozen=True)
 class ReferenceImages:
-    """Write ``reference``: the file or row of ``paths`` that the image is a copy of, or null.
+    """Find copies of benchmark images for decontamination, and write the match to ``reference``.
 
-    It compares stored columns, so that a new reference does not read the dataset again. The rule
-    ``reference IS NULL`` excludes the matches. In conversations and web pages, it decodes and
-    compares all images, and needs no other operator. Raises ConfigError for invalid parameters.
+    The value is the matching file or row of ``paths``, or null. The rule ``reference IS NULL``
+    excludes the matches. Only stored columns are compared, so adding references does not reread the
+    dataset. For conversations and web pages, all images are decoded and compared instead, and no
+    other operator is needed. Raises ConfigError for invalid parameters.
     """
 
     writes: ClassVar[pa.Schema] = make_schema(
         column("reference", pa.string(), "", "the reference that the sample matches, or null"),
-        column("reference_by", pa.string(), "", "the first that matches: file, hash or embedding"),
+        column("reference_by", pa.string(), "", "first matching method: file, hash or embedding"),
     )
     version: ClassVar[int] = 1
 
-    # Files, folders or patterns with images, archives, or tables that contain or name images.
+    # The reference images: files, folders or glob patterns with images, archives, or tables that
+    # contain or name images.
     paths: tuple[FilePath, ...]
-    # `hash` needs the operator `perceptual_hash`, and `embedding` needs `image_embedding`.
+    # Methods by which images are compared. `file` finds identical bytes, `hash` needs the operator
+    # `perceptual_hash`, and `embedding` needs `image_embedding`.
     by: tuple[Literal["file", "hash", "embedding"], ...] = ("file", "hash", "embedding")
-    threshold: float | None = None  # of the cosine; default: that of semantic duplicates
-    references: FittedFile | None = None  # set by the pipeline
+    # Minimum cosine between matching embeddings. Default: as for semantic deduplication.
+    threshold: float | None = None
+    # File with the hashes and embeddings of the references. Set by the pipeline.
+    references: FittedFile | None = None
 
     def __post_init__(self) -> None:
         if not self.paths:
@@ -52,45 +61,63 @@ class ReferenceImages:
 
     @property
     def reads(self) -> tuple[str, ...]:
-        return (*(name for method in self.by for name in _COLUMNS[method]), "error")
+        columns: list[str] = []
+        for method in self.by:
+            columns.extend(_COLUMNS[method])
+        return (*columns, "error")
 
     def __call__(self, batch: pa.Table) -> pa.Table:
         if self.references is None:
             raise ConfigError("`reference_images` are read by `nextscale curate`: use a recipe")
+
         references = self.references.read()
         finders = {"file": _same_files, "hash": _similar_hashes, "embedding": self._similar_content}
         names: list[str | None] = [None] * len(batch)
         methods: list[str | None] = [None] * len(batch)
-        for method in (method for method in reversed(finders) if method in self.by):
-            for row, number in finders[method](batch, references).items():
-                names[row], methods[row] = references["name"][number].as_py(), method
+        # Stricter methods run last, so that they overwrite the matches of looser ones.
+        for method in reversed(finders):
+            if method not in self.by:
+                continue
+            matches = finders[method](batch, references)
+            for row, reference_index in matches.items():
+                names[row] = references["name"][reference_index].as_py()
+                methods[row] = method
+
         for field, values in zip(self.writes, (names, methods), strict=True):
             batch = batch.append_column(field, pa.array(values, field.type))
         return batch
 
     def _similar_content(self, batch: pa.Table, references: pa.Table) -> dict[int, int]:
+        """Map each row to the index of its nearest reference, if their embeddings are similar."""
         vectors, has_vector = to_matrix(batch["embedding"])
-        index, cosines = best_matches(vectors, to_matrix(references["embedding"])[0])
+        reference_vectors, _ = to_matrix(references["embedding"])
+        index, cosines = best_matches(vectors, reference_vectors)
         is_match = cosines >= (self.threshold or 0)
         rows = np.flatnonzero(has_vector)[is_match]
         return dict(zip(rows.tolist(), index[is_match].tolist(), strict=True))
 
 
 def _same_files(batch: pa.Table, references: pa.Table) -> dict[int, int]:
-    """Return the number of a reference for each row that matches one."""
-    numbers = pc.index_in(batch["sha256"], references["sha256"].combine_chunks()).to_pylist()
-    return {row: number for row, number in enumerate(numbers) if number is not None}
+    """Map each row that has the same SHA-256 as a reference to that reference's index."""
+    indices = pc.index_in(batch["sha256"], references["sha256"].combine_chunks()).to_pylist()
+    return {row: index for row, index in enumerate(indices) if index is not None}
 
 
 def _similar_hashes(batch: pa.Table, references: pa.Table) -> dict[int, int]:
-    hashes, matches = references["phash"].to_numpy(), {}
-    for row, value in enumerate(batch["phash"].to_pylist()):
-        if value is None:
+    """Map each row that is a perceptual duplicate of a reference to that reference's index.
+
+    Similar hashes give the candidates, and the closest tiny thumbnail confirms one of them.
+    """
+    reference_hashes = references["phash"].to_numpy()
+    matches = {}
+    for row, phash in enumerate(batch["phash"].to_pylist()):
+        if phash is None:
             continue
-        near = np.flatnonzero(np.bitwise_count(hashes ^ np.uint64(value)) <= DEFAULT_RADIUS)
-        if len(near):
-            tiny_thumbnails = references["tiny_thumbnail"].take(near).to_pylist()
+        hamming_distances = np.bitwise_count(reference_hashes ^ np.uint64(phash))
+        candidates = np.flatnonzero(hamming_distances <= DEFAULT_RADIUS)
+        if len(candidates):
+            tiny_thumbnails = references["tiny_thumbnail"].take(candidates).to_pylist()
             differences = local_differences(batch["tiny_thumbnail"][row].as_py(), tiny_thumbnails)
             if differences.min() <= DEFAULT_MAX_DIFFERENCE:
-                matches[row] = int(near[differences.argmin()])
+                matches[row] = int(candidates[differences.argmin()])
     return matches

@@ -11,12 +11,15 @@ from nextscale.operators.vectors import to_matrix
 
 @dataclass(frozen=True)
 class StoredFeatures:
-    """Copy ``embedding`` to the column of its encoder. A recipe adds this operator itself."""
+    """Copy the stored ``embedding`` to an encoder's feature column, so the encoder need not run.
+
+    Recipes add this operator automatically.
+    """
 
     reads: ClassVar[tuple[str, ...]] = ("embedding", "error")
     version: ClassVar[int] = 1
 
-    column: str
+    column: str  # Name of the encoder's feature column.
 
     @property
     def writes(self) -> pa.Schema:
@@ -24,6 +27,7 @@ class StoredFeatures:
 
     def __call__(self, batch: pa.Table) -> pa.Table:
         vectors, has_vector = to_matrix(batch["embedding"])
-        offsets = pa.array(np.append(0, np.cumsum(has_vector)) * vectors.shape[1], pa.int32())
+        vectors_before_row = np.append(0, np.cumsum(has_vector))
+        offsets = pa.array(vectors_before_row * vectors.shape[1], pa.int32())
         lists = pa.ListArray.from_arrays(offsets, vectors.ravel(), mask=pa.array(~has_vector))
         return batch.append_column(self.writes.field(0), lists)
