@@ -11,16 +11,17 @@ from nextscale.operators.columns import append_all_images
 
 @dataclass(frozen=True)
 class DecodedPair:
-    """Write the inputs and then the output as ``all_images``. A recipe adds this operator.
+    """Decode a pair's input images, followed by its output image, into ``all_images``.
 
-    A row fails with the stage ``probe`` if one of them cannot be decoded.
+    Recipes add this operator automatically. A row fails with the stage ``probe`` if one of its
+    images cannot be decoded.
     """
 
     reads: ClassVar[tuple[str, ...]] = ("bytes", "input_bytes", "error")
     writes: ClassVar[pa.Schema] = pa.schema([ALL_IMAGES])
     version: ClassVar[int] = 1
 
-    short_side: int = 512  # pixels; larger images are reduced to it
+    short_side: int = 512  # Larger images are downscaled to this short side, in pixels.
 
     def __call__(self, batch: pa.Table) -> pa.Table:
         def files(row: int) -> list[bytes]:

@@ -13,22 +13,22 @@ from nextscale.operators.models.image_features import ImageFeatures, features_of
 
 @dataclass(frozen=True)
 class EditSimilarity:
-    """Write the similarity of both images, and of their difference to the instruction.
+    """Score how similar an edit's input and output are, and how well it follows the instruction.
 
     ``edit_direction`` is the cosine of (output - input) and the instruction's features: the
     directional similarity of R. Gal et al., arXiv:2108.00946, with the instruction in place of two
     captions. The scale depends on the model, so look at the distribution before you choose a
-    threshold. It is null if both images are equal.
+    threshold. The direction is null if both images are equal.
     """
 
     writes: ClassVar[pa.Schema] = make_schema(
         column("input_similarity", pa.float32(), "-1..1", "cosine of input and output image"),
-        column("edit_direction", pa.float32(), "-1..1", "cosine of the change and its text"),
+        column("edit_direction", pa.float32(), "-1..1", "cosine of image change and instruction"),
     )
     version: ClassVar[int] = 1
     needs_device: ClassVar[bool] = True
 
-    encoder: ImageFeatures | None = None  # default: that of the recipe
+    encoder: ImageFeatures | None = None  # Image-text encoder. Default: the recipe's `encoder`.
 
     @property
     def reads(self) -> tuple[str, ...]:
@@ -41,21 +41,26 @@ class EditSimilarity:
     def __call__(self, batch: pa.Table) -> pa.Table:
         encoder = require_encoder(self.encoder)
         inputs = encoder(pa.table({"image": batch["input_image"], "error": batch["error"]}))
-        before, after = features_of(inputs, encoder), features_of(batch, encoder)
-        captions = [
-            None if image is None else text or None
-            for image, text in zip(after, batch["caption"].to_pylist(), strict=True)
+        input_features = features_of(inputs, encoder)
+        output_features = features_of(batch, encoder)
+        instructions = [
+            text if text and image is not None else None
+            for image, text in zip(output_features, batch["caption"].to_pylist(), strict=True)
         ]
-        texts = encoder.encode_texts(captions)
+        text_features = encoder.encode_texts(instructions)
+
         similarities: list[float | None] = [None] * len(batch)
         directions: list[float | None] = [None] * len(batch)
-        for row, (first, second, text) in enumerate(zip(before, after, texts, strict=True)):
-            if first is None or second is None:
+        features = zip(input_features, output_features, text_features, strict=True)
+        for row, (before, after, text) in enumerate(features):
+            if before is None or after is None:
                 continue
-            similarities[row] = float(first @ second)
-            length = float(np.linalg.norm(second - first))
-            if text is not None and length > 0:
-                directions[row] = float((second - first) @ text) / length
+            similarities[row] = float(before @ after)
+            change = after - before
+            change_norm = float(np.linalg.norm(change))
+            if text is not None and change_norm > 0:
+                directions[row] = float(change @ text) / change_norm
+
         for field, values in zip(self.writes, (similarities, directions), strict=True):
             batch = batch.append_column(field, pa.array(values, field.type))
         return batch

@@ -26,7 +26,7 @@ _TYPES = tuple(
         ("add", "Local", r"(?<![a-z])add|insert|compos|添加"),
     )
 )
-"""The first pattern that the dataset's name of the type contains."""
+"""Our edit types and categories, with patterns for the names in datasets. The first match wins."""
 
 OTHER = "other"
 
@@ -35,8 +35,9 @@ OTHER = "other"
 class EditTypes:
     """Write the type of an edit, its category, and the dataset's own rating of the pair.
 
-    The source of a pair adds them to its metadata. Types without a pattern are ``other``, and rows
-    without a type are null. Balance the categories with ``balance: {by: edit_category, …}``.
+    The dataset's type name and rating are read from the pair's metadata. Unrecognised types become
+    ``other``, and rows without a type get null. Balance the categories with
+    ``balance: {by: edit_category, …}``.
     """
 
     reads: ClassVar[tuple[str, ...]] = ("metadata", "error")
@@ -51,18 +52,20 @@ class EditTypes:
         names = [
             json.loads(text or "{}").get("edit_type") for text in batch["metadata"].to_pylist()
         ]
-        found = [find_type(name) for name in names]
+        matches = [find_type(name) for name in names]
         columns: dict[str, list[Any]] = {
-            "edit_type": [type_ for type_, _ in found],
-            "edit_category": [category for _, category in found],
+            "edit_type": [type_ for type_, _ in matches],
+            "edit_category": [category for _, category in matches],
             "given_score": given_numbers(batch, "given_score"),
         }
         return append_results(batch, self.writes, columns, batch["error"].to_pylist())
 
 
 def find_type(name: object) -> tuple[str | None, str | None]:
-    """Return the type and the category of an edit, given what its dataset calls the type."""
+    """Map a dataset's name for an edit, such as "object_removal", to our type and category."""
     if not isinstance(name, str):
         return None, None
-    found = (entry[:2] for entry in _TYPES if entry[2].search(name))
-    return next(found, (OTHER, OTHER))
+    for type_, category, pattern in _TYPES:
+        if pattern.search(name):
+            return type_, category
+    return OTHER, OTHER

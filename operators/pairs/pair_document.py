@@ -16,7 +16,7 @@ PAIR_TURN = pa.struct(
     [
         ("sample_id", pa.string()),
         ("instruction", pa.string()),
-        ("images", pa.list_(pa.large_binary())),  # the inputs, then the output
+        ("images", pa.list_(pa.large_binary())),  # The inputs, followed by the output.
     ]
 )
 
@@ -37,15 +37,18 @@ class PairDocument:
     writes: ClassVar[pa.Schema] = DOCUMENT
     version: ClassVar[int] = 3
 
-    level: int = 256
-    jpeg_quality: int = 95
-    max_cropped: float = MAX_CROPPED  # share of each image that may be cropped away
-    sizes: tuple[Size, ...] = ()  # to which images are cropped; see `LevelImage`
-    coordinates: Unit = "auto"  # of boxes and points in the texts whose notation has no unit
-    originals: bool = False  # for exports: whole images instead of those at the level
+    level: int = 256  # Resolution level to which images are resized and cropped.
+    jpeg_quality: int = 95  # JPEG quality of the stored images, from 1 to 100.
+    max_cropped: float = MAX_CROPPED  # Maximum fraction of an image that cropping may remove.
+    # The tokenizer's image sizes at this level, as (height, width). Default: the paper's sizes.
+    sizes: tuple[Size, ...] = ()
+    # Unit of boxes and points in the texts, if their notation does not define one. Coordinates are
+    # adjusted to the cropped image, unless this is `ignore`.
+    coordinates: Unit = "auto"
+    originals: bool = False  # Whether to keep whole images at their original size, for exports.
 
     def __post_init__(self) -> None:
-        _ = self._cropper  # checks the parameters
+        _ = self._cropper  # Creating the cropper validates the parameters.
 
     @property
     def _cropper(self) -> LevelImage | OriginalImage:
@@ -56,21 +59,30 @@ class PairDocument:
     def __call__(self, batch: pa.Table) -> pa.Table:
         errors = batch["error"].to_pylist()
         documents = compute_rows(errors, "documents", batch["turns"], self._document)
-        samples = [[turn["sample_id"].as_py() for turn in turns.values] for turns in batch["turns"]]
-        columns: dict[str, list[Any]] = {"sample_ids": samples, "segments": documents}
+        sample_ids = []
+        for turns in batch["turns"]:
+            sample_ids.append([turn["sample_id"].as_py() for turn in turns.values])
+        columns: dict[str, list[Any]] = {"sample_ids": sample_ids, "segments": documents}
         return append_results(batch, self.writes, columns, errors)
 
     def _document(self, turns: pa.Scalar) -> list[dict[str, Any]]:
-        return [segment for turn in turns.values for segment in self._segments(turn.as_py())]
+        """Return the segments of all turns of one editing session, in order."""
+        segments = []
+        for turn in turns.values:
+            segments += self._segments(turn.as_py())
+        return segments
 
     def _segments(self, turn: Mapping[str, Any]) -> list[dict[str, Any]]:
+        """Return one turn's segments: the input images, the instruction and the output image."""
         sample = {"sample_id": turn["sample_id"]}
-        *inputs, output = (
+        images = [
             {"kind": "image"} | self._cropper.of_file(data) | sample for data in turn["images"]
-        )
-        [instruction] = move_coordinates([turn["instruction"]], inputs, self.coordinates)
-        return [
-            *(image | {"role": "condition", "loss": False} for image in inputs),
-            {"kind": "text", "text": instruction, "loss": False} | sample,
-            output | {"role": "target", "loss": True},
         ]
+        inputs = images[:-1]
+        output = images[-1]
+        [instruction] = move_coordinates([turn["instruction"]], inputs, self.coordinates)
+
+        segments = [image | {"role": "condition", "loss": False} for image in inputs]
+        segments.append({"kind": "text", "text": instruction, "loss": False} | sample)
+        segments.append(output | {"role": "target", "loss": True})
+        return segments
