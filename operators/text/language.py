@@ -42,7 +42,7 @@ class Language:
     )
     version: ClassVar[int] = 1
 
-    max_chars: int = 2_000  # number of characters to read from the start of each text
+    max_chars: int = 2_000  # Number of characters to read from the start of each text.
 
     def __post_init__(self) -> None:
         if self.max_chars < 1:
@@ -62,11 +62,12 @@ class Language:
         return append_rows(batch, self.writes, rows, errors)
 
     def _identify(self, turns: list[Turn]) -> dict[str, Any]:
+        """Return the language code and its probability for the messages of one text."""
         text = "\n".join(turn.text for turn in turns)
         name, score = load_identifier().classify(text[: self.max_chars])
         if score < _MIN_SCORE:
             return {"language": UNKNOWN, "language_score": 0.0}
-        # The last bits of a float32 sum differ between processors.
+        # Round the score, because the last bits of a float32 sum differ between processors.
         return {"language": name, "language_score": round(score, 4)}
 
 

@@ -1,4 +1,4 @@
-"""One signature per text, which similar texts share in large parts: for near-duplicates."""
+"""MinHash signatures for near-deduplication: similar texts agree in most signature values."""
 
 import re
 from collections.abc import Iterable
@@ -12,8 +12,8 @@ from nextscale.infra.schema import column, make_schema
 from nextscale.operators.columns import append_results
 from nextscale.operators.text.text_probe import Turn, read_texts
 
-VALUES = 112  # per signature, as FineWeb (G. Penedo et al., arXiv:2406.17557)
-END_WORDS = 12  # at each end of the questions, where templates have their blanks
+VALUES = 112  # Values per signature, as in FineWeb (G. Penedo et al., arXiv:2406.17557).
+END_WORDS = 12  # Questions from one template usually differ within this many words of either end.
 
 _WORD = re.compile(r"[^\W_]+")
 
@@ -25,8 +25,9 @@ class Minhash:
     It ignores case, punctuation and white space, and is null for texts without words. Row errors
     have the stage ``minhash``.
 
-    Chats often share long instructions or short answers. They are only similar if all of these
-    parts are: the questions, the answers, and the first and the last words of the questions.
+    Different chats often have the same long instruction or the same short answer. Two chats are
+    therefore only similar if their questions, their answers, and the first and the last words of
+    their questions are all similar.
     """
 
     reads: ClassVar[tuple[str, ...]] = ("bytes", "error")
@@ -37,21 +38,39 @@ class Minhash:
 
     def __call__(self, batch: pa.Table) -> pa.Table:
         texts, errors = read_texts(batch, "minhash")
-        signatures = [turns and _sign_turns(turns) for turns in texts]
+        signatures = [_sign_turns(turns) if turns else None for turns in texts]
         return append_results(batch, self.writes, {"minhash": signatures}, errors)
 
 
 def combine(signatures: Iterable[bytes | None]) -> bytes | None:
-    """Return a signature whose similarity to others is the product of those of its parts."""
+    """Merge MinHash signatures by adding their values modulo 2**16. None is skipped.
+
+    A sum only matches if all its terms match (or by chance), so the similarity of two merged
+    signatures is the product of the individual similarities.
+    """
     parts = [np.frombuffer(signature, "<u2") for signature in signatures if signature]
     return np.sum(parts, axis=0, dtype="<u2").tobytes() if parts else None
 
 
 def _sign_turns(turns: list[Turn]) -> bytes | None:
-    from nextscale.operators.text.minhash_signature import sign  # compiles for seconds
+    """Return one MinHash signature for a text or chat, or None if it has no words.
+
+    A chat's prompts, answers, and both ends of its questions are signed separately and combined.
+    """
+    # The import is late, because Numba takes seconds to compile this function.
+    from nextscale.operators.text.minhash_signature import sign
 
     prompts = "\n".join(turn.text for turn in turns if turn.role != "assistant")
     answers = "\n".join(turn.text for turn in turns if turn.role == "assistant")
-    words = [word for turn in turns if turn.role == "user" for word in _WORD.findall(turn.text)]
-    ends = (words[:END_WORDS], words[-END_WORDS:]) if len(words) > 2 * END_WORDS else (words,)
-    return combine(sign(text, VALUES) for text in (prompts, answers, *map(" ".join, ends)))
+    question_words = []
+    for turn in turns:
+        if turn.role == "user":
+            question_words += _WORD.findall(turn.text)
+
+    texts = [prompts, answers]
+    if len(question_words) > 2 * END_WORDS:
+        texts.append(" ".join(question_words[:END_WORDS]))
+        texts.append(" ".join(question_words[-END_WORDS:]))
+    else:
+        texts.append(" ".join(question_words))
+    return combine(sign(text, VALUES) for text in texts)

@@ -4,9 +4,9 @@ Every source provides a text as a JSON object: ``{"text": "..."}`` or ``{"messag
 "system" | "user" | "assistant", "content": "..."}, ...]}``. A message with ``"loss": false`` is
 never predicted. A chat is measured as the text of its messages, joined by newlines.
 
-The measures are those of Gopher (J. Rae et al., arXiv:2112.11446, section A.1.1; `repetition` has
-the other ones) and C4 (C. Raffel et al., arXiv:1910.10683, section 2.2). Words are separated by
-white space, so measures of words do not apply to languages without spaces.
+The measures come from Gopher (J. Rae et al., arXiv:2112.11446, section A.1.1; see also the module
+`repetition`) and C4 (C. Raffel et al., arXiv:1910.10683, section 2.2). Words are separated by white
+space, so word-based measures do not apply to languages without spaces.
 """
 
 import hashlib
@@ -65,7 +65,7 @@ class TextProbe:
         column("num_words", pa.int64(), "words", "words, separated by white space"),
         column("num_lines", pa.int64(), "lines", "lines that are not blank"),
         column("num_turns", pa.int32(), "messages", "messages of a chat; 0 for a plain text"),
-        column("mean_word_chars", pa.float32(), "characters", "mean word; Gopher: 3 to 10"),
+        column("mean_word_chars", pa.float32(), "characters", "mean word length; Gopher: 3 to 10"),
         column("alnum_fraction", pa.float32(), "0..1", "letters and digits among characters"),
         column("letter_word_fraction", pa.float32(), "0..1", "words with letters; Gopher: >= 0.8"),
         column("symbol_fraction", pa.float32(), ">= 0", "`#` or `...` per word; Gopher: <= 0.1"),
@@ -75,16 +75,40 @@ class TextProbe:
         column("ellipsis_line_fraction", pa.float32(), "0..1", "lines with `...`; Gopher: <= 0.3"),
         column("repeated_line_fraction", pa.float32(), "0..1", "repeated lines; Gopher: <= 0.3"),
         column(
-            "repeated_line_char_fraction", pa.float32(), "0..1", "in equal lines; Gopher: <= 0.2"
-        ),
-        column("top_2gram_fraction", pa.float32(), "0..1", "in the top 2-gram; Gopher: <= 0.20"),
-        column("top_3gram_fraction", pa.float32(), "0..1", "in the top 3-gram; Gopher: <= 0.18"),
-        column("top_4gram_fraction", pa.float32(), "0..1", "in the top 4-gram; Gopher: <= 0.16"),
-        column(
-            "repeated_5gram_fraction", pa.float32(), "0..1", "in equal 5-grams; Gopher: <= 0.15"
+            "repeated_line_char_fraction",
+            pa.float32(),
+            "0..1",
+            "characters in repeated lines; Gopher: <= 0.2",
         ),
         column(
-            "repeated_10gram_fraction", pa.float32(), "0..1", "in equal 10-grams; Gopher: <= 0.1"
+            "top_2gram_fraction",
+            pa.float32(),
+            "0..1",
+            "characters in the most frequent 2-gram; Gopher: <= 0.20",
+        ),
+        column(
+            "top_3gram_fraction",
+            pa.float32(),
+            "0..1",
+            "characters in the most frequent 3-gram; Gopher: <= 0.18",
+        ),
+        column(
+            "top_4gram_fraction",
+            pa.float32(),
+            "0..1",
+            "characters in the most frequent 4-gram; Gopher: <= 0.16",
+        ),
+        column(
+            "repeated_5gram_fraction",
+            pa.float32(),
+            "0..1",
+            "characters in repeated 5-grams; Gopher: <= 0.15",
+        ),
+        column(
+            "repeated_10gram_fraction",
+            pa.float32(),
+            "0..1",
+            "characters in repeated 10-grams; Gopher: <= 0.1",
         ),
     )
     version: ClassVar[int] = 2
@@ -96,18 +120,20 @@ class TextProbe:
 
 
 def hash_text(turns: list[Turn]) -> str:
-    """Return the column ``sha256`` of a text."""
+    """Return the SHA-256 of a text's roles and normalised messages, for exact deduplication."""
     normalized = [(turn.role, normalize(turn.text)) for turn in turns]
     return hashlib.sha256(json.dumps(normalized).encode()).hexdigest()
 
 
 def measure(turns: list[Turn]) -> dict[str, Any]:
-    """Return the columns of `TextProbe` for a text that is not empty."""
+    """Return the hash, lengths and quality measures of a non-empty text, by column name."""
     text = "\n".join(turn.text for turn in turns)
     words = text.split()
-    lines = [line for line in map(str.strip, text.splitlines()) if line]
+    lines = _nonblank_lines(text)
     is_chat = turns[0].role is not None
-    ellipses = sum(map(text.count, _ELLIPSES))
+    num_ellipses = sum(text.count(ellipsis) for ellipsis in _ELLIPSES)
+    num_letter_words = sum(1 for word in words if _LETTER.search(word))
+
     return {
         "kind": "chat" if is_chat else "text",
         "sha256": hash_text(turns),
@@ -117,8 +143,8 @@ def measure(turns: list[Turn]) -> dict[str, Any]:
         "num_turns": len(turns) if is_chat else 0,
         "mean_word_chars": sum(map(len, words)) / len(words),
         "alnum_fraction": len(_NOT_ALPHANUMERIC.sub("", text)) / len(text),
-        "letter_word_fraction": sum(map(bool, map(_LETTER.search, words))) / len(words),
-        "symbol_fraction": max(text.count("#"), ellipses) / len(words),
+        "letter_word_fraction": num_letter_words / len(words),
+        "symbol_fraction": max(text.count("#"), num_ellipses) / len(words),
         "stop_words": len(STOP_WORDS & {word.lower() for word in words}),
         "ended_line_fraction": sum(line.endswith(_SENTENCE_ENDS) for line in lines) / len(lines),
         "bullet_line_fraction": sum(line.startswith(_BULLETS) for line in lines) / len(lines),
@@ -128,16 +154,29 @@ def measure(turns: list[Turn]) -> dict[str, Any]:
 
 
 def _repetition(text: str, lines: list[str], words: list[str]) -> dict[str, float]:
-    """Return the shares of a whole text that are repetitions of its prose."""
+    """Return the repetition measures of a text, given its non-blank lines and its words.
+
+    Repetitions in code and formulas do not count, but the fractions refer to the whole text.
+    """
     prose = without_notation(text)
-    prose_lines, prose_words = [*filter(None, map(str.strip, prose.splitlines()))], prose.split()
+    prose_lines = _nonblank_lines(prose)
+    prose_words = prose.split()
     repeated_lines, repeated_line_chars = line_fractions(prose_lines)
-    shares = {"repeated_line_char_fraction": repeated_line_chars, **ngram_fractions(prose_words)}
+
     prose_fraction = sum(map(len, prose_words)) / sum(map(len, words))
-    return {
+    measures = {
         "repeated_line_fraction": repeated_lines * len(prose_lines) / len(lines),
-        **{name: share * prose_fraction for name, share in shares.items()},
+        "repeated_line_char_fraction": repeated_line_chars * prose_fraction,
     }
+    for name, fraction in ngram_fractions(prose_words).items():
+        measures[name] = fraction * prose_fraction
+    return measures
+
+
+def _nonblank_lines(text: str) -> list[str]:
+    """Return the stripped lines of a text, without the empty ones."""
+    stripped_lines = (line.strip() for line in text.splitlines())
+    return [line for line in stripped_lines if line]
 
 
 def normalize(text: str) -> str:
@@ -148,9 +187,9 @@ def normalize(text: str) -> str:
 def read_texts(
     batch: pa.Table, stage: str
 ) -> tuple[list[list[Turn] | None], list[dict[str, str] | None]]:
-    """Return the messages and the error of each row. Failed rows have no messages.
+    """Parse the column ``bytes``, and return the messages and the error of each row.
 
-    ``stage`` is the stage of new errors.
+    Failed rows have None instead of messages. A row that cannot be parsed fails with ``stage``.
     """
     errors = batch["error"].to_pylist()
     texts = compute_rows(errors, stage, batch["bytes"], lambda data: parse(data.as_py()))
@@ -158,7 +197,7 @@ def read_texts(
 
 
 def parse(data: bytes | None) -> list[Turn]:
-    """Return the messages of a sample. Raises TextError."""
+    """Parse a sample's JSON into messages; a plain text gives one. Raises TextError if invalid."""
     if data is None:
         raise TextError("missing_bytes", "the row has no bytes")
     try:
@@ -169,6 +208,7 @@ def parse(data: bytes | None) -> list[Turn]:
         raise TextError("bad_json", f"the sample is not JSON: {error}") from None
     if not isinstance(tree, dict) or not tree.keys() & {"messages", "text"}:
         raise TextError("bad_json", "the sample is not an object with `messages` or `text`")
+
     if "messages" in tree:
         turns = _parse_messages(tree["messages"])
     else:
@@ -179,8 +219,10 @@ def parse(data: bytes | None) -> list[Turn]:
 
 
 def _parse_messages(messages: object) -> list[Turn]:
+    """Validate a chat's JSON list of {role, content}, and return its turns. Raises TextError."""
     if not isinstance(messages, list) or not messages:
         raise TextError("bad_messages", "`messages` is empty or not a list of {role, content}")
+
     turns = []
     for number, message in enumerate(messages):
         role = message.get("role") if isinstance(message, dict) else None
@@ -188,18 +230,22 @@ def _parse_messages(messages: object) -> list[Turn]:
         text = _check_text(
             message.get("content"), "bad_messages", f"the content of message {number}"
         )
-        turns.append(Turn(role, text, message.get("loss") is not False))
+        turns.append(Turn(role, text, has_loss=message.get("loss") is not False))
     return turns
 
 
 def check_role(role: object, place: str) -> None:
-    """Raise TextError unless this is one of `ROLES`."""
+    """Raise TextError unless ``role`` is in `ROLES`. ``place`` names the message in the error."""
     if role not in ROLES:
         message = f"{place} does not have a role of {', '.join(ROLES)}, but {role!r:.100}"
         raise TextError("bad_messages", message)
 
 
 def _check_text(value: object, type_: str, name: str) -> str:
+    """Return ``value`` if it is a valid Unicode string without NUL, or else raise TextError.
+
+    ``name`` describes the value in the message. ``type_`` is the error type for a non-string.
+    """
     if not isinstance(value, str):
         raise TextError(type_, f"{name} is {type(value).__name__}, expected text")
     if "\0" in value:
