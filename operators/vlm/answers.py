@@ -1,4 +1,4 @@
-"""Answers of a vision-language model: stored ones, or else from its engine."""
+"""Get answers from a vision-language model, reusing the answers that the workspace has stored."""
 
 import re
 from collections.abc import Callable, Iterable, Mapping
@@ -26,6 +26,7 @@ Failure = dict[str, str]
 
 
 def failure(type_: str, message: str) -> Failure:
+    """Return a row error with the stage ``caption``."""
     return {"stage": "caption", "type": type_, "message": message}
 
 
@@ -35,40 +36,54 @@ def answer_questions(
     questions: Iterable[tuple[int, Question]],
     is_worth_keeping: Callable[[Answer], bool] = lambda answer: True,
 ) -> dict[tuple[int, str], Answer | Failure]:
-    """Return the answers to questions about rows, by row and key of the question.
+    """Answer questions from the stored answers (see `use_answers`), and ask the model for the rest.
 
-    Answers that are stored (see `use_answers`) are not requested again. Equal questions of a batch
-    are sent once. Only answers for which ``is_worth_keeping`` returns True are stored.
+    Args:
+        parameters: The operator's model and engine settings.
+        batch: The rows that the questions are about. Answers are stored by their ``sample_id``.
+        questions: Pairs of a row index and a question. Equal questions are only sent once.
+        is_worth_keeping: Decides whether a new answer is stored.
+
+    Returns:
+        An answer or a row error for each (row index, `Question.key`).
     """
     asked = {(row, question.key): question for row, question in questions}
     if not asked:
         return {}
-    missing = failure("not_answered", "the stored answers do not contain this request")
-    answers: dict[tuple[int, str], Answer | Failure] = dict.fromkeys(asked, missing)
+
+    not_answered = failure("not_answered", "the stored answers do not contain this request")
+    answers: dict[tuple[int, str], Answer | Failure] = dict.fromkeys(asked, not_answered)
     stored = current_answers()
-    ids = batch["sample_id"].to_pylist() if stored else []
+    sample_ids = batch["sample_id"].to_pylist() if stored else []
     if stored:
-        known = stored.find(ids[row] for row, _ in asked)
-        answers |= {(row, key): known.get((ids[row], key), missing) for row, key in asked}
-    open_questions = [place for place in asked if answers[place] is missing]
+        known = stored.find(sample_ids[row] for row, _ in asked)
+        answers |= {
+            (row, key): known.get((sample_ids[row], key), not_answered) for row, key in asked
+        }
+    open_questions = [row_and_key for row_and_key in asked if answers[row_and_key] is not_answered]
     if not open_questions or not (parameters.sends_requests or parameters.runs_model):
         return answers
-    new: dict[str, Answer] = {}
+
+    new_answers: dict[str, Answer] = {}
 
     def keep(key: str, answer: Answer) -> Answer:
-        if parameters.sends_requests:  # a local model costs the time of its worker instead
+        """Count the tokens of an answer that has just arrived, and queue it for storage."""
+        if parameters.sends_requests:  # A local model costs worker time instead of tokens.
             USED["vlm_tokens"] += (answer.num_tokens or 0) + (answer.num_prompt_tokens or 0)
         if stored and is_worth_keeping(answer):
-            new[key] = answer
+            new_answers[key] = answer
             return answer
-        return replace(answer, latency_s=None)  # a rerun would write another latency
+        # Without a stored answer, a rerun would write another latency into the table.
+        return replace(answer, latency_s=None)
 
-    by_key = {key: asked[row, key] for row, key in open_questions}
+    distinct_questions = {key: asked[row, key] for row, key in open_questions}
     try:
-        results = _ask(parameters, by_key, keep)
-    finally:  # an exception does not lose the answers that have arrived
+        results = _ask(parameters, distinct_questions, keep)
+    finally:  # Store the answers that have arrived, even after an exception.
         if stored:
-            stored.add({(ids[row], key): new[key] for row, key in open_questions if key in new})
+            answered = [(row, key) for row, key in open_questions if key in new_answers]
+            stored.add({(sample_ids[row], key): new_answers[key] for row, key in answered})
+
     for row, key in open_questions:
         result = results[key]
         if isinstance(result, EndpointError):
@@ -81,7 +96,7 @@ def answer_questions(
 def prepare_model(parameters: RequestParameters) -> None:
     """Download and check the model, if it runs in the workers. Raises ConfigError."""
     if parameters.runs_model:
-        from nextscale.operators.vlm.local_model import check_model  # imports torch
+        from nextscale.operators.vlm.local_model import check_model  # This imports PyTorch.
 
         check_model(parameters)
 
@@ -91,33 +106,46 @@ def _ask(
     questions: Mapping[str, Question],
     keep: Callable[[str, Answer], Answer],
 ) -> Mapping[str, Answer | EndpointError]:
+    """Ask the endpoint or the local model. Each answer passes through ``keep`` when it arrives."""
     if parameters.sends_requests:
-        return ask_all(parameters, {key: q.body() for key, q in questions.items()}, keep)
-    from nextscale.operators.vlm.local_model import answer_all  # imports torch
+        bodies = {key: question.body() for key, question in questions.items()}
+        return ask_all(parameters, bodies, keep)
+
+    from nextscale.operators.vlm.local_model import answer_all  # This imports PyTorch.
 
     return {key: keep(key, answer) for key, answer in answer_all(parameters, questions)}
 
 
 def clean_answer(text: str) -> str:
     """Return an answer without the model's reasoning and special tokens."""
-    # Some chat templates contain the start of the reasoning, and a cut answer lacks its end.
-    text = _START_OF_REASONING.split(_END_OF_REASONING.split(text)[-1])[0]
-    text = _END_OF_TURN.split(text)[0]  # the model may have continued the conversation
+    # Either tag may be missing: some chat templates contain the opening tag of the reasoning, and
+    # a truncated answer lacks the closing tag.
+    text = _END_OF_REASONING.split(text)[-1]
+    text = _START_OF_REASONING.split(text)[0]
+    text = _END_OF_TURN.split(text)[0]  # The model may have continued the conversation.
     return _SPECIAL_TOKEN.sub("", text).strip()
 
 
 def to_variant(
     filled: FilledStyle, answer: Answer | Failure | None, language: str | None
 ) -> dict[str, Any]:
-    """Return the result of a style as CAPTION_VARIANT. A given caption does not need an answer."""
+    """Clean and check one caption, and return it with the fields of `CAPTION_VARIANT`.
+
+    Args:
+        filled: The caption's style, filled with the sample's values.
+        answer: The model's answer or the request's error. None for a caption that came with the
+            sample.
+        language: The expected ISO 639-1 language, or None to skip this check.
+    """
     variant: dict[str, Any] = dict.fromkeys(CAPTION_VARIANT.names)
     variant |= {"style": filled.style.name or None, "weight": filled.weight}
     if filled.style.is_given:
-        answer = Answer(filled.text, None, None)
+        answer = Answer(filled.text, num_tokens=None, finish_reason=None)
     assert answer is not None
     if not isinstance(answer, Answer):
         return variant | {"error": answer}
-    text = clean_answer(answer.text)  # a model may also have written a given caption
+
+    text = clean_answer(answer.text)  # Given captions may also have been written by a model.
     return variant | {
         "text": text,
         "num_tokens": answer.num_tokens,

@@ -1,4 +1,9 @@
-"""Captions of images: given captions, or captions by a vision-language model."""
+"""Caption images with a vision-language model, or check the captions that came with them.
+
+A caption that came with its sample is called *given*. For each batch, the operator first plans
+which styles each image gets, then sends all questions together, and finally selects each image's
+main caption from the resulting variants.
+"""
 
 import json
 from dataclasses import dataclass, field
@@ -48,36 +53,38 @@ Plan = list[tuple[FilledStyle, Question | None]]
 
 @dataclass(frozen=True, kw_only=True)
 class Caption(RequestParameters):
-    """Write the columns of CAPTIONS for each image.
+    """Write a caption for each image, with its source and its failed quality checks.
 
     With several styles or given ``choices``, ``variants`` contains all captions of an image, and
     ``text`` is the first that passes its checks, or else the first. ``engine`` states where it
     comes from: `given`, the engine of a model, or `none` for an image that is kept without one.
 
-    Row errors have the stage ``caption`` and the type no_caption, missing_variable (the sample has
-    no value for a variable of the prompt), no_image, not_answered, or that of an `EndpointError`.
+    Row errors have the stage ``caption``. Their type is no_caption, missing_variable (a variable of
+    the prompt has no value), no_image, not_answered, or the type of an `EndpointError`.
     Raises ConfigError for invalid parameters.
     """
 
     writes: ClassVar[pa.Schema] = pa.schema(
-        [CAPTIONS.field(n) for n in CAPTIONS.names if n not in ("sample_id", "error")]
+        [CAPTIONS.field(name) for name in CAPTIONS.names if name not in ("sample_id", "error")]
     )
     version: ClassVar[int] = 7
     not_in_output: ClassVar[tuple[str, ...]] = (*RequestParameters.not_in_output, "engine_kwargs")
 
-    # `given`: the caption that came with the sample. `openai`: an OpenAI-compatible endpoint.
-    # `transformers`: the model runs in the workers. `vllm`: vLLM in the cluster, whose answers are
-    # stored before.
+    # Where captions come from. `given` uses the caption that came with the sample. `openai` asks an
+    # OpenAI-compatible endpoint. `transformers` runs the model in the workers. `vllm` runs vLLM in
+    # the cluster first, and then reads its stored answers.
     engine: Literal["given", "openai", "transformers", "vllm"] = "given"
     # Whether the model only describes images whose given caption is missing or fails a check.
     keep_given: bool = False
     # Whether an image without a caption gets a null text instead of the error no_caption. With the
-    # engine `given`, so does one whose caption fails a check. Set by `documents.allow_no_text`.
+    # engine `given`, a caption that fails a check also becomes null. `documents.allow_no_text` sets
+    # this option.
     optional: bool = False
-    styles: tuple[Style, ...] = ()  # kinds of captions; they replace `prompt` and `max_tokens`
-    per_image: int = 1  # number of styles that each image draws, by weight
-    style_seed: int = 0  # seed for drawing styles
-    engine_kwargs: dict[str, Any] = field(default_factory=dict)  # engine arguments of vLLM
+    # Kinds of captions to mix, such as long and short. They replace `prompt` and `max_tokens`.
+    styles: tuple[Style, ...] = ()
+    per_image: int = 1  # Number of styles that each image draws, by their weights.
+    style_seed: int = 0  # Seed for drawing the styles.
+    engine_kwargs: dict[str, Any] = field(default_factory=dict)  # Engine arguments for vLLM.
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -94,26 +101,33 @@ class Caption(RequestParameters):
         """The version of a local model, or the settings of vLLM that change its answers."""
         if self.engine == "transformers":
             return self.checkpoint.identity
-        settings = {k: v for k, v in self.engine_kwargs.items() if k not in SPEED_SETTINGS}
+        settings = {
+            name: value for name, value in self.engine_kwargs.items() if name not in SPEED_SETTINGS
+        }
         return json.dumps(settings, sort_keys=True)
 
     @property
     def _engine_settings(self) -> tuple[str, ...]:
+        """Settings that change the answers but are not in the request, including vLLM's."""
         return ("vllm", self.identity) if self.engine == "vllm" else super()._engine_settings
 
     @property
     def all_styles(self) -> tuple[Style, ...]:
-        """The styles. A single prompt is a style without a name."""
+        """The caption styles to draw from. A single ``prompt`` counts as one unnamed style."""
         if self.engine == "given":
             return (_GIVEN_STYLE,)
         return self.styles or (Style(name="", prompt=self.prompt, max_tokens=self.max_tokens),)
 
     @property
     def _value_columns(self) -> tuple[str, ...]:
-        """Columns whose values select and fill the styles."""
+        """The columns that are needed to fill the prompts and to draw the styles."""
         styles = (*self.all_styles, _GIVEN_STYLE) if self.keep_given else self.all_styles
-        columns = dict.fromkeys(name for style in styles for name in style.reads)
-        return (*columns, *(("sample_id",) if len(self.all_styles) > 1 else ()))
+        columns: list[str] = []
+        for style in styles:
+            columns.extend(style.reads)
+        if len(self.all_styles) > 1:
+            columns.append("sample_id")  # The id seeds the draw.
+        return tuple(dict.fromkeys(columns))
 
     @property
     def reads(self) -> tuple[str, ...]:
@@ -125,20 +139,23 @@ class Caption(RequestParameters):
         prepare_model(self)
 
     def __call__(self, batch: pa.Table) -> pa.Table:
+        """Request the planned captions for all rows, and append each row's best caption."""
         errors: list[Failure | None] = batch["error"].to_pylist()
         plans = self._plan(batch, errors)
-        questions = [(row, question) for row, plan in plans.items() for _, question in plan]
-        answers = answer_questions(self, batch, [(row, q) for row, q in questions if q])
+        answers = answer_questions(self, batch, _list_questions(plans))
+
         styles = {style.name or None: style for style in (_GIVEN_STYLE, *self.all_styles)}
         rows: list[dict[str, Any]] = [{} for _ in errors]
         for row, plan in plans.items():
             if not plan:
                 rows[row] = _NO_CAPTION
                 continue
-            variants = [
-                to_variant(filled, answers[row, question.key] if question else None, self.language)
-                for filled, question in plan
-            ]
+
+            variants = []
+            for filled, question in plan:
+                answer = answers[row, question.key] if question else None
+                variants.append(to_variant(filled, answer, self.language))
+
             selected = _select_variant(variants)
             errors[row] = selected["error"]
             if self.optional and self.engine == "given" and selected["checks"]:
@@ -150,28 +167,32 @@ class Caption(RequestParameters):
         return append_rows(batch, self.writes, rows, errors)
 
     def questions(self, batch: pa.Table) -> list[tuple[int, str, Question]]:
-        """Return (row, key, question) for all requests of a batch."""
-        return [
-            (row, question.key, question)
-            for row, plan in self._plan(batch, batch["error"].to_pylist()).items()
-            for _, question in plan
-            if question is not None
-        ]
+        """Return (row index, key, question) for each request that a batch needs, without asking."""
+        plans = self._plan(batch, batch["error"].to_pylist())
+        return [(row, question.key, question) for row, question in _list_questions(plans)]
 
     def _plan(self, batch: pa.Table, errors: list[Failure | None]) -> dict[int, Plan]:
-        """Return the drawn styles of each row. Rows without a style or an image fail.
+        """Decide which captions each row gets, and return its styles and questions by row index.
 
-        The plan of a row that is kept without a caption is empty.
+        A row that lacks an image or a usable style gets an entry in ``errors`` instead. A row that
+        is kept without a caption gets an empty plan.
         """
         plans: dict[int, Plan] = {}
-        rows = batch.select([*self._value_columns, *{CHOICES} & {*batch.column_names}]).to_pylist()
+        columns = list(self._value_columns)
+        if CHOICES in batch.column_names:
+            columns.append(CHOICES)
+        rows = batch.select(columns).to_pylist()
         images = [None] * len(batch) if self.engine == "given" else images_of(batch)
+
         for row, values in enumerate(rows):
             if errors[row] is not None:
                 continue
-            if self.keep_given and (given := self._usable_given(values)):
-                plans[row] = given
-                continue
+            if self.keep_given:
+                given_plan = self._usable_given(values)
+                if given_plan:
+                    plans[row] = given_plan
+                    continue
+
             try:
                 filled_styles = fill_styles(self.all_styles, values, self.max_value_characters)
             except MissingValueError as error:
@@ -184,27 +205,37 @@ class Caption(RequestParameters):
                 filled_styles = draw_styles(
                     filled_styles, values["sample_id"], self.style_seed, self.per_image
                 )
+
             image = images[row]
             if self.engine == "given":
                 plans[row] = [(filled, None) for filled in filled_styles]
             elif image is None:
                 errors[row] = failure("no_image", "the row does not have an image")
             else:
-                plans[row] = [
-                    (f, None if f.style.is_given else self.question(f.style, f.text, (image,)))
-                    for f in filled_styles
-                ]
+                plans[row] = []
+                for filled in filled_styles:
+                    question = None
+                    if not filled.style.is_given:
+                        question = self.question(filled.style, filled.text, (image,))
+                    plans[row].append((filled, question))
         return plans
 
     def _usable_given(self, values: dict[str, Any]) -> Plan:
-        """Return the plan that keeps the given caption, or an empty one if it is not usable."""
+        """Return a plan with the sample's own captions that pass all checks. It may be empty."""
         try:
             given = fill_styles((_GIVEN_STYLE,), values, self.max_value_characters)
         except MissingValueError:
             return []
-        return [(f, None) for f in given if not to_variant(f, None, self.language)["checks"]]
+
+        plan: Plan = []
+        for filled in given:
+            variant = to_variant(filled, answer=None, language=self.language)
+            if not variant["checks"]:
+                plan.append((filled, None))
+        return plan
 
     def _source(self, style: Style) -> dict[str, str | None]:
+        """Return the columns that record which engine, model and prompt produced a caption."""
         if style.is_given:
             return {"engine": GIVEN, "model": None, "prompt_hash": None}
         return {
@@ -214,17 +245,27 @@ class Caption(RequestParameters):
         }
 
 
-def _select_variant(variants: list[dict[str, Any]]) -> dict[str, Any]:
-    """Return the first variant that passes its checks, or else the first with an answer.
+def _list_questions(plans: dict[int, Plan]) -> list[tuple[int, Question]]:
+    """Return (row index, question) for each planned caption that the model has to write."""
+    questions: list[tuple[int, Question]] = []
+    for row, plan in plans.items():
+        questions.extend((row, question) for _, question in plan if question is not None)
+    return questions
 
-    If a better variant failed transiently, return that one. It fails the row, so that a retry can
-    fetch it.
+
+def _select_variant(variants: list[dict[str, Any]]) -> dict[str, Any]:
+    """Select an image's main caption: the first that passes its checks, or else the first answer.
+
+    If a variant that could have won failed transiently, it is returned instead. Its error fails the
+    row, so that a retry can fetch it.
     """
     answered = [variant for variant in variants if variant["error"] is None]
     passed = [variant for variant in answered if not variant["checks"]]
-    best = (passed or answered or variants)[0]
-    better = variants[: variants.index(best)] if passed else variants
-    for variant in better:
+    candidates = passed or answered or variants
+    best = candidates[0]
+
+    could_win = variants[: variants.index(best)] if passed else variants
+    for variant in could_win:
         if variant["error"] is not None and is_transient(variant["error"]["type"]):
             return variant
     return best

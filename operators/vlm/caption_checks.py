@@ -1,8 +1,8 @@
 """Fast checks of a caption. A failed check does not reject the sample; a rule can.
 
 empty       white space only; no other check runs
-too_short   fewer characters than the style allows (default 12); those of Chinese, Japanese and
-            Korean count twice
+too_short   fewer characters than the style allows (default 12); Chinese, Japanese and Korean
+            characters count twice
 too_long    more characters than the style allows (default 4,000)
 truncated   the answer was cut at ``max_tokens``
 refusal     starts like a model that refuses to answer, in one of nine languages
@@ -40,6 +40,8 @@ _STOP_WORDS = frozenset(
 )
 MIN_LANGUAGE_PROBABILITY = 0.8
 LANGUAGE_CHARACTERS = 2_000
+_MAX_COMPARED_CHARACTERS = 4 * MAX_CHARACTERS
+_STEM_LETTERS = 4
 
 _REFUSAL = re.compile(
     r"(i['’]?m (very )?(sorry|unable)|i am (very )?(sorry|unable)|sorry,|i apologi[sz]e"
@@ -49,7 +51,7 @@ _REFUSAL = re.compile(
     r"|申し訳(ありません|ございません)|죄송(합니다|하지만))",
     re.IGNORECASE,
 )
-# A model may also have written a given caption.
+# A given caption may also have been written by a model, but a mere apology is not a refusal there.
 _GIVEN_REFUSAL = re.compile(
     r"(.{0,20}sorry\W+(but )?)?i(['’]?m unable to| am unable to| can['’]?t| cannot) "
     r"((assist|help) with|(describe|identify|provide) (th|an?y? |people))"
@@ -87,27 +89,39 @@ def failed_checks(
 ) -> list[str]:
     """Return the names of the checks that a caption fails.
 
-    ``finish_reason`` is that of the `Answer`, ``prompt`` is the prompt without its variables, and
-    ``language`` is an ISO 639-1 code.
+    Args:
+        text: The caption.
+        finish_reason: Why the model stopped. "length" and "loop" each fail a check.
+        is_given: Whether the caption came with the sample, which makes some checks more lenient.
+        min_characters: The minimum length. Default: 12, or one letter or digit for a given caption.
+        max_characters: The maximum length.
+        prompt: The prompt without its variables, to detect answers that only repeat it.
+        language: The expected ISO 639-1 language, or None to skip this check.
     """
     text = text.strip()
     if not text:
         return ["empty"]
-    if is_given and min_characters is None:
-        is_short = not any(map(str.isalnum, text))
+
+    if min_characters is not None:
+        is_short = _is_shorter(text, min_characters)
+    elif is_given:
+        is_short = not any(character.isalnum() for character in text)
     else:
-        is_short = _is_shorter(text, MIN_CHARACTERS if min_characters is None else min_characters)
+        is_short = _is_shorter(text, MIN_CHARACTERS)
+    refusal_pattern = _GIVEN_REFUSAL if is_given else _REFUSAL
+    markup_pattern = _GIVEN_MARKUP if is_given else _MARKUP
+
     results = {
         "too_short": is_short,
         "too_long": len(text) > max_characters,
         "truncated": finish_reason == "length",
-        "refusal": (_GIVEN_REFUSAL if is_given else _REFUSAL).match(text) is not None,
+        "refusal": refusal_pattern.match(text) is not None,
         "repeated": finish_reason == "loop" or _is_repeated(text),
-        "markup": (_GIVEN_MARKUP if is_given else _MARKUP).search(text) is not None,
+        "markup": markup_pattern.search(text) is not None,
         "file_name": _FILE_NAME.fullmatch(text) is not None,
         "encoded": _ENCODED.match(text) is not None,
         "camera": _CAMERA.fullmatch(text) is not None,
-        "echo": not _word_runs(prompt).isdisjoint(_word_runs(text)) if prompt else False,
+        "echo": bool(prompt) and not _word_runs(prompt).isdisjoint(_word_runs(text)),
         "paraphrase": _is_paraphrase(text, prompt),
         "language": language is not None and _is_other_language(text, language),
     }
@@ -122,10 +136,14 @@ def check_language(language: str) -> None:
 
 
 def _is_shorter(text: str, length: int) -> bool:
-    return sum(1 + (unicodedata.east_asian_width(c) == "W") for c in text[:length]) < length
+    """Return whether a text has fewer than ``length`` characters. CJK characters count twice."""
+    start = text[:length]
+    num_wide = sum(unicodedata.east_asian_width(character) == "W" for character in start)
+    return len(start) + num_wide < length
 
 
 def _is_repeated(text: str) -> bool:
+    """Return whether a text has 20 equal characters in a row, or mostly repeated word triples."""
     words = text.lower().split()
     if _RUN.search(text):
         return True
@@ -137,13 +155,15 @@ def _is_repeated(text: str) -> bool:
 
 @lru_cache(maxsize=32)
 def _word_runs(text: str) -> frozenset[str]:
-    words = re.findall(r"\w+", text[: 4 * MAX_CHARACTERS].lower())
+    """Return all sequences of `ECHO_WORDS` consecutive words, to detect quotes of the prompt."""
+    words = re.findall(r"\w+", text[:_MAX_COMPARED_CHARACTERS].lower())
     return frozenset(
         " ".join(words[i : i + ECHO_WORDS]) for i in range(len(words) - ECHO_WORDS + 1)
     )
 
 
 def _is_paraphrase(text: str, prompt: str) -> bool:
+    """Return whether a caption takes nearly all of its content words from the prompt."""
     words = _stems(text)
     num_shared = len(words & _stems(prompt))
     return num_shared >= max(MIN_PARAPHRASE_WORDS, MIN_PARAPHRASE_FRACTION * len(words))
@@ -152,10 +172,11 @@ def _is_paraphrase(text: str, prompt: str) -> bool:
 @lru_cache(maxsize=32)
 def _stems(text: str) -> frozenset[str]:
     """Return the first letters of content words, so that `frame` and `frames` are equal."""
-    words = re.findall(r"\w{3,}", text[: 4 * MAX_CHARACTERS].lower())
-    return frozenset(word[:4] for word in words if word not in _STOP_WORDS)
+    words = re.findall(r"\w{3,}", text[:_MAX_COMPARED_CHARACTERS].lower())
+    return frozenset(word[:_STEM_LETTERS] for word in words if word not in _STOP_WORDS)
 
 
 def _is_other_language(text: str, language: str) -> bool:
+    """Return whether py3langid is confident that a text is not in ``language``."""
     name, probability = load_identifier().classify(text[:LANGUAGE_CHARACTERS])
     return name != language and probability >= MIN_LANGUAGE_PROBABILITY

@@ -30,14 +30,15 @@ GIVEN = "given"
 class Style:
     """One kind of caption. Raises ValueError for invalid values."""
 
-    name: str  # unique name; the style `given` is the caption that came with the sample
-    # Prompt text or file (see `read_prompt`); empty for the style `given` only
+    name: str  # Unique name of the style. The style `given` is the caption from the source.
+    # Prompt text, path of a .txt file, or name of a bundled prompt. The style `given` has none.
     prompt: PathOrName = ""
-    weight: float = 1.0  # relative frequency
-    max_tokens: int = 200  # maximum length of an answer in tokens
-    # Shorter captions fail the check `too_short`. Default: 12, but one letter for `given`.
+    weight: float = 1.0  # How often this style is drawn, relative to the other styles.
+    max_tokens: int = 200  # Maximum length of an answer, in tokens.
+    # Captions with fewer characters fail the check `too_short`. Default: 12, or one letter or digit
+    # for the style `given`.
     min_characters: int | None = None
-    max_characters: int = MAX_CHARACTERS  # longer captions fail the check `too_long`
+    max_characters: int = MAX_CHARACTERS  # Captions with more characters fail the check `too_long`.
 
     def __post_init__(self) -> None:
         if self.is_given and self.prompt:
@@ -69,17 +70,23 @@ def check_styles(styles: Sequence[Style], per_image: int) -> None:
 
 
 class FilledStyle(NamedTuple):
-    """A style with the values of a sample."""
+    """A caption style whose prompt is filled with the values of one sample."""
 
     style: Style
-    text: str  # the filled prompt, or the given caption for the style `given`
-    is_cut: bool = False  # whether a value in the prompt was too long
-    weight: float = 1.0  # share of this caption among those of its image
+    text: str  # The filled prompt, or the caption itself for the style `given`.
+    is_cut: bool = False  # Whether a value in the prompt had to be truncated.
+    weight: float = 1.0  # How often this caption is used, relative to the image's other captions.
 
     def failed_checks(
         self, text: str, finish_reason: str | None, language: str | None
     ) -> list[str]:
-        """Return the checks that the caption ``text`` fails; see `caption_checks`."""
+        """Return the names of the quality checks that a caption fails, with this style's limits.
+
+        Args:
+            text: The caption.
+            finish_reason: Why the model stopped, if a model wrote the caption.
+            language: The expected ISO 639-1 language, or None to skip this check.
+        """
         names = failed_checks(
             text,
             finish_reason,
@@ -93,7 +100,7 @@ class FilledStyle(NamedTuple):
 
 
 class MissingValueError(Exception):
-    """A sample lacks a value for every style. ``type`` is no_caption or missing_variable."""
+    """No style can be filled for a sample. ``type`` is no_caption or missing_variable."""
 
     def __init__(self, type_: str, message: str) -> None:
         super().__init__(message)
@@ -103,14 +110,23 @@ class MissingValueError(Exception):
 def fill_styles(
     styles: Sequence[Style], row: Mapping[str, Any], max_characters: int
 ) -> list[FilledStyle]:
-    """Return the styles for which a row has all values. Raises MissingValueError if there are none.
+    """Fill each style's prompt with a row's values, skipping styles for which a value is missing.
 
-    ``row`` contains the columns that the styles read. Values are cut after ``max_characters``.
-    The style `given` occurs once for each of the row's ``choices``, if it has any.
+    If the row has several given captions (``choices``), the style `given` occurs once for each.
+
+    Args:
+        styles: The caption styles.
+        row: The values of the columns that the styles read.
+        max_characters: Longer values are truncated in prompts.
+
+    Raises:
+        MissingValueError: None of the styles can be filled.
     """
     values = {**row, "metadata": parse_metadata(row.get("metadata"))}
-    if row.get(CHOICES):  # of repeated rows, the one that is kept may lack a caption
+    # If several source rows describe one image, the row that was kept may itself lack a caption.
+    if row.get(CHOICES):
         values["caption"] = row[CHOICES][0]["text"]
+
     filled_styles: list[FilledStyle] = []
     missing: set[str] = set()
     for style in styles:
@@ -126,6 +142,7 @@ def fill_styles(
             ]
         else:
             filled_styles.append(FilledStyle(style, filled.text, filled.is_cut))
+
     if not filled_styles:
         type_ = "no_caption" if missing == {"{caption}"} else "missing_variable"
         raise MissingValueError(type_, f"the sample has no value for {', '.join(sorted(missing))}")
@@ -140,37 +157,57 @@ def draw_styles(
     A draw depends only on the sample and the seed. It takes the smallest -log(u) / weight, where u
     is `uniform` for the sample and style (P. Efraimidis, P. Spirakis, "Weighted random sampling
     with a reservoir", 2006).
-    """
 
+    Args:
+        styles: The candidates. Entries with the same style name are drawn together.
+        sample_id: The sample for which to draw.
+        seed: The seed of the draw.
+        count: The number of distinct styles to draw.
+
+    Returns:
+        The drawn styles in order. Their new weights state how often training should use each.
+    """
     weights = {filled.style.name: filled.style.weight for filled in styles}
 
-    def order(name: str) -> tuple[float, str]:
-        u = uniform(f"{sample_id}/{name}", seed)
-        return (-math.log(u) / weights[name] if u > 0 else math.inf, name)
+    def sort_key(name: str) -> tuple[float, str]:
+        draw = uniform(f"{sample_id}/{name}", seed)
+        priority = -math.log(draw) / weights[name] if draw > 0 else math.inf
+        return priority, name
 
-    names = sorted(weights, key=order)
-    drawn, others = ([weights[name] for name in some] for some in (names[:count], names[count:]))
-    chances = _chances(tuple(drawn), sum(others))
-    return [
-        filled._replace(weight=filled.weight * chance / sum(chances))
-        for name, chance in zip(names, chances, strict=False)
-        for filled in styles
-        if filled.style.name == name
-    ]
+    ranked_names = sorted(weights, key=sort_key)
+    drawn_names = ranked_names[:count]
+    drawn_weights = tuple(weights[name] for name in drawn_names)
+    remaining_weight = sum(weights[name] for name in ranked_names[count:])
+    chances = _chances(drawn_weights, remaining_weight)
+
+    drawn_styles = []
+    for name, chance in zip(drawn_names, chances, strict=True):
+        for filled in styles:
+            if filled.style.name == name:
+                drawn_styles.append(filled._replace(weight=filled.weight * chance / sum(chances)))
+    return drawn_styles
 
 
 @cache
 def _chances(drawn: tuple[float, ...], others: float) -> tuple[float, ...]:
-    """Return for each drawn weight the probability that it is drawn first, and then the rest.
+    """Return for each drawn style the probability of drawing this set with that style first.
 
-    ``others`` is the sum of the remaining weights. If an image uses its styles in these
-    proportions, each style has its weight in the dataset. Its plain weight would count twice
-    (M. N. Murthy, "Ordered and unordered estimators in sampling without replacement", 1957).
+    If every image uses its drawn styles in these proportions, each style has its configured
+    frequency in the dataset. Using the plain weights would apply them twice, because they have
+    already influenced the draw (M. N. Murthy, "Ordered and unordered estimators in sampling without
+    replacement", 1957).
+
+    Args:
+        drawn: The weights of the styles that were drawn without replacement.
+        others: The total weight of the styles that were not drawn.
     """
     total = sum(drawn) + others
     if len(drawn) == 1 or not others:
         return tuple(weight / total for weight in drawn)
-    return tuple(
-        weight / total * sum(_chances(tuple(sorted(drawn[:i] + drawn[i + 1 :])), others))
-        for i, weight in enumerate(drawn)
-    )
+
+    chances = []
+    for index, weight in enumerate(drawn):
+        rest = tuple(sorted(drawn[:index] + drawn[index + 1 :]))
+        chance_of_rest = sum(_chances(rest, others))
+        chances.append(weight / total * chance_of_rest)
+    return tuple(chances)

@@ -18,7 +18,7 @@ from nextscale.infra.event_loop import run_coroutine
 from nextscale.operators.vlm.concurrency import AdaptiveLimit
 from nextscale.operators.vlm.stored_answers import Answer
 
-if TYPE_CHECKING:  # importing openai takes a second, and few recipes need it
+if TYPE_CHECKING:  # Importing openai takes a second, and few recipes need it.
     from openai import AsyncOpenAI
 
 T = TypeVar("T")
@@ -26,7 +26,7 @@ T = TypeVar("T")
 _URL = re.compile(r"https?://([^\s/:@?#]+|\[[\da-f:]+\])(:\d+)?(/[^\s@?#]*)?")
 _MAX_EXCERPT_CHARACTERS = 300
 _OVERLOADED = ("timeout", "http_429", "http_503")
-_NO_KEY = "no-key"  # the client requires a value and would else use OPENAI_API_KEY
+_NO_KEY = "no-key"  # The client requires a key, and would otherwise send OPENAI_API_KEY.
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -42,14 +42,15 @@ class Endpoint:
         "concurrency",
     )
 
-    # Address without `/chat/completions`, for example `http://localhost:8000/v1`.
+    # URL of the endpoint without `/chat/completions`, such as `http://localhost:8000/v1`.
     base_url: str = ""
     # Environment variable that contains the API key on every machine. Default: no key.
     api_key_env: str | None = None
-    timeout_s: float = 120.0  # seconds to wait for a response in each attempt
-    # Retries after a timeout, a connection error or the HTTP status 408, 409, 429 or 5xx.
+    timeout_s: float = 120.0  # Seconds to wait for a response in each attempt.
+    # Number of retries after a timeout, a connection error or the HTTP status 408, 409, 429 or 5xx.
     max_retries: int = 5
-    concurrency: int = 16  # maximum requests of a worker at once; fewer while answers are slow
+    # Maximum number of simultaneous requests per worker. Fewer are sent while answers are slow.
+    concurrency: int = 16
 
     def __post_init__(self) -> None:
         check_range(self, ("concurrency",), 1)
@@ -83,7 +84,14 @@ def check_endpoint(
 ) -> None:
     """Request one token, so that a wrong address, key or model stops a run before any work.
 
-    Raises ConfigError with the address, the cause and what to do.
+    Args:
+        base_url: The endpoint's URL, without `/chat/completions`.
+        model: The name of the model on the server.
+        api_key_env: The environment variable with the API key, if one is needed.
+        timeout_s: Seconds to wait for the response.
+
+    Raises:
+        ConfigError: The request failed. The message has the address, the cause and what to do.
     """
     endpoint = Endpoint(
         base_url=base_url, api_key_env=api_key_env, timeout_s=timeout_s, max_retries=0
@@ -91,8 +99,9 @@ def check_endpoint(
     messages = [{"role": "user", "content": "Hi"}]
     request = {"model": model, "messages": messages, "max_tokens": 1}
     result = ask_all(endpoint, {"check": request})["check"]
-    if isinstance(result, Answer) or result.type == "http_429":  # a busy endpoint works
+    if isinstance(result, Answer) or result.type == "http_429":  # A busy endpoint is working.
         return
+
     if result.type in ("http_401", "http_403"):
         advice = f"Check the API key in {api_key_env}" if api_key_env else "Set `api_key_env`"
     elif result.type == "connection":
@@ -108,17 +117,19 @@ def check_endpoint(
 
 
 def check_address(endpoint: Endpoint) -> None:
-    """List the models, which costs nothing. Raises ConfigError for a wrong address or key."""
+    """Test an endpoint for free by listing its models. Raises ConfigError for a bad URL or key."""
 
     async def list_models(client: "AsyncOpenAI", request: Mapping[str, Any]) -> str:
         await checked(client, client.models.with_raw_response.list())
         return ""
 
-    once = dataclasses.replace(endpoint, max_retries=0)
-    result = send_all(once, {"check": {}}, list_models, lambda key, answer: answer)["check"]
+    without_retries = dataclasses.replace(endpoint, max_retries=0)
+    results = send_all(without_retries, {"check": {}}, list_models, lambda key, answer: answer)
+    result = results["check"]
+
     # Other errors, such as 404, may only mean that the endpoint does not list its models.
-    wrong = ("connection", "timeout", "http_401", "http_403")
-    if isinstance(result, EndpointError) and result.type in wrong:
+    fatal_errors = ("connection", "timeout", "http_401", "http_403")
+    if isinstance(result, EndpointError) and result.type in fatal_errors:
         raise ConfigError(
             f"endpoint {endpoint.base_url}: {result.message}. Start the server, or correct "
             "`base_url` or `api_key_env`."
@@ -144,11 +155,21 @@ def send_all(
     send: Callable[["AsyncOpenAI", Mapping[str, Any]], Awaitable[T]],
     store: Callable[[str, T], T],
 ) -> dict[str, T | EndpointError]:
-    """Call ``send(client, request)`` for all requests, and return a result or error for each key.
+    """Send requests concurrently, and return a result or an error for each key.
 
-    The `openai` client retries failed requests with exponential backoff. It waits as long as the
-    header Retry-After says, but does not retry after more than two minutes. May be called while an
-    event loop is running. Raises ConfigError if the API key or the package `openai` is missing.
+    The `openai` client retries failed requests with exponential backoff. It obeys the Retry-After
+    header, but gives up if that asks for more than two minutes. This function may be called while
+    an event loop is running.
+
+    Args:
+        endpoint: The address, key, timeout and concurrency limit.
+        requests: The request bodies by key.
+        send: Sends one request with the client. It raises EndpointError if the request fails.
+        store: Is called with the key and the result as soon as a request succeeds. Its return value
+            replaces the result.
+
+    Raises:
+        ConfigError: The API key or the package `openai` is missing.
     """
 
     async def send_concurrently() -> dict[str, T | EndpointError]:
@@ -161,67 +182,78 @@ def send_all(
                     try:
                         result = await send(client, requests[key])
                     except EndpointError as error:
-                        limit.observe(time.monotonic() - started_s, error.type in _OVERLOADED)
+                        is_overloaded = error.type in _OVERLOADED
+                        limit.observe(time.monotonic() - started_s, is_overloaded=is_overloaded)
                         return error
                     limit.observe(time.monotonic() - started_s)
                 return store(key, result)
 
-            results = await asyncio.gather(*map(send_one, requests))
+            tasks = [send_one(key) for key in requests]
+            results = await asyncio.gather(*tasks)
             return dict(zip(requests, results, strict=True))
 
     return run_coroutine(send_concurrently())
 
 
 def answer_in(body: Any) -> Answer:
-    """Return the answer in the decoded body of a chat completion. Raises EndpointError."""
+    """Extract the answer from a chat completion's JSON. Raises EndpointError if it is malformed."""
     try:
         choice = body["choices"][0]
         text = choice["message"]["content"] or ""
-        # JSON can contain halves of surrogate pairs, which a UTF-8 column cannot store.
+        # JSON may contain lone surrogates, which a UTF-8 column cannot store.
         text = text.encode("utf-8", "replace").decode("utf-8")
         usage = body.get("usage") or {}
         return Answer(
             text=text,
-            num_tokens=_count(usage.get("completion_tokens")),
+            num_tokens=_valid_count(usage.get("completion_tokens")),
             finish_reason=choice.get("finish_reason"),
-            num_prompt_tokens=_count(usage.get("prompt_tokens")),
+            num_prompt_tokens=_valid_count(usage.get("prompt_tokens")),
         )
     except (LookupError, TypeError, AttributeError):
         raise EndpointError("bad_response", "not a chat completion") from None
 
 
-def _count(value: Any) -> int | None:
-    """Return ``value`` if a column of int32 can store it."""
+def _valid_count(value: Any) -> int | None:
+    """Return a token count from a server, or None unless it is a non-negative int32."""
     return value if type(value) is int and 0 <= value < 2**31 else None
 
 
 async def _ask(client: "AsyncOpenAI", request: Mapping[str, Any]) -> Answer:
-    """Send a request. Raises EndpointError."""
-    # The client would reject fields that only some servers know.
-    named = {name: request[name] for name in ("model", "messages")}
-    others = {name: value for name, value in request.items() if name not in named}
+    """Send one chat completion request, and return its answer. Raises EndpointError if it fails.
+
+    If the request asks for log-probabilities, the answer's text is the probabilities as JSON.
+    """
+    # Fields go through `extra_body`, because the client rejects any that only some servers know.
+    required = {name: request[name] for name in ("model", "messages")}
+    extra_fields = {name: value for name, value in request.items() if name not in required}
     create = client.chat.completions.with_raw_response.create
-    response = await checked(client, create(**named, extra_body=others))
+    response = await checked(client, create(**required, extra_body=extra_fields))
+
     try:
         body = response.http_response.json()
         answer = answer_in(body)
     except (ValueError, RecursionError, EndpointError):
         message = f"not a chat completion: {_excerpt(response.text, client.api_key)}"
         raise EndpointError("bad_response", message) from None
+
     if request.get("top_logprobs"):
         answer = dataclasses.replace(answer, text=json.dumps(_probabilities(body)))
     return dataclasses.replace(answer, latency_s=response.elapsed.total_seconds())
 
 
 def _probabilities(body: Any) -> list[dict[str, float]]:
-    """Return the likeliest tokens at each position of an answer, without their spaces."""
+    """Return {token: probability} for the likeliest tokens at each position of a chat completion.
+
+    Tokens that differ only in surrounding spaces are added up. Raises EndpointError if the response
+    has no log-probabilities.
+    """
     probabilities: list[dict[str, float]] = []
     try:
         for position in body["choices"][0]["logprobs"]["content"]:
-            shares: dict[str, float] = defaultdict(float)
-            probabilities.append(shares)
+            by_token: dict[str, float] = defaultdict(float)
+            probabilities.append(by_token)
             for option in position["top_logprobs"]:
-                shares[option["token"].strip()] += math.exp(option["logprob"])
+                by_token[option["token"].strip()] += math.exp(option["logprob"])
     except (LookupError, TypeError, AttributeError, OverflowError):
         message = "the answer has no log-probabilities: set `logprobs: false`"
         raise EndpointError("bad_response", message) from None
@@ -229,7 +261,7 @@ def _probabilities(body: Any) -> list[dict[str, float]]:
 
 
 async def checked(client: "AsyncOpenAI", response: Awaitable[Any]) -> Any:
-    """Wait for a response of the client. Raises EndpointError."""
+    """Await a response, and convert the `openai` client's exceptions to EndpointError."""
     import openai
 
     try:
@@ -249,6 +281,7 @@ def _excerpt(text: str, key: str) -> str:
 
 
 def _client(endpoint: Endpoint) -> "AsyncOpenAI":
+    """Create a client for an endpoint. Raises ConfigError if `openai` or the key is missing."""
     try:
         from openai import AsyncOpenAI
     except ImportError:

@@ -1,32 +1,39 @@
-"""Send as many requests at once as a server answers in time.
+"""Adapt the number of concurrent requests to what a server can answer in time.
 
-A server that works on one request at a time lets the others wait. If they time out and are sent
-again, it never catches up: `transformers serve` 5.27 also completes requests that were abandoned.
+A server that handles one request at a time queues the others. If they time out and are resent, it
+never catches up, because `transformers serve` 5.27 also completes abandoned requests. The limit
+therefore grows by one after a fast answer, and is halved after a slow one.
 """
 
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-FAST, SLOW = 1 / 3, 2 / 3  # shares of the time limit
+FAST = 1 / 3  # An answer is fast below this fraction of the timeout.
+SLOW = 2 / 3  # An answer is slow above this fraction of the timeout.
+_MAX_SLOWDOWN = 1.5  # An answer is also fast below this multiple of the lowest latency.
 
-_limits: dict[str, int] = {}  # by address, so that the next batch continues with it
-_fastest_s: dict[str, float] = {}  # by address; 0 after it was overloaded
+# The state is kept per address for the whole process, so that the next batch continues with it.
+_limits: dict[str, int] = {}
+_fastest_s: dict[str, float] = {}  # The lowest latency, or 0 once the server was overloaded.
 
 
 class AdaptiveLimit:
-    """Starts with one request. Each fast answer allows one more, and a slow one halves them.
+    """A limit on concurrent requests that starts at 1, and adapts to the server's latency.
 
-    Long answers also count as fast while they take hardly longer than the fastest one.
+    An answer that takes long still counts as fast if it is hardly slower than the fastest one.
     """
 
     def __init__(self, address: str, maximum: int, timeout_s: float) -> None:
-        self.address, self.maximum, self.timeout_s = address, maximum, timeout_s
+        self.address = address
+        self.maximum = maximum
+        self.timeout_s = timeout_s
         self._num_running = 0
         self._changed = asyncio.Condition()
 
     @property
     def limit(self) -> int:
+        """The number of requests that may currently run at the same time."""
         return min(_limits.get(self.address, 1), self.maximum)
 
     @asynccontextmanager
@@ -42,11 +49,18 @@ class AdaptiveLimit:
                 self._num_running -= 1
                 self._changed.notify(max(self.limit - self._num_running, 0))
 
-    def observe(self, latency_s: float, is_overloaded: bool = False) -> None:
-        """Adapt the limit to a finished request, whose time includes its retries."""
+    def observe(self, latency_s: float, *, is_overloaded: bool = False) -> None:
+        """Raise the concurrency limit by one after a fast request, or halve it after a slow one.
+
+        Args:
+            latency_s: The duration of the finished request, including its retries.
+            is_overloaded: Whether the request timed out, or the server refused it as busy.
+        """
         fastest_s = min(_fastest_s.get(self.address, latency_s), latency_s)
         _fastest_s[self.address] = fastest_s
+
         if is_overloaded or latency_s > SLOW * self.timeout_s:
-            _limits[self.address], _fastest_s[self.address] = max(self.limit // 2, 1), 0.0
-        elif latency_s < max(FAST * self.timeout_s, 1.5 * fastest_s):
+            _limits[self.address] = max(self.limit // 2, 1)
+            _fastest_s[self.address] = 0.0
+        elif latency_s < max(FAST * self.timeout_s, _MAX_SLOWDOWN * fastest_s):
             _limits[self.address] = self.limit + 1

@@ -26,11 +26,11 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, kw_only=True)
 class GenerateImages(Endpoint):
-    """Request an image for each caption, and replace the row's location by that of its image.
+    """Generate an image for each caption, store it in the workspace, and point the row to it.
 
-    The endpoint has the images API of OpenAI (``/images/generations``). Row errors have the stage
-    ``generate`` and the type no_caption or that of an `EndpointError`. Raises ConfigError for
-    invalid parameters.
+    The endpoint must implement OpenAI's images API (``/images/generations``). Row errors have the
+    stage ``generate``, and the type no_caption or the type of an `EndpointError`. Raises
+    ConfigError for invalid parameters.
     """
 
     reads: ClassVar[tuple[str, ...]] = (*LOCATION, "caption", "error")
@@ -39,15 +39,16 @@ class GenerateImages(Endpoint):
     sends_requests: ClassVar[bool] = True
     not_in_output: ClassVar[tuple[str, ...]] = (*Endpoint.not_in_output, "workspace")
 
-    # Address without `/images/generations`, for example `http://localhost:8000/v1`.
+    # URL of the endpoint without `/images/generations`, such as `http://localhost:8000/v1`.
     base_url: str = field()
-    model: str = field()  # name of the model
-    size: str = "1024x1024"  # width and height in pixels, as the endpoint expects them
+    model: str = field()  # Name of the text-to-image model on the server.
+    size: str = "1024x1024"  # Image width and height in pixels, in the endpoint's notation.
     # Further fields of the request, such as ``quality: high`` or ``seed: 0``.
     options: dict[str, Any] = field(default_factory=dict)
-    workspace: str = ""  # where the images are written; the recipe sets it
+    workspace: str = ""  # Workspace to which the images are written. Set by the recipe.
 
     def __call__(self, batch: pa.Table) -> pa.Table:
+        """Generate missing images. A row keeps its earlier image if its caption is unchanged."""
         errors = batch["error"].to_pylist()
         previous = previous_rows(batch)
         requests = {}
@@ -61,17 +62,22 @@ class GenerateImages(Endpoint):
                 requests[str(row)] = {"prompt": caption, "model": self.model, "size": self.size}
             else:
                 errors[row] = _failure("no_caption", "the row has no text from which to generate")
+
         started_s = time.time()
         images: dict[int, bytes] = {}
-        for key, result in send_all(self, requests, self._generate, lambda _, data: data).items():
+        responses = send_all(self, requests, self._generate, store=lambda _, data: data)
+        for key, result in responses.items():
             if isinstance(result, EndpointError):
                 errors[int(key)] = _failure(result.type, result.message)
             else:
                 images[int(key)] = result
         USED["generated_images"] += len(images)
-        written = write_images(self.workspace, images.values()) if images else []
-        facts = {"status": "ok", "unix_s": started_s, "url": f"{self.base_url} {self.model}"}
-        downloads |= {row: place | facts for row, place in zip(images, written, strict=True)}
+
+        # Generated images are recorded like downloads.
+        locations = write_images(self.workspace, images.values()) if images else []
+        provenance = {"status": "ok", "unix_s": started_s, "url": f"{self.base_url} {self.model}"}
+        for row, location in zip(images, locations, strict=True):
+            downloads[row] = location | provenance
         results = [[downloads[row]] if row in downloads else [] for row in range(len(batch))]
         batch = move_samples(batch, downloads)
         return append_results(batch, self.writes, {"downloads": results}, errors)
@@ -81,7 +87,8 @@ class GenerateImages(Endpoint):
         create = client.images.with_raw_response.generate
         response = await checked(client, create(**request, extra_body=self.options))
         try:
-            return base64.b64decode(response.http_response.json()["data"][0]["b64_json"])
+            body = response.http_response.json()
+            return base64.b64decode(body["data"][0]["b64_json"])
         except (ValueError, LookupError, TypeError, binascii.Error):
             raise EndpointError(
                 "bad_response",
@@ -91,4 +98,5 @@ class GenerateImages(Endpoint):
 
 
 def _failure(type_: str, message: str) -> dict[str, str]:
+    """Return a row error with the stage ``generate``."""
     return {"stage": "generate", "type": type_, "message": message}

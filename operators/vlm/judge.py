@@ -1,9 +1,15 @@
-"""Scores by a vision-language model, which answers the questions of a rubric."""
+"""Use a vision-language model as a judge that scores samples by a rubric.
+
+A rubric is a prompt in which some lines define output columns: scores, choices or free texts. The
+model either answers the whole rubric with one JSON object, or gets one question per column. In the
+second mode, scores and choices are computed from the probabilities of single tokens.
+"""
 
 import json
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import chain
 from string import ascii_uppercase
 from typing import Any, ClassVar, Literal
 
@@ -22,59 +28,65 @@ from nextscale.operators.vlm.stored_answers import Answer
 
 _SCORE = re.compile(r"^(?P<name>[A-Za-z_]\w*) \((?P<worst>\d+) to (?P<best>\d+)\): ", re.MULTILINE)
 _TEXT = re.compile(r"^([A-Za-z_]\w*) \((text|[^()\n]+ \| [^()\n]+)\): ", re.MULTILINE)
+_WHOLE_RUBRIC = ""  # This replaces a column's name in a question that asks for all columns.
 
 
 @dataclass(frozen=True, kw_only=True)
 class Judge(RequestParameters):
     """Write a column for each score of a rubric, and the model's reasons.
 
-    An endpoint's model gives its reasons before the scores, because they then depend on the
-    reasons. With ``logprobs`` or the engine `transformers`, each line of the rubric is a question
-    of its own, and the reasons are null. A score is then the mean of the allowed values, weighted
-    by their probabilities (Y. Liu et al., "G-Eval", arXiv:2303.16634), so that any model gives one.
+    By default, the model writes its reasons before its scores, so that the scores depend on them.
+    With ``logprobs`` or the engine `transformers`, each line of the rubric is a separate question,
+    and the reasons are null. A score is then the mean of the allowed values, weighted by their
+    probabilities (Y. Liu et al., "G-Eval", arXiv:2303.16634), which works with any model.
 
-    Row
-    errors are those of `Caption`, or have the type ``unreadable_answer`` if the answer is not JSON
-    or a score is missing or out of range. Such answers are not stored, so that
+    Rows fail with the same error types as in `Caption`, or with ``unreadable_answer`` if the answer
+    is not JSON or a score is missing or out of range. Such answers are not stored, so that
     ``nextscale workspace retry`` asks again. Raises ConfigError for invalid parameters.
     """
 
     version: ClassVar[int] = 2
 
-    engine: Literal["openai", "transformers"] = "openai"  # as for `Caption`
-    model: PathOrName = field()  # as for `Caption`
-    # The rubric: a text or file as for `Caption`. Each line such as ``natural (1 to 5): Does the
-    # image look natural?`` defines a score and its column, ``name (text): …`` a text, and
-    # ``name (A | B): …`` a choice.
+    # Where the judge runs: at an OpenAI-compatible endpoint, or with `transformers` in the workers.
+    engine: Literal["openai", "transformers"] = "openai"
+    # Name of the model on the server, or its hub id or folder for the engine `transformers`.
+    model: PathOrName = field()
+    # The rubric, as a text, the path of a .txt file, or the name of a bundled prompt. A line such
+    # as ``natural (1 to 5): Does the image look natural?`` defines a score column,
+    # ``name (text): …`` a text column, and ``name (A | B): …`` a choice.
     prompt: PathOrName = "judge_caption.txt"
-    # Columns with the images to show, in this order; ``input_bytes``: all inputs of a pair.
+    # Columns with the images to show, in this order. ``input_bytes`` shows all inputs of a pair.
     images: tuple[str, ...] = ("image",)
-    # Column for the reasons. Needs another name if a recipe has several judges.
+    # Name of the column for the model's reasons. Each judge in a recipe needs its own name.
     reasons: str = "judge_reasons"
     # Whether to send the JSON Schema of the answer. Some servers do not accept it.
     json_schema: bool = True
-    logprobs: bool = False  # whether to compute scores from the endpoint's log-probabilities
-    max_tokens: int = 500
+    logprobs: bool = False  # Whether to compute scores from the endpoint's log-probabilities.
+    max_tokens: int = 500  # Maximum length of an answer, in tokens.
 
     def __post_init__(self) -> None:
         super().__post_init__()
         self.check_model()
+
         names = [score["name"] for score in _SCORE.finditer(self.prompt)]
-        columns = [*names, *(name for name, _ in _TEXT.findall(self.prompt)), self.reasons]
-        if len(columns) < 2 or len({*columns}) < len(columns):
+        text_names = [name for name, _ in _TEXT.findall(self.prompt)]
+        columns = [*names, *text_names, self.reasons]
+        if not (names or text_names) or len(set(columns)) < len(columns):
             raise ConfigError(
                 f"the rubric defines the scores {names}, expected at least one, each once. "
                 "Write a line such as `natural (1 to 5): Does the image look natural?`"
             )
+
         for name, (worst, best) in self.scales.items():
             if worst >= best:
                 raise ConfigError(f"`{name} ({worst} to {best})` must end with a larger one")
-        for name in (*self.scales, *self.texts) if self._asks_separately else ():
-            self._options(name)  # raises ConfigError if there are too many
+        if self._asks_separately:
+            for name in (*self.scales, *self.texts):
+                self._options(name)  # This raises ConfigError if there are too many options.
 
     @property
     def scales(self) -> dict[str, tuple[int, int]]:
-        """The lowest and highest value of each score."""
+        """Maps each score column of the rubric to its lowest and highest value."""
         return {
             score["name"]: (int(score["worst"]), int(score["best"]))
             for score in _SCORE.finditer(self.prompt)
@@ -82,9 +94,9 @@ class Judge(RequestParameters):
 
     @property
     def texts(self) -> dict[str, list[str]]:
-        """The columns with texts that the model writes, and the choices, if there are any."""
-        found = _TEXT.findall(self.prompt)
-        return {name: [] if form == "text" else form.split(" | ") for name, form in found}
+        """Maps each text column of the rubric to its allowed choices, or to [] for free text."""
+        definitions = _TEXT.findall(self.prompt)
+        return {name: [] if form == "text" else form.split(" | ") for name, form in definitions}
 
     @property
     def reads(self) -> tuple[str, ...]:
@@ -92,23 +104,23 @@ class Judge(RequestParameters):
 
     @property
     def writes(self) -> pa.Schema:
-        return make_schema(
-            column(self.reasons, pa.string(), "", "the model's reasons for its scores"),
-            *(
-                column(name, pa.float32(), f"{worst}..{best}", f"score by {self.model}")
-                for name, (worst, best) in self.scales.items()
-            ),
-            *(column(name, pa.string(), "", f"text by {self.model}") for name in self.texts),
-        )
+        columns = [column(self.reasons, pa.string(), "", "the model's reasons for its scores")]
+        for name, (worst, best) in self.scales.items():
+            columns.append(column(name, pa.float32(), f"{worst}..{best}", f"score by {self.model}"))
+        for name in self.texts:
+            columns.append(column(name, pa.string(), "", f"text by {self.model}"))
+        return make_schema(*columns)
 
     def prepare(self) -> None:
         prepare_model(self)
 
     def __call__(self, batch: pa.Table) -> pa.Table:
+        """Ask the model about each row, and append its scores. Any bad answer fails its row."""
         errors: list[Failure | None] = batch["error"].to_pylist()
         questions = self._questions(batch, errors)
         asked = [(row, question) for (row, _), question in questions.items()]
         answers = answer_questions(self, batch, asked, self._is_readable)
+
         rows: list[dict[str, Any]] = [{} for _ in errors]
         for (row, name), question in questions.items():
             answer = answers[row, question.key]
@@ -119,15 +131,21 @@ class Judge(RequestParameters):
                     errors[row] = _failure("unreadable_answer", f"{error}: {answer.text[:200]}")
             else:
                 errors[row] = _failure(answer["type"], answer["message"])
+
         rows = [{} if error else row for row, error in zip(rows, errors, strict=True)]
         return append_rows(batch, self.writes, rows, errors)
 
     @property
     def _asks_separately(self) -> bool:
+        """Whether each rubric column is a question of its own, instead of one JSON for all."""
         return self.logprobs or self.engine == "transformers"
 
     def _options(self, name: str) -> dict[str, int | str]:
-        """Return the values of a score or choice by their labels, which are one token each."""
+        """Map the one-token answers for a rubric column to the values that they stand for.
+
+        Scores up to 9 are answered with a digit, and larger scales and choices with a letter. Free
+        text has no options. Raises ConfigError if there are more values than letters.
+        """
         values: Sequence[int | str] = self.texts.get(name, ())
         if name in self.scales:
             worst, best = self.scales[name]
@@ -139,46 +157,65 @@ class Judge(RequestParameters):
         return dict(zip(ascii_uppercase, values, strict=False))
 
     def _read(self, name: str, text: str) -> dict[str, Any]:
-        """Return the columns in the answer about one line, or all (""). Raises ValueError."""
-        if not name:
+        """Parse the answer about the rubric column ``name``, or about the `_WHOLE_RUBRIC`.
+
+        For a single score or choice, ``text`` is a JSON list with the token probabilities at each
+        position. A score is then the expected value, and a choice is the likeliest option.
+
+        Returns the values by column name, and raises ValueError for an unusable answer.
+        """
+        if name == _WHOLE_RUBRIC:
             return self.read_scores(text)
+
         options = self._options(name)
         if not options:
-            if not clean_answer(text):
+            free_text = clean_answer(text)
+            if not free_text:
                 raise ValueError(f"`{name}` is not a text")
-            return {name: clean_answer(text)}
-        # The first position at which the model prefers one of the labels
-        positions = (p for p in json.loads(text) if p and max(p, key=p.get) in options)
-        probabilities: dict[str, float] = next(positions, {})
-        shares = {value: probabilities.get(label, 0.0) for label, value in options.items()}
-        total = sum(shares.values())
+            return {name: free_text}
+
+        # Use the first position at which the likeliest token is one of the options.
+        probabilities: dict[str, float] = {}
+        for position in json.loads(text):
+            if position and max(position, key=position.get) in options:
+                probabilities = position
+                break
+
+        weights = {value: probabilities.get(token, 0.0) for token, value in options.items()}
+        total = sum(weights.values())
         if not total:
             raise ValueError(f"the answer does not start with a value of `{name}`")
         if name in self.scales:
-            return {name: sum(int(value) * share for value, share in shares.items()) / total}
-        return {name: max(shares, key=shares.__getitem__)}
+            return {name: sum(int(value) * weight for value, weight in weights.items()) / total}
+        return {name: max(weights, key=lambda value: weights[value])}
 
     def read_scores(self, text: str) -> dict[str, Any]:
-        """Return the reasons and scores of an answer by column. Raises ValueError."""
+        """Parse a JSON answer to the whole rubric, and return its values by column name.
+
+        Raises ValueError if the answer is not JSON, or if a value is missing or not allowed.
+        """
         try:
             answer = _json_in(clean_answer(text))
         except ValueError:
             raise ValueError("the answer is not JSON") from None
+
         reasons = answer.get("reasons") if isinstance(answer, dict) else None
         if isinstance(reasons, list) and all(isinstance(reason, str) for reason in reasons):
             reasons = " ".join(reasons)
         if not isinstance(reasons, str):
             raise ValueError("the answer has no reasons")
+
         scores: dict[str, Any] = {self.reasons: reasons}
         for name, (worst, best) in self.scales.items():
             value = answer.get(name)
-            if isinstance(value, str) and value.strip().isdecimal():  # small models add quotes
+            if isinstance(value, str) and value.strip().isdecimal():  # Small models add quotes.
                 value = int(value)
             if isinstance(value, bool) or not isinstance(value, int | float):
                 raise ValueError(f"`{name}` is not a number")
             if not worst <= value <= best:
                 raise ValueError(f"`{name}` is not between {worst} and {best}")
             scores[name] = value
+
         for name, choices in self.texts.items():
             text = answer.get(name)
             if not isinstance(text, str) or not text.strip():
@@ -189,72 +226,88 @@ class Judge(RequestParameters):
         return scores
 
     def _is_readable(self, answer: Answer) -> bool:
+        """Return whether to store an answer. Invalid JSON is not stored, so a retry asks again."""
+        if self._asks_separately:
+            return True
         try:
-            return self._asks_separately or bool(self.read_scores(answer.text))
+            self.read_scores(answer.text)
         except ValueError:
             return False
+        return True
 
     def _questions(
         self, batch: pa.Table, errors: list[Failure | None]
     ) -> dict[tuple[int, str], Question]:
-        """Return the questions by row and line of the rubric. Rows that lack an input fail."""
-        names = [*self.scales, *self.texts] if self._asks_separately else [""]
+        """Build a batch's questions, keyed by row index and rubric column (or `_WHOLE_RUBRIC`).
+
+        A row that lacks an image or a value for the prompt gets an entry in ``errors`` instead.
+        """
+        names = [*self.scales, *self.texts] if self._asks_separately else [_WHOLE_RUBRIC]
         styles = [
-            Style(name="", prompt=self._prompt_of(n), max_tokens=self.max_tokens) for n in names
+            Style(name="", prompt=self._prompt_of(name), max_tokens=self.max_tokens)
+            for name in names
         ]
-        images = [_images_of(batch[name]) for name in self.images]
+        image_columns = [_images_of(batch[name]) for name in self.images]
         values = batch.select(list(columns_of(self.prompt))).to_pylist()
+
         questions = {}
         for row in range(len(batch)):
             if errors[row] is not None:
                 continue
-            shown = tuple(image for column in images for image in column[row])
-            if not all(column[row] for column in images):
+            images_per_column = [image_column[row] for image_column in image_columns]
+            if not all(images_per_column):
                 errors[row] = _failure("no_image", "the row does not have all images")
                 continue
+            images = tuple(chain.from_iterable(images_per_column))
+
+            row_values = values[row] if values else {}
+            prompts = []
             try:
-                filled = [
-                    fill_styles((style,), values[row] if values else {}, self.max_value_characters)[
-                        0
-                    ]
-                    for style in styles
-                ]
+                for style in styles:  # Fill each separately, because all of them are required.
+                    prompts += fill_styles((style,), row_values, self.max_value_characters)
             except MissingValueError as error:
                 errors[row] = _failure(error.type, str(error))
                 continue
-            for name, prompt in zip(names, filled, strict=True):
-                questions[row, name] = self._question(name, prompt, shown)
+            for name, prompt in zip(names, prompts, strict=True):
+                questions[row, name] = self._question(name, prompt, images)
         return questions
 
     def _prompt_of(self, name: str) -> str:
-        """Return the rubric with only the question of this line, or all ("") of it."""
-        if not name:
+        """Return the rubric without the questions for columns other than ``name``."""
+        if name == _WHOLE_RUBRIC:
             return self.prompt
+
         lines = []
         for line in self.prompt.splitlines():
             definition = _SCORE.match(line) or _TEXT.match(line)
-            if definition is None or definition[1] == name:
-                lines.append(line[definition.end() :] if definition else line)
+            if definition is None:
+                lines.append(line)
+            elif definition[1] == name:
+                lines.append(line[definition.end() :])  # Drop the prefix "name (1 to 5): ".
         return "\n".join(lines)
 
     def _question(self, name: str, prompt: FilledStyle, images: tuple[Pixels, ...]) -> Question:
+        """Build the request for the rubric column ``name``, adding how the model should answer."""
         options = self._options(name)
         if not options:
-            form = "Answer with the text alone." if name else self._format
-            return self.question(prompt.style, f"{prompt.text}\n\n{form}", images)
+            instruction = self._format if name == _WHOLE_RUBRIC else "Answer with the text alone."
+            return self.question(prompt.style, f"{prompt.text}\n\n{instruction}", images)
+
         if "A" in options:
-            listed = "".join(f"{label}. {value}\n" for label, value in options.items())
-            form = f"{listed}Answer with the letter."
+            listed = "".join(f"{letter}. {value}\n" for letter, value in options.items())
+            instruction = f"{listed}Answer with the letter."
         else:
-            form = f"Answer with one number from {min(options)} to {max(options)}."
-        question = self.question(prompt.style, f"{prompt.text}\n\n{form}", images)
-        # The label may follow "Answer: ". OpenAI returns at most 20 alternatives.
-        changes = {"max_tokens": 5, "logprobs": True, "top_logprobs": 20}
-        return replace(question, parameters={**question.parameters, **changes}, choices=(*options,))
+            instruction = f"Answer with one number from {min(options)} to {max(options)}."
+        question = self.question(prompt.style, f"{prompt.text}\n\n{instruction}", images)
+
+        # Allow a few tokens, because the model may start with "Answer: ". OpenAI returns at most 20
+        # alternatives per position.
+        parameters = {**question.parameters, "max_tokens": 5, "logprobs": True, "top_logprobs": 20}
+        return replace(question, parameters=parameters, choices=tuple(options))
 
     @property
     def _format(self) -> str:
-        """What the answer must look like, in words."""
+        """The instruction that describes the expected JSON answer to the model."""
         scores = "".join(
             f', "{name}": <{worst} to {best}>' for name, (worst, best) in self.scales.items()
         )
@@ -267,8 +320,10 @@ class Judge(RequestParameters):
 
     @property
     def _request_settings(self) -> Mapping[str, Any]:
+        """The ``response_format`` that constrains a JSON answer to the rubric, if it is enabled."""
         if not self.json_schema or self._asks_separately:
             return {}
+
         numbers = {
             name: {"type": "integer", "enum": list(range(worst, best + 1))}
             for name, (worst, best) in self.scales.items()
@@ -283,16 +338,17 @@ class Judge(RequestParameters):
             "required": ["reasons", *numbers, *texts],
             "additionalProperties": False,
         }
-        named = {"name": "scores", "strict": True, "schema": schema}
-        return {"response_format": {"type": "json_schema", "json_schema": named}}
+        json_schema = {"name": "scores", "strict": True, "schema": schema}
+        return {"response_format": {"type": "json_schema", "json_schema": json_schema}}
 
 
 def _json_in(text: str) -> Any:
-    """Return the JSON of an answer, which may have text or a code block around it.
+    """Parse the JSON object in an answer, which may have text or a code block around it.
 
-    Raises ValueError.
+    Raises ValueError if the answer contains no valid JSON.
     """
-    start, end = text.find("{"), text.rfind("}") + 1
+    start = text.find("{")
+    end = text.rfind("}") + 1
     try:
         return json.loads(text[start:end] if 0 <= start < end else text)
     except RecursionError as error:
@@ -300,9 +356,13 @@ def _json_in(text: str) -> Any:
 
 
 def _images_of(column: pa.ChunkedArray) -> list[list[Pixels]]:
-    """Return the images of each row, none if one is missing or damaged."""
+    """Return each row's images from a column of decoded images, or of lists of encoded files.
+
+    A row's list is empty if one of its images is missing or damaged.
+    """
     if not pa.types.is_list(column.type):
         return [[] if image is None else [image] for image in from_struct(column)]
+
     rows: list[list[Pixels]] = []
     for files in column:
         try:
@@ -313,4 +373,5 @@ def _images_of(column: pa.ChunkedArray) -> list[list[Pixels]]:
 
 
 def _failure(type_: str, message: str) -> Failure:
+    """Return a row error with the stage ``judge``."""
     return {"stage": "judge", "type": type_, "message": message}

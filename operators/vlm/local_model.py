@@ -20,7 +20,8 @@ from nextscale.operators.models.transformers_encoder import load_weights
 from nextscale.operators.vlm.request import Question, RequestParameters, shrink
 from nextscale.operators.vlm.stored_answers import Answer
 
-# An answer loops if it ends with the same tokens three times, and these are not very few.
+# An answer is stuck in a loop if it ends with a pattern that occurs at least this often in a row,
+# and that covers at least this many tokens in total.
 LOOP_REPEATS = 3
 MIN_LOOP_TOKENS = 18
 
@@ -34,51 +35,69 @@ class LocalModel:
     options: Mapping[str, Any]
 
     def generate(self, questions: Sequence[Question], options: Mapping[str, Any]) -> list[Answer]:
-        """Answer questions with equal parameters. ``options`` are those of ``generate``."""
+        """Generate free-text answers for a batch of questions with equal sampling parameters.
+
+        ``options`` are further arguments for transformers' ``generate``. An answer that starts to
+        repeat itself is stopped, and gets the finish reason "loop".
+        """
         parameters = questions[0].parameters
         inputs = self._inputs(questions)
-        start = inputs["input_ids"].shape[1]
+        prompt_length = inputs["input_ids"].shape[1]
         sampling: dict[str, Any] = {"do_sample": parameters["temperature"] > 0}
         if sampling["do_sample"]:
             sampling["temperature"] = parameters["temperature"]
         is_seeded = sampling["do_sample"] and "seed" in parameters
 
         def stop_loops(ids: torch.Tensor, *_: Any, **__: Any) -> torch.Tensor:
-            return torch.tensor([is_loop(row) for row in ids[:, start:].tolist()]).to(ids.device)
+            is_looping = [is_loop(row) for row in ids[:, prompt_length:].tolist()]
+            return torch.tensor(is_looping).to(ids.device)
 
         tokenizer = self.processor.tokenizer
         gpus = [self.network.device] if self.network.device.type == "cuda" else []
-        with torch.random.fork_rng(gpus, enabled=is_seeded):  # keeps the caller's random numbers
+        settings = {"pad_token_id": tokenizer.pad_token_id, **sampling, **options}
+        with torch.random.fork_rng(gpus, enabled=is_seeded):  # Preserve the caller's random state.
             if is_seeded:
                 torch.manual_seed(parameters["seed"])
             output = self.network.generate(
                 **inputs,
-                **{"pad_token_id": tokenizer.pad_token_id, **sampling, **options},
+                **settings,
                 max_new_tokens=parameters["max_tokens"],
                 stopping_criteria=[stop_loops],
-                tokenizer=tokenizer,  # for the option `stop_strings`
+                tokenizer=tokenizer,  # The option `stop_strings` needs it.
             )
+
         answers = []
-        for row, mask in zip(output[:, start:].tolist(), inputs["attention_mask"], strict=True):
-            ids = [id_ for id_ in row if id_ != tokenizer.pad_token_id]
-            reason = "length" if len(ids) >= parameters["max_tokens"] else "stop"
+        generated = output[:, prompt_length:].tolist()
+        for row, mask in zip(generated, inputs["attention_mask"], strict=True):
+            ids = [token_id for token_id in row if token_id != tokenizer.pad_token_id]
+            if is_loop(ids):
+                finish_reason = "loop"
+            elif len(ids) >= parameters["max_tokens"]:
+                finish_reason = "length"
+            else:
+                finish_reason = "stop"
             text = tokenizer.decode(ids, skip_special_tokens=True)
-            reason = "loop" if is_loop(ids) else reason
-            answers.append(Answer(text, len(ids), reason, int(mask.sum())))
+            answers.append(Answer(text, len(ids), finish_reason, num_prompt_tokens=int(mask.sum())))
         return answers
 
     def choose(self, questions: Sequence[Question]) -> list[Answer]:
-        """Return the probabilities of the choices, which all questions share, as JSON."""
-        choices, tokenizer = questions[0].choices, self.processor.tokenizer
+        """Answer multiple-choice questions that all have the same choices, in one forward pass.
+
+        Each answer's text is JSON: a list with one object that maps each choice to its probability.
+        """
+        choices = questions[0].choices
+        tokenizer = self.processor.tokenizer
 
         def tokens(text: str) -> list[int]:
             return list(tokenizer(text, add_special_tokens=False)["input_ids"])
 
-        # Models may have learned to start with this word, so the choice would not come first.
-        start = "Answer:" if self._prompt(questions[0])[-1].isspace() else " Answer:"
-        forms = [tokens(f" {choice}") for choice in choices]
-        # The space is a token of its own before a digit, for most tokenizers.
-        inputs = self._inputs(questions, start + " " * (len(forms[0]) > 1))
+        # Some models start with "Answer:" by habit. Prefill it, so that the choice comes next.
+        prefill = "Answer:" if self._prompt(questions[0])[-1].isspace() else " Answer:"
+        choice_tokens = [tokens(f" {choice}") for choice in choices]
+        if len(choice_tokens[0]) > 1:  # Most tokenizers split the space from a following digit.
+            prefill += " "
+
+        inputs = self._inputs(questions, prefill)
         output = self.network.generate(
             **inputs,
             max_new_tokens=1,
@@ -87,23 +106,36 @@ class LocalModel:
             return_dict_in_generate=True,
             pad_token_id=tokenizer.pad_token_id,
         )
-        shares = output.logits[0][:, [form[-1] for form in forms]].float().softmax(-1)
-        return [
-            Answer(json.dumps([dict(zip(choices, row, strict=True))]), 1, "stop", int(mask.sum()))
-            for row, mask in zip(shares.tolist(), inputs["attention_mask"], strict=True)
-        ]
+        choice_ids = [ids[-1] for ids in choice_tokens]
+        probabilities = output.logits[0][:, choice_ids].float().softmax(dim=-1)
+
+        answers = []
+        for row, mask in zip(probabilities.tolist(), inputs["attention_mask"], strict=True):
+            text = json.dumps([dict(zip(choices, row, strict=True))])
+            answers.append(
+                Answer(text, num_tokens=1, finish_reason="stop", num_prompt_tokens=int(mask.sum()))
+            )
+        return answers
 
     def _prompt(self, question: Question) -> str:
-        messages = question.messages([{"type": "image"}] * len(question.images))
+        """Render a question with the model's chat template, with a placeholder for each image."""
+        messages = question.messages([{"type": "image"} for _ in question.images])
         return str(self.processor.apply_chat_template(messages, add_generation_prompt=True))
 
-    def _inputs(self, questions: Sequence[Question], end: str = "") -> Any:
-        prompts = [self._prompt(question) + end for question in questions]
-        start = self.processor.tokenizer.bos_token
+    def _inputs(self, questions: Sequence[Question], prefill: str = "") -> Any:
+        """Convert questions to a padded batch on the device. Answers start with ``prefill``."""
+        prompts = [self._prompt(question) + prefill for question in questions]
+        images = []
+        for question in questions:
+            images.append([Image.fromarray(shrink(image)) for image in question.images])
+
+        # Do not add a second start token if the chat template already contains one.
+        bos_token = self.processor.tokenizer.bos_token
+        has_bos_token = bool(bos_token) and prompts[0].startswith(bos_token)
         inputs = self.processor(
             text=prompts,
-            images=[[Image.fromarray(shrink(image)) for image in q.images] for q in questions],
-            add_special_tokens=not (start and prompts[0].startswith(start)),
+            images=images,
+            add_special_tokens=not has_bos_token,
             padding=True,
             return_tensors="pt",
             **self.options,
@@ -112,14 +144,21 @@ class LocalModel:
 
 
 def load_model(parameters: RequestParameters, device: str | None = None) -> LocalModel:
-    """Return the model of these parameters, which is loaded once. Raises ConfigError."""
+    """Load an operator's vision-language model, once per process.
+
+    ``device`` overrides the operator's device. Raises ConfigError if the model cannot be loaded, or
+    if a processor option is unknown.
+    """
     folder = parameters.checkpoint.download()
     network, processor = _load(folder, str(choose_device(device or parameters.device)))
+
     known = processor.image_processor.to_dict()
-    if unknown := [name for name in parameters.processor_options if name not in known]:
+    unknown = [name for name in parameters.processor_options if name not in known]
+    if unknown:
         raise ConfigError(
             f"processor_options.{unknown[0]} is unknown: choose one of {', '.join(known)}"
         )
+
     # SmolVLM would enlarge each image to 2,048 pixels, and encode 17 tiles instead of one.
     defaults = {"do_image_splitting": False} if "do_image_splitting" in known else {}
     return LocalModel(network, processor, defaults | parameters.processor_options)
@@ -128,29 +167,35 @@ def load_model(parameters: RequestParameters, device: str | None = None) -> Loca
 def answer_all(
     parameters: RequestParameters, questions: Mapping[str, Question]
 ) -> Iterator[tuple[str, Answer]]:
-    """Yield the answer for each key, as soon as its batch is complete."""
-    model, size = load_model(parameters), min(parameters.batch_rows, max_batch_rows())
+    """Run the local model in batches, and yield (key, answer) as soon as each batch is complete."""
+    model = load_model(parameters)
+    batch_rows = min(parameters.batch_rows, max_batch_rows())
 
-    def kind(key: str) -> tuple[int, tuple[str, ...]]:
+    def batch_settings(key: str) -> tuple[int, tuple[str, ...]]:
+        """Return the settings that all questions of one batch must have in common."""
         return questions[key].parameters["max_tokens"], questions[key].choices
 
-    for (_, choices), group in groupby(sorted(questions, key=kind), kind):
+    sorted_keys = sorted(questions, key=batch_settings)
+    for (_, choices), group in groupby(sorted_keys, key=batch_settings):
         keys = list(group)
-        for start in range(0, len(keys), size):
-            batch, started_s = keys[start : start + size], time.monotonic()
+        for start in range(0, len(keys), batch_rows):
+            started_s = time.monotonic()
+            batch = keys[start : start + batch_rows]
             asked = [questions[key] for key in batch]
             with torch.inference_mode(), quiet_transformers():
-                answers = (
-                    model.choose(asked) if choices else model.generate(asked, parameters.extra_body)
-                )
+                if choices:
+                    answers = model.choose(asked)
+                else:
+                    answers = model.generate(asked, parameters.extra_body)
             for key, answer in zip(batch, answers, strict=True):
                 yield key, replace(answer, latency_s=time.monotonic() - started_s)
 
 
 def is_loop(ids: Sequence[int]) -> bool:
-    """Return whether tokens end in a loop."""
+    """Return whether generated tokens end in a pattern that repeats at least three times."""
     for period in range(1, len(ids) // LOOP_REPEATS + 1):
         length = max(LOOP_REPEATS * period, MIN_LOOP_TOKENS)
+        # The last `length` tokens are periodic if shifting them by one period changes nothing.
         if length <= len(ids) and ids[-length:-period] == ids[period - length :]:
             return True
     return False
@@ -158,12 +203,13 @@ def is_loop(ids: Sequence[int]) -> bool:
 
 @cache_models(1)
 def _load(folder: Path, device: str) -> tuple[Any, Any]:
+    """Load the vision-language model in ``folder``, and return the network and its processor."""
     with explain_loading(str(folder), "a vision-language model"):
         with quiet_transformers():
             processor = transformers.AutoProcessor.from_pretrained(folder, trust_remote_code=False)  # type: ignore[no-untyped-call]
         class_ = transformers.AutoModelForImageTextToText
         network = load_weights(class_, folder, choose_dtype("auto", device))
-    processor.tokenizer.padding_side = "left"  # so that all answers start at the same position
+    processor.tokenizer.padding_side = "left"  # All answers then start at the same position.
     return network.to(device), processor
 
 
@@ -171,9 +217,11 @@ def check_model(parameters: RequestParameters) -> None:
     """Raise ConfigError if the model cannot be loaded, or does not know one of the options."""
     parameters.checkpoint.check()
     model = load_model(parameters, "cpu")
-    _load.cache_clear()  # this process is not a worker
+    _load.cache_clear()  # This process is not a worker, so it should not keep the model.
+
     known = model.network.generation_config.to_dict()
-    if unknown := [name for name in parameters.extra_body if name not in known]:
+    unknown = [name for name in parameters.extra_body if name not in known]
+    if unknown:
         raise ConfigError(
             f"extra_body.{unknown[0]} is unknown: use a field of transformers' GenerationConfig, "
             "such as repetition_penalty"

@@ -28,8 +28,8 @@ class FilledPrompt(NamedTuple):
     """A prompt with the values of a row."""
 
     text: str
-    missing: tuple[str, ...]  # variables without a value or default
-    is_cut: bool  # whether a value was too long
+    missing: tuple[str, ...]  # The variables that have neither a value nor a default.
+    is_cut: bool  # Whether a value had to be truncated.
 
 
 def read_prompt(prompt: str) -> str:
@@ -39,14 +39,17 @@ def read_prompt(prompt: str) -> str:
     missing file, an empty prompt or an unknown variable.
     """
     if prompt.endswith(".txt") and "\n" not in prompt:
-        path = next((p for p in (Path(prompt), PROMPTS / prompt) if p.is_file()), None)
+        candidates = (Path(prompt), PROMPTS / prompt)
+        path = next((file for file in candidates if file.is_file()), None)
         if path is None:
-            available = ", ".join(sorted(p.name for p in PROMPTS.glob("*.txt")))
+            available = ", ".join(sorted(file.name for file in PROMPTS.glob("*.txt")))
             raise ConfigError(f"prompt file {prompt} does not exist. Included prompts: {available}")
         prompt = path.read_text(encoding="utf-8")
+
     prompt = prompt.strip()
     if not prompt:
         raise ConfigError("the prompt is empty. Set it to a text or a .txt file.")
+
     for variable in _VARIABLE.finditer(prompt):
         column, path_in_column, _ = variable.groups()
         if column not in COLUMNS or (path_in_column and column != "metadata"):
@@ -65,11 +68,12 @@ def columns_of(prompt: str) -> tuple[str, ...]:
 
 
 def without_variables(prompt: str) -> str:
+    """Return the fixed text of a prompt, with a space in place of each variable."""
     return _VARIABLE.sub(" ", prompt)
 
 
 def fill(prompt: str, values: Mapping[str, Any], max_characters: int) -> FilledPrompt:
-    """Insert the values of a row, each cut after ``max_characters``.
+    """Replace a prompt's variables by a row's values, each truncated to ``max_characters``.
 
     ``values`` has one value per column, with ``metadata`` from `parse_metadata`. None and white
     space count as missing.

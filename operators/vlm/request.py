@@ -26,13 +26,17 @@ SHORT_SIDE = 512
 """Maximum short side of the images in a request, in pixels."""
 
 JPEG_QUALITY = 90
-_OWN_FIELDS = {"model", "messages", "max_tokens", "max_new_tokens", "stream", "top_logprobs"}
+# `extra_body` must not override these request fields.
+_RESERVED_FIELDS = {"model", "messages", "max_tokens", "max_new_tokens", "stream", "top_logprobs"}
 _IMAGE_FORMAT = f"jpeg q{JPEG_QUALITY}, short side <= {SHORT_SIDE}"
 
 
 @dataclass(frozen=True, kw_only=True)
 class RequestParameters(Endpoint):
-    """Parameters that operators with a model share. Raises ValueError for invalid values."""
+    """The common parameters of all operators that query a vision-language model.
+
+    Raises ValueError for invalid values.
+    """
 
     not_in_output: ClassVar[tuple[str, ...]] = (
         *Endpoint.not_in_output,
@@ -40,29 +44,33 @@ class RequestParameters(Endpoint):
         "device",
         "batch_rows",
     )
-    engine: str = "openai"  # each operator has its own choices
-    model: PathOrName = ""  # name of the model; for the engine `transformers`, a hub id or a folder
+    engine: str = "openai"  # How the model is run. Each operator defines its own choices.
+    # Name of the model on the server, or its hub id or folder for the engine `transformers`.
+    model: PathOrName = ""
     # Prompt text, path of a .txt file, or name of a file in `operators/vlm/prompts`. Workers do not
-    # read the file. For variables, see `caption_prompt`.
+    # need the file. Variables such as {caption} and {metadata.title} insert a sample's values.
     prompt: PathOrName = "describe.txt"
-    max_tokens: int = 200  # maximum length of an answer in tokens
-    temperature: float = 0.0  # sampling temperature
-    seed: int | None = 0  # sampling seed; null: not sent
+    max_tokens: int = 200  # Maximum length of an answer, in tokens.
+    temperature: float = 0.0  # Sampling temperature. At 0, the model takes the likeliest token.
+    seed: int | None = 0  # Sampling seed. If null, requests contain no seed.
     # Expected language (ISO 639-1) for the check `language`. Default: not checked.
     language: str | None = None
-    # Longer values in a prompt are cut, and the caption fails the check `value_cut`.
+    # Maximum characters of a value that is inserted into a prompt. Longer values are truncated, and
+    # the caption fails the check `value_cut`.
     max_value_characters: int = 2_000
-    # Whether to send requests. Otherwise, only answers that the workspace stores are used.
+    # Whether to query the model. If false, only the answers stored in the workspace are used.
     ask: bool = True
-    # Further fields of each request, such as {top_p: 0.9}. For the engine `transformers`, those of
-    # its GenerationConfig.
+    # Further fields of each request, such as {top_p: 0.9}. For the engine `transformers`, use the
+    # fields of its GenerationConfig.
     extra_body: dict[str, Any] = field(default_factory=dict, hash=False)
-    # The other parameters are for the engine `transformers`.
-    revision: str | None = None  # the same as `model: HUB_ID@REVISION`
-    # Options of the model's image processor. Images are not split into tiles by default.
+    # Hub revision of the model for the engine `transformers`, as in `model: HUB_ID@REVISION`.
+    revision: str | None = None
+    # Options of the model's image processor, for the engine `transformers`. By default, images are
+    # not split into tiles.
     processor_options: dict[str, Any] = field(default_factory=dict, hash=False)
-    device: str = "auto"  # cpu, cuda or cuda:N; auto: a GPU if the worker has one
-    batch_rows: int = 8  # questions that the model answers at once
+    # Device for the engine `transformers`: cpu, cuda, cuda:N, or auto (a GPU if available).
+    device: str = "auto"
+    batch_rows: int = 8  # Number of questions that the engine `transformers` answers at once.
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -75,18 +83,20 @@ class RequestParameters(Endpoint):
             raise ConfigError(
                 "`processor_options` need the engine transformers: for a server, use `extra_body`"
             )
-        if reserved := _OWN_FIELDS & self.extra_body.keys():
+        reserved = _RESERVED_FIELDS & self.extra_body.keys()
+        if reserved:
             raise ConfigError(f"`extra_body` cannot set `{min(reserved)}`: remove it")
 
     def check_model(self) -> None:
         """Raise ConfigError if a parameter that a model needs is missing."""
-        for name in ("model", "base_url") if self.engine == "openai" else ("model",):
+        required = ("model", "base_url") if self.engine == "openai" else ("model",)
+        for name in required:
             if self.asks_model and not getattr(self, name):
                 raise ConfigError(f"`{name}` is empty, but engine {self.engine} needs it")
 
     @property
     def asks_model(self) -> bool:
-        """Whether a model answers, so that its answers are stored."""
+        """Whether the engine uses a model, whose answers are then stored in the workspace."""
         return self.engine not in ("none", "given")
 
     @property
@@ -105,7 +115,7 @@ class RequestParameters(Endpoint):
 
     @property
     def memory_gb(self) -> float:
-        """Published weights have 16 bits, and most CPUs need 32."""
+        """GB that a local model needs: twice its 16-bit files, because most CPUs run it in fp32."""
         return 2 * self.checkpoint.size_gb if self.runs_model else 0.0
 
     @property
@@ -125,7 +135,14 @@ class RequestParameters(Endpoint):
     def question(
         self, style: Style, text: str, images: tuple[Pixels, ...], labels: tuple[str, ...] = ()
     ) -> "Question":
-        """Return the request of a style with the filled prompt ``text``."""
+        """Build a request with this operator's model and sampling settings.
+
+        Args:
+            style: The caption style, which sets the maximum length of the answer.
+            text: The prompt, already filled with the sample's values.
+            images: The images to show, each uint8 [h, w, 3].
+            labels: A text to put before each image, such as "First frame:".
+        """
         parameters: dict[str, Any] = {
             "model": as_written(self.model),
             "max_tokens": style.max_tokens,
@@ -137,45 +154,46 @@ class RequestParameters(Endpoint):
         return Question(text, images, parameters, labels, self._engine_settings)
 
     def prompt_hash(self, style: Style) -> str:
-        """Return the hash of a style's requests without images and values."""
-        return self.question(style, style.prompt, ()).key
+        """Return a hash of a style's unfilled prompt and the model settings, for provenance."""
+        return self.question(style, style.prompt, images=()).key
 
     @property
     def _engine_settings(self) -> tuple[str, ...]:
+        """Settings that change the answers but are not in the request, such as local weights."""
         if self.engine != "transformers":
             return ()
         return (self.identity, json.dumps(self.processor_options, sort_keys=True))
 
     @property
     def _request_settings(self) -> Mapping[str, Any]:
-        """Further fields of the request."""
+        """Further request fields that a subclass needs, such as a response format."""
         return {}
 
 
 @dataclass(frozen=True)
 class Question:
-    """A text about images [h, w, 3] uint8."""
+    """One request to a vision-language model: a prompt, and images as uint8 [h, w, 3]."""
 
     text: str
     images: tuple[Pixels, ...]
     # The other fields of the request: model, max_tokens, temperature and seed.
     parameters: Mapping[str, Any]
-    labels: tuple[str, ...] = ()  # a text before each image; default: none
+    labels: tuple[str, ...] = ()  # A text to put before each image. Default: none.
     # Settings that change the answers but are not in the request. Default: none.
     engine_settings: tuple[str, ...] = ()
-    # The allowed answers, one character each, which the text lists. If there are any, the answer is
-    # JSON: for each of its first positions, the probabilities of tokens.
+    # The allowed answers of a multiple-choice question, one character each. If there are any, the
+    # answer's text is a JSON list with the token probabilities at its first positions.
     choices: tuple[str, ...] = ()
 
     @cached_property
     def key(self) -> str:
-        """Hash of the request. It uses the pixels, because encoding them takes longer."""
+        """The hash under which the answer is stored. Raw pixels are hashed to avoid encoding."""
         hashes = []
         for image in self.images:
-            pixels = hashlib.blake2b(f"{image.shape}:".encode(), digest_size=16)
-            pixels.update(np.ascontiguousarray(image).data)
-            hashes.append(pixels.hexdigest())
-        body = json.dumps(self._body(()), sort_keys=True)
+            hasher = hashlib.blake2b(f"{image.shape}:".encode(), digest_size=16)
+            hasher.update(np.ascontiguousarray(image).data)
+            hashes.append(hasher.hexdigest())
+        body = json.dumps(self._body(urls=()), sort_keys=True)
         return digest(body, _IMAGE_FORMAT, *hashes, *self.engine_settings)
 
     def body(self) -> dict[str, Any]:
@@ -183,7 +201,10 @@ class Question:
         return self._body([_data_url(image) for image in self.images])
 
     def messages(self, images: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
-        """Return the chat, with these items of its content for the images."""
+        """Return a chat with one user message: each image after its label, and then the prompt.
+
+        ``images`` has one content item per image, in the format of the engine.
+        """
         content: list[dict[str, Any]] = []
         for label, image in zip_longest(self.labels, images):
             if label is not None:
@@ -194,6 +215,7 @@ class Question:
         return [{"role": "user", "content": content}]
 
     def _body(self, urls: Sequence[str]) -> dict[str, Any]:
+        """Return the body of a chat completion request that shows the images at ``urls``."""
         images = [{"type": "image_url", "image_url": {"url": url}} for url in urls]
         return {"messages": self.messages(images), **self.parameters}
 
@@ -208,5 +230,6 @@ def shrink(image: Pixels) -> Pixels:
 
 
 def _data_url(image: Pixels) -> str:
+    """Downscale an image, and encode it as a JPEG in a base64 data URL."""
     encoded = encode_jpeg(shrink(image), JPEG_QUALITY)
     return f"data:image/jpeg;base64,{base64.b64encode(encoded).decode()}"

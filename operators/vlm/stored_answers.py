@@ -4,6 +4,9 @@
 
 Workers write one file per batch. The files of a part are merged when the part is complete. The
 answers for which `nextscale estimate` has paid are in ``responses/<table>/estimate``.
+
+A sample can move to another part when its source changes. Answers are therefore also looked up in
+the parts that samples have moved from (see `infra.tables.moves`).
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -22,7 +25,7 @@ ANSWERS = "responses"
 ESTIMATE = "estimate"
 
 STORED = make_schema(
-    ("id", pa.string()),  # of the sample, and the key
+    ("id", pa.string()),  # The format is "<sample_id>/<key>".
     ("sample_id", pa.string()),
     ("key", pa.string()),
     ("text", pa.string()),
@@ -38,53 +41,61 @@ class Answer:
     """An answer of a vision-language model. Fields that the engine did not report are None."""
 
     text: str
-    num_tokens: int | None  # tokens in the answer
-    finish_reason: str | None  # `length` if the answer was cut at `max_tokens`
-    num_prompt_tokens: int | None = None  # tokens in the request, including those of its images
+    num_tokens: int | None  # Number of tokens in the answer.
+    finish_reason: str | None  # Why the model stopped. `length` means that it reached `max_tokens`.
+    num_prompt_tokens: int | None = None  # Number of tokens in the request, including its images.
     # Seconds from the request to the complete answer, without failed attempts.
     latency_s: float | None = field(default=None, compare=False)
 
 
 @dataclass(frozen=True)
 class StoredAnswers:
-    """The answers about the samples of a part, in a folder of the workspace."""
+    """A persistent cache of model answers for the samples in one part of a table."""
 
     storage: Storage
     folder: str
-    # These folders are only read: those of estimates, and of parts that samples have moved from.
+    # Read-only folders with more answers: from estimates, and from parts that samples have left.
     other_folders: tuple[str, ...] = ()
 
     @cached_property
     def _known(self) -> list[pa.Table]:
-        """The rows of all files, which are read once, and those that `add` has written since."""
-        folders = (self.folder, *self.other_folders)
-        return [StoredAnswers(self.storage, folder).read()[1] for folder in folders]
+        """All answers in the folders, read on first use. `add` appends new ones to this list."""
+        tables = []
+        for folder in (self.folder, *self.other_folders):
+            _, rows = StoredAnswers(self.storage, folder).read()
+            tables.append(rows)
+        return tables
 
     def find(self, sample_ids: Iterable[str]) -> dict[tuple[str, str], Answer]:
-        """Return the answers about these samples by sample and key of the question."""
+        """Return the stored answers about these samples, keyed by (sample id, question key)."""
         answers: dict[tuple[str, str], Answer] = {}
-        value_set = pa.array(sorted({*sample_ids}), pa.string())
+        value_set = pa.array(sorted(set(sample_ids)), pa.string())
         for rows in self._known:
             is_wanted = pc.is_in(rows["sample_id"], value_set)
             for row in rows.filter(is_wanted).drop_columns("id").to_pylist():
-                answers.setdefault((row.pop("sample_id"), row.pop("key")), Answer(**row))
+                sample_id = row.pop("sample_id")
+                key = row.pop("key")
+                answers.setdefault((sample_id, key), Answer(**row))
         return answers
 
     def add(self, answers: Mapping[tuple[str, str], Answer]) -> None:
-        """Write answers by sample and key to a new file."""
-        if answers:
-            rows = [
-                {"id": f"{sample}/{key}", "sample_id": sample, "key": key, **asdict(answer)}
-                for (sample, key), answer in answers.items()
-            ]
-            table = pa.Table.from_pylist(rows, STORED)
-            name = f"new-{digest(*sorted(table['id'].to_pylist()))}.parquet"
-            self.storage.write_part(f"{self.folder}/{name}", table, STORED, "id")
-            if "_known" in vars(self):
-                self._known.append(table)
+        """Write answers, keyed by (sample id, question key), to a new file in the folder."""
+        if not answers:
+            return
+
+        rows = [
+            {"id": f"{sample_id}/{key}", "sample_id": sample_id, "key": key, **asdict(answer)}
+            for (sample_id, key), answer in answers.items()
+        ]
+        table = pa.Table.from_pylist(rows, STORED)
+        name = f"new-{_hash_ids(table)}.parquet"
+        self.storage.write_part(f"{self.folder}/{name}", table, STORED, "id")
+
+        if "_known" in vars(self):  # Only update the cached property if it is already loaded.
+            self._known.append(table)
 
     def read(self) -> tuple[list[str], pa.Table]:
-        """Return the names of all files, and their rows."""
+        """Return the names of the folder's answer files, and all their rows as one table."""
         while True:
             # A part that was divided into slices has a subfolder for each.
             files = self.storage.find(self.folder)
@@ -92,19 +103,35 @@ class StoredAnswers:
             names = [path.removeprefix(f"{self.folder}/") for path in paths]
             try:
                 tables = [self.storage.read_table(path, STORED.names) for path in paths]
-            except FileNotFoundError:  # another process has merged them
+            except FileNotFoundError:  # Another process has merged the files, so list them again.
                 continue
             return names, pa.concat_tables([STORED.empty_table(), *tables])
 
 
-def copy_answers(source: Storage, target: Storage, only_estimates: bool = False) -> int:
-    """Copy answers to those of estimates in another workspace. Returns the number of files."""
+def _hash_ids(answers: pa.Table) -> str:
+    """Return a hash of the answers' ids that does not depend on their order, to name a file."""
+    return digest(*sorted(answers["id"].to_pylist()))
+
+
+def copy_answers(source: Storage, target: Storage, *, only_estimates: bool = False) -> int:
+    """Copy stored answers between workspaces, so that a cost estimate's answers are paid only once.
+
+    Args:
+        source: The workspace to read.
+        target: The workspace to write. The files go to each table's ``estimate`` folder.
+        only_estimates: Whether to copy only the files in the source's ``estimate`` folders.
+
+    Returns:
+        The number of copied files.
+    """
     num_copied = 0
-    for path, *_ in source.find(ANSWERS):
-        _, *names, part, file = path.split("/")
+    for path, _, _ in source.find(ANSWERS):
+        _, *folders, part, file = path.split("/")
         if part == ESTIMATE or not only_estimates:
-            table = names[: 3 if names[0] == "scores" else 2]
-            target.write("/".join([ANSWERS, *table, ESTIMATE, file]), source.read(path))
+            # Score tables are named scores/<source>/<group>, and other tables <kind>/<name>.
+            depth = 3 if folders[0] == "scores" else 2
+            target_path = "/".join([ANSWERS, *folders[:depth], ESTIMATE, file])
+            target.write(target_path, source.read(path))
             num_copied += 1
     return num_copied
 
@@ -114,7 +141,7 @@ _current: list[StoredAnswers] = []
 
 @contextmanager
 def use_answers(answers: StoredAnswers) -> Iterator[None]:
-    """Let operators in the block find stored answers here, and store new ones."""
+    """Let operators inside the ``with`` block look up and store model answers in ``answers``."""
     _current.append(answers)
     try:
         yield
@@ -123,28 +150,35 @@ def use_answers(answers: StoredAnswers) -> Iterator[None]:
 
 
 def current_answers() -> StoredAnswers | None:
-    """Return the answers of the innermost `use_answers`."""
+    """Return the answer cache of the innermost `use_answers` block, or None outside of one."""
     return _current[-1] if _current else None
 
 
 def merge_answers(
     answers: StoredAnswers, others: Iterable[StoredAnswers], sample_ids: pa.ChunkedArray
 ) -> None:
-    """Merge the files of a part's answers. Of duplicate answers, the first is kept.
+    """Merge a part's answer files into one file. Of duplicate answers, the first is kept.
 
-    Answers about ``sample_ids`` are copied from other parts.
+    Args:
+        answers: The part's answers.
+        others: The answers of other parts, from which samples may have moved to this one.
+        sample_ids: The samples whose answers are copied from ``others``.
     """
-    names, own = answers.read()
-    tables = [other.read()[1] for other in others]
-    copied = [rows.filter(pc.is_in(rows["sample_id"], sample_ids)) for rows in tables]
-    if len(names) < 2 and not any(map(len, copied)):
+    names, part_rows = answers.read()
+    copied = []
+    for other in others:
+        _, other_rows = other.read()
+        copied.append(other_rows.filter(pc.is_in(other_rows["sample_id"], sample_ids)))
+    if len(names) < 2 and not any(len(table) for table in copied):
         return
-    rows = pa.concat_tables([own, *copied])
+
+    rows = pa.concat_tables([part_rows, *copied])
     rows = rows.append_column("row", pa.array(range(len(rows))))
-    first = rows.group_by("id").aggregate([("row", "min")])["row_min"]
-    rows = rows.take(first).drop_columns("row")
-    # "all-…" comes before "new-…", so that older answers come first.
-    merged = f"all-{digest(*sorted(rows['id'].to_pylist()))}.parquet"
+    first_rows = rows.group_by("id").aggregate([("row", "min")])["row_min"]
+    rows = rows.take(first_rows).drop_columns("row")
+
+    # "all-…" sorts before "new-…", so that older answers take precedence.
+    merged = f"all-{_hash_ids(rows)}.parquet"
     answers.storage.write_part(f"{answers.folder}/{merged}", rows, STORED, "id")
     for name in names:
         if name != merged:

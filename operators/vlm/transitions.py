@@ -45,26 +45,28 @@ class Transitions(RequestParameters):
     """Write the given caption of a clip, and a text for each pair of consecutive kept frames.
 
     A request contains both frames and their times in the clip. If the engine wrote transitions,
-    ``engine``, ``model`` and ``prompt_hash`` refer to them, and the numbers are sums. ``checks``
-    contains the failed checks of the caption and of all transitions.
+    ``engine``, ``model`` and ``prompt_hash`` refer to them, and token counts and latencies are
+    summed. ``checks`` contains the failed checks of the caption and of all transitions.
 
-    Row errors are those of `Caption`, or have the type of a `DecodeError`. A failed transition
-    fails its row, but ``transitions`` still contains the others. Raises ConfigError for invalid
-    parameters.
+    Rows fail with the same errors as in `Caption`, or with the type of a `DecodeError`. A failed
+    transition fails its row, but ``transitions`` still contains the others. Raises ConfigError for
+    invalid parameters.
     """
 
     writes: ClassVar[pa.Schema] = make_schema(
-        *(CAPTIONS.field(n) for n in CAPTIONS.names if n not in ("sample_id", "error")),
+        *(CAPTIONS.field(name) for name in CAPTIONS.names if name not in ("sample_id", "error")),
         TRANSITIONS,
     )
     version: ClassVar[int] = 4
 
-    # `none`: no transitions. `given`: no transitions, and clips without a given caption fail.
-    # `openai` and `transformers`: as for `Caption`, with a model that accepts two images.
+    # What writes the transitions. `openai` asks an OpenAI-compatible endpoint, and `transformers`
+    # runs the model in the workers. The model must accept two images. `none` and `given` write no
+    # transitions, and `given` also fails clips that came without a caption.
     engine: Literal["none", "given", "openai", "transformers"] = "none"
-    # As for `Caption`, with the variables {caption}, {key}, {source} and {metadata}.
+    # Prompt text, path of a .txt file, or name of a bundled prompt. It may use the variables
+    # {caption}, {key}, {source} and {metadata}.
     prompt: PathOrName = "transition.txt"
-    max_tokens: int = 120  # maximum length of a transition in tokens
+    max_tokens: int = 120  # Maximum length of a transition text, in tokens.
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -72,6 +74,7 @@ class Transitions(RequestParameters):
 
     @property
     def style(self) -> Style:
+        """The prompt and the length limit of transitions, as an unnamed caption style."""
         return Style(name="", prompt=self.prompt, max_tokens=self.max_tokens)
 
     @property
@@ -82,6 +85,7 @@ class Transitions(RequestParameters):
 
     @property
     def _value_columns(self) -> tuple[str, ...]:
+        """The column ``caption``, and the columns that are needed to fill the prompt."""
         prompt_columns = columns_of(self.prompt) if self.asks_model else ()
         return tuple(dict.fromkeys(("caption", *prompt_columns)))
 
@@ -89,14 +93,18 @@ class Transitions(RequestParameters):
         prepare_model(self)
 
     def __call__(self, batch: pa.Table) -> pa.Table:
+        """Append each clip's given caption, and the model's texts between consecutive frames."""
         errors: list[Failure | None] = batch["error"].to_pylist()
         rows = batch.select(list(self._value_columns)).to_pylist()
         plans: dict[int, tuple[FilledStyle, list[Question]]] = {}
         answers: dict[tuple[int, str], Answer | Failure] = {}
         if self.asks_model:
             plans = self._plan(batch, rows, errors)
-            asked = [(row, q) for row, (_, questions) in plans.items() for q in questions]
+            asked: list[tuple[int, Question]] = []
+            for row, (_, questions) in plans.items():
+                asked.extend((row, question) for question in questions)
             answers = answer_questions(self, batch, asked)
+
         results: list[dict[str, Any]] = [{} for _ in errors]
         for row, values in enumerate(rows):
             if errors[row] is not None:
@@ -105,30 +113,38 @@ class Transitions(RequestParameters):
             if caption is None and self.engine == "given":
                 errors[row] = failure("no_caption", "the clip does not have a caption")
                 continue
+
             transitions = []
             if row in plans:
                 filled, questions = plans[row]
-                transitions = [
-                    to_variant(filled, answers[row, q.key], self.language) for q in questions
-                ]
+                for question in questions:
+                    answer = answers[row, question.key]
+                    transitions.append(to_variant(filled, answer, self.language))
             results[row]["transitions"] = transitions
-            errors[row] = next((t["error"] for t in transitions if t["error"] is not None), None)
-            if errors[row] is None:
+
+            failures = [transition["error"] for transition in transitions if transition["error"]]
+            if failures:
+                errors[row] = failures[0]
+            else:
                 results[row] |= self._summary(caption, transitions)
         return append_rows(batch, self.writes, results, errors)
 
     def _given_caption(self, values: Mapping[str, Any]) -> dict[str, Any] | None:
-        """Return the caption that came with the clip as CAPTION_VARIANT."""
+        """Return the checked caption that came with the clip as a `CAPTION_VARIANT`, or None."""
         try:
             [filled] = fill_styles((Style(name=GIVEN),), values, self.max_value_characters)
         except MissingValueError:
             return None
-        return to_variant(filled, None, self.language)
+        return to_variant(filled, answer=None, language=self.language)
 
     def _plan(
         self, batch: pa.Table, rows: Sequence[Mapping[str, Any]], errors: list[Failure | None]
     ) -> dict[int, tuple[FilledStyle, list[Question]]]:
-        """Return the filled prompt and the questions of each row with at least two frames."""
+        """Return each clip's filled prompt, and one question per pair of consecutive frames.
+
+        ``rows`` has each clip's values for the prompt. Clips with fewer than two frames are left
+        out. A clip with a missing value or a damaged frame gets an entry in ``errors`` instead.
+        """
         plans: dict[int, tuple[FilledStyle, list[Question]]] = {}
         starts = batch["start_s"].to_pylist()
         for row, frames in enumerate(kept_frames(batch)):
@@ -140,9 +156,12 @@ class Transitions(RequestParameters):
             except (DecodeError, MissingValueError) as error:
                 errors[row] = failure(error.type, str(error))
                 continue
-            # The times of a file that was cut during its download start at 0.
-            is_cut = batch["candidates"][row][0]["timestamp_s"].as_py() == 0
-            start_s = 0.0 if is_cut else starts[row] or 0.0
+
+            # If the clip was cut out of its video during the download, its timestamps start at 0.
+            first_timestamp_s = batch["candidates"][row][0]["timestamp_s"].as_py()
+            start_s = starts[row] or 0.0
+            if first_timestamp_s == 0:
+                start_s = 0.0
             questions = [
                 self.question(self.style, filled.text, pair, _labels(first, second, start_s))
                 for pair, (first, second) in zip(pairwise(images), pairwise(frames), strict=True)
@@ -153,11 +172,12 @@ class Transitions(RequestParameters):
     def _summary(
         self, caption: Mapping[str, Any] | None, transitions: Sequence[Mapping[str, Any]]
     ) -> dict[str, Any]:
-        """Return the columns of CAPTIONS for a clip."""
-        texts = [*([caption] if caption else []), *transitions]
-        summary: dict[str, Any] = {
-            "checks": list(dict.fromkeys(check for text in texts for check in text["checks"]))
-        }
+        """Combine a clip's given caption and its transitions into one row of the captions table."""
+        checks = list(caption["checks"]) if caption else []
+        for transition in transitions:
+            checks += transition["checks"]
+        summary: dict[str, Any] = {"checks": list(dict.fromkeys(checks))}
+
         if caption:
             summary |= {"text": caption["text"], "style": GIVEN, "engine": GIVEN}
         if transitions:
@@ -170,8 +190,8 @@ class Transitions(RequestParameters):
 
 
 def _labels(first: KeptFrame, second: KeptFrame, start_s: float) -> tuple[str, str]:
-    """Return the text before each image. Times are relative to the start of the clip."""
-    # The frame at the start of a clip can have an earlier time stamp.
+    """Return the texts that introduce two frames in a request, with their times within the clip."""
+    # The first frame of a clip may have a timestamp before the clip's start.
     times = [max(frame.timestamp_s - start_s, 0.0) for frame in (first, second)]
     return (
         f"First frame, {times[0]:.1f} s into the clip:",
